@@ -1,4 +1,4 @@
-"""Who works on a large message is silent for a while, and is not missed at once."""
+"""Tests that failure detection allows extra time for a node processing a large message."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tests.broker.three_nodes import ThreeNodes
 
 MESSAGE_BYTES = 16 * LARGE_BYTES
 PAUSE_TICKS = 50
-"""Longer than the longest time after which a silent leader is missed."""
+"""Pause length, which exceeds the maximum election timeout."""
 
 
 def pause(three_nodes: ThreeNodes, frame_bytes: int, *, reset: bool = False) -> set[int]:
-    """A leader takes a frame and stands still; in how many terms its shard was led in the end."""
+    """Stall the leader of shard 1 on a frame and return the terms observed meanwhile."""
     leader = three_nodes.leader_of(1)
     terms = {three_nodes.led(1).raft.term}
     told = three_nodes.engines[leader].expect(frame_bytes)
@@ -31,18 +31,16 @@ def pause(three_nodes: ThreeNodes, frame_bytes: int, *, reset: bool = False) -> 
     return terms
 
 
-def test_a_leader_that_works_on_a_large_message_stays_leader() -> None:
+def test_leader_busy_with_large_message_keeps_leadership() -> None:
     assert len(pause(ThreeNodes(), MESSAGE_BYTES)) == 1
 
 
 @pytest.mark.parametrize(("frame_bytes", "reset"), [(1000, False), (MESSAGE_BYTES, True)])
-def test_one_that_is_silent_for_no_reason_or_dead_is_replaced(
-    frame_bytes: int, reset: bool
-) -> None:
+def test_dead_or_unexpectedly_silent_leader_is_replaced(frame_bytes: int, reset: bool) -> None:
     assert len(pause(ThreeNodes(), frame_bytes, reset=reset)) > 1
 
 
-def test_a_leader_whose_followers_work_on_a_large_message_stays_leader() -> None:
+def test_leader_keeps_leadership_while_followers_process_large_message() -> None:
     three_nodes = ThreeNodes()
     leader = three_nodes.leader_of(1)
     term = three_nodes.led(1).raft.term

@@ -1,4 +1,4 @@
-"""A clock that most nodes contradict does not take a shard's time along."""
+"""Tests that a clock that disagrees with the majority does not advance a shard's time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SHARD = 1
 
 
 class Timed(ThreeNodes):
-    """Three nodes with a task that is due in a day."""
+    """Three-node cluster with a task scheduled one day ahead."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class Timed(ThreeNodes):
 
     @property
     def unix_ms(self) -> int:
-        """By a clock that is right."""
+        """The true Unix time, without any node's clock error."""
         return self.now_ms + TODAY_MS
 
     @property
@@ -37,16 +37,16 @@ class Timed(ThreeNodes):
         return self.engines[self.leader].shards[SHARD].machine.now_ms
 
     def count(self, seq: int) -> object:
-        """How many messages are ready."""
+        """Return the number of ready messages."""
         answers = self.say(p.DeclareQueue(seq, "q", passive=True))
         return next(answer.value for answer in answers if isinstance(answer, p.Replied))[1]
 
 
-def test_a_leader_whose_clock_jumps_ahead_goes_by_the_others() -> None:
+def test_leader_uses_peer_time_when_its_clock_jumps_ahead() -> None:
     three_nodes = Timed()
     leader = three_nodes.leader
     three_nodes.clocks[leader] += YEAR_MS
-    assert three_nodes.count(3) == 0  # at once: not one entry has the wrong time
+    assert three_nodes.count(3) == 0  # immediately, so no entry gets the wrong time
     three_nodes.run(60)
     assert three_nodes.count(4) == 0
     assert three_nodes.leader == leader
@@ -58,14 +58,14 @@ def test_a_leader_whose_clock_jumps_ahead_goes_by_the_others() -> None:
     assert f"{leader}: the clock of this node agrees with the other nodes again" in three_nodes.logs
 
 
-def test_a_clock_that_is_a_little_ahead_is_believed() -> None:
+def test_slightly_fast_leader_clock_is_trusted() -> None:
     three_nodes = Timed()
     three_nodes.clocks[three_nodes.leader] += AHEAD_MAX_MS // 2
     three_nodes.count(3)
     assert three_nodes.entry_ms() == three_nodes.unix_ms + AHEAD_MAX_MS // 2
 
 
-def test_one_node_alone_does_not_make_another_go_by_its_time() -> None:
+def test_single_slow_clock_does_not_affect_leader_time() -> None:
     three_nodes = Timed()
     other, *_ = (name for name in NODES if name != three_nodes.leader)
     three_nodes.clocks[other] -= YEAR_MS
@@ -75,7 +75,7 @@ def test_one_node_alone_does_not_make_another_go_by_its_time() -> None:
     assert not [line for line in three_nodes.logs if "clock" in line]
 
 
-def test_a_clock_that_was_far_ahead_from_the_start_is_not_believed_either() -> None:
+def test_clock_far_ahead_at_startup_is_not_trusted() -> None:
     three_nodes = Timed()
     leader = three_nodes.leader
     del three_nodes.engines[leader]

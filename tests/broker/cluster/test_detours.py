@@ -1,4 +1,4 @@
-"""A link between two nodes is down, and their clients go on: a third node passes frames on."""
+"""Tests for relaying frames through a third node when the link between two nodes is down."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FAILOVER_MS = 5000
 
 
 class Worker:
-    """Publishes a number in each tick, and consumes what it publishes, as the client does."""
+    """Client that publishes one number per tick and consumes its own messages."""
 
     def __init__(self, three_nodes: ThreeNodes, node: str) -> None:
         self.three_nodes, self.node = three_nodes, node
@@ -50,7 +50,7 @@ class Worker:
         self.three_nodes.run(1)
 
     def run_until(self, condition) -> int:
-        """How many ms it took."""
+        """Step until `condition` holds and return the elapsed milliseconds."""
         began_ms = self.three_nodes.now_ms
         while not condition():
             assert self.three_nodes.now_ms < began_ms + 60_000, self.three_nodes.logs[-5:]
@@ -70,11 +70,11 @@ class Worker:
 
 
 @pytest.mark.parametrize("lost", ["to the leader", "from the leader", "both"])
-def test_a_client_goes_on_when_its_node_and_the_leader_of_its_queue_do_not_reach_each_other(
+def test_client_keeps_working_when_link_to_queue_leader_is_down(
     lost: str,
 ) -> None:
     three_nodes = ThreeNodes(shards=SHARDS)
-    three_nodes.run(200)  # each shard is with its preferred leader
+    three_nodes.run(200)  # until every shard has its preferred leader
     worker = Worker(three_nodes, next(name for name in NODES if name != three_nodes.leader_of(0)))
     own = worker.node
     record = three_nodes.engines[own]._cluster.topology.queue_named("/", QUEUE)
@@ -106,7 +106,7 @@ def test_a_client_goes_on_when_its_node_and_the_leader_of_its_queue_do_not_reach
     assert not any(engine._cluster.detours for engine in three_nodes.engines.values())
 
 
-def test_a_broken_link_is_told_of_and_a_node_that_stopped_is_not_taken_for_one() -> None:
+def test_broken_link_is_logged_but_stopped_node_is_not_reported_as_one() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(100)
 
@@ -138,8 +138,8 @@ def test_a_broken_link_is_told_of_and_a_node_that_stopped_is_not_taken_for_one()
     ]
 
 
-def test_a_node_of_an_earlier_version_is_asked_to_pass_on_nothing() -> None:
-    """It would drop the whole frame, with all else that is in it."""
+def test_older_node_is_not_asked_to_relay_frames() -> None:
+    """An older node would drop the whole frame, including its other records."""
     three_nodes = ThreeNodes()
 
     def deliver(source: str, target: str, data: bytes) -> bytes:
@@ -162,7 +162,7 @@ def test_a_node_of_an_earlier_version_is_asked_to_pass_on_nothing() -> None:
     assert not any(engine._cluster.detours for engine in three_nodes.engines.values())
 
 
-def test_a_node_that_nobody_hears_serves_no_clients_and_says_why() -> None:
+def test_node_that_cannot_send_to_peers_stops_serving_with_reason() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(100)
     beats = []

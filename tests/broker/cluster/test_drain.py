@@ -1,4 +1,4 @@
-"""Operators choose who leads: drained nodes, and shards that were transferred."""
+"""Tests for operator control of leadership: draining nodes and transferring shards."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def choose(three_nodes: ThreeNodes, kind: str, name: str, *shards: int) -> tuple
 
 
 def spread(three_nodes: ThreeNodes) -> list[int]:
-    """How many shards each node leads."""
+    """Return the number of shards that each node leads."""
     return [len(led_by(three_nodes, name)) for name in NODES]
 
 
-def test_a_drained_node_leads_nothing_until_it_is_undrained_also_when_it_restarts() -> None:
+def test_drained_node_leads_no_shards_until_undrained_even_after_restart() -> None:
     three_nodes = settled(SHARDS)
     three_nodes.run_until(lambda: spread(three_nodes) == [2, 2, 2])
     three_nodes.say(hello())
@@ -40,12 +40,12 @@ def test_a_drained_node_leads_nothing_until_it_is_undrained_also_when_it_restart
     assert led_by(three_nodes, "n1") == set()
     assert len(three_nodes.engines["n1"].shards) == SHARDS, "its copies stay"
 
-    for _ in range(2):  # repeated, it does no harm
+    for _ in range(2):  # The command is idempotent.
         assert choose(three_nodes, "undrain", "n1")[0] == OK
     three_nodes.run_until(lambda: spread(three_nodes) == [2, 2, 2])
 
 
-def test_a_drained_node_leads_if_no_other_can() -> None:
+def test_drained_node_leads_when_no_other_node_can() -> None:
     three_nodes = settled(SHARDS)
     choose(three_nodes, "drain", "n1")
     assert choose(three_nodes, "drain", "n2")[0] == OK
@@ -59,8 +59,8 @@ def test_a_drained_node_leads_if_no_other_can() -> None:
     assert led_by(three_nodes, "n1") | led_by(three_nodes, "n2") == set(range(SHARDS))
 
 
-def test_copies_move_away_from_the_only_node_that_is_not_drained() -> None:
-    """It has to hand the shard over first, to a drained node, which must not give it back."""
+def test_replicas_can_move_off_only_undrained_node() -> None:
+    """The node must first transfer leadership to a drained node, which must keep it."""
     three_nodes = settled(SHARDS)
     choose(three_nodes, "drain", "n2")
     choose(three_nodes, "drain", "n3")
@@ -73,9 +73,9 @@ def test_copies_move_away_from_the_only_node_that_is_not_drained() -> None:
     assert led_by(three_nodes, "n2") | led_by(three_nodes, "n3") == set()
 
 
-def test_a_transferred_shard_stays_until_the_leaders_are_spread_again() -> None:
+def test_transferred_shard_keeps_its_leader_until_rebalance() -> None:
     three_nodes = settled(3)
-    assert choose(three_nodes, "transfer", "n2")[0] == OK  # all of them
+    assert choose(three_nodes, "transfer", "n2")[0] == OK  # all shards
     assert choose(three_nodes, "transfer", "n3", 1)[0] == OK
     three_nodes.run_until(
         lambda: (led_by(three_nodes, "n2"), led_by(three_nodes, "n3")) == ({0, 2}, {1})
@@ -93,13 +93,15 @@ def test_a_transferred_shard_stays_until_the_leaders_are_spread_again() -> None:
         ("transfer", "n2", (99,), "n2 does not vote on shard 99"),
     ],
 )
-def test_what_cannot_be_is_refused(kind: str, name: str, shards: tuple[int, ...], why: str) -> None:
+def test_invalid_drain_or_transfer_is_rejected(
+    kind: str, name: str, shards: tuple[int, ...], why: str
+) -> None:
     code, text = choose(settled(), kind, name, *shards)
     assert code != OK
     assert why in text
 
 
-def test_no_leader_is_chosen_while_a_node_runs_an_earlier_version() -> None:
+def test_leadership_commands_are_rejected_while_older_node_runs() -> None:
     three_nodes = settled()
 
     def older(source: str, target: str, frame: bytes) -> bytes:

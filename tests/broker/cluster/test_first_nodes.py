@@ -1,4 +1,4 @@
-"""What the first nodes of a new cluster do when their settings differ."""
+"""Tests for cluster bootstrap when the initial nodes' settings agree or differ."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ OTHERS = {
 
 
 def first(**said: ClusterIdentity | None) -> FirstNodes:
-    """n1, after the others have said what they would found."""
+    """Return the bootstrap state of n1 after the given peers have reported their charters."""
     nodes = FirstNodes("n1", OWN)
     for node, founds in said.items():
         nodes.answered(node, JoinAnswer(founds=founds))
     return nodes
 
 
-def test_nodes_that_agree_begin_at_once() -> None:
+def test_nodes_with_matching_settings_bootstrap_immediately() -> None:
     assert first(n2=OWN).next_step(is_late=False) is NextStep.WAIT
     assert first(n2=OWN, n3=OWN).next_step(is_late=False) is NextStep.BEGIN
     assert first(n2=OWN, n3=None).next_step(is_late=False) is NextStep.BEGIN, (
@@ -47,12 +47,12 @@ def test_nodes_that_agree_begin_at_once() -> None:
     assert asked.next_step(is_late=False) is NextStep.BEGIN
 
 
-def test_nodes_that_do_not_run_are_not_waited_for_for_ever() -> None:
+def test_bootstrap_stops_waiting_for_absent_nodes() -> None:
     assert first().next_step(is_late=True) is NextStep.BEGIN
 
 
 @pytest.mark.parametrize("difference", OTHERS)
-def test_the_odd_one_stops_and_the_majority_begins(difference: str) -> None:
+def test_node_with_mismatched_settings_stops_and_majority_bootstraps(difference: str) -> None:
     other = OTHERS[difference]
     odd = first(n2=other, n3=other)
     with pytest.raises(ConfigError, match=f"{difference} n2 and n3: .* has stored nothing yet"):
@@ -63,11 +63,11 @@ def test_the_odd_one_stops_and_the_majority_begins(difference: str) -> None:
 
 
 @pytest.mark.parametrize("difference", OTHERS)
-def test_without_a_majority_nobody_begins(difference: str) -> None:
+def test_bootstrap_waits_without_agreeing_majority(difference: str) -> None:
     assert first(n2=OTHERS[difference]).next_step(is_late=True) is NextStep.WAIT
 
 
-def test_other_limits_are_told_and_stop_nobody() -> None:
+def test_mismatched_limits_are_reported_but_do_not_block_bootstrap() -> None:
     nodes = FirstNodes("n1", OWN, {"queues_max": 5, "sessions_max": 9})
     nodes.answered("n2", JoinAnswer(founds=OWN, limits={"queues_max": 7, "sessions_max": 9}))
     nodes.asked(JoinAsk("n3", OWN))
@@ -75,16 +75,16 @@ def test_other_limits_are_told_and_stop_nobody() -> None:
     assert nodes.differences().startswith("--queues-max is 5 on n1, and 7 on n2: the cluster")
 
 
-def test_a_cluster_that_exists_is_joined_and_not_founded_again() -> None:
+def test_existing_cluster_is_joined_instead_of_bootstrapped() -> None:
     of_one = founding_charter(replace(CONFIG, cluster_nodes=PEERS[:1]))
     nodes = FirstNodes("n2", OWN)
     nodes.answered("n1", JoinAnswer("not in the list", founds=of_one, exists=True))
     assert nodes.next_step(is_late=False) is NextStep.JOIN
-    nodes.answered("n1", JoinAnswer(charter=OWN))  # the second one started before this one
+    nodes.answered("n1", JoinAnswer(charter=OWN))  # n1 bootstrapped with n2 in its list
     assert nodes.next_step(is_late=False) is NextStep.BEGIN
 
 
-def test_a_cluster_with_other_numbers_is_not_joined() -> None:
+def test_cluster_with_different_shard_count_is_not_joined() -> None:
     nodes = FirstNodes("n3", OWN)
     other = founding_charter(replace(CONFIG, shards=16))
     nodes.answered("n1", JoinAnswer(founds=other, exists=True))
@@ -92,7 +92,7 @@ def test_a_cluster_with_other_numbers_is_not_joined() -> None:
         nodes.next_step(is_late=False)
 
 
-def test_a_node_with_data_that_asks_first_does_not_count_as_a_first_node() -> None:
+def test_request_from_node_with_data_does_not_count_toward_bootstrap() -> None:
     of_one = founding_charter(replace(CONFIG, cluster_nodes=PEERS[:1]))
     nodes = FirstNodes("n3", OWN)
     nodes.answered("n2", JoinAnswer(founds=OWN))
@@ -103,7 +103,7 @@ def test_a_node_with_data_that_asks_first_does_not_count_as_a_first_node() -> No
     assert nodes.next_step(is_late=False) is NextStep.JOIN
 
 
-def test_a_stranger_that_asks_under_the_name_of_another_node_changes_nothing() -> None:
+def test_foreign_node_using_peer_name_does_not_affect_bootstrap() -> None:
     nodes = FirstNodes("n3", OWN)
     for name in ("raftmq", "staging"):
         theirs = founding_charter(replace(CONFIG, cluster_name=name, cluster_nodes=PEERS[:1]))

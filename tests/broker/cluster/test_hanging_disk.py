@@ -1,4 +1,4 @@
-"""A node whose disk hangs is still heard, but no majority may count on it."""
+"""Tests for nodes with a hung disk, which are reachable but cannot count toward a quorum."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def hang_n1(three_nodes: ThreeNodes) -> None:
     three_nodes.run(4 * TICKS_PER_S)
 
 
-def test_operators_cannot_leave_a_shard_to_it() -> None:
+def test_commands_that_would_depend_on_hung_node_are_rejected() -> None:
     three_nodes = cluster()
     hang_n1(three_nodes)
     code, text = ask(three_nodes, "remove", "n3")
@@ -42,7 +42,7 @@ def test_operators_cannot_leave_a_shard_to_it() -> None:
     assert ask(three_nodes, "remove", "n3")[0] == OK
 
 
-def test_it_can_be_removed_while_a_change_waits() -> None:
+def test_hung_node_can_be_removed_during_pending_membership_change() -> None:
     three_nodes = cluster()
     assert ask(three_nodes, "add", "n4", 4)[0] == OK
     start_new(three_nodes, "n4", 4)
@@ -54,7 +54,7 @@ def test_it_can_be_removed_while_a_change_waits() -> None:
     assert ask(three_nodes, "remove", "n1")[0] == OK
 
 
-def test_the_other_nodes_find_it_critical() -> None:
+def test_peers_report_hung_disk_as_critical() -> None:
     three_nodes = cluster()
     hang_n1(three_nodes)
     signs = {name: engine.status().signs for name, engine in three_nodes.engines.items()}
@@ -63,7 +63,7 @@ def test_the_other_nodes_find_it_critical() -> None:
     assert finding.text.startswith("The disk of node n1 has not finished a write for 3 s")
 
 
-def test_it_leads_nothing_beside_nodes_that_do_not_tell_their_speed() -> None:
+def test_hung_node_gives_up_leadership_to_peers_without_disk_latency() -> None:
     def as_earlier_versions(source: str, target: str, frame: bytes) -> bytes:
         opened = decode_peer_frame(frame)
         records = [replace(r, write_us=0) if type(r) is Leads else r for r in opened.records]
@@ -80,7 +80,7 @@ def test_it_leads_nothing_beside_nodes_that_do_not_tell_their_speed() -> None:
     assert elections(three_nodes) == before
 
 
-def test_the_only_node_does_not_collect_requests_for_sessions_without_end() -> None:
+def test_single_hung_node_bounds_queued_session_requests() -> None:
     alone = ThreeNodes(nodes=("n1",))
     alone.write_ms["n1"] = math.inf
     alone.say(hello())
@@ -94,7 +94,7 @@ def test_the_only_node_does_not_collect_requests_for_sessions_without_end() -> N
 
 
 @pytest.mark.parametrize("hanging", [("n1", "n2"), ("n1", "n2", "n3")])
-def test_no_client_is_sent_to_a_node_that_could_not_let_it_in(hanging: tuple[str, ...]) -> None:
+def test_clients_are_not_redirected_to_hung_nodes(hanging: tuple[str, ...]) -> None:
     three_nodes = cluster()
     client = Publisher(three_nodes)
     three_nodes.write_ms = dict.fromkeys(hanging, math.inf)
@@ -108,7 +108,7 @@ def test_no_client_is_sent_to_a_node_that_could_not_let_it_in(hanging: tuple[str
 
 
 @pytest.mark.parametrize("slow", [("n1", "n2", "n3"), ("n2", "n3"), ("n1",)])
-def test_a_new_client_is_asked_to_wait_if_no_other_node_would_be_quicker(
+def test_new_client_is_asked_to_wait_if_no_node_would_be_faster(
     slow: tuple[str, ...],
 ) -> None:
     three_nodes = cluster()
@@ -121,7 +121,7 @@ def test_a_new_client_is_asked_to_wait_if_no_other_node_would_be_quicker(
     three_nodes.run_until(lambda: any(isinstance(each, p.Welcome) for each in three_nodes.told))
 
 
-def test_leaders_stay_if_each_majority_needs_a_disk_that_takes_seconds() -> None:
+def test_leaders_stay_if_every_quorum_includes_slow_disk() -> None:
     three_nodes = cluster()
     three_nodes.write_ms = {"n2": 2500, "n3": 2500}
     write(three_nodes, 0, n2=2500, n3=2500)
@@ -138,7 +138,7 @@ def test_leaders_stay_if_each_majority_needs_a_disk_that_takes_seconds() -> None
 
 
 @pytest.mark.parametrize("write_ms", [2500, 4000])
-def test_a_shard_elects_with_two_slow_disks_although_most_nodes_are_quick(write_ms: int) -> None:
+def test_shard_with_two_slow_disks_elects_leader_in_mostly_fast_cluster(write_ms: int) -> None:
     nodes = ThreeNodes(shards=SHARDS, nodes=("n1", "n2", "n3", "n4", "n5"))
     nodes.run_until(lambda: is_settled(nodes))
     nodes.run(10 * TICKS_PER_S)
@@ -152,7 +152,7 @@ def test_a_shard_elects_with_two_slow_disks_although_most_nodes_are_quick(write_
     assert not [line for line in nodes.logs if "has not finished a write" in line]
 
 
-def test_one_election_on_slow_disks_is_enough_and_moves_no_other_shard() -> None:
+def test_transfer_on_slow_disks_takes_one_election_and_moves_one_shard() -> None:
     three_nodes = cluster()
     three_nodes.write_ms = dict.fromkeys(three_nodes.engines, 2500)
     write(three_nodes, 1, n1=2500, n2=2500, n3=2500)

@@ -1,4 +1,4 @@
-"""One node's setting holds new features back in the whole cluster, until it is finalized."""
+"""Tests that `hold_upgrades` on one node disables new features until finalization."""
 
 from dataclasses import replace
 
@@ -19,7 +19,7 @@ def reasons(cluster):
     return {engine._cluster.lacks(NEWEST) for engine in cluster.engines.values()}
 
 
-def test_one_node_holds_the_upgrade_until_it_is_finalized():
+def test_one_node_holds_upgrade_until_finalized():
     cluster = ThreeNodes()
     cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
     cluster.start("n2")
@@ -32,7 +32,7 @@ def test_one_node_holds_the_upgrade_until_it_is_finalized():
     assert reasons(cluster) == {""}
 
 
-def test_features_that_old_versions_do_not_record_stay_available():
+def test_features_unrecorded_by_old_versions_stay_available():
     cluster = ThreeNodes()
     cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
     cluster.start("n2")
@@ -43,12 +43,12 @@ def test_features_that_old_versions_do_not_record_stay_available():
     assert held.lacks(Feature.TASK_ENDS) == NOT_FINALIZED
 
 
-def test_upgrade_cannot_be_finalized_while_a_node_may_be_old():
+def test_upgrade_cannot_be_finalized_while_node_version_is_unknown():
     cluster = ThreeNodes(without=("n3",))
     assert "node n3 has not been heard" in finalize(cluster, "n1").text
 
 
-def test_new_cluster_has_all_features_in_spite_of_the_setting():
+def test_new_cluster_has_all_features_despite_hold_upgrades():
     cluster = ThreeNodes(hold_upgrades=True)
     cluster.run(60)
     for name in list(cluster.engines):

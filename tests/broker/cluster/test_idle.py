@@ -1,4 +1,4 @@
-"""A cluster in which nothing happens sends little, and still misses a silent leader in time."""
+"""Tests that an idle cluster sends fewer heartbeats but still detects a failed leader."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WHILE_TICKS = 10 * IDLE_HEARTBEAT_TICKS
 
 
 def heartbeats(three_nodes: ThreeNodes) -> int:
-    """How many heartbeats for shard 1 arrive in `WHILE_TICKS`."""
+    """Return the number of heartbeats for shard 1 that arrive within `WHILE_TICKS`."""
     count = 0
 
     def look(source: str, target: str, frame: bytes) -> bytes:
@@ -32,7 +32,7 @@ def heartbeats(three_nodes: ThreeNodes) -> int:
     return count
 
 
-def test_leaders_of_an_idle_cluster_send_a_quarter_of_the_heartbeats() -> None:
+def test_idle_leaders_send_quarter_of_usual_heartbeats() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(2 * IDLE_HEARTBEAT_TICKS)
     terms = {number: three_nodes.led(number).raft.term for number in (0, 1)}
@@ -43,12 +43,12 @@ def test_leaders_of_an_idle_cluster_send_a_quarter_of_the_heartbeats() -> None:
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"), p.Publish(2, "", "q", False, 0, None, b"x"))
     assert three_nodes.led(1).raft.commit == three_nodes.led(1).raft.last_index
-    for engine in three_nodes.engines.values():  # all of them hear that the message is committed
+    for engine in three_nodes.engines.values():  # Every replica still learns of the commit.
         three_nodes.run(IDLE_HEARTBEAT_TICKS)
         assert engine.shards[1].applied == three_nodes.led(1).applied
 
 
-def test_a_node_of_an_earlier_version_gets_all_heartbeats() -> None:
+def test_older_node_receives_heartbeats_at_full_rate() -> None:
     three_nodes = ThreeNodes()
     old = next(name for name in NODES if name != three_nodes.leader_of(1))
 
@@ -65,7 +65,7 @@ def test_a_node_of_an_earlier_version_gets_all_heartbeats() -> None:
 
 
 @pytest.mark.parametrize("node", NODES)
-def test_a_node_that_falls_silent_in_an_idle_cluster_is_replaced(node: str) -> None:
+def test_silent_leader_in_idle_cluster_is_replaced(node: str) -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(4 * IDLE_HEARTBEAT_TICKS)
     silent = three_nodes.engines.pop(node)
@@ -74,7 +74,7 @@ def test_a_node_that_falls_silent_in_an_idle_cluster_is_replaced(node: str) -> N
     assert all(three_nodes.leader_of(number) in three_nodes.engines for number in led)
 
 
-def test_a_node_passes_several_ticks_at_once_until_something_is_due() -> None:
+def test_idle_node_batches_ticks_until_timer_is_due() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(2 * IDLE_HEARTBEAT_TICKS)
     terms = [three_nodes.led(number).raft.term for number in (0, 1)]
@@ -96,7 +96,7 @@ def test_a_node_passes_several_ticks_at_once_until_something_is_due() -> None:
     assert three_nodes.engines[three_nodes.leader_of(1)].idle_ticks() <= 2
 
 
-def test_a_checkpoint_that_is_due_is_written_while_idle() -> None:
+def test_due_checkpoint_is_written_while_idle() -> None:
     three_nodes = ThreeNodes(replay_commands_max=20)
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
@@ -112,7 +112,7 @@ def test_a_checkpoint_that_is_due_is_written_while_idle() -> None:
 
 
 @pytest.mark.parametrize("first", range(TICKS_AT_ONCE))
-def test_what_comes_every_few_ticks_is_not_missed_while_idle(first: int) -> None:
+def test_periodic_work_is_not_skipped_by_batched_ticks(first: int) -> None:
     three_nodes = ThreeNodes()
     cluster = three_nodes.engines["n1"]._cluster
     cluster.ticks, due = first, 0

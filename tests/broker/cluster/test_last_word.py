@@ -1,4 +1,4 @@
-"""A node that stops for good says why, and clients hear it when no majority is left."""
+"""Tests that a node's fatal error is reported to clients once the quorum is lost."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.broker.three_nodes import ThreeNodes, hello
 WHY = "the disk under data is full"
 
 
-def test_clients_hear_why_there_is_no_majority() -> None:
+def test_clients_receive_reason_for_lost_quorum() -> None:
     three_nodes = ThreeNodes()
     three_nodes.say(hello())
     for name in ("n2", "n3"):

@@ -1,4 +1,4 @@
-"""Giving away what is led: by a node that has lost the leader of shard 0, and not the others."""
+"""Tests for leadership handover by a node cut off only from the leader of shard 0."""
 
 from __future__ import annotations
 
@@ -14,15 +14,13 @@ def led_by(three_nodes: ThreeNodes, name: str) -> set[int]:
 
 
 def is_detour(record: AnyRecord) -> bool:
-    """Without these a third node is of no help."""
+    """Return whether `record` is relayed; dropping such records disables relaying."""
     return isinstance(record, Detour)
 
 
-def test_a_node_cut_off_from_the_leader_of_shard_0_gives_away_what_it_leads_until_it_is_back() -> (
-    None
-):
+def test_node_cut_off_from_metadata_leader_hands_over_until_reconnected() -> None:
     three_nodes = ThreeNodes(shards=SHARDS)
-    three_nodes.run(600)  # each shard is with its preferred leader
+    three_nodes.run(600)  # until every shard has its preferred leader
     head = next(name for name in NODES if 0 in led_by(three_nodes, name))
     isolated = next(name for name in NODES if name != head and led_by(three_nodes, name))
     between = next(name for name in NODES if name not in (head, isolated))

@@ -1,4 +1,4 @@
-"""A cluster that the list has on 127.0.0.1 gets no node on another machine."""
+"""Tests that a cluster on loopback addresses rejects nodes on other machines."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.broker.three_nodes import ThreeNodes
 
 
 def asked(three_nodes: ThreeNodes, host: str) -> str:
-    """The answer to `raftmq cluster add n2`."""
+    """Return the response to `raftmq cluster add n2` with the given host."""
     three_nodes.run_until(lambda: three_nodes.engines["n1"].members().settled)
     changes = three_nodes.engines["n1"].changes
     number = changes.begin("add", "n2", host, 7651)
@@ -19,11 +19,11 @@ def asked(three_nodes: ThreeNodes, host: str) -> str:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "::1"])
-def test_a_node_that_could_never_join_is_refused(host: str) -> None:
+def test_remote_node_is_rejected_by_loopback_cluster(host: str) -> None:
     three_nodes = ThreeNodes(nodes=("n1",), host=host)
     assert "other machines cannot reach n1" in asked(three_nodes, "192.0.2.2")
     assert asked(three_nodes, "127.0.0.2").startswith("n2 may join")
 
 
-def test_a_node_on_another_machine_is_added_to_one_that_it_reaches() -> None:
+def test_remote_node_is_added_to_cluster_with_routable_address() -> None:
     assert asked(ThreeNodes(nodes=("n1",), host="192.0.2.1"), "192.0.2.2").startswith("n2 may join")

@@ -1,4 +1,4 @@
-"""Who is believed: removed nodes, lost disks, names not listed; and what operators are told."""
+"""Tests for membership changes and for trust in removed, wiped and unlisted nodes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ ANSWER_TICKS = 100
 
 
 def settled(shards: int = 2) -> ThreeNodes:
-    """Founded, every disk registered."""
+    """Return a bootstrapped cluster in which every node's disk is registered."""
     three_nodes = ThreeNodes(shards=shards)
     three_nodes.run_until(
         lambda: all(
@@ -51,7 +51,7 @@ def ask(
     at: str = "n2",
     shards: tuple[int, ...] = (),
 ) -> tuple[int, str]:
-    """The answer to an operator who asks a node, asked for until it comes."""
+    """Submit a membership command to node `at` and poll for its code and message."""
     changes = three_nodes.engines[at].changes
     number = changes.begin(kind, name, "here" if port else "", port, shards)
     for _ in range(ANSWER_TICKS):
@@ -68,7 +68,7 @@ def state_of(three_nodes: ThreeNodes, name: str, at: str = "n2") -> str:
 
 
 def start_new(three_nodes: ThreeNodes, name: str, port: int) -> Engine:
-    """A node that was told the list when it asked whether it may join."""
+    """Start a node with the member list that it would receive when joining."""
     founder = three_nodes.configs["n1"]
     peers = (*founder.cluster_nodes, Peer(name, "here", port))
     three_nodes.configs[name] = Config(
@@ -88,7 +88,7 @@ def start_new(three_nodes: ThreeNodes, name: str, port: int) -> Engine:
 
 
 def promote(three_nodes: ThreeNodes, name: str) -> None:
-    """As an operator who tries again in a moment, as he is told, until the node has everything."""
+    """Retry `promote`, as an operator would, until the node has caught up."""
     three_nodes.run_until(lambda: ask(three_nodes, "promote", name)[0] == OK)
 
 
@@ -100,7 +100,7 @@ def leader(three_nodes: ThreeNodes, shard: int = 0) -> str:
     )
 
 
-def test_a_node_joins_catches_up_and_becomes_a_voter() -> None:
+def test_new_node_joins_catches_up_and_becomes_voter() -> None:
     three_nodes = settled()
     code, text = ask(three_nodes, "add", "n4", 4)
     assert (code, "--join" in text) == (OK, True)
@@ -112,7 +112,7 @@ def test_a_node_joins_catches_up_and_becomes_a_voter() -> None:
     assert state_of(three_nodes, "n4") == "member"
 
 
-def test_a_node_that_was_never_heard_is_not_promoted() -> None:
+def test_unreachable_node_is_not_promoted() -> None:
     three_nodes = settled()
     ask(three_nodes, "add", "n4", 4)
     three_nodes.run_until(lambda: three_nodes.engines["n2"].members().settled)
@@ -121,7 +121,7 @@ def test_a_node_that_was_never_heard_is_not_promoted() -> None:
     assert "cannot be reached at here:4" in text
 
 
-def test_what_makes_no_sense_is_refused_with_what_to_do() -> None:
+def test_invalid_membership_changes_are_rejected_with_explanation() -> None:
     three_nodes = settled()
     for kind, name, port, code, part in (
         ("add", "n 4", 4, 502, "not a valid node name"),
@@ -137,13 +137,13 @@ def test_what_makes_no_sense_is_refused_with_what_to_do() -> None:
     assert three_nodes.engines["n2"].members().version == 1
 
 
-def test_the_leader_is_removed_after_it_has_handed_over_and_is_told_to_stop() -> None:
+def test_removed_leader_hands_over_and_is_dismissed() -> None:
     three_nodes = settled()
     gone = leader(three_nodes)
     other = next(name for name in three_nodes.engines if name != gone)
     three_nodes.run(400)
     assert ask(three_nodes, "remove", gone, at=other)[0] == OK
-    # Its peers go on with the numbers of their frames, or it would take these for old ones.
+    # Peers must continue their frame numbering, or the node would discard the frames as stale.
     three_nodes.run_until(lambda: three_nodes.engines[gone].dismissed is not None, ticks=100)
     dismissed = three_nodes.engines[gone].dismissed
     assert dismissed is not None
@@ -157,8 +157,8 @@ def test_the_leader_is_removed_after_it_has_handed_over_and_is_told_to_stop() ->
     assert ask(three_nodes, "add", gone, 9, at=other)[0] == 406, "a name is never used again"
 
 
-def test_clients_of_a_removed_node_hear_that_deliveries_may_be_missing() -> None:
-    """While the others do not hear the node, they forget it, and send nothing to its clients."""
+def test_clients_of_removed_node_receive_resync() -> None:
+    """Peers forget a removed node while it is silent, so its clients may miss deliveries."""
     silent = True
 
     def on_frame(source: str, target: str, frame: bytes) -> bytes:
@@ -181,7 +181,7 @@ def test_clients_of_a_removed_node_hear_that_deliveries_may_be_missing() -> None
     three_nodes.run_until(lambda: any(type(each) is p.Resync for each in three_nodes.told), 20)
 
 
-def test_a_removed_node_that_was_away_is_told_when_it_comes_back() -> None:
+def test_node_removed_while_down_is_dismissed_on_restart() -> None:
     three_nodes = settled()
     away = next(name for name in three_nodes.engines if name != leader(three_nodes))
     stays = leader(three_nodes)
@@ -193,7 +193,7 @@ def test_a_removed_node_that_was_away_is_told_when_it_comes_back() -> None:
     three_nodes.run_until(lambda: back.dismissed is not None)
 
 
-def test_with_one_node_away_no_second_one_can_go() -> None:
+def test_removal_is_rejected_while_another_node_is_down() -> None:
     three_nodes = settled()
     stays = leader(three_nodes)
     away, other = sorted(name for name in three_nodes.engines if name != stays)
@@ -205,7 +205,7 @@ def test_with_one_node_away_no_second_one_can_go() -> None:
     assert state_of(three_nodes, other, at=stays) == NodeState.MEMBER.value
 
 
-def test_an_empty_disk_under_a_known_name_counts_for_nothing() -> None:
+def test_known_node_with_empty_disk_is_dismissed() -> None:
     three_nodes = settled()
     wiped = next(name for name in three_nodes.engines if name != leader(three_nodes))
     three_nodes.disks[wiped] = MemoryStore(voters(three_nodes.configs[wiped]), b"another disk")
@@ -240,7 +240,7 @@ def frame_of(three_nodes: ThreeNodes, name: str, disk: bytes, *records: AnyRecor
 
 
 def acknowledgement(three_nodes: ThreeNodes, at: str, sender: str) -> RaftRecord:
-    """Of everything, which is a lie."""
+    """Return a false acknowledgment from `sender` of the entire log of shard 0."""
     raft = three_nodes.engines[at].shards[0].raft
     reply = AppendReply(raft_id(sender), raft.id, raft.term, raft.last_index)
     return RaftRecord(0, 1, encode_message(reply))
@@ -251,7 +251,7 @@ def match_of(three_nodes: ThreeNodes, at: str, member: str) -> int:
     return progress.match
 
 
-def test_an_acknowledgement_from_another_disk_is_not_counted() -> None:
+def test_acknowledgment_from_different_disk_is_ignored() -> None:
     three_nodes = settled()
     at = leader(three_nodes)
     other = next(name for name in three_nodes.engines if name != at)
@@ -270,8 +270,8 @@ def test_an_acknowledgement_from_another_disk_is_not_counted() -> None:
     assert match_of(three_nodes, at, other) == raft.last_index, "the test would not notice"
 
 
-def test_a_name_that_is_not_listed_may_ask_and_is_not_believed() -> None:
-    """This node's copy of the list may be old: who leads by a newer one must be heard."""
+def test_unlisted_node_may_send_requests_but_its_replies_are_ignored() -> None:
+    """The local member list may be stale, so a leader from a newer list must be accepted."""
     three_nodes = settled()
     at = next(name for name in three_nodes.engines if name != leader(three_nodes))
     engine = three_nodes.engines[at]
@@ -286,7 +286,7 @@ def test_a_name_that_is_not_listed_may_ask_and_is_not_believed() -> None:
 
 
 @pytest.mark.parametrize("endpoint", ["h:" + "9" * 5000, "h:65536", "h:0", "a b:1", ":1", "h"])
-def test_who_names_no_address_for_itself_is_no_guest(endpoint: str) -> None:
+def test_invalid_advertised_endpoint_is_ignored(endpoint: str) -> None:
     three_nodes = settled()
     engine = three_nodes.engines["n1"]
     frame = decode_peer_frame(frame_of(three_nodes, "n7", b"d"))
@@ -302,7 +302,7 @@ def test_who_names_no_address_for_itself_is_no_guest(endpoint: str) -> None:
     assert engine.endpoints()["n3"] == before
 
 
-def test_frames_of_another_cluster_are_dropped() -> None:
+def test_frames_from_another_cluster_are_dropped() -> None:
     three_nodes = settled()
     frame = decode_peer_frame(frame_of(three_nodes, "n3", b"disk of n3"))
     before = three_nodes.engines["n1"].counters.malformed_frames
@@ -313,7 +313,7 @@ def test_frames_of_another_cluster_are_dropped() -> None:
     assert three_nodes.engines["n1"].counters.malformed_frames == before + 1
 
 
-def test_a_cluster_that_moved_while_it_was_down_is_found_by_the_settings() -> None:
+def test_peers_that_moved_while_down_are_found_through_settings() -> None:
     three_nodes = settled()
     moved = tuple(Peer(name, "there", port) for port, name in enumerate(("n1", "n2", "n3"), 1))
     config = Config(node_id="n1", cluster_nodes=moved, peer_port=1, shards=2)
@@ -338,9 +338,9 @@ def test_a_cluster_that_moved_while_it_was_down_is_found_by_the_settings() -> No
 
 
 def restart(three_nodes: ThreeNodes, host: str) -> int:
-    """All nodes stop, and start at `host`; how many ticks pass until all are ready.
+    """Restart all nodes at `host` and return the number of ticks until all are ready.
 
-    A frame arrives only where its sender sends it: at the address that it has for the target.
+    A frame is delivered only if its sender has the target's current address.
     """
 
     def carry(source: str, target: str, frame: bytes) -> bytes:
@@ -363,7 +363,7 @@ def restart(three_nodes: ThreeNodes, host: str) -> int:
     return (three_nodes.now_ms - began_ms) // three_nodes.configs["n1"].tick_ms
 
 
-def test_a_cluster_that_moves_as_a_whole_is_ready_as_quickly_as_one_that_stays() -> None:
+def test_relocated_cluster_becomes_ready_as_fast_as_restarted_one() -> None:
     three_nodes = settled(shards=8)
     election_ticks = 2 * three_nodes.configs["n1"].election_ticks
     assert restart(three_nodes, "here") <= 2 * election_ticks
@@ -377,7 +377,7 @@ def test_a_cluster_that_moves_as_a_whole_is_ready_as_quickly_as_one_that_stays()
     )
 
 
-def test_the_address_that_a_node_says_itself_comes_into_the_list() -> None:
+def test_advertised_address_updates_member_list() -> None:
     three_nodes = settled()
     away = next(name for name in three_nodes.engines if name != leader(three_nodes))
     at = leader(three_nodes)
@@ -397,7 +397,7 @@ def test_the_address_that_a_node_says_itself_comes_into_the_list() -> None:
 
 
 def is_settled(three_nodes: ThreeNodes) -> bool:
-    """As every node sees it that stays."""
+    """Return whether every node that was not dismissed considers the cluster settled."""
     return all(
         engine.members().settled and not engine.members().moving
         for engine in three_nodes.engines.values()
@@ -405,8 +405,8 @@ def is_settled(three_nodes: ThreeNodes) -> bool:
     )
 
 
-def test_shards_move_to_a_new_node_and_back_when_it_goes() -> None:
-    """What a node gave up comes back to it: the old replica's votes and acknowledgements do not."""
+def test_replicas_move_to_new_node_and_back_after_its_removal() -> None:
+    """A replica that returns to a node must not inherit its earlier votes and acknowledgments."""
     three_nodes = settled(shards=6)
     three_nodes.say(hello())
     names = [f"q{number}" for number in range(12)]
@@ -451,8 +451,8 @@ def test_shards_move_to_a_new_node_and_back_when_it_goes() -> None:
             assert hard_state.floor_index > 0
 
 
-def test_who_leaves_keeps_shard_0_until_it_keeps_nothing_else() -> None:
-    """Without it, it would not know that it is to give away what it leads."""
+def test_leaving_node_gives_up_metadata_shard_last() -> None:
+    """The node needs shard 0 to learn that it must hand over the other shards."""
     three_nodes = settled(shards=6)
     gone = leader(three_nodes, 3)
     at = next(name for name in three_nodes.engines if name != gone)
@@ -476,8 +476,8 @@ def _leads(three_nodes: ThreeNodes, shard: int) -> bool:
     return any(engine.shards[shard].in_service for engine in three_nodes.engines.values())
 
 
-def test_what_is_for_the_node_that_was_here_before_stops_nobody() -> None:
-    """A node was replaced at its address; another one comes back with an old copy of the list."""
+def test_frame_for_previous_node_at_same_address_dismisses_no_node() -> None:
+    """A peer with a stale member list may send such frames after a node was replaced."""
     three_nodes = settled()
     old: list[bytes] = []
 
@@ -498,13 +498,13 @@ def test_what_is_for_the_node_that_was_here_before_stops_nobody() -> None:
 
 
 def accuse(three_nodes: ThreeNodes, at: str, sender: str) -> None:
-    """A frame of a known node, for another disk than that of the node where it arrives."""
+    """Deliver a frame from `sender` to node `at` that is addressed to a different disk."""
     frame = decode_peer_frame(frame_of(three_nodes, sender, f"disk of {sender}".encode()))
     wrong = msgspec.structs.replace(frame, target_disk=b"x" * 16)
     three_nodes.engines[at].peer_frame(encode_peer_frame(wrong))
 
 
-def test_frames_for_another_disk_end_no_node_that_the_list_knows() -> None:
+def test_frames_for_different_disk_do_not_dismiss_registered_node() -> None:
     three_nodes = settled()
     three_nodes.say(hello())
     for sender in ("n2", "n3"):
@@ -514,7 +514,7 @@ def test_frames_for_another_disk_end_no_node_that_the_list_knows() -> None:
     assert three_nodes.say(p.DeclareQueue(1, "q")), "it works on"
 
 
-def test_a_frame_for_another_disk_ends_no_node_that_is_not_in_the_list_yet() -> None:
+def test_frame_for_different_disk_does_not_dismiss_unregistered_node() -> None:
     three_nodes = ThreeNodes()
     assert not three_nodes.engines["n1"].members().nodes[0].known, "the test comes too late"
     accuse(three_nodes, "n1", "n2")
@@ -524,7 +524,7 @@ def test_a_frame_for_another_disk_ends_no_node_that_is_not_in_the_list_yet() -> 
     assert three_nodes.engines["n1"].dismissed is None
 
 
-def test_one_node_that_says_so_removes_nobody_who_hears_a_leader() -> None:
+def test_dismissal_by_one_peer_is_ignored_while_leader_is_reachable() -> None:
     three_nodes = settled()
     at = next(name for name in three_nodes.engines if name != leader(three_nodes))
     said = Dismissed(0, "removed", f"disk of {at}".encode())
@@ -536,8 +536,8 @@ def test_one_node_that_says_so_removes_nobody_who_hears_a_leader() -> None:
     assert three_nodes.engines[at].dismissed is None
 
 
-def test_a_node_with_a_lost_disk_elects_nobody_while_it_is_not_clear() -> None:
-    """One of the others is away, and the one that is left cannot end it by its word alone."""
+def test_wiped_node_elects_no_leader_while_its_status_is_undecided() -> None:
+    """One peer is down, and the other cannot immediately dismiss the wiped node on its own."""
     three_nodes = settled()
     first = leader(three_nodes)
     wiped, away = sorted(name for name in three_nodes.engines if name != first)
@@ -556,7 +556,7 @@ def _leads_any(engine: Engine) -> bool:
     return any(shard.in_service for shard in engine.shards.values())
 
 
-def test_each_node_knows_where_browsers_reach_the_others() -> None:
+def test_each_node_reports_dashboard_addresses_of_all_nodes() -> None:
     three_nodes = ThreeNodes(http_host="0.0.0.0")
     three_nodes.run(5)
     for engine in three_nodes.engines.values():

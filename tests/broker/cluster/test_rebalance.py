@@ -1,4 +1,4 @@
-"""Copies of shards move until all nodes keep about as many, and none is missing meanwhile."""
+"""Tests that rebalancing spreads replicas evenly and never reduces the replica count."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from broker.wire.peers import decode_peer_frame, encode_peer_frame
 from tests.broker.cluster.test_membership import ask, leader, promote, settled, start_new
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
-SHARDS = 5  #: hashing gives 4 nodes 2, 3, 3 and 4 copies of the shards but shard 0
+SHARDS = 5  #: Hashing gives four nodes 2, 3, 3 and 4 replicas, not counting shard 0.
 COPIES = 3
 
 
 def of_four(features: int = Feature.EVEN_START - 1) -> ThreeNodes:
-    """features: what n3 says that it can read until n4 is a member."""
+    """Return a cluster grown to four nodes, with n3 advertising `features` until n4 joins."""
     three_nodes = settled(SHARDS)
     three_nodes.on_frame = lambda source, target, frame: (
         with_features(frame, features) if source == "n3" else frame
@@ -40,17 +40,17 @@ def is_settled(three_nodes: ThreeNodes) -> bool:
 
 
 def kept(three_nodes: ThreeNodes) -> list[int]:
-    """How many copies each node has."""
+    """Return the sorted replica counts of the nodes, not counting shard 0."""
     return sorted(len(node.votes) - 1 for node in three_nodes.engines["n2"].members().nodes)
 
 
 def lasts(three_nodes: ThreeNodes, number: int) -> list[int]:
-    """The last entry of each copy of a shard."""
+    """Return the last log index of each replica of a shard."""
     shards = [engine.shards.get(number) for engine in three_nodes.engines.values()]
     return [shard.storage.last_index() for shard in shards if shard is not None]
 
 
-def test_copies_are_spread_also_if_leaders_restart_and_no_shard_has_fewer_meanwhile() -> None:
+def test_rebalance_survives_leader_restarts_and_keeps_replica_count() -> None:
     three_nodes = of_four()
     assert kept(three_nodes) == [2, 3, 3, 4]
     (move,) = three_nodes.engines["n3"].members().uneven
@@ -79,7 +79,7 @@ def test_copies_are_spread_also_if_leaders_restart_and_no_shard_has_fewer_meanwh
     )
 
 
-def test_the_copies_of_a_new_cluster_are_spread_when_its_last_node_is_there() -> None:
+def test_new_cluster_is_balanced_once_its_last_node_starts() -> None:
     three_nodes = ThreeNodes(shards=6, nodes=("n1", "n2", "n3", "n4", "n5"), without=("n5",))
     three_nodes.run_until(lambda: is_settled(three_nodes))
     three_nodes.run(100)
@@ -91,11 +91,11 @@ def test_the_copies_of_a_new_cluster_are_spread_when_its_last_node_is_there() ->
     assert kept(three_nodes) == [3, 3, 3, 3, 3]
 
 
-def test_the_copies_of_a_cluster_that_grows_are_spread_from_the_first_new_node_on() -> None:
+def test_growing_cluster_is_balanced_from_first_added_node() -> None:
     assert kept(of_four(Feature.EVEN_START)) == [3, 3, 3, 3]
 
 
-def test_the_copies_of_an_older_cluster_stay_where_they_are() -> None:
+def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> None:
     def older(source: str, target: str, frame: bytes) -> bytes:
         return with_features(frame, Feature.EVEN_START - 1) if source == "n4" else frame
 
@@ -108,7 +108,7 @@ def test_the_copies_of_an_older_cluster_stay_where_they_are() -> None:
     assert (three_nodes.engines["n2"].members().version, kept(three_nodes)) == (1, [2, 2, 3, 4, 4])
 
 
-def test_no_copy_moves_while_a_node_runs_an_earlier_version() -> None:
+def test_rebalance_is_rejected_while_older_node_runs() -> None:
     three_nodes = of_four()
 
     three_nodes.on_frame = lambda source, target, frame: (
@@ -120,7 +120,7 @@ def test_no_copy_moves_while_a_node_runs_an_earlier_version() -> None:
     assert text.startswith("copies stay where they are: node n3 runs an earlier version")
 
 
-def test_the_size_of_a_copy_is_that_of_the_bodies_that_are_alive() -> None:
+def test_replica_size_reflects_live_message_bodies() -> None:
     three_nodes = ThreeNodes(shards=2, replay_commands_max=10, log_bytes_max=1 << 16)
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
@@ -133,7 +133,7 @@ def test_the_size_of_a_copy_is_that_of_the_bodies_that_are_alive() -> None:
     assert 400_000 < copied_bytes(shard) - empty < 600_000
 
 
-def test_a_node_without_the_features_in_use_becomes_no_member() -> None:
+def test_node_lacking_features_in_use_is_not_promoted() -> None:
     three_nodes = settled(SHARDS)
     assert three_nodes.engines["n1"]._cluster.uses(Feature.TASK_RECORDS)
     three_nodes.on_frame = lambda source, target, frame: (

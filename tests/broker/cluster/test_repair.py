@@ -1,4 +1,4 @@
-"""Repairing a directory with copies that real engines lend, and refusing what is not proved."""
+"""Tests for repairing a data directory with verified copies from running peers."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ def three_nodes() -> ThreeNodes:
 
 
 class Lent:
-    """n1 and n3 as the directory of n2 sees them."""
+    """Peers n1 and n3, as seen by the repair of n2's data directory."""
 
     def __init__(self, three_nodes: ThreeNodes) -> None:
         self.three_nodes = three_nodes
         self.nodes = ["n1", "n3"]
         self.number = 0
         self.parts: list[EntryPart] = []
-        self.forge: set[str] = set()  #: who gives other data
+        self.forge: set[str] = set()  #: nodes that return altered data
 
     def ask(
         self, node: str, group: int, incarnation: int, *, entries: list[int], bodies: list[int]
@@ -84,7 +84,7 @@ class Lent:
 
 @pytest.fixture
 def path(three_nodes: ThreeNodes, tmp_path: Path) -> Path:
-    """What n2 has of the group, on a real disk, with a body of its own for each message."""
+    """Return an on-disk copy of n2's replica, with a separate body record per message."""
     source = three_nodes.disks["n2"].storages[GROUP]
     entries = source.entries(1, source.last_index() + 1, 1 << 30)
     bodies = [
@@ -105,7 +105,7 @@ def path(three_nodes: ThreeNodes, tmp_path: Path) -> Path:
 
 
 def damage(path: Path, database: str, *keys: bytes) -> None:
-    """One bit in the middle of the last part of each record."""
+    """Flip one bit in the middle of the last part of each given record."""
     with lmdb.open(str(path), max_dbs=8, map_size=64 << 20) as env:
         db = env.open_db(database.encode())
         with env.begin(write=True) as txn:
@@ -123,7 +123,7 @@ def damage(path: Path, database: str, *keys: bytes) -> None:
 
 
 def messages_at(path: Path) -> list[int]:
-    """The ids of all messages."""
+    """Return the IDs of all stored messages."""
     with LmdbStore.open(path, Identity("00", "n2"), {}, 64 << 20, 1) as store:
         return store.group(GROUP).body_ids(0, 100)
 
@@ -136,7 +136,7 @@ def healed(path: Path, lent: Lent) -> list[str]:
     return said
 
 
-def test_a_run_of_long_entries_comes_in_several_parts_and_is_proved_as_one(
+def test_range_of_large_entries_is_fetched_in_parts_and_verified_whole(
     three_nodes: ThreeNodes, path: Path
 ) -> None:
     indices = [id >> 20 for id in messages_at(path)][2:7]
@@ -151,9 +151,7 @@ def test_a_run_of_long_entries_comes_in_several_parts_and_is_proved_as_one(
     assert not verify_directory(path).damages
 
 
-def test_a_body_is_healed_from_the_entry_that_brought_it(
-    three_nodes: ThreeNodes, path: Path
-) -> None:
+def test_body_is_repaired_from_its_log_entry(three_nodes: ThreeNodes, path: Path) -> None:
     ids = messages_at(path)
     damage(path, "messages", body_key(GROUP, 1, ids[3]), body_key(GROUP, 1, ids[5]))
     said = healed(path, Lent(three_nodes))
@@ -163,7 +161,7 @@ def test_a_body_is_healed_from_the_entry_that_brought_it(
     assert not verify_directory(path).damages
 
 
-def test_what_is_not_proved_is_not_taken_and_the_next_node_is_asked(
+def test_unverifiable_copy_is_rejected_and_next_node_is_tried(
     three_nodes: ThreeNodes, path: Path
 ) -> None:
     ids = messages_at(path)
@@ -185,14 +183,16 @@ def test_what_is_not_proved_is_not_taken_and_the_next_node_is_asked(
     assert not verify_directory(path).damages
 
 
-def test_another_incarnation_lends_nothing(three_nodes: ThreeNodes, path: Path) -> None:
+def test_replica_with_different_incarnation_sends_no_copies(
+    three_nodes: ThreeNodes, path: Path
+) -> None:
     lent = Lent(three_nodes)
     assert lent.ask("n1", GROUP, 2, entries=[1], bodies=[]) is None
     assert three_nodes.engines["n1"].counters.other_incarnation == 1
 
 
 class DamagedGroup(MemoryGroup):
-    """One whose second entry is damaged too, and the body of its last message."""
+    """Group in which the second entry and the body of the last message are corrupt."""
 
     __slots__ = ()
 
@@ -207,7 +207,7 @@ class DamagedGroup(MemoryGroup):
         return super().body(id)
 
 
-def test_what_a_node_has_not_or_has_damaged_is_left_out_and_it_goes_on(
+def test_peer_omits_missing_or_corrupt_records_and_keeps_running(
     three_nodes: ThreeNodes,
 ) -> None:
     engine, lent = three_nodes.engines["n1"], Lent(three_nodes)
@@ -226,8 +226,8 @@ def test_what_a_node_has_not_or_has_damaged_is_left_out_and_it_goes_on(
     assert [found for found, _ in part.bodies] == [id], "its entry has it, too"
 
 
-def test_a_body_that_no_entry_can_have_is_left_out(three_nodes: ThreeNodes) -> None:
-    """A damaged key names any id: of a change of the members, of a no-op, or behind an entry."""
+def test_peer_omits_body_ids_that_match_no_command(three_nodes: ThreeNodes) -> None:
+    """A corrupt key can point to a membership change, a no-op or past the end of an entry."""
     group = three_nodes.disks["n1"].storages[GROUP]
     last = group.last_index()
     group._entries[last] = Entry(last, 1, EntryKind.CHANGE, b"change")
@@ -237,12 +237,12 @@ def test_a_body_that_no_entry_can_have_is_left_out(three_nodes: ThreeNodes) -> N
     assert [id for id, _ in part.bodies] == [command_id(last - 1, 0)]
 
 
-def test_earlier_releases_read_and_send_the_same_bytes() -> None:
+def test_entry_part_encoding_is_compatible_with_earlier_releases() -> None:
     part = EntryPart(7, GROUP, [Entry(3, 1, 0, b"data")], [(5, b"body")])
     plain = [22, 7, GROUP, [[3, 1, 0, b"data"]], [[5, b"body"]]]
     assert msgspec.msgpack.encode(part) == msgspec.msgpack.encode(plain)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(plain), type=EntryPart) == part
 
 
-def test_runs_are_neighbours() -> None:
+def test_runs_groups_consecutive_indices() -> None:
     assert list(runs([3, 4, 5, 9, 11, 12])) == [[3, 4, 5], [9], [11, 12]]

@@ -1,4 +1,4 @@
-"""The steps from one set of nodes to another: what comes first, and that it always arrives."""
+"""Tests for the order and termination of the steps that move a group to new nodes."""
 
 from __future__ import annotations
 
@@ -28,53 +28,53 @@ def change(*steps: tuple[StepKind, int]) -> Change:
     return Change(tuple(Step(kind, node) for kind, node in steps))
 
 
-def test_nothing_is_to_be_done_where_all_is_as_wanted() -> None:
+def test_no_move_when_membership_matches_target() -> None:
     assert move(THREE, 3, 1, 2) is None
 
 
-def test_who_is_missing_learns_first_one_after_the_other() -> None:
+def test_missing_nodes_are_added_as_learners_one_at_a_time() -> None:
     assert move(THREE, 1, 2, 3, 5, 4) == change((StepKind.ADD_LEARNER, 4))
     with_one = Membership(voters=(1, 2, 3), learners=(4,))
     assert move(with_one, 1, 2, 3, 5, 4) == change((StepKind.ADD_LEARNER, 5))
 
 
-def test_a_replica_that_has_not_caught_up_is_waited_for() -> None:
+def test_move_waits_for_new_replica_to_catch_up() -> None:
     learning = Membership(voters=(1, 2, 3), learners=(4,))
     assert move(learning, 1, 2, 4, level=ALL - {4}) == NothingToDo(
         "a new replica is catching up", (4,)
     )
 
 
-def test_in_and_out_are_one_joint_change() -> None:
+def test_voter_replacement_is_one_joint_change() -> None:
     learning = Membership(voters=(1, 2, 3), learners=(4,))
     assert move(learning, 1, 2, 4) == change((StepKind.ADD_VOTER, 4), (StepKind.REMOVE, 3))
 
 
-def test_a_joint_phase_ends_by_itself() -> None:
+def test_no_move_during_joint_consensus() -> None:
     assert isinstance(move(Membership((1, 2, 4), (1, 2, 3), auto_leave=True), 1, 2), NothingToDo)
 
 
-def test_a_leader_that_goes_hands_over_first_to_the_preferred_one() -> None:
+def test_departing_leader_first_hands_over_to_preferred_voter() -> None:
     assert move(THREE, 3, 2) == HandOver(3)
     assert move(THREE, 3, 2, level=ALL - {3}) == HandOver(2)
     assert move(THREE, 3, 2, live=ALL - {3}) == HandOver(2)
     assert isinstance(move(THREE, 3, 2, level=frozenset({1})), NothingToDo)
 
 
-def test_a_leader_that_nobody_else_can_follow_lets_the_others_in_first() -> None:
+def test_sole_voter_promotes_successor_before_leaving() -> None:
     alone = Membership(voters=(1,), learners=(2,))
     assert move(alone, 2) == change((StepKind.ADD_VOTER, 2))
 
 
-def test_a_learner_that_nobody_wants_goes() -> None:
+def test_learner_not_in_target_is_removed() -> None:
     assert move(Membership((1, 2, 3), learners=(4,)), 1, 2, 3) == change((StepKind.REMOVE, 4))
 
 
-def test_a_learner_that_is_to_stay_one_stays() -> None:
+def test_learner_in_target_is_kept() -> None:
     assert move(Membership((1, 2, 3), learners=(4,)), 1, 2, 3, learners=(4,)) is None
 
 
-def test_a_majority_of_those_who_would_vote_must_be_heard() -> None:
+def test_change_requires_live_majority_of_future_voters() -> None:
     assert move(THREE, 1, 2, live=frozenset({1, 3})) == NothingToDo(
         "too few of the future voters are running", (2,)
     )
@@ -85,10 +85,10 @@ NODES = st.sets(st.integers(1, 7), min_size=1, max_size=5).map(sorted).map(tuple
 
 
 @given(before=NODES, after=NODES, learners=st.sets(st.integers(1, 7), max_size=2), data=st.data())
-def test_every_way_arrives_and_never_without_a_living_majority(
+def test_moves_reach_target_and_always_keep_live_majority(
     before: tuple[int, ...], after: tuple[int, ...], learners: set[int], data: st.DataObject
 ) -> None:
-    """Whoever leads on the way, and whoever is heard: the steps are valid, and they end."""
+    """The steps are valid and terminate, whichever node leads and whichever node is down."""
     target = Target(after, tuple(sorted(learners - set(after))))
     membership, leader = Membership(voters=before), before[0]
     for _ in range(40):

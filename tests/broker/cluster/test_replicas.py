@@ -1,4 +1,4 @@
-"""Replicas compare their states: who differs from a majority stops, and nobody else."""
+"""Tests for consistency audits: only a replica that differs from the majority stops."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from broker.shard import machine as machines
 from broker.wire.peers import StateHash, decode_peer_frame, encode_peer_frame
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
-QUEUES = 1  # the shard with the queues
-PERIOD = 30  # ticks, more than an audit's period
+QUEUES = 1  # the shard that holds the queues
+PERIOD = 30  # in ticks; longer than the audit interval
 
 
 def trio_with_messages() -> ThreeNodes:
@@ -19,7 +19,7 @@ def trio_with_messages() -> ThreeNodes:
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
     three_nodes.say(*(p.Publish(2 + n, "", "q", False, 0, None, b"x") for n in range(10)))
-    three_nodes.run(2 * PERIOD)  # everything so far is audited
+    three_nodes.run(2 * PERIOD)  # Let the audit cover all entries so far.
     return three_nodes
 
 
@@ -33,13 +33,13 @@ def publish(three_nodes: ThreeNodes) -> None:
 
 
 def lose_a_message(three_nodes: ThreeNodes, name: str) -> None:
-    """A bit flips in this node's memory."""
+    """Drop a message from one node's in-memory state, as memory corruption would."""
     machine = three_nodes.engines[name].shards[QUEUES].machine
     (queue,) = machine[QueueMachine]._state.queues.values()
     queue.by_priority[0].take()  # type: ignore[union-attr]
 
 
-def test_replicas_in_the_same_state_compare_and_agree() -> None:
+def test_identical_replicas_pass_audit() -> None:
     three_nodes = trio_with_messages()
     before = {name: audits(three_nodes, name) for name in NODES}
     assert min(before.values()) >= (2, 4, 0)  # two shards, two peers
@@ -50,7 +50,7 @@ def test_replicas_in_the_same_state_compare_and_agree() -> None:
         assert audits(three_nodes, name) == (hashed + 1, equal + 2, different)
 
 
-def test_without_anything_new_nothing_is_audited() -> None:
+def test_unchanged_shards_are_not_audited() -> None:
     three_nodes = trio_with_messages()
     before = [audits(three_nodes, name) for name in NODES]
     commits = {n: s.raft.commit for n, s in three_nodes.engines["n1"].shards.items()}
@@ -67,7 +67,7 @@ def audits_in_3_s(three_nodes: ThreeNodes) -> int:
     return audits(three_nodes, "n1")[0] - before
 
 
-def test_a_large_state_is_audited_less_often() -> None:
+def test_large_state_is_audited_less_often() -> None:
     three_nodes = ThreeNodes(audit_ms=200)
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
@@ -75,10 +75,10 @@ def test_a_large_state_is_audited_less_often() -> None:
     for at in range(2, 30_000, 1000):
         three_nodes.say(*(p.Publish(at + n, "", "q", False, 0, None, b"x") for n in range(1000)))
     three_nodes.run(PERIOD)
-    assert 0 < audits_in_3_s(three_nodes) < 5  # a quarter of a MiB
+    assert 0 < audits_in_3_s(three_nodes) < 5  # The state is about 256 KiB.
 
 
-def test_0_ms_is_never() -> None:
+def test_audit_interval_of_zero_disables_audits() -> None:
     three_nodes = ThreeNodes(audit_ms=0)
     three_nodes.run(10 * PERIOD)
     assert audits(three_nodes, "n1") == (0, 0, 0)
@@ -105,19 +105,19 @@ def stops_alone(odd: str) -> None:
     assert all(three_nodes.engines[name].readiness()[0] for name in others)
 
 
-def test_a_follower_that_differs_stops_alone() -> None:
+def test_only_diverged_follower_stops() -> None:
     three_nodes = trio_with_messages()
     leader = three_nodes.engines["n1"].shards[QUEUES].raft.leader
     stops_alone(next(n for n in NODES if raft_id(n) != leader))
 
 
-def test_a_leader_that_differs_stops_alone() -> None:
+def test_only_diverged_leader_stops() -> None:
     three_nodes = trio_with_messages()
     leader = three_nodes.engines["n1"].shards[QUEUES].raft.leader
     stops_alone(next(n for n in NODES if raft_id(n) == leader))
 
 
-def test_without_a_majority_nobody_stops_and_it_is_told_and_counted() -> None:
+def test_divergence_without_majority_is_logged_and_stops_no_node() -> None:
     three_nodes = trio_with_messages()
     del three_nodes.engines["n3"]
     three_nodes.run(60)
@@ -130,8 +130,8 @@ def test_without_a_majority_nobody_stops_and_it_is_told_and_counted() -> None:
     assert len(lines) == 2 and all("an operator must compare them" in line for line in lines)
 
 
-def test_hashes_of_another_format_are_not_compared() -> None:
-    """Nodes of two versions, as in a rolling upgrade, must not find one another damaged."""
+def test_hashes_in_different_format_are_not_compared() -> None:
+    """During a rolling upgrade, nodes of two versions must not consider each other corrupt."""
 
     def by_a_later_version(source: str, target: str, data: bytes) -> bytes:
         frame = decode_peer_frame(data)
@@ -152,7 +152,7 @@ def test_hashes_of_another_format_are_not_compared() -> None:
     assert [audits(three_nodes, name) for name in NODES] == [(n + 1, e, d) for n, e, d in before]
 
 
-def test_what_was_applied_before_a_start_is_not_compared_again() -> None:
+def test_entries_replayed_after_restart_are_not_audited_again() -> None:
     three_nodes = trio_with_messages()
     del three_nodes.engines["n3"]
     three_nodes.start("n3")

@@ -1,4 +1,4 @@
-"""However many malformed frames come, the log grows by a few lines a minute."""
+"""Tests that malformed frames add only a few log lines per minute."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.broker.three_nodes import ThreeNodes
 MINUTES = 2
 
 
-def test_malformed_frames_are_counted_and_logged_now_and_then() -> None:
+def test_malformed_frames_are_counted_and_logging_is_throttled() -> None:
     three_nodes = ThreeNodes()
     engine, ticks = three_nodes.engines["n1"], MINUTES * 60_000 // three_nodes.configs["n1"].tick_ms
     before, sent = engine.counters.malformed_frames, 0

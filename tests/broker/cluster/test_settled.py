@@ -1,11 +1,11 @@
-"""A cluster counts as settled only at a node that knows who keeps each shard."""
+"""Tests that a node reports the cluster as settled only once it knows all placements."""
 
 from __future__ import annotations
 
 from tests.broker.three_nodes import NODES, ThreeNodes
 
 
-def test_nodes_that_have_just_started_do_not_say_settled() -> None:
+def test_freshly_started_nodes_do_not_report_settled() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run_until(
         lambda: all(engine.members().settled for engine in three_nodes.engines.values())

@@ -1,4 +1,4 @@
-"""A node with a slow disk gives its shards away, and takes them back; never in circles."""
+"""Tests that leadership leaves a node with a slow disk and returns without flapping."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def cluster() -> ThreeNodes:
 
 
 def write(three_nodes: ThreeNodes, seconds: float, **write_ms: int) -> None:
-    """The last writes of these nodes took so long, and time passes."""
+    """Record the given write latencies for the named nodes, then run for `seconds`."""
     for name, ms in write_ms.items():
         for _ in range(WRITES):
             three_nodes.engines[name].wrote(1000 * ms)
@@ -32,7 +32,7 @@ def elections(three_nodes: ThreeNodes) -> int:
     return sum(engine.counters.elections for engine in three_nodes.engines.values())
 
 
-def test_shards_and_clients_leave_a_slow_disk_and_the_shards_come_back() -> None:
+def test_leaders_and_clients_leave_slow_disk_and_leaders_return() -> None:
     three_nodes = cluster()
     three_nodes.say(hello())
     write(three_nodes, 3, n1=300)
@@ -48,7 +48,7 @@ def test_shards_and_clients_leave_a_slow_disk_and_the_shards_come_back() -> None
     assert spread(three_nodes) == [2, 2, 2] and findings(three_nodes.engines["n1"].status()) == []
 
 
-def test_a_disk_that_is_slow_again_waits_twice_as_long() -> None:
+def test_recovery_delay_doubles_when_disk_is_slow_again() -> None:
     three_nodes = cluster()
     write(three_nodes, 3, n1=300)
     write(three_nodes, 35, n1=1)
@@ -59,7 +59,7 @@ def test_a_disk_that_is_slow_again_waits_twice_as_long() -> None:
     assert spread(three_nodes) == [2, 2, 2]
 
 
-def test_nothing_moves_for_a_stall_or_a_small_difference_or_if_all_are_slow() -> None:
+def test_leaders_stay_on_brief_stall_small_difference_or_all_slow_disks() -> None:
     three_nodes = cluster()
     before = elections(three_nodes)
     three_nodes.engines["n1"].wrote(900_000)
@@ -71,7 +71,7 @@ def test_nothing_moves_for_a_stall_or_a_small_difference_or_if_all_are_slow() ->
     assert elections(three_nodes) == before
 
 
-def test_two_slow_nodes_give_nothing_to_one_another() -> None:
+def test_two_slow_nodes_do_not_hand_shards_to_each_other() -> None:
     three_nodes = cluster()
     write(three_nodes, 5, n1=300, n2=200)
     assert spread(three_nodes) == [0, 0, 6]
@@ -80,7 +80,7 @@ def test_two_slow_nodes_give_nothing_to_one_another() -> None:
     assert elections(three_nodes) == before
 
 
-def test_a_slow_node_leads_if_the_others_are_drained() -> None:
+def test_slow_node_leads_if_other_nodes_are_drained() -> None:
     three_nodes = cluster()
     write(three_nodes, 3, n1=300)
     choose(three_nodes, "drain", "n2")

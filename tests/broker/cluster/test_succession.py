@@ -1,4 +1,4 @@
-"""Who stands when a leader's process seems dead: one node for each shard, few at a time."""
+"""Tests for the staggered election order after a leader's process appears to have died."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SHARDS = 24
 
 
 def engine(node: str, dead: str, *leaving: str) -> Engine:
-    """An engine that follows `dead` in all its shards and has heard of everybody."""
+    """Return an engine that follows `dead` in all shards and has had a frame from each peer."""
     peers = tuple(Peer(name, "host", port) for port, name in enumerate(NODES, start=1))
     port = NODES.index(node) + 1
     config = Config(node_id=node, cluster_nodes=peers, peer_port=port, shards=SHARDS)
@@ -48,7 +48,7 @@ def engine(node: str, dead: str, *leaving: str) -> Engine:
 
 
 @pytest.mark.parametrize("dead", NODES)
-def test_each_shard_has_one_first_heir_and_not_all_elect_in_one_tick(dead: str) -> None:
+def test_each_shard_has_one_first_candidate_and_elections_are_staggered(dead: str) -> None:
     waits = {
         name: election_order.waits(engine(name, dead)._cluster, dead)
         for name in NODES
@@ -62,7 +62,7 @@ def test_each_shard_has_one_first_heir_and_not_all_elect_in_one_tick(dead: str) 
         assert max(Counter(each.values()).values()) <= 2 * election_order.SHARDS_PER_TICK
 
 
-def test_who_is_leaving_is_no_heir() -> None:
+def test_leaving_node_is_excluded_from_election_order() -> None:
     waits = election_order.waits(engine("n2", "n1", "n3")._cluster, "n1")
     assert sorted(waits.values()) == [
         1 + n // election_order.SHARDS_PER_TICK for n in range(SHARDS)

@@ -1,4 +1,4 @@
-"""Time passes where something is due, and nowhere else."""
+"""Tests that leaders propose `Tick` commands only when a timer is due."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def declared(arguments: dict[str, object] | None = None, **kinds: bool) -> Three
 
 
 def ticks(shard: Shard) -> int:
-    """The `Tick`s in a shard's log, those that are not committed among them."""
+    """Return the number of `Tick` commands in a shard's log, including uncommitted ones."""
     entries = [shard.storage.entry(i) for i in range(1, shard.raft.last_index + 1)]
     batches = [Batch(e.data) for e in entries if e.kind == EntryKind.NORMAL and e.data]
     commands = [command for batch in batches for command in batch.commands()]
@@ -43,7 +43,7 @@ def answers(three_nodes: ThreeNodes) -> list[p.AnyAnswer]:
     return [each for each in three_nodes.told if isinstance(each, p.Replied | p.RefusedAnswer)]
 
 
-def test_a_scheduled_message_comes_at_its_time() -> None:
+def test_scheduled_message_is_delivered_on_time() -> None:
     three_nodes = declared()
     three_nodes.say(p.Consume(2, 1, "q", 10))
     options = {"not_before_ms": three_nodes.now_ms + 1000}
@@ -55,7 +55,7 @@ def test_a_scheduled_message_comes_at_its_time() -> None:
     assert ticks(three_nodes.led(1)) == 1
 
 
-def test_what_is_due_between_two_ticks_does_not_wait_for_the_second() -> None:
+def test_message_due_between_ticks_does_not_wait_for_next_tick() -> None:
     three_nodes = declared()
     three_nodes.say(p.Consume(2, 1, "q", 10))
     options = {"not_before_ms": three_nodes.now_ms + 2 * TICK_MS + 7}
@@ -71,7 +71,7 @@ def test_what_is_due_between_two_ticks_does_not_wait_for_the_second() -> None:
     assert deliveries(three_nodes) == 1
 
 
-def test_far_away_timers_cost_nothing() -> None:
+def test_distant_timers_write_no_ticks() -> None:
     three_nodes = declared()
     for number in range(20):
         options = {"not_before_ms": three_nodes.now_ms + 3_600_000 + number}
@@ -79,11 +79,11 @@ def test_far_away_timers_cost_nothing() -> None:
     three_nodes.run(5)
     before = three_nodes.led(1).raft.last_index
     three_nodes.run(200)
-    assert three_nodes.led(1).raft.last_index - before <= 10  # audits, and nothing else
+    assert three_nodes.led(1).raft.last_index - before <= 10  # only audit entries
     assert not ticks(three_nodes.led(1))
 
 
-def test_where_entries_bring_the_time_no_tick_is_needed() -> None:
+def test_no_tick_is_proposed_when_other_entries_advance_time() -> None:
     three_nodes = declared()
     three_nodes.say(p.Consume(2, 1, "q", 100))
     options = {"not_before_ms": three_nodes.now_ms + 500}
@@ -96,8 +96,8 @@ def test_where_entries_bring_the_time_no_tick_is_needed() -> None:
     assert three_nodes.led(1).machine[QueueMachine].tally(queue).scheduled == 0
 
 
-def test_one_tick_is_on_its_way_at_a_time() -> None:
-    """A leader that is alone for a while has not proposed one at each tick."""
+def test_at_most_one_tick_is_uncommitted() -> None:
+    """An isolated leader must not propose another `Tick` on every clock tick."""
     three_nodes = declared()
     options = {"not_before_ms": three_nodes.now_ms + 200}
     three_nodes.say(p.Publish(3, "", "q", True, 0, options, CONTENT))
@@ -109,10 +109,10 @@ def test_one_tick_is_on_its_way_at_a_time() -> None:
     assert three_nodes.led(1).machine.due_ms() is None
 
 
-def test_a_leader_whose_clock_is_behind_goes_on_from_the_time_of_the_log(
+def test_leader_with_slow_clock_continues_from_log_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """There may be more that is due than one entry does, and an earlier leader's clock was fast."""
+    """After a leader with a fast clock, more timers can be due than one entry processes."""
     monkeypatch.setattr(machines, "DUE_MAX", 2)
     three_nodes = declared()
     for number in range(9):
@@ -127,7 +127,7 @@ def test_a_leader_whose_clock_is_behind_goes_on_from_the_time_of_the_log(
     assert three_nodes.led(1).machine[QueueMachine].tally(queue).scheduled == 0
 
 
-def test_a_queue_that_nobody_uses_is_removed_and_one_that_is_used_stays() -> None:
+def test_queue_expires_only_when_unused() -> None:
     three_nodes = declared({"x-expires": 1000})
     topology = three_nodes.engines["n1"].shards[0].machine[MetadataMachine].topology
     for number in range(6):
@@ -145,8 +145,8 @@ def test_a_queue_that_nobody_uses_is_removed_and_one_that_is_used_stays() -> Non
 
 @pytest.mark.parametrize("renewed", [False, True])
 @pytest.mark.parametrize("dies", [False, True])
-def test_an_expired_queue_whose_removal_got_lost(dies: bool, renewed: bool) -> None:
-    """It is asked for again, by whoever leads then; and who comes meanwhile gets a new one."""
+def test_lost_removal_of_expired_queue_is_retried(dies: bool, renewed: bool) -> None:
+    """The current leader retries the removal; a declaration meanwhile creates a new queue."""
     three_nodes = ThreeNodes(shards=8)
     number = next(n for n, s in three_nodes.engines["n2"].shards.items() if n and s.in_service)
     name = next(q for q in map(str, range(1000)) if 1 + shard_of("/", q, 7) == number)
@@ -173,7 +173,8 @@ def test_an_expired_queue_whose_removal_got_lost(dies: bool, renewed: bool) -> N
     three_nodes.on_frame = lambda source, target, frame: frame
     if renewed:
         three_nodes.run(80 if dies else 0)
-        three_nodes.say(p.DeclareQueue(2, name, arguments={"x-expires": 1000}))  # as clients repeat
+        # as a client retries
+        three_nodes.say(p.DeclareQueue(2, name, arguments={"x-expires": 1000}))
         three_nodes.run_until(lambda: bool(answers(three_nodes)))
         three_nodes.say(p.Consume(3, 1, name, 1))
     three_nodes.run(80)
@@ -181,10 +182,10 @@ def test_an_expired_queue_whose_removal_got_lost(dies: bool, renewed: bool) -> N
 
 
 @pytest.mark.parametrize("passive", [False, True])
-def test_a_declaration_while_a_queue_is_being_removed_comes_before_it_or_after(
+def test_declaration_during_queue_removal_is_ordered_with_removal(
     passive: bool,
 ) -> None:
-    """What was answered stays, however late the removal arrives."""
+    """A confirmed declaration survives, however late the removal request arrives."""
     three_nodes = ThreeNodes(shards=8)
     number = next(n for n, s in three_nodes.engines["n2"].shards.items() if n and s.in_service)
     name = next(q for q in map(str, range(1000)) if 1 + shard_of("/", q, 7) == number)
@@ -225,7 +226,7 @@ def test_a_declaration_while_a_queue_is_being_removed_comes_before_it_or_after(
     assert three_nodes.led(number).machine[QueueMachine].tally(second.id).ready == 1
 
 
-def test_a_memory_queue_keeps_time_too() -> None:
+def test_memory_queue_expires_messages() -> None:
     three_nodes = declared({"x-message-ttl": 300}, exclusive=True)
     three_nodes.say(p.Publish(2, "", "q", True, 0, None, CONTENT))
     three_nodes.run(8)

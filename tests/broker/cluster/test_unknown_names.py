@@ -1,4 +1,4 @@
-"""A list of nodes in the settings adds no node to a cluster, and the log says so."""
+"""Tests that `--cluster-nodes` adds no nodes to an existing cluster and logs a warning."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftlog.memory_store import MemoryStore
 from tests.broker.three_nodes import ThreeNodes
 
 
-def test_the_log_says_which_nodes_have_to_be_added() -> None:
+def test_configured_nodes_missing_from_cluster_are_logged() -> None:
     three_nodes = ThreeNodes(nodes=("n1",))
     said = "n1: --cluster-nodes names n2 and n3, but the cluster has no such node"
     three_nodes.run(100)
@@ -25,8 +25,8 @@ def test_the_log_says_which_nodes_have_to_be_added() -> None:
     three_nodes.run_until(lambda: any(line.startswith(said) for line in three_nodes.logs))
 
 
-def test_a_cluster_begins_with_the_nodes_of_its_data_directory() -> None:
-    """The first process may have stopped before shard 0 had a list."""
+def test_cluster_bootstraps_with_nodes_recorded_in_data_directory() -> None:
+    """The first process may have stopped before shard 0 stored the member list."""
     own = Peer("n1", "here", 1)
     charter = founding_charter(Config(cluster_nodes=(own,), peer_port=1))
     moved = Peer("n1", "there", 1)
@@ -45,8 +45,8 @@ def test_a_cluster_begins_with_the_nodes_of_its_data_directory() -> None:
     assert [node.node for node in engine.members().nodes] == ["n1"]
 
 
-def test_a_node_with_data_says_from_its_start_that_the_cluster_exists() -> None:
-    """Otherwise new nodes that start at the same time would found a second one."""
+def test_node_with_data_reports_existing_cluster_from_startup() -> None:
+    """Otherwise, new nodes starting at the same time would bootstrap a second cluster."""
     for nodes in (("n1",), ("n1", "n2", "n3")):
         three_nodes = ThreeNodes(nodes=nodes)
         engine = three_nodes.start("n1")
@@ -54,7 +54,7 @@ def test_a_node_with_data_says_from_its_start_that_the_cluster_exists() -> None:
         assert engine.decides_alone() is (nodes == ("n1",)), "only such a node stops for a rival"
 
 
-def test_a_cluster_exists_when_a_majority_has_begun() -> None:
+def test_cluster_exists_once_majority_has_bootstrapped() -> None:
     own, other = Peer("n1", "here", 1), Peer("n2", "here", 2)
     for nodes in ((own,), (own, other)):
         config = Config(cluster_nodes=nodes, peer_port=1)
@@ -64,6 +64,6 @@ def test_a_cluster_exists_when_a_majority_has_begun() -> None:
 
 
 def exists(engine: Engine, config: Config) -> bool:
-    """What a node says to a first node that asks."""
+    """Return whether the engine reports an existing cluster to a bootstrapping node."""
     charter = founding_charter(config)
     return decode_answer(engine.join_answer(encode_join(JoinAsk("n3", charter)), charter)).exists

@@ -1,4 +1,4 @@
-"""Nodes tell their zones, and the copies of shards follow."""
+"""Tests that replicas are spread across the zones that the nodes report."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ SHARDS = 8
 
 
 def tell(three_nodes: ThreeNodes, **zones: str) -> None:
-    """As if the nodes had been started with these zones."""
+    """Set the zones of the named nodes, as if they had been started with them."""
     for name, zone in zones.items():
         cluster = three_nodes.engines[name]._cluster
         cluster.head = dataclasses.replace(cluster.head, zone=zone)
 
 
 def voters(three_nodes: ThreeNodes) -> list[set[str]]:
-    """The nodes that vote on each shard but shard 0."""
+    """Return the voting nodes of each shard except shard 0."""
     names = {raft_id(name): name for name in three_nodes.engines}
     shards = [shard for engine in three_nodes.engines.values() for shard in engine.shards.values()]
     led = {shard.number: shard for shard in shards if shard.in_service}
@@ -31,7 +31,7 @@ def is_settled(three_nodes: ThreeNodes) -> bool:
     return all(engine.members().settled for engine in three_nodes.engines.values())
 
 
-def test_copies_move_to_different_zones_once_all_members_have_told_theirs() -> None:
+def test_replicas_spread_across_zones_once_all_members_report_one() -> None:
     three_nodes = settled(SHARDS)
     ask(three_nodes, "add", "n4", 4)
     new = start_new(three_nodes, "n4", 4)
@@ -57,7 +57,7 @@ def test_copies_move_to_different_zones_once_all_members_have_told_theirs() -> N
         "n4": "c",
     }
 
-    tell(three_nodes, n1="")  # started without the option: nothing moves
+    tell(three_nodes, n1="")  # Restarting without the option moves nothing.
     three_nodes.run(100)
     assert three_nodes.engines["n1"].members().version == version + 1
     assert ask(three_nodes, "remove", "n4")[0] == OK

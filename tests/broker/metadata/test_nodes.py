@@ -1,4 +1,4 @@
-"""The list of nodes: what each change does, and what may never happen to it."""
+"""Tests for the member list: the effect of each change, and its invariants."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAMES = ("a", "b", "c", "d", "e", "f")
 
 
 class Log:
-    """One machine, one command an entry."""
+    """State machine driver that applies each command as a separate entry."""
 
     def __init__(self) -> None:
         self.machine = ShardMachine(
@@ -50,14 +50,14 @@ def founded() -> Log:
     return log
 
 
-def test_a_list_is_founded_once() -> None:
+def test_member_list_is_initialized_only_once() -> None:
     log = Log()
     assert log.machine[MetadataMachine].members.version == 0
     log.apply(FOUNDERS, ClusterFound((("x", "h", 1),)))
     assert log.shown() == "1/0 a:member b:member c:member"
 
 
-def test_a_node_joins_and_becomes_a_member() -> None:
+def test_joining_node_becomes_member() -> None:
     log = founded()
     log.apply(NodeAdd(1, "d", "hd", 4))
     assert log.shown() == "2/1 a:member b:member c:member d:joining"
@@ -69,7 +69,7 @@ def test_a_node_joins_and_becomes_a_member() -> None:
     assert log.shown() == "3/2 a:member b:member c:member d:member"
 
 
-def test_who_leaves_is_removed_when_all_groups_have_let_go() -> None:
+def test_leaving_node_is_removed_once_all_groups_have_settled() -> None:
     log = founded()
     log.apply(NodeRemove(1, "a"), ClusterSettle(1))
     assert log.shown() == "2/1 a:leaving b:member c:member"
@@ -77,7 +77,7 @@ def test_who_leaves_is_removed_when_all_groups_have_let_go() -> None:
     assert log.shown() == "2/2 a:removed b:member c:member"
 
 
-def test_a_name_is_never_used_again() -> None:
+def test_removed_node_name_is_never_reused() -> None:
     log = founded()
     log.apply(NodeRemove(1, "a"), ClusterSettle(2))
     before = log.shown()
@@ -88,7 +88,7 @@ def test_a_name_is_never_used_again() -> None:
     )
 
 
-def test_a_node_that_joins_may_be_removed_while_the_groups_follow_the_list() -> None:
+def test_joining_node_can_be_removed_during_pending_change() -> None:
     log = founded()
     log.apply(NodeAdd(1, "d", "hd", 4), NodeAdd(2, "e", "he", 5))
     assert log.shown().startswith("2/1"), "one change at a time"
@@ -96,7 +96,7 @@ def test_a_node_that_joins_may_be_removed_while_the_groups_follow_the_list() -> 
     assert log.shown() == "3/1 a:member b:member c:member d:leaving"
 
 
-def test_a_disk_is_fixed_by_the_first_contact_and_an_address_is_not() -> None:
+def test_disk_id_is_fixed_at_first_contact_but_address_can_change() -> None:
     log = founded()
     log.apply(NodeSeen("a", b"first", "ha", 1), NodeSeen("a", b"second", "evil", 6))
     log.apply(NodeSeen("a", b"first", "moved", 7), NodeSeen("a", b"first", "", 0))
@@ -109,7 +109,7 @@ def test_a_disk_is_fixed_by_the_first_contact_and_an_address_is_not() -> None:
     )
 
 
-def test_the_last_member_stays() -> None:
+def test_last_member_cannot_be_removed() -> None:
     log = founded()
     log.apply(NodeRemove(1, "a"), NodeRemove(2, "b"), NodeRemove(3, "c"))
     assert log.shown() == "3/1 a:leaving b:leaving c:member"
@@ -138,10 +138,10 @@ ALLOWED = {
 
 
 @given(st.lists(st.tuples(COMMANDS, st.booleans()), max_size=60))
-def test_replicas_agree_and_nothing_forbidden_happens(
+def test_replicas_agree_and_member_list_invariants_hold(
     steps: list[tuple[AnyCommand, bool]],
 ) -> None:
-    """Half of the commands name the newest version, or hardly anything would happen."""
+    """Half of the commands use the current version; otherwise almost all would be ignored."""
     log, other = founded(), founded()
     for command, newest in steps:
         members = log.machine[MetadataMachine].members

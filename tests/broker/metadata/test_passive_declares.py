@@ -1,4 +1,4 @@
-"""A passive declaration tells what is there, and writes to no log unless it has to."""
+"""Tests that passive and repeated declarations write to the log only when necessary."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
 
 class Looking(ThreeNodes):
-    """Three nodes with queues "q" and "fleeting", which expires when nobody uses it."""
+    """Three-node cluster with the queues "q" and "fleeting"; the latter expires if unused."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -25,7 +25,7 @@ class Looking(ThreeNodes):
         return self.seq
 
     def ask(self, *operations: p.AnyOperation, floor: int) -> list[p.AnyAnswer]:
-        """floor: the lowest seq that is not answered yet."""
+        """Send operations and return the responses; `floor` is the lowest unanswered `seq`."""
         self.told = []
         frame = p.encode_operations(floor, list(operations))
         self._do("n1", lambda engine: engine.client_frame(CLIENT, frame))
@@ -33,7 +33,7 @@ class Looking(ThreeNodes):
         return self.told
 
     def declare(self, name: str, **fields: object) -> object:
-        """What is answered, when all before it was."""
+        """Declare a queue with no other operation pending; return the reply or error code."""
         seq = self.next()
         (answer,) = self.ask(p.DeclareQueue(seq, name, **fields), floor=seq)  # type: ignore[arg-type]
         return answer.code if isinstance(answer, p.RefusedAnswer) else answer.value  # type: ignore[union-attr]
@@ -47,7 +47,7 @@ class Looking(ThreeNodes):
         return p.Publish(self.next(), "", "q", False, 0, None, b"body")
 
     def written(self) -> int:
-        """Entries in the logs of all shards."""
+        """Return the total number of applied entries across all shards."""
         return sum(self.led(shard).applied for shard in self.engines["n1"].shards)
 
 
@@ -56,8 +56,8 @@ def cluster() -> Looking:
     return Looking()
 
 
-def test_a_queue_of_rabbitmq_may_say_that_it_has_no_limit(cluster: Looking) -> None:
-    """Also if the client is of an earlier version, or in another language."""
+def test_rabbitmq_style_unlimited_arguments_equal_no_arguments(cluster: Looking) -> None:
+    """The broker normalizes them because older or third-party clients do not."""
     unlimited = {"x-delivery-limit": -1, "x-max-priority": 0}
     assert cluster.declare("new", arguments=unlimited) == ["new", 0, 0]
     for same in (unlimited, None, {}):
@@ -65,7 +65,7 @@ def test_a_queue_of_rabbitmq_may_say_that_it_has_no_limit(cluster: Looking) -> N
     assert cluster.declare("new", arguments={"x-delivery-limit": 3}) == Code.PRECONDITION_FAILED
 
 
-def test_nothing_is_written_for_who_only_asks(cluster: Looking) -> None:
+def test_passive_declaration_writes_no_entry(cluster: Looking) -> None:
     for _ in range(3):
         cluster.ask(cluster.publish(), floor=cluster.seq)
     before = cluster.written()
@@ -77,7 +77,7 @@ def test_nothing_is_written_for_who_only_asks(cluster: Looking) -> None:
     assert cluster.written() == before
 
 
-def test_to_declare_what_is_there_writes_nothing(cluster: Looking) -> None:
+def test_identical_redeclaration_writes_no_entry(cluster: Looking) -> None:
     def declare(kind: str = "direct") -> list[p.AnyAnswer]:
         answers = []
         for operation in (
@@ -98,8 +98,8 @@ def test_to_declare_what_is_there_writes_nothing(cluster: Looking) -> None:
     assert isinstance(refused, p.RefusedAnswer) and refused.code == Code.PRECONDITION_FAILED
 
 
-def test_what_is_declared_again_and_then_removed_stays_away(cluster: Looking) -> None:
-    """The client does not wait for the first answer."""
+def test_repeated_declaration_does_not_undo_later_removal(cluster: Looking) -> None:
+    """The client sends the removal without waiting for the response to the declaration."""
 
     def ask(*operations: p.AnyOperation) -> list[p.AnyAnswer]:
         return cluster.ask(*operations, floor=operations[0].seq)  # type: ignore[union-attr]
@@ -120,24 +120,24 @@ def test_what_is_declared_again_and_then_removed_stays_away(cluster: Looking) ->
     declare = p.DeclareExchange(cluster.next(), "ex", "direct")
     ask(declare)
     cluster.ask(p.DeleteExchange(cluster.next(), "ex"), floor=declare.seq)
-    ask(declare)  # by a client that has lost the first answer
+    ask(declare)  # resent by a client that lost the first response
     assert "ex" not in listed("exchanges")
 
 
-def test_what_the_session_has_under_way_is_counted(cluster: Looking) -> None:
+def test_passive_declaration_counts_pending_publishes_of_session(cluster: Looking) -> None:
     published = cluster.publish()
     look = p.DeclareQueue(cluster.next(), "q", passive=True)
     answers = cluster.ask(published, look, floor=published.seq)
     assert ["q", 1, 0] in [a.value for a in answers if isinstance(a, p.Replied)]
 
 
-def test_to_ask_for_a_queue_that_expires_is_a_use_of_it(cluster: Looking) -> None:
+def test_passive_declaration_of_expiring_queue_counts_as_use(cluster: Looking) -> None:
     before = cluster.written()
     assert cluster.declare("fleeting", passive=True) == ["fleeting", 0, 0]
     assert cluster.written() > before
 
 
-def test_a_policy_lets_no_queue_expire_that_was_just_declared_again(cluster: Looking) -> None:
+def test_new_expiry_policy_does_not_expire_recently_redeclared_queue(cluster: Looking) -> None:
     cluster.run(61_000 // cluster.configs["n1"].tick_ms)
     assert cluster.declare("q") == ["q", 0, 0]
     policy = p.SetPolicy(cluster.next(), "idle", "^q$", "queues", 0, {"expires": 30_000})
@@ -146,8 +146,8 @@ def test_a_policy_lets_no_queue_expire_that_was_just_declared_again(cluster: Loo
     assert cluster.declare("q", passive=True) == ["q", 0, 0]
 
 
-def test_a_leader_that_does_not_know_the_question_is_asked_by_a_command(cluster: Looking) -> None:
-    """One of an earlier version, during an upgrade."""
+def test_count_falls_back_to_command_if_leader_lacks_query(cluster: Looking) -> None:
+    """This happens during an upgrade, when the leader runs an earlier version."""
     for engine in cluster.engines.values():
         del engine._clients.questions._kinds[COUNT]
     assert cluster.declare("q", passive=True) == ["q", 0, 0]

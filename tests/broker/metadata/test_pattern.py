@@ -1,4 +1,4 @@
-"""Patterns of policies, against Python's own expressions where the two mean the same."""
+"""Tests for policy patterns, compared with `re` where the syntax has the same meaning."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from tests.support.traced import events_of
         ("^ab|^cd", ["abx", "cd"], ["xab", "c"]),
     ],
 )
-def test_what_patterns_match(text: str, matching: list[str], others: list[str]) -> None:
+def test_pattern_matches_expected_names(text: str, matching: list[str], others: list[str]) -> None:
     pattern = Pattern(text)
     assert [name for name in matching if not pattern.matches(name)] == []
     assert [name for name in others if pattern.matches(name)] == []
@@ -76,7 +76,7 @@ def test_what_patterns_match(text: str, matching: list[str], others: list[str]) 
         ("ü" * 128, "has 256 bytes"),
     ],
 )
-def test_what_is_no_pattern_is_explained(text: str, because: str) -> None:
+def test_invalid_pattern_is_rejected_with_reason(text: str, because: str) -> None:
     with pytest.raises(PatternFault) as raised:
         Pattern(text)
     assert because in str(raised.value)
@@ -85,8 +85,8 @@ def test_what_is_no_pattern_is_explained(text: str, because: str) -> None:
 @pytest.mark.parametrize(
     "text", ["^" + ".*" * 126 + "$", "^" + "(a*)*" * 50 + "$", "^" + "(a|a?)+" * 36 + "$"]
 )
-def test_no_pattern_takes_long(text: str) -> None:
-    """Python's own expressions would take longer than anybody waits for some of these."""
+def test_pathological_patterns_match_in_bounded_time(text: str) -> None:
+    """Some of these patterns cause catastrophic backtracking in `re`."""
     pattern = Pattern(text)
     assert pattern.matches("a" * 254 + "b") == text.startswith("^.")
     lines = events_of(lambda: Pattern(text).matches("a" * 254 + "b"))["line"]
@@ -113,7 +113,7 @@ def pieces() -> st.SearchStrategy[str]:
     st.lists(st.tuples(st.booleans(), pieces(), st.booleans()), min_size=1, max_size=3),
     st.lists(st.text("abc.d", max_size=8), min_size=1, max_size=8),
 )
-def test_patterns_mean_what_they_mean_in_python(
+def test_patterns_agree_with_python_re(
     alternatives: list[tuple[bool, str, bool]], names: list[str]
 ) -> None:
     text = "|".join(f"{'^' * start}{piece}{'$' * end}" for start, piece, end in alternatives)

@@ -1,4 +1,4 @@
-"""Detection of policy settings that have no effect."""
+"""Tests for detecting policy settings that have no effect."""
 
 from __future__ import annotations
 
@@ -119,5 +119,5 @@ def test_argument_conflict_agrees_with_effective_settings(name: str) -> None:
         ("", ""),
     ],
 )
-def test_pattern_example_is_a_shortest_match(pattern: str, example: str) -> None:
+def test_pattern_example_is_shortest_match(pattern: str, example: str) -> None:
     assert Pattern(pattern).example() == example

@@ -1,4 +1,4 @@
-"""Headers, bindings between exchanges, alternates and policies: where a message goes."""
+"""Tests for routing by headers, exchange bindings, alternate exchanges and policies."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def unset(client: Client, name: str) -> Any:
 
 
 def routed(client: Client, exchange: str, key: str = "", **headers: Any) -> list[str] | None:
-    """Names of queues."""
+    """Return the names of the destination queues, or None if the exchange does not exist."""
     topology = client.machine[MetadataMachine].topology
     targets = topology.route(client.vhost, exchange, key, lambda: headers)
     if targets is None:
@@ -83,7 +83,7 @@ def governed(client: Client, queue: str) -> tuple[str, QueueSettings]:
     ],
 )
 @pytest.mark.parametrize("exchange", ["amq.headers", "amq.match", "mine"])
-def test_what_a_binding_of_a_headers_exchange_asks_for(
+def test_headers_binding_matches_expected_headers(
     client: Client,
     exchange: str,
     binding: dict[str, Any],
@@ -100,7 +100,7 @@ def test_what_a_binding_of_a_headers_exchange_asks_for(
 
 
 @pytest.mark.parametrize("match", ["some", "", 1, None, True])
-def test_a_wrong_x_match_is_refused(client: Client, match: Any) -> None:
+def test_invalid_x_match_is_rejected(client: Client, match: Any) -> None:
     client.queue("q")
     client.exchange("e", "headers")
     (refusal,) = client.apply(c.Bind(*client.head(), "q", "e", "", {"x-match": match, "a": 1}))
@@ -110,7 +110,7 @@ def test_a_wrong_x_match_is_refused(client: Client, match: Any) -> None:
     assert client.bind("q", "amq.direct", "k", **{"x-match": match}) is None, "means nothing there"
 
 
-def test_bindings_by_headers_are_told_apart_by_their_arguments(client: Client) -> None:
+def test_headers_bindings_are_distinguished_by_arguments(client: Client) -> None:
     client.queue("q")
     client.exchange("e", "headers", auto_delete=True)
     client.bind("q", "e", "", a=1)
@@ -121,7 +121,7 @@ def test_bindings_by_headers_are_told_apart_by_their_arguments(client: Client) -
     assert routed(client, "e", a=2) is None
 
 
-def test_headers_are_not_read_where_nothing_asks_for_them(client: Client) -> None:
+def test_headers_are_read_only_when_binding_needs_them(client: Client) -> None:
     client.queue("q")
     client.bind("q", "amq.topic", "a.#")
     link(client, "amq.headers", "amq.topic", "b.#")
@@ -138,10 +138,10 @@ def test_headers_are_not_read_where_nothing_asks_for_them(client: Client) -> Non
         route("/", "amq.topic", "b.c", unread)
 
 
-# --- exchanges bound to exchanges ---------------------------------------------------------
+# --- exchange-to-exchange bindings --------------------------------------------------------
 
 
-def test_exchanges_lead_on_by_key_and_headers(client: Client) -> None:
+def test_exchange_bindings_route_by_key_and_headers(client: Client) -> None:
     for name in ("p", "q", "r"):
         client.queue(name)
     client.exchange("t", "topic")
@@ -158,7 +158,7 @@ def test_exchanges_lead_on_by_key_and_headers(client: Client) -> None:
     assert routed(client, "amq.direct", "a.b", kind=1) == ["p"]
 
 
-def test_cycles_end_and_each_queue_gets_it_once(client: Client) -> None:
+def test_binding_cycle_terminates_and_routes_to_each_queue_once(client: Client) -> None:
     client.queue("q")
     for name in ("a", "b", "c"):
         client.exchange(name, "fanout")
@@ -171,7 +171,7 @@ def test_cycles_end_and_each_queue_gets_it_once(client: Client) -> None:
         assert routed(client, name, "k") == ["q"]
 
 
-def test_missing_and_default_ends_are_refused(client: Client) -> None:
+def test_binding_missing_or_default_exchange_is_rejected(client: Client) -> None:
     assert link(client, "nix", "amq.direct") == Code.NOT_FOUND
     assert link(client, "amq.direct", "nix") == Code.NOT_FOUND
     assert link(client, "", "amq.direct") == Code.ACCESS_REFUSED
@@ -183,7 +183,7 @@ def test_missing_and_default_ends_are_refused(client: Client) -> None:
     assert client.machine[MetadataMachine].topology.vhosts() == [], "none of this declared anything"
 
 
-def test_predeclared_exchanges_can_be_bound_where_nothing_else_is(client: Client) -> None:
+def test_predeclared_exchanges_can_be_bound_in_empty_vhost(client: Client) -> None:
     assert link(client, "amq.topic", "amq.direct", "k") is None
     assert client.machine[MetadataMachine].topology.vhosts() == ["/"]
     restored = shard0()
@@ -193,7 +193,7 @@ def test_predeclared_exchanges_can_be_bound_where_nothing_else_is(client: Client
     assert client.machine[MetadataMachine].topology.vhosts() == []
 
 
-def test_deleting_either_end_removes_the_binding(client: Client) -> None:
+def test_deleting_source_or_destination_removes_binding(client: Client) -> None:
     client.queue("q")
     for name in ("a", "b"):
         client.exchange(name, "fanout")
@@ -215,9 +215,9 @@ def test_deleting_either_end_removes_the_binding(client: Client) -> None:
     assert routed(client, "a") == [] and routed(client, "b") == ["q"]
 
 
-def test_auto_delete_exchanges_go_one_after_the_other(client: Client) -> None:
+def test_auto_delete_cascades_through_long_exchange_chain(client: Client) -> None:
     client.queue("q")
-    count = 1500  # more than Python's stack is deep
+    count = 1500  # exceeds Python's recursion limit
     for number in range(count):
         client.exchange(f"e{number}", "fanout", auto_delete=True)
     client.exchange("stays", "fanout", auto_delete=True)
@@ -233,7 +233,7 @@ def test_auto_delete_exchanges_go_one_after_the_other(client: Client) -> None:
     assert len(client.machine[MetadataMachine].topology.exchanges("/")) == 6
 
 
-def test_bindings_of_exchanges_count(client: Client) -> None:
+def test_exchange_bindings_count_toward_binding_limit(client: Client) -> None:
     client = Client(shard0(bindings_max=2, exchanges_max=2))
     client.exchange("a", "fanout", auto_delete=True)
     client.exchange("b", "fanout", auto_delete=True)
@@ -249,14 +249,14 @@ def test_bindings_of_exchanges_count(client: Client) -> None:
     assert link(client, "a", "b") is None
 
 
-# --- alternates ---------------------------------------------------------------------------
+# --- alternate exchanges ------------------------------------------------------------------
 
 
 def alternate(client: Client, name: str, to: Any, kind: str = "direct", **named: Any) -> Any:
     return client.exchange(name, kind, arguments={"alternate-exchange": to}, **named)
 
 
-def test_what_nothing_matched_goes_to_the_alternate(client: Client) -> None:
+def test_unmatched_message_goes_to_alternate_exchange(client: Client) -> None:
     for name in ("q", "lost", "k"):
         client.queue(name)
     alternate(client, "e", "f")
@@ -270,7 +270,7 @@ def test_what_nothing_matched_goes_to_the_alternate(client: Client) -> None:
     assert routed(client, "d", "k") == ["k"], "the default exchange"
 
 
-def test_alternates_are_followed_behind_bindings_and_in_chains(client: Client) -> None:
+def test_alternate_exchanges_apply_after_bindings_and_in_chains(client: Client) -> None:
     for name in ("q", "lost"):
         client.queue(name)
     client.exchange("first", "fanout")
@@ -285,7 +285,7 @@ def test_alternates_are_followed_behind_bindings_and_in_chains(client: Client) -
     assert routed(client, "first", "k") == ["q"]
 
 
-def test_alternates_in_a_circle_end(client: Client) -> None:
+def test_alternate_exchange_cycle_terminates(client: Client) -> None:
     client.queue("q")
     alternate(client, "a", "b")
     alternate(client, "b", "a")
@@ -295,7 +295,7 @@ def test_alternates_in_a_circle_end(client: Client) -> None:
     assert routed(client, "b", "k") == ["q"]
 
 
-def test_an_exchange_that_is_declared_anew_has_no_alternate_of_before(client: Client) -> None:
+def test_recreated_exchange_does_not_inherit_alternate(client: Client) -> None:
     client.queue("k")
     alternate(client, "e", "")
     assert routed(client, "e", "k") == ["k"]
@@ -304,7 +304,7 @@ def test_an_exchange_that_is_declared_anew_has_no_alternate_of_before(client: Cl
     assert routed(client, "e", "k") == []
 
 
-def test_a_wrong_alternate_is_refused(client: Client) -> None:
+def test_invalid_alternate_exchange_is_rejected(client: Client) -> None:
     for wrong in (1, None, ["e"], b"e"):
         (refusal,) = client.apply(
             c.ExchangeDeclare(
@@ -329,7 +329,7 @@ def test_a_wrong_alternate_is_refused(client: Client) -> None:
 # --- arguments ----------------------------------------------------------------------------
 
 
-def test_a_queue_with_wrong_arguments_is_not_declared(client: Client) -> None:
+def test_queue_with_invalid_arguments_is_not_declared(client: Client) -> None:
     (refusal,) = client.apply(c.QueueDeclare(*client.head(), "q", 0, False, {"x-message-ttl": -1}))
     assert isinstance(refusal, e.Refuse) and refusal.code == Code.PRECONDITION_FAILED
     assert refusal.text == "queue 'q': argument 'x-message-ttl' must be at least 0, not -1"
@@ -341,7 +341,7 @@ def test_a_queue_with_wrong_arguments_is_not_declared(client: Client) -> None:
     }
 
 
-def test_equal_numbers_and_other_orders_are_the_same_declaration(client: Client) -> None:
+def test_argument_comparison_ignores_numeric_type_and_key_order(client: Client) -> None:
     first = client.queue("q", **{"x-a": 1, "x-b": {"c": 2, "d": [3, 4.5]}})
     assert client.queue("q", **{"x-b": {"d": [3.0, 4.5], "c": 2.0}, "x-a": 1.0}) == first
     for other in (
@@ -357,7 +357,7 @@ def test_equal_numbers_and_other_orders_are_the_same_declaration(client: Client)
 # --- policies -----------------------------------------------------------------------------
 
 
-def test_of_the_policies_that_match_one_applies(client: Client) -> None:
+def test_only_highest_priority_matching_policy_applies(client: Client) -> None:
     client.queue("q")
     assert governed(client, "q") == ("", QueueSettings())
     assert policy(client, "b", {"max-length": 1}) is None
@@ -379,7 +379,7 @@ def test_of_the_policies_that_match_one_applies(client: Client) -> None:
     assert governed(client, "q") == ("", QueueSettings())
 
 
-def test_a_queue_that_is_declared_anew_has_nothing_of_the_one_before(client: Client) -> None:
+def test_recreated_queue_does_not_inherit_settings(client: Client) -> None:
     uid = client.queue("q", **{"x-max-length": 1})[0]
     assert governed(client, "q")[1] == QueueSettings(length_max=1)
     client.answer(c.QueueRemove(*client.head(), uid))
@@ -387,7 +387,7 @@ def test_a_queue_that_is_declared_anew_has_nothing_of_the_one_before(client: Cli
     assert governed(client, "q")[1] == QueueSettings(expires_ms=1)
 
 
-def test_policies_are_of_one_virtual_host(client: Client) -> None:
+def test_policies_are_scoped_to_virtual_host(client: Client) -> None:
     other = Client(client.machine, "other")
     client.queue("q")
     policy(other, "p", {"max-length": 1})
@@ -398,7 +398,7 @@ def test_policies_are_of_one_virtual_host(client: Client) -> None:
     assert client.machine[MetadataMachine].topology.vhosts() == ["/"]
 
 
-def test_a_policy_gives_exchanges_an_alternate(client: Client) -> None:
+def test_policy_sets_alternate_exchange(client: Client) -> None:
     for name in ("lost", "mine"):
         client.queue(name)
     client.exchange("e")
@@ -419,7 +419,7 @@ def test_a_policy_gives_exchanges_an_alternate(client: Client) -> None:
     assert routed(client, "e", "k") == []
 
 
-def test_the_entry_that_changed_a_policy_is_known(client: Client) -> None:
+def test_index_of_last_policy_change_is_tracked(client: Client) -> None:
     topology = client.machine[MetadataMachine].topology
     client.queue("q")
     assert topology.policies_index == 0
@@ -437,7 +437,7 @@ def test_the_entry_that_changed_a_policy_is_known(client: Client) -> None:
     assert topology.policies_index == client.machine.applied
 
 
-def test_there_are_only_so_many_policies() -> None:
+def test_policy_count_is_limited() -> None:
     client = Client(shard0(policies_max=2))
     for name in ("a", "b", "a"):
         assert policy(client, name, {"max-length": len(name)}) is None
@@ -446,7 +446,7 @@ def test_there_are_only_so_many_policies() -> None:
     assert policy(client, "c", {"max-length": 5}) is None
 
 
-# --- against a second implementation ------------------------------------------------------
+# --- comparison with a reference model ----------------------------------------------------
 
 QUEUES = ["p", "q", "r"]
 SOURCES = ["amq.direct", "amq.fanout", "amq.topic", "amq.match", "e", "f", "g"]
@@ -482,7 +482,7 @@ STEPS = st.one_of(
 
 
 class Naive:
-    """A list of bindings, searched anew for each message."""
+    """Reference router that scans a flat list of bindings for each message."""
 
     def __init__(self) -> None:
         self.kinds = {
@@ -563,7 +563,7 @@ class Naive:
         max_size=3,
     ),
 )
-def test_routes_are_those_of_a_search_of_all_bindings(
+def test_routing_matches_reference_model(
     steps: list[tuple[Any, ...]], sent: list[tuple[str, dict[str, Any]]]
 ) -> None:
     client, naive = Client(shard0()), Naive()
@@ -613,4 +613,4 @@ def test_routes_are_those_of_a_search_of_all_bindings(
         topology = client.machine[MetadataMachine].topology
         assert topology._binding_count == len(naive.bindings)
         declared = sum(each.declared for each in topology._vhosts.values())
-        assert declared == len(naive.kinds) - 4  # those that are predeclared
+        assert declared == len(naive.kinds) - 4  # minus the predeclared exchanges

@@ -12,7 +12,7 @@ from broker.wire.commands import command_id
 
 
 class Shard0:
-    """A machine of shard 0, and the index of its next entry."""
+    """State machine of shard 0 that applies each call as the next entry."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.machine = ShardMachine(
@@ -38,7 +38,7 @@ def refused(effect: e.Effect) -> tuple[int, int]:
     return effect.session, effect.code
 
 
-def test_a_session_opens_once_however_often_it_is_asked() -> None:
+def test_opening_session_is_idempotent() -> None:
     shard = Shard0()
     moved = e.SessionMoved(command_id(1, 0), "n1", 1, 7, 1, b"t")
     assert shard.apply(opening(b"t"), opening(b"t"), now_ms=50) == [moved, moved]
@@ -48,7 +48,7 @@ def test_a_session_opens_once_however_often_it_is_asked() -> None:
     assert len(shard.machine[MetadataMachine].registry) == 1
 
 
-def test_an_opening_said_again_elsewhere_moves_a_session_that_was_never_welcomed() -> None:
+def test_open_repeated_on_another_node_moves_unconfirmed_session() -> None:
     shard = Shard0()
     session = shard.open()
     (effect,) = shard.apply(c.SessionOpen("n2", 1, 9, b"t", "/", "guest", 5000, {}))
@@ -56,7 +56,7 @@ def test_an_opening_said_again_elsewhere_moves_a_session_that_was_never_welcomed
     assert (effect.session, effect.node, effect.link, effect.epoch) == (session, "n2", 9, 2)
 
 
-def test_an_opening_that_comes_late_takes_nothing_from_the_session() -> None:
+def test_late_open_is_rejected_after_resume() -> None:
     shard = Shard0()
     session = shard.open()
     shard.apply(c.SessionResume(session, b"t", "n2", 1, 9))
@@ -64,7 +64,7 @@ def test_an_opening_that_comes_late_takes_nothing_from_the_session() -> None:
     assert refused(effect) == (0, Code.SESSION_EXPIRED)
 
 
-def test_too_many_sessions() -> None:
+def test_session_count_is_limited() -> None:
     shard = Shard0(Limits(sessions_max=1))
     first = shard.open(b"a")
     (effect,) = shard.apply(opening(b"b"))
@@ -74,7 +74,7 @@ def test_too_many_sessions() -> None:
     assert isinstance(effect, e.SessionMoved)
 
 
-def test_resume_needs_the_token_and_moves_the_epoch() -> None:
+def test_resume_requires_token_and_increments_epoch() -> None:
     shard = Shard0()
     session = shard.open()
     resume = c.SessionResume(session, b"t", "n2", 3, 9)
@@ -87,7 +87,7 @@ def test_resume_needs_the_token_and_moves_the_epoch() -> None:
         assert refused(effect) == (wrong.session, Code.SESSION_EXPIRED)
 
 
-def test_an_expiry_from_before_a_resume_is_void() -> None:
+def test_expiry_from_epoch_before_resume_is_ignored() -> None:
     shard = Shard0()
     session = shard.open()
     shard.apply(c.SessionResume(session, b"t", "n2", 1, 9))
@@ -97,7 +97,7 @@ def test_an_expiry_from_before_a_resume_is_void() -> None:
     assert shard.apply(c.SessionClose(session, 0, "bye")) == []
 
 
-def test_exclusive_queues_go_with_their_session() -> None:
+def test_exclusive_queues_are_deleted_with_their_session() -> None:
     shard = Shard0()
     session, other = shard.open(b"a"), shard.open(b"b")
     shard.apply(
@@ -122,7 +122,7 @@ def test_exclusive_queues_go_with_their_session() -> None:
     assert other in shard.machine[MetadataMachine].registry
 
 
-def test_operations_of_a_session_that_is_over_are_refused() -> None:
+def test_operations_of_closed_session_are_rejected() -> None:
     shard = Shard0()
     session = shard.open()
     declare = c.QueueDeclare(session, 1, 1, "q", 0, False, None)
@@ -133,7 +133,7 @@ def test_operations_of_a_session_that_is_over_are_refused() -> None:
     assert list(shard.machine.sessions) == []
 
 
-def test_time_never_goes_back() -> None:
+def test_shard_time_is_monotonic() -> None:
     shard = Shard0()
     shard.apply(c.Tick(), now_ms=90)
     session = shard.apply(opening(b"t"), now_ms=40) and command_id(shard.index, 0)
@@ -141,11 +141,11 @@ def test_time_never_goes_back() -> None:
     assert record is not None and record.opened_ms == 90
 
 
-def test_the_sessions_at_a_node_follow_each_move_and_each_checkpoint() -> None:
+def test_sessions_by_node_index_tracks_moves_and_survives_restore() -> None:
     shard = Shard0()
     first, second, third = (shard.open(token) for token in (b"a", b"b", b"c"))
     shard.apply(c.SessionResume(second, b"b", "n2", 1, 9))
-    shard.apply(c.SessionResume(first, b"a", "n1", 1, 8))  # with another link, at the same node
+    shard.apply(c.SessionResume(first, b"a", "n1", 1, 8))  # same node, different link
     shard.apply(c.SessionClose(third, 0, "bye"))
     registry = shard.machine[MetadataMachine].registry
     for _ in range(2):

@@ -9,7 +9,7 @@ from tests.support.traced import events_of
 
 
 def by_definition(pattern: Words, key: Words) -> bool:
-    """All ways of filling in the wildcards, one after the other."""
+    """Match `key` against `pattern` by trying every expansion of the wildcards."""
     if not pattern:
         return not key
     first, rest = pattern[0], pattern[1:]
@@ -22,7 +22,9 @@ def by_definition(pattern: Words, key: Words) -> bool:
     st.lists(st.sampled_from(["a", "b", "", "*", "#"]), max_size=6),
     st.lists(st.sampled_from(["a", "b", "", "*"]), max_size=7),
 )
-def test_matches_by_definition(pattern: list[str], key: list[str]) -> None:
+def test_topic_matching_agrees_with_reference_implementation(
+    pattern: list[str], key: list[str]
+) -> None:
     assert matches(tuple(pattern), tuple(key)) == by_definition(tuple(pattern), tuple(key))
 
 
@@ -44,11 +46,11 @@ def test_matches_by_definition(pattern: list[str], key: list[str]) -> None:
         ("a.*.b", "a..b", True),
     ],
 )
-def test_examples(pattern: str, key: str, expected: bool) -> None:
+def test_topic_patterns_match_expected_keys(pattern: str, key: str, expected: bool) -> None:
     assert matches(words_of(pattern), words_of(key)) is expected
 
 
-def test_many_wildcards_stay_cheap() -> None:
+def test_matching_cost_is_bounded_with_many_wildcards() -> None:
     pattern, key = words_of("#.a." * 60 + "#.z"), words_of(".".join("a" * 120))
     assert not matches(pattern, key)
     assert events_of(lambda: matches(pattern, key))["line"] < 10 * len(pattern) * len(key)

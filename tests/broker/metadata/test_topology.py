@@ -24,7 +24,7 @@ def place(vhost: str, name: str) -> int:
 
 
 class Client:
-    """A session on shard 0, with its sequence; several may share a machine."""
+    """Session on shard 0 with its own sequence numbers; several can share a state machine."""
 
     def __init__(self, machine: ShardMachine, vhost: str = "/") -> None:
         self.machine = machine
@@ -44,7 +44,7 @@ class Client:
         return self.machine.apply(self.machine.applied + 1, 0, [command])
 
     def answer(self, command: c.AnyCommand) -> Any:
-        """None when confirmed, a code when refused, or the reply's value."""
+        """Apply `command`; return None if confirmed, the code if rejected, or the reply."""
         for effect in self.apply(command):
             match effect:
                 case e.Confirm():
@@ -74,7 +74,7 @@ class Client:
         return self.answer(c.ExchangeDelete(*self.head(), name, if_unused))
 
     def route(self, exchange: str, key: str) -> list[str] | None:
-        """Names of queues."""
+        """Return the names of the destination queues, or None if the exchange does not exist."""
         topology = self.machine[MetadataMachine].topology
         targets = topology.route(self.vhost, exchange, key)
         if targets is None:
@@ -94,7 +94,7 @@ def client() -> Client:
     return Client(shard0())
 
 
-def test_the_default_exchange_routes_by_queue_name(client: Client) -> None:
+def test_default_exchange_routes_by_queue_name(client: Client) -> None:
     assert client.route("", "q") == []
     client.queue("q")
     assert client.route("", "q") == ["q"]
@@ -109,7 +109,7 @@ def test_the_default_exchange_routes_by_queue_name(client: Client) -> None:
     assert client.exchange("", passive=True) is None
 
 
-def test_a_queue_is_declared_once_and_described(client: Client) -> None:
+def test_queue_declaration_is_idempotent_and_returns_description(client: Client) -> None:
     first = client.queue("q", c.QueueFlag.DURABLE, **{"x-max-priority": 9})
     assert first[1:] == ("/", "q", 1, {"x-max-priority": 9}, place("/", "q"), 0)
     assert client.queue("q", c.QueueFlag.DURABLE, **{"x-max-priority": 9}) == first
@@ -120,21 +120,21 @@ def test_a_queue_is_declared_once_and_described(client: Client) -> None:
     ("flags", "arguments"),
     [(0, {"a": 1}), (1 | 4, {"a": 1}), (1 | 2, {"a": 1}), (1, {}), (1, {"a": 2}), (1, {"b": 1})],
 )
-def test_a_queue_is_not_declared_otherwise(
+def test_queue_redeclaration_with_different_properties_is_rejected(
     client: Client, flags: int, arguments: dict[str, Any]
 ) -> None:
     client.queue("q", 1, a=1)
     assert client.queue("q", flags, **arguments) == Code.PRECONDITION_FAILED
 
 
-def test_refusals_say_what_differs(client: Client) -> None:
+def test_redeclaration_error_names_differing_property(client: Client) -> None:
     client.queue("q", 1)
     (refusal,) = client.apply(c.QueueDeclare(*client.head(), "q", 0, False, None))
     assert isinstance(refusal, e.Refuse)
     assert refusal.text == "queue 'q' exists with durable True, and False was asked for"
 
 
-def test_what_is_missing_or_wrong_is_refused(client: Client) -> None:
+def test_missing_or_invalid_names_are_rejected(client: Client) -> None:
     client.queue("q")
     assert client.queue("nix", passive=True) == Code.NOT_FOUND
     assert client.queue("") == Code.INVALID_ARGUMENT
@@ -165,13 +165,15 @@ def test_what_is_missing_or_wrong_is_refused(client: Client) -> None:
         {"arguments": {"a": 1}},
     ],
 )
-def test_an_exchange_is_not_declared_otherwise(client: Client, other: dict[str, Any]) -> None:
+def test_exchange_redeclaration_with_different_properties_is_rejected(
+    client: Client, other: dict[str, Any]
+) -> None:
     assert client.exchange("e") is None
     assert client.exchange("e", arguments={}) is None
     assert client.exchange("e", **other) == Code.PRECONDITION_FAILED
 
 
-def test_exclusive_queues_are_locked_for_others(client: Client) -> None:
+def test_exclusive_queue_is_locked_for_other_sessions(client: Client) -> None:
     other = Client(client.machine)
     mine = client.queue("mine", c.QueueFlag.EXCLUSIVE)
     assert client.queue("mine", c.QueueFlag.EXCLUSIVE) == mine
@@ -186,7 +188,7 @@ def test_exclusive_queues_are_locked_for_others(client: Client) -> None:
     assert client.answer(c.QueueRemove(*client.head(), mine[0])) is None
 
 
-def test_virtual_hosts_are_apart(client: Client) -> None:
+def test_virtual_hosts_are_isolated(client: Client) -> None:
     other = Client(client.machine, "other")
     client.queue("q")
     client.exchange("e")
@@ -197,7 +199,7 @@ def test_virtual_hosts_are_apart(client: Client) -> None:
     assert client.machine[MetadataMachine].topology.vhosts() == ["/", "other"]
 
 
-def test_removing_a_queue_removes_its_bindings(client: Client) -> None:
+def test_removing_queue_removes_its_bindings(client: Client) -> None:
     uid = client.queue("q", a=1)[0]
     client.exchange("e", "topic", auto_delete=True)
     client.bind("q", "e", "a.#")
@@ -217,7 +219,7 @@ def test_removing_a_queue_removes_its_bindings(client: Client) -> None:
     assert client.route("amq.direct", "k") == []
 
 
-def test_an_auto_delete_exchange_goes_with_its_last_binding_only(client: Client) -> None:
+def test_auto_delete_exchange_is_deleted_only_with_its_last_binding(client: Client) -> None:
     client.queue("q")
     client.exchange("e", auto_delete=True)
     client.bind("q", "e", "k")
@@ -228,7 +230,7 @@ def test_an_auto_delete_exchange_goes_with_its_last_binding_only(client: Client)
     assert client.route("e", "k") is None
 
 
-def test_deleting_an_exchange(client: Client) -> None:
+def test_deleting_exchange_honors_if_unused_and_removes_bindings(client: Client) -> None:
     uid = client.queue("q")[0]
     client.exchange("e")
     client.bind("q", "e", "k")
@@ -241,14 +243,14 @@ def test_deleting_an_exchange(client: Client) -> None:
     assert client.answer(c.QueueRemove(*client.head(), uid)) is None
 
 
-def test_a_topic_binding_that_is_gone_matches_no_more(client: Client) -> None:
+def test_removed_topic_binding_no_longer_matches(client: Client) -> None:
     client.queue("q")
     client.bind("q", "amq.topic", "a.#")
     client.unbind("q", "amq.topic", "a.#")
     assert client.route("amq.topic", "a.b") == []
 
 
-def test_a_virtual_host_goes_with_what_is_declared_in_it(client: Client) -> None:
+def test_virtual_host_is_removed_with_its_last_resource(client: Client) -> None:
     uid = client.queue("q")[0]
     client.exchange("e")
     client.answer(c.QueueRemove(*client.head(), uid))
@@ -260,8 +262,8 @@ def test_a_virtual_host_goes_with_what_is_declared_in_it(client: Client) -> None
     assert client.machine[MetadataMachine].topology.vhosts() == []
 
 
-def test_restoring_in_place_leaves_nothing_behind() -> None:
-    """As a replica does that has fallen behind; routers keep looking at the same topology."""
+def test_restore_in_place_discards_previous_state() -> None:
+    """A lagging replica restores in place, because routers keep a reference to the topology."""
     old, new = Client(shard0(exchanges_max=1)), Client(shard0(exchanges_max=1))
     old.queue("gone")
     old.exchange("gone")
@@ -277,7 +279,7 @@ def test_restoring_in_place_leaves_nothing_behind() -> None:
     assert new.exchange("e") is None, "the one that is gone does not count"
 
 
-def test_limits() -> None:
+def test_queue_exchange_and_binding_counts_are_limited() -> None:
     client = Client(shard0(queues_max=1, exchanges_max=1, bindings_max=1))
     uid = client.queue("q")[0]
     assert client.queue("r") == Code.RESOURCE_EXHAUSTED
@@ -295,7 +297,7 @@ def test_limits() -> None:
     assert client.queue("r")[0] and client.bind("r", "f", "k") is None
 
 
-def test_repeats_are_done_once(client: Client) -> None:
+def test_repeated_command_is_applied_once(client: Client) -> None:
     declare = c.QueueDeclare(*client.head(), "q", 0, False, None)
     first = client.answer(declare)
     client.answer(c.QueueRemove(*client.head(), first[0]))
@@ -303,7 +305,7 @@ def test_repeats_are_done_once(client: Client) -> None:
     assert client.route("", "q") == []
 
 
-def test_a_session_far_above_its_floor_waits_for_it() -> None:
+def test_session_with_too_many_unanswered_commands_is_rejected_temporarily() -> None:
     client = Client(shard0(remembered_per_session_max=2))
     client.queue("a")
     client.queue("b")
@@ -313,7 +315,7 @@ def test_a_session_far_above_its_floor_waits_for_it() -> None:
     assert client.answer(again)[2] == "c", "the refusal was not remembered"
 
 
-def test_only_changes_of_routes_are_told(client: Client) -> None:
+def test_topology_change_is_signaled_only_when_routes_change(client: Client) -> None:
     client.queue("q")
     bind = (client.session, 7, 0, "q", "amq.direct", "k", None)
     assert e.TopologyChanged() in client.apply(c.Bind(*bind))
@@ -321,7 +323,7 @@ def test_only_changes_of_routes_are_told(client: Client) -> None:
     assert client.apply(c.Bind(*again)) == [e.Confirm(client.session, 8)]
 
 
-def test_the_broker_removes_any_queue_and_gets_no_answer(client: Client) -> None:
+def test_broker_can_remove_exclusive_queue_without_response(client: Client) -> None:
     uid, *_, shard, _ = client.queue("mine", c.QueueFlag.EXCLUSIVE)
     assert client.apply(c.QueueRemove(0, 0, 0, uid)) == [
         e.QueueGone(uid, shard),
@@ -330,8 +332,8 @@ def test_the_broker_removes_any_queue_and_gets_no_answer(client: Client) -> None
     assert client.apply(c.QueueDeclare(0, 0, 0, "q", 0, False, None)) == []
 
 
-def test_arguments_of_any_shape_stop_no_replica(client: Client) -> None:
-    """Whatever msgpack carries: keys that are not strings, and types of its own."""
+def test_arguments_of_any_shape_do_not_crash_replica(client: Client) -> None:
+    """MessagePack allows non-string keys and has types of its own."""
     odd = c.decode(
         c.encode(c.QueueDeclare(*client.head(), "q", 0, False, {"x": {1: 2, "a": [3, None]}}))
     )
@@ -343,7 +345,7 @@ def test_arguments_of_any_shape_stop_no_replica(client: Client) -> None:
     assert restored.state_hash() == client.machine.state_hash()
 
 
-def test_other_shards_have_no_topology() -> None:
+def test_non_metadata_shard_has_no_topology() -> None:
     machine = ShardMachine(MACHINES, shard=1, shards=SHARDS, limits=Limits(), place=place)
     with pytest.raises(AssertionError):
         machine.apply(1, 0, [c.QueueDeclare(1, 1, 1, "q", 0, False, None)])
@@ -365,8 +367,7 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=30), st.lists(WORDS, min_size=1, max_size=3))
-def test_routes_are_those_of_the_bindings(steps: list[tuple[Any, ...]], keys: list[str]) -> None:
-    """The machine against a flat list of bindings that is searched anew for each route."""
+def test_routes_match_flat_list_of_bindings(steps: list[tuple[Any, ...]], keys: list[str]) -> None:
     client = Client(shard0())
     kinds = {"amq.direct": "direct", "amq.fanout": "fanout", "amq.topic": "topic"}
     queues: dict[str, int] = {}

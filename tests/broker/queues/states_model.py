@@ -1,6 +1,7 @@
-"""What becomes of messages, told naively: one list of them, searched and sorted for everything.
+"""Reference model of message states, built from one list that is searched and sorted.
 
-It shares no idea with the machine but the commands. Who is served is not foretold but checked.
+The model shares only the commands with the state machine. It does not predict which consumer
+receives a message, but checks that the choice is valid.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ class Message:
     reason: Reason | None = None
     key: int | None = None
     revoked: bool = False
-    lost: bool = False  # its worker went away: it is there only for the end of its task
-    undeliverable: bool = False  # the same, because it came back too often
-    number: int = 0  # of its transfer
-    parked: Reason | None = None  # what it was parked for before it was moved
+    lost: bool = False  # its worker was lost, so it remains only for finalization
+    undeliverable: bool = False  # exceeded the delivery limit and awaits finalization
+    number: int = 0  # transfer number
+    parked: Reason | None = None  # why it was parked before being moved
 
 
 @dataclass
@@ -57,11 +58,11 @@ class Model:
     index: int = 0
     next: int = 1
     accepted: int = 0
-    gone: int = 0  # settled, removed, purged, expired, dropped, refused, arrived elsewhere
-    deliveries: list[Message] = field(default_factory=list)  # that the entry must make
+    gone: int = 0  # settled, removed, purged, expired, dropped, rejected or transferred
+    deliveries: list[Message] = field(default_factory=list)  # expected from the current entry
     told_now: list[int] = field(default_factory=list)
 
-    # --- looking --------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------
 
     def of(self, queue: int, state: State) -> list[Message]:
         found = [m for m in self.messages if m.queue == queue and m.state is state]
@@ -75,7 +76,7 @@ class Model:
         return [m for m in self.messages if m.holder == key and m.state is State.CHECKED_OUT]
 
     def served(self, queue: int) -> list[Key]:
-        """Consumers with room that take part."""
+        """Return the eligible consumers that have free capacity."""
         return [
             key
             for key, c in self.consumers.items()
@@ -88,10 +89,10 @@ class Model:
         free = sum(self.consumers[k].window - len(self.held_by(k)) for k in self.served(queue))
         return free - sum(m.queue == queue for m in self.deliveries)
 
-    # --- moving ---------------------------------------------------------------------------
+    # --- transitions ----------------------------------------------------------------------
 
     def entry(self, index: int, now: int) -> None:
-        """A new entry: time passes first."""
+        """Start a new entry by advancing time and processing everything that is due."""
         self.index, self.now = index, max(self.now, now)
         self.deliveries, self.told_now = [], []
         for _, queue in sorted((self.next_due(queue), queue) for queue in self.settings):
@@ -99,7 +100,8 @@ class Model:
             due = [m for m in self.of(queue, State.SCHEDULED) if (m.due or 0) <= self.now]
             for m in sorted(due, key=lambda m: (-m.priority, m.id)):
                 if m.expires is not None and (m.due or 0) < m.expires <= self.now:
-                    m.due = None  # all its time went by in between, whoever waits for it
+                    # It became due and expired between two entries, so no consumer receives it.
+                    m.due = None
                     self.die(m, Reason.EXPIRED)
                 else:
                     self.arrive(m)
@@ -117,7 +119,7 @@ class Model:
                 self.told_now.append(queue)
 
     def next_due(self, queue: int) -> int:
-        """What is due first is done first; of a queue all at once."""
+        """Return the queue's earliest due time, which determines the order of queues."""
         times = [self.of(queue, State.SCHEDULED), self.of(queue, State.READY)]
         dues = [m.due for m in times[0] if m.due is not None]
         dues += [m.expires for some in times for m in some if m.expires is not None]
@@ -152,7 +154,7 @@ class Model:
     def die(self, m: Message, reason: Reason) -> None:
         settings = self.settings[m.queue]
         m.holder, m.expires, m.revoked = None, None, False
-        m.size = 0  # not counted, should it come back
+        m.size = 0  # not counted toward the byte limit if it returns
         if m.undeliverable:
             m.undeliverable, reason = False, Reason.DELIVERY_LIMIT
         if m.lost:
@@ -196,13 +198,13 @@ class Model:
                 self.die(m, Reason.DELIVERY_LIMIT)
 
     def deliver(self, queue: int) -> None:
-        """What is ready goes to those who have room."""
+        """Expect ready messages to be delivered while consumers have free capacity."""
         for m in self.of(queue, State.READY):
             if m not in self.deliveries and self.room(queue) > 0:
                 self.deliveries.append(m)
 
     def appoint(self, queue: int) -> None:
-        """The single active consumer: of the highest priority the oldest, until it is gone."""
+        """Choose the oldest highest-priority consumer as the active one if there is none."""
         if self.active.get(queue) in self.consumers:
             return
         self.active.pop(queue, None)
@@ -210,10 +212,10 @@ class Model:
         if mine and self.settings[queue].single_active:
             self.active[queue] = max(mine, key=lambda key: self.consumers[key].priority)
 
-    # --- following ------------------------------------------------------------------------
+    # --- checking effects -----------------------------------------------------------------
 
     def follow(self, effects: list[e.Effect]) -> None:
-        """Exactly the deliveries foretold, each to one of those whose turn it may be."""
+        """Check that exactly the expected deliveries occur, each to an eligible consumer."""
         for effect in effects:
             match effect:
                 case e.Deliver():

@@ -1,4 +1,4 @@
-"""What is seen of messages: each once, in order, whatever is in them, never too much at once."""
+"""Tests for browsing messages: ordering, paging, size limits and arbitrary content."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def payload(task: str = TASK, id: str = "1", body: bytes = b"[[], {}]", **header
 
 
 class Shop(ThreeNodes):
-    """Three nodes with a queue `q`, and a client that numbers its operations."""
+    """Three-node cluster with the queue `q` and a client that numbers its operations."""
 
     def __init__(self, **settings: int) -> None:
         super().__init__(**settings)
@@ -36,7 +36,7 @@ class Shop(ThreeNodes):
         self.ask(p.DeclareQueue, "q")
 
     def ask(self, kind: type[Any], *arguments: object, **more: object) -> Any:
-        """The value of the answer to an operation; a refusal is returned as it is."""
+        """Send an operation and return its reply value, or the rejection itself."""
         self.seq += 1
         told = self.say(kind(self.seq, *arguments, **more))
         for answer in told:
@@ -86,7 +86,7 @@ def bodies(messages: list[MessageView]) -> list[str]:
 
 
 @pytest.mark.parametrize("limit", [1, 7, 50, 51, 1000])
-def test_pages_show_every_message_once_in_the_order_of_delivery(limit: int) -> None:
+def test_pages_list_every_message_once_in_delivery_order(limit: int) -> None:
     shop = Shop()
     for number in range(60):
         shop.publish(payload(body=b"%d" % number), priority=number % 3)
@@ -99,7 +99,7 @@ def test_pages_show_every_message_once_in_the_order_of_delivery(limit: int) -> N
     assert all(page.messages for page in pages)
 
 
-def test_what_is_settled_while_somebody_looks_disturbs_nobody() -> None:
+def test_removing_and_publishing_between_pages_does_not_disturb_paging() -> None:
     shop = Shop()
     for number in range(40):
         shop.publish(payload(body=b"%d" % number))
@@ -114,7 +114,7 @@ def test_what_is_settled_while_somebody_looks_disturbs_nobody() -> None:
     assert bodies(second.messages) == [*map(str, range(10, 40)), "late"]
 
 
-def test_a_filter_that_fits_nothing_ends_its_page_and_goes_on_behind() -> None:
+def test_filter_without_matches_returns_empty_page_with_cursor() -> None:
     shop = Shop()
     shop.publish_many([payload(task="other")] * LOOKED_MAX + [payload()] * 3)
     first = shop.page(task=TASK)
@@ -124,7 +124,7 @@ def test_a_filter_that_fits_nothing_ends_its_page_and_goes_on_behind() -> None:
     assert (len(second.messages), second.looked, second.next) == (3, 3, None)
 
 
-def test_filters_are_by_task_id_and_age() -> None:
+def test_messages_can_be_filtered_by_task_name_id_and_age() -> None:
     shop = Shop()
     shop.publish(payload(task="a", id="one"))
     shop.publish(payload(task="b", id="two"))
@@ -142,7 +142,7 @@ def test_filters_are_by_task_id_and_age() -> None:
     assert ids(older_ms=1 << 50) == []
 
 
-def test_messages_of_a_time_when_the_clocks_were_ahead_are_seen() -> None:
+def test_messages_published_while_clocks_were_ahead_are_listed() -> None:
     shop = Shop()
     shop.clocks = dict.fromkeys(shop.configs, 30_000)
     shop.publish(payload(id="one"))
@@ -153,7 +153,7 @@ def test_messages_of_a_time_when_the_clocks_were_ahead_are_seen() -> None:
     assert shop.all(older_ms=1) == []
 
 
-def test_pages_of_large_messages_end_early() -> None:
+def test_pages_of_large_messages_have_fewer_items() -> None:
     shop = Shop()
     count, each = 24, 512 << 10
     for number in range(count):
@@ -165,7 +165,7 @@ def test_pages_of_large_messages_end_early() -> None:
     assert all(len(page.messages) <= most for page in pages)
 
 
-def test_a_page_has_a_bounded_size_however_much_there_is_to_show() -> None:
+def test_page_size_in_bytes_is_bounded() -> None:
     shop = Shop()
     shop.publish_many([payload(argsrepr="a" * 5000, body=b"b" * 3000)] * 200)
     pages = list(shop.pages(limit=1000, preview=2000))
@@ -173,7 +173,7 @@ def test_a_page_has_a_bounded_size_however_much_there_is_to_show() -> None:
     assert max(len(msgspec.msgpack.encode(page)) for page in pages) < 400_000
 
 
-def test_a_scheduled_message_says_until_when() -> None:
+def test_scheduled_message_shows_due_time() -> None:
     shop = Shop()
     due = shop.now_ms + 60_000
     shop.publish(payload(body=b"later"), not_before_ms=due + 5000)
@@ -191,7 +191,7 @@ def test_a_scheduled_message_says_until_when() -> None:
     assert bodies(shop.all()) == ["later", "sooner"]
 
 
-def test_a_message_that_is_checked_out_says_who_has_it() -> None:
+def test_in_flight_message_shows_its_consumer() -> None:
     shop = Shop()
     shop.publish()
     told = shop.say(p.Consume(900, 7, "q", 1))
@@ -210,7 +210,7 @@ def test_a_message_that_is_checked_out_says_who_has_it() -> None:
     assert back.timeline[1].text == "once, and came back"
 
 
-def test_a_dead_message_says_why_and_can_be_made_ready_again() -> None:
+def test_parked_message_shows_reason_and_can_be_requeued() -> None:
     shop = Shop()
     shop.ask(p.DeclareQueue, "limited", arguments={"x-delivery-limit": 0})
     shop.publish(queue="limited")
@@ -225,7 +225,7 @@ def test_a_dead_message_says_why_and_can_be_made_ready_again() -> None:
     assert shop.one(queue="limited").state == "ready"
 
 
-def test_a_moved_message_is_in_the_other_queue_once() -> None:
+def test_moved_message_appears_once_in_destination_queue() -> None:
     shop = Shop(shards=4)
     shop.ask(p.DeclareQueue, "other")
     for number in range(3):
@@ -238,7 +238,7 @@ def test_a_moved_message_is_in_the_other_queue_once() -> None:
     assert shop.all(state="departing") == []
 
 
-def test_chosen_messages_are_shown_whatever_their_state() -> None:
+def test_messages_selected_by_id_are_shown_in_any_state() -> None:
     shop = Shop()
     shop.publish(payload(body=b"ready"), priority=5)
     shop.publish(payload(body=b"scheduled"), not_before_ms=shop.now_ms + 60_000, ttl_ms=5000)
@@ -257,7 +257,7 @@ def test_chosen_messages_are_shown_whatever_their_state() -> None:
     assert page.messages[2].holder.consumer == -1
 
 
-def test_each_scheduled_or_ready_message_is_found_by_its_number() -> None:
+def test_scheduled_and_ready_messages_are_found_by_id() -> None:
     shop = Shop()
     due = shop.now_ms + 600_000
     for number in range(6):
@@ -274,7 +274,7 @@ def test_each_scheduled_or_ready_message_is_found_by_its_number() -> None:
         assert (found.body, found.priority) == (message.body, message.priority)
 
 
-def test_queues_in_memory_are_looked_into_as_well() -> None:
+def test_memory_queues_can_be_browsed() -> None:
     shop = Shop()
     shop.ask(p.DeclareQueue, "mine", exclusive=True)
     shop.publish(payload(body=b"a reply"), queue="mine")
@@ -289,7 +289,7 @@ for _ in range(40):
     DEEP = [DEEP]
 
 
-def test_whatever_an_application_puts_into_a_message_is_shown_as_plain_data() -> None:
+def test_arbitrary_message_content_is_shown_as_plain_data() -> None:
     shop = Shop()
     odd = {
         "bytes": b"\xff\x00x",
@@ -317,7 +317,7 @@ def test_whatever_an_application_puts_into_a_message_is_shown_as_plain_data() ->
     assert len(alone.headers["long"]) > 50_000
 
 
-def test_a_payload_that_is_no_content_is_all_body() -> None:
+def test_undecodable_payload_is_shown_as_body() -> None:
     shop = Shop()
     shop.publish(b"just bytes")
     message = shop.one(preview=4)
@@ -325,14 +325,14 @@ def test_a_payload_that_is_no_content_is_all_body() -> None:
     assert (message.headers, message.properties) == ({}, {})
 
 
-def test_a_preview_ends_between_characters() -> None:
+def test_preview_is_truncated_at_character_boundary() -> None:
     shop = Shop()
     shop.publish(payload(body="aä€😀".encode() * 10))
     for length in range(12):
         assert shop.one(preview=length).body == ("aä€😀" * 10)[:length]
 
 
-def test_a_dead_letter_tells_where_it_died() -> None:
+def test_dead_letter_timeline_lists_source_queues() -> None:
     shop = Shop()
     deaths = [
         {"queue": "retry", "reason": "expired", "count": 3, "time": 2000, "exchange": ""},
@@ -368,7 +368,7 @@ def test_a_dead_letter_tells_where_it_died() -> None:
         ("task", {"task": "t" * 300}),
     ],
 )
-def test_what_cannot_be_looked_at_is_named(field: str, wishes: dict[str, Any]) -> None:
+def test_invalid_browse_argument_is_named_in_error(field: str, wishes: dict[str, Any]) -> None:
     shop = Shop()
     refused = shop.ask(p.Browse, "q", **wishes)
     assert isinstance(refused, p.RefusedAnswer)
@@ -376,7 +376,7 @@ def test_what_cannot_be_looked_at_is_named(field: str, wishes: dict[str, Any]) -
     assert refused.text.startswith(field)
 
 
-def test_a_queue_that_is_not_there_is_not_found() -> None:
+def test_browsing_missing_queue_returns_not_found() -> None:
     refused = Shop().ask(p.Browse, "nowhere")
     assert refused.code == Code.NOT_FOUND
     assert "nowhere" in refused.text
@@ -386,7 +386,9 @@ def test_a_queue_that_is_not_there_is_not_found() -> None:
     ("exchange", "key", "named"),
     [("nowhere", None, "exchange 'nowhere'"), ("", "nowhere", "no queue 'nowhere'")],
 )
-def test_nothing_is_moved_to_where_nothing_is(exchange: str, key: str | None, named: str) -> None:
+def test_move_to_missing_destination_is_rejected(
+    exchange: str, key: str | None, named: str
+) -> None:
     shop = Shop()
     shop.publish()
     message = shop.one()
@@ -396,7 +398,7 @@ def test_nothing_is_moved_to_where_nothing_is(exchange: str, key: str | None, na
     assert shop.one().id == message.id
 
 
-def test_tasks_are_found_and_revoked_wherever_they_are() -> None:
+def test_tasks_are_found_and_revoked_across_shards() -> None:
     shop = Shop(shards=4)
     names = [f"queue-{number}" for number in range(6)]
     for name in names:
@@ -420,7 +422,7 @@ def test_tasks_are_found_and_revoked_wherever_they_are() -> None:
     assert sorted(task for task, *_ in shop.ask(p.FindTasks, tuple(names))) == names[3:]
 
 
-def test_a_task_of_another_virtual_host_is_not_found() -> None:
+def test_task_in_another_virtual_host_is_not_found() -> None:
     shop = Shop()
     shop.publish(payload(id="mine"), key=p.task_key("mine"))
     assert len(shop.ask(p.FindTasks, ("mine",))) == 1
@@ -430,7 +432,7 @@ def test_a_task_of_another_virtual_host_is_not_found() -> None:
     assert shop.ask(p.FindTasks, ("mine",)) == []
 
 
-def test_a_task_of_another_virtual_host_is_not_revoked() -> None:
+def test_task_in_another_virtual_host_is_not_revoked() -> None:
     shop = Shop()
     key = p.task_key("mine")
     shop.publish(payload(id="mine"), key=key)
@@ -452,7 +454,7 @@ def test_a_task_of_another_virtual_host_is_not_revoked() -> None:
         (p.WakeMessages, ("q", tuple(range(10_001))), "ids"),
     ],
 )
-def test_what_cannot_be_decided_about_is_named(
+def test_invalid_task_or_message_selection_is_named_in_error(
     kind: type[Any], arguments: tuple[Any, ...], field: str
 ) -> None:
     refused = Shop().ask(kind, *arguments)
@@ -460,7 +462,7 @@ def test_what_cannot_be_decided_about_is_named(
     assert refused.text.startswith(field)
 
 
-def test_paging_goes_on_at_the_next_leader() -> None:
+def test_paging_continues_after_failover() -> None:
     shop = Shop()
     for number in range(30):
         shop.publish(payload(body=b"%d" % number))
@@ -483,7 +485,7 @@ def test_paging_goes_on_at_the_next_leader() -> None:
     assert bodies(first.messages) + bodies(second.messages) == list(map(str, range(30)))
 
 
-def test_the_status_of_a_queue_says_how_much_is_where_and_how_fast() -> None:
+def test_queue_status_reports_counts_age_and_rates() -> None:
     shop = Shop()
     shop.publish()
     shop.run(300)
@@ -491,7 +493,7 @@ def test_the_status_of_a_queue_says_how_much_is_where_and_how_fast() -> None:
         shop.publish()
     shop.publish(not_before_ms=shop.now_ms + 99_000)
     fetched = shop.ask(p.Get, "q")
-    shop.run(110)  # five ticks and more than five seconds
+    shop.run(110)  # just over five seconds
     (queue,) = shop.ask(p.Inspect, "queues")
     assert (queue["ready"], queue["scheduled"], queue["checked_out"]) == (3, 1, 1)
     assert queue["oldest_age_s"] == pytest.approx(shop.configs["n1"].tick_ms * 110 / 1000, abs=2)

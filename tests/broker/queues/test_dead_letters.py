@@ -1,4 +1,4 @@
-"""The headers of dead letters, beside RabbitMQ's documented format."""
+"""Tests that dead-letter headers follow RabbitMQ's documented format."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from broker.wire.queues import Enqueue, Reason, Transfer
 
 
 def died(queue: str, reason: Reason, at_ms: int = 1, *, count: int = 0) -> Transfer:
-    """A message that leaves a queue in which it died. count: how often a consumer had it there."""
+    """Return the transfer of a dead letter from `queue` after `count` deliveries."""
     return Transfer(1, 1, 1, 0, count, reason, "dlx", None, at_ms, name=queue)
 
 
@@ -30,14 +30,14 @@ def published(data: bytes, options: dict[str, Any] | None = None) -> Enqueue:
 
 
 def after(*deaths: Transfer, headers: dict[str, Any] | None = None) -> Content:
-    """The message when it has died of all these, one after the other."""
+    """Return the content of a message after dead-lettering it for each transfer in turn."""
     message = published(payload(headers))
     for death in deaths:
         message = dead_letter(message, death)
     return decode_content(message.payload)
 
 
-def test_the_first_death() -> None:
+def test_first_dead_lettering_sets_death_headers() -> None:
     content = after(WORK, headers={"id": "a task"})
     assert content.body == b"body"
     assert content.headers == {
@@ -61,7 +61,7 @@ def test_the_first_death() -> None:
     }
 
 
-def test_the_newest_stands_first_and_one_queue_and_reason_is_one_entry() -> None:
+def test_x_death_is_newest_first_with_one_entry_per_queue_and_reason() -> None:
     message = dead_letter(dead_letter(published(payload()), WORK), RETRY)
     later = replace(WORK, at_ms=1_800_000_000_000)
     last = dead_letter(replace(message, exchange="another"), later)
@@ -71,13 +71,14 @@ def test_the_newest_stands_first_and_one_queue_and_reason_is_one_entry() -> None
         ("retry", "expired", 1),
     ]
     newest = headers["x-death"][0]
-    assert (newest["time"], newest["exchange"]) == (1_700_000_000, "tasks")  # of the first time
+    # kept from the first occurrence
+    assert (newest["time"], newest["exchange"]) == (1_700_000_000, "tasks")
     assert headers["x-first-death-queue"] == "work"
     assert headers["x-last-death-exchange"] == "another"
     assert len(after(WORK, replace(WORK, reason=Reason.EXPIRED)).headers["x-death"]) == 2
 
 
-def test_what_was_for_the_queue_it_died_in_is_gone() -> None:
+def test_dead_letter_drops_options_of_source_queue() -> None:
     options = {
         "ttl_ms": 1500,
         "dead_ttl_ms": 2,
@@ -94,7 +95,7 @@ def test_what_was_for_the_queue_it_died_in_is_gone() -> None:
     assert dead_letter(published(payload(), {"ttl_ms": 3}), WORK).options is None
 
 
-def test_a_payload_of_another_shape_is_left_alone() -> None:
+def test_opaque_payload_is_unchanged_and_x_death_goes_in_options() -> None:
     letter = dead_letter(published(b"just bytes", {"ttl_ms": 20}), WORK)
     assert letter.payload == b"just bytes"
     assert letter.options is not None
@@ -118,7 +119,7 @@ def test_a_payload_of_another_shape_is_left_alone() -> None:
         [{"queue": b"work", "reason": "rejected"}],
     ],
 )
-def test_what_somebody_else_wrote_there_is_no_trouble(nonsense: object) -> None:
+def test_malformed_x_death_header_is_tolerated(nonsense: object) -> None:
     headers = after(WORK, headers={"x-death": nonsense}).headers
     newest, *others = headers["x-death"]
     assert (newest["queue"], newest["count"]) == ("work", 1)
@@ -126,7 +127,7 @@ def test_what_somebody_else_wrote_there_is_no_trouble(nonsense: object) -> None:
     assert not goes_round(published(b"", {"died_in": nonsense}), RETRY)
 
 
-def test_a_message_that_is_moved_tells_nothing_and_keeps_its_times() -> None:
+def test_moved_message_keeps_times_and_gets_no_death_headers() -> None:
     options = {"ttl_ms": 5, "not_before_ms": 6, "dedup_id": "x", "died_in": ["retry"]}
     kept = {"ttl_ms": 5, "not_before_ms": 6}
     assert moved(published(b"any", options)) == published(b"any", kept)
@@ -145,15 +146,15 @@ PUSHED_OUT = died("retry", Reason.MAXLEN)
         ([EXPIRED_AT_WORK], RETRY, False),
         ([RETRY], RETRY, True),
         ([RETRY, EXPIRED_AT_WORK], RETRY, True),
-        ([PUSHED_OUT], RETRY, True),  # of itself, whatever of
-        ([RETRY, WORK], RETRY, False),  # a consumer had it meanwhile
+        ([PUSHED_OUT], RETRY, True),  # regardless of the earlier reason
+        ([RETRY, WORK], RETRY, False),  # a consumer received it in between
         ([RETRY, OVER], RETRY, False),
-        ([WORK, RETRY, EXPIRED_AT_WORK], RETRY, True),  # ... but not since it last died there
-        ([WORK], WORK, False),  # each time a consumer says so
+        ([WORK, RETRY, EXPIRED_AT_WORK], RETRY, True),  # but not since it last left this queue
+        ([WORK], WORK, False),  # a consumer rejects it each time
         ([RETRY, WORK] * 9, RETRY, False),
     ],
 )
-def test_a_circle_without_a_consumer_is_one(
+def test_dead_letter_cycle_is_detected_only_without_consumer(
     before: list[Transfer], death: Transfer, round_and_round: bool
 ) -> None:
     message = published(payload())

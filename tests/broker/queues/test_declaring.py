@@ -1,4 +1,4 @@
-"""A new queue is declared by one entry of shard 0. Its own shard creates it later."""
+"""Tests that a queue is declared by one entry in shard 0 and created lazily in its shard."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.broker.three_nodes import NODES
 
 @pytest.fixture(params=NODES)
 def ann(request: pytest.FixtureRequest) -> Party:
-    """A client of a cluster that does low-priority work only when time passes."""
+    """Return a client of a cluster that defers low-priority work until time advances."""
     cluster = Locking()
     ann = cluster.join(request.param)
     declare(ann, "first")
@@ -34,7 +34,7 @@ def publish(ann: Party, queue: str) -> None:
 
 
 def entries(ann: Party) -> tuple[int, int]:
-    """Of shard 0, and of the shard with the queues."""
+    """Return the applied indexes of shard 0 and of the shard that holds the queues."""
     return ann.three_nodes.led(0).applied, ann.three_nodes.led(SHARD).applied
 
 
@@ -42,7 +42,7 @@ def machine(ann: Party) -> QueueMachine:
     return ann.three_nodes.led(SHARD).machine[QueueMachine]
 
 
-def test_new_queues_take_one_entry_each_and_share_one_in_their_shard(ann: Party) -> None:
+def test_new_queues_take_one_metadata_entry_each_and_share_shard_entry(ann: Party) -> None:
     topology, shard = entries(ann)
     for name in "abc":
         assert declare(ann, name) == (name, 0, 0)
@@ -52,7 +52,7 @@ def test_new_queues_take_one_entry_each_and_share_one_in_their_shard(ann: Party)
     assert len(list(machine(ann).queues())) == 4
 
 
-def test_the_first_message_takes_the_creation_along(ann: Party) -> None:
+def test_first_publish_creates_queue_in_same_entry(ann: Party) -> None:
     topology, shard = entries(ann)
     declare(ann, "q")
     publish(ann, "q")
@@ -60,7 +60,7 @@ def test_the_first_message_takes_the_creation_along(ann: Party) -> None:
     assert declare(ann, "q") == ("q", 1, 0)
 
 
-def test_a_queue_that_is_not_created_yet_can_be_counted_and_deleted(ann: Party) -> None:
+def test_queue_pending_creation_can_be_counted_and_deleted(ann: Party) -> None:
     declare(ann, "counted")
     assert tuple(ann.ask(p.DeclareQueue(ann.next(), "counted", True))) == ("counted", 0, 0)
     declare(ann, "deleted")
@@ -69,7 +69,7 @@ def test_a_queue_that_is_not_created_yet_can_be_counted_and_deleted(ann: Party) 
     assert len(list(machine(ann).queues())) == 2
 
 
-def test_a_policy_reaches_a_queue_that_is_not_created_yet(ann: Party) -> None:
+def test_policy_applies_to_queue_pending_creation(ann: Party) -> None:
     declare(ann, "q")
     ann.ask(p.SetPolicy(ann.next(), "short", "^q$", "queues", 0, {"max-length": 1}))
     publish(ann, "q")
@@ -77,7 +77,7 @@ def test_a_policy_reaches_a_queue_that_is_not_created_yet(ann: Party) -> None:
     assert declare(ann, "q") == ("q", 1, 0)
 
 
-def test_the_next_leader_creates_what_a_dead_one_has_not(ann: Party) -> None:
+def test_new_leader_creates_queues_pending_creation(ann: Party) -> None:
     cluster = ann.three_nodes
     if cluster.leader_of(SHARD) == ann.node:
         cluster.transfer(cluster.followers()[0])
@@ -89,12 +89,12 @@ def test_the_next_leader_creates_what_a_dead_one_has_not(ann: Party) -> None:
     assert len(list(machine(ann).queues())) == 2
 
 
-def test_the_limits_of_a_new_queue_can_be_read_at_once(ann: Party) -> None:
+def test_limits_of_new_queue_are_readable_immediately(ann: Party) -> None:
     declare(ann, "q", {"x-running": 2})
     assert machine(ann).turns(max(machine(ann).queues())) is not None
 
 
-def test_beside_an_earlier_version_the_shard_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_is_created_eagerly_while_older_node_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("peers", "cluster"):
         monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.LATE_CREATES - 1)
     ann = Locking().join("n1")

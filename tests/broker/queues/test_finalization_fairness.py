@@ -1,4 +1,4 @@
-"""A steady stream of removed tasks starves no other removed task, at any stage."""
+"""Tests that a steady stream of removed tasks does not starve the finalization of others."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_purged_tasks_are_recorded_while_duplicates_arrive() -> None:
     assert revoked(shop) == PURGED
 
 
-def test_single_deleted_task_does_not_wait_for_a_purge() -> None:
+def test_single_deleted_task_does_not_wait_for_purge() -> None:
     shop = purged_shop(ignore_result=True)
     shop.send("single")
     shop.ask(p.RemoveMessages, "q", (message_id(shop, "single"),))
@@ -54,16 +54,16 @@ def test_purged_tasks_are_recorded_while_merged_calls_wake(monkeypatch: pytest.M
     shop.send("first", *(f"duplicate-{n}" for n in range(30)), options=SAME)
     shop.cluster.run(40)
     shop.send("a", "b")
-    shop.ask(p.PurgeQueue, "q")  # the first call is gone, so 30 wake-ups are due, one per tick
+    shop.ask(p.PurgeQueue, "q")  # Purging the first call makes 30 wake-ups due, one per tick.
     shop.cluster.run(10)
     assert revoked(shop) == 3
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-def test_purged_tasks_reach_a_worker_while_others_are_deleted(
+def test_purged_tasks_reach_worker_while_others_are_deleted(
     is_upgraded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Replicas choose the next task, so the order changes only after all of them are upgraded."""
+    """Each replica picks the next task, so the order changes only once all are upgraded."""
     for module in () if is_upgraded else ("peers", "cluster"):
         monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.FAIR_SHARES - 1)
     shop = purged_shop()

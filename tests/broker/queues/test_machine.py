@@ -1,7 +1,7 @@
-"""The queue machine against a model of plain lists, under whatever Hypothesis thinks of.
+"""Property tests that compare the queue state machine with a model made of plain lists.
 
-The model looks for the next message by sorting, and holds each message in one place only:
-ready, checked out or gone. It shares no idea with the machine but the commands.
+The model finds the next message by sorting and keeps each message in exactly one state: ready, in
+flight or removed. It shares only the commands with the state machine.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class Message:
     id: int
     queue: int
     priority: int
-    count: int = 0  # deliveries
+    count: int = 0  # number of deliveries
     holder: tuple[int, int] | None = None  # (session, consumer)
-    since: int = 0  # the entry that delivered it
+    since: int = 0  # index of the entry that delivered it
     ending: int = 0
 
 
@@ -51,7 +51,7 @@ class Model:
     settled: int = 0
 
     def ready(self, queue: int) -> list[Message]:
-        """Next one first."""
+        """Return the ready messages in delivery order."""
         ready = [m for m in self.messages if m.queue == queue and m.holder is None]
         return sorted(ready, key=lambda m: (-m.priority, m.id))
 
@@ -70,7 +70,7 @@ class Model:
         ]
 
     def delivered(self, effect: e.Deliver, index: int) -> None:
-        """Check a delivery, and follow it."""
+        """Check a delivery and apply it to the model."""
         key = (effect.session, effect.consumer)
         first = self.ready(effect.queue)[0]
         assert effect.id == first.id, "not the first that was ready"
@@ -86,7 +86,7 @@ class Model:
 class MachineAgainstModel(RuleBasedStateMachine):
     @initialize()
     def start(self) -> None:
-        self.machines = [machine(), machine()]  # the second is restored again and again
+        self.machines = [machine(), machine()]  # the second is repeatedly restored
         self.model = Model()
         self.index = 0
         self.seq = 0
@@ -94,7 +94,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.past: list[c.AnyCommand] = []
         self.apply(*(c.QueueCreate(queue, 0, None) for queue in QUEUES))
 
-    # --- help -----------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def apply(self, *commands: c.AnyCommand) -> list[e.Effect]:
         self.index += 1
@@ -108,7 +108,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         return self.seq
 
     def follow(self, effects: list[e.Effect]) -> None:
-        """Deliveries come last in what a rule does; nothing may be left that could be had."""
+        """Check the deliveries that end a rule, and that no deliverable message remains."""
         for effect in effects:
             assert isinstance(effect, e.Deliver), effect
             self.model.delivered(effect, self.index)
@@ -169,7 +169,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         queue=st.sampled_from(QUEUES),
     )
     def settle(self, data: st.DataObject, outcome: c.Outcome, session: int, queue: int) -> None:
-        """Ids of any session's messages: only this session's may be touched."""
+        """Settle IDs from any session; only this session's messages may be affected."""
         known = [m.id for m in self.model.messages if m.holder]
         ids = data.draw(st.lists(st.sampled_from(known), min_size=1, max_size=5))
         mine = [m for m in self.model.held_by(session) if m.queue == queue and m.id in ids]
@@ -224,7 +224,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             m.holder = None
         for key in [key for key in self.model.windows if key[0] == session]:
             del self.model.windows[key]
-        # The session is over: from here on its operations would not be known as repeats.
+        # After the session ends, its operations are no longer recognized as duplicates.
         effects = self.apply(c.SessionDown(session))
         self.past = [p for p in self.past if getattr(p, "session", None) != session]
         self.follow(effects)
@@ -247,7 +247,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.past)
     @rule(data=st.data())
     def repeat(self, data: st.DataObject) -> None:
-        """Whatever was done before: one answer, and nothing is done."""
+        """Repeat an earlier command, which must yield one response and change nothing."""
         command = data.draw(st.sampled_from(self.past))
         before = [(m.id, m.count, m.holder) for m in self.model.messages]
         effects = self.apply(command)
@@ -265,7 +265,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """The second replica forgets all and starts from a snapshot."""
+        """Replace the second replica with one restored from a snapshot."""
         snapshot = self.machines[0].snapshot()
         self.machines[1] = machine()
         self.machines[1].restore(snapshot)
@@ -304,7 +304,7 @@ TestMachineAgainstModel.settings = settings(max_examples=60, stateful_step_count
 TestMachineAgainstModelAtLength = at_length(TestMachineAgainstModel)
 
 
-def test_a_count_for_the_broker_itself_is_no_use_of_the_queue() -> None:
+def test_internal_count_does_not_mark_queue_as_used() -> None:
     counted = machine()
     counted.apply(1, 1, [c.QueueCreate(1, 0, None)])
     before = counted[QueueMachine].save()

@@ -1,4 +1,4 @@
-"""Messages are moved only to where a queue takes them, as far as that can be known before."""
+"""Tests that a move is rejected if its destination is known to match no queue."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.broker.queues.test_browsing import Shop
 
 
 @pytest.mark.parametrize("exchange", ["amq.direct", "amq.fanout", "amq.topic"])
-def test_an_exchange_that_leads_a_key_nowhere_is_no_target(exchange: str) -> None:
+def test_move_to_unroutable_key_is_rejected(exchange: str) -> None:
     shop = Shop()
     shop.publish()
     id = shop.one().id
@@ -28,12 +28,12 @@ def test_an_exchange_that_leads_a_key_nowhere_is_no_target(exchange: str) -> Non
     shop.run_until(lambda: len(shop.all(queue="other")) == 1)
 
 
-def test_who_asks_for_headers_decides_for_each_message() -> None:
+def test_move_to_headers_exchange_is_routed_per_message() -> None:
     shop = Shop()
     shop.ask(p.DeclareQueue, "other")
     shop.ask(p.BindQueue, "other", "amq.headers", "", {"colour": "red"})
     shop.publish()
     id = shop.one().id
     assert shop.ask(p.MoveMessages, "q", (id,), "amq.headers", "any") == 1
-    shop.run_until(lambda: len(shop.all()) == 1)  # it came back
+    shop.run_until(lambda: len(shop.all()) == 1)  # returned because it matched no queue
     assert shop.all(queue="other") == []

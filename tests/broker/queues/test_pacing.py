@@ -1,4 +1,4 @@
-"""A large prefetch window does not make a leader build all deliveries at once."""
+"""Tests that a leader paces deliveries even if a consumer has a large prefetch window."""
 
 import pytest
 
@@ -58,14 +58,14 @@ def test_client_that_does_not_read_delays_only_itself(cluster):
     assert numbers(stuck) == [0, 1, 2, 3]
 
 
-def test_waiting_delivery_of_a_deleted_queue_is_dropped(cluster):
+def test_paced_delivery_from_deleted_queue_is_dropped(cluster):
     client = consumer_of_backlog(cluster)
     client.call(lambda seq: p.DeleteQueue(seq, "large"))
     cluster.run(10)
     assert numbers(client) == [0, 1]
 
 
-def test_new_leader_asks_the_client_to_attach_until_it_has_all(cluster):
+def test_new_leader_requests_resync_until_client_has_all_deliveries(cluster):
     client = consumer_of_backlog(cluster, 8)
     cluster.run(5)
     client.heard.clear()

@@ -1,4 +1,4 @@
-"""Policies from the client's operation to the settings of queues on their shards."""
+"""Tests for policies, from the client's operation to the queue settings on each shard."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def policies_of(engine: Engine) -> QueueReconciler:
 
 
 class Asked:
-    """A client that numbers its operations and wants one answer to each."""
+    """Client of a three-node cluster that waits for the response to each operation."""
 
     def __init__(self, **settings: int) -> None:
         self.three_nodes = ThreeNodes(**settings)
@@ -30,7 +30,7 @@ class Asked:
         self.seq = 0
 
     def ask(self, build: Any, *rest: Any) -> Any:
-        """None when confirmed, a code when refused, or the reply's value."""
+        """Send an operation; return None if confirmed, `(code, text)` if rejected, or the reply."""
         self.seq += 1
         self.three_nodes.say(build(self.seq, *rest))
         for _ in range(100):
@@ -51,7 +51,7 @@ class Asked:
         return self.ask(p.SetPolicy, name, pattern, to, rank, settings)
 
     def settings(self, queue: str) -> list[QueueSettings]:
-        """On every replica of the queue, a while later."""
+        """Run the cluster briefly and return the queue's settings on each replica."""
         self.three_nodes.run(8)
         engines = self.three_nodes.engines.values()
         found = []
@@ -73,7 +73,7 @@ def asked() -> Asked:
     return Asked()
 
 
-def test_a_policy_changes_queues_that_are_there_and_makes_those_that_come(asked: Asked) -> None:
+def test_policy_applies_to_existing_and_new_queues(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "old", False, True, False, False, {"x-max-length": 5})
     assert asked.settings("old") == [QueueSettings(length_max=5)] * 3
     assert asked.policy("ttl", "^(old|new)$", {"message-ttl": 1000, "max-length": 9}) is None
@@ -89,7 +89,7 @@ def test_a_policy_changes_queues_that_are_there_and_makes_those_that_come(asked:
     assert asked.settings("new") == [QueueSettings()] * 3
 
 
-def test_a_queue_is_shown_with_what_applies_to_it(asked: Asked) -> None:
+def test_queue_listing_shows_arguments_policy_and_effective_settings(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q", False, True, False, False, {"x-max-length": 5, "x-mine": b"x"})
     asked.policy("low", "q", {"expires": 10**9})
     asked.policy("high", "q", {"message-ttl": 1000, "overflow": "reject-publish"}, rank=1)
@@ -100,7 +100,7 @@ def test_a_queue_is_shown_with_what_applies_to_it(asked: Asked) -> None:
     assert row["settings"] == {"message-ttl": 1000, "max-length": 5, "overflow": "reject-publish"}
 
 
-def test_policies_reach_memory_queues(asked: Asked) -> None:
+def test_policies_apply_to_memory_queues(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "mine", False, False, True)
     n1 = asked.three_nodes.engines["n1"]
     record = n1._cluster.topology.queue_named("/", "mine")
@@ -113,8 +113,8 @@ def test_policies_reach_memory_queues(asked: Asked) -> None:
 
 
 @pytest.mark.parametrize("lost", ["n2", "n3"])
-def test_a_new_leader_goes_on_with_what_the_old_one_had_not_told(lost: str) -> None:
-    """Nobody tells the queues of the policy before a node is gone."""
+def test_new_leader_applies_policy_that_old_leader_had_not_applied(lost: str) -> None:
+    """No leader reconfigures the queues until one node has been stopped."""
     asked = Asked(shards=3)
     queues = [f"q{number}" for number in range(6)]
     for name in queues:
@@ -131,14 +131,14 @@ def test_a_new_leader_goes_on_with_what_the_old_one_had_not_told(lost: str) -> N
     assert {each.ttl_ms for name in queues for each in asked.settings(name)} == {1000}
 
 
-def test_settings_of_an_older_topology_change_nothing(asked: Asked) -> None:
+def test_settings_from_stale_topology_are_not_applied(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.policy("ttl", "q", {"message-ttl": 1000})
     asked.three_nodes.run(5)
     engine = asked.three_nodes.engines[asked.three_nodes.leader_of(1)]
     topology = engine._cluster.topology
     newest = topology.policies_index
-    topology._vhosts["/"].remove_policy("ttl")  # as an older copy of shard 0 would have it
+    topology._vhosts["/"].remove_policy("ttl")  # simulate a stale replica of shard 0
     topology.policies_index = newest - 1
     policies_of(engine).configure(engine.shards[1])
     assert not engine.shards[1].inbox.size
@@ -146,7 +146,7 @@ def test_settings_of_an_older_topology_change_nothing(asked: Asked) -> None:
     assert {each.ttl_ms for each in asked.settings("q")} == {1000}
 
 
-def test_policies_survive_a_restart(asked: Asked) -> None:
+def test_policies_survive_restart(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.policy("ttl", "q", {"message-ttl": 1000})
     asked.three_nodes.run(5)
@@ -183,7 +183,7 @@ def test_policies_survive_a_restart(asked: Asked) -> None:
         ("p", "", "queues", {"expires": 1, "x": "y" * (1 << 20)}, "settings have"),
     ],
 )
-def test_a_wrong_policy_names_its_field(
+def test_invalid_policy_error_names_field(
     asked: Asked, name: str, pattern: str, to: str, settings: dict[str, Any], because: str
 ) -> None:
     code, text = asked.policy(name, pattern, settings, to)
@@ -192,12 +192,12 @@ def test_a_wrong_policy_names_its_field(
     assert asked.ask(p.Inspect, "policies") == []
 
 
-def test_a_policy_that_is_not_there_is_not_deleted(asked: Asked) -> None:
+def test_deleting_missing_policy_returns_not_found(asked: Asked) -> None:
     code, text = asked.ask(p.DeletePolicy, "nix")
     assert (code, "'nix'" in text) == (Code.NOT_FOUND, True)
 
 
-def test_lists_have_what_was_just_declared(asked: Asked) -> None:
+def test_listings_include_just_declared_resources(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.ask(p.DeclareExchange, "e", "headers")
     asked.ask(p.DeclareExchange, "inner", "topic", True, False, True)
@@ -257,7 +257,7 @@ def test_lists_have_what_was_just_declared(asked: Asked) -> None:
         ("nothing", None, "choose one of queues, sessions, caches, status, exchanges, bindings"),
     ],
 )
-def test_a_wrong_question_is_explained(
+def test_invalid_inspect_request_is_rejected_with_reason(
     asked: Asked, what: str, arguments: dict[str, Any] | None, because: str
 ) -> None:
     code, text = asked.ask(p.Inspect, what, arguments)
@@ -269,7 +269,7 @@ def publish(seq: int, exchange: str, mandatory: bool, headers: dict[str, Any]) -
     return p.Publish(seq, exchange, "key", mandatory, 0, None, payload)
 
 
-def test_headers_of_the_message_choose_its_queue(asked: Asked) -> None:
+def test_message_is_routed_by_headers(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.ask(p.BindExchange, "amq.match", "amq.fanout", "")
     asked.ask(p.BindQueue, "q", "amq.match", "", {"kind": "a", "size": 1})
@@ -281,7 +281,7 @@ def test_headers_of_the_message_choose_its_queue(asked: Asked) -> None:
     assert asked.show("q")["ready"] == 2
 
 
-def test_an_internal_exchange_is_published_to_through_others_only(asked: Asked) -> None:
+def test_internal_exchange_receives_messages_only_from_other_exchanges(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.ask(p.DeclareExchange, "inner", "fanout", True, False, True)
     asked.ask(p.BindQueue, "q", "inner", "")
@@ -319,7 +319,7 @@ def test_an_internal_exchange_is_published_to_through_others_only(asked: Asked) 
         ({"key": "task"}, "option 'key' must be a whole number"),
     ],
 )
-def test_a_wrong_option_of_a_publish_is_named(
+def test_invalid_publish_option_is_named_in_error(
     asked: Asked, options: dict[str, Any], because: str
 ) -> None:
     asked.ask(p.DeclareQueue, "q")
@@ -328,7 +328,7 @@ def test_a_wrong_option_of_a_publish_is_named(
     assert asked.show("q")["ready"] == 0
 
 
-def test_right_options_and_unknown_ones_pass(asked: Asked) -> None:
+def test_valid_and_unknown_publish_options_are_accepted(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q")
     options = {"dedup_id": "a", "dedup_ms": 0, "key": (1 << 64) - 1, "own": {"a": [1]}}
     assert asked.ask(p.Publish, "", "q", True, 0, options, b"") is None
@@ -343,7 +343,7 @@ def test_right_options_and_unknown_ones_pass(asked: Asked) -> None:
         (1, 1, 5000, "the body of the message has 5000 bytes; the limit is 4096 (body_bytes_max)"),
     ],
 )
-def test_what_of_a_message_is_too_large_is_named(
+def test_oversized_message_part_is_named_in_error(
     properties: int, headers: int, size: int, because: str
 ) -> None:
     asked = Asked(body_bytes_max=4096, header_bytes_max=4096)
@@ -359,8 +359,8 @@ def test_what_of_a_message_is_too_large_is_named(
     assert publish(2000, 2000, 4096) is None
 
 
-def test_a_paused_queue_takes_messages_and_delivers_none(asked: Asked) -> None:
-    """By its name or by a policy. A consumer keeps what it has."""
+def test_paused_queue_accepts_messages_but_delivers_none(asked: Asked) -> None:
+    """A queue can be paused by name or by policy. Messages in flight stay with the consumer."""
     asked.ask(p.DeclareQueue, "held")
     asked.ask(p.Consume, 1, "held", 10)
     publish = (p.Publish, "", "held", True, 0, None, b"")
@@ -380,7 +380,7 @@ def test_a_paused_queue_takes_messages_and_delivers_none(asked: Asked) -> None:
     assert (seen["ready"], seen["checked_out"], seen["settings"]) == (0, 2, {})
 
 
-def test_pauses_end_with_their_queue_and_survive_a_checkpoint(asked: Asked) -> None:
+def test_pause_is_removed_with_queue_and_survives_checkpoint(asked: Asked) -> None:
     for name in ("a", "b"):
         asked.ask(p.DeclareQueue, name)
         assert asked.ask(p.PauseQueue, name) is None
@@ -396,7 +396,7 @@ def test_pauses_end_with_their_queue_and_survive_a_checkpoint(asked: Asked) -> N
     assert asked.ask(p.PauseQueue, "c")[0] == Code.NOT_FOUND
 
 
-def test_a_queue_is_paused_only_when_all_nodes_know_pauses(asked: Asked) -> None:
+def test_pause_is_rejected_until_all_nodes_are_upgraded(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q")
     for engine in asked.three_nodes.engines.values():
         engine.shards[0].machine.features = 0

@@ -1,4 +1,4 @@
-"""Rates are those of the last seconds, and end with what makes them."""
+"""Tests for per-queue message rates, which are averaged over the last few seconds."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ def count(rates: Rates, queue: int, *counts: int) -> None:
         row[column] += number
 
 
-def test_a_queue_without_messages_has_rates_of_zero() -> None:
+def test_idle_queue_has_zero_rates() -> None:
     rates = Rates(0)
     assert rates.of(7) == Rate()
     rates.tick(SLICE_MS)
     assert rates.of(7) == Rate(0, 0, 0)
 
 
-def test_rates_are_the_mean_of_the_past_slices_and_each_queues_own() -> None:
+def test_rates_are_averaged_over_recent_slices_per_queue() -> None:
     rates = Rates(1_000_000)
     for second in range(1, SLICES + 1):
         count(rates, 7, 100, 50, 20 * second)
@@ -28,7 +28,7 @@ def test_rates_are_the_mean_of_the_past_slices_and_each_queues_own() -> None:
     assert rates.of(8) == Rate(1, 0, 0)
 
 
-def test_what_is_long_ago_does_not_count() -> None:
+def test_counts_outside_window_are_dropped() -> None:
     rates = Rates(0)
     count(rates, 7, 1000)
     for second in range(1, SLICES + 1):
@@ -38,10 +38,10 @@ def test_what_is_long_ago_does_not_count() -> None:
     assert rates.of(7) == Rate()
 
 
-def test_a_slice_that_took_long_is_counted_as_long() -> None:
+def test_rate_uses_actual_duration_of_long_slice() -> None:
     rates = Rates(SLICE_MS)
     for _ in range(SLICES):
-        rates.tick(2 * SLICE_MS)  # too early for another one
+        rates.tick(2 * SLICE_MS)  # too early to start another slice
     count(rates, 7, 300)
     rates.tick(4 * SLICE_MS)
     assert rates.of(7).published == 100.0

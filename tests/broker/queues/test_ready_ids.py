@@ -16,8 +16,8 @@ STEPS = ["new", "take", "take", "return", "discard", "restore"]
     st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 1 << 20)), max_size=60),
     st.sampled_from([1, 700, 3000]),
 )
-def test_ready_ids_are_a_sorted_set(steps: list[tuple[str, int]], times: int) -> None:
-    """times: so many at once that the set gets compacted, and ids go from the midst of many."""
+def test_ready_ids_behave_like_sorted_set(steps: list[tuple[str, int]], times: int) -> None:
+    """A large `times` triggers compaction and removes IDs from the middle of a long array."""
     ready_ids, inside, outside = ReadyIds(), list[int](), list[int]()
     newest = 0
     for step, chance in steps:
@@ -54,14 +54,14 @@ def test_ready_ids_are_a_sorted_set(steps: list[tuple[str, int]], times: int) ->
         assert ready_ids.after(low, 7) == [id for id in inside if id > low][:7]
 
 
-def test_a_million_messages_take_about_eight_bytes_each() -> None:
+def test_ready_ids_use_about_eight_bytes_per_message() -> None:
     ready_ids = ReadyIds()
     for id in range(1_000_000):
         ready_ids.ids.append(id << 20)
     assert sys.getsizeof(ready_ids.ids) < 9_500_000
 
 
-def test_what_is_taken_gives_its_memory_back() -> None:
+def test_taking_ids_frees_memory() -> None:
     ready_ids = ReadyIds()
     ready_ids.ids.extend(range(100_000))
     for _ in range(90_000):
@@ -69,7 +69,7 @@ def test_what_is_taken_gives_its_memory_back() -> None:
     assert sys.getsizeof(ready_ids.ids) < 8 * 30_000
 
 
-def test_what_goes_from_the_front_gives_its_memory_back() -> None:
+def test_discarding_ids_from_front_frees_memory() -> None:
     ready_ids = ReadyIds()
     ready_ids.ids.extend(range(100_000))
     for id in range(90_000):

@@ -1,4 +1,4 @@
-"""What arguments and policies make of a queue, and which are refused."""
+"""Tests for deriving and validating queue settings from arguments and policies."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from broker.wire.settings import (
 )
 
 
-def test_without_arguments_nothing_is_limited() -> None:
+def test_queue_without_arguments_has_default_settings() -> None:
     assert settings_of(None) == settings_of({}) == QueueSettings()
 
 
-def test_every_argument_has_its_place() -> None:
+def test_every_argument_maps_to_setting() -> None:
     settings = settings_of(
         {
             "x-message-ttl": 60_000,
@@ -50,21 +50,21 @@ def test_every_argument_has_its_place() -> None:
     )
 
 
-def test_priorities_above_nine_mean_nine() -> None:
+def test_max_priority_is_capped_at_nine() -> None:
     assert settings_of({"x-max-priority": 255}) == QueueSettings(priority_max=9)
 
 
-def test_what_turns_a_limit_off_gets_into_no_log() -> None:
+def test_unlimited_values_are_stripped_before_replication() -> None:
     arguments = {"x-delivery-limit": -1, "x-max-priority": 0, "x-queue-type": "quorum"}
     assert without_unlimited(arguments) == {"x-queue-type": "quorum"}
     assert without_unlimited({"x-max-priority": 0}) is without_unlimited(None) is None
     kept = {"x-delivery-limit": -2, "x-max-priority": False, "x-max-length": 0}
     assert without_unlimited(kept) == kept
-    for name, value in arguments.items():  # nodes of earlier versions apply the same log
+    for name, value in arguments.items():  # Older nodes apply the same log.
         assert isinstance(settings_of({name: value}), str) == (name != "x-queue-type")
 
 
-def test_other_arguments_mean_nothing() -> None:
+def test_unknown_arguments_are_ignored() -> None:
     other = {"x-queue-type": "quorum", "x-queue-mode": "lazy", "x-whatever": [1], "plain": None}
     assert settings_of(other) == QueueSettings()
 
@@ -74,7 +74,7 @@ ARGUMENTS = [name for name, rule in RULES.items() if rule.in_arguments]
 
 @pytest.mark.parametrize("name", ARGUMENTS)
 @pytest.mark.parametrize("value", [None, 1.0, b"x", [1], {"a": 1}])
-def test_a_wrong_type_is_named(name: str, value: object) -> None:
+def test_argument_of_wrong_type_is_named_in_error(name: str, value: object) -> None:
     fault = settings_of({f"x-{name}": value, "x-dead-letter-exchange": "d"} | {f"x-{name}": value})
     assert isinstance(fault, str)
     assert f"'x-{name}'" in fault
@@ -103,14 +103,16 @@ def test_a_wrong_type_is_named(name: str, value: object) -> None:
         ("dead-letter-routing-key", "key", "x-dead-letter-exchange"),
     ],
 )
-def test_a_wrong_value_is_explained(name: str, value: object, because: str) -> None:
+def test_invalid_argument_value_is_rejected_with_reason(
+    name: str, value: object, because: str
+) -> None:
     fault = settings_of({f"x-{name}": value})
     assert isinstance(fault, str)
     assert fault.startswith(f"argument 'x-{name}' ")
     assert because in fault
 
 
-def test_of_a_limit_in_argument_and_policy_the_smaller_counts() -> None:
+def test_smaller_limit_of_argument_and_policy_applies() -> None:
     for name, rule in RULES.items():
         if rule.smaller:
             for argument, policy in ((5, 7), (7, 5)):
@@ -119,7 +121,7 @@ def test_of_a_limit_in_argument_and_policy_the_smaller_counts() -> None:
                 assert getattr(settings, rule.field) == 5, name
 
 
-def test_otherwise_the_argument_comes_before_the_policy() -> None:
+def test_argument_overrides_policy_for_other_settings() -> None:
     arguments = {
         "x-overflow": "drop-head",
         "x-dead-letter-exchange": "",
@@ -138,18 +140,18 @@ def test_otherwise_the_argument_comes_before_the_policy() -> None:
     assert settings_of(None, policy) == theirs
 
 
-def test_a_policy_may_give_the_routing_key_alone() -> None:
+def test_policy_can_set_dead_letter_routing_key_alone() -> None:
     assert settings_of({"x-dead-letter-exchange": "d"}, {"dead-letter-routing-key": "k"}) == (
         QueueSettings(dead_exchange="d", dead_key="k")
     )
 
 
 @pytest.mark.parametrize("name", ["single-active-consumer", "max-priority", "x-message-ttl", "no"])
-def test_what_a_policy_cannot_give_is_named(name: str) -> None:
+def test_setting_unsupported_in_policies_is_named_in_error(name: str) -> None:
     assert f"setting '{name}'" in setting_fault(name, 1)
     assert isinstance(settings_of(None, {name: 1}), str)
 
 
-def test_a_policy_is_checked_as_arguments_are() -> None:
+def test_policy_settings_are_validated_like_arguments() -> None:
     assert setting_fault("message-ttl", 5) == ""
     assert "setting 'message-ttl' must be at least 0" in setting_fault("message-ttl", -5)

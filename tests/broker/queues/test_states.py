@@ -1,6 +1,7 @@
-"""Each message is in exactly one state until a rule takes it away: the machine against a model.
+"""Property tests that each message is in exactly one state until a rule removes it.
 
-Two replicas take every entry; the second is restored from a snapshot again and again.
+Two replicas apply every entry and are compared with a reference model. The second is repeatedly
+restored from a snapshot.
 """
 
 from __future__ import annotations
@@ -58,10 +59,10 @@ class StatesAgainstModel(RuleBasedStateMachine):
             assert self.apply(c.QueueCreate(queue, 0, None, each)) == []
             self.enter()
 
-    # --- help -----------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def enter(self) -> None:
-        """The next entry begins: what is due is done before anything else."""
+        """Start the next entry in the model, which first processes everything that is due."""
         self.index += 1
         self.model.entry(self.index, self.now)
 
@@ -71,7 +72,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
         return effects
 
     def do(self, command: Any, *answer: e.Effect) -> None:
-        """The command, its answer, and what else must come of it."""
+        """Apply `command`, expect `answer`, and check the other effects against the model."""
         effects = self.apply(command)
         for each in answer:
             effects.remove(each)
@@ -257,7 +258,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
         for queue in QUEUES:
             model.appoint(queue)
         mine = [m for m in model.messages if m.holder is not None and m.holder[0] == session]
-        # In the order in which the machine goes through holders; only numbers depend on it.
+        # Follow the state machine's order of holders, which affects only transfer numbers.
         numbers = self.machines[0][QueueMachine].checkouts(session)
         order = {(q, id): (consumer, id) for q, consumer, id in numbers}
         held = dict.fromkeys((q, consumer) for q, consumer, _ in numbers)
@@ -286,7 +287,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), what=st.sampled_from(["remove", "wake", "move", "move"]))
     def decide(self, data: st.DataObject, what: str) -> None:
-        """Ids in any state, and one that is nowhere: only those that wait are touched."""
+        """Pass IDs in any state plus an unknown ID; only waiting messages may be affected."""
         self.enter()
         model = self.model
         known = list(model.messages)
@@ -356,7 +357,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
             m.state, m.reason = State.SCHEDULED, None
             m.size = 0
         elif m.expires is not None and m.expires <= model.now:
-            m.due = None  # its time went by on the way, whoever waits for it
+            m.due = None  # It expired during the transfer, so no consumer receives it.
             model.die(m, Reason.EXPIRED)
         else:
             m.reason, m.size = None, 0
@@ -372,7 +373,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
         if to.bytes_max is None or model.settings[queue].bytes_max is None:
             for m in model.messages:
                 if m.queue == queue:
-                    m.size = 0  # those that came without such a limit are not counted
+                    m.size = 0  # messages published without a byte limit are not counted
         model.settings[queue] = to
         model.told.discard(queue)
         if not to.single_active:
@@ -383,7 +384,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
         assert self.apply_void(queue)
 
     def apply_void(self, queue: int) -> bool:
-        """Older settings change nothing."""
+        """Check that settings with a stale version are ignored."""
         self.enter()
         self.do(c.Configure(queue, QueueSettings(length_max=0), self.version))
         return True
@@ -396,7 +397,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
 
     @rule()
     def tick_when_due(self) -> None:
-        """A `Tick` at the time for which the machine asks does something."""
+        """Check that a `Tick` at the reported due time has an effect."""
         due = self.machines[0].due_ms()
         assert due == self.machines[1].due_ms()
         if due is None:
@@ -479,7 +480,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
             assert sorted(found) == sorted(
                 (m.queue, m.id, m.state) for m in model.messages if m.key == key
             )
-        # Nothing is lost: what was accepted is in one state, or was taken away by a rule.
+        # No message is lost: each accepted message is in one state or was removed by a rule.
         assert model.accepted == model.gone + len(model.messages)
 
     @invariant()

@@ -1,4 +1,4 @@
-"""Messages that a queue delivers only so that their tasks get an end."""
+"""Tests for messages that are delivered only so that their tasks reach a final state."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ID = command_id(3, 0)
 
 
 def working(argument: str, settings: QueueSettings | None = None) -> ShardMachine:
-    """A queue whose worker holds one message."""
+    """Return a shard with one queue whose worker has one message in flight."""
     shard = machine()
     shard.apply(1, 1, [c.QueueCreate(QUEUE, 0, None, settings)])
     shard.apply(2, 2, [c.Subscribe(WORKER, 1, 0, 1, QUEUE, 1, arguments={argument: True})])
@@ -34,17 +34,15 @@ def working(argument: str, settings: QueueSettings | None = None) -> ShardMachin
 @pytest.mark.parametrize(
     ("argument", "state"), [(ENDS_TASKS_LOGGED, State.CHECKED_OUT), (ENDS_TASKS, State.PARKED)]
 )
-def test_the_worker_of_an_earlier_node_ends_no_undeliverable_task(
-    argument: str, state: State
-) -> None:
-    """That node logs the argument as it came, and its own replica would not deliver again."""
+def test_worker_on_older_node_does_not_finalize_poison_task(argument: str, state: State) -> None:
+    """An older node logs the argument unchanged, and its own replica would not redeliver."""
     shard = working(argument, QueueSettings(delivery_limit=0))
     shard.apply(4, 4, [c.Settle(WORKER, 2, 0, QUEUE, c.Outcome.REQUEUE, (ID,))])
     seen = shard[QueueMachine].seen(QUEUE, ID)
     assert seen is not None and seen.state is state
 
 
-def test_a_task_that_was_revoked_while_it_ran_gets_an_end() -> None:
+def test_task_revoked_while_running_is_finalized_if_worker_is_lost() -> None:
     shard = working(ENDS_TASKS_LOGGED)
     shard.apply(4, 4, [c.Settle(WORKER, 2, 0, QUEUE, c.Outcome.BEGUN, (ID,))])
     shard.apply(5, 5, [c.Revoke(CALLER, 2, 0, (KEY,))])
@@ -55,8 +53,8 @@ def test_a_task_that_was_revoked_while_it_ran_gets_an_end() -> None:
 
 
 @pytest.mark.parametrize("feature", [Feature.LATE_CREATES, Feature.FAIR_SHARES])
-def test_task_that_fails_after_it_was_revoked_has_one_final_state(feature) -> None:
-    """While a node of ea1ab1a6 may apply the log, the task is also finalized as revoked."""
+def test_task_that_fails_after_revocation_has_one_final_state(feature) -> None:
+    """While a node without `FAIR_SHARES` may apply the log, it is also finalized as revoked."""
     shard, failure = working(ENDS_TASKS_LOGGED), encode_end(TaskEnd("pay", "a", EndState.FAILURE))
     shard.apply(4, 4, [c.EndsBegin(), c.FeaturesReach(int(feature))])
     shard.apply(5, 5, [c.Revoke(CALLER, 2, 0, (KEY,))])
@@ -66,8 +64,8 @@ def test_task_that_fails_after_it_was_revoked_has_one_final_state(feature) -> No
     assert bool(queues.unended) == (feature == Feature.LATE_CREATES)
 
 
-def test_two_workers_that_are_lost_at_once_leave_the_end_to_a_third() -> None:
-    """The entry that ends both has delivered the message to the second, which never got it."""
+def test_third_worker_finalizes_task_when_two_are_lost_in_one_entry() -> None:
+    """That entry assigns the message to the second worker, which never receives it."""
     shard = working(ENDS_TASKS_LOGGED, QueueSettings(delivery_limit=0))
     shard.apply(4, 4, [c.Subscribe(HEIR, 1, 0, 2, QUEUE, 1)])
     assert shard.apply(5, 5, [c.SessionDown(WORKER), c.SessionDown(HEIR)]) == []

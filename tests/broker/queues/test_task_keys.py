@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from broker.queues import task_keys
 from broker.queues.task_keys import KeyLog, keylog_from
 
-# Keys of few different bytes, so that one is often found across the border of two others.
+# Few distinct byte values, so that a key often matches across the boundary of two others.
 KEYS = st.lists(st.sampled_from([0, 1, 255]), min_size=8, max_size=8).map(
     lambda parts: int.from_bytes(bytes(parts), "little")
 ) | st.sampled_from([0, 1, 1 << 56, (1 << 64) - 1])
@@ -26,7 +26,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @given(STEPS, st.integers(0, 1), st.integers(1, 20))
-def test_every_living_message_is_found_by_its_key(
+def test_every_live_message_is_found_by_its_task_key(
     steps: list[tuple[str, int]], few: int, gap: int
 ) -> None:
     log, alive, dead = KeyLog(), dict[int, int](), dict[int, int]()
@@ -63,10 +63,10 @@ def test_every_living_message_is_found_by_its_key(
 
 
 @given(STEPS)
-def test_one_that_was_restored_goes_on_like_the_one_that_was_packed(
+def test_restored_key_log_evolves_like_original(
     steps: list[tuple[str, int]],
 ) -> None:
-    """Else two replicas, one of which came from a snapshot, would differ."""
+    """Otherwise, a replica restored from a snapshot would diverge."""
     one, other, alive = KeyLog(), KeyLog(), set[int]()
     newest = 0
     for step, key in steps:
@@ -88,7 +88,7 @@ def test_one_that_was_restored_goes_on_like_the_one_that_was_packed(
         assert keylog_from(one.packed()).overgrown == one.overgrown
 
 
-def test_it_stays_within_about_twice_what_is_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_log_stays_within_about_twice_live_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_keys, "STEP", 64)
     monkeypatch.setattr(task_keys, "_OVERGROWN_MIN", 128)
     log, looked_at = KeyLog(), 0
@@ -104,7 +104,7 @@ def test_it_stays_within_about_twice_what_is_alive(monkeypatch: pytest.MonkeyPat
         if log.overgrown:
             log.compact(between)
         assert len(log) <= 2 * waiting + 300
-        assert len(log._ids) <= 2 * waiting + 600  # with the gap
+        assert len(log._ids) <= 2 * waiting + 600  # including the gap
     assert looked_at < 2.5 * 20_000
     assert log.find(19_990 * 31) == [19_990]
     assert log.find(100 * 31) == []

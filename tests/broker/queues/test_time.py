@@ -1,4 +1,4 @@
-"""What is due at once is done in bounded steps, and the same on replicas, whatever their past."""
+"""Tests that due work is processed in bounded steps and identically on all replicas."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def machine() -> ShardMachine:
 
 
 def fill(this: ShardMachine) -> None:
-    """Three queues with messages that become due and expire between 1,000 and 1,019 ms."""
+    """Create three queues whose messages become due and expire between 1,000 and 1,019 ms."""
     expiring = QueueSettings(ttl_ms=10, dead_exchange="dead")
     this.apply(1, 0, [QueueCreate(queue, 0, None, expiring) for queue in (3, 1, 2)])
     this.apply(
@@ -46,7 +46,7 @@ def fill(this: ShardMachine) -> None:
     this.apply(3, 2, [Subscribe(8, 1, 0, 1, 1, window=5)])
 
 
-def test_steps_are_bounded_and_go_on_until_all_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_due_work_is_processed_in_bounded_steps_until_done(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machines, "DUE_MAX", 7)
     this, index, steps = machine(), 3, 0
     fill(this)
@@ -55,7 +55,7 @@ def test_steps_are_bounded_and_go_on_until_all_is_done(monkeypatch: pytest.Monke
     while (due := this.due_ms()) is not None and steps < 1000:
         steps += 1
         index += 1
-        now = max(due, 5000)  # all of it is overdue
+        now = max(due, 5000)  # everything is overdue
         assert due <= 5000
         restored.restore(this.snapshot())
         done = this.apply(index, now, [Tick()])
@@ -64,7 +64,7 @@ def test_steps_are_bounded_and_go_on_until_all_is_done(monkeypatch: pytest.Monke
         assert len(done) <= 7 and done
         effects += map(show, done)
         this.check()
-    # 60 became due, and all had expired by then: at most 7 of these at a time.
+    # All 60 messages had expired when they were processed, at most 7 per step.
     assert not any(each.startswith("deliver") for each in effects)
     assert len(this[QueueMachine].pending_transfers(0, 100)) == 60
     assert steps >= 60 // 7
@@ -76,7 +76,7 @@ def test_steps_are_bounded_and_go_on_until_all_is_done(monkeypatch: pytest.Monke
     )
 
 
-def test_what_expired_is_not_delivered_although_its_turn_has_not_come(
+def test_expired_message_is_not_delivered_before_expiry_is_processed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(machines, "DUE_MAX", 1)
@@ -88,7 +88,7 @@ def test_what_expired_is_not_delivered_although_its_turn_has_not_come(
     assert this[QueueMachine].tally(1).ready == 0
 
 
-def test_a_new_limit_far_below_what_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lowered_length_limit_trims_queue_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.queues.queue.DEATHS_MAX", 10)
     this = machine()
     this.apply(1, 0, [QueueCreate(1, 0, None)])
@@ -105,7 +105,7 @@ def test_a_new_limit_far_below_what_is_there(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def overdue(**settings: object) -> ShardMachine:
-    """A queue with 40 messages that have expired, and one that has not."""
+    """Return a shard whose queue has 40 messages with a 10 ms TTL and one without a TTL."""
     this = machine()
     of = QueueSettings(**settings)  # type: ignore[arg-type]
     this.apply(1, 0, [QueueCreate(1, 0, None, of)])
@@ -116,10 +116,10 @@ def overdue(**settings: object) -> ShardMachine:
 
 
 @pytest.mark.parametrize("command", [Subscribe(8, 1, 0, 1, 1, window=5), Fetch(8, 1, 0, 1)])
-def test_who_asks_for_a_message_does_not_wait_for_all_that_have_expired(
+def test_consumer_request_expires_bounded_number_of_messages(
     monkeypatch: pytest.MonkeyPatch, command: AnyCommand
 ) -> None:
-    """Else the whole node would: a million of them take seconds, on every replica."""
+    """Expiring a million messages in one entry would block every replica for seconds."""
     monkeypatch.setattr(machines, "DUE_MAX", 5)
     monkeypatch.setattr("broker.queues.queue.DEATHS_MAX", 5)
     this, restored = overdue(), machine()
@@ -142,7 +142,7 @@ def test_who_asks_for_a_message_does_not_wait_for_all_that_have_expired(
     assert this[QueueMachine].checkouts(8)[0][2] == 3 << 20
 
 
-def test_a_message_behind_expired_ones_is_delivered_when_somebody_removes_these(
+def test_message_behind_expired_ones_is_delivered_when_they_are_removed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(machines, "DUE_MAX", 5)
@@ -154,7 +154,7 @@ def test_a_message_behind_expired_ones_is_delivered_when_somebody_removes_these(
     this.check()
 
 
-def test_no_more_expire_than_may_be_on_their_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expiry_pauses_at_pending_transfer_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.queues.queue.TRANSFERS_MAX", 15)
     this = overdue(dead_exchange="")
     this.apply(4, 100, [Subscribe(8, 1, 0, 1, 1, window=5)])
@@ -178,7 +178,7 @@ def test_no_more_expire_than_may_be_on_their_way(monkeypatch: pytest.MonkeyPatch
     )
 
 
-def test_a_queue_is_longer_than_it_may_be_while_too_many_are_on_their_way(
+def test_queue_exceeds_length_limit_while_transfer_limit_is_reached(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("broker.queues.queue.TRANSFERS_MAX", 3)
@@ -194,7 +194,7 @@ def test_a_queue_is_longer_than_it_may_be_while_too_many_are_on_their_way(
     this.check()
 
 
-def test_a_message_that_expires_on_its_way_and_comes_back_is_for_no_consumer() -> None:
+def test_message_that_expires_during_failed_move_is_not_delivered() -> None:
     this = machine()
     this.apply(1, 0, [QueueCreate(1, 0, None, QueueSettings(dead_exchange="dead"))])
     this.apply(2, 0, [Enqueue(7, 1, 0, (1,), "", "", 0, {"ttl_ms": 50}, b"")])

@@ -1,8 +1,8 @@
-"""Dead letters on their way from one shard to another, while leaders die and frames get lost.
+"""Tests for dead-letter transfers between shards during leader crashes and frame loss.
 
     work (shard of n2) --- rejected, expired, moved ---> dead (shard of n3)
 
-Whatever happens in between, each message ends up where it was sent, once.
+Despite any failure in between, each message must reach its destination exactly once.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ from tests.broker.three_nodes import NODES, ThreeNodes, hello, without
 SHARDS = 8
 COUNT = 20
 SOURCE, TARGET = "n2", "n3"
-"""Who leads the shards when all is well; the client is connected to n1."""
+"""Leaders of the two shards in a healthy cluster. The client is connected to n1."""
 
 DEAD_LETTERS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 
 
 @dataclass
 class Post:
-    """Three nodes with the two queues."""
+    """Three-node cluster with a work queue and a dead-letter queue."""
 
     three_nodes: ThreeNodes
-    work: int  #: shards
+    work: int  #: shard of the work queue; `dead` is that of the dead-letter queue
     dead: int
     names: dict[str, str] = field(default_factory=dict)
     seq: int = 0
@@ -95,13 +95,13 @@ class Post:
         self.say(p.SettleMessages, one.shard, one.queue, int(outcome), ids)
 
     def contents(self, name: str, number: int) -> list[p.Content]:
-        """Of all messages of a queue in a shard, by what its leader has."""
+        """Return the contents of all messages in a queue, read from the shard's leader."""
         shard = self.three_nodes.led(number)
         ids = sorted(shard.machine[QueueMachine].messages(self.queue(name)))
         return [p.decode_content(shard.message(id).payload) for id in ids]
 
     def is_still(self) -> bool:
-        """Everything there is to be done is done, and known to all."""
+        """Return whether all nodes are up, no transfer is pending and the replicas are level."""
         shards = [engine.shards for engine in self.three_nodes.engines.values()]
         if len(shards) < len(NODES):
             return False
@@ -116,7 +116,7 @@ class Post:
         return True
 
     def settle_down(self) -> None:
-        """Until all are back and nothing is under way."""
+        """Run until the cluster is quiescent, then check that the replicas agree."""
         self.three_nodes.run_until(self.is_still, 800)
         for number in (self.work, self.dead):
             hashes = {
@@ -150,11 +150,11 @@ def post(arguments: dict[str, object] | None = None) -> Post:
 
 
 def kill(three_nodes: ThreeNodes, name: str) -> None:
-    """kill -9: what is not on its disk is gone."""
+    """Stop a node as `kill -9` would, losing everything that is not on its disk."""
     three_nodes.engines.pop(name, None)
 
 
-def test_a_rejected_message_goes_to_the_other_queue_with_its_history() -> None:
+def test_rejected_message_is_dead_lettered_with_x_death() -> None:
     it = post()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
@@ -168,7 +168,7 @@ def test_a_rejected_message_goes_to_the_other_queue_with_its_history() -> None:
     counters = it.three_nodes.engines[SOURCE].counters.of(QueueCounts)
     assert counters.dead_lettered["rejected"] == COUNT
     assert (counters.expired, counters.moved, counters.parked) == (0, 0, 0)
-    # What the other shard remembers of it is bounded by what is outstanding.
+    # The destination shard's deduplication state is bounded by the outstanding transfers.
     it.publish(work)
     assert {-it.work - 1} <= set(it.three_nodes.led(it.dead).machine.sessions)
 
@@ -186,8 +186,8 @@ def _is_transfer(it: Post, record: Forward) -> bool:
 @pytest.mark.parametrize("heard", [False, True])
 @pytest.mark.parametrize("victim", [SOURCE, TARGET])
 @pytest.mark.parametrize("step", STEPS)
-def test_a_leader_dies_between_two_steps(step: str, victim: str, heard: bool) -> None:
-    """heard: the frame of the step arrives; it is the last, or it is lost with its sender."""
+def test_transfer_survives_leader_crash_between_steps(step: str, victim: str, heard: bool) -> None:
+    """`heard` selects whether the step's frame arrives or is lost in the crash."""
     it = post()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
@@ -216,8 +216,8 @@ def _has(it: Post, frame: bytes, is_step: Callable[[Post, AnyRecord], bool]) -> 
 
 
 @pytest.mark.parametrize("after", range(0, 40, 4))
-def test_a_leader_dies_any_time(after: int) -> None:
-    """So many frames after the rejection: within the writes, the elections, the transfers."""
+def test_transfer_survives_leader_crash_at_any_frame(after: int) -> None:
+    """The crash comes `after` frames after the rejection, amid writes, elections or transfers."""
     it = post()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
@@ -244,12 +244,12 @@ def test_a_leader_dies_any_time(after: int) -> None:
     it.settle_down()
     found = Counter(c.body for c in it.contents(dead, it.dead))
     left = Counter(c.body for c in it.contents(work, it.work))
-    assert found + left == Counter(bodies)  # what was never rejected is where it was
+    assert found + left == Counter(bodies)  # Messages that were never rejected stay in place.
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_frames_get_lost(seed: int) -> None:
-    """A tenth of all, of those who tell and of those who answer."""
+def test_transfer_survives_frame_loss(seed: int) -> None:
+    """One frame in ten is lost, both requests and responses."""
     it = post()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
@@ -263,7 +263,7 @@ def test_frames_get_lost(seed: int) -> None:
         it.seq, it.work, deliveries[0].queue, int(Outcome.DROP), tuple(d.id for d in deliveries)
     )
     it.three_nodes.run_until(lambda: _is_led(it))
-    it.three_nodes.say(again)  # as a client does, until it is answered
+    it.three_nodes.say(again)  # A client resends until it gets a response.
     it.settle_down()
     assert Counter(c.body for c in it.contents(dead, it.dead)) == Counter(bodies)
     assert not it.contents(work, it.work)
@@ -274,7 +274,7 @@ def _is_led(it: Post) -> bool:
     return all(any(each[n].in_service for each in shards) for n in (it.work, it.dead))
 
 
-def test_what_no_queue_takes_is_parked_and_goes_on_when_it_is_sent_elsewhere() -> None:
+def test_unroutable_dead_letter_is_parked_and_can_be_moved() -> None:
     it = post({"x-dead-letter-routing-key": "nobody"})
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
@@ -289,7 +289,7 @@ def test_what_no_queue_takes_is_parked_and_goes_on_when_it_is_sent_elsewhere() -
     assert not it.contents(work, it.work)
 
 
-def test_a_queue_of_the_same_shard_is_a_target_like_any_other() -> None:
+def test_dead_letter_reaches_queue_on_same_shard() -> None:
     it = post()
     other = name_on(it.work, "other")
     arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": other}
@@ -303,8 +303,8 @@ def test_a_queue_of_the_same_shard_is_a_target_like_any_other() -> None:
 
 
 @pytest.mark.parametrize("victim", [None, SOURCE, TARGET])
-def test_each_of_several_targets_has_it_once(victim: str | None) -> None:
-    """Of an exchange that leads to queues of several shards, one of them the source's own."""
+def test_each_fanout_destination_receives_dead_letter_once(victim: str | None) -> None:
+    """The destinations are on several shards, including the source's own."""
     it = post({"x-dead-letter-exchange": "amq.fanout"})
     work, dead = it.names["work"], it.names["dead"]
     third = next(n for n in range(1, SHARDS) if n not in (it.work, it.dead))
@@ -341,8 +341,8 @@ def test_each_of_several_targets_has_it_once(victim: str | None) -> None:
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_silence_is_noticed(step: str) -> None:
-    """Whatever it comes from: a leader that was none any more, for one."""
+def test_unanswered_transfer_is_retried_after_timeout(step: str) -> None:
+    """The timeout covers any cause, such as sending to a deposed leader."""
     it = post()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
@@ -360,7 +360,7 @@ def test_silence_is_noticed(step: str) -> None:
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_lost_frame_is_noticed_before_silence_is(step: str) -> None:
+def test_lost_frame_is_detected_before_timeout(step: str) -> None:
     it = post()
     it.publish(it.names["work"])
     deliveries = it.take(it.names["work"])
@@ -380,7 +380,7 @@ def test_a_lost_frame_is_noticed_before_silence_is(step: str) -> None:
 
 
 def cut_from_topology(three_nodes: ThreeNodes, node: str) -> None:
-    """The node's copy of the topology stays as it is."""
+    """Drop shard 0's Raft messages to `node`, so that its topology becomes stale."""
     three_nodes.on_frame = lambda source, target, frame: (
         without(frame, lambda record: isinstance(record, RaftRecord) and record.group == 0)
         if target == node
@@ -392,8 +392,8 @@ def join_again(three_nodes: ThreeNodes) -> None:
     three_nodes.on_frame = lambda source, target, frame: frame
 
 
-def test_a_queue_declared_a_moment_ago_counts() -> None:
-    """The leader's copy of the topology lags: it looks again before it parks anything."""
+def test_just_declared_queue_receives_dead_letter() -> None:
+    """A leader with a stale topology must refresh it before parking a message."""
     it = post({"x-dead-letter-routing-key": "late", "x-message-ttl": 500})
     it.publish(it.names["work"], 1)
     cut_from_topology(it.three_nodes, SOURCE)
@@ -420,8 +420,8 @@ def test_a_queue_declared_a_moment_ago_counts() -> None:
     assert len(it.contents("late", record.shard)) == 1
 
 
-def test_a_queue_deleted_a_moment_ago_takes_nothing() -> None:
-    """... and what was sent to its shard is not lost there."""
+def test_dead_letter_for_just_deleted_queue_is_parked() -> None:
+    """The message must not be lost on the deleted queue's shard."""
     it = post({"x-message-ttl": 500})
     work = it.names["work"]
     it.publish(work, 1)
@@ -435,8 +435,8 @@ def test_a_queue_deleted_a_moment_ago_takes_nothing() -> None:
     assert (tally.parked, tally.departing) == (1, 0)
 
 
-def test_what_is_routed_again_to_a_queue_kept_by_the_leader_itself_is_there_at_once() -> None:
-    """It has arrived before the leader has looked at all that it sends."""
+def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> None:
+    """The transfer completes while the leader is still iterating over its transfers."""
     it = post({"x-dead-letter-exchange": "amq.fanout", "x-message-ttl": 500})
     dead = it.names["dead"]
     it.say(p.BindQueue, dead, "amq.fanout", "")
@@ -463,8 +463,8 @@ def test_what_is_routed_again_to_a_queue_kept_by_the_leader_itself_is_there_at_o
     assert [type(answer) for answer in told if isinstance(answer, p.Fetched)] == [p.Fetched]
 
 
-def test_a_queue_that_is_not_there_yet_is_not_asked_for_in_a_hurry() -> None:
-    """Its shard lost it, and makes it anew before long: until then nobody runs in circles."""
+def test_transfer_to_queue_missing_from_its_shard_does_not_busy_loop() -> None:
+    """The shard has lost the queue and soon recreates it; retries are paced until then."""
     it = post()
     it.publish(it.names["work"])
     deliveries = it.take(it.names["work"])
@@ -478,7 +478,7 @@ def test_a_queue_that_is_not_there_yet_is_not_asked_for_in_a_hurry() -> None:
     assert not it.three_nodes.led(it.work).machine[QueueMachine].pending_transfers(0, 1)
 
 
-def test_a_checkpoint_has_the_names_of_queues() -> None:
+def test_checkpoint_preserves_queue_names() -> None:
     old, new = (new_machine(Config(), MACHINES, 1) for _ in range(2))
     settings = QueueSettings(dead_exchange="dlx")
     old.apply(1, 1, [QueueCreate(5, 0, None, settings, vhost="v", name="q")])
@@ -493,7 +493,7 @@ def test_a_checkpoint_has_the_names_of_queues() -> None:
     assert again[QueueMachine].holds(5, id)
 
 
-def test_expired_messages_of_a_queue_deleted_meanwhile_arrive() -> None:
+def test_dead_letters_arrive_after_source_queue_is_deleted() -> None:
     it = post({"x-message-ttl": 1000})
     work, dead = it.names["work"], it.names["dead"]
     it.publish(work)
@@ -514,7 +514,7 @@ def test_expired_messages_of_a_queue_deleted_meanwhile_arrive() -> None:
     assert contents[0].headers["x-death"][0]["queue"] == work
 
 
-def test_a_chain_of_expiries_is_no_ring() -> None:
+def test_expiry_chain_is_not_treated_as_cycle() -> None:
     it = post({"x-message-ttl": 100})
     first, retry = name_on(it.work, "first"), name_on(it.dead, "retry")
     for name, after in ((first, retry), (retry, it.names["work"])):
@@ -532,7 +532,7 @@ def test_a_chain_of_expiries_is_no_ring() -> None:
     ]
 
 
-def test_work_retry_work_goes_on_for_ever_when_a_consumer_rejects() -> None:
+def test_retry_cycle_continues_while_consumer_rejects() -> None:
     it = post()
     retry, work = name_on(it.dead, "retry"), name_on(it.work, "job")
     to_work = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": work, "x-message-ttl": 50}
@@ -551,7 +551,7 @@ def test_work_retry_work_goes_on_for_ever_when_a_consumer_rejects() -> None:
         assert [(d["queue"], d["count"]) for d in deaths] == [(retry, turn), (work, turn)]
 
 
-def test_a_ring_of_expiries_parks_after_one_round() -> None:
+def test_expiry_cycle_parks_messages_after_one_round() -> None:
     it = post()
     one, two = name_on(it.dead, "one"), name_on(it.work, "two")
     for name, other, ttl in ((one, two, 0), (two, one, 0)):

@@ -1,4 +1,4 @@
-"""Tasks that leave their queue without having run: who gets them to end them, and their records."""
+"""Tests for finalizing and recording tasks that leave their queue without having run."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ WHO = "guest@web1"
 
 
 class Shop:
-    """Three nodes with a queue "q", and a session that sends tasks and removes them."""
+    """Three-node cluster with the queue "q" and a session that publishes and removes tasks."""
 
     def __init__(self, arguments: dict[str, Any] | None = None) -> None:
         self.cluster = Working()
@@ -56,7 +56,7 @@ class Shop:
         self.cluster.run(3)
 
     def got(self, party: Worker, outcome: int | None = Outcome.ACK) -> list[tuple[str, int, str]]:
-        """(task, ending, detail) of what comes within a short time."""
+        """Run briefly and return `(task ID, ending, detail)` for each delivery to `party`."""
         self.cluster.run(6)
         self.last = party.deliveries()
         party.heard.clear()
@@ -78,7 +78,7 @@ class Shop:
         return self.queues.tally(record.id)
 
     def bodies(self) -> int:
-        """How many messages the log has to keep. All replicas and their checkpoints agree."""
+        """Check that replicas and checkpoints agree; return the number of retained messages."""
         self.cluster.run(6)
         machines = [engine.shards[1].machine for engine in self.cluster.engines.values()]
         (state,) = {each.snapshot() for each in machines}
@@ -115,7 +115,7 @@ REMOVALS = {
 
 @pytest.mark.parametrize("is_scheduled", [False, True])
 @pytest.mark.parametrize("how", REMOVALS)
-def test_a_removed_task_is_counted_and_waits_for_the_first_worker(how, is_scheduled) -> None:
+def test_removed_task_is_recorded_and_finalized_by_first_worker(how, is_scheduled) -> None:
     remove, ending, why = REMOVALS[how]
     shop = Shop()
     shop.send("a", options={"not_before_ms": shop.cluster.unix_ms + HOUR_MS * is_scheduled})
@@ -131,7 +131,7 @@ def test_a_removed_task_is_counted_and_waits_for_the_first_worker(how, is_schedu
     assert shop.bodies() == 0 and len(shop.history()) == 1
 
 
-def test_tasks_that_expire_or_are_dropped_take_no_place_in_the_queue() -> None:
+def test_expired_and_dropped_tasks_do_not_count_toward_queue_length() -> None:
     shop = Shop({"x-max-length": 1})
     shop.send("old", options={"ttl_ms": 0})
     shop.send("first", "second")
@@ -147,7 +147,7 @@ def test_tasks_that_expire_or_are_dropped_take_no_place_in_the_queue() -> None:
     ]
 
 
-def test_only_a_worker_that_can_end_a_task_gets_it() -> None:
+def test_finalization_is_delivered_only_to_capable_workers() -> None:
     shop = Shop()
     first = shop.consumer()
     shop.send("lost")
@@ -165,7 +165,7 @@ def test_only_a_worker_that_can_end_a_task_gets_it() -> None:
     assert shop.got(shop.consumer()) == [("purged", Ending.PURGED, WHO)]
 
 
-def test_a_paused_queue_delivers_ends() -> None:
+def test_paused_queue_delivers_finalizations() -> None:
     shop = Shop()
     worker = shop.consumer()
     shop.ask(p.PauseQueue, "q")
@@ -175,7 +175,7 @@ def test_a_paused_queue_delivers_ends() -> None:
     assert shop.got(worker) == [("a", Ending.PURGED, WHO)]
 
 
-def test_an_end_outlives_its_worker_and_the_leader() -> None:
+def test_pending_finalization_survives_worker_loss_and_leader_change() -> None:
     shop = Shop()
     shop.send("a")
     shop.ask(p.PurgeQueue, "q")
@@ -189,8 +189,8 @@ def test_an_end_outlives_its_worker_and_the_leader() -> None:
     assert len(shop.history()) == 1 and shop.bodies() == 0
 
 
-def test_an_end_that_a_worker_releases_comes_again() -> None:
-    """As while its result backend is down."""
+def test_released_finalization_is_redelivered() -> None:
+    """A worker releases it while its result backend is down, for example."""
     shop = Shop()
     shop.send("a")
     shop.ask(p.PurgeQueue, "q")
@@ -200,8 +200,8 @@ def test_an_end_that_a_worker_releases_comes_again() -> None:
     assert shop.bodies() == 0
 
 
-def test_a_lost_task_that_a_worker_releases_goes_round_all_workers() -> None:
-    """One of them may still run it, whatever room it has."""
+def test_released_lost_task_rotates_through_all_workers() -> None:
+    """Any of the workers may still be running the task, regardless of its free capacity."""
     shop = Shop()
     first = shop.consumer()
     shop.send("a")
@@ -213,7 +213,7 @@ def test_a_lost_task_that_a_worker_releases_goes_round_all_workers() -> None:
     assert shop.bodies() == 1
 
 
-def test_what_nobody_can_wait_for_is_only_counted() -> None:
+def test_removed_task_without_possible_waiter_is_only_recorded() -> None:
     shop = Shop()
     shop.send("alone", ignore_result=True)
     shop.send("linked", ignore_result=True, body=ALONE.replace(b'"chain": null', b'"chain": [1]'))
@@ -226,7 +226,7 @@ def test_what_nobody_can_wait_for_is_only_counted() -> None:
     assert shop.bodies() == 0
 
 
-def test_ends_and_ready_tasks_do_not_starve_each_other() -> None:
+def test_finalizations_and_ready_tasks_do_not_starve_each_other() -> None:
     shop = Shop()
     shop.send(*map(str, range(400)))
     shop.ask(p.PurgeQueue, "q")
@@ -240,7 +240,9 @@ def test_ends_and_ready_tasks_do_not_starve_each_other() -> None:
     )
 
 
-def test_the_ends_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_finalizations_are_limited_in_number_and_age(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(machine, "WAITING_MAX", 2)
     shop = Shop()
     shop.send("a", "b", "c")
@@ -252,7 +254,7 @@ def test_the_ends_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     assert shop.bodies() == 0
 
 
-def test_the_ends_that_wait_to_be_counted_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removed_tasks_waiting_to_be_recorded_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unended, "UNSORTED_MAX", 2)
     shop = Shop({"x-max-length": 1})
     shop.send("a", "b", "c", "d")
@@ -264,13 +266,13 @@ def test_the_ends_that_wait_to_be_counted_are_bounded(monkeypatch: pytest.Monkey
 
 
 def with_dead_letters() -> Shop:
-    """A queue whose worker is away."""
+    """Return a `Shop` whose queue has a dead-letter exchange and whose worker has left."""
     shop = Shop(DEAD)
     shop.leave(shop.consumer())
     return shop
 
 
-def test_a_dead_letter_gets_one_end_and_stays() -> None:
+def test_dead_letter_is_finalized_once_and_kept() -> None:
     shop = with_dead_letters()
     shop.ask(p.DeclareQueue, "dead")
     shop.send("a", options={"ttl_ms": 0})
@@ -281,7 +283,7 @@ def test_a_dead_letter_gets_one_end_and_stays() -> None:
 
 
 @pytest.mark.parametrize("arguments", [NEW, None])
-def test_a_dead_letter_that_somebody_will_run_gets_no_end(arguments) -> None:
+def test_dead_letter_with_consumer_is_not_finalized(arguments) -> None:
     shop = with_dead_letters()
     shop.ask(p.DeclareQueue, "dead")
     other = shop.consumer(arguments, name="dead")
@@ -291,14 +293,14 @@ def test_a_dead_letter_that_somebody_will_run_gets_no_end(arguments) -> None:
 
 
 @pytest.mark.parametrize(("headers", "ends"), [({}, 0), ({"expires": "2020-01-01"}, 1)])
-def test_a_queue_without_workers_only_delays_its_tasks(headers, ends) -> None:
+def test_ttl_in_workerless_delay_queue_finalizes_only_tasks_with_expires(headers, ends) -> None:
     shop = Shop(DEAD)
     shop.ask(p.DeclareQueue, "dead")
     shop.send("a", options={"ttl_ms": 0}, **headers)
     assert len(shop.history()) == ends
 
 
-def test_a_parked_task_gets_an_end_unless_it_is_woken_before() -> None:
+def test_parked_task_is_finalized_unless_requeued_first() -> None:
     shop = with_dead_letters()
     shop.send("a", "b", options={"ttl_ms": 0})
     assert len(shop.history()) == 2 == shop.tally().parked
@@ -316,7 +318,7 @@ SAME = {"dedup_id": "page-17"}
 
 
 @pytest.mark.parametrize("first", ["a", str(uuid.UUID(int=17 << 70 | 5))])
-def test_a_merged_call_waits_until_the_first_has_left(first: str) -> None:
+def test_merged_call_is_finalized_after_first_call_leaves_queue(first: str) -> None:
     shop = Shop()
     shop.send(first, options=SAME)
     assert shop.bodies() == 1
@@ -335,7 +337,7 @@ def test_a_merged_call_waits_until_the_first_has_left(first: str) -> None:
     assert shop.last[0].count == 2 and shop.bodies() == 0
 
 
-def test_a_merged_call_does_not_wait_for_a_parked_one() -> None:
+def test_merged_call_does_not_wait_for_parked_first_call() -> None:
     shop = Shop({"x-delivery-limit": 0})
     worker = shop.consumer()
     shop.send("a", "b", options=SAME)
@@ -344,7 +346,7 @@ def test_a_merged_call_does_not_wait_for_a_parked_one() -> None:
     assert shop.got(worker) == [("b", Ending.MERGED, "a")] and shop.tally().parked == 1
 
 
-def test_a_call_is_merged_into_the_first_of_its_own_window(monkeypatch) -> None:
+def test_call_is_merged_into_first_call_of_its_deduplication_window(monkeypatch) -> None:
     monkeypatch.setattr(queue, "MERGED_MAX", 1)
     shop = Shop({"x-deduplication-window": 1000})
     shop.send("a", options=SAME)
@@ -353,10 +355,10 @@ def test_a_call_is_merged_into_the_first_of_its_own_window(monkeypatch) -> None:
     assert shop.history() == [("c", "merged", "merged into b")]
 
 
-# --- the log ------------------------------------------------------------------------------
+# --- replication --------------------------------------------------------------------------
 
 
-def test_no_task_gets_an_end_while_a_node_lacks_the_feature(monkeypatch) -> None:
+def test_removed_tasks_are_not_finalized_until_all_nodes_are_upgraded(monkeypatch) -> None:
     lacks = lambda self, feature: "too old" if feature >= Feature.ALL_ENDS else ""  # noqa: E731
     with monkeypatch.context() as earlier:
         earlier.setattr("broker.cluster.cluster.Cluster.lacks", lacks)
@@ -370,7 +372,7 @@ def test_no_task_gets_an_end_while_a_node_lacks_the_feature(monkeypatch) -> None
     assert [id for id, *_ in shop.history()] == ["c"]
 
 
-def test_two_leaders_that_sort_the_same_task_count_it_once() -> None:
+def test_task_classified_by_two_leaders_is_recorded_once() -> None:
     shard = new_machine()
     counted: list[int] = []
     shard._context.ledger = type("Ledger", (), {"ended": lambda *told: counted.append(told[3])})()

@@ -1,4 +1,4 @@
-"""Results on disk behave like results in memory."""
+"""Tests that results archived on disk behave like results in memory."""
 
 import random
 
@@ -51,7 +51,7 @@ def assert_replicas_agree(cluster):
     machines[0].check()
 
 
-def test_old_results_leave_memory_and_can_be_read():
+def test_old_results_are_archived_and_remain_readable():
     cluster, client = filled()
     assert RECENT <= len(results(cluster)) < 2 * RECENT
     assert len(results(cluster)) + results(cluster).blocks.count == 100
@@ -61,13 +61,13 @@ def test_old_results_leave_memory_and_can_be_read():
     assert_replicas_agree(cluster)
 
 
-def test_one_question_reads_a_bounded_number_of_blocks():
+def test_one_query_reads_bounded_number_of_blocks():
     _, client = filled(200)
     values = client.call(lambda seq: p.GetResults(seq, tuple(map(key, range(0, 180, RECENT)))))
     assert values[:8] == [b"value %d" % n for n in range(0, 64, RECENT)] and values[8] == LATER
 
 
-def test_commands_on_archived_results():
+def test_put_delete_and_expire_work_on_archived_results():
     cluster, client = filled()
     assert put(client, 0, b"late") is False
     assert put(client, 1, b"forced", unless_final=False) is True
@@ -82,7 +82,7 @@ def test_commands_on_archived_results():
     assert_replicas_agree(cluster)
 
 
-def test_archived_chord_stays_ended():
+def test_archived_chord_stays_completed():
     cluster, client = filled(0)
     part = lambda seq: p.AddChordPart(seq, "g", "a", b"1", 0, 1)  # noqa: E731
     client.call(part)
@@ -96,7 +96,7 @@ def test_archived_chord_stays_ended():
     assert client.call(part) == ended
 
 
-def test_expired_blocks_free_the_disk():
+def test_expired_blocks_free_disk_space():
     cluster, client = filled(ttl_ms=HOUR_MS, replay_commands_max=10)
     shard, blocks = cluster.led(1), list(results(cluster).blocks.by_id)
     assert blocks and all(map(shard.encoded, blocks))
@@ -119,7 +119,7 @@ def test_result_without_expiry_does_not_keep_others_on_disk():
     assert len(results(cluster)) + results(cluster).blocks.count == 10
 
 
-def test_large_values_and_other_keys_stay_in_memory_and_the_oldest_are_evicted():
+def test_large_and_non_task_values_stay_in_memory_and_oldest_are_evicted():
     cluster, client = filled(0)
     large = bytes(sealing.LARGE_BYTES + 1)
     put(client, -1, large)
@@ -136,7 +136,7 @@ def test_large_values_and_other_keys_stay_in_memory_and_the_oldest_are_evicted()
 
 
 @pytest.mark.parametrize("replay_commands_max", [10, 200_000])
-def test_restarted_nodes_answer_only_from_a_complete_index(replay_commands_max):
+def test_restarted_node_responds_only_once_index_is_complete(replay_commands_max):
     cluster, _ = filled(600, replay_commands_max=replay_commands_max, nodes=("n1",))
     cluster.start("n1")
     cluster.run_until(lambda: cluster.engines["n1"].shards[1].in_service)
@@ -145,7 +145,7 @@ def test_restarted_nodes_answer_only_from_a_complete_index(replay_commands_max):
     assert get(client, 0, 550) == [b"value 0", b"value 550"]
 
 
-def test_node_that_got_a_snapshot_serves_archived_results():
+def test_node_restored_from_snapshot_serves_archived_results():
     cluster, _ = filled(0, replay_commands_max=10)
     late, other = cluster.followers()
     del cluster.engines[late]
@@ -160,20 +160,20 @@ def test_node_that_got_a_snapshot_serves_archived_results():
     assert get(client, 0, 50) == [b"%20000d" % 0, b"%20000d" % 50]
 
 
-def test_backup_has_archived_results(tmp_path):
+def test_backup_includes_archived_results(tmp_path):
     cluster, client = filled()
     client.call(lambda seq: p.DeleteResult(seq, key(1)))
     taken(cluster, tmp_path / "backup")
     assert get(made_of(tmp_path / "backup").worker(queues=()), 0, 1) == [b"value 0", None]
 
 
-def test_only_checkpoints_with_blocks_have_the_new_format():
+def test_only_checkpoints_with_blocks_use_new_format():
     for count, format in ((RECENT, 1), (100, 2)):
         assert format_of(filled(count)[0].led(1).machine.snapshot()) == format
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_pipelined_commands_race_with_sealing(seed):
+def test_pipelined_commands_stay_consistent_during_sealing(seed):
     """Small entries leave commands in the inbox while blocks are proposed."""
     chance, model, expected = random.Random(seed), {}, {}
     cluster = Working(recent_results=2, entry_commands_max=2, proposed_bytes_max=300)
@@ -201,7 +201,7 @@ def test_pipelined_commands_race_with_sealing(seed):
     assert results(cluster).blocks.ids.count_between(0, last_id(shard.applied))
 
 
-def test_results_with_the_same_cell_go_into_different_blocks():
+def test_results_with_same_index_cell_go_into_different_blocks():
     numbers = [n for n in range(60_000) if index.cell_of(key_digest("/", key(n))) == 7][:20]
     cluster, client = filled(0)
     for number in numbers:
@@ -211,7 +211,7 @@ def test_results_with_the_same_cell_go_into_different_blocks():
     assert get(client, *numbers) == [b"value %d" % n for n in numbers]
 
 
-def test_index_finds_keys_and_reuses_the_memory_of_removed_blocks():
+def test_index_finds_keys_and_reuses_memory_of_removed_blocks():
     chance, found, blocks = random.Random(1), KeyIndex(), {}
 
     def add(ids):

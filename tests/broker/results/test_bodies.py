@@ -1,4 +1,4 @@
-"""Bodies of results and of cached values on a real disk: there while they are needed, then gone."""
+"""Tests that result and cache bodies stay on disk while needed and are then deleted."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FAR = (1 << 64) - 1
 
 
 class Disk:
-    """A shard on LMDB that is driven by hand."""
+    """Shard on a real LMDB store, driven directly by the test."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -39,7 +39,7 @@ class Disk:
         self.open()
 
     def open(self) -> None:
-        """As a node opens it, also again: from its checkpoint, and what came behind it."""
+        """Open the store as a node does: restore the checkpoint and replay later entries."""
         self.store = LmdbStore.open(
             self.path, Identity("cluster", "n1"), {1: (1,)}, map_bytes=64 << 20, cache_bytes=1
         )
@@ -85,7 +85,7 @@ class Disk:
             self.store.write([write])
 
     def on_disk(self) -> tuple[int, int]:
-        """(kept entries, bodies)."""
+        """Return the numbers of retained entries and of bodies on disk."""
         storage = self.shard.storage
         return len(storage.kept_entries(0, 1000)), len(storage.body_ids(0, 1000))
 
@@ -105,11 +105,11 @@ def part(name: str, value: bytes) -> Callable[[int, int, int], c.AnyCommand]:
     )
 
 
-def test_what_is_overwritten_deleted_or_expired_is_swept_and_the_rest_stays(
+def test_sweep_removes_only_overwritten_deleted_and_expired_values(
     tmp_path: Path,
 ) -> None:
     disk = Disk(tmp_path / "data")
-    # Ten entries of ten values. Then all but one of each are overwritten, deleted or expire.
+    # Write ten entries of ten values, then overwrite, delete or expire all but one of each.
     for ten in range(10):
         names = [f"{ten} {n}" for n in range(10)]
         disk.entry(*[put(name, name.encode() * 100, 50 if name[-1] > "7" else 0) for name in names])
@@ -144,7 +144,7 @@ def test_what_is_overwritten_deleted_or_expired_is_swept_and_the_rest_stays(
     assert disk.on_disk() == (0, 0)
 
 
-def test_parts_of_a_chord_stay_until_it_ends_and_what_was_refused_or_repeated_does_not(
+def test_sweep_keeps_open_chord_parts_but_not_rejected_or_duplicate_values(
     tmp_path: Path,
 ) -> None:
     disk = Disk(tmp_path / "data")
@@ -167,7 +167,7 @@ def test_parts_of_a_chord_stay_until_it_ends_and_what_was_refused_or_repeated_do
     assert disk.value("a") == b"final"
 
 
-def test_bytes_that_are_cached_stay_until_something_else_stands_there(tmp_path: Path) -> None:
+def test_cached_bodies_are_kept_until_replaced_or_deleted(tmp_path: Path) -> None:
     disk = Disk(tmp_path / "data")
     keys = [cache_key("/", "c", f"{n}") for n in range(10)]
     disk.entry(lambda *head: c.CacheJoin(*head, 2000))
@@ -192,7 +192,7 @@ def test_bytes_that_are_cached_stay_until_something_else_stands_there(tmp_path: 
     assert disk.on_disk() == (0, 0)
 
 
-def test_a_replica_that_comes_by_a_snapshot_has_all_bodies() -> None:
+def test_replica_restored_from_snapshot_has_all_bodies() -> None:
     three_nodes = ThreeNodes(shards=2, replay_commands_max=40, log_bytes_max=2000)
     three_nodes.say(hello())
     gone = three_nodes.engines.pop("n3")

@@ -1,4 +1,4 @@
-"""A full result store evicts its oldest results, so that a new one is never lost."""
+"""Tests that a full result store evicts its oldest results instead of rejecting new ones."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from broker.wire.features import Feature
 
 
 class Store:
-    """Two replicas, one of which restarts from its checkpoint before each entry."""
+    """Two replicas, one of which is restored from a checkpoint before each entry."""
 
     def __init__(self, limit, feature=Feature.RESULT_EVICTION):
         limits, self.seq = Limits(results_per_shard_max=limit), 0
@@ -40,7 +40,7 @@ class Store:
         return 9, self.seq, self.seq
 
     def put(self, *keys, final=False, of_task=True):
-        """Return the rejections."""
+        """Store a result under each key and return the rejections."""
         digests = [key_digest("/", key) for key in keys]
         return self.apply(
             *(c.ResultPut(*self.head(), key, 60_000, final, True, b"", of_task) for key in digests)
@@ -55,7 +55,7 @@ class Store:
 
 
 @pytest.mark.parametrize("kind", [{"final": True}, {"final": False}])
-def test_oldest_result_makes_space_for_a_new_one(kind):
+def test_oldest_result_is_evicted_for_new_one(kind):
     store = Store(3)
     assert store.put(*"abc", **kind) == [] and store.present("abc") == "abc"
     assert store.put("d", **kind) == [] and store.present("abcd") == "bcd"
@@ -63,7 +63,7 @@ def test_oldest_result_makes_space_for_a_new_one(kind):
     assert store.machine.count_between(0, 1 << 62) == 3
 
 
-def test_age_counts_from_the_last_write():
+def test_eviction_age_counts_from_last_write():
     store = Store(3)
     store.put(*"abc")
     store.put("a", final=True)
@@ -71,7 +71,7 @@ def test_age_counts_from_the_last_write():
     assert store.present("abcd") == "acd"
 
 
-def test_other_values_counters_and_open_chords_stay():
+def test_non_task_values_counters_and_open_chords_are_not_evicted():
     store, group = Store(5), group_digest("/", "g")
     store.put("s", final=True, of_task=False)
     store.apply(c.ResultIncrement(*store.head(), key_digest("/", "n"), 1, 0))
@@ -95,8 +95,8 @@ def test_open_chords_do_not_make_new_results_evict_each_other():
     assert open_chord(16) and store.present("abcdefg") == "cdefg"
 
 
-def test_of_results_from_before_the_upgrade_the_final_ones_are_evicted(monkeypatch):
-    """The limit is about 4,000, so an eviction takes four."""
+def test_pre_upgrade_results_are_evicted_only_if_final(monkeypatch):
+    """The limit is about 4,000, so each eviction removes four results."""
     monkeypatch.setattr("broker.results.machine.KEPT_MAX", 0)
     store = Store(SEARCHED_MAX + 7, Feature.RESULT_EVICTION - 1)
     store.put(*map(str, range(SEARCHED_MAX)), "s")
@@ -107,7 +107,7 @@ def test_of_results_from_before_the_upgrade_the_final_ones_are_evicted(monkeypat
     assert len(store.results) == SEARCHED_MAX + 5
 
 
-def test_nothing_is_evicted_until_all_nodes_can_do_it():
+def test_nothing_is_evicted_until_all_nodes_are_upgraded():
     store = Store(2, Feature.RESULT_EVICTION - 1)
     assert len(store.put(*"abc", final=True)) == 1
     assert store.present("abc") == "ab"

@@ -1,7 +1,7 @@
-"""The result store against a model of plain dicts, under whatever Hypothesis thinks of.
+"""Property tests that compare the result store with a model made of plain dicts.
 
-The model keeps whole values, removes what has expired by looking at everything, and knows chords
-as lists of parts. A second machine is restored from snapshots again and again.
+The model keeps whole values, expires them with a full scan, and stores chords as lists of parts. A
+second replica is repeatedly restored from snapshots.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class ResultsAgainstModel(RuleBasedStateMachine):
         self.now_ms = 1_000_000
         self.past: list[tuple[c.AnyCommand, e.Effect]] = []
 
-    # --- help -----------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def apply(self, *commands: c.AnyCommand) -> list[e.Effect]:
         self.index += 1
@@ -83,7 +83,7 @@ class ResultsAgainstModel(RuleBasedStateMachine):
         return session, self.seq, 0
 
     def expiry(self, ttl_ms: int) -> int:
-        """What the machine may take, checked in `agree`: the model takes over its rounding."""
+        """Return the expiry time, rounded up as the state machine does; `agree` compares them."""
         if not ttl_ms:
             return 0
         width = 1
@@ -158,7 +158,7 @@ class ResultsAgainstModel(RuleBasedStateMachine):
         ttl=TTLS,
     )
     def chord(self, session: int, group: str, part: str, index: int, size: int, ttl: int) -> None:
-        """A start, for no part."""
+        """Add a part to a chord, or start the chord if `part` is empty."""
         head, digest = self.head(session), group_digest("/", group)
         command: c.AnyCommand = c.ChordStart(*head, digest, size, ttl)
         if part:
@@ -250,7 +250,7 @@ class ResultsAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def repeat(self, data: st.DataObject) -> None:
-        """The same operation again is answered alike, and changes nothing."""
+        """Repeat an earlier command, which must get the same response and change nothing."""
         if self.past:
             command, first = data.draw(st.sampled_from(self.past))
             assert self.apply(command) == [first]
@@ -310,7 +310,7 @@ def full_machine(count: int, ttl_ms: int) -> ShardMachine:
     return made
 
 
-def test_no_entry_takes_out_more_than_its_share_of_what_has_expired_together() -> None:
+def test_results_expiring_together_are_removed_in_bounded_batches() -> None:
     many = full_machine(2 * EXPIRED_MAX + 5, 86_400_000)
     lost, now_ms = [], many.now_ms + 100_000_000
     twin = ShardMachine(
@@ -321,7 +321,7 @@ def test_no_entry_takes_out_more_than_its_share_of_what_has_expired_together() -
         many.apply(many.applied + 1, now_ms, [])
         lost.append(before - len(many[ResultMachine]))
         if len(lost) == 1:
-            twin.restore(many.snapshot())  # in the middle of it
+            twin.restore(many.snapshot())  # partway through the expiry
         else:
             twin.apply(many.applied, now_ms, [])
         assert twin.snapshot() == many.snapshot()
@@ -329,7 +329,7 @@ def test_no_entry_takes_out_more_than_its_share_of_what_has_expired_together() -
     assert many.count_between(0, FAR) == 0
 
 
-def test_what_has_expired_is_gone_though_no_entry_has_had_time_for_it() -> None:
+def test_expired_result_is_unreadable_before_it_is_removed() -> None:
     many = full_machine(EXPIRED_MAX + 5, 1000)
     many.apply(many.applied + 1, 10_000_000, [])
     assert len(many[ResultMachine]) == 5
@@ -342,6 +342,6 @@ def test_what_has_expired_is_gone_though_no_entry_has_had_time_for_it() -> None:
     many.check()
 
 
-def test_digests_and_records_have_the_size_for_which_memory_is_counted() -> None:
+def test_digests_have_expected_size_and_differ_by_kind_and_vhost() -> None:
     assert len(key_digest("/", "a")) == results.KEY_BYTES == len(group_digest("/", "a"))
     assert key_digest("/", "a") != group_digest("/", "a") != key_digest("v", "a")

@@ -1,4 +1,4 @@
-"""Results in a cluster of three: stored once, read from who leads, watched through all changes."""
+"""Tests for storing, reading and watching results on a three-node cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEYS = tuple(f"key {n}" for n in range(12))
 
 
 class Mail:
-    """What a watcher is told."""
+    """Watcher that records the values and errors it receives."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, bytes]] = []
@@ -41,7 +41,7 @@ class Mail:
 
 
 class Client:
-    """The session of a real client that is connected to n1 of a cluster in one process."""
+    """Real client core, connected to n1 of an in-process cluster."""
 
     def __init__(self, three_nodes: ThreeNodes) -> None:
         self.three_nodes = three_nodes
@@ -51,7 +51,7 @@ class Client:
         assert self.core.in_service
 
     def go_on(self, ticks: int = 0) -> None:
-        """Send what there is to send and hear what comes, until nothing comes at once."""
+        """Exchange operations and responses until idle, advancing the cluster by `ticks`."""
         for _ in range(ticks + 1):
             while True:
                 self.core.finish_turn()
@@ -60,7 +60,7 @@ class Client:
                     break
                 told, self.three_nodes.told = self.three_nodes.told, []
                 if operations:
-                    # What came before is told first, as on one link.
+                    # Deliver earlier responses first, as a single connection would.
                     told += self.three_nodes.say(*operations)
                     self.three_nodes.told = []
                 self.core.receive(told)
@@ -102,7 +102,7 @@ def watchers_of(engine: Engine) -> Watchers:
 
 
 def lead(three_nodes: ThreeNodes, shard: int, name: str) -> None:
-    """Have a node lead a shard."""
+    """Transfer the leadership of `shard` to the node `name`."""
     leader = three_nodes.led(shard).raft
     target = three_nodes.engines[name].shards[shard].raft.id
     if leader.id != target:
@@ -120,12 +120,12 @@ def client(three_nodes: ThreeNodes) -> Client:
     return Client(three_nodes)
 
 
-def test_what_is_stored_is_read_from_all_shards_and_no_read_is_an_entry(client: Client) -> None:
+def test_results_are_read_from_all_shards_without_log_entries(client: Client) -> None:
     for n, key in enumerate(KEYS):
         assert client.put(key, b"%d" % n) is True
     shards = {shard_of(client.three_nodes, key) for key in KEYS}
     assert shards == {1, 2, 3}, "the keys are not spread: choose others"
-    client.go_on(20)  # a follower learns with the next heartbeat what is committed
+    client.go_on(20)  # Followers learn the commit index from the next heartbeat.
     before = {n: shard.applied for n, shard in client.three_nodes.engines["n1"].shards.items()}
     assert client.get(*KEYS, "no key") == [b"%d" % n for n in range(len(KEYS))] + [None]
     client.go_on(3)
@@ -134,7 +134,7 @@ def test_what_is_stored_is_read_from_all_shards_and_no_read_is_an_entry(client: 
     }
 
 
-def test_a_final_value_stays_whoever_stores_again_and_however_often(client: Client) -> None:
+def test_final_value_is_overwritten_only_on_request(client: Client) -> None:
     assert client.put("a", b"done", final=True) is True
     assert client.put("a", b"other") is False
     assert client.put("a", b"other", final=True) is False
@@ -143,7 +143,7 @@ def test_a_final_value_stays_whoever_stores_again_and_however_often(client: Clie
     assert client.get("a") == [b"other"]
 
 
-def test_values_that_do_not_fit_one_answer_come_with_later_ones(client: Client) -> None:
+def test_values_exceeding_response_size_arrive_in_later_responses(client: Client) -> None:
     large = bytes(ANSWER_BYTES // 2 + 1)
     for key in KEYS:
         client.put(key, large)
@@ -159,7 +159,7 @@ def test_values_that_do_not_fit_one_answer_come_with_later_ones(client: Client) 
     assert client.mail.last() == dict.fromkeys(KEYS, large)
 
 
-def test_a_watcher_is_told_what_stands_and_what_comes_until_it_discards(client: Client) -> None:
+def test_watcher_receives_current_and_new_values_until_unwatched(client: Client) -> None:
     client.put("a", b"1")
     client.watch("a", "b")
     assert client.mail.events == [("a", b"1")]
@@ -177,7 +177,7 @@ def test_a_watcher_is_told_what_stands_and_what_comes_until_it_discards(client: 
     assert not any(len(watchers_of(engine)) for engine in client.three_nodes.engines.values())
 
 
-def test_to_watch_takes_no_round_of_heartbeats_and_to_read_takes_one(
+def test_read_needs_heartbeat_round_but_watch_does_not(
     three_nodes: ThreeNodes, client: Client
 ) -> None:
     shard = shard_of(three_nodes, "a")
@@ -192,7 +192,7 @@ def test_to_watch_takes_no_round_of_heartbeats_and_to_read_takes_one(
     assert questions._rounds == 1
 
 
-def test_counters_are_watched_and_read_in_decimal(client: Client) -> None:
+def test_counters_are_watched_and_read_as_decimal_strings(client: Client) -> None:
     client.watch("n")
     for _ in range(3):
         client.ask(lambda seq: p.IncrementResult(seq, "n", -2))
@@ -200,9 +200,9 @@ def test_counters_are_watched_and_read_in_decimal(client: Client) -> None:
     assert client.get("n") == [b"-6"]
 
 
-def test_a_discard_that_a_later_watch_has_overtaken_ends_nothing(client: Client) -> None:
+def test_stale_unwatch_does_not_cancel_later_watch(client: Client) -> None:
     client.watch("a")
-    old = client.core.sender.seq  # of a discard that is on its way for long
+    old = client.core.sender.seq  # reserved for a delayed unwatch
     client.core.sender.seq += 1
     client.core.watches.discard(client.mail, ("a",))
     client.core.watches.add(client.mail, ("a",))
@@ -214,7 +214,7 @@ def test_a_discard_that_a_later_watch_has_overtaken_ends_nothing(client: Client)
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_a_value_is_told_though_the_leader_changes_around_it(
+def test_watcher_receives_value_across_leader_change(
     three_nodes: ThreeNodes, client: Client, when: str
 ) -> None:
     key = "a"
@@ -225,7 +225,7 @@ def test_a_value_is_told_though_the_leader_changes_around_it(
         lead(three_nodes, shard, "n3")
         assert client.put(key, b"1")
     else:
-        # The entry is committed and n2 ends before it tells anybody.
+        # n2 receives the write and stops before it can notify the watcher.
         three_nodes.on_frame = lambda source, target, frame: b"" if source == "n2" else frame
         client.core.request(Call(), lambda seq: p.PutResult(seq, key, b"1"))
         client.go_on(1)
@@ -238,7 +238,7 @@ def test_a_value_is_told_though_the_leader_changes_around_it(
     assert client.mail.last() == {key: b"2"}
 
 
-def test_a_value_is_told_though_the_frame_that_told_it_was_lost(
+def test_watcher_receives_value_after_notification_is_lost(
     three_nodes: ThreeNodes, client: Client
 ) -> None:
     key = "a"
@@ -255,7 +255,7 @@ def test_a_value_is_told_though_the_frame_that_told_it_was_lost(
             return b""
         return frame
 
-    # Nobody at n1 has sent the value, and the replica there has it from a frame before.
+    # The write bypasses n1, whose replica receives it in a frame before the notification.
     session = client.core.session
     put = c.ResultPut(session, 1 << 30, 1, key_digest("/", key), 0, True, True, b"told once")
     three_nodes.engines["n2"].shards[shard].inbox.add(session, c.encode(put), 0)
@@ -265,9 +265,7 @@ def test_a_value_is_told_though_the_frame_that_told_it_was_lost(
     assert client.mail.events == [(key, b"told once")]
 
 
-def test_a_watch_of_an_ended_session_leaves_nothing_behind(
-    three_nodes: ThreeNodes, client: Client
-) -> None:
+def test_watches_are_removed_with_their_session(three_nodes: ThreeNodes, client: Client) -> None:
     client.watch(*KEYS)
     assert sum(len(watchers_of(engine)) for engine in three_nodes.engines.values()) == len(KEYS)
     three_nodes.say(p.Goodbye())
@@ -275,11 +273,11 @@ def test_a_watch_of_an_ended_session_leaves_nothing_behind(
     assert not any(len(watchers_of(engine)) for engine in three_nodes.engines.values())
 
 
-def test_who_watches_while_too_much_is_asked_is_heard_later() -> None:
+def test_watch_over_query_limit_is_retried() -> None:
     client = Client(ThreeNodes(shards=4, questions_max=2))
     for key in KEYS:
         client.put(key, b"1")
-    client.watch(*KEYS)  # of three shards
+    client.watch(*KEYS)  # spans three shards
     assert client.mail.last() == {} and not client.mail.errors
     config = client.three_nodes.engines["n1"]._cluster.config
     object.__setattr__(config, "questions_max", 10)
@@ -287,7 +285,7 @@ def test_who_watches_while_too_much_is_asked_is_heard_later() -> None:
     assert client.mail.last() == dict.fromkeys(KEYS, b"1")
 
 
-def test_interests_of_a_term_end_with_it(three_nodes: ThreeNodes, client: Client) -> None:
+def test_watches_end_with_leader_term(three_nodes: ThreeNodes, client: Client) -> None:
     watchers = watchers_of(three_nodes.engines["n2"])
     me = WatchingSession(client.core.session, 1, "n1", 1)
     assert watchers.watch(1, 4, me, [("a", b"a"), ("b", b"b")]) is None
@@ -302,7 +300,7 @@ def test_interests_of_a_term_end_with_it(three_nodes: ThreeNodes, client: Client
     assert len(watchers) == 0
 
 
-def test_who_watches_too_much_hears_of_it_and_keeps_what_is_watched() -> None:
+def test_watch_over_limit_is_rejected_and_existing_watches_remain() -> None:
     client = Client(ThreeNodes(shards=2, watched_per_session_max=3))
     client.watch("a", "b", "c")
     client.watch("d")
@@ -313,7 +311,7 @@ def test_who_watches_too_much_hears_of_it_and_keeps_what_is_watched() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_watchers_hear_of_all_that_is_final_through_losses_and_new_leaders(seed: int) -> None:
+def test_watchers_receive_all_final_values_despite_loss_and_failover(seed: int) -> None:
     chance = random.Random(seed)
     three_nodes = ThreeNodes(shards=4)
     client = Client(three_nodes)
@@ -350,7 +348,7 @@ def test_watchers_hear_of_all_that_is_final_through_losses_and_new_leaders(seed:
     assert client.mail.last() == {key: key.encode() for key in keys}
 
 
-def test_a_chord_is_claimed_by_one_session_until_that_ends(
+def test_last_part_claims_chord_and_values_are_paged_in_order(
     three_nodes: ThreeNodes, client: Client
 ) -> None:
     values = [n.to_bytes(2, "big") * 500 for n in range(600)]

@@ -1,4 +1,4 @@
-"""What a cluster admits at each pressure level."""
+"""Tests for the operations that a cluster accepts at each resource pressure level."""
 
 import pytest
 from msgspec.structs import replace
@@ -43,7 +43,7 @@ OPERATIONS = {
         (0.1, Level.CRITICAL, 10),
     ],
 )
-def test_a_full_follower_rejects_operations_by_purpose(reserves, level, rejected):
+def test_full_follower_causes_rejections_by_operation_purpose(reserves, level, rejected):
     cluster = SmallDisks()
     full = cluster.followers()[0]
     client = producer(cluster, cluster.followers()[1])
@@ -56,7 +56,7 @@ def test_a_full_follower_rejects_operations_by_purpose(reserves, level, rejected
     assert all(text.startswith(f"node {full} has no room") for text in texts.values() if text)
 
 
-def test_error_names_the_largest_queue_only_in_its_virtual_host():
+def test_error_names_largest_queue_only_in_its_virtual_host():
     cluster = SmallDisks()
     client, other = producer(cluster), producer(cluster, vhost="other")
     count = fill(client)
@@ -67,7 +67,7 @@ def test_error_names_the_largest_queue_only_in_its_virtual_host():
     assert cluster.usage()["q"].bytes == pytest.approx(count * len(BODY), rel=0.01)
 
 
-def test_burst_between_two_measurements_does_not_fill_the_disk():
+def test_burst_between_measurements_does_not_fill_disk():
     cluster = SmallDisks()
     client = producer(cluster)
     for _ in range(30):
@@ -97,7 +97,7 @@ def test_full_node_blocks_only_its_own_shards():
     assert len(cluster.engines["n5"].shards) < 6
 
 
-def test_memory_rejects_like_a_disk():
+def test_memory_pressure_rejects_publishes_like_disk_pressure():
     cluster = SmallDisks()
     client = producer(cluster)
     gauge = Gauge(resource=MEMORY, capacity=512 << 20, free=100 << 20, reserve=128 << 20)
@@ -111,7 +111,7 @@ def test_memory_rejects_like_a_disk():
     assert not rejection(client, publish(body=b"small", parent_id="t"))
 
 
-def test_repeated_publish_that_was_stored_is_not_rejected():
+def test_repeat_of_stored_publish_is_not_rejected():
     cluster = SmallDisks()
     client = producer(cluster)
     operation = publish(body=b"")(client.next())
@@ -124,7 +124,7 @@ def test_repeated_publish_that_was_stored_is_not_rejected():
 
 
 @pytest.mark.parametrize(("reserves", "order"), [(0.9, [0, 1, 2]), (0.7, [2, 0, 1])])
-def test_next_steps_go_first_when_the_reserve_shrinks(reserves, order):
+def test_workflow_steps_are_prioritized_when_reserve_shrinks(reserves, order):
     cluster = SmallDisks()
     client = producer(cluster)
     client.call(publish(number=0))
@@ -135,7 +135,7 @@ def test_next_steps_go_first_when_the_reserve_shrinks(reserves, order):
     assert [p.headers_of(each.payload)["number"] for each in client.deliveries()] == order
 
 
-def test_rejected_publish_is_not_stored_when_it_is_repeated():
+def test_repeat_of_rejected_publish_is_not_stored():
     cluster = SmallDisks()
     client = producer(cluster)
     cluster.leave_free("n2", 0.9)
@@ -146,7 +146,7 @@ def test_rejected_publish_is_not_stored_when_it_is_repeated():
     assert cluster.engines["n1"].status().queues[0].ready == 0
 
 
-def test_levels_are_left_with_hysteresis():
+def test_pressure_level_falls_with_hysteresis():
     level, levels = 0, []
     for free in (200, 199, 100, 99, 49, 62, 63, 124, 125, 249, 250):
         level = level_of(Gauge(resource=DISK, capacity=1000, free=free, reserve=100), level)

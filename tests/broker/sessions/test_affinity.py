@@ -1,4 +1,4 @@
-"""Who is told of a nearer node: one that uses what another one leads, and waits for its answers."""
+"""Tests for redirecting latency-bound clients to the node that leads their queues."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SHARDS = 4
 
 
 class Publisher:
-    """The client of n1."""
+    """Publishing client connected to n1."""
 
     def __init__(self, **settings: int) -> None:
         self.three_nodes = ThreeNodes(shards=SHARDS, **settings)
@@ -24,7 +24,7 @@ class Publisher:
         self.three_nodes.say(hello(0))
 
     def declare(self, *, leads: bool, exclusive: bool = False, other_than: str = "") -> str:
-        """A queue whose leader is n1, or another node."""
+        """Declare a queue that n1 leads, or that another node leads if `leads` is false."""
         for number in range(100):
             name = f"q{number}"
             self.three_nodes.say(p.DeclareQueue(next(self.seqs), name, exclusive=exclusive))
@@ -43,7 +43,7 @@ class Publisher:
             self.three_nodes.say(p.Publish(next(self.seqs), "", queue, False, 0, None, b""))
 
     def nearer(self) -> str:
-        """What the next beat says."""
+        """Return the address that the next heartbeat suggests, or an empty string."""
         self.three_nodes.told = []
         self.three_nodes.run(
             self.three_nodes.configs["n1"].beat_ms // self.three_nodes.configs["n1"].tick_ms
@@ -60,7 +60,7 @@ def client() -> Publisher:
     return client
 
 
-def test_who_uses_one_queue_is_told_who_leads_it_once(client: Publisher) -> None:
+def test_client_of_one_queue_is_redirected_to_its_leader_once(client: Publisher) -> None:
     queue = client.declare(leads=False)
     client.nearer()
     client.publish(queue)
@@ -68,14 +68,14 @@ def test_who_uses_one_queue_is_told_who_leads_it_once(client: Publisher) -> None
     assert client.nearer() == ""
 
 
-def test_who_is_there_already_is_told_nothing(client: Publisher) -> None:
+def test_client_at_queue_leader_is_not_redirected(client: Publisher) -> None:
     queue = client.declare(leads=True)
     client.nearer()
     client.publish(queue)
     assert client.nearer() == ""
 
 
-def test_who_uses_several_is_told_where_most_of_it_is(client: Publisher) -> None:
+def test_client_of_several_queues_is_redirected_to_most_used_leader(client: Publisher) -> None:
     one = client.declare(leads=False)
     other = client.declare(leads=False, other_than=client.leader(one))
     client.nearer()
@@ -87,14 +87,14 @@ def test_who_uses_several_is_told_where_most_of_it_is(client: Publisher) -> None
     assert client.nearer() == f"{client.leader(one)}:7650"
 
 
-def test_who_does_little_is_told_nothing(client: Publisher) -> None:
+def test_low_traffic_client_is_not_redirected(client: Publisher) -> None:
     queue = client.declare(leads=False)
     client.nearer()
     client.publish(queue, 19)
     assert client.nearer() == ""
 
 
-def test_who_has_much_under_way_is_told_nothing() -> None:
+def test_high_throughput_client_is_not_redirected() -> None:
     client = Publisher(move_client_uses_max=MANY)
     queue = client.declare(leads=False)
     client.nearer()
@@ -104,7 +104,7 @@ def test_who_has_much_under_way_is_told_nothing() -> None:
     assert client.nearer()
 
 
-def test_nobody_is_told_where_that_is_turned_off() -> None:
+def test_redirection_can_be_disabled() -> None:
     client = Publisher(move_client_uses_min=0)
     queue = client.declare(leads=False)
     client.nearer()
@@ -112,7 +112,7 @@ def test_nobody_is_told_where_that_is_turned_off() -> None:
     assert client.nearer() == ""
 
 
-def test_who_has_queues_in_memory_stays_with_them(client: Publisher) -> None:
+def test_client_with_memory_queues_is_not_redirected(client: Publisher) -> None:
     queue = client.declare(leads=False)
     client.three_nodes.say(p.DeclareQueue(next(client.seqs), "mine", exclusive=True))
     client.nearer()
@@ -120,7 +120,7 @@ def test_who_has_queues_in_memory_stays_with_them(client: Publisher) -> None:
     assert client.nearer() == ""
 
 
-def test_nobody_is_sent_to_a_node_that_is_about_to_go(client: Publisher) -> None:
+def test_client_is_not_redirected_to_leaving_node(client: Publisher) -> None:
     queue = client.declare(leads=False)
     client.nearer()
     client.publish(queue)

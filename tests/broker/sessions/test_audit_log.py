@@ -1,4 +1,4 @@
-"""Who has changed what, and with which outcome."""
+"""Tests for the audit log, which records the user and outcome of each change."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def last(party) -> tuple:
     return record.node, record.user, record.address, record.did, record.what, record.outcome
 
 
-def test_a_decision_is_written_with_its_outcome() -> None:
+def test_administrative_operation_is_audited_with_outcome() -> None:
     party = secured()
     assert last(party) == (
         "n1",
@@ -36,7 +36,7 @@ def test_a_decision_is_written_with_its_outcome() -> None:
     assert outcome.startswith("refused: 403 DeleteUser needs the role admin")
 
 
-def test_what_applications_do_all_the_time_is_not_in_it() -> None:
+def test_routine_application_operations_are_not_audited() -> None:
     party = secured()
     party.login(b"a", "shop", b"of the shop", "shop")
     party.ask(b"a", p.DeclareQueue(1, "pay"))
@@ -48,7 +48,7 @@ def test_what_applications_do_all_the_time_is_not_in_it() -> None:
     assert last(party)[3:] == ("purge queue", {"vhost": "shop", "name": "pay"}, "done: 3")
 
 
-def test_a_login_that_fails_is_written_but_not_without_end() -> None:
+def test_failed_logins_are_audited_with_rate_limit() -> None:
     party = secured()
     party.login(b"a", "shop", b"a wrong one")
     assert last(party)[1:4] == ("shop", "127.0.0.1", "log in")
@@ -63,7 +63,7 @@ def test_a_login_that_fails_is_written_but_not_without_end() -> None:
     assert len(party.audit) == before + 20
 
 
-def test_a_decision_whose_client_has_gone_is_written_too() -> None:
+def test_operation_of_disconnected_client_is_audited() -> None:
     party = secured()
     new = SetUser(2, "other", SHOP, grants={"*": Role.APP}, new=True)
     party.say_as("n1", b"admin", new)

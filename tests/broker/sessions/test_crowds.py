@@ -1,4 +1,4 @@
-"""Many clients come at once: what each costs, and when the grace of the others counts."""
+"""Tests for reconnect storms: the cost per client, and when grace periods are paused."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from tests.support.traced import events_of
 GRACE_MS = 2000
 PAUSE_MS_MAX = 6000
 LOOK_MS = 1100
-"""Nodes look at graces once a second."""
+"""Upper bound on the interval between grace period checks, which run once a second."""
 
 
 class Workers(Locking):
-    """Three nodes, and workers that each hold one message of a queue."""
+    """Three-node cluster with workers that each have one message in flight."""
 
     def __init__(self, **settings: Any) -> None:
-        self.handshakes = dict.fromkeys(NODES, 0)  #: how many wait for one, by node
+        self.handshakes = dict.fromkeys(NODES, 0)  #: pending handshakes per node
         doors = {
             node: ClientAuth(handshakes_waiting=lambda node=node: self.handshakes[node])  # type: ignore[misc]
             for node in NODES
@@ -63,7 +63,7 @@ class Workers(Locking):
         return self.got(name, p.Welcome)[0].session in self.registry
 
     def hello(self, node: str, name: bytes = b"") -> bytes:
-        """A new client asks for a session, or one with this name for its old one."""
+        """Open a session for a new client, or resume the session of the client `name`."""
         session = self.got(name, p.Welcome)[0].session if name else 0
         name = name or next(self._names)
         self.say_as(node, name, p.Hello(p.VERSION, session, name, "/", "guest", {}, 0, {}))
@@ -81,7 +81,7 @@ class Workers(Locking):
         return name
 
     def come_over(self, node: str, name: bytes) -> None:
-        """A worker resumes its session, and says what it holds."""
+        """Resume a worker's session at `node` and report its in-flight message."""
         self.hello(node, name)
         self.settle()
         (held,) = self.got(name, p.MessageDelivery)
@@ -101,8 +101,8 @@ class Workers(Locking):
 
 @pytest.mark.parametrize("dies", ["leader", "near"])
 @pytest.mark.parametrize("pause_ms_max", [PAUSE_MS_MAX, 0])
-def test_the_last_of_a_crowd_keeps_its_message(dies: str, pause_ms_max: int) -> None:
-    """They come over for three times the grace. Without the pause many are too late."""
+def test_last_worker_in_reconnect_storm_keeps_its_message(dies: str, pause_ms_max: int) -> None:
+    """Reconnecting takes three grace periods, so without the pause many sessions expire."""
     cluster = Workers(grace_pause_ms_max=pause_ms_max)
     dead = getattr(cluster, dies)
     names = [cluster.worker(dead) for _ in range(150)]
@@ -116,7 +116,7 @@ def test_the_last_of_a_crowd_keeps_its_message(dies: str, pause_ms_max: int) -> 
     cluster.run_until(lambda: any(e.shards[0].in_service for e in cluster.engines.values()))
     for number, name in enumerate(names):
         cluster.come_over(cluster.far, name)
-        cluster.run(int(number % 5 > 0))  # 25 in a second
+        cluster.run(int(number % 5 > 0))  # 25 workers per second
     cluster.run(200)
     lost = sum(not cluster.has_session(name) for name in names)
     assert lost == len(cluster.got(spare, p.MessageDelivery))
@@ -124,7 +124,7 @@ def test_the_last_of_a_crowd_keeps_its_message(dies: str, pause_ms_max: int) -> 
 
 
 @pytest.mark.parametrize("comes_over", [True, False])
-def test_an_end_that_was_long_on_its_way_spares_a_session_that_was_resumed(
+def test_delayed_expiry_does_not_close_resumed_session(
     comes_over: bool,
 ) -> None:
     cluster = Workers()
@@ -149,13 +149,13 @@ def test_an_end_that_was_long_on_its_way_spares_a_session_that_was_resumed(
     assert cluster.has_session(away) == comes_over
 
 
-def test_short_lived_publishers_do_not_keep_a_dead_worker() -> None:
+def test_short_lived_publishers_do_not_extend_grace_period() -> None:
     cluster = Workers()
     dead = cluster.worker(cluster.near)
     cluster.lose(cluster.near, dead)
 
     def publishers() -> None:
-        names = [cluster.hello(cluster.near) for _ in range(5)]  # 100 in a second
+        names = [cluster.hello(cluster.near) for _ in range(5)]  # 100 per second
         cluster.settle()
         for name in names:
             cluster.say_as(cluster.near, name, p.Goodbye())
@@ -164,7 +164,7 @@ def test_short_lived_publishers_do_not_keep_a_dead_worker() -> None:
 
 
 @pytest.mark.parametrize("with_its_node", [False, True])
-def test_a_crowd_without_end_keeps_a_dead_worker_only_up_to_the_limit(with_its_node: bool) -> None:
+def test_endless_reconnect_storm_extends_grace_period_only_up_to_limit(with_its_node: bool) -> None:
     cluster = Workers()
     dead = cluster.worker(cluster.near)
     restless = [cluster.hello(cluster.far) for _ in range(3)]
@@ -179,8 +179,8 @@ def test_a_crowd_without_end_keeps_a_dead_worker_only_up_to_the_limit(with_its_n
     assert 0 <= taken_ms - GRACE_MS - PAUSE_MS_MAX <= LOOK_MS + noticed_ms
 
 
-def test_a_restarted_worker_waits_until_its_old_session_has_ended() -> None:
-    """The worst case with the default times: a crowd, and the old node has gone silent too."""
+def test_restarted_worker_waits_long_enough_for_old_session_to_end() -> None:
+    """This is the worst case with default timeouts: a reconnect storm and a silent node."""
     cluster = Workers(grace_ms=Config().grace_ms, grace_pause_ms_max=Config().grace_pause_ms_max)
     dead = cluster.worker(cluster.near)
     cluster.handshakes[cluster.far] = CROWD
@@ -191,9 +191,7 @@ def test_a_restarted_worker_waits_until_its_old_session_has_ended() -> None:
 
 @pytest.mark.parametrize("where", ["near", "far"])
 @pytest.mark.parametrize("waiting", [CROWD - 1, CROWD])
-def test_a_grace_pauses_while_many_wait_for_a_handshake_at_any_node(
-    where: str, waiting: int
-) -> None:
+def test_grace_period_pauses_while_any_node_has_handshake_backlog(where: str, waiting: int) -> None:
     cluster = Workers()
     away = cluster.worker(cluster.near)
     cluster.lose(cluster.near, away)
@@ -204,7 +202,7 @@ def test_a_grace_pauses_while_many_wait_for_a_handshake_at_any_node(
     assert cluster.ms_until_ended(away, lambda: None) <= GRACE_MS + 2 * LOOK_MS
 
 
-def test_a_node_that_died_in_a_crowd_pauses_no_later_grace() -> None:
+def test_node_lost_during_storm_does_not_pause_later_grace_periods() -> None:
     cluster = Workers()
     dead = cluster.worker(cluster.near)
     cluster.handshakes[cluster.far] = CROWD
@@ -216,7 +214,7 @@ def test_a_node_that_died_in_a_crowd_pauses_no_later_grace() -> None:
 
 
 @pytest.mark.parametrize("fault", ["no leader", "all nodes stand still"])
-def test_a_grace_pauses_while_nobody_can_be_let_in(fault: str) -> None:
+def test_grace_period_pauses_while_cluster_cannot_accept_clients(fault: str) -> None:
     cluster = Workers(grace_ms=4000)
     away = cluster.worker(cluster.near)
     cluster.lose(cluster.near, away)
@@ -231,7 +229,7 @@ def test_a_grace_pauses_while_nobody_can_be_let_in(fault: str) -> None:
     assert cluster.has_session(away)
 
 
-def test_a_lease_runs_out_on_time_while_the_grace_of_its_holder_pauses() -> None:
+def test_lease_expires_on_time_while_grace_period_is_paused() -> None:
     cluster = Workers()
     ann, bob = cluster.join(cluster.near), cluster.join(cluster.far)
     ann.open(3000)
@@ -246,7 +244,7 @@ def test_a_lease_runs_out_on_time_while_the_grace_of_its_holder_pauses() -> None
     assert ann.session in cluster.registry
 
 
-def test_a_resume_that_waits_for_a_busy_leader_is_done_once() -> None:
+def test_resume_delayed_by_busy_leader_is_applied_once() -> None:
     cluster = Workers()
     name = cluster.worker(cluster.leader)
     late: list[bytes] = []
@@ -267,8 +265,8 @@ def test_a_resume_that_waits_for_a_busy_leader_is_done_once() -> None:
     assert [welcome.epoch for welcome in cluster.got(name, p.Welcome)] == [1, 2]
 
 
-def test_a_client_is_asked_to_wait_only_while_others_are_let_in() -> None:
-    """Its request is lost on the way to the leader, and so is each copy until the last."""
+def test_client_is_asked_to_wait_only_while_others_are_admitted() -> None:
+    """The client's request and all retries but the last are lost on the way to the leader."""
     cluster = Workers()
     cluster.run(25)
     near = cluster.engines[cluster.near]._cluster
@@ -287,7 +285,7 @@ def test_a_client_is_asked_to_wait_only_while_others_are_let_in() -> None:
     assert cluster.got(unlucky, p.Welcome)
 
 
-def test_each_of_many_clients_gets_one_beat_a_second_and_few_in_one_tick() -> None:
+def test_client_heartbeats_are_sent_each_second_and_spread_over_ticks() -> None:
     cluster = Workers()
     names = [cluster.hello(cluster.near) for _ in range(3 * BEATS_AT_ONCE + 1)]
     cluster.run(40)
@@ -301,12 +299,12 @@ def test_each_of_many_clients_gets_one_beat_a_second_and_few_in_one_tick() -> No
 
 
 def lines_run(work: Callable[[], object]) -> int:
-    """How many lines, calls and returns of Python the work takes."""
+    """Return the number of Python line, call and return events that `work` causes."""
     return events_of(work).total()
 
 
 def cost_among(count: int) -> list[int]:
-    """What a worker costs the nodes that comes, comes over, and goes, while so many are there."""
+    """Return the cost of a worker connecting, resuming and leaving among `count` others."""
     cluster = Workers()
     names = [cluster.worker(cluster.near) for _ in range(count)]
     for name in names[5:]:
@@ -321,16 +319,16 @@ def cost_among(count: int) -> list[int]:
         lambda name: cluster.come_over(cluster.far, name),
         go,
     )
-    # The least of five, because a checkpoint may fall into one of them.
+    # Take the minimum of five, because a checkpoint may coincide with one of them.
     return [min(lines_run(lambda: step(name)) for name in names[:5]) for step in steps]  # noqa: B023
 
 
-def test_a_client_costs_the_nodes_no_more_among_many_than_among_few() -> None:
+def test_cost_per_client_is_independent_of_client_count() -> None:
     for few, many in zip(cost_among(10), cost_among(300), strict=True):
         assert many - few < 200, (few, many)
 
 
-def test_the_registry_counts_the_sessions_of_each_user() -> None:
+def test_registry_counts_sessions_per_user() -> None:
     cluster = Workers()
     ann, again, bob = (cluster.join(cluster.near, user=user) for user in ("ann", "ann", "bob"))
     again.greet(user="ann")

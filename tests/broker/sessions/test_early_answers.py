@@ -1,7 +1,8 @@
-"""A session goes to another node while shards still answer what it asked at the old one.
+"""Tests for sessions that move while shards are still responding to earlier operations.
 
-The new node knows nothing of what it was not asked itself: not how many shards have to take a
-publish, nor what else an operation consists of. The client asks it anyway.
+The new node has no record of an operation sent to the old node, such as how many shards must store
+a publish or which steps remain. It must ignore these responses until the client resends the
+operation.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ def cluster() -> Locking:
 
 
 @pytest.mark.parametrize("own", ["n2", "n3"])
-def test_a_publish_is_confirmed_when_all_shards_have_it_not_one(cluster: Locking, own: str) -> None:
+def test_publish_is_confirmed_only_after_all_shards_store_it(cluster: Locking, own: str) -> None:
     ann = cluster.join("n1")
     (first, shard), (second, other) = (queue_led_by(cluster, ann, n) for n in ("n2", "n3"))
     for queue in (first, second):
@@ -39,7 +40,7 @@ def test_a_publish_is_confirmed_when_all_shards_have_it_not_one(cluster: Locking
 
 
 @pytest.mark.parametrize("own", ["n2", "n3"])
-def test_an_operation_has_its_own_answer_not_that_of_its_first_step(
+def test_response_to_first_step_is_not_returned_as_operation_result(
     cluster: Locking, own: str
 ) -> None:
     ann = cluster.join("n1")

@@ -1,4 +1,4 @@
-"""The first user of a new cluster, and whether clients must log in from its beginning."""
+"""Tests for a new cluster's first user and for enabling security at bootstrap."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def secured(three_nodes: ThreeNodes) -> bool:
 
 
 @pytest.mark.parametrize("node", NODES)
-def test_a_new_cluster_is_secured_whichever_node_leads_first(node: str) -> None:
+def test_new_cluster_is_secured_whichever_node_has_password(node: str) -> None:
     three_nodes = ThreeNodes(doors={node: WITH_PASSWORD})
     three_nodes.run_until(lambda: secured(three_nodes))
     assert three_nodes.engines["n1"].user("admin") is not None
@@ -32,7 +32,7 @@ def test_a_new_cluster_is_secured_whichever_node_leads_first(node: str) -> None:
     [("", 1000, True), ("", 2 * START_MS, False), (NODE, 2 * START_MS, True)],
     ids=["new program", "program", "a look at the web page"],
 )
-def test_a_node_with_the_password_that_starts_last_cuts_off_no_program(
+def test_late_node_with_password_does_not_lock_out_established_clients(
     user: str, age_ms: int, is_on: bool
 ) -> None:
     warnings: list[str] = []
@@ -52,7 +52,7 @@ def test_a_node_with_the_password_that_starts_last_cuts_off_no_program(
     ] * (not is_on)
 
 
-def test_a_cluster_that_is_there_only_gets_the_user() -> None:
+def test_existing_cluster_gets_admin_user_without_enabling_security() -> None:
     three_nodes = ThreeNodes(doors={"n2": WITH_PASSWORD._replace(founds=False)})
     three_nodes.run_until(lambda: three_nodes.engines["n1"].user("admin") is not None)
     three_nodes.run(TICKS)

@@ -1,4 +1,4 @@
-"""Sessions whose clients have asked several nodes for them."""
+"""Tests for the session handshake, including clients that contact several nodes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from broker.metadata.machine import MetadataMachine
 from tests.broker.parties import Locking
 
 
-def test_a_hello_of_a_link_that_was_given_up_moves_nothing() -> None:
-    """It waits for shard 0 at a node while its client is welcomed at another one."""
+def test_hello_from_abandoned_connection_does_not_move_session() -> None:
+    """The old `Hello` reaches shard 0 after another node has accepted the client."""
     cluster = Locking()
     ann = cluster.join("n1")
     registry = cluster.led(0).machine[MetadataMachine].registry
@@ -26,7 +26,7 @@ def test_a_hello_of_a_link_that_was_given_up_moves_nothing() -> None:
     assert [type(answer) for answer in told] == [p.Denied]
 
 
-def test_a_node_that_hears_nobody_does_not_take_back_a_session_that_went_elsewhere() -> None:
+def test_node_that_receives_no_frames_does_not_reclaim_moved_session() -> None:
     cluster = Locking()
     ann = cluster.join("n1")
     deaf = next(name for name in ("n2", "n3") if name != cluster.leader_of(0))
@@ -47,7 +47,7 @@ def test_a_node_that_hears_nobody_does_not_take_back_a_session_that_went_elsewhe
     assert registry.get(ann.session) == back
 
 
-def test_of_what_a_client_says_of_itself_only_the_beginning_is_kept() -> None:
+def test_client_metadata_is_truncated() -> None:
     cluster = Locking()
     usual = {"hostname": "w" * 253, "pid": "4711", "product": "raftmq", "version": "0.1.0"}
     cluster.on_client = lambda node, identity, answers: None
@@ -64,7 +64,7 @@ def test_of_what_a_client_says_of_itself_only_the_beginning_is_kept() -> None:
     assert 4096 - 3 < size <= 4096
 
 
-def test_who_has_no_session_is_told_where_http_is_also_without_a_leader() -> None:
+def test_denied_client_receives_http_address_even_without_leader() -> None:
     cluster = Locking()
     cluster.on_frame = lambda source, target, frame: b""
     cluster.run_until(lambda: not cluster.engines["n1"].serving())

@@ -1,4 +1,4 @@
-"""Clients that are connected and silent cost no time in the turns for other clients."""
+"""Tests that idle clients add no work to loop iterations that serve other clients."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ IDLE = 20
 
 
 class Unread(dict[int, Any]):
-    """Sessions that may be looked up, but not looked through."""
+    """Session mapping that allows lookups but fails if its values are iterated."""
 
     def values(self) -> ValuesView[Any]:
         raise AssertionError("a turn looks at all clients")
 
 
-def test_a_turn_looks_only_at_clients_that_have_an_answer() -> None:
+def test_loop_iteration_visits_only_clients_with_pending_responses() -> None:
     three_nodes = ThreeNodes()
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
@@ -38,7 +38,7 @@ def test_a_turn_looks_only_at_clients_that_have_an_answer() -> None:
     assert (answers, told) == ([p.Confirmed((2,))], [])
 
 
-def test_a_client_that_went_is_told_nothing_and_one_that_came_back_everything_once() -> None:
+def test_responses_are_sent_once_and_only_to_connected_client() -> None:
     three_nodes = ThreeNodes()
     three_nodes.say(hello())
     sessions = three_nodes.engines["n1"]._clients.sessions
@@ -58,7 +58,7 @@ def test_a_client_that_went_is_told_nothing_and_one_that_came_back_everything_on
     assert three_nodes.engines["n1"].client_frames() == []
 
 
-def test_sessions_end_if_their_node_dies_or_restarts_and_no_client_comes_back() -> None:
+def test_unresumed_sessions_end_after_node_crash_or_restart() -> None:
     three_nodes = ThreeNodes(grace_ms=1000)
     for node in ("n1", "n2", "n3"):
         three_nodes.say_as(node, CLIENT, p.Hello(1, 0, node.encode() * 8, "/", "", {}, 0, {}))
@@ -68,7 +68,7 @@ def test_sessions_end_if_their_node_dies_or_restarts_and_no_client_comes_back() 
 
     three_nodes.engines.pop("n1")
     three_nodes.start("n3")
-    three_nodes.run(15)  # both may still come back
+    three_nodes.run(15)  # Both sessions are still within their grace period.
     assert len(registry) == 3
     three_nodes.run_until(lambda: [record.node for record in registry] == ["n2"])
     three_nodes.run(100)

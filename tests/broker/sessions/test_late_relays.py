@@ -1,4 +1,4 @@
-"""What was sent to a session's node before the session came back there is late."""
+"""Tests that responses relayed in an earlier epoch of a session are dropped."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.broker.three_nodes import ThreeNodes, hello
 
 
 def with_relay(three_nodes: ThreeNodes, relay: Relay) -> Callable[[str, str, bytes], bytes]:
-    """Puts it into the next frame from n2 to n1, once."""
+    """Return a frame hook that adds `relay` to the next frame from n2 to n1."""
     waiting = [relay]
 
     def change(source: str, target: str, data: bytes) -> bytes:
@@ -25,7 +25,7 @@ def with_relay(three_nodes: ThreeNodes, relay: Relay) -> Callable[[str, str, byt
 
 
 def told_of(three_nodes: ThreeNodes, session: int, consumer: int, epoch: int) -> bool:
-    """Whether the client hears that a consumer is cancelled, relayed in an epoch."""
+    """Relay a consumer cancellation in `epoch`; return whether the client receives it."""
     three_nodes.told = []
     answer = p.encode_answer(p.Cancelled(consumer))
     three_nodes.on_frame = with_relay(three_nodes, Relay(session, [answer], epoch))
@@ -33,7 +33,7 @@ def told_of(three_nodes: ThreeNodes, session: int, consumer: int, epoch: int) ->
     return p.Cancelled(consumer) in three_nodes.told
 
 
-def test_a_relay_from_before_the_client_came_back_is_dropped() -> None:
+def test_relay_from_before_session_resume_is_dropped() -> None:
     three_nodes = ThreeNodes()
     three_nodes.say(hello())
     three_nodes.run_until(lambda: any(isinstance(answer, p.Welcome) for answer in three_nodes.told))
@@ -46,4 +46,4 @@ def test_a_relay_from_before_the_client_came_back_is_dropped() -> None:
     assert again.epoch > welcome.epoch
     assert not told_of(three_nodes, welcome.session, 2, welcome.epoch)
     assert told_of(three_nodes, welcome.session, 3, again.epoch)
-    assert told_of(three_nodes, welcome.session, 4, 0)  # a node that does not say
+    assert told_of(three_nodes, welcome.session, 4, 0)  # from a node that sends no epoch

@@ -1,7 +1,7 @@
-"""Sessions that came and went leave nothing behind: not in any object that a node holds.
+"""Tests that ended sessions leave no state behind in any object that a node holds.
 
-It looks at everything that hangs on an engine, whatever it is called, and at the machines'
-checkpoints: a part that forgets to forget is found without anybody having thought of it.
+The test walks every object reachable from an engine and compares the state machines' checkpoints,
+so it also finds leaks in components that it does not name.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ AT_A_TIME = 20
 WARM_UP = 60
 SESSIONS = 100
 
-# The log and what is still on its way to the disk: bounded by checkpoints, not by sessions.
+# Skip the log and pending disk writes, which are bounded by checkpoints, not by sessions.
 _LOG = ("_store", "raft", "storage", "storages", "_batches")
 
 
@@ -34,7 +34,7 @@ def hello(number: int) -> p.Hello:
 
 
 def worker_of(number: int) -> list[p.AnyOperation]:
-    """What a Celery worker and inspector says: a mailbox, replies, events; and it broadcasts."""
+    """Return a Celery worker's and inspector's setup of mailbox, reply and event queues."""
     mailbox, replies, events = (f"{kind}-{number}" for kind in ("mailbox", "replies", "events"))
     private: dict[str, Any] = {"exclusive": True, "auto_delete": True, "durable": False}
     return [
@@ -55,7 +55,7 @@ def worker_of(number: int) -> list[p.AnyOperation]:
 
 
 def talk_of(number: int) -> list[p.AnyOperation]:
-    """Broadcasts, replies and events; a task that it takes, and one that it publishes."""
+    """Return operations that broadcast, reply, send an event, and publish and fetch a task."""
     return [
         p.Publish(20, "celery.pidbox", "", False, 0, None, b"ping"),
         p.Publish(21, "reply.celery.pidbox", f"replies-{number}", False, 0, None, b"pong"),
@@ -67,7 +67,7 @@ def talk_of(number: int) -> list[p.AnyOperation]:
 
 
 class Crowd:
-    """Many clients, connected to all nodes; each has an identity of its own."""
+    """Many clients with distinct identities, spread over all nodes."""
 
     def __init__(self, three_nodes: ThreeNodes) -> None:
         self.three_nodes = three_nodes
@@ -82,7 +82,7 @@ class Crowd:
         self.three_nodes.say_as(NODES[number % 3], b"client %d" % number, *operations)
 
     def come_and_go(self, numbers: range) -> None:
-        """Every second one says goodbye; the links of the others are lost."""
+        """Connect the clients; half then close cleanly and the rest lose their connections."""
         for first in range(numbers.start, numbers.stop, AT_A_TIME):
             here = range(first, min(first + AT_A_TIME, numbers.stop))
             for number in here:
@@ -102,7 +102,7 @@ class Crowd:
 
 
 def sizes(root: object) -> Counter[str]:
-    """How many items the containers below an object have, by the path of attributes to them."""
+    """Return the sizes of all containers reachable from `root`, keyed by attribute path."""
     found: Counter[str] = Counter()
     seen: set[int] = set()
     left: deque[tuple[str, object]] = deque([("", root)])
@@ -130,19 +130,19 @@ def _attributes(value: object) -> list[str]:
 
 
 def contents(engine: Engine) -> dict[int, list[object]]:
-    """What the machines of a node hold, as their checkpoints have it."""
+    """Return the state of a node's state machines as stored in their checkpoints."""
     machines = {number: shard.machine for number, shard in engine.shards.items()}
     machines[p.MEMORY_SHARD] = engine._cluster.memory.machine
     found: dict[int, list[object]] = {}
     for number, machine in machines.items():
         state = msgspec.msgpack.decode(machine.snapshot(), type=MachineState)
-        # What is answered to the test's own session is not what this is about.
+        # Ignore the responses remembered for the test's own session.
         sessions = [
             msgspec.structs.replace(each, floor=0, done=[], answers=[]) for each in state.sessions
         ]
         topology = msgspec.structs.replace(
             machine[MetadataMachine].topology.state(), version=0
-        )  # it counts changes
+        )  # `version` counts changes
         queues = [
             msgspec.structs.replace(each, touched_ms=0)
             for each in msgspec.msgpack.decode(state.queues, type=list[QueueState])
@@ -161,7 +161,7 @@ def three_nodes() -> ThreeNodes:
 
 
 def settled(three_nodes: ThreeNodes) -> None:
-    """Until every session but the test's own is over, and what follows from that is done."""
+    """Run until all sessions except the test's own have ended and been cleaned up."""
     three_nodes.run_until(
         lambda: all(len(engine.status().sessions) == 1 for engine in three_nodes.engines.values()),
         ticks=2_000,
@@ -172,7 +172,7 @@ def settled(three_nodes: ThreeNodes) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sessions", [SESSIONS, *further([1000])])
-def test_many_workers_and_inspectors_leave_nothing(three_nodes: ThreeNodes, sessions: int) -> None:
+def test_many_workers_and_inspectors_leak_no_state(three_nodes: ThreeNodes, sessions: int) -> None:
     crowd = Crowd(three_nodes)
     crowd.come_and_go(range(WARM_UP))
     assert (

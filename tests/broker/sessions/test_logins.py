@@ -1,4 +1,4 @@
-"""Who is let in, and what he may do then: three engines, real hashes."""
+"""Tests for authentication and authorization on three nodes, with real password hashes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def party() -> Party:
     return secured()
 
 
-def test_a_new_cluster_asks_for_passwords_from_its_beginning(party) -> None:
+def test_new_secured_cluster_requires_password_from_start(party) -> None:
     assert all(engine.secured for engine in party.engines.values())
     said = party.login(b"a", "shop", b"")
     assert (said.code, "asks for a user and a password" in said.text) == (Code.ACCESS_REFUSED, True)
@@ -31,23 +31,23 @@ def test_a_new_cluster_asks_for_passwords_from_its_beginning(party) -> None:
     assert isinstance(party.login(b"b", "shop", b"of the shop", "shop"), p.Welcome)
 
 
-def test_a_wrong_password_and_an_unknown_user_get_one_text_after_the_same_time(party) -> None:
+def test_wrong_password_and_unknown_user_get_same_error_and_delay(party) -> None:
     begun = party.now_ms
     wrong = party.login(b"a", "shop", b"of the ship")
     between = party.now_ms
     unknown = party.login(b"b", "shot", b"of the shop")
     assert wrong.text.replace("shop", "shot") == unknown.text
     assert 1000 <= between - begun == party.now_ms - between
-    assert party.checks == 3  # the admin's, and these two
+    assert party.checks == 3  # the admin's login and these two
 
 
-def test_a_user_may_use_his_virtual_hosts_alone(party) -> None:
+def test_user_can_access_only_granted_virtual_hosts(party) -> None:
     said = party.login(b"a", "shop", b"of the shop", "/")
     assert said.code == Code.ACCESS_REFUSED
     assert said.text.startswith("user 'shop' may not use virtual host '/': an admin can ")
 
 
-def test_a_thousand_clients_of_a_user_cost_a_node_one_hash(party) -> None:
+def test_many_logins_of_one_user_cost_one_hash(party) -> None:
     party.checking = False
     names = [f"worker {number}".encode() for number in range(1000)]
     for name in names:
@@ -62,13 +62,13 @@ def test_a_thousand_clients_of_a_user_cost_a_node_one_hash(party) -> None:
     assert party.checks == before + 1
 
 
-def test_clear_text_is_served_from_this_machine_alone(party) -> None:
+def test_remote_client_must_use_tls(party) -> None:
     said = party.login(b"clear", "shop", b"of the shop", "shop")
     assert "begin the URL with raftmqs://" in said.text
     assert isinstance(party.login(b"sealed", "shop", b"of the shop", "shop"), p.Welcome)
 
 
-def test_a_role_decides_about_each_operation(party) -> None:
+def test_role_is_checked_for_each_operation(party) -> None:
     assert isinstance(party.login(b"a", "shop", b"of the shop", "shop"), p.Welcome)
     assert isinstance(party.ask(b"a", p.DeclareQueue(1, "pay")), p.Replied)
     for seq, operation in enumerate(
@@ -79,8 +79,8 @@ def test_a_role_decides_about_each_operation(party) -> None:
         assert "user 'shop' has app" in said.text
 
 
-def test_an_operator_ends_sessions_of_his_virtual_hosts_alone(party) -> None:
-    """Also one that has just been opened at another node, of which this node has not heard."""
+def test_operator_can_end_sessions_only_in_granted_virtual_hosts(party) -> None:
+    """This includes sessions just opened at another node and not yet replicated here."""
     party.ask(b"admin", SetUser(2, "operator", SHOP, grants={"shop": Role.OPERATOR}, new=True))
     party.login(b"op", "operator", b"of the shop", "shop", node="n2")
     held = [True]
@@ -100,7 +100,7 @@ def test_an_operator_ends_sessions_of_his_virtual_hosts_alone(party) -> None:
     ]
 
 
-def test_a_user_sees_the_lists_of_his_virtual_hosts_alone(party) -> None:
+def test_listings_show_only_granted_virtual_hosts(party) -> None:
     party.ask(b"admin", p.DeclareQueue(2, "secret"))
     party.login(b"a", "shop", b"of the shop", "shop")
     party.ask(b"a", p.DeclareQueue(1, "pay"))
@@ -117,7 +117,7 @@ def test_a_user_sees_the_lists_of_his_virtual_hosts_alone(party) -> None:
     ]
 
 
-def test_who_loses_his_role_is_cut_off_at_every_node(party) -> None:
+def test_user_whose_role_is_revoked_is_disconnected_at_every_node(party) -> None:
     for node, identity in (("n2", b"a"), ("n3", b"b")):
         party.login(identity, "shop", b"of the shop", "shop", node=node)
         party.heard[identity] = []
@@ -131,7 +131,7 @@ def test_who_loses_his_role_is_cut_off_at_every_node(party) -> None:
     ]
 
 
-def test_who_is_deleted_is_not_told_to_ask_for_a_role(party) -> None:
+def test_deleted_user_gets_login_error_instead_of_role_error(party) -> None:
     party.login(b"a", "shop", b"of the shop", "shop")
     party.heard[b"a"] = []
     assert party.ask(b"admin", DeleteUser(2, "shop")) == p.Confirmed((2,))
@@ -140,8 +140,8 @@ def test_who_is_deleted_is_not_told_to_ask_for_a_role(party) -> None:
     assert told == ["user 'shop' does not exist, or the password is wrong"]
 
 
-def test_a_client_that_is_on_its_way_to_another_node_keeps_its_session(party, monkeypatch) -> None:
-    """Its node has not noticed yet that the connection has ended, when some user changes."""
+def test_user_change_does_not_end_session_of_reconnecting_client(party, monkeypatch) -> None:
+    """The user changes before the node has detected that the connection is closed."""
     session = party.login(b"a", "shop", b"of the shop", "shop").session
     monkeypatch.setitem(ORIGINS, b"a", Origin("?"))
     party.ask(b"admin", SetUser(2, "other", SHOP, grants={"*": Role.APP}, new=True))
@@ -149,7 +149,7 @@ def test_a_client_that_is_on_its_way_to_another_node_keeps_its_session(party, mo
     assert session in [each["id"] for each in party.ask(b"admin", p.Inspect(3, "sessions")).value]
 
 
-def test_who_may_only_look_from_now_on_gets_no_more_messages(party) -> None:
+def test_user_demoted_to_monitor_loses_session_and_consumers(party) -> None:
     party.login(b"a", "shop", b"of the shop", "shop", node="n2")
     party.ask(b"a", p.DeclareQueue(1, "pay"), node="n2")
     party.ask(b"a", p.Consume(2, 1, "pay", 10), node="n2")
@@ -163,7 +163,7 @@ def test_who_may_only_look_from_now_on_gets_no_more_messages(party) -> None:
     assert (queue["name"], queue["consumers"]) == ("pay", 0)
 
 
-def test_the_password_before_counts_for_as_long_as_asked(party) -> None:
+def test_previous_password_stays_valid_for_requested_time(party) -> None:
     new = hashed(b"another")
     party.ask(b"admin", SetUser(2, "shop", new, keep_ms=10_000))
     assert isinstance(party.login(b"a", "shop", b"of the shop", "shop"), p.Welcome)
@@ -173,7 +173,7 @@ def test_the_password_before_counts_for_as_long_as_asked(party) -> None:
     assert isinstance(party.login(b"d", "shop", b"another", "shop"), p.Welcome)
 
 
-def test_the_last_admin_stays(party) -> None:
+def test_last_admin_cannot_be_deleted_or_demoted(party) -> None:
     for seq, operation in enumerate(
         (DeleteUser(2, "admin"), SetUser(3, "admin", grants={"*": 1})), 2
     ):
@@ -181,8 +181,8 @@ def test_the_last_admin_stays(party) -> None:
         assert (said.seq, said.code) == (seq, Code.PRECONDITION_FAILED)
 
 
-def test_a_program_with_a_wrong_password_keeps_nobody_out(party) -> None:
-    """A worker that is started again and again, from the address of all others."""
+def test_client_repeating_wrong_password_locks_out_no_others(party) -> None:
+    """A misconfigured worker restarts repeatedly at the address that all others share."""
     for number in range(25):
         said = party.login(b"old %d" % number, "shop", b"the old one", "shop")
         assert (said.code, "the password is wrong" in said.text) == (Code.ACCESS_REFUSED, True)
@@ -192,20 +192,20 @@ def test_a_program_with_a_wrong_password_keeps_nobody_out(party) -> None:
     assert party.now_ms - begun < 200
 
 
-def test_a_wrong_password_that_becomes_the_right_one_is_taken(party) -> None:
+def test_rejected_password_is_accepted_once_it_is_set(party) -> None:
     assert party.login(b"a", "shop", b"another", "shop").code == Code.ACCESS_REFUSED
     held = [True]
     party.on_frame = lambda source, target, frame: b"" if target == "n2" and held else frame
     assert party.login(b"b", "shop", b"another", "shop", node="n2") is None
     party.ask(b"admin", SetUser(2, "shop", hashed(b"another")))
     held.clear()
-    for node in NODES:  # n2 has not heard of the change
+    for node in NODES:  # n2 has not applied the change yet
         assert isinstance(
             party.login(b"c" + node.encode(), "shop", b"another", "shop", node), p.Welcome
         )
 
 
-def test_somebody_who_guesses_is_told_when_to_come_again(party) -> None:
+def test_password_guessing_is_throttled_with_retry_time(party) -> None:
     for number in range(13):
         party.login(b"thief", "shop", f"guess {number}".encode(), "shop")
         party.run(20 if number > 8 else 0)
@@ -221,14 +221,14 @@ def test_somebody_who_guesses_is_told_when_to_come_again(party) -> None:
     assert isinstance(party.login(b"a", "shop", b"of the shop", "shop"), p.Welcome)
 
 
-def test_who_guesses_keeps_out_nobody_at_another_address(party, monkeypatch) -> None:
+def test_login_throttle_does_not_affect_other_addresses(party, monkeypatch) -> None:
     for number in range(13):
         party.login(b"thief", "shop", f"guess {number}".encode(), "shop")
     monkeypatch.setitem(ORIGINS, b"far", Origin("192.0.2.9", encrypted=True))
     assert isinstance(party.login(b"far", "shop", b"of the shop", "shop"), p.Welcome)
 
 
-def test_of_many_guesses_at_once_one_is_checked(party) -> None:
+def test_only_one_of_concurrent_guesses_is_checked(party) -> None:
     for number in range(11):
         party.login(b"thief", "shop", f"guess {number}".encode(), "shop")
     party.run(40)
@@ -248,11 +248,11 @@ def test_of_many_guesses_at_once_one_is_checked(party) -> None:
     assert party.checks == before + 1
 
 
-# --- from off to on ---
+# --- enabling security
 
 
-def test_users_are_added_and_security_turned_on_while_clients_work() -> None:
-    party = Party(admin=ADMIN)  # without certificate or secret: nothing is asked
+def test_security_can_be_enabled_and_disabled_while_clients_are_connected() -> None:
+    party = Party(admin=ADMIN)  # Without a certificate or secret, no login is required.
     assert isinstance(party.login(b"old"), p.Welcome)
     party.run(25)
     assert [user["name"] for user in party.ask(b"old", p.Inspect(1, "users")).value] == ["admin"]
@@ -268,7 +268,7 @@ def test_users_are_added_and_security_turned_on_while_clients_work() -> None:
     assert isinstance(party.login(b"old"), p.Welcome)
 
 
-def test_nobody_slips_in_at_a_node_that_has_not_heard_of_security() -> None:
+def test_lagging_node_does_not_bypass_newly_enabled_security() -> None:
     party = Party(admin=ADMIN)
     party.login(b"admin", "admin", b"of the admin")
     party.run(25)
@@ -284,7 +284,7 @@ def test_nobody_slips_in_at_a_node_that_has_not_heard_of_security() -> None:
     assert [(type(each), each.code) for each in told] == [(p.Denied, 403)]
 
 
-def test_a_session_that_was_opened_under_another_name_gives_no_role() -> None:
+def test_resuming_session_of_another_user_does_not_grant_its_role() -> None:
     party = Party(admin=ADMIN)
     party.login(b"admin", "admin", b"of the admin")
     party.run(25)
@@ -300,13 +300,13 @@ def test_a_session_that_was_opened_under_another_name_gives_no_role() -> None:
     assert denied == ["the session belongs to another user than 'shop'"]
 
 
-def test_security_needs_an_admin() -> None:
+def test_enabling_security_requires_admin_user() -> None:
     party = Party()
     party.login(b"a")
     assert party.ask(b"a", SetSecurity(1, on=True)).code == Code.PRECONDITION_FAILED
 
 
-def test_a_lost_password_of_the_admin_is_replaced_by_one_node(party) -> None:
+def test_one_node_can_reset_lost_admin_password(party) -> None:
     new = hashed(b"a new one")
     party.doors["n3"] = auth(admin=new, resets_admin=True)
     party.start("n3")
@@ -314,11 +314,11 @@ def test_a_lost_password_of_the_admin_is_replaced_by_one_node(party) -> None:
     assert isinstance(party.login(b"a", "admin", b"of the admin"), p.Denied)
     assert isinstance(party.login(b"b", "admin", b"a new one"), p.Welcome)
     assert party.ask(b"b", SetUser(1, "admin", hashed(b"the next"))) == p.Confirmed((1,))
-    party.run(30)  # that node still runs with the same settings
+    party.run(30)  # n3 still has the reset option
     assert isinstance(party.login(b"c", "admin", b"the next"), p.Welcome)
 
 
-def test_the_node_itself_logs_its_users_in_without_a_password(party) -> None:
+def test_internal_client_logs_in_with_node_key_instead_of_password(party) -> None:
     def said(key: bytes) -> p.Hello:
         return p.Hello(p.VERSION, 0, b"of a web request", "shop", "shop", {"node": key}, 0, {})
 
@@ -327,8 +327,8 @@ def test_the_node_itself_logs_its_users_in_without_a_password(party) -> None:
     assert party.ask(b"other", said(b"x" * 32)).code == 403
 
 
-def test_the_node_itself_sees_the_lists_of_all_virtual_hosts(party) -> None:
-    """It lists them for who may only look, and has no user."""
+def test_internal_node_user_can_list_all_virtual_hosts(party) -> None:
+    """The node lists resources on behalf of monitor users and has no account of its own."""
     said = p.Hello(p.VERSION, 0, b"of a web request", "shop", NODE, {"node": KEY}, 0, {})
     assert isinstance(party.ask(b"web", said), p.Welcome)
     party.ask(b"admin", p.DeclareQueue(2, "pay"))
@@ -338,24 +338,24 @@ def test_the_node_itself_sees_the_lists_of_all_virtual_hosts(party) -> None:
     assert party.ask(b"web", p.Inspect(4, "users")).code == Code.ACCESS_REFUSED
 
 
-def test_clients_of_the_node_itself_stay_with_it(party) -> None:
-    """Only this node knows their key, and no other machine can read what they say."""
+def test_internal_clients_stay_on_their_node(party) -> None:
+    """Only this node has their key, and their traffic never leaves the machine."""
     said = p.Hello(p.VERSION, 0, b"of a web request", "shop", "shop", {"node": KEY}, 0, {})
     assert party.ask(b"clear", said).nodes == []
     assert party.ask(b"admin", SetUser(2, "admin", hashed(b"another"))) == p.Confirmed((2,))
     assert isinstance(party.ask(b"clear", p.DeclareQueue(1, "pay")), p.Replied)
 
 
-def test_a_user_added_at_another_node_a_moment_ago_is_found(party) -> None:
+def test_user_just_added_at_another_node_can_log_in(party) -> None:
     held = []
     party.on_frame = lambda source, target, frame: b"" if target == "n2" and held else frame
-    held.append(True)  # n2 hears nothing of the new user
+    held.append(True)  # n2 does not receive the new user
     party.ask(b"admin", SetUser(2, "new", SHOP, grants={"*": Role.APP}, new=True))
     held.clear()
     assert isinstance(party.login(b"a", "new", b"of the shop", node="n2"), p.Welcome)
 
 
-def test_a_password_changed_at_another_node_a_moment_ago_is_right(party) -> None:
+def test_password_just_changed_at_another_node_is_accepted(party) -> None:
     held = [True]
     party.on_frame = lambda source, target, frame: b"" if target == "n2" and held else frame
     party.ask(b"admin", SetUser(2, "shop", hashed(b"another")))
@@ -363,15 +363,15 @@ def test_a_password_changed_at_another_node_a_moment_ago_is_right(party) -> None
     credentials = {"password": b"another"}
     said = p.Hello(p.VERSION, 0, b"a" * 16, "shop", "shop", credentials, 0, {})
     party.say_as("n2", b"a", said)
-    party.check()  # against the password that n2 knows
+    party.check()  # against n2's stale password
     held.clear()
     party.run(20)
     told = [type(each) for each in party.heard[b"a"] if not isinstance(each, p.Beat)]
     assert told == [p.Welcome]
 
 
-def test_a_link_waits_for_one_login_at_a_time(party) -> None:
-    """Otherwise a stranger's link could fill the memory of a node while its password is checked."""
+def test_connection_has_at_most_one_pending_login(party) -> None:
+    """Otherwise, an unauthenticated client could exhaust memory during the password check."""
     party.heard[b"a"] = []
     for number in range(100):
         credentials = {"password": b"a guess", "more": bytes(10_000)}
@@ -382,11 +382,11 @@ def test_a_link_waits_for_one_login_at_a_time(party) -> None:
     assert told == [403]
 
 
-def test_every_operation_has_its_least_role() -> None:
+def test_every_operation_has_minimum_role() -> None:
     assert set(LEAST) == set(get_args(p.AnyOperation))
 
 
-def test_an_earlier_version_is_upgraded_before_there_are_users() -> None:
+def test_users_cannot_be_added_while_older_node_runs() -> None:
     def older(source: str, target: str, frame: bytes) -> bytes:
         opened = decode_peer_frame(frame)
         return encode_peer_frame(replace(opened, features=1)) if source == "n3" else frame
@@ -398,8 +398,8 @@ def test_an_earlier_version_is_upgraded_before_there_are_users() -> None:
     assert said.text == "node n3 runs an earlier version of RaftMQ: upgrade it first"
 
 
-def test_who_waits_for_the_check_of_his_password_hears_from_the_node(party) -> None:
-    """Otherwise clients of a busy node would try the next one, which has to check it again."""
+def test_client_receives_heartbeats_during_password_check(party) -> None:
+    """Otherwise, clients of a busy node would try the next one, which repeats the check."""
     party.checking = False
     party.heard[b"a"] = []
     said = p.Hello(p.VERSION, 0, b"a" * 16, "shop", "shop", {"password": b"of the shop"}, 0, {})
@@ -411,7 +411,7 @@ def test_who_waits_for_the_check_of_his_password_hears_from_the_node(party) -> N
     assert p.Welcome in map(type, party.heard[b"a"])
 
 
-def test_a_user_who_has_most_sessions_leaves_room_for_others(party) -> None:
+def test_one_user_cannot_take_all_sessions(party) -> None:
     party.ask(b"admin", SetUser(2, "other", hashed(b"right"), grants={"*": Role.APP}, new=True))
     most = 20
     assert party.engines["n1"].change_limits({"sessions_max": most}) == ""
@@ -420,23 +420,23 @@ def test_a_user_who_has_most_sessions_leaves_room_for_others(party) -> None:
         party.login(b"worker %d" % number, "shop", b"of the shop", "shop") for number in range(most)
     ]
     codes = [getattr(answer, "code", None) for answer in answers]
-    assert codes == [None] * 17 + [Code.RESOURCE_EXHAUSTED] * 3  # and one is the admin's
+    assert codes == [None] * 17 + [Code.RESOURCE_EXHAUSTED] * 3  # the admin has one session
     assert answers[-1].text.startswith("user 'shop' has 17 of 20 sessions")
     assert isinstance(party.login(b"other", "other", b"right"), p.Welcome)
     assert isinstance(party.login(b"admin 2", "admin", b"of the admin"), p.Welcome)
 
 
 @pytest.mark.parametrize("name", ["shop ", " shop"])
-def test_names_with_blanks_at_an_end_are_not_taken(party, name: str) -> None:
-    """In lists they look like others."""
+def test_names_with_leading_or_trailing_spaces_are_rejected(party, name: str) -> None:
+    """In listings, such names are indistinguishable from others."""
     new = SetUser(2, name, SHOP, grants={"shop": Role.APP}, new=True)
     assert party.ask(b"admin", new).code == Code.INVALID_ARGUMENT
     grant = SetUser(3, "shop", grants={name: Role.APP})
     assert party.ask(b"admin", grant).code == Code.INVALID_ARGUMENT
 
 
-def test_a_password_that_was_right_is_not_checked_again_after_another_change(party) -> None:
-    """While somebody guesses, a new check would be refused."""
+def test_verified_password_stays_cached_after_other_user_changes(party) -> None:
+    """A new check would be rejected while logins are throttled."""
     party.login(b"first", "shop", b"of the shop", "shop")
     before = party.checks
     party.ask(b"admin", SetUser(2, "shop", grants={"reports": Role.MONITOR}))

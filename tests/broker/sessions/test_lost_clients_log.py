@@ -1,4 +1,4 @@
-"""The log names programs that went away without a goodbye, and no others."""
+"""Tests that the log reports only consumers that disconnected unexpectedly."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ WHO = {"program": "celery worker", "pid": "17", "hostname": "web1\nforged"}
 
 
 def worker_of(three_nodes: ThreeNodes, identity: bytes) -> None:
-    """A worker at n1 that has two of three messages."""
+    """Connect a worker to n1 with two of three messages in flight."""
     said = p.Hello(p.VERSION, 0, identity.ljust(16), "/", "guest", {}, GRACE_MS, WHO)
     three_nodes.say_as("n1", identity, said)
     three_nodes.run(10)
@@ -31,7 +31,7 @@ def farewells(three_nodes: ThreeNodes) -> list[str]:
     return [line for line in three_nodes.logs if "goodbye" in line]
 
 
-def test_a_worker_that_was_killed_has_a_line_with_what_went_back() -> None:
+def test_killed_worker_is_logged_with_requeued_count() -> None:
     three_nodes = ThreeNodes()
     worker_of(three_nodes, CLIENT)
     three_nodes.lose("n1", CLIENT)
@@ -40,7 +40,7 @@ def test_a_worker_that_was_killed_has_a_line_with_what_went_back() -> None:
     assert line == f"n1: {who}, went away without a goodbye; 2 messages went back"
 
 
-def test_the_line_tells_running_tasks_from_waiting_ones() -> None:
+def test_log_distinguishes_lost_running_tasks_from_requeued_messages() -> None:
     three_nodes = ThreeNodes()
     worker_of(three_nodes, CLIENT)
     first = next(m for m in three_nodes.told if isinstance(m, p.MessageDelivery))
@@ -54,7 +54,7 @@ def test_the_line_tells_running_tasks_from_waiting_ones() -> None:
     assert (gone.worker, gone.returned, gone.lost) == ("w1@web1", 2, 1)
 
 
-def test_a_worker_that_died_with_its_node_has_a_line_too() -> None:
+def test_worker_lost_with_its_node_is_logged() -> None:
     three_nodes = ThreeNodes()
     worker_of(three_nodes, CLIENT)
     del three_nodes.engines["n1"]
@@ -62,7 +62,7 @@ def test_a_worker_that_died_with_its_node_has_a_line_too() -> None:
     assert line.endswith("forged, went away without a goodbye; 2 messages went back")
 
 
-def test_a_node_without_all_shards_names_no_number() -> None:
+def test_node_without_all_shards_logs_no_message_count() -> None:
     three_nodes = ThreeNodes(nodes=("n1", "n2", "n3", "n4", "n5"), shards=6)
     worker_of(three_nodes, CLIENT)
     three_nodes.lose("n1", CLIENT)
@@ -70,7 +70,7 @@ def test_a_node_without_all_shards_names_no_number() -> None:
     assert line.endswith("forged, went away without a goodbye")
 
 
-def test_who_says_goodbye_or_consumes_nothing_has_no_line() -> None:
+def test_clean_disconnect_and_lost_publisher_are_not_logged() -> None:
     three_nodes = ThreeNodes()
     worker_of(three_nodes, CLIENT)
     three_nodes.say_as("n1", CLIENT, p.Goodbye())

@@ -1,4 +1,4 @@
-"""A client learns where all nodes are, also those that come while it is connected."""
+"""Tests that a client learns the addresses of all nodes, including nodes started later."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from tests.broker.three_nodes import ThreeNodes, hello
 
 
 def named(told: list[p.AnyAnswer]) -> list[list[str]]:
-    """The lists of nodes in what a client was told."""
+    """Return the node address lists in the responses that a client received."""
     answers = [each for each in told if isinstance(each, p.Welcome | p.Beat)]
     return [sorted(each.nodes) for each in answers if each.nodes]
 
 
-def test_a_client_is_told_of_a_node_that_comes_later_and_only_once() -> None:
+def test_client_is_notified_once_of_node_started_later() -> None:
     three_nodes = ThreeNodes(without=("n3",))
     three_nodes.told = []
     three_nodes.say(hello())
@@ -28,7 +28,7 @@ def test_a_client_is_told_of_a_node_that_comes_later_and_only_once() -> None:
     assert len([each for each in three_nodes.told if isinstance(each, p.Beat)]) > 3
 
 
-def test_a_client_is_told_where_a_node_is_now() -> None:
+def test_client_is_notified_of_changed_node_address() -> None:
     three_nodes = ThreeNodes()
     three_nodes.say(hello())
     three_nodes.run(1)

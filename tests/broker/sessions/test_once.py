@@ -1,7 +1,9 @@
-"""What was done is done once, also by a leader that has it from a snapshot alone.
+"""Tests that operations stay idempotent on a leader that was restored from a snapshot.
 
-X leads the queue's shard, and goes --> others serve, and keep no log that X could follow
-X comes back: snapshot, leader again --> the client, who heard nothing, repeats all
+1. Node X, which leads the queue's shard, stops.
+2. The other nodes keep serving and compact the log that X would need.
+3. X restarts, installs a snapshot and becomes the leader again.
+4. The client, which received no responses, repeats all its operations.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ def checkpoints_whenever_something_was_applied(monkeypatch: pytest.MonkeyPatch) 
 
 @dataclass
 class Absence:
-    """Three nodes whose leader of shard 1 can be made anew from a snapshot."""
+    """Three-node cluster whose leader of shard 1 can be rebuilt from a snapshot."""
 
     three_nodes: ThreeNodes
     leader: str
@@ -46,7 +48,7 @@ class Absence:
         raise AssertionError(self.three_nodes.told)
 
     def ask(self, operation: Any) -> Any:
-        """Its answer; None: confirmed."""
+        """Send `operation` and return its response, or None if it was only confirmed."""
         self.three_nodes.say(operation)
         for _ in range(200):
             for answer in self.three_nodes.told:
@@ -65,17 +67,17 @@ class Absence:
         return self.ask(p.Publish(seq, "", "q", True, priority, options or None, payload))
 
     def goes(self) -> None:
-        """Before anything of what follows."""
+        """Stop the leader and wait for another node to take over."""
         del self.three_nodes.engines[self.leader]
         self.three_nodes.run_until(
             lambda: any(engine.shards[1].in_service for engine in self.three_nodes.engines.values())
         )
 
     def comes_back(self) -> None:
-        """As the leader, with nothing but a snapshot of what it missed."""
+        """Restart the old leader, which catches up from a snapshot and leads again."""
         three_nodes = self.three_nodes
         three_nodes.run(60)
-        for name in tuple(three_nodes.engines):  # nobody has the entries under way to it any more
+        for name in tuple(three_nodes.engines):  # Discard the entries in flight to the old leader.
             three_nodes.start(name)
         three_nodes.run_until(
             lambda: any(e.shards[1].in_service for e in three_nodes.engines.values())
@@ -88,7 +90,7 @@ class Absence:
         self.welcome(session=self.session)
 
     def get_all(self, seq: int) -> list[tuple[bytes, int]]:
-        """(body, how often delivered) of all that is ready, in order."""
+        """Fetch all ready messages and return `(body, delivery count)` for each, in order."""
         found = []
         while isinstance(fetched := self.ask(p.Get(seq, "q")), p.Fetched):
             found.append((p.decode_content(fetched.payload).body, fetched.count))
@@ -111,7 +113,7 @@ def absence() -> Iterator[Absence]:
     assert three_nodes.engines[leader].shards[1].in_service
 
 
-def test_a_client_that_repeats_its_publishes(absence: Absence) -> None:
+def test_repeated_publishes_are_stored_once_after_snapshot_restore(absence: Absence) -> None:
     absence.goes()
     numbers = range(10, 30)
     for number in numbers:
@@ -122,8 +124,8 @@ def test_a_client_that_repeats_its_publishes(absence: Absence) -> None:
     assert absence.get_all(100) == [(b"%d" % number, 1) for number in numbers]
 
 
-def test_a_client_that_comes_back_at_another_node(absence: Absence) -> None:
-    """The session's memory is the shard's, not its node's."""
+def test_publishes_repeated_at_another_node_are_stored_once(absence: Absence) -> None:
+    """The shard, not the client's node, tracks the completed operations."""
     three_nodes, session = absence.three_nodes, absence.session
     absence.goes()
     for number in range(10, 20):
@@ -143,7 +145,7 @@ def test_a_client_that_comes_back_at_another_node(absence: Absence) -> None:
     assert shard.machine[QueueMachine].tally(min(shard.machine[QueueMachine].queues())).ready == 11
 
 
-def test_duplicates_by_their_header(absence: Absence) -> None:
+def test_deduplication_ids_survive_snapshot_restore(absence: Absence) -> None:
     absence.goes()
     for number in range(10, 30):
         absence.publish(number, dedup_id=f"id {number % 10}", dedup_ms=LATER_MS)
@@ -153,7 +155,7 @@ def test_duplicates_by_their_header(absence: Absence) -> None:
     assert len(absence.get_all(100)) == 11
 
 
-def test_messages_that_came_back_keep_their_place_and_priority(absence: Absence) -> None:
+def test_requeued_messages_keep_position_and_priority_after_restore(absence: Absence) -> None:
     for number, priority in enumerate([0, 9, 5, 9, 0]):
         absence.publish(10 + number, b"%d" % number, priority)
     taken = [absence.ask(p.Get(20 + number, "q")) for number in range(4)]

@@ -1,4 +1,4 @@
-"""Password hashes record their scrypt parameters, and stay compatible with those that do not."""
+"""Tests for storing scrypt parameters in password hashes, and for hashes without them."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ def test_hash_uses_and_stores_each_parameter() -> None:
         ((0, 0, 0), False),
     ],
 )
-def test_cost_is_bounded(cost: tuple[int, int, int], is_valid: bool) -> None:
+def test_scrypt_cost_is_bounded(cost: tuple[int, int, int], is_valid: bool) -> None:
     assert (not cost_fault(ScryptCost(*cost))) == is_valid
 
 
-def test_higher_cost_is_accepted_once_all_nodes_store_it() -> None:
+def test_higher_cost_is_accepted_once_all_nodes_are_upgraded() -> None:
     stronger = hashed(b"stronger", cost=HIGHER)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("broker.cluster.peers.NEWEST", Feature.PASSWORD_COSTS - 1)

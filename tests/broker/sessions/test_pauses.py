@@ -1,4 +1,4 @@
-"""People see since when a queue is paused, and by whom, if a node remembers it."""
+"""Tests for showing when and by whom a queue was paused, based on the audit logs."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ def shown(*nodes: list[AuditRecord], paused: bool = True) -> str:
     return found[0].pause_text
 
 
-def test_the_last_pause_counts_whichever_node_knows_it() -> None:
+def test_latest_successful_pause_from_any_node_is_shown() -> None:
     old, new = record(2, "ann", paused=True), record(7, "bob", paused=True)
     assert shown([old], [new]) == shown([new], [old]) == " since 2026-12-22 13:07:00 UTC by bob"
     assert shown([old, record(8, "eve", paused=True, outcome="refused: 403")]).endswith("by ann")
 
 
-def test_who_gave_no_name_is_not_named() -> None:
+def test_guest_user_is_not_shown_for_pause() -> None:
     assert shown([record(2, "guest", paused=True)]) == " since 2026-12-22 13:02:00 UTC"
 
 
-def test_what_nobody_knows_is_not_said() -> None:
+def test_pause_details_are_omitted_when_unknown() -> None:
     own = record(2, "ann", paused=True)
     assert shown() == shown([own], paused=False) == ""
     assert shown([own, record(3, "ann", paused=False)]) == "", "a policy pauses it now"

@@ -1,4 +1,4 @@
-"""Questions find the leader of their shard, whatever happens to it, and never an old state."""
+"""Tests that queries reach their shard's leader despite failures and never read stale state."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WAITS = Query(SHARD, "waits", msgspec.msgpack.encode("q"))
 
 
 class Wanting(ThreeNodes):
-    """Three nodes that can be asked how many messages wait on shard 1."""
+    """Three-node cluster with a query that counts the ready messages on shard 1."""
 
     def __init__(self, **settings: int) -> None:
         self.served: list[str] = []
@@ -61,7 +61,7 @@ class Wanting(ThreeNodes):
         return next(n for n in NODES if n != self.leader())
 
     def lose(self, kind: type, count: int) -> list[int]:
-        """The next `count` records of a kind are lost on their way."""
+        """Drop the next `count` records of type `kind`; return a list of the drop times."""
         lost: list[int] = []
 
         def is_lost(record: AnyRecord) -> bool:
@@ -75,7 +75,7 @@ class Wanting(ThreeNodes):
 
 
 @pytest.mark.parametrize("name", NODES)
-def test_every_node_gets_the_leaders_answer_at_once(name: str) -> None:
+def test_query_from_any_node_is_served_by_leader_immediately(name: str) -> None:
     three_nodes = Wanting()
     three_nodes.publish(2)
     three_nodes.ask(name)
@@ -84,7 +84,7 @@ def test_every_node_gets_the_leaders_answer_at_once(name: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [Question, Answered])
-def test_what_is_lost_is_asked_again_after_a_silence(kind: type) -> None:
+def test_lost_query_or_response_is_retried_after_timeout(kind: type) -> None:
     three_nodes = Wanting()
     lost = three_nodes.lose(kind, 2)
     three_nodes.ask(three_nodes.follower())
@@ -96,7 +96,7 @@ def test_what_is_lost_is_asked_again_after_a_silence(kind: type) -> None:
     assert 2 * SILENT_MS <= three_nodes.now_ms - start <= 4 * SILENT_MS
 
 
-def test_the_same_question_is_not_sent_twice_while_it_is_under_way() -> None:
+def test_pending_query_is_not_sent_twice() -> None:
     three_nodes = Wanting()
     lost = three_nodes.lose(Answered, 1)
     follower = three_nodes.follower()
@@ -109,7 +109,7 @@ def test_the_same_question_is_not_sent_twice_while_it_is_under_way() -> None:
     assert three_nodes.answers == [0]
 
 
-def test_another_leader_is_asked_when_the_one_that_was_asked_is_gone() -> None:
+def test_query_is_resent_to_new_leader_after_failover() -> None:
     three_nodes = Wanting()
     old, asker = three_nodes.leader(), three_nodes.follower()
     three_nodes.lose(Answered, 1)
@@ -122,13 +122,13 @@ def test_another_leader_is_asked_when_the_one_that_was_asked_is_gone() -> None:
     three_nodes.run_until(lambda: bool(three_nodes.answers))
     assert three_nodes.answers == [0]
     assert three_nodes.served[-1] != old
-    assert three_nodes.now_ms - start < SILENT_MS  # it did not wait for the silence
+    assert three_nodes.now_ms - start < SILENT_MS  # without waiting for the timeout
 
 
-def test_a_leader_that_is_cut_off_answers_nothing_until_it_is_told_who_leads() -> None:
+def test_partitioned_leader_serves_no_stale_reads() -> None:
     three_nodes = Wanting()
     old = three_nodes.leader()
-    assert old != "n1"  # the client is connected there, and is to reach the others
+    assert old != "n1"  # The client is connected to n1, which must stay with the majority.
     three_nodes.on_frame = lambda source, target, frame: b"" if old in (source, target) else frame
     three_nodes.ask(old)
     assert three_nodes.answers == []
@@ -142,7 +142,7 @@ def test_a_leader_that_is_cut_off_answers_nothing_until_it_is_told_who_leads() -
     assert three_nodes.answers == [1]
 
 
-def test_a_leader_answers_when_it_has_applied_what_was_committed_before() -> None:
+def test_leader_responds_only_after_applying_read_index() -> None:
     three_nodes = Wanting()
     leader = three_nodes.leader()
     shard, questions = (
@@ -151,7 +151,7 @@ def test_a_leader_answers_when_it_has_applied_what_was_committed_before() -> Non
     )
     three_nodes.on_frame = lambda source, target, frame: (
         b""
-    )  # no majority confirms the read by itself
+    )  # keep the majority from confirming the read
     three_nodes.ask(leader)
     (context,) = questions._reading
     questions.grant(context, shard.applied + 1)
@@ -162,7 +162,7 @@ def test_a_leader_answers_when_it_has_applied_what_was_committed_before() -> Non
     assert three_nodes.answers == [0]
 
 
-def test_all_questions_of_a_turn_share_one_read() -> None:
+def test_queries_in_one_loop_iteration_share_one_read_round() -> None:
     three_nodes = Wanting()
     engine = three_nodes.engines[three_nodes.leader()]
     for seq in range(500):
@@ -174,7 +174,7 @@ def test_all_questions_of_a_turn_share_one_read() -> None:
     assert engine._clients.questions._rounds == 1
 
 
-def test_no_more_wait_than_the_limits_allow() -> None:
+def test_pending_queries_are_limited_in_count_and_size() -> None:
     three_nodes = Wanting(questions_max=3, questions_bytes_max=100)
     three_nodes.lose(Question, 100)
     follower = three_nodes.follower()
@@ -190,7 +190,7 @@ def test_no_more_wait_than_the_limits_allow() -> None:
     assert three_nodes.answers == [0] * 4
 
 
-def test_what_nobody_knows_or_understands_is_refused() -> None:
+def test_unknown_or_malformed_query_is_rejected() -> None:
     three_nodes = Wanting()
     three_nodes.ask(three_nodes.follower(), 1, Query(SHARD, "whence", b""))
     three_nodes.ask(three_nodes.follower(), 2, Query(SHARD, "waits", b"\xc1"))
@@ -212,7 +212,7 @@ OTHERS: list[p.AnyOperation] = [
 
 @pytest.mark.parametrize("second", OTHERS)
 @pytest.mark.parametrize("first", OTHERS)
-def test_another_operation_under_the_same_seq_does_not_get_the_answers_to_the_first(
+def test_operation_reusing_seq_gets_its_own_response(
     first: p.AnyOperation, second: p.AnyOperation
 ) -> None:
     alone = _answers_to(second)
@@ -227,7 +227,7 @@ def _answers_to(*operations: p.AnyOperation) -> list[p.AnyAnswer]:
     return [answer for answer in three_nodes.told + told if not isinstance(answer, p.Beat)]
 
 
-def test_queues_in_memory_are_asked_about_where_they_are() -> None:
+def test_memory_queue_query_is_served_by_owning_node() -> None:
     three_nodes = Wanting()
     three_nodes.say(p.DeclareQueue(2, "mine", exclusive=True))
     three_nodes.publish(3)
@@ -239,7 +239,7 @@ def test_queues_in_memory_are_asked_about_where_they_are() -> None:
     assert three_nodes.served == ["n1"] * 3
 
 
-def test_a_node_that_is_not_heard_refuses_what_it_had_in_memory() -> None:
+def test_memory_queue_query_to_unreachable_node_is_rejected() -> None:
     three_nodes = Wanting()
     del three_nodes.engines["n3"]
     three_nodes.run(100)

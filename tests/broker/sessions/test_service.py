@@ -1,4 +1,4 @@
-"""What a node makes of a service: it is called for what it names, and for nothing else."""
+"""Tests that a node calls a service only for the hooks and commands that it declares."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.broker.three_nodes import NODES, ThreeNodes, hello, service_of
 
 
 class Idle(Service):
-    """A service that leaves all methods as they are."""
+    """Service that overrides no hooks."""
 
     def __init__(self, host: Host) -> None:
         pass
 
 
 class Counting(Service):
-    """A fifth service, which counts what passes."""
+    """Additional service that counts the calls it receives."""
 
     commands = (Enqueue, SessionDown)
 
@@ -40,14 +40,14 @@ class Counting(Service):
         self.ticks += 1
 
 
-def test_a_node_calls_no_method_that_a_service_leaves_empty() -> None:
+def test_node_skips_hooks_that_service_does_not_override() -> None:
     services = Services([Idle(None)])  # type: ignore[arg-type]
     listed = {name: value for name, value in vars(services).items() if name != "all"}
     assert listed, "nothing was looked at"
     assert not any(listed.values()), listed
 
 
-def test_an_operation_belongs_to_one_service() -> None:
+def test_two_services_cannot_claim_same_operation() -> None:
     class Other(Idle):
         operations = (p.Publish,)
 
@@ -55,7 +55,7 @@ def test_an_operation_belongs_to_one_service() -> None:
         Services([Other(None), Other(None)])  # type: ignore[arg-type]
 
 
-def test_another_service_is_one_more_in_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_service_added_to_list_receives_hook_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "SERVICES", (*SERVICES, Counting))
     three_nodes = ThreeNodes()
     three_nodes.say(hello())

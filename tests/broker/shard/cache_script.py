@@ -1,15 +1,16 @@
-"""The cache in golden scripts (see `script`): its commands, and what is there of it.
+"""Cache commands and queries for golden scripts (see `script`).
 
 join 8.1 [ttl=2000]           own 8.2 a [epoch=1]         fence 8 [epoch=1]
 store 8.3 a [number=5] [ttl=60] [expected=2.1|0]          erase 8.4 a [expected=2.1]
 add 8.5 n by=2 [initial=0] [ttl=60]                       touch 8.6 a [ttl=60]
 return 8.7 a [value|number=5|deleted] [keep] [ttl=60|-1] [epoch=1]
-flush 8.8 pre                 over a b until=100          the leader says that their time is over
-cached a b                    what stands under these keys, and who owns them
-keys [pre] [after=a]          all keys with this beginning             sessions    that have joined
-ended 100                     keys whose time is over then             caches      keys of each
+flush 8.8 pre                 over a b until=100          the leader expires these keys
 
-A key is of the cache c, or of another: d:a.
+cached a b                    the values and owners of these keys
+keys [pre] [after=a]          all keys with this prefix          sessions    joined sessions
+ended 100                     keys expired at this time          caches      key count per cache
+
+A key belongs to the cache `c` unless it names another one, as in `d:a`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def key(word: str) -> bytes:
 def parse(
     verb: str, head: tuple[int, int, int], plain: list[str], named: dict[str, str]
 ) -> c.CacheJoin | c.CacheWrite:
-    """The command of a line, whose words these are."""
+    """Return the command for a script line, given its verb and arguments."""
     ttl_ms, epoch = int(named.get("ttl", 0)), int(named.get("epoch", 1))
     value = int(named["number"]) if "number" in named else b"value"
     match verb:
@@ -68,7 +69,7 @@ def parse(
 def parse_upkeep(
     verb: str, plain: list[str], named: dict[str, str]
 ) -> c.CacheExpire | c.CacheFence:
-    """The same of what the leader says."""
+    """Return the command for a script line that the leader, not a session, issues."""
     if verb == "fence":
         return c.CacheFence(int(plain[0]), int(named.get("epoch", 1)))
     return c.CacheExpire(tuple(map(key, plain)), int(named["until"]))
@@ -80,7 +81,7 @@ def show(written: Written) -> str:
 
 
 def look(machine: ShardMachine, what: str, *words: str) -> Iterator[str]:
-    """What such a line says."""
+    """Yield the output lines of a query."""
     cache = machine[CacheMachine]
     match what:
         case "cached":
@@ -115,7 +116,7 @@ def _standing(machine: ShardMachine, key: bytes) -> str:
 
 
 def _expected(named: dict[str, str]) -> int:
-    """A version as it is shown, or 0."""
+    """Parse the expected version, written as `index.offset` or 0; return -1 if absent."""
     if "expected" not in named:
         return -1
     index, _, offset = named["expected"].partition(".")

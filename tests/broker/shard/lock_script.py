@@ -1,12 +1,13 @@
-"""Locks in golden scripts (see `script`): their commands, and what is there of them.
+"""Lock commands and queries for golden scripts (see `script`).
 
 lease 8.1 1 [ttl=1000]        close 8.2 1        lapse 8 1 renewals=3
 lock 8.3 a x|s|p [limit=2] [agent=1] [lease=1] [wait=100|0] [delay=50] [note=n] [domain=d]
 upgrade 8.4 a [wait=100]      downgrade 8.5 a    unlock 8.6 a [token=7]    (agent=, domain=)
 giveup 8.7 4                  break 9.1 a [token=7]
-locks [a ...]                 who holds them and who waits       waits     who waits for whom
-leases                        all of them                        asked 8.3 how a request stands
-deadlocks                     those that are remembered
+
+locks [a ...]                 holders and waiters        waits        the wait-for graph
+leases                        all leases                 asked 8.3    the state of a request
+deadlocks                     recorded deadlocks
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _NAMES = {mode: name for name, mode in _MODES.items()}
 def parse(
     verb: str, head: tuple[int, int, int], plain: list[str], named: dict[str, str]
 ) -> c.LockOperation:
-    """The command of a line, whose words these are."""
+    """Return the command for a script line, given its verb and arguments."""
     number = {name: int(value) for name, value in named.items() if value.lstrip("-").isdigit()}
     agent, wait = number.get("agent", 0), number.get("wait", -1)
     lock = ("/", named.get("domain", ""), plain[0])
@@ -68,7 +69,7 @@ def show(effect: e.LockTold) -> str:
 
 
 def look(machine: ShardMachine, what: str, *words: str) -> Iterator[str]:
-    """What such a line says."""
+    """Yield the output lines of a query."""
     locks = machine[LockMachine]
     match what:
         case "locks":

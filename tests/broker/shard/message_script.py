@@ -1,12 +1,12 @@
-"""What golden scripts say of single messages: settings, states, transfers.
+"""Commands and queries for queue settings, message states and transfers in golden scripts.
 
 create q1 ttl_ms=100 dead_exchange=dead     any field of `QueueSettings`
-publish 8.1 q1 ttl=50 due=700 key=3 dedup=a size=10 exactly what the options and the body say
+publish 8.1 q1 ttl=50 due=700 key=3 dedup=a size=10     message options and body size
 wake 8.2 q1 3.0 ...                         also: remove, move (exchange=, routing_key=)
-revoke 8.3 3 4                              keys
-transferred 1 2 unroutable=3,4              numbers of transfers
+revoke 8.3 3 4                              task keys
+transferred 1 2 unroutable=3,4              transfer numbers
 configure q1 topology=2 length_max=3
-list q1                                     each message, by state
+list q1                                     all messages, by state
 transfers
 """
 
@@ -29,7 +29,7 @@ LOOKS = ("list", "transfers", "due", "find")
 
 
 def settings_from(named: Mapping[str, str]) -> QueueSettings | None:
-    """None when nothing is named."""
+    """Return the queue settings in `named`, or None if it contains none."""
     known: dict[str, Any] = {}
     for name in QueueSettings.__struct_fields__:
         if name in named:
@@ -116,7 +116,7 @@ _SHOWN: Mapping[str, Callable[[Any], str]] = {
 
 
 def _more(seen: Seen) -> str:
-    """All that is not as it mostly is."""
+    """Format the fields of `seen` that differ from their defaults."""
     usual = Seen(0, seen.state, 0)
     values = msgspec.structs.asdict(seen)
     return "".join(

@@ -1,10 +1,10 @@
-"""The result store in golden scripts (see `script`): its commands, and what it says of a key.
+"""Result store commands and queries for golden scripts (see `script`).
 
-put 8.1 a [ttl=60] [final] [over]     over: a final value too
+put 8.1 a [ttl=60] [final] [over]     over: overwrite even a final value
 forget 8.2 a        expire 8.3 a ttl=60        increment 8.4 n by=2 [ttl=60]
 start 8.5 g [size=2] [ttl=60]         part 8.6 g x [index=0] [size=2] [ttl=60]
 grow 8.7 g y [ttl=60]                 end 8.8 g
-key a               what stands under a key        chord g     the ids of its parts
+key a               the value of a key         chord g     the IDs of the chord's parts
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ VERBS = ("put", "forget", "increment", "expire", "start", "part", "grow", "end")
 def parse(
     verb: str, head: tuple[int, int, int], plain: list[str], named: dict[str, str]
 ) -> c.ResultCommand:
-    """The command of a line, whose words these are."""
+    """Return the command for a script line, given its verb and arguments."""
     key, group = key_digest("/", plain[0]), group_digest("/", plain[0])
     ttl_ms, size = int(named.get("ttl", 0)), int(named.get("size", 0))
     match verb:
@@ -56,7 +56,7 @@ def show(effect: e.ValueStored) -> str:
 
 
 def look(machine: ShardMachine, what: str, name: str) -> str:
-    """What a line `key a` or `chord g` says."""
+    """Return the output of a `key a` or `chord g` query."""
     if what == "chord":
         ids = machine[ResultMachine].part_ids(group_digest("/", name))
         return " ".join(map(_id, ids)) or "none"

@@ -1,18 +1,18 @@
-"""Golden scripts for a data shard's machine: entries in, effects out, as text.
+"""Runner for golden scripts, which list a data shard's entries and the expected effects.
 
-    # why
-    publish 8.1 q1          one line per command; the lines of a block are one entry
+    # comment
+    publish 8.1 q1          one command per line; the lines of a block form one entry
     publish 8.2 q1          S.N: session and seq; q1: queue 1; M: message as index.offset
-    run 9.1 q1 M            the session runs the task of M, only once; `done` ends it
-    at 5000                 before the commands: the entry's time in ms, from here on
-    list q1                 what is where: see message_script.py, result_script.py, lock_script.py,
+    run 9.1 q1 M            the session starts the at-most-once task of M; `done` finishes it
+    at 5000                 before the commands: the time in ms of this and later entries
+    list q1                 a query: see message_script.py, result_script.py, lock_script.py,
                             cache_script.py
     ----
     confirm 8.1             the effects, in order
     ...
 
-Blocks are parted by blank lines. `REWRITE=1 pytest tests/broker/shard` writes what comes
-out into the files; read the difference as carefully as code.
+Blocks are separated by blank lines. `REWRITE=1 pytest tests/broker/shard` writes the actual output
+to the files; review that diff as carefully as code.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _FLAGS = {"durable": c.QueueFlag.DURABLE, "auto_delete": c.QueueFlag.AUTO_DELETE
 
 
 def run(path: Path, *, rewrite: bool) -> tuple[str, str]:
-    """(the script as it stands, the script as it should stand)."""
+    """Run a script and return its stored text and its text with the actual output."""
     text = path.read_text()
     runner = Runner()
     blocks = [runner.block(block) for block in text.strip().split("\n\n")]

@@ -1,4 +1,4 @@
-"""A message that a consumer waits for is decoded once at its leader."""
+"""Tests that the leader decodes a message only once if a consumer is already waiting."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.broker.three_nodes import ThreeNodes, hello
 
 @pytest.fixture
 def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The ids of the messages that are read from a log."""
+    """Return a list that collects the IDs of the messages read from a log."""
     ids: list[int] = []
     message = Shard.message
 
@@ -29,11 +29,11 @@ def published(seq: int, body: bytes) -> p.Publish:
 
 
 def delivered(answers: list[p.AnyAnswer]) -> dict[bytes, int]:
-    """The id of each message by its body."""
+    """Return the IDs of the delivered messages, keyed by body."""
     return {each.payload: each.id for each in answers if isinstance(each, p.MessageDelivery)}
 
 
-def test_a_message_is_read_only_if_it_has_waited(read: list[int]) -> None:
+def test_message_is_read_from_log_only_if_not_delivered_immediately(read: list[int]) -> None:
     three_nodes = ThreeNodes()
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "work"))

@@ -1,7 +1,7 @@
-"""Checkpoints, compaction and sweeping of one shard, against a store in memory.
+"""Tests for checkpointing, compacting and sweeping one shard on an in-memory store.
 
-The shard here is a machine and a storage; each `Group.entry` is an entry that is committed,
-written and applied. What is swept goes through the store's own rules for a write.
+The shard consists of only a state machine and its storage. Each `Group.entry` call commits, writes
+and applies one entry. The sweeper's writes pass through the store's own validation.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ TICK_MS = 50
 
 
 class Group:
-    """A shard that is driven by hand."""
+    """Shard that the test drives directly, without Raft."""
 
     def __init__(self, storage: MemoryGroup | None = None) -> None:
         self.storage = storage or MemoryGroup(MEMBERS)
-        # Of Raft, the parts looked at here need no more than this.
+        # The components under test need only these attributes of Raft.
         raft: Any = SimpleNamespace(
             applied=0, term=1, membership=MEMBERS, compactable_to=lambda: 99
         )
@@ -50,7 +50,7 @@ class Group:
         self.seq = 0
 
     def entry(self, *commands: c.AnyCommand) -> int:
-        """One more entry: its index."""
+        """Write and apply an entry, and return its index."""
         index = self.storage.last_index() + 1
         data = encode_batch(index, [c.encode(command) for command in commands])
         entry = Entry(index, 1, EntryKind.NORMAL, data)
@@ -67,7 +67,7 @@ class Group:
         return c.Enqueue(7, self.seq, 0, (queue,), "", "", 0, None, bytes(size))
 
     def take(self, *ids: int) -> None:
-        """A consumer of queue 1 fetches and acknowledges so many of its first messages."""
+        """Fetch and acknowledge the messages `ids`, which must be first in queue 1."""
         for _ in ids:
             self.seq += 1
             self.entry(c.Fetch(7, self.seq, 0, 1))
@@ -75,7 +75,7 @@ class Group:
         self.entry(c.Settle(7, self.seq, 0, 1, int(c.Outcome.ACK), ids))
 
     def compact(self) -> None:
-        """A checkpoint of now, and the log begins behind it."""
+        """Write a checkpoint of the current state and compact the log up to it."""
         index, state = self.shard.applied, self.shard.machine.snapshot()
         self.write(
             GroupWrite(
@@ -87,7 +87,7 @@ class Group:
         )
 
     def sweep(self, sweeper: Sweeper) -> int:
-        """Until it rests; the number of steps."""
+        """Run the sweeper until it is idle and return the number of steps."""
         steps = 0
         while sweeper.looking:
             entries, bodies, gone = sweeper.step()
@@ -103,7 +103,7 @@ class Group:
         return self.storage.body_ids(0, 1000)
 
     def prove_bodies(self) -> None:
-        """Every living message can be read, from the store and not from the shard's cache."""
+        """Check that every live message is readable from the store, bypassing the cache."""
         self.shard._batches.clear()
         for id in self.shard.machine.ids_between(0, (1 << 64) - 1):
             assert isinstance(self.shard.message(id), c.Enqueue)
@@ -116,14 +116,14 @@ def group() -> Group:
     return group
 
 
-def test_an_entry_goes_when_nothing_in_it_is_alive_and_stays_while_half_of_it_is(
+def test_entry_is_kept_while_half_live_and_then_replaced_by_its_bodies(
     group: Group,
 ) -> None:
     full = group.entry(*[group.enqueue() for _ in range(4)])
     group.compact()
     sweeper = Sweeper(group.shard, entries_max=100)
     group.sweep(sweeper)
-    assert group.kept() == [full]  # the queue's creation is in the checkpoint
+    assert group.kept() == [full]  # The entry that created the queues is in the checkpoint.
 
     ids = [command_id(full, offset) for offset in range(4)]
     group.take(ids[0])
@@ -143,7 +143,7 @@ def test_an_entry_goes_when_nothing_in_it_is_alive_and_stays_while_half_of_it_is
     assert not group.kept() and not group.bodies()
 
 
-def test_survivors_between_two_kept_entries_are_of_neither(group: Group) -> None:
+def test_body_copied_out_between_two_kept_entries_survives_sweeps(group: Group) -> None:
     first = group.entry(group.enqueue(), group.enqueue())
     sparse = group.entry(group.enqueue(size=1), c.Tick(), group.enqueue(queue=2, size=1000))
     last = group.entry(group.enqueue())
@@ -160,8 +160,8 @@ def test_survivors_between_two_kept_entries_are_of_neither(group: Group) -> None
     group.prove_bodies()
 
 
-def test_a_body_that_the_machine_cannot_know_yet_stays(group: Group) -> None:
-    """It was received for a snapshot that is on its way."""
+def test_body_ahead_of_applied_index_is_kept(group: Group) -> None:
+    """Such a body belongs to a snapshot that is still being received."""
     ahead = command_id(group.shard.applied + 3, 0)
     group.write(GroupWrite(1, bodies=((5, b"dead"), (ahead, b"later"))))
     sweeper = Sweeper(group.shard, entries_max=100)
@@ -176,8 +176,8 @@ def test_a_body_that_the_machine_cannot_know_yet_stays(group: Group) -> None:
     assert group.bodies() == []
 
 
-def test_a_body_behind_the_logs_beginning_goes_when_its_message_is_gone(group: Group) -> None:
-    """It came for a snapshot, and the entries came after all."""
+def test_snapshot_body_within_log_is_deleted_with_its_message(group: Group) -> None:
+    """The body was received for a snapshot, but the node then caught up from the log."""
     id = command_id(group.shard.applied + 1, 0)
     group.write(GroupWrite(1, bodies=((id, b"received"),)))
     assert command_id(group.entry(group.enqueue()), 0) == id
@@ -190,7 +190,7 @@ def test_a_body_behind_the_logs_beginning_goes_when_its_message_is_gone(group: G
     assert group.bodies() == [] and group.storage.first_index() == 1
 
 
-def test_a_look_at_everything_waits_until_enough_has_died(group: Group) -> None:
+def test_full_sweep_starts_only_after_enough_messages_are_removed(group: Group) -> None:
     index = group.entry(*[group.enqueue() for _ in range(100)])
     group.compact()
     sweeper = Sweeper(group.shard, entries_max=100)
@@ -199,23 +199,23 @@ def test_a_look_at_everything_waits_until_enough_has_died(group: Group) -> None:
     sweeper.compare()
     group.take(*ids[:5])
     sweeper.compare()
-    assert not sweeper.looking  # 5 of 100, in traffic
+    assert not sweeper.looking  # 5 of 100, under load
     sweeper.compare()
-    assert not sweeper.looking  # in quiet: still too few
+    assert not sweeper.looking  # idle, but still too few
     group.take(*ids[5:10])
     sweeper.compare()
     assert not sweeper.looking
     sweeper.compare()
-    assert sweeper.looking  # 10 of 100, in quiet
+    assert sweeper.looking  # 10 of 100, idle
     group.sweep(sweeper)
     group.take(*ids[10:33])
     sweeper.compare()
-    assert sweeper.looking  # 23 of 90, in traffic
+    assert sweeper.looking  # 23 of 90, under load
 
 
 @given(seed=st.integers(0, 1 << 30), entries_max=st.sampled_from([1, 3, 100]))
 @settings(max_examples=60, deadline=None)
-def test_whatever_dies_when_the_living_can_be_read_and_in_the_end_nothing_is_left(
+def test_sweeping_keeps_live_bodies_and_eventually_deletes_all_others(
     seed: int, entries_max: int
 ) -> None:
     chance, group = random.Random(seed), Group()
@@ -237,7 +237,7 @@ def test_whatever_dies_when_the_living_can_be_read_and_in_the_end_nothing_is_lef
         else:
             sweeper.compare()
             if chance.random() < 0.2:
-                sweeper = Sweeper(group.shard, entries_max=entries_max)  # a restart
+                sweeper = Sweeper(group.shard, entries_max=entries_max)  # simulate a restart
         if sweeper.looking:
             entries, bodies, gone = sweeper.step()
             group.write(GroupWrite(1, drop_entries=entries, bodies=bodies, drop_bodies=gone))
@@ -253,7 +253,7 @@ def test_whatever_dies_when_the_living_can_be_read_and_in_the_end_nothing_is_lef
     assert not group.kept() and not group.bodies()
 
 
-def test_damage_is_not_copied_into_a_record_with_a_sum_of_its_own(
+def test_entry_is_verified_before_bodies_are_copied_out(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     index = group.entry(group.enqueue(size=1), group.enqueue(queue=2, size=1000))
@@ -275,7 +275,7 @@ def test_damage_is_not_copied_into_a_record_with_a_sum_of_its_own(
     assert read == [index] and group.bodies() == [command_id(index, 0)]
 
 
-def test_a_living_message_without_a_body_stops_the_node(group: Group) -> None:
+def test_live_message_without_body_raises_corrupt_record(group: Group) -> None:
     index = group.entry(group.enqueue())
     group.compact()
     group.write(GroupWrite(1, drop_entries=(index,)))
@@ -288,7 +288,7 @@ def test_a_living_message_without_a_body_stops_the_node(group: Group) -> None:
 
 
 def drive(group: Group, housekeeping: Maintenance, now_ms: int, ticks: int = 1) -> int:
-    """So many ticks, with a turn after each; the time after them."""
+    """Run `ticks` ticks, each followed by a maintenance write, and return the new time."""
     for _ in range(ticks):
         now_ms += TICK_MS
         housekeeping.tick(now_ms)
@@ -300,8 +300,8 @@ def drive(group: Group, housekeeping: Maintenance, now_ms: int, ticks: int = 1) 
     return now_ms
 
 
-def test_what_a_turn_cannot_take_does_not_keep_the_node_busy(group: Group) -> None:
-    """Its write has a part of a snapshot in it, or the group has gone since the tick."""
+def test_skipped_maintenance_does_not_cause_busy_loop(group: Group) -> None:
+    """It is skipped if the write contains snapshot data or the group was just removed."""
     housekeeping = Maintenance(config(replay_commands_max=2), {1: group.shard})
     housekeeping.tick(10_000)
     assert housekeeping.due
@@ -315,7 +315,7 @@ def config(**limits: int) -> Config:
     return Config(shards=2, **limits)
 
 
-def test_a_checkpoint_is_written_in_chunks_marked_compacted_and_restored(
+def test_checkpoint_is_written_in_chunks_and_restored_after_compaction(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker.shard.checkpoints.CHUNK_BYTES_MAX", 50)
@@ -328,9 +328,9 @@ def test_a_checkpoint_is_written_in_chunks_marked_compacted_and_restored(
     chunks = -(-len(state) // 50)
     now_ms = drive(group, housekeeping, now_ms)
     assert group.storage.chunks_of(last) == 1 and group.storage.checkpoint is None
-    group.entry(group.enqueue())  # goes on meanwhile
+    group.entry(group.enqueue())  # The shard keeps applying entries meanwhile.
     now_ms = drive(group, housekeeping, now_ms, chunks - 2)
-    group.shard.pulled_ms = now_ms  # another node reads an earlier one: this one waits
+    group.shard.pulled_ms = now_ms  # Wait while a peer pulls the previous checkpoint.
     now_ms = drive(group, housekeeping, now_ms, PULLED_MS // TICK_MS - 1)
     assert group.storage.chunks_of(last) == chunks - 1 and group.storage.checkpoint is None
     now_ms = drive(group, housekeeping, now_ms)
@@ -345,7 +345,7 @@ def test_a_checkpoint_is_written_in_chunks_marked_compacted_and_restored(
     assert again.shard.machine.state_hash() == group.shard.machine.state_hash()
 
 
-def test_a_large_state_waits_for_more_log(group: Group) -> None:
+def test_checkpoint_interval_grows_with_state_size(group: Group) -> None:
     checkpointer = Checkpointer(group.shard, commands_max=1, bytes_max=1, commands_limit=10**9)
     group.entry(*[group.enqueue(size=1) for _ in range(500)])
     assert checkpointer.due
@@ -360,8 +360,8 @@ def test_a_large_state_waits_for_more_log(group: Group) -> None:
     assert written >= LOG_PER_STATE * size
 
 
-def test_a_large_state_does_not_make_a_restart_long(group: Group) -> None:
-    """Small commands, as acknowledgements are, come to little log and much time."""
+def test_command_limit_forces_checkpoint_despite_large_state(group: Group) -> None:
+    """Small commands such as acknowledgments take little log space but long to replay."""
     checkpointer = Checkpointer(group.shard, commands_max=1, bytes_max=1, commands_limit=1000)
     group.entry(*[group.enqueue(size=1) for _ in range(5000)])
     checkpointer.begin()
@@ -374,11 +374,11 @@ def test_a_large_state_does_not_make_a_restart_long(group: Group) -> None:
     assert checkpointer.due
 
 
-def test_a_checkpoint_that_is_given_up_is_due_again_at_once(group: Group) -> None:
+def test_abandoned_checkpoint_is_due_again_immediately(group: Group) -> None:
     checkpointer = Checkpointer(group.shard, commands_max=5, bytes_max=1 << 30, commands_limit=5)
     for _ in range(5):
         group.entry(c.Tick())
-    checkpointer.give_up()  # before it was begun
+    checkpointer.give_up()  # before it has started
     commands, size = group.shard.replay.commands, group.shard.replay.bytes
     checkpointer.begin()
     assert not checkpointer.due
@@ -389,7 +389,7 @@ def test_a_checkpoint_that_is_given_up_is_due_again_at_once(group: Group) -> Non
     assert group.shard.replay.bytes > size
 
 
-def test_who_receives_a_snapshot_makes_no_checkpoint_and_sweeps_nothing(group: Group) -> None:
+def test_maintenance_is_suspended_while_receiving_snapshot(group: Group) -> None:
     housekeeping = Maintenance(config(replay_commands_max=2), {1: group.shard})
     now_ms = drive(group, housekeeping, 10_000, 3)
     group.compact()
@@ -403,7 +403,7 @@ def test_who_receives_a_snapshot_makes_no_checkpoint_and_sweeps_nothing(group: G
     assert group.storage.checkpoint != before[1] and group.kept() != before[0]
 
 
-def test_what_came_of_a_snapshot_that_was_given_up_is_looked_at(group: Group) -> None:
+def test_bodies_of_abandoned_snapshot_are_swept(group: Group) -> None:
     housekeeping = Maintenance(config(), {1: group.shard})
     now_ms = drive(group, housekeeping, 10_000, 50)
     group.shard.receiving = "n2"
@@ -417,7 +417,7 @@ def test_what_came_of_a_snapshot_that_was_given_up_is_looked_at(group: Group) ->
     assert group.bodies() == []
 
 
-def test_a_checkpoint_that_another_node_reads_is_not_replaced(group: Group) -> None:
+def test_checkpoint_being_pulled_is_not_replaced(group: Group) -> None:
     housekeeping = Maintenance(config(replay_commands_max=2), {1: group.shard})
     now_ms = drive(group, housekeeping, 10_000, 3)
     mark = group.storage.checkpoint
@@ -430,7 +430,7 @@ def test_a_checkpoint_that_another_node_reads_is_not_replaced(group: Group) -> N
     assert group.storage.checkpoint != mark
 
 
-def test_the_log_stays_as_far_as_a_member_needs_it(group: Group) -> None:
+def test_log_needed_by_another_replica_is_not_compacted(group: Group) -> None:
     raft: Any = group.shard.raft
     raft.compactable_to = lambda: 2
     housekeeping = Maintenance(config(replay_commands_max=2), {1: group.shard})

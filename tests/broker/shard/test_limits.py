@@ -1,4 +1,4 @@
-"""Limits are part of the log: replicas that were set up differently decide the same."""
+"""Tests that limits are replicated, so that differently configured replicas agree."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def run(on: ShardMachine, entries: list[list[c.AnyCommand]]) -> list[e.Effect]:
     return [effect for i, each in enumerate(entries, 1) for effect in on.apply(i, i, each)]
 
 
-def test_each_command_has_one_machine_that_applies_it() -> None:
+def test_each_command_is_applied_by_exactly_one_state_machine() -> None:
     zero = machine(LAW)
     applied = [kind for each in zero._machines for kind in each.commands()]
     assert len(applied) == len(set(applied))
@@ -41,7 +41,7 @@ def test_each_command_has_one_machine_that_applies_it() -> None:
     assert zero._for_clients <= set(zero._operations)
 
 
-def test_machines_of_other_settings_decide_the_same_by_their_log() -> None:
+def test_differently_configured_replicas_use_limits_from_log() -> None:
     session = 2 << 20
     entries: list[list[c.AnyCommand]] = [
         [c.SetLimits(values_of(LAW), founding=True)],
@@ -59,7 +59,7 @@ def test_machines_of_other_settings_decide_the_same_by_their_log() -> None:
     assert len([effect for effect in effects if isinstance(effect, e.SessionRefused)]) == 1
 
 
-def test_a_checkpoint_has_the_limits_and_an_older_one_leaves_the_settings() -> None:
+def test_restore_uses_checkpoint_limits_or_falls_back_to_settings() -> None:
     one, other = machine(Limits()), machine(Limits(queues_max=7))
     old = msgspec.msgpack.decode(other.snapshot())[: MachineState.__struct_fields__.index("limits")]
     one.apply(1, 1, [c.SetLimits(values_of(LAW), founding=True)])
@@ -69,7 +69,7 @@ def test_a_checkpoint_has_the_limits_and_an_older_one_leaves_the_settings() -> N
     assert (other.limits, other.limits_index) == (Limits(queues_max=7), 0)
 
 
-def test_limits_are_founded_once_and_changed_by_name() -> None:
+def test_limits_are_initialized_once_and_changed_individually() -> None:
     on = machine(Limits())
     on.apply(1, 1, [c.SetLimits(values_of(LAW), founding=True)])
     on.apply(2, 2, [c.SetLimits({"queues_max": 9}), c.SetLimits({"exchanges_max": 8})])
@@ -78,7 +78,7 @@ def test_limits_are_founded_once_and_changed_by_name() -> None:
     assert on.limits_index == 2
 
 
-def test_another_shard_follows_shard_zero_and_never_back() -> None:
+def test_data_shard_follows_metadata_limits_and_ignores_stale_ones() -> None:
     on = machine(Limits(queues_max=5), shard=1)
     on.apply(1, 1, [c.SetLimits(values_of(LAW), topology=40)])
     on.apply(2, 2, [c.SetLimits(values_of(Limits()), topology=39)])
@@ -88,6 +88,6 @@ def test_another_shard_follows_shard_zero_and_never_back() -> None:
 
 
 @pytest.mark.parametrize("changes", [{"queues_max": 0}, {"queues_max": 1 << 60}, {"shards": 3}])
-def test_what_is_wrong_with_a_limit_is_said_by_its_name(changes: dict[str, int]) -> None:
+def test_invalid_limit_is_named_in_error(changes: dict[str, int]) -> None:
     assert next(iter(changes)) in limits_fault(changes)
     assert not limits_fault({"queues_max": 1})

@@ -1,4 +1,4 @@
-"""Memory-only queues: what they hold of messages, and when they let go of it."""
+"""Tests for when memory-only queues keep and release message bodies."""
 
 from __future__ import annotations
 
@@ -39,17 +39,17 @@ def bodies(shard: MemoryShard) -> int:
     return len(shard._bodies)
 
 
-def test_a_repeat_leaves_no_body_behind() -> None:
+def test_repeated_publish_stores_no_extra_body() -> None:
     shard = memory_shard()
     for _ in range(50):
         shard.apply(0, enqueue(seq=1))
     assert bodies(shard) == 1
     shard.apply(0, enqueue(seq=2, floor=2))
-    shard.apply(0, enqueue(seq=1, floor=2))  # below the floor: not done either
+    shard.apply(0, enqueue(seq=1, floor=2))  # below the floor, so also ignored
     assert bodies(shard) == 2
 
 
-def test_a_body_stays_until_its_message_is_settled() -> None:
+def test_body_is_kept_until_message_is_settled() -> None:
     shard = memory_shard()
     shard.apply(0, enqueue(seq=1))
     (fetched,) = shard.apply(0, Fetch(SESSION, 2, 1, QUEUE))
@@ -68,14 +68,14 @@ def limited(**settings: int | str) -> MemoryShard:
     return shard
 
 
-def test_bodies_go_with_whatever_lets_go_of_a_message() -> None:
-    """Time, a limit, an arrival elsewhere: nobody names these messages."""
+def test_bodies_are_released_after_expiry_overflow_and_transfer() -> None:
+    """No command names these messages, so the sweep has to find them."""
     shard = limited(ttl_ms=100)
     for seq in range(1, 6):
         shard.apply(seq, enqueue(seq))
     shard.apply(103, Tick())
     shard.sweep()
-    assert bodies(shard) == 2  # the last two have a moment yet
+    assert bodies(shard) == 2  # the last two have not expired yet
 
     shard = limited(length_max=3)
     for seq in range(1, 6):
@@ -95,7 +95,7 @@ def test_bodies_go_with_whatever_lets_go_of_a_message() -> None:
     assert bodies(shard) == 0
 
 
-def test_bodies_are_bounded_without_anybody_sweeping() -> None:
+def test_bodies_are_bounded_without_explicit_sweep() -> None:
     shard = limited(length_max=3)
     for seq in range(1, 10_000):
         shard.apply(seq, enqueue(seq, floor=seq))
@@ -103,7 +103,7 @@ def test_bodies_are_bounded_without_anybody_sweeping() -> None:
     assert bodies(shard) >= 3
 
 
-def test_what_is_scheduled_counts() -> None:
+def test_scheduled_messages_count_toward_memory_queue_limit() -> None:
     shard = memory_shard()
     for seq in range(1, 20):
         later = msgspec.structs.replace(enqueue(seq), options={"not_before_ms": 10_000})
@@ -113,7 +113,7 @@ def test_what_is_scheduled_counts() -> None:
 
 
 def declared(three_nodes: ThreeNodes, **arguments: object) -> None:
-    """Memory-only queue "m" with these settings, and "dead" that is replicated."""
+    """Declare the memory-only queue "m" with `arguments`, and the replicated queue "dead"."""
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "dead"))
     three_nodes.say(p.DeclareQueue(2, "m", exclusive=True, arguments=arguments))
@@ -130,7 +130,7 @@ def publish(three_nodes: ThreeNodes, name: str, count: int) -> None:
         three_nodes.say(p.Publish(10 + number, "", name, True, 0, None, payload))
 
 
-def test_what_is_published_in_memory_is_counted_by_itself() -> None:
+def test_memory_queue_publishes_are_counted_separately() -> None:
     three_nodes = ThreeNodes()
     declared(three_nodes)
     publish(three_nodes, "m", 3)
@@ -144,7 +144,7 @@ def test_what_is_published_in_memory_is_counted_by_itself() -> None:
 DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 
 
-def test_a_dead_letter_of_a_memory_queue_is_sent_once() -> None:
+def test_dead_letter_from_memory_queue_is_sent_once() -> None:
     three_nodes = ThreeNodes()
     declared(three_nodes, **{**DEAD, "x-max-length": 2})
     publish(three_nodes, "m", 5)
@@ -157,7 +157,7 @@ def test_a_dead_letter_of_a_memory_queue_is_sent_once() -> None:
     assert not memory.machine[QueueMachine].pending_transfers(0, 1)
 
 
-def test_a_dead_letter_for_a_memory_queue_arrives_there() -> None:
+def test_dead_letter_reaches_memory_queue() -> None:
     three_nodes = ThreeNodes(shards=4)
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "dead", exclusive=True))
@@ -173,11 +173,11 @@ def test_a_dead_letter_for_a_memory_queue_arrives_there() -> None:
         assert not any(
             shard.machine[QueueMachine].pending_transfers(0, 1) for shard in engine.shards.values()
         )
-    three_nodes.run(30)  # and it is not taken for a session that has ended
+    three_nodes.run(30)  # The source shard must not be mistaken for an ended session.
     assert -2 in three_nodes.engines["n1"]._cluster.memory.machine.sessions
 
 
-def test_what_no_queue_takes_and_what_goes_round_is_gone_from_memory() -> None:
+def test_cyclic_dead_letters_are_dropped_from_memory_queue() -> None:
     three_nodes = ThreeNodes()
     declared(three_nodes, **{**DEAD, "x-dead-letter-routing-key": "m", "x-message-ttl": 0})
     publish(three_nodes, "m", 3)

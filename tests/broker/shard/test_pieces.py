@@ -1,4 +1,4 @@
-"""A state that is encoded in pieces has the same bytes as one that is encoded at once."""
+"""Tests that encoding a state in pieces yields the same bytes as encoding it whole."""
 
 import msgspec
 import pytest
@@ -12,13 +12,13 @@ from broker.wire import commands as c
 
 
 @pytest.mark.parametrize("count", [0, 15, 16, 255, 256, 65_535, 65_536])
-def test_pieces_equal_the_encoding_of_msgspec(count):
+def test_pieces_match_msgspec_encoding(count):
     assert b"".join(joined_as_binary([b"x"] * count, 1)) == msgspec.msgpack.encode(b"x" * count)
     pieces = encoded_as_array([b"\x07"] * count, count)
     assert b"".join(pieces) == msgspec.msgpack.encode([7] * count)
 
 
-def test_captured_state_does_not_see_later_entries():
+def test_captured_state_is_unaffected_by_later_entries():
     machine = new_machine(Config(), MACHINES, 1)
 
     def add_parts(index):

@@ -1,4 +1,4 @@
-"""The inbox of a shard: who waits for whom."""
+"""Tests for the order in which a shard's inbox proposes the commands of its sessions."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ EVERYBODY = frozenset(range(1, 10)).__contains__
 def drain(
     inbox: Inbox, *, topology: int = 0, bytes_max: int = 1 << 20, commands_max: int = 10_000
 ) -> list[list[tuple[int, bytes]]]:
-    """The entries that come of it."""
+    """Empty the inbox and return the resulting entries."""
     entries = []
     while taken := inbox.take(topology, EVERYBODY, bytes_max, commands_max):
         entries.append([(item.session, item.command) for item in taken])
     return entries
 
 
-def test_a_calm_session_waits_for_a_share_of_a_flood_and_not_for_all_of_it() -> None:
+def test_quiet_session_waits_for_only_one_share_of_busy_session() -> None:
     inbox = Inbox()
     for number in range(100):
         inbox.add(1, number.to_bytes(SHARE_BYTES // 4, "big"), 0)
     inbox.add(2, b"calm", 0)
     sessions = [session for session, _ in drain(inbox)[0]]
     assert sessions.index(2) == 4
-    assert sessions.count(1) == 63  # and the rest of the entry is the flood's
+    assert sessions.count(1) == 63  # The busy session fills the rest of the entry.
 
 
-def test_small_commands_are_no_way_around_the_share() -> None:
+def test_small_commands_cannot_bypass_fair_share() -> None:
     inbox = Inbox()
     for _ in range(10_000):
         inbox.add(1, b"x", 0)
@@ -38,7 +38,7 @@ def test_small_commands_are_no_way_around_the_share() -> None:
     assert [session for session, _ in drain(inbox)[0]].index(2) <= SHARE_BYTES // 256
 
 
-def test_entry_after_entry_sessions_take_turns() -> None:
+def test_sessions_alternate_across_entries() -> None:
     inbox = Inbox()
     for session in (1, 2, 3):
         for number in range(2):
@@ -47,7 +47,7 @@ def test_entry_after_entry_sessions_take_turns() -> None:
     assert [session for entry in entries for session, _ in entry] == [1, 2, 3, 1, 2, 3]
 
 
-def test_a_session_that_waits_for_the_topology_keeps_nobody_else_waiting() -> None:
+def test_session_waiting_for_topology_does_not_block_others() -> None:
     inbox = Inbox()
     inbox.add(1, b"later", 5)
     inbox.add(1, b"after it", 0)
@@ -59,7 +59,7 @@ def test_a_session_that_waits_for_the_topology_keeps_nobody_else_waiting() -> No
     assert drain(inbox, topology=5) == [[(1, b"later"), (1, b"after it")]]
 
 
-def test_upkeep_goes_first_and_in_order_and_ended_sessions_are_forgotten() -> None:
+def test_internal_commands_go_first_and_ended_sessions_are_dropped() -> None:
     inbox = Inbox()
     inbox.add(77, b"of one that is gone", 0)
     inbox.add(77, b"and so is this", 9)
@@ -70,7 +70,7 @@ def test_upkeep_goes_first_and_in_order_and_ended_sessions_are_forgotten() -> No
     assert (inbox.size, bool(inbox)) == (0, False)
 
 
-def test_one_command_always_fits() -> None:
+def test_oversized_command_gets_its_own_entry() -> None:
     inbox = Inbox()
     inbox.add(1, b"x" * 100, 0)
     inbox.add(1, b"y", 0)
@@ -83,7 +83,7 @@ COMMANDS = st.lists(
 
 
 @given(COMMANDS, st.integers(1, 3 * SHARE_BYTES), st.integers(1, 5), st.lists(st.booleans()))
-def test_nothing_is_lost_doubled_or_put_before_what_its_session_said_earlier(
+def test_commands_are_proposed_once_and_in_session_order(
     commands: list[tuple[int, int, int]], bytes_max: int, commands_max: int, refused: list[bool]
 ) -> None:
     inbox, said = Inbox(), {}

@@ -11,10 +11,10 @@ SCRIPTS = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script(path: Path) -> None:
+def test_golden_script_matches_output(path: Path) -> None:
     stands, should = run(path, rewrite=bool(os.environ.get("REWRITE")))
     assert stands == should
 
 
-def test_there_are_scripts() -> None:
+def test_golden_scripts_are_found() -> None:
     assert len(SCRIPTS) >= 26

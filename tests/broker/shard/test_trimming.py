@@ -1,4 +1,4 @@
-"""The sweeper keeps of a removed task only what a worker needs to finalize it."""
+"""Tests that the sweeper trims a removed task to what a worker needs to finalize it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def enqueue(body, content_type=JSON, queues=(1,), seq=1, **options):
 
 
 class Tasks(Group):
-    """A shard with the queues "q" and "other", and a sweeper."""
+    """Shard with the queues "q" and "other", and a sweeper."""
 
     def __init__(self, budget_bytes=20_000):
         super().__init__()
@@ -47,7 +47,7 @@ class Tasks(Group):
         self.entry(c.EndsSort("/", name, ids, (b"",) * len(ids), ids, len(ids) * len(LARGE)))
 
     def stored(self, ids):
-        """Let the node do its maintenance, and return the bodies that are on disk then."""
+        """Run maintenance, then return the bodies stored for `ids`."""
         self.entry(c.Tick())
         self.compact()
         self.sweeper.notice()
@@ -63,7 +63,8 @@ class Tasks(Group):
 @pytest.mark.parametrize("is_old", [False, True])
 def test_purged_task_keeps_its_callbacks_but_not_its_arguments(is_old):
     tasks, small = Tasks(), b"[[1], {}, %b]" % CALLBACKS
-    tasks.send(*[small] * 100, queues=(2,))  # so the purge removes only few of the messages
+    # The purge then removes only a small share of all messages.
+    tasks.send(*[small] * 100, queues=(2,))
     ids = tasks.send(LARGE, small)
     if is_old:
         assert tasks.stored(ids) == [LARGE, small]
@@ -72,7 +73,7 @@ def test_purged_task_keeps_its_callbacks_but_not_its_arguments(is_old):
     assert tasks.bodies() == list(ids)
 
 
-def test_task_that_was_copied_out_of_its_entry_is_trimmed():
+def test_task_copied_out_of_its_entry_is_trimmed():
     tasks = Tasks()
     index = tasks.entry(enqueue(LARGE), enqueue(LARGE * 3, queues=(2,), seq=2))
     tasks.seq, ids = 2, (c.command_id(index, 0),)
@@ -84,7 +85,7 @@ def test_task_that_was_copied_out_of_its_entry_is_trimmed():
     assert p.decode_content(tasks.shard.message(ids[0]).payload).body == TRIMMED
 
 
-def test_message_stays_whole_while_another_queue_has_it():
+def test_message_is_not_trimmed_while_in_another_queue():
     tasks = Tasks()
     ids = tasks.send(LARGE, queues=(1, 2))
     tasks.purge(ids)
@@ -93,7 +94,7 @@ def test_message_stays_whole_while_another_queue_has_it():
     assert tasks.stored(ids) == [TRIMMED]
 
 
-def test_merged_call_stays_whole():
+def test_merged_call_is_not_trimmed():
     tasks = Tasks()
     tasks.send(LARGE, dedup_id="same", dedup_task="first")
     ids = tasks.send(LARGE, dedup_id="same", dedup_task="second")
@@ -102,7 +103,7 @@ def test_merged_call_stays_whole():
     assert tasks.stored(ids) == [LARGE]
 
 
-def test_opaque_bodies_stay_within_the_budget_across_sweeps():
+def test_opaque_bodies_stay_within_budget_across_sweeps():
     tasks = Tasks(budget_bytes=int(2.5 * len(LARGE)))
     ids = tasks.send(*[LARGE] * 4, content_type=PICKLE)
     tasks.purge(ids)

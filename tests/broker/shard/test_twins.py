@@ -1,7 +1,8 @@
-"""A machine and one that was restored from it do the same with whatever comes.
+"""Tests that a state machine and a copy restored from its snapshot behave identically.
 
-Else replicas differ from then on, and the one that a majority contradicts stops for good. Seeds,
-not rules: what is wrong with the machine itself is `test_states.py`'s to find.
+Otherwise, replicas would diverge, and the one that differs from the majority would stop
+permanently. These tests use seeded random commands; `test_states.py` checks the state machine's own
+correctness.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ ENTRIES = 120
 
 
 class Life:
-    """Commands by chance; now and then they are about something that is there."""
+    """Generator of random commands, some of which refer to existing messages."""
 
     def __init__(self, seed: int) -> None:
         self.chance = Random(seed)
@@ -104,7 +105,7 @@ def machine() -> ShardMachine:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_a_restored_machine_goes_on_as_the_other_one(seed: int) -> None:
+def test_restored_machine_behaves_like_original(seed: int) -> None:
     life, first, second = Life(seed), machine(), machine()
     for index in range(1, ENTRIES):
         commands = life.entry(first)

@@ -14,7 +14,7 @@ STEPS = st.lists(
 
 
 @given(STEPS, IDS, IDS, DUES, st.integers(0, 5))
-def test_it_is_what_a_plain_dict_is(
+def test_due_times_behave_like_dict(
     steps: list[tuple[str, int, int]], one: int, other: int, due: int, limit: int
 ) -> None:
     due_times, model = DueTimes(), dict[int, int]()
@@ -52,7 +52,7 @@ def test_it_is_what_a_plain_dict_is(
     assert (len(due_times), due_times.next_due(), due_times.packed()) == (0, None, b"")
 
 
-def test_many_that_are_due_together_go_in_the_order_of_their_ids() -> None:
+def test_items_due_together_are_popped_in_id_order() -> None:
     due_times = DueTimes()
     for id in range(5000):
         due_times.add(id, 7 if id % 2 else 6)
@@ -64,7 +64,7 @@ def test_many_that_are_due_together_go_in_the_order_of_their_ids() -> None:
     assert len(due_times) == 0
 
 
-def test_pages_lead_through_all_of_it() -> None:
+def test_paging_visits_all_items_in_order() -> None:
     due_times = DueTimes()
     for id in range(4000):
         due_times.add(id, id * 7919 % 1013)

@@ -19,7 +19,7 @@ ENTRIES = st.lists(
 
 
 @given(ENTRIES)
-def test_a_time_is_exact_to_the_resolution(steps: list[tuple[int, int]]) -> None:
+def test_entry_time_is_accurate_to_resolution(steps: list[tuple[int, int]]) -> None:
     entry_times, times = EntryTimes(), dict[int, int]()
     index = now = 0
     for indexes, ms in steps:
@@ -36,7 +36,7 @@ def test_a_time_is_exact_to_the_resolution(steps: list[tuple[int, int]]) -> None
     assert entry_times.time_of_index(max(times) + 9) == max(times.values())
 
 
-def test_a_restored_one_goes_on_like_the_one_that_was_packed(
+def test_restored_entry_times_evolve_like_original(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(structures_entry_times, "SAMPLES_MAX", 64)
@@ -57,9 +57,8 @@ def test_a_restored_one_goes_on_like_the_one_that_was_packed(
 @pytest.mark.parametrize(
     ("pause_ms", "days"), [(50, 0.25), (400, 30), (20_000, 400), (1_000_000, 4000)]
 )
-def test_the_times_of_long_ago_get_coarser_and_stay_bounded(pause_ms: int, days: float) -> None:
-    """Entries in bursts, with nothing between them for a while: an error is what a message's age
-    would be told wrong by."""
+def test_old_entry_times_lose_precision_and_size_stays_bounded(pause_ms: int, days: float) -> None:
+    """Entries arrive in bursts between pauses; the error is that of a message's reported age."""
     chance = random.Random(7)
     entry_times, seen = EntryTimes(), list[tuple[int, int]]()
     index, now, end = 0, 10**12, 10**12 + int(days * 86_400_000)

@@ -1,4 +1,4 @@
-"""Keys in their order: what a sorted set says, whatever comes and goes."""
+"""Tests that `SortedKeys` behaves like a sorted set under insertions and removals."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KEYS = st.tuples(st.sampled_from(["", "a", "b"]), st.text("ab\0", max_size=3))
     st.none() | KEYS,
     st.integers(2, 6),
 )
-def test_it_is_a_sorted_set(
+def test_sorted_keys_behave_like_sorted_set(
     loaded: set[tuple[str, str]],
     steps: list[tuple[bool, tuple[str, str]]],
     begin: object,
@@ -43,7 +43,7 @@ def test_it_is_a_sorted_set(
         sorted_ids.CHUNK = before  # type: ignore[misc]
 
 
-def test_pages_of_many_keys_go_through_all_while_others_come_and_go() -> None:
+def test_paging_visits_all_stable_keys_despite_concurrent_changes() -> None:
     chance = random.Random(7)
     order: SortedKeys[int] = SortedKeys()
     stay = chance.sample(range(0, 1_000_000, 2), 20_000)

@@ -1,4 +1,4 @@
-"""A histogram counts each duration in the first bucket that it fits, and two of them add up."""
+"""Tests for the bucket counts of duration histograms and for merging them."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ DURATIONS = st.lists(st.integers(0, 200_000) | st.sampled_from(BOUNDS_MS))
 
 
 @given(DURATIONS, DURATIONS)
-def test_durations_are_counted_below_all_bounds_that_they_keep(
-    some: list[int], more: list[int]
-) -> None:
+def test_merged_histogram_has_cumulative_bucket_counts(some: list[int], more: list[int]) -> None:
     one, other, taken = Durations(BOUNDS_MS), Durations(BOUNDS_MS), some + more
     for durations, all_ms in ((one, some), (other, more)):
         for ms in all_ms:

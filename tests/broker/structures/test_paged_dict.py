@@ -4,7 +4,7 @@ from broker.structures import paged_dict
 from broker.structures.paged_dict import PagedDict
 
 
-def test_behaves_like_a_dict_and_snapshots_do_not_change(monkeypatch):
+def test_paged_dict_behaves_like_dict_with_immutable_snapshots(monkeypatch):
     monkeypatch.setattr(paged_dict, "PAGE_ITEMS", 4)
     chance, paged, model, snapshots = random.Random(1), PagedDict(), {}, []
     keys = [chance.randbytes(15) for _ in range(40)]

@@ -18,7 +18,7 @@ NUMBERS = SMALL | BIG
 
 @pytest.fixture(autouse=True, params=[4, CHUNK])
 def chunk(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also with chunks so small that a handful of entries splits and joins them."""
+    """Also run each test with chunks so small that a few entries split and merge them."""
     size: int = request.param
     monkeypatch.setattr(packed_module, "CHUNK", size)
     monkeypatch.setattr(packed_module, "_SPARSE", max(2, size // 4))
@@ -31,7 +31,7 @@ IDS_STEPS = st.lists(
 
 
 @given(IDS_STEPS, NUMBERS, NUMBERS)
-def test_ids_are_those_of_a_plain_set(steps: list[tuple[str, int]], one: int, other: int) -> None:
+def test_sorted_ids_behave_like_set(steps: list[tuple[str, int]], one: int, other: int) -> None:
     ids, model = SortedIds(), set[int]()
     for step, number in steps:
         if step == "add":
@@ -69,7 +69,7 @@ PAIRS_STEPS = st.lists(
 
 
 @given(PAIRS_STEPS, PAIR, NUMBERS, st.integers(0, 9))
-def test_pairs_are_those_of_a_plain_set(
+def test_sorted_pairs_behave_like_set(
     steps: list[tuple[str, tuple[int, int]]], pair: tuple[int, int], bound: int, limit: int
 ) -> None:
     pairs, model = SortedPairs(), set[tuple[int, int]]()
@@ -120,8 +120,8 @@ def _mixed(count: int) -> list[int]:
 
 
 @pytest.mark.parametrize("order", [_ascending, _mixed])
-def test_many_split_and_join_their_chunks(order: Callable[[int], list[int]]) -> None:
-    """What is left in the end stands in few chunks, whichever went."""
+def test_chunks_split_on_insert_and_merge_on_removal(order: Callable[[int], list[int]]) -> None:
+    """The remaining items occupy few chunks, whichever items were removed."""
     numbers = order(20 * packed_module.CHUNK)
     ids, pairs = SortedIds(), SortedPairs()
     for number in numbers:

@@ -1,4 +1,4 @@
-"""The packed table of keys against a dict, whatever comes and goes, in chunks of a few keys."""
+"""Property test that compares the packed `KeyTable` with a dict, using very small chunks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ STEPS = st.one_of(
     st.integers(1, 5),
     KEYS,
 )
-def test_it_is_a_sorted_map(
+def test_key_table_behaves_like_sorted_map(
     model: dict[bytes, KeyEntry], steps: list[tuple[object, ...]], most: int, begin: bytes
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:

@@ -1,4 +1,4 @@
-"""A cluster that is made of a backup, or of the disks that are left, knows the same of tasks."""
+"""Tests that task data survives a restore from a backup or a recovery from surviving disks."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ def known(asker: Worker, since_ms: int) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("back_up", [taken, recovered])
-def test_history_numbers_deploys_and_unended_tasks_stay(back_up, tmp_path, monkeypatch) -> None:
+def test_restore_keeps_history_stats_deploys_and_pending_finalizations(
+    back_up, tmp_path, monkeypatch
+) -> None:
     monkeypatch.setattr(upkeep, "PAGE_BYTES", 100)
     old = Working(replay_commands_max=200, log_bytes_max=20_000)
     began_ms, ann = old.unix_ms, old.worker()

@@ -1,4 +1,4 @@
-"""Failure causes ignore random ids, and their list is bounded whatever the messages contain."""
+"""Tests that failure causes ignore random IDs and that the number of causes is bounded."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def failure(message: str, error: str = "E", task: str = "shop.pay") -> TaskEnd:
 
 
 def word(number: int) -> str:
-    """Return a different lowercase word for each number, which no masking can recognize."""
+    """Return a distinct lowercase word for each number, which ID masking leaves unchanged."""
     return "".join(string.ascii_lowercase[int(digit)] for digit in str(number)) + "x"
 
 
@@ -69,7 +69,7 @@ def test_cause_masks_nearly_all_random_ids(prefix: str, alphabet: str, length: i
     st.lists(st.lists(st.tuples(*3 * [st.sampled_from("abcd")]), max_size=40), max_size=4),
     st.integers(0, 5),
 )
-def test_repeated_folding_keeps_totals_within_the_limit(parts, keep: int) -> None:
+def test_repeated_folding_keeps_totals_and_stays_within_limit(parts, keep: int) -> None:
     folded, total = [], 0
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(failure_folding, "GROUPS_MAX", 3)
@@ -83,7 +83,7 @@ def test_repeated_folding_keeps_totals_within_the_limit(parts, keep: int) -> Non
             assert all(each.folded == failure_folding.is_fold_label(each.cause) for each in folded)
 
 
-def test_failures_list_frequent_causes_and_fold_the_rest() -> None:
+def test_failures_list_frequent_causes_and_fold_rare_ones() -> None:
     worker = Working().worker()
     noise = [failure(f"no user {word(n)}") for n in range(CAUSES_MAX + 100)]
     worker.run([failure("disk full", "OSError"), *noise, *3 * [failure("timeout")]])
@@ -98,7 +98,7 @@ def test_failures_list_frequent_causes_and_fold_the_rest() -> None:
         worker.tasks.history(TaskFilter(cause=found[0].cause))
 
 
-def test_failures_fold_too_many_task_names() -> None:
+def test_failures_fold_task_names_beyond_limit() -> None:
     worker = Working().worker()
     worker.run([failure("timeout", task=word(n)) for n in range(CAUSES_MAX + GROUPS_MAX + 50)])
     found = worker.tasks.failures()
@@ -106,7 +106,7 @@ def test_failures_fold_too_many_task_names() -> None:
     assert (found[0].task, found[0].cause, found[0].count) == (OTHER_TASKS, "(other errors)", 50)
 
 
-def test_failures_work_follows_blocks_and_not_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_query_cost_scales_with_blocks_not_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     worker, decoded = Working(nodes=("n1",)).worker(), []
     for block in range(20):
         noise = [failure(f"no user {word(500 * block + n)}") for n in range(500)]
@@ -126,7 +126,7 @@ def test_failures_work_follows_blocks_and_not_runs(monkeypatch: pytest.MonkeyPat
     assert rare.count == 1
 
 
-def test_blocks_of_earlier_releases_get_the_same_causes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_from_earlier_releases_yield_same_causes(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Working()
     worker = cluster.worker()
     ends = [failure(f"Request req_hKK{word(n)}3Kks failed") for n in range(blocks.BLOCK_ROWS)]

@@ -1,4 +1,4 @@
-"""A cluster says by itself which tasks fail, since when and why, and which workers died."""
+"""Tests for the health checks that report failing or slow tasks and lost workers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FAILURE = end(state=EndState.FAILURE, error="KeyError", message="'currency'\nand
 
 
 def found(cluster: Working, node: str = "n3"):
-    cluster.run(20)  # until a follower has heard of the commit
+    cluster.run(20)  # until the followers learn of the commit
     return [each for each in findings(cluster.engines[node].status()) if each.name in OF_TASKS]
 
 
@@ -26,7 +26,7 @@ def texts(cluster: Working) -> list[str]:
 
 
 def metric(cluster: Working, name: str, **labels: str) -> list[float]:
-    """The series of all nodes."""
+    """Return the values of the matching metric series from all nodes."""
     return [
         sample.value
         for engine in cluster.engines.values()
@@ -42,7 +42,7 @@ def work(cluster: Working, worker, slices: int, ends) -> None:
         cluster.later(FINE_MS)
 
 
-def test_failures_after_a_deploy_are_named_at_once_and_end_with_the_mend() -> None:
+def test_failures_after_deploy_are_reported_immediately_until_fixed() -> None:
     cluster = Working()
     ann = cluster.worker()
     work(cluster, ann, 20, [end()] * 99 + [FAILURE])
@@ -68,7 +68,7 @@ def test_failures_after_a_deploy_are_named_at_once_and_end_with_the_mend() -> No
     assert texts(cluster) == []
 
 
-def test_failures_without_a_deploy_say_for_how_long() -> None:
+def test_failures_without_recent_deploy_report_duration() -> None:
     cluster = Working()
     ann = cluster.worker(vhost="shop")
     ann.tasks.mark_deploy("long ago", at_ms=cluster.unix_ms - HOUR_MS)
@@ -88,7 +88,7 @@ def test_shortened_error_keeps_its_ellipsis() -> None:
     assert text.endswith(" w...")
 
 
-def test_a_task_that_runs_seldom_is_named_after_three_failures() -> None:
+def test_infrequent_task_is_reported_after_three_failures() -> None:
     cluster = Working()
     ann = cluster.worker()
     for _ in range(3):
@@ -102,13 +102,13 @@ def test_a_task_that_runs_seldom_is_named_after_three_failures() -> None:
     assert texts(cluster) == []
 
 
-def test_retries_are_no_failures() -> None:
+def test_retries_do_not_count_as_failures() -> None:
     cluster = Working()
     work(cluster, cluster.worker(), 3, [end(state=EndState.RETRY)] * 20 + [end()])
     assert texts(cluster) == []
 
 
-def test_a_task_that_has_become_slow_is_named() -> None:
+def test_task_slowdown_is_reported() -> None:
     cluster = Working()
     ann = cluster.worker()
     ann.run([end(ran_us=400_000)] * 30 + [end("quick", ran_us=1000)] * 30)
@@ -120,7 +120,7 @@ def test_a_task_that_has_become_slow_is_named() -> None:
     assert texts(cluster) == []
 
 
-def test_workers_that_died_are_named_for_an_hour_also_after_restarts() -> None:
+def test_lost_workers_are_reported_for_one_hour_even_after_restarts() -> None:
     cluster = Working()
     ann, bob = cluster.worker("n1", "w1@web1"), cluster.worker("n1", "w2@web2", queues=("other",))
     ann.settle(ann.get(12), Outcome.BEGUN)
@@ -141,7 +141,7 @@ def test_workers_that_died_are_named_for_an_hour_also_after_restarts() -> None:
     assert texts(cluster) == []
 
 
-def test_a_node_without_the_shard_hears_of_its_tasks() -> None:
+def test_node_without_replica_reports_task_failures_from_peers() -> None:
     cluster = Working(nodes=("n1", "n2", "n3", "n4", "n5"))
     cluster.worker().run([FAILURE] * 5)
     name, far = next((n, each) for n, each in cluster.engines.items() if 1 not in each.shards)

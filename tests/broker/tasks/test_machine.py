@@ -1,4 +1,4 @@
-"""Each end counts once, on every replica, and stays within the limits."""
+"""Tests that each run is recorded once on every replica, within the history's limits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def ids(asker, **wanted) -> list[str]:
 
 
 def agree(cluster: Working) -> None:
-    """All replicas have the same state, also after a checkpoint."""
+    """Check that all replicas have the same state and that it survives a checkpoint."""
     cluster.run(3)
     for shard in cluster.engines["n1"].shards:
         machines = [engine.shards[shard].machine for engine in cluster.engines.values()]
@@ -35,7 +35,7 @@ def agree(cluster: Working) -> None:
     assert not cluster.ended
 
 
-def test_only_the_holder_ends_a_task_and_only_once() -> None:
+def test_run_is_recorded_once_and_only_by_holder_of_delivery() -> None:
     cluster = Working()
     ann, bob = cluster.worker(), cluster.worker("n2", queues=())
     got = ann.get(2)
@@ -47,7 +47,7 @@ def test_only_the_holder_ends_a_task_and_only_once() -> None:
     agree(cluster)
 
 
-def test_a_wrong_record_does_not_hold_up_its_settlement() -> None:
+def test_invalid_run_record_does_not_block_acknowledgment() -> None:
     ann = Working().worker()
     too_long = encode_end(end(id="x" * 256))
     ann.settle(ann.get(4), ends=[b"\xc1", too_long, b"", end(id="a"), end(id="one too many")])
@@ -55,7 +55,7 @@ def test_a_wrong_record_does_not_hold_up_its_settlement() -> None:
     assert ann.call(lambda seq: p.Browse(seq, "q", "checked_out"))["messages"] == []
 
 
-def test_no_record_goes_into_the_log_before_all_nodes_know_records() -> None:
+def test_runs_are_not_recorded_until_all_nodes_are_upgraded() -> None:
     def older(source: str, target: str, frame: bytes) -> bytes:
         opened = decode_peer_frame(frame)
         features = min(opened.features, Feature.TASK_ENDS) if source == "n3" else opened.features
@@ -74,12 +74,12 @@ def test_no_record_goes_into_the_log_before_all_nodes_know_records() -> None:
 
 
 @pytest.mark.parametrize("queue", ["q", "undeclared"])
-def test_recorded_run_counts_once_without_a_message(queue: str) -> None:
+def test_run_recorded_without_message_counts_once(queue: str) -> None:
     cluster = Working()
     ann = cluster.worker("n2")
     record = p.RecordRun(ann.next(), queue, encode_end(end(state=EndState.FAILURE, id="body")))
     ann.say(record)
-    ann.say(record)  # as after a reconnect
+    ann.say(record)  # resent, as after a reconnect
     cluster.settle()
     assert [(run.task_id, run.queue) for run in ann.tasks.runs()] == [("body", queue)]
     assert ann.tasks.numbers(cluster.unix_ms - 1000).total.runs == 1
@@ -100,7 +100,7 @@ def test_recorded_run_is_rejected_until_all_nodes_can_apply_it() -> None:
     assert ids(ann) == ["late"]
 
 
-def test_a_node_that_starts_while_another_is_down_still_counts() -> None:
+def test_node_restarted_while_another_is_down_still_records_runs() -> None:
     cluster = Working()
     cluster.worker(queues=("other",))
     del cluster.engines["n3"]
@@ -113,7 +113,7 @@ def test_a_node_that_starts_while_another_is_down_still_counts() -> None:
     assert ids(bob) == ["a"]
 
 
-def test_blocks_and_pages_outlive_leaders_checkpoints_and_restarts(monkeypatch) -> None:
+def test_history_and_statistics_survive_failover_and_checkpoints(monkeypatch) -> None:
     monkeypatch.setattr(upkeep, "PAGE_BYTES", 300)
     cluster = Working(replay_commands_max=200, log_bytes_max=20_000)
     began_ms, sent = cluster.unix_ms, []
@@ -142,7 +142,7 @@ def test_blocks_and_pages_outlive_leaders_checkpoints_and_restarts(monkeypatch) 
     agree(cluster)
 
 
-def test_numbers_have_counts_medians_and_the_last_failure(monkeypatch) -> None:
+def test_statistics_include_counts_percentiles_and_last_failure(monkeypatch) -> None:
     cluster = Working(hours_ago=0)
     monkeypatch.setattr("time.time", lambda: cluster.unix_ms / 1000)
     ann = cluster.worker()
@@ -166,7 +166,7 @@ def test_numbers_have_counts_medians_and_the_last_failure(monkeypatch) -> None:
     assert ann.tasks.numbers(0).total.runs == 0
 
 
-def test_names_beyond_the_limit_count_together(monkeypatch) -> None:
+def test_task_names_beyond_limit_are_counted_together(monkeypatch) -> None:
     monkeypatch.setattr(numbers, "NAMES_MAX", 2)
     cluster = Working()
     ann = cluster.worker()
@@ -175,7 +175,7 @@ def test_names_beyond_the_limit_count_together(monkeypatch) -> None:
     assert {each.task: each.runs for each in counted.tasks} == {"a": 2, "b": 1, OTHER_TASKS: 2}
 
 
-def test_a_virtual_host_sees_only_its_own() -> None:
+def test_task_data_is_isolated_by_virtual_host() -> None:
     cluster = Working()
     ann, bob = cluster.worker(), cluster.worker(vhost="shop")
     ann.run([end(state=EndState.FAILURE, id="a")] * 600)
@@ -190,7 +190,7 @@ def noise(chance: random.Random, id: str):
     return end(id=id, arguments=chance.randbytes(500).hex())
 
 
-def test_the_oldest_blocks_of_all_shards_go_first_if_the_history_is_too_large() -> None:
+def test_oversized_history_evicts_oldest_blocks_across_shards() -> None:
     cluster, chance = Working(shards=3), random.Random(1)
     ann = cluster.worker(queues=("q", "q1", "q2", "q3"))
     apart = {ann.get(1, queue)[0].shard: queue for queue in ("q", "q1", "q2", "q3")}
@@ -211,7 +211,7 @@ def test_the_oldest_blocks_of_all_shards_go_first_if_the_history_is_too_large() 
     agree(cluster)
 
 
-def test_what_is_too_old_goes_from_memory_and_disk() -> None:
+def test_expired_history_is_removed_from_memory_and_disk() -> None:
     cluster, chance = Working(replay_commands_max=100), random.Random(1)
     ann = cluster.worker()
     ann.run([noise(chance, str(n)) for n in range(300)])
@@ -231,7 +231,7 @@ def test_what_is_too_old_goes_from_memory_and_disk() -> None:
         assert not any(engine.shards[1].encoded(id) for id in blocks)
 
 
-def test_without_a_history_tasks_are_still_counted() -> None:
+def test_runs_are_counted_while_history_is_disabled() -> None:
     cluster = Working()
     ann = cluster.worker()
     ann.run([end(id="before")])
@@ -248,7 +248,7 @@ def test_without_a_history_tasks_are_still_counted() -> None:
     assert ids(ann) == ["on"]
 
 
-def test_a_leader_with_old_limits_deletes_nothing() -> None:
+def test_trim_based_on_stale_limits_deletes_nothing() -> None:
     cluster = Working()
     ann = cluster.worker()
     ann.run([end(id="a")])
@@ -259,12 +259,12 @@ def test_a_leader_with_old_limits_deletes_nothing() -> None:
     assert ids(ann) == ["a"]
 
 
-def test_a_killed_worker_is_listed_with_what_became_of_its_tasks() -> None:
+def test_killed_worker_is_listed_with_its_requeued_and_lost_tasks() -> None:
     cluster = Working()
     ann = cluster.worker("n2", "w1@web1")
     got = ann.get(5)
     ann.settle(got[:2], Outcome.BEGUN)
-    ann.call(lambda seq: p.Cancel(seq, 1, 1))  # as at the beginning of a warm shutdown
+    ann.call(lambda seq: p.Cancel(seq, 1, 1))  # as at the start of a warm shutdown
     cluster.lose("n2", ann.identity)
     bob = cluster.worker("n1", "w2@web2")
     cluster.run_until(lambda: len(bob.deliveries()) == 5)
@@ -286,7 +286,7 @@ def test_a_killed_worker_is_listed_with_what_became_of_its_tasks() -> None:
     assert "w1@web1" not in [each.worker for each in cyd.tasks.gone_workers()]
 
 
-def test_a_task_that_went_back_is_named_at_each_worker_that_it_has_killed() -> None:
+def test_poison_task_is_listed_for_each_worker_it_crashed() -> None:
     cluster = Working()
     ann = cluster.worker(name="w1")
     (poison,) = ann.get(1)
@@ -303,7 +303,7 @@ def test_a_task_that_went_back_is_named_at_each_worker_that_it_has_killed() -> N
     agree(cluster)
 
 
-def test_workers_that_said_goodbye_do_not_push_out_one_that_was_killed(monkeypatch) -> None:
+def test_cleanly_stopped_workers_do_not_evict_killed_worker_record(monkeypatch) -> None:
     monkeypatch.setattr(workers, "GONE_MAX", 3)
     cluster = Working()
     cluster.lose("n1", cluster.worker(name="killed").identity)
@@ -319,7 +319,7 @@ def test_workers_that_said_goodbye_do_not_push_out_one_that_was_killed(monkeypat
     ]
 
 
-def test_a_deploy_that_each_process_marks_is_one() -> None:
+def test_repeated_deploy_marker_is_deduplicated() -> None:
     cluster = Working()
     tasks = cluster.worker().tasks
     first = tasks.mark_deploy("3f2a1c", note="fix")
@@ -345,13 +345,13 @@ def test_a_deploy_that_each_process_marks_is_one() -> None:
         (lambda tasks: tasks.history(TaskFilter(text="x" * 501)), "text has 501 characters"),
     ],
 )
-def test_wrong_values_are_named(call, text: str) -> None:
+def test_invalid_argument_is_named_in_error(call, text: str) -> None:
     with pytest.raises(Refused, match=text):
         call(Working().worker().tasks)
 
 
-def test_a_record_may_have_fields_of_a_later_version_but_not_deep_ones() -> None:
-    """How deep a decoder goes depends on its caller: a search or one replica would fail."""
+def test_run_record_allows_unknown_fields_unless_deeply_nested() -> None:
+    """The decoder's depth limit depends on its caller, so a search or one replica could fail."""
 
     def with_field(id: str, field: bytes) -> bytes:
         fields = [*msgspec.msgpack.decode(encode_end(end(id=id))), msgspec.Raw(field)]
@@ -365,8 +365,8 @@ def test_a_record_may_have_fields_of_a_later_version_but_not_deep_ones() -> None
     agree(cluster)
 
 
-def test_limits_that_a_recovery_has_lost_count_no_more() -> None:
-    """The shard has followed an entry of shard 0 that no surviving disk had."""
+def test_history_limits_lost_in_recovery_no_longer_apply() -> None:
+    """The shard had adopted limits from an entry of shard 0 that no surviving disk contains."""
     cluster = Working()
     ann = cluster.worker()
     lost = cluster.led(0).applied + 1
@@ -380,7 +380,7 @@ def test_limits_that_a_recovery_has_lost_count_no_more() -> None:
     assert ann.tasks.size().tasks == 0
 
 
-def test_a_filter_with_too_many_states_is_refused() -> None:
+def test_filter_with_too_many_states_is_rejected() -> None:
     tasks = Working().worker().tasks
     with pytest.raises(Refused, match="states has 1000 entries"):
         tasks.history(TaskFilter(states=(EndState.LOST,) * 1000))

@@ -1,4 +1,4 @@
-"""The name and the id under which a run is recorded."""
+"""Tests for the task name and IDs under which a run is recorded."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.broker.tasks.working import Working
         (DJANGO_RUNNER, "shop.tasks.pay", "shop.tasks.pay", "(7,)"),
     ],
 )
-def test_shadow_is_a_label_and_not_the_name(task, shadow, name: str, arguments: str) -> None:
+def test_shadow_name_is_recorded_as_label(task, shadow, name: str, arguments: str) -> None:
     record = end_of({"task": task, "shadow": shadow, "argsrepr": "(7,)"}, EndState.SUCCESS, 1)
     assert (record.task, record.arguments) == (name, arguments)
 

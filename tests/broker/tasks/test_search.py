@@ -1,4 +1,4 @@
-"""A search finds what a naive filter over all runs finds, in pages and steps of any size."""
+"""Tests that history searches match a naive filter over all runs, for any page size."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def followers_of(count: int) -> tuple[Follower, ...]:
 
 @pytest.fixture(scope="module")
 def history():
-    """(calls, all runs) of 600 tasks in two shards, in blocks of 16 and steps of two blocks."""
+    """Provide the task API and about 600 runs in two shards, stored in blocks of 16."""
     chance = random.Random(7)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(blocks, "BLOCK_ROWS", 16)
@@ -75,7 +75,7 @@ def history():
         runs = list(ann.tasks.runs())
         assert sorted(run.task_id for run in runs) == sorted(f"id-{n + 1}" for n in range(count))
         assert all(len(cluster.machine(shard).history.ids) > 5 for shard in (1, 2))
-        yield lambda: (ann.tasks, runs)  # Hypothesis would print all runs
+        yield lambda: (ann.tasks, runs)  # wrapped, or Hypothesis would print every run
 
 
 def naive(run: TaskRun, wanted: TaskFilter) -> bool:
@@ -128,7 +128,7 @@ def filters(runs: list[TaskRun]):
 
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
-def test_pages_and_causes_are_those_of_a_naive_filter(history, data) -> None:
+def test_search_pages_and_causes_match_naive_filter(history, data) -> None:
     tasks, runs = history()
     wanted, limit = data.draw(filters(runs)), data.draw(st.sampled_from([7, 50, 1000]))
     expected = [run for run in runs if naive(run, wanted)]
@@ -150,7 +150,7 @@ def test_pages_and_causes_are_those_of_a_naive_filter(history, data) -> None:
     assert all(by_id[each.example_id].ended_ms == each.last_ms for each in causes)
 
 
-def test_a_search_reads_only_the_blocks_that_have_the_word(monkeypatch) -> None:
+def test_text_search_reads_only_blocks_containing_word(monkeypatch) -> None:
     cluster = Working()
     ann = cluster.worker()
     for part in range(4):
@@ -165,7 +165,7 @@ def test_a_search_reads_only_the_blocks_that_have_the_word(monkeypatch) -> None:
     assert len(read) == 1
 
 
-def test_tracebacks_and_messages_come_only_if_they_are_asked_for() -> None:
+def test_tracebacks_and_messages_are_returned_only_on_request() -> None:
     ann = Working().worker()
     kept = KeptMessage("", "q", 3, b"the secret")
     ann.run([end(state=EndState.FAILURE, traceback="line 1", kept=kept)])
@@ -192,12 +192,12 @@ def test_tracebacks_and_messages_come_only_if_they_are_asked_for() -> None:
         ("signal 9 (SIGKILL) Job: 12.", "E: signal 9 (SIGKILL) Job: #."),
     ],
 )
-def test_a_cause_has_no_numbers_and_ids(message: str, cause: str) -> None:
+def test_cause_masks_numbers_and_ids(message: str, cause: str) -> None:
     assert cause_of(end(state=EndState.FAILURE, error="E", message=message)) == cause
 
 
 @given(st.integers(0, 1 << 53))
-def test_a_bucket_stands_for_its_durations_to_an_eighth(duration: int) -> None:
+def test_duration_buckets_are_ordered_and_accurate_to_12_5_percent(duration: int) -> None:
     assert middle_of(bucket_of(duration)) == pytest.approx(duration, rel=0.125)
     assert bucket_of(duration) <= bucket_of(duration + 1)
 
@@ -209,11 +209,11 @@ HEADERS = ("id", "task", "shadow", "argsrepr", "kwargsrepr", "retries", "root_id
 
 
 @given(st.fixed_dictionaries({}, optional=dict.fromkeys(HEADERS, ODD)))
-def test_any_headers_make_a_valid_record(headers) -> None:
+def test_arbitrary_headers_yield_valid_record(headers) -> None:
     record = end_of(headers, EndState.SUCCESS, 1)
     assert decode_end(encode_end(record)) == record
 
 
-def test_long_arguments_leave_room_for_the_named_ones() -> None:
+def test_long_positional_arguments_leave_space_for_keyword_arguments() -> None:
     record = end_of({"argsrepr": "a" * 1024, "kwargsrepr": "{'order': 4711}"}, EndState.SUCCESS, 1)
     assert len(record.arguments) == ARGUMENTS_MAX and record.arguments.endswith("… {'order': 4711}")

@@ -1,4 +1,4 @@
-"""One virtual host cannot use up the task names, deploys or worker records of another."""
+"""Tests that task name, deploy and worker record limits apply per virtual host."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ def test_busy_vhost_evicts_only_its_own_records(monkeypatch: pytest.MonkeyPatch)
     assert [each.name for each in shown] == ["before", *"cde"]
 
 
-def test_limits_stay_shared_while_a_node_lacks_the_feature(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An older replica applies the same log, so the result must be that of the older release."""
+def test_limits_stay_shared_until_all_nodes_are_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An older replica applies the same log, so the result must match the older release's."""
     for module in ("peers", "cluster"):
         monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.FAIR_SHARES - 1)
     _, quiet, busy = flooded()
@@ -75,7 +75,7 @@ def test_limits_stay_shared_while_a_node_lacks_the_feature(monkeypatch: pytest.M
     assert busy == {"tasks": {*"ab", OTHER_TASKS}, "deploys": {*"cde"}, "workers": {*"cde"}}
 
 
-def test_many_vhosts_are_bounded_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_vhosts_share_overall_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(numbers, "SHARD_NAMES_MAX", 4)
     monkeypatch.setattr(machine, "CLUSTER_DEPLOYS_MAX", 4)
     cluster = Working()
@@ -87,7 +87,7 @@ def test_many_vhosts_are_bounded_together(monkeypatch: pytest.MonkeyPatch) -> No
     assert recorded(cluster, second)["tasks"] == {"x", OTHER_TASKS}
 
 
-def test_expired_names_free_the_limit_of_their_vhost() -> None:
+def test_expired_names_stop_counting_toward_vhost_limit() -> None:
     cluster = Working()
     client = cluster.worker()
     add(cluster, client, "/", *"abc")

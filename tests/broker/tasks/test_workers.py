@@ -1,4 +1,4 @@
-"""The workers that went are the same after a checkpoint, and many of them may go at once."""
+"""Tests for the records of disconnected workers: checkpoints and mass disconnects."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def restored(shard: ShardWorkers) -> ShardWorkers:
 
 
 @given(st.lists(GOES | ENDS, max_size=30))
-def test_a_restored_replica_waits_for_the_same_tasks(steps) -> None:
+def test_restored_replica_has_same_pending_finalizations(steps) -> None:
     shard, now_ms, sessions = ShardWorkers(), DAY_MS, itertools.count(1)
     limits = workers.GONE_MAX, workers.ALL_LISTED_MAX
     workers.GONE_MAX, workers.ALL_LISTED_MAX = 3, 5
@@ -55,8 +55,8 @@ def test_a_restored_replica_waits_for_the_same_tasks(steps) -> None:
         workers.GONE_MAX, workers.ALL_LISTED_MAX = limits
 
 
-def test_a_worker_that_goes_costs_nothing_for_the_tasks_of_the_others() -> None:
-    """Hundreds go in one entry, if their network fails."""
+def test_worker_disconnect_does_not_reindex_tasks_of_other_workers() -> None:
+    """A network failure can disconnect hundreds of workers in one entry."""
     shard = ShardWorkers()
     goes(shard, 1, range(50), "", DAY_MS)
     before = shard.unended["q", 0]
@@ -64,7 +64,7 @@ def test_a_worker_that_goes_costs_nothing_for_the_tasks_of_the_others() -> None:
     assert shard.unended["q", 0] is before and len(shard.unended) == 100
 
 
-def test_a_goodbye_while_the_shard_has_no_leader_raises_no_alarm() -> None:
+def test_clean_disconnect_during_failover_is_not_reported_as_lost_worker() -> None:
     cluster = Working(shards=3)
     number = next(n for n in (1, 2) if cluster.leader_of(n) != cluster.leader_of(0))
     node = cluster.leader_of(0)
@@ -74,6 +74,6 @@ def test_a_goodbye_while_the_shard_has_no_leader_raises_no_alarm() -> None:
     ann.say(p.Goodbye())
     cluster.run(100)
     (gone,) = cluster.machine(number).workers.gone
-    assert gone.reason == ""  # its new leader has only found the session missing
+    assert gone.reason == ""  # The new leader only found that the session was missing.
     shards = cluster.engines[node].status().tasks
     assert gone_workers(shards) == []

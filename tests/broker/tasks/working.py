@@ -1,9 +1,9 @@
-"""Three engines, with sessions that publish tasks, run them, and say how they ended.
+"""In-process cluster with sessions that publish tasks, run them and report the outcomes.
 
 cluster = Working()
 ann = cluster.worker("n2", "w1@web1")      consumes from the queue "q"
-ann.run([end("pay"), ...])                 each is published, delivered and settled
-ann.tasks.history()                        the calls of `client.tasks`
+ann.run([end("pay"), ...])                 publishes, receives and acknowledges each task
+ann.tasks.history()                        the `client.tasks` API
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def end(task="shop.pay", state=EndState.SUCCESS, id="", **more: Any) -> TaskEnd:
 
 
 class Working(Locking):
-    """Its clocks begin a little before now, at a full hour."""
+    """Cluster whose clocks start on the hour, `hours_ago` hours before the current hour."""
 
     def __init__(self, hours_ago: int = 1, **settings: Any) -> None:
         self._ahead_ms = (int(time.time() * 1000) // HOUR_MS - hours_ago) * HOUR_MS
@@ -44,7 +44,7 @@ class Working(Locking):
         return self._unix_ms(NODES[0])
 
     def later(self, ms: int) -> None:
-        """The time of day moves on, on all nodes."""
+        """Advance the wall clock of all nodes by `ms`."""
         self._ahead_ms += ms
         self.run_until(
             lambda: all(e._cluster.unix_ms >= self.unix_ms - 100 for e in self.engines.values())
@@ -65,7 +65,7 @@ class Working(Locking):
 
 
 class Worker(Party):
-    """A session with the calls of `client.tasks`."""
+    """Session that provides the `client.tasks` API."""
 
     @property
     def tasks(self) -> Tasks:
@@ -89,7 +89,7 @@ class Worker(Party):
         raise AssertionError(f"no answer to {operation}")
 
     def get(self, count: int, queue: str = "q") -> list[p.MessageDelivery]:
-        """Publish so many tasks, and return their deliveries to this session."""
+        """Publish `count` tasks and return their deliveries to this session."""
         self.heard.clear()
         self.say(
             *(p.Publish(self.next(), "", queue, False, 0, {"key": n}, b"") for n in range(count))

@@ -1,4 +1,4 @@
-"""The book of a snapshot that is received: what it asks for, takes and remembers."""
+"""Tests for `IncomingSnapshot`: the parts it requests, accepts and resumes from."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def begin(store: MemoryStore, index: int, giver: str = "n1") -> IncomingSnapshot
 
 
 def take(transfer: IncomingSnapshot, part: Bodies | State) -> bool:
-    """The answer to the next pull."""
+    """Deliver `part` as the response to the next pull; return whether it was accepted."""
     transfer.asked_ms = 0
     return transfer.arrived(part, 1)
 
@@ -51,7 +51,7 @@ def store() -> MemoryStore:
     return MemoryStore({GROUP: (1, 2)})
 
 
-def test_first_all_bodies_then_all_chunks_then_it_is_whole(store: MemoryStore) -> None:
+def test_transfer_pulls_all_bodies_then_all_chunks(store: MemoryStore) -> None:
     transfer = begin(store, 5)
     assert transfer.pull() == PullBodies(GROUP, 1, 5, 0)
     assert take(transfer, bodies(transfer, ONE + 7, ONE, ONE + 7))
@@ -74,11 +74,11 @@ def test_first_all_bodies_then_all_chunks_then_it_is_whole(store: MemoryStore) -
     assert begin(store, 9).pull() == PullBodies(GROUP, 1, 9, 0)
 
 
-def test_after_a_restart_it_goes_on_where_the_disk_is(store: MemoryStore) -> None:
+def test_transfer_resumes_from_saved_progress_after_restart(store: MemoryStore) -> None:
     transfer = begin(store, 5)
     take(transfer, bodies(transfer, ONE, ONE))
     write(store, transfer)
-    take(transfer, bodies(transfer, ONE + 1, ONE + 1))  # and the process dies before the write
+    take(transfer, bodies(transfer, ONE + 1, ONE + 1))  # The process crashes before this write.
     transfer = begin(store, 5)
     assert transfer.pull() == PullBodies(GROUP, 1, 5, ONE)
     take(transfer, bodies(transfer, last_id(5)))
@@ -88,7 +88,7 @@ def test_after_a_restart_it_goes_on_where_the_disk_is(store: MemoryStore) -> Non
     assert begin(store, 5).pull() == PullState(GROUP, 1, 5, 1)
 
 
-def test_bodies_serve_another_leader_and_checkpoint_chunks_do_not(store: MemoryStore) -> None:
+def test_new_leader_or_checkpoint_reuses_bodies_but_not_chunks(store: MemoryStore) -> None:
     transfer = begin(store, 5)
     take(transfer, bodies(transfer, last_id(5), ONE))
     write(store, transfer)
@@ -99,11 +99,11 @@ def test_bodies_serve_another_leader_and_checkpoint_chunks_do_not(store: MemoryS
     assert begin(store, 6).pull() == PullBodies(GROUP, 1, 6, last_id(5))
     transfer.offered("n3", request(6, term=2), 10)
     assert transfer.pull() == PullBodies(GROUP, 1, 6, last_id(5))
-    transfer.offered("n1", request(9, term=1), 11)  # of a leader that was
+    transfer.offered("n1", request(9, term=1), 11)  # an offer from a deposed leader
     assert transfer.giver == "n3"
 
 
-def test_a_newer_checkpoint_of_the_giver_is_taken_after_the_bodies_in_between(
+def test_switch_to_newer_checkpoint_first_pulls_missing_bodies(
     store: MemoryStore,
 ) -> None:
     transfer = begin(store, 5)
@@ -116,11 +116,11 @@ def test_a_newer_checkpoint_of_the_giver_is_taken_after_the_bodies_in_between(
     take(transfer, bodies(transfer, last_id(8)))
     write(store, transfer)
     assert transfer.pull() == PullState(GROUP, 1, 8, 0)
-    # Dying here, no chunk of 5 is taken for one of 8.
+    # After a crash at this point, chunks of checkpoint 5 must not be reused for checkpoint 8.
     assert begin(store, 8).pull() == PullState(GROUP, 1, 8, 0)
 
 
-def test_all_chunks_may_have_been_there_before_a_restart(store: MemoryStore) -> None:
+def test_transfer_completes_if_all_chunks_were_saved_before_restart(store: MemoryStore) -> None:
     transfer = begin(store, 5)
     take(transfer, bodies(transfer, last_id(5)))
     write(store, transfer)
@@ -134,7 +134,7 @@ def test_all_chunks_may_have_been_there_before_a_restart(store: MemoryStore) -> 
     assert transfer.whole
 
 
-def test_what_was_not_asked_for_is_not_taken(store: MemoryStore) -> None:
+def test_unrequested_or_invalid_parts_are_ignored(store: MemoryStore) -> None:
     transfer = begin(store, 5)
     assert not transfer.arrived(bodies(transfer, ONE, ONE), 0), "nothing was asked"
     wrong = [
@@ -156,7 +156,7 @@ def test_what_was_not_asked_for_is_not_taken(store: MemoryStore) -> None:
     assert saved_progress(store.storages[GROUP]).to == last_id(5)
 
 
-def test_a_second_has_no_more_bytes_than_it_may_have() -> None:
+def test_allowance_limits_bytes_per_second() -> None:
     allowance, taken = Allowance(1000, 0), 0
     for now_ms in range(0, 10_001, 50):
         allowance.fill(now_ms)

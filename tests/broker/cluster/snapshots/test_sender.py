@@ -1,4 +1,4 @@
-"""What a leader gives of a snapshot: the living bodies in order, in parts, and its checkpoint."""
+"""Tests for `SnapshotSender`, which serves live message bodies and checkpoint chunks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SHARD = 1
 
 
 class Giver:
-    """A node with a queue, and a replica that pulls from it by hand."""
+    """A leader with one queue, and a fake peer that pulls snapshot parts from it."""
 
     def __init__(self, **settings: int) -> None:
         self.node = LoneNode(Config(shards=2, **settings))  # type: ignore[arg-type]
@@ -64,7 +64,7 @@ def payloads(parts: list[Bodies]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("ids_max", [1, 3, 16_384])
-def test_all_that_is_alive_comes_once_and_in_order(
+def test_live_bodies_are_sent_once_and_in_order(
     monkeypatch: pytest.MonkeyPatch, ids_max: int
 ) -> None:
     monkeypatch.setattr("broker.cluster.snapshots.living_bodies.IDS_MAX", ids_max)
@@ -77,7 +77,7 @@ def test_all_that_is_alive_comes_once_and_in_order(
     assert [part.after for part in parts[1:]] == [part.to for part in parts[:-1]]
 
 
-def test_what_came_behind_the_checkpoint_is_not_part_of_it() -> None:
+def test_bodies_published_after_checkpoint_are_not_sent() -> None:
     giver = Giver()
     giver.publish(b"a")
     index = giver.shard.applied
@@ -85,7 +85,7 @@ def test_what_came_behind_the_checkpoint_is_not_part_of_it() -> None:
     assert payloads(giver.pull_all(index)) == [b"a"]
 
 
-def test_what_died_since_is_not_sent() -> None:
+def test_bodies_acknowledged_since_checkpoint_are_not_sent() -> None:
     giver = Giver()
     giver.publish(b"a", b"b", b"c")
     index = giver.shard.applied
@@ -95,7 +95,7 @@ def test_what_died_since_is_not_sent() -> None:
     assert payloads(giver.pull_all(index)) == [b"a", b"c"], "what is checked out is alive"
 
 
-def test_a_part_is_bounded_and_one_body_always_fits() -> None:
+def test_part_size_is_bounded_but_one_body_always_fits() -> None:
     part_bytes = 1000
     giver = Giver(snapshot_part_bytes=part_bytes)
     third, huge = b"x" * (part_bytes // 3), b"y" * (2 * part_bytes)
@@ -104,7 +104,7 @@ def test_a_part_is_bounded_and_one_body_always_fits() -> None:
     assert sizes == [[len(third)] * 2, [len(third)], [len(huge)], [4]]
 
 
-def test_wide_stretches_without_a_message_cost_no_pulls() -> None:
+def test_log_ranges_without_messages_need_no_extra_pulls() -> None:
     giver = Giver()
     giver.publish(b"a")
     for _ in range(50):
@@ -114,7 +114,7 @@ def test_wide_stretches_without_a_message_cost_no_pulls() -> None:
     assert payloads([giver.pull(giver.shard.applied, 0)]) == [b"b"]
 
 
-def test_only_a_leader_gives_and_nothing_beyond_what_it_has_applied() -> None:
+def test_only_leader_serves_pulls_and_only_up_to_applied_index() -> None:
     giver = Giver()
     giver.publish(b"a")
     giver.sender.pull_bodies(giver.peer, PullBodies(SHARD, 1, giver.shard.applied + 1, 0))
@@ -127,7 +127,7 @@ def test_only_a_leader_gives_and_nothing_beyond_what_it_has_applied() -> None:
     assert giver.peer.parts == []
 
 
-def test_it_gives_the_checkpoint_it_has_and_says_which_when_it_is_another() -> None:
+def test_state_pull_returns_chunk_or_index_of_current_checkpoint() -> None:
     giver = Giver()
     assert giver.state(1, 0).index == 0
     giver.publish(b"a")
@@ -145,7 +145,7 @@ def test_it_gives_the_checkpoint_it_has_and_says_which_when_it_is_another() -> N
     assert (other.index, other.data) == (index, b"")
 
 
-def test_a_checkpoint_is_held_while_it_is_pulled() -> None:
+def test_checkpoint_is_retained_while_being_pulled() -> None:
     giver = Giver()
     giver.publish(b"a")
     giver.node.engine.tick(giver.node.now_ms + 50)

@@ -1,7 +1,7 @@
-"""A naive model of a queue with keys: lists, and a search through all of them for each decision.
+"""Reference model of a queue with fairness keys, built from lists and linear searches.
 
-It shares no idea with the machine but the commands. It keeps every key and every start for ever,
-and counts what runs anew each time.
+The model shares only the commands with the state machine. It keeps every key and task start
+indefinitely and recounts the running tasks for each decision.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from broker.wire.key_limits import NO_LIMITS, KeyLimits, Rate
 from broker.wire.keys import USUAL, KeySettings
 
 ENDINGS = None
-"""In place of a key: nobody is to work on the message."""
+"""Pseudo-key for messages that are delivered only for finalization."""
 
 
 @dataclass
 class Place:
-    """A task that counts for one rate."""
+    """One task start counted against one rate limit."""
 
-    key: str | None  #: None: the rate of the queue
-    from_ms: int | None = None  #: when its window begins; None: not yet
+    key: str | None  #: None for the queue's own rate limit
+    from_ms: int | None = None  #: start of the window; None until the task starts
 
 
 @dataclass
@@ -34,9 +34,9 @@ class Message:
     expires_ms: int | None = None
     count: int = 0
     is_ending: bool = False
-    is_revoked: bool = False  #: it is dropped if it comes back
-    session: int = 0  #: that holds it
-    has_begun: bool = False  #: it has left the window of its consumer
+    is_revoked: bool = False  #: dropped instead of requeued
+    session: int = 0  #: session that holds the delivery
+    has_begun: bool = False  #: no longer counts toward its consumer's window
     token: int = 0
     runs_as: str | None = ENDINGS
     turn_before: int = 0
@@ -48,7 +48,7 @@ class Message:
 
 
 class Model:
-    """One queue. Its consumers are sessions, each with a window."""
+    """Model of one queue, whose consumers are sessions with a prefetch window."""
 
     def __init__(self) -> None:
         self.now = self.index = self.clock = 0
@@ -57,20 +57,20 @@ class Model:
         self.scheduled: list[Message] = []
         self.out: list[Message] = []
         self.windows: dict[int, int] = {}
-        self.line: list[int] = []  #: sessions with room, the next one first
+        self.line: list[int] = []  #: sessions with free capacity, in delivery order
         self.places: list[Place] = []
         self.settings: dict[str | None, KeySettings] = defaultdict(lambda: USUAL)
         self.held: dict[str, int] = defaultdict(int)
         self.turns: dict[str | None, int] = defaultdict(int)
-        self.delivered: list[tuple[int, int, int, bool]] = []  #: session, id, count, is an ending
+        self.delivered: list[tuple[int, int, int, bool]] = []  #: (session, id, count, is_ending)
 
-    # --- the rule -------------------------------------------------------------------------
+    # --- scheduling rules -----------------------------------------------------------------
 
     def running(self, key: str | None) -> int:
         return sum(each.runs_as == key for each in self.out)
 
     def rate(self, key: str | None) -> Rate | None:
-        """Of a key, or with None of the queue."""
+        """Return the rate limit of `key`, or of the queue if `key` is None."""
         if key is None:
             return self.limits.rate
         return self.settings[key].rate or self.limits.rate_per_key
@@ -138,7 +138,7 @@ class Model:
             self.delivered.append((session, message.id, message.count, message.is_ending))
             self.line_up(session)
 
-    # --- what happens ---------------------------------------------------------------------
+    # --- events ---------------------------------------------------------------------------
 
     def pass_time(self, now: int) -> None:
         self.now = now
@@ -174,11 +174,11 @@ class Model:
         self.turns[key] = turn
 
     def put_back(self, message: Message) -> None:
-        """It is still among those that are out."""
+        """Requeue a message that is still in `out`, unless it is revoked or expired."""
         if not message.is_revoked and (message.expires_ms or self.now + 1) > self.now:
             self.make_ready(message)
 
     def change(self, limits: KeyLimits, key: str, settings: KeySettings) -> None:
-        """A start that has stopped counting does not count again under a longer window."""
+        """Change the limits; starts that have lapsed do not count again in a longer window."""
         self.places = [each for each in self.places if self._counts(each)]
         self.limits, self.settings[key] = limits, settings

@@ -1,4 +1,4 @@
-"""A cluster that is made of a backup has the keys of its messages, their settings and holds."""
+"""Tests that a backup preserves fairness keys, their settings and their holds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def keys(asker: Worker) -> dict[str, tuple[Any, ...]]:
     return {k["key"]: (k["ready"], k["running"], k["weight"], k["waits_for"]) for k in seen}
 
 
-def test_keys_and_what_keeps_them_back_are_in_a_backup(tmp_path: Path) -> None:
+def test_backup_preserves_fairness_keys_limits_and_holds(tmp_path: Path) -> None:
     old = Working(hours_ago=0)
     ann = old.worker()
     ann.call(lambda seq: p.DeclareQueue(seq, "mail", arguments={"x-running-per-key": 1}))

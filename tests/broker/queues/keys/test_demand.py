@@ -1,4 +1,4 @@
-"""The demand of a queue equals what an unlimited worker would be given."""
+"""Tests that a queue's demand equals what a worker with unlimited capacity would receive."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ CASES: dict[str, tuple[dict[str, Any], Callable[[OneQueue], object] | None, int]
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("already_running", [0, 1])
-def test_demand_equals_deliveries_to_an_unlimited_worker(case: str, already_running: int) -> None:
+def test_demand_equals_deliveries_to_unlimited_worker(case: str, already_running: int) -> None:
     settings, prepare, expected = CASES[case]
     queue = OneQueue(**settings)
     queue.publish("aaaaaabbb-")
@@ -54,7 +54,7 @@ def test_demand_equals_deliveries_to_an_unlimited_worker(case: str, already_runn
 
 
 @pytest.mark.parametrize(("running_per_key", "expected"), [(None, 9), (1, 4)])
-def test_demand_bounds_keys_beyond_the_largest(
+def test_demand_uses_upper_bound_for_keys_beyond_largest(
     running_per_key: int | None, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(demand_module, "EXACT_KEYS_MAX", 1)
@@ -63,7 +63,7 @@ def test_demand_bounds_keys_beyond_the_largest(
     assert demand(queue) == expected
 
 
-def test_throttled_queue_keeps_one_worker_shortly_before_its_next_start() -> None:
+def test_throttled_queue_needs_one_worker_shortly_before_next_start() -> None:
     queue = OneQueue(limits=KeyLimits(rate=Rate(2, HOUR_MS)))
     queue.publish("-----")
     queue.subscribe(2)

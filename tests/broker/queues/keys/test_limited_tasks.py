@@ -1,4 +1,4 @@
-"""A Celery task takes a running slot or a start of a rate only when it does work."""
+"""Tests that a Celery task counts toward concurrency and rate limits only if it does work."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LIMITS = {"running": 1, "running-per-key": 1, "rate": "1/h", "rate-per-key": "1/
 
 
 class TaskQueue(Asked):
-    """Three engines with the queue "q", and a client that publishes as Celery does."""
+    """Three-node cluster with the queue "q" and a client that publishes as Celery does."""
 
     def __init__(self, *limits: str) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class TaskQueue(Asked):
         assert self.ask(p.Publish, "", "q", True, 0, options, payload) is None
 
     def fetch_all(self) -> int:
-        """Return how many tasks the limits let through."""
+        """Fetch repeatedly and return the number of tasks that the limits allowed."""
         for _ in range(10):
             self.seq += 1
             self.three_nodes.say(p.FetchMessage(self.seq, "q"))
@@ -80,7 +80,7 @@ def test_unlimited_queue_delivers_task_ahead_of_its_eta() -> None:
     assert len(queue.messages("ready")) == 1
 
 
-def test_unusable_eta_is_left_to_the_worker() -> None:
+def test_unusable_eta_is_left_to_worker() -> None:
     queue = TaskQueue("running")
     etas = [None, 5, "soon", "2999-01-01T00:00:00", "0001-01-01T00:00:00+23:59", iso(0)]
     for eta in etas:
@@ -90,7 +90,7 @@ def test_unusable_eta_is_left_to_the_worker() -> None:
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_expired_task_does_not_wait_for_a_start_of_a_rate(limit: str) -> None:
+def test_expired_task_does_not_wait_for_rate_limit(limit: str) -> None:
     queue = TaskQueue(limit)
     queue.send(dead_ttl_ms=100)
     queue.three_nodes.run(10)
@@ -102,7 +102,7 @@ def test_housekeeping_names_are_builtin_tasks() -> None:
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_housekeeping_tasks_neither_use_nor_wait_for_a_limit(limit: str) -> None:
+def test_housekeeping_tasks_are_exempt_from_limits(limit: str) -> None:
     queue = TaskQueue(limit)
     for task in ("celery.chord_unlock", "work", "celery.starmap", *sorted(HOUSEKEEPING)):
         queue.send(task)
@@ -110,7 +110,7 @@ def test_housekeeping_tasks_neither_use_nor_wait_for_a_limit(limit: str) -> None
     assert [each["task"] for each in queue.messages("ready")] == ["celery.starmap"]
 
 
-def test_housekeeping_task_ignores_the_hold_of_its_fairness_key() -> None:
+def test_housekeeping_task_ignores_hold_on_its_fairness_key() -> None:
     queue = TaskQueue()
     queue.ask(p.HoldKey, "q", "acme", 3_600_000)
     for task in ("work", "celery.chord_unlock"):

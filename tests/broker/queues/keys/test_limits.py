@@ -1,4 +1,4 @@
-"""Limits as people write them."""
+"""Tests for parsing and formatting concurrency and rate limits."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ from broker.wire.key_limits import (
         (7, "7/s"),
     ],
 )
-def test_a_rate_is_read(written: object, shown: str) -> None:
+def test_rate_is_parsed_and_normalized(written: object, shown: str) -> None:
     assert str(rate_of(written)) == shown
 
 
 @pytest.mark.parametrize("wrong", ["", "0/s", "0.5/s", "5/0s", "5/M", "5/32d", "5/", -1, True, 1.5])
-def test_a_wrong_rate_is_explained(wrong: object) -> None:
+def test_invalid_rate_is_rejected_with_reason(wrong: object) -> None:
     assert limits_fault({"x-rate": wrong}, "x-").startswith("argument 'x-rate' must ")
     assert limits_of({"x-rate": wrong}) is None
 
 
 @given(st.builds(Rate, st.integers(1, STARTS_MAX), st.integers(1, WINDOW_MS_MAX)))
-def test_a_rate_is_shown_as_it_can_be_read(rate: Rate) -> None:
+def test_rate_round_trips_through_string(rate: Rate) -> None:
     assert rate_of(str(rate)) == rate
 
 
-def test_the_stricter_of_argument_and_policy_counts() -> None:
+def test_stricter_of_argument_and_policy_applies() -> None:
     arguments = arguments_from(
         ("x-running=5", "x-running-per-key=1", "x-rate=2/s", "x-rate-margin=2s")
     )

@@ -1,4 +1,4 @@
-"""Keys beside the other rules of a queue, and what a queue remembers of them."""
+"""Tests for fairness keys in combination with other queue features, and for key cleanup."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ABLE = {ENDS_TASKS_LOGGED: True, ENDS_REMOVED: True}
 
 
 class OneQueue:
-    """A shard with one queue. Each call is an entry, after which the shard is restored."""
+    """Shard with one queue; each call applies one entry, then restores from a snapshot."""
 
     def __init__(self, **settings: Any) -> None:
         self.shard, self.now_ms, self._seqs = machine(), 1000, count(1)
@@ -45,7 +45,7 @@ class OneQueue:
         return effects
 
     def publish(self, keys: Any, **options: Any) -> list[Any]:
-        """keys: a letter or a text for each message; "-" is none."""
+        """Publish one message per item of `keys`, where "-" means no fairness key."""
         commands = []
         for offset, key in enumerate(keys):
             self.keys[command_id(self.shard.applied + 1, offset)] = key
@@ -57,7 +57,7 @@ class OneQueue:
         self.apply(c.Subscribe(*self.head(), 1, QUEUE, window))
 
     def settle(self, outcome: Outcome = Outcome.ACK) -> str:
-        """Settle the oldest delivery, and return its key."""
+        """Settle the oldest delivery and return its fairness key."""
         id = self.out.pop(0).id
         self.apply(c.Settle(*self.head(), QUEUE, outcome, (id,)))
         return self.keys[id]
@@ -78,7 +78,7 @@ class OneQueue:
         return self.shard[QueueMachine].turns(QUEUE)
 
 
-def test_a_new_key_is_next_and_then_all_take_turns() -> None:
+def test_new_key_is_served_next_then_keys_alternate() -> None:
     queue = OneQueue()
     queue.subscribe(1)
     queue.publish("aaaaa")
@@ -86,7 +86,7 @@ def test_a_new_key_is_next_and_then_all_take_turns() -> None:
     assert queue.work_off() == "abcabaaa"
 
 
-def test_messages_that_came_before_the_first_key_share_one() -> None:
+def test_messages_without_key_share_one_fairness_key() -> None:
     queue = OneQueue()
     queue.subscribe(2)
     queue.publish("-----")
@@ -106,7 +106,7 @@ def test_workers_are_shared_by_weight() -> None:
         queue.settle()
 
 
-def test_a_window_begins_when_the_task_is_known_to_have_begun() -> None:
+def test_rate_window_opens_when_task_start_is_reported() -> None:
     queue = OneQueue(limits=KeyLimits(rate=Rate(1, 1000)))
     queue.subscribe(5)
     queue.publish("--")
@@ -124,7 +124,7 @@ def test_a_window_begins_when_the_task_is_known_to_have_begun() -> None:
     assert len(queue.out) == 1
 
 
-def test_start_of_an_earlier_delivery_does_not_open_the_window() -> None:
+def test_start_of_earlier_delivery_does_not_open_rate_window() -> None:
     queue = OneQueue(limits=KeyLimits(rate=Rate(1, 1000)))
     queue.subscribe(5)
     queue.publish("--")
@@ -136,7 +136,7 @@ def test_start_of_an_earlier_delivery_does_not_open_the_window() -> None:
     assert len(queue.out) == 1
 
 
-def test_released_message_keeps_the_turn_of_its_key() -> None:
+def test_released_message_keeps_scheduling_position_of_its_key() -> None:
     queue = OneQueue()
     queue.publish("aabb")
     queue.subscribe(1)
@@ -144,7 +144,7 @@ def test_released_message_keeps_the_turn_of_its_key() -> None:
     assert queue.work_off() == "abab"
 
 
-def test_a_key_is_forgotten_when_its_last_start_is_over() -> None:
+def test_key_is_forgotten_when_its_rate_window_ends() -> None:
     queue = OneQueue(limits=KeyLimits(rate_per_key=Rate(1, 1000)))
     queue.subscribe(5)
     queue.publish("a")
@@ -155,7 +155,7 @@ def test_a_key_is_forgotten_when_its_last_start_is_over() -> None:
     assert not queue.turns.by_name and queue.shard.due_ms() is None
 
 
-def test_an_ending_is_neither_held_back_nor_counted() -> None:
+def test_finalization_is_neither_limited_nor_counted() -> None:
     queue = OneQueue(limits=KeyLimits(running=1, rate=Rate(2, 1000), rate_per_key=Rate(2, 1000)))
     queue.subscribe(5)
     queue.publish("a")
@@ -168,7 +168,7 @@ def test_an_ending_is_neither_held_back_nor_counted() -> None:
     assert queue.work_off() == "aaaaa"
 
 
-def test_purged_and_lost_tasks_get_their_ends_beside_the_limits() -> None:
+def test_purged_and_lost_tasks_are_finalized_despite_limits() -> None:
     queue = OneQueue(limits=KeyLimits(running=1, rate=Rate(1, 1000)))
     queue.apply(c.EndsBegin(), c.Subscribe(*queue.head(9), 1, QUEUE, 1, arguments=ABLE))
     for number, key in enumerate("aab"):
@@ -186,7 +186,7 @@ def test_purged_and_lost_tasks_get_their_ends_beside_the_limits() -> None:
     assert not queue.turns.by_name and len(queue.turns.starts.times) == 1
 
 
-def test_a_full_queue_drops_from_the_largest_key() -> None:
+def test_full_queue_drops_from_key_with_largest_backlog() -> None:
     queue = OneQueue(length_max=4)
     queue.publish("b" + "a" * 9)
     queue.subscribe(1)
@@ -194,7 +194,7 @@ def test_a_full_queue_drops_from_the_largest_key() -> None:
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-def test_a_dead_letter_keeps_its_key_until_it_has_left(arrives: bool) -> None:
+def test_dead_letter_keeps_its_key_until_transferred(arrives: bool) -> None:
     queue = OneQueue(dead_exchange="dead")
     queue.subscribe(1)
     queue.publish("a")
@@ -210,7 +210,7 @@ def test_a_dead_letter_keeps_its_key_until_it_has_left(arrives: bool) -> None:
 
 
 def _undeliverable() -> tuple[OneQueue, int]:
-    """Return a queue with a task of key "a" that came back too often, and waits for a worker."""
+    """Return a queue and the ID of its poison task (key "a"), which is pending finalization."""
     queue = OneQueue(delivery_limit=0)
     queue.apply(c.EndsBegin(), c.Subscribe(*queue.head(9), 1, QUEUE, 1, arguments=ABLE))
     queue.publish("a", key=5)
@@ -218,7 +218,7 @@ def _undeliverable() -> tuple[OneQueue, int]:
     return queue, queue.out.pop().id
 
 
-def test_a_task_that_came_back_too_often_keeps_its_key_while_it_is_parked() -> None:
+def test_poison_task_keeps_its_key_while_parked() -> None:
     queue, id = _undeliverable()
     queue.apply(c.Purge(*queue.head(), QUEUE))
     queue.apply(c.Subscribe(*queue.head(), 1, QUEUE, 1, arguments=ABLE))
@@ -231,14 +231,14 @@ def test_a_task_that_came_back_too_often_keeps_its_key_while_it_is_parked() -> N
 
 
 @pytest.mark.parametrize("is_given_up", [True, False])
-def test_a_task_that_is_removed_before_its_end_leaves_no_key(is_given_up: bool) -> None:
+def test_task_removed_before_finalization_leaves_no_key(is_given_up: bool) -> None:
     queue, id = _undeliverable()
     given_up = c.EndsForget("", "", queue.now_ms, has_queue=False)
     queue.apply(given_up if is_given_up else c.Remove(*queue.head(), QUEUE, (id,)))
     assert queue.turns is None
 
 
-def test_a_refused_message_keeps_its_key_while_it_is_parked() -> None:
+def test_rejected_publish_keeps_its_key_while_parked() -> None:
     queue = OneQueue(length_max=1, overflow=Overflow.REJECT_PUBLISH_DLX, dead_exchange="nowhere")
     queue.publish("-a")
     queue.apply(c.Transferred((), (1,)))
@@ -248,14 +248,14 @@ def test_a_refused_message_keeps_its_key_while_it_is_parked() -> None:
     assert [each.key.name for each in queue.turns.running.values()] == ["", "a"]
 
 
-def test_a_message_that_cannot_wait_is_delivered_only_within_the_limits() -> None:
+def test_zero_ttl_message_is_delivered_only_within_limits() -> None:
     queue = OneQueue(ttl_ms=0, limits=KeyLimits(running_per_key=1))
     queue.subscribe(5)
     queue.publish("aab--")
     assert queue.work_off() == "ab-"
 
 
-def test_more_keys_become_free_than_one_entry_may_look_at() -> None:
+def test_hold_expiries_beyond_batch_limit_continue_in_next_entry() -> None:
     queue, names = OneQueue(), [str(n) for n in range(DUE_MAX + 5)]
     queue.apply(*(c.KeyChange(*queue.head(), QUEUE, name, hold_ms=10) for name in names))
     queue.publish(names[-1:])
@@ -266,7 +266,7 @@ def test_more_keys_become_free_than_one_entry_may_look_at() -> None:
     assert queue.out
 
 
-def test_a_queue_knows_only_so_many_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_per_queue_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns_module, "KEYS_PER_QUEUE_MAX", 2)
     queue = OneQueue()
     answers = queue.publish("abca-")

@@ -1,6 +1,6 @@
-"""The machine against the naive model, under whatever Hypothesis thinks of.
+"""Property tests that compare fair scheduling in the state machine with a reference model.
 
-A twin is restored from a snapshot before each entry, and must come to the same state.
+A second replica is restored from a snapshot before each entry and must reach the same state.
 """
 
 from __future__ import annotations
@@ -178,7 +178,7 @@ class KeysAgree(RuleBasedStateMachine):
         self.apply(c.SessionDown(session))
 
     def order_of_holders(self, session: int) -> list[bool]:
-        """Whether the work has begun, for each holder of a session's messages."""
+        """Return whether each holder of the session's messages is for started tasks, in order."""
         consumers = [consumer for _, consumer, _ in self.shard[QueueMachine].checkouts(session)]
         return list(dict.fromkeys(consumer == -2 for consumer in consumers))
 
@@ -238,7 +238,7 @@ class KeysAgree(RuleBasedStateMachine):
 
 
 TestKeysAgree = KeysAgree.TestCase
-# Without shrinking, which takes minutes here.
+# Shrinking is disabled because it takes minutes for this model.
 TestKeysAgree.settings = settings(
     max_examples=100,
     stateful_step_count=60,

@@ -1,4 +1,4 @@
-"""Keys from a client's operation to the shard, in three engines: checks, and a rolling upgrade."""
+"""Tests for fairness keys on a three-node cluster: validation and rolling upgrades."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def pretend_old_peers(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
     asked.three_nodes.run(20)
 
 
-def test_the_header_is_the_key(asked: Asked) -> None:
+def test_fairness_key_is_taken_from_header(asked: Asked) -> None:
     declare(asked, "q")
     for key in ("a", 17, "17", None, "", "é" * 127):
         assert publish(asked, key) is None
@@ -50,7 +50,7 @@ def test_the_header_is_the_key(asked: Asked) -> None:
     assert keys(asked) == {"": 4, "17": 2, "a": 1, "é" * 127: 1}
 
 
-def test_what_is_wrong_is_refused(asked: Asked) -> None:
+def test_invalid_keys_and_limits_are_rejected(asked: Asked) -> None:
     declare(asked, "q")
     refusals = {
         "the broker's own": publish(asked, None, {KEY_LOGGED: "a"}),
@@ -74,7 +74,7 @@ def test_what_is_wrong_is_refused(asked: Asked) -> None:
     assert keys(asked) == {}
 
 
-def test_arguments_and_policies_reach_the_shard(asked: Asked) -> None:
+def test_limits_from_arguments_and_policies_reach_shard(asked: Asked) -> None:
     declare(asked, "q", {"x-running": 5})
     assert limits(asked, "q") == {KeyLimits(running=5)}
     assert asked.policy("p", "^q$", {"running": 2, "rate-per-key": "60/m"}) is None
@@ -83,7 +83,7 @@ def test_arguments_and_policies_reach_the_shard(asked: Asked) -> None:
     assert limits(asked, "q") == {KeyLimits(running=5)}
 
 
-def test_nothing_of_keys_is_logged_until_all_nodes_know_them(asked: Asked) -> None:
+def test_fairness_keys_are_unavailable_until_all_nodes_are_upgraded(asked: Asked) -> None:
     with pytest.MonkeyPatch.context() as patch:
         pretend_old_peers(asked, patch)
         declare(asked, "q")
@@ -100,8 +100,8 @@ def test_nothing_of_keys_is_logged_until_all_nodes_know_them(asked: Asked) -> No
     assert keys(asked) == {"": 1, "late": 1}
 
 
-def test_a_queue_of_an_earlier_release_can_be_declared_again(asked: Asked) -> None:
-    """Its arguments were kept whatever they were. Those that are valid count from then on."""
+def test_queue_from_earlier_release_can_be_redeclared(asked: Asked) -> None:
+    """Earlier releases stored any arguments. The valid ones take effect after the upgrade."""
     wrong, right = {"x-rate": "whatever"}, {"x-running": 5}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("broker.queues.keys.routes.KeyPlans.has_limits", lambda *_: False)
