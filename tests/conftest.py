@@ -1,5 +1,4 @@
-"""What every test runs under: Hypothesis without a clock of its own, the same on each run;
-programs that start warm; files side by side, those that compute beside those that wait."""
+"""Shared test configuration: Hypothesis profiles, warm process starts and test ordering."""
 
 from __future__ import annotations
 
@@ -30,17 +29,18 @@ settings.load_profile("repeatable")
 
 Starter.warm = True
 
-# The tests start hundreds of Pythons. Told to keep no bytecode, each compiles all it imports.
+# The tests start hundreds of Python processes. Without cached bytecode, each would recompile
+# everything that it imports.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# A shell's background job ignores interrupts, and so would all that the tests start.
+# A shell's background job ignores SIGINT, and the processes that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(autouse=True)
 def log_settings() -> Iterator[None]:
-    """Put back the root logger: a Celery worker in this process sets it up for itself alone."""
+    """Restore the root logger, which an in-process Celery worker reconfigures."""
     root = logging.getLogger()
     level, handlers = root.level, root.handlers[:]
     yield
@@ -52,7 +52,7 @@ def log_settings() -> Iterator[None]:
 def worker_globals() -> Iterator[None]:
     """Undo the global effects of a Celery worker that a test creates in this process.
 
-    It forbids `get()`, and it remembers the ids of revoked tasks, which another test may use.
+    A worker forbids `get()` and remembers revoked task ids, which another test may reuse.
     """
     yield
     if (state := sys.modules.get("celery._state")) is not None:
@@ -65,18 +65,19 @@ def worker_globals() -> Iterator[None]:
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """For `-n auto`. Many tests wait for real processes, so one worker cannot keep a core busy.
+    """Return the worker count for `-n auto`: two per core.
 
-    More than two per core starve the nodes and Celery workers that the tests start.
+    Many tests wait for real processes, so one worker cannot keep a core busy. More than two per
+    core would starve the nodes and Celery workers that the tests start.
     """
     return 2 * (os.cpu_count() or 1)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Let some files compute while others wait for processes, so that no core has nothing to do.
+    """Interleave CPU-bound test files with those that wait for processes, to keep cores busy.
 
-    After two that wait comes one that computes, simulations first. Those with many tests that wait
-    begin, so that none of them is left for the end.
+    Every two waiting files are followed by one CPU-bound file, simulations first. Files with the
+    most waiting tests start first, so that none of them is left until the end.
     """
     waiting = Counter(item.path for item in items if _waits(item))
     tests = Counter(item.path for item in items if item.path not in waiting)
@@ -97,7 +98,7 @@ def pytest_collection_finish() -> None:
 
 
 def _waits(item: pytest.Item) -> bool:
-    """Whether it needs real processes; those that are marked as long compute."""
+    """Return whether a test mostly waits for real processes; `long` tests are CPU-bound."""
     if item.get_closest_marker("long"):
         return False
     nodes = {"single", "triple"}.intersection(getattr(item, "fixturenames", ()))

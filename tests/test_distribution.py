@@ -1,4 +1,4 @@
-"""What `pip install .` makes of a checkout: what is in it, and which version it says it is."""
+"""Tests for the contents and version numbers of wheels and source archives."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [
 
 
 def git(checkout: Path, *words: str) -> str:
-    """Run git as somebody who has no settings."""
+    """Run git with a fixed identity, so that no user configuration is needed."""
     who = ("-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "commit.gpgsign=false")
     command = ("git", "-C", str(checkout), *who, *words)
     return subprocess.check_output(command, text=True, stderr=subprocess.STDOUT).strip()
@@ -42,7 +42,7 @@ def commit(checkout: Path) -> str:
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """A repository with what is here now, without a commit."""
+    """Return a new Git repository with a copy of the working tree and no commits."""
     folder = tmp_path / "checkout"
     (folder / "tests").mkdir(parents=True)
     for name in SOURCES + FILES + PAGES:
@@ -57,7 +57,7 @@ def checkout(tmp_path: Path) -> Path:
 
 
 def built(checkout: Path, kind: str, **environment: str) -> Path:
-    """Build a `wheel` or an `sdist` as pip does, and return its file."""
+    """Build a `wheel` or an `sdist` as pip does, and return its path."""
     made = checkout.parent / "made"
     shutil.rmtree(made, ignore_errors=True)
     made.mkdir()
@@ -76,7 +76,7 @@ def built(checkout: Path, kind: str, **environment: str) -> Path:
 
 
 def version_of(checkout: Path) -> str:
-    """What the source says itself."""
+    """Return the version that the source tree reports when imported."""
     program = "from broker.version import __version__; print(__version__)"
     environment = {**os.environ, "PYTHONPATH": str(checkout)}
     return subprocess.check_output(
@@ -84,7 +84,7 @@ def version_of(checkout: Path) -> str:
     ).strip()
 
 
-def test_a_build_has_nothing_of_the_one_before(checkout: Path) -> None:
+def test_wheel_contains_no_files_from_previous_build(checkout: Path) -> None:
     (checkout / "broker" / "of_the_past.py").touch()
     first_commit = commit(checkout)
     first = built(checkout, "wheel")
@@ -97,15 +97,15 @@ def test_a_build_has_nothing_of_the_one_before(checkout: Path) -> None:
     names = ZipFile(second).namelist()
     assert "broker/of_the_past.py" not in names
     assert {f"{package}/__init__.py" for package in (*PACKAGES, "_raftmq")} <= {*names}
-    assert not (checkout / "build").exists()  # an older version would take its files from there
+    assert not (checkout / "build").exists()  # building an older version would reuse its files
 
     assert {"broker/manual/docs/runbook.md", "broker/manual/deploy/raftmq.service"} <= {*names}
     text = metadata(second)
     assert "`raftmq manual` lists them" in text
-    assert not _RELATIVE_LINK.search(text)  # they would be dead on a package index
+    assert not _RELATIVE_LINK.search(text)  # such links would be broken on a package index
 
 
-def test_a_source_archive_knows_its_version_without_git(checkout: Path, tmp_path: Path) -> None:
+def test_source_archive_has_version_without_git(checkout: Path, tmp_path: Path) -> None:
     hash = commit(checkout)
     archive = built(checkout, "sdist")
     with tarfile.open(archive) as file:
@@ -124,12 +124,12 @@ def test_a_source_archive_knows_its_version_without_git(checkout: Path, tmp_path
 
 
 def metadata(wheel: Path) -> str:
-    """What a package index shows."""
+    """Return the wheel's METADATA file, which a package index displays."""
     files = ZipFile(wheel)
     return files.read(next(n for n in files.namelist() if n.endswith("/METADATA"))).decode()
 
 
-def test_a_release_is_the_same_wherever_it_is_built(checkout: Path, tmp_path: Path) -> None:
+def test_release_build_is_reproducible(checkout: Path, tmp_path: Path) -> None:
     number = checkout / "broker" / "version.py"
     number.write_text(number.read_text().replace('0.2.0.dev"', '0.2.0"'))
     commit(checkout)
@@ -144,7 +144,7 @@ def test_a_release_is_the_same_wherever_it_is_built(checkout: Path, tmp_path: Pa
     (checkout / "broker" / "version.py").chmod(0o600)
     assert built(checkout, "sdist", **settings).read_bytes() == first
 
-    # Whoever builds a wheel from the archive has the same pages, and need not know where they are.
+    # A wheel built from the archive gets the same links without `HOME_PAGE` being set.
     text = metadata(built(source, "wheel"))
     assert f"Project-URL: Source, {home}\n" in text
     assert f"]({home}/blob/v0.2.0/docs/celery.md" in text
@@ -152,8 +152,8 @@ def test_a_release_is_the_same_wherever_it_is_built(checkout: Path, tmp_path: Pa
     assert not _RELATIVE_LINK.search(text)
 
 
-def test_a_checkout_says_which_commit_it_runs(checkout: Path, tmp_path: Path) -> None:
-    assert version_of(checkout).endswith(".dev0")  # there is none yet
+def test_checkout_version_includes_commit_hash(checkout: Path, tmp_path: Path) -> None:
+    assert version_of(checkout).endswith(".dev0")  # no commit yet
     hash = commit(checkout)
     assert version_of(checkout).endswith(f".dev0+g{hash}")
     git(checkout, "pack-refs", "--all")

@@ -1,7 +1,7 @@
-"""No module imports, by whatever way, a module that imports it.
+"""Tests that there are no import cycles, direct or indirect.
 
-Every import counts: those at the top of a file, those under `TYPE_CHECKING` and those in functions.
-Whoever reads a module can then read what it needs first, and never comes back to where he began.
+Imports under `TYPE_CHECKING` and inside functions count too, so that the modules can always be read
+in dependency order.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ FOLDERS = ("broker", "kombu_transport", "raftlog")
 
 
 def modules_in(folder: Path, root: Path) -> dict[str, ast.Module]:
-    """The syntax trees below a folder, by the names of the modules."""
+    """Return the syntax tree of each module under `folder`, keyed by module name."""
     found = {}
     for path in sorted(folder.rglob("*.py")):
         parts = path.relative_to(root).with_suffix("").parts
@@ -26,7 +26,7 @@ def modules_in(folder: Path, root: Path) -> dict[str, ast.Module]:
 
 
 def imports_of(tree: ast.Module, known: dict[str, ast.Module]) -> set[str]:
-    """The known modules that a module names in its imports, wherever they stand."""
+    """Return the known modules that `tree` imports anywhere in its code."""
     names = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -40,7 +40,7 @@ def imports_of(tree: ast.Module, known: dict[str, ast.Module]) -> set[str]:
 
 
 def circle_in(imports: dict[str, set[str]]) -> list[str]:
-    """The shortest way from a module back to itself, with that module at both ends; [] if none."""
+    """Return the shortest import cycle, with the same module at both ends, or []."""
     shortest: list[str] = []
     for first in imports:
         ways, seen = [[first]], set()
@@ -59,7 +59,7 @@ def circle_in(imports: dict[str, set[str]]) -> list[str]:
 
 
 def circle_below(folder: Path, root: Path) -> str:
-    """The shortest circle as text; "" if there is none."""
+    """Return the shortest import cycle under `folder` as a string, or "" if there is none."""
     modules = modules_in(folder, root)
     assert modules, f"{folder} has no modules"
     return " -> ".join(
@@ -68,7 +68,7 @@ def circle_below(folder: Path, root: Path) -> str:
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
-def test_modules_import_one_another_in_one_direction(folder: str) -> None:
+def test_package_has_no_import_cycles(folder: str) -> None:
     assert circle_below(ROOT / folder, ROOT) == ""
 
 
@@ -82,7 +82,7 @@ def test_modules_import_one_another_in_one_direction(folder: str) -> None:
         "def pay():\n    from shop.till import Till",
     ],
 )
-def test_a_circle_is_found_wherever_its_imports_stand(tmp_path: Path, way_back: str) -> None:
+def test_cycle_is_detected_for_every_import_form(tmp_path: Path, way_back: str) -> None:
     shop = tmp_path / "shop"
     shop.mkdir()
     (shop / "__init__.py").write_text("from shop.till import Till\n")

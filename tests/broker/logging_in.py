@@ -1,4 +1,4 @@
-"""A cluster of three engines whose clients log in with real hashes; see `three_nodes.py`."""
+"""A `three_nodes.py` cluster whose clients authenticate against real password hashes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def auth(**more) -> ClientAuth:
 
 
 class Party(ThreeNodes):
-    """A cluster whose nodes check passwords, and what its clients are told."""
+    """A cluster that verifies passwords and records the responses to its clients."""
 
     def __init__(self, **more) -> None:
         self.heard: dict[bytes, list[p.AnyAnswer]] = {}
@@ -36,7 +36,7 @@ class Party(ThreeNodes):
         return auth(audit=self.audit.append, recorded=recorded, **more)
 
     def check(self) -> None:
-        """What the loop of each node does."""
+        """Verify the pending passwords, as each node's event loop would."""
         for engine in self.engines.values():
             for check in engine.checks():
                 self.checks += 1
@@ -50,20 +50,20 @@ class Party(ThreeNodes):
             super().run(1)
 
     def clear_audit(self) -> None:
-        """Drop the audit records, and start a new second for the log's limit on refusals."""
+        """Drop the audit records and wait one second to reset the log's limit on rejections."""
         self.run(20)
         self.audit.clear()
 
     def login(
         self, identity: bytes, user: str = "", password: bytes = b"", vhost: str = "/", node="n1"
     ) -> p.AnyAnswer:
-        """What a new client is answered: `Welcome` or `Denied`."""
+        """Log in as a new client and return the response: `Welcome` or `Denied`."""
         credentials = {"password": password} if password else {}
         said = p.Hello(p.VERSION, 0, identity.ljust(16, b"-"), vhost, user, credentials, 0, {})
         return self.ask(identity, said, node=node)
 
     def ask(self, identity: bytes, operation, node: str = "n1") -> p.AnyAnswer:
-        """The answer to one operation, or None after 2 s."""
+        """Send an operation and return its response, or None after 2 simulated seconds."""
         self.heard[identity] = []
         self.say_as(node, identity, operation)
         for _ in range(40):
@@ -74,7 +74,7 @@ class Party(ThreeNodes):
 
 
 def secured() -> Party:
-    """A new cluster that asks for passwords from its beginning, with admin and one user."""
+    """Return a new cluster with security enabled, an admin and one application user."""
     made = Party(admin=ADMIN, is_safe=True)
     assert isinstance(made.login(b"admin", "admin", b"of the admin"), p.Welcome)
     new = SetUser(1, "shop", SHOP, grants={"shop": Role.APP}, new=True)

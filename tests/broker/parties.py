@@ -1,10 +1,11 @@
-"""Sessions that use locks, each at a node of a `ThreeNodes`.
+"""Test clients that use locks, each connected to one node of a `ThreeNodes` cluster.
 
-cluster = Locking()
-ann = cluster.join("n2")
-ann.open(1000)                     a lease
-ann.acquire("l")                   -> (outcome, token, count, cycle)
-ann.news                           what it was told without having asked
+Example:
+    cluster = Locking()
+    ann = cluster.join("n2")
+    ann.open(1000)                     opens a lease
+    ann.acquire("l")                   -> (outcome, token, count, cycle)
+    ann.news                           notifications that the client has received
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ from tests.broker.three_nodes import NODES, ThreeNodes, service_of
 
 TTL_MS = 1000
 SHARD = 1
-"""The one that all locks are on, for there is no other but shard 0."""
+"""The shard that holds all locks, since the only other one is the metadata shard."""
 
 
 class Locking(ThreeNodes):
-    """Three nodes and those who use locks there."""
+    """A three-node cluster together with its lock clients."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
@@ -39,50 +40,50 @@ class Locking(ThreeNodes):
         self.on_client = self._hear
 
     def join(self, node: str, **fields: object) -> Party:
-        """A session of a client of this node."""
+        """Connect a new client to the node and return it."""
         party = Party(self, node, len(self.parties))
         self.parties[party.identity] = party
         party.greet(**fields)
         return party
 
     def settle(self) -> None:
-        """All that can be done without time passing."""
+        """Process all pending work without advancing the clock."""
         self._rest()
 
     def do(self, node: str, act: Callable[[Engine], None]) -> None:
         self._do(node, act)
 
     def leases_of(self, node: str) -> LeaseRenewals:
-        """The clock of a node."""
+        """Return the node's lease renewal tracker."""
         return service_of(self.engines[node], LockService).leases
 
     def lease(self, party: Party, lease: int = 1) -> SessionLease | None:
-        """As the leader's machine has it now."""
+        """Return a copy of the lease from the leader's state machine."""
         return copy(self.led(SHARD).machine[LockMachine].lease(party.session, lease))
 
     def followers(self) -> list[str]:
         return [name for name in NODES if name in self.engines and name != self.leader_of(SHARD)]
 
     def without_a_client(self, *parties: Party) -> str:
-        """A follower that serves none of these."""
+        """Return a follower to which none of the given clients is connected."""
         return next(n for n in self.followers() if n not in {party.node for party in parties})
 
     def cut_off(self, node: str) -> None:
-        """Nothing comes to this node from the others any more, nor from it to them."""
+        """Partition the node from its peers in both directions."""
         self.on_frame = lambda source, target, frame: b"" if node in (source, target) else frame
 
     def heal(self) -> None:
         self.on_frame = lambda source, target, frame: frame
 
     def transfer(self, to: str) -> None:
-        """The leader of the locks' shard hands over to another node."""
+        """Transfer leadership of the lock shard to the node `to`."""
         leader = self.leader_of(SHARD)
         raft_id = self.engines[to].shards[SHARD].raft.id
         self.do(leader, lambda engine: engine.shards[SHARD].raft.transfer_leader(raft_id))
         self.run_until(lambda: self.engines[to].shards[SHARD].in_service)
 
     def other_leader(self, old: str) -> Shard:
-        """The shard at whoever else is in service."""
+        """Return the lock shard's active leader replica on a node other than `old`."""
         (shard,) = [
             e.shards[SHARD]
             for n, e in self.engines.items()
@@ -95,18 +96,18 @@ class Locking(ThreeNodes):
         return any(e.shards[SHARD].in_service for n, e in self.engines.items() if n != old)
 
     def _hear(self, node: str, identity: bytes, answers: list[p.AnyAnswer]) -> None:
-        if identity in self.parties:  # others only try a node
+        if identity in self.parties:  # other identities are only probing a node
             self.parties[identity].hear(node, answers)
 
 
 class Party:
-    """A client at a node, which repeats nothing by itself."""
+    """A client of one node that never retries on its own."""
 
     def __init__(self, three_nodes: Locking, node: str, number: int) -> None:
         self.three_nodes, self.node = three_nodes, node
         self.identity = b"party %d" % number
         self.session = self.seq = 0
-        self.answers: dict[int, p.AnyAnswer] = {}  #: by seq
+        self.answers: dict[int, p.AnyAnswer] = {}  #: keyed by sequence number
         self.news: list[tuple[int, int, int]] = []  #: (request, outcome, token)
         self.heard: list[p.AnyAnswer] = []
 
@@ -134,7 +135,7 @@ class Party:
                     pass
 
     def say(self, operation: p.AnyOperation) -> None:
-        """Nothing is waited for."""
+        """Send an operation without waiting for its response."""
         self.three_nodes.say_as(self.node, self.identity, operation)
 
     def next(self) -> int:
@@ -142,7 +143,10 @@ class Party:
         return self.seq
 
     def ask(self, operation: p.AnyOperation) -> Any:
-        """The reply that comes without time passing; None for a confirm, or for none at all."""
+        """Send an operation and return its reply value, without advancing the clock.
+
+        Returns None if the response is only a confirmation, or if there is no reply yet.
+        """
         self.say(operation)
         self.three_nodes.settle()
         answer = self.answers.get(self.seq)
@@ -171,7 +175,7 @@ class Party:
         return self.ask(p.AskLocks(self.next(), "", requests))
 
     def refused(self) -> tuple[int, str]:
-        """How the last operation was refused."""
+        """Return the code and message with which the last operation was rejected."""
         answer = self.answers[self.seq]
         assert isinstance(answer, p.RefusedAnswer), answer
         return answer.code, answer.text

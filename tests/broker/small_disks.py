@@ -1,4 +1,4 @@
-"""Three engines whose disks have a size. A write beyond it fails the test."""
+"""A test cluster whose disks have a fixed capacity. Exceeding it fails the test."""
 
 from collections import Counter
 
@@ -15,7 +15,7 @@ BODY = bytes(50_000)
 
 class SmallDisks(Working):
     def __init__(self, **settings):
-        self.foreign = Counter()  #: by node: bytes that other programs use
+        self.foreign = Counter()  #: bytes used by other programs, keyed by node
         self.more_gauges = {}
         super().__init__(audit_ms=3000, **settings)
 
@@ -23,7 +23,7 @@ class SmallDisks(Working):
         return CAPACITY - self.foreign[name] - stored_bytes(self.disks[name])
 
     def leave_free(self, name, reserves):
-        """Let another program fill a node's disk."""
+        """Simulate another program filling the disk until `reserves` times `RESERVE` is free."""
         self.foreign[name] += self.free(name) - int(reserves * RESERVE)
         self.run(2)
 
@@ -52,7 +52,7 @@ def publish(queue="q", body=BODY, exchange="", **headers):
 
 
 def rejection(client, build):
-    """Return why an operation is rejected for lack of space; "" if it is done."""
+    """Run an operation; return its storage-full error message, or "" if it succeeds."""
     try:
         client.call(build)
     except Refused as error:
@@ -63,7 +63,7 @@ def rejection(client, build):
 
 
 def fill(client, build_of=lambda number: publish()):
-    """Send operations, with a tick after each few, until one is rejected. Return their number."""
+    """Send operations until one is rejected, and return the number that were accepted."""
     for number in range(2 * CAPACITY // len(BODY)):
         if rejection(client, build_of(number)):
             return number

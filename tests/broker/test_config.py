@@ -1,4 +1,4 @@
-"""A wrong setting is refused before anything is touched, by the name it has on the command line."""
+"""Tests for `Config`, which rejects an invalid setting by its command-line name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from broker.errors import ConfigError
 THREE = parse_cluster_nodes("n1:192.0.2.1:7651, n2:192.0.2.2:7651,n3:[fd00::3]:7651,")
 
 
-def test_the_defaults_make_a_node_on_this_machine_alone() -> None:
+def test_default_config_listens_only_on_localhost() -> None:
     config = Config()
     assert (config.host, config.peer_host, config.http_host) == ("127.0.0.1",) * 3
     assert (config.port, config.peer_port, config.http_port) == (7650, 7651, 7652)
@@ -40,18 +40,18 @@ def test_cluster_nodes_are_parsed() -> None:
     "text",
     ["", " , ", "n1", "n1:host", "n1:7651", "n1:host:", "n1:host:0", "n1:host:65536", ":h:1"],
 )
-def test_what_is_no_list_of_nodes_is_refused(text: str) -> None:
+def test_malformed_node_list_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match=r"--cluster-nodes.*name:host:peer-port"):
         parse_cluster_nodes(text)
 
 
-def test_semicolons_are_told_to_be_commas() -> None:
+def test_semicolon_in_node_list_suggests_commas() -> None:
     with pytest.raises(ConfigError, match="separate the nodes by commas"):
         parse_cluster_nodes("n1:h:1;n2:h:2")
 
 
 @pytest.mark.parametrize("parse", [parse_cluster_nodes, parse_addresses])
-def test_no_password_is_quoted(parse: Callable[[str], object]) -> None:
+def test_address_error_does_not_leak_password(parse: Callable[[str], object]) -> None:
     for text in ("raftmq://me:geheim@h:1", "n1:me:geheim@h:1", "n1:me:geheim@h"):
         with pytest.raises(ConfigError, match="remove the user and the password") as refused:
             parse(text)
@@ -59,7 +59,7 @@ def test_no_password_is_quoted(parse: Callable[[str], object]) -> None:
 
 
 @given(st.text(max_size=30))
-def test_any_text_is_parsed_or_refused(text: str) -> None:
+def test_any_node_list_parses_or_raises_config_error(text: str) -> None:
     try:
         peers = parse_cluster_nodes(text)
     except ConfigError:
@@ -99,20 +99,20 @@ def test_any_text_is_parsed_or_refused(text: str) -> None:
         ({"unconfirmed_bytes_max": 1 << 20}, "--unconfirmed-bytes-max 1048576 is too small"),
     ],
 )
-def test_a_wrong_setting_is_named(settings: dict[str, Any], told: str) -> None:
+def test_invalid_setting_error_names_option(settings: dict[str, Any], told: str) -> None:
     with pytest.raises(ConfigError, match=told):
         Config(**{"node_id": "n1", "cluster_nodes": THREE, **settings})
 
 
-def test_two_addresses_may_have_one_port() -> None:
+def test_same_port_is_allowed_on_different_addresses() -> None:
     assert Config(http_host="127.0.0.2", http_port=7650).http_port == 7650
 
 
-def test_no_grace_is_a_choice() -> None:
+def test_grace_period_may_be_zero() -> None:
     assert Config(grace_ms=0).grace_ms == 0
 
 
-def test_clients_are_told_where_they_can_reach_the_node() -> None:
+def test_advertised_client_address_is_reachable() -> None:
     def address(**settings: Any) -> str:
         return Config(cluster_nodes=THREE, **settings).client_address
 
@@ -123,7 +123,7 @@ def test_clients_are_told_where_they_can_reach_the_node() -> None:
     assert address(host="::", advertise_host="[2001:db8::2]") == "[2001:db8::2]:7650"
 
 
-def test_an_address_to_listen_on_may_have_the_brackets_of_urls(tmp_path: Path) -> None:
+def test_listen_address_may_be_in_brackets(tmp_path: Path) -> None:
     hosts = dict.fromkeys(("host", "peer_host", "http_host"), "[2001:db8::1]")
     config = make_config({**hosts, "data_dir": str(tmp_path)})
     assert {config.host, config.peer_host, config.http_host} == {"2001:db8::1"}
@@ -131,7 +131,7 @@ def test_an_address_to_listen_on_may_have_the_brackets_of_urls(tmp_path: Path) -
 
 
 def test_raft_ids_never_change() -> None:
-    """They are in every log: a node that computed another one would be a stranger to its own."""
+    """The ids are stored in every log, so a node with a new id would not recognize its own."""
     assert [raft_id(name) for name in ("n1", "n2", "raftmq-0")] == [
         158052513321136,
         62316096715407,
@@ -140,7 +140,7 @@ def test_raft_ids_never_change() -> None:
     assert all(0 < raft_id(f"node-{number}") < 1 << 48 for number in range(1000))
 
 
-def test_names_whose_ids_collide_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_names_with_colliding_ids_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "raft_id", lambda node: 7)
     with pytest.raises(
         ConfigError, match="rename one of n1, n2, n3, because their internal ids are equal"
@@ -148,7 +148,7 @@ def test_names_whose_ids_collide_are_refused(monkeypatch: pytest.MonkeyPatch) ->
         Config(cluster_nodes=THREE)
 
 
-def test_clusters_of_other_names_are_told_apart() -> None:
+def test_cluster_id_depends_on_name_but_not_on_node() -> None:
     ids = {Config(cluster_name=name).cluster_id for name in ("raftmq", "other")}
     assert len(ids) == 2
     assert {len(id) for id in ids} == {8}
@@ -159,8 +159,8 @@ def test_clusters_of_other_names_are_told_apart() -> None:
         )
 
 
-def test_the_address_for_browsers_is_one_that_they_can_use() -> None:
-    """A wildcard tells nobody where to go, so the name for clients stands in."""
+def test_dashboard_address_is_never_wildcard() -> None:
+    """A browser cannot connect to a wildcard, so the advertised client host is used."""
 
     def page(**settings: Any) -> str:
         return Config(cluster_nodes=THREE, **settings).page_address

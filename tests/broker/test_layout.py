@@ -1,4 +1,4 @@
-"""The layout of the source: unique class names, equal files in all services, import rules."""
+"""Tests for the source layout: unique class names, uniform services and import rules."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SERVICES = ("queues", "results", "locks", "cache", "tasks")
 
 
 def class_names(path: Path) -> list[str]:
-    """The classes of a file. A leading underscore makes no other name of one."""
+    """Return the names of the classes in a file, without leading underscores."""
     nodes = ast.walk(ast.parse(path.read_text()))
     return [node.name.lstrip("_") for node in nodes if isinstance(node, ast.ClassDef)]
 
@@ -24,17 +24,17 @@ PACKAGES = sorted({path.parent for path in BROKER.rglob("*.py")})
 
 
 @pytest.mark.parametrize("package", PACKAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_class_name_stands_for_one_class_of_a_package(package: Path) -> None:
+def test_class_names_are_unique_within_package(package: Path) -> None:
     names = Counter(name for path in package.glob("*.py") for name in class_names(path))
     assert [name for name, count in names.items() if count > 1] == []
 
 
-def test_class_names_are_found() -> None:
+def test_class_names_helper_finds_classes() -> None:
     assert "Engine" in class_names(BROKER / "server" / "engine.py")
 
 
 @pytest.mark.parametrize("service", SERVICES)
-def test_services_have_the_same_files(service: str) -> None:
+def test_every_service_has_standard_files(service: str) -> None:
     for name in ("machine", "routes", "service"):
         assert (BROKER / service / f"{name}.py").exists()
     assert (BROKER / "wire" / f"{service}.py").exists()
@@ -42,7 +42,7 @@ def test_services_have_the_same_files(service: str) -> None:
     assert (ROOT / "tests" / "broker" / service / "test_machine.py").exists()
 
 
-def test_tests_have_the_folders_of_the_source() -> None:
+def test_test_directories_mirror_source_packages() -> None:
     folders = {path.relative_to(BROKER).parts[0] for path in BROKER.glob("*/*.py")}
     assert folders >= {*SERVICES, "cli", "shard"}
     assert [name for name in sorted(folders) if not (ROOT / "tests/broker" / name).is_dir()] == []

@@ -1,4 +1,4 @@
-"""Who copies a line out of the documents, a help text or an example reaches nobody's machine."""
+"""Tests that addresses in documentation, help and examples do not point to real hosts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BROKER = re.compile(r"\b(?:raftmqs?|amqps?|rediss?)://([^/\s\"'`)|]+)")
 
 
 def strangers(text: str) -> list[str]:
-    """Addresses in numbers that may be somebody's."""
+    """Return the IP addresses in `text` that could belong to a real host."""
     found = re.findall(r"(?<![\d.])(?:\d{1,3}\.){3}\d{1,3}(?![\d.]*\d)", text)
     valid = [IPv4Address(word) for word in found if all(int(p) < 256 for p in word.split("."))]
     foreign = [str(one) for one in valid if not any(one in network for network in HARMLESS)]
@@ -41,13 +41,13 @@ def _is_strangers(word: str) -> bool:
     return address.is_global and address not in FOR_DOCUMENTS
 
 
-def test_numeric_addresses_are_reserved_ones() -> None:
+def test_sample_ip_addresses_are_reserved() -> None:
     found = {str(page.relative_to(ROOT)): strangers(page.read_text()) for page in PAGES}
     assert {page: addresses for page, addresses in found.items() if addresses} == {}
 
 
-def test_names_of_brokers_in_the_documents_are_under_example_com() -> None:
-    """Or without a dot, as services of Kubernetes have them inside of their cluster."""
+def test_broker_hosts_in_docs_are_under_example_com() -> None:
+    """Single-label names, such as those of Kubernetes services, are also allowed."""
     hosts = [
         (page.name, host)
         for page in PAGES
@@ -66,8 +66,8 @@ def test_names_of_brokers_in_the_documents_are_under_example_com() -> None:
     assert wrong == []
 
 
-def test_names_of_brokers_in_the_code_are_nobodys() -> None:
-    """There a host may be a word without a dot, or a piece of code."""
+def test_broker_hosts_in_code_are_not_real_domains() -> None:
+    """In code, a host may also be a single-label name or an expression."""
     hosts = [
         (page.name, host)
         for page in PAGES
@@ -75,10 +75,10 @@ def test_names_of_brokers_in_the_code_are_nobodys() -> None:
         for host in re.findall(r"(?<!\$)\b(?:[\w-]+\.)+[a-z]+", url.rpartition("@")[2])
     ]
     assert len(hosts) > 10
-    own = ("example.com", ".raftmq")  # the manifest for Kubernetes names its own pods
+    own = ("example.com", ".raftmq")  # the Kubernetes manifest refers to its own pods
     assert [one for one in hosts if not one[1].endswith(own)] == []
 
 
-def test_what_is_looked_for_is_found() -> None:
+def test_address_scan_detects_unreserved_addresses() -> None:
     assert strangers("[2a00:1450:4001::5]:7651, [2001:db8::1]:7651, [::1]") == ["2a00:1450:4001::5"]
     assert strangers("n1:10.0.0.1:7651, 192.0.2.1 and 8.8.8.8/32") == ["10.0.0.1", "8.8.8.8"]

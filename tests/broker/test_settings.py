@@ -1,4 +1,4 @@
-"""What people write into `.env` and the environment counts, or is named in one sentence."""
+"""Tests that every setting in `.env` or the environment is either applied or reported."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class Done(NamedTuple):
-    """How a command ended."""
+    """The exit code and output of a command."""
 
     code: int
     out: str
     err: str
 
     def setting(self, name: str) -> tuple[str, str]:
-        """(value, where it came from), as `raftmq node --check` shows it."""
+        """Return a setting's value and source, as printed by `raftmq node --check`."""
         found = re.search(rf"^--{name} +(\S*)  +(\S.*)$", self.out, re.MULTILINE)
         assert found is not None, self.out + self.err
         return found[1], found[2]
@@ -50,7 +50,7 @@ Run = Callable[..., Done]
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Run:
-    """`raftmq` in this process, in a directory and an environment of its own."""
+    """Return a function that runs `raftmq` in-process in a clean directory and environment."""
     monkeypatch.chdir(tmp_path)
     clean = {name: value for name, value in os.environ.items() if "RAFTMQ" not in name.upper()}
 
@@ -70,7 +70,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFi
 
 @pytest.fixture
 def check(run: Run) -> Run:
-    """`raftmq node --check` on free ports."""
+    """Return a function that runs `raftmq node --check` on free ports."""
     peer_port = free_port()
     ports = ("--port", free_port(), "--peer-port", peer_port, "--http-port", free_port())
     nodes = ("--cluster-nodes", f"n1:127.0.0.1:{peer_port}")
@@ -81,7 +81,7 @@ def check(run: Run) -> Run:
     return check
 
 
-def test_a_certificate_is_checked_before_the_node_starts(tmp_path: Path, check: Run) -> None:
+def test_check_validates_certificate(tmp_path: Path, check: Run) -> None:
     authority = Authority(tmp_path / "ca")
     good, old = authority.issue("n1", "127.0.0.1"), authority.issue("old", "127.0.0.1", days=-1)
     done = check(**settings_of(good))
@@ -114,13 +114,13 @@ LINES = "APP=Größe\nRAFTMQ_SHARDS=16\nRAFTMQ_CLUSTER_NAME='blue' # ours\n"
         LINES.encode("cp1252"),
         LINES.replace("Größe", "Привет").encode("cp1251"),
         LINES.replace("Größe", "設定").encode("cp932"),
-        # The last byte of this one is a backslash, which must not escape the quote.
+        # This value's last byte is a backslash, which must not escape the closing quote.
         LINES.replace("Größe", '"時刻表"').encode("cp932") + b'X="y"\n',
         LINES.replace("Größe", "设置").encode("gbk"),
         LINES.replace("Größe", "설정").encode("cp949"),
     ],
 )
-def test_a_file_is_read_however_it_was_saved(tmp_path: Path, check: Run, data: bytes) -> None:
+def test_env_file_is_read_in_any_encoding(tmp_path: Path, check: Run, data: bytes) -> None:
     (tmp_path / ".env").write_bytes(data)
     done = check()
     assert done.setting("shards") == ("16", ".env line 2, RAFTMQ_SHARDS")
@@ -141,7 +141,7 @@ def test_a_file_is_read_however_it_was_saved(tmp_path: Path, check: Run, data: b
         ('APP="a\nRAFTMQ_SHARDS=16\nB="c"', "it is inside a quote that begins in this line"),
     ],
 )
-def test_a_misread_line_is_named_and_founds_nothing(
+def test_malformed_setting_is_reported_and_prevents_cluster_creation(
     tmp_path: Path, check: Run, run: Run, line: str, told: str
 ) -> None:
     (tmp_path / ".env").write_text(f"# ours\n{line}\n")
@@ -155,7 +155,9 @@ def test_a_misread_line_is_named_and_founds_nothing(
     assert check("--shards", 8).code == 0, "who says it rightly has not mistyped it"
 
 
-def test_data_that_are_there_are_served_whatever_is_mistyped(tmp_path: Path, check: Run) -> None:
+def test_mistyped_setting_does_not_block_existing_data_directory(
+    tmp_path: Path, check: Run
+) -> None:
     (tmp_path / "old").mkdir()
     (tmp_path / "old" / "data.mdb").touch()
     done = check("--data-dir", "old", RAFTMQ_SHARD="16")
@@ -163,14 +165,14 @@ def test_data_that_are_there_are_served_whatever_is_mistyped(tmp_path: Path, che
     assert "permanently" not in done.err
 
 
-def test_lines_of_others_do_no_harm(tmp_path: Path, check: Run, run: Run) -> None:
+def test_unrelated_lines_in_env_file_are_ignored(tmp_path: Path, check: Run, run: Run) -> None:
     (tmp_path / ".env").write_text("A=1\nnot a line\nSAY=raftmq\nMY_RAFTMQ_X=1\nRAFTMQ_SHARDS=4\n")
     done = check()
     assert done.setting("shards")[0] == "4"
     assert done.err == "raftmq: .env line 2 is ignored, because it is not of the form NAME=value.\n"
 
 
-def test_a_value_that_cannot_be_read_is_named(tmp_path: Path, run: Run) -> None:
+def test_undecodable_value_is_reported(tmp_path: Path, run: Run) -> None:
     (tmp_path / ".env").write_bytes("A=1\nRAFTMQ_DATA_DIR=/srv/Größe\n".encode("cp1252"))
     done = run("node", "--check")
     assert done.code == 2
@@ -180,7 +182,7 @@ def test_a_value_that_cannot_be_read_is_named(tmp_path: Path, run: Run) -> None:
     assert len(done.err.splitlines()) == 1
 
 
-def test_a_file_that_is_no_text_is_named_by_who_needs_it_alone(tmp_path: Path, run: Run) -> None:
+def test_binary_env_file_does_not_break_help_or_version(tmp_path: Path, run: Run) -> None:
     (tmp_path / ".env").write_bytes(b"\x7fELF\0\0\0\1")
     done = run("queue", "list")
     assert (done.code, done.err) == (
@@ -191,7 +193,7 @@ def test_a_file_that_is_no_text_is_named_by_who_needs_it_alone(tmp_path: Path, r
         assert run(*words)[::2] == (0, ""), words
 
 
-def test_another_file_or_none_can_be_named(tmp_path: Path, check: Run) -> None:
+def test_env_file_can_be_overridden_or_disabled(tmp_path: Path, check: Run) -> None:
     (tmp_path / ".env").write_text("RAFTMQ_SHARDS=4\n")
     (tmp_path / "other").write_text("RAFTMQ_SHARDS=5\n")
     assert check(RAFTMQ_ENV_FILE="").setting("shards") == ("8", "default")
@@ -201,9 +203,7 @@ def test_another_file_or_none_can_be_named(tmp_path: Path, check: Run) -> None:
 
 
 @pytest.mark.parametrize("text", ["~/data", "$HOME/data", "${HOME}/data"])
-def test_a_home_directory_is_found_wherever_it_is_written(
-    tmp_path: Path, check: Run, text: str
-) -> None:
+def test_home_directory_is_expanded_in_every_source(tmp_path: Path, check: Run, text: str) -> None:
     wanted = f"{tmp_path}/data"
     assert check("--data-dir", text, HOME=str(tmp_path)).setting("data-dir")[0] == wanted
     done = check(HOME=str(tmp_path), RAFTMQ_DATA_DIR=text)
@@ -212,21 +212,21 @@ def test_a_home_directory_is_found_wherever_it_is_written(
     assert check(HOME=str(tmp_path)).setting("data-dir")[0] == wanted
 
 
-def test_a_directory_that_is_called_so_stays_in_use(tmp_path: Path, check: Run) -> None:
+def test_existing_directory_named_tilde_is_still_used(tmp_path: Path, check: Run) -> None:
     (tmp_path / "~" / "data").mkdir(parents=True)
     done = check("--data-dir", "~/data")
     assert done.setting("data-dir")[0] == "~/data"
     assert "'~/data' is an existing directory and is used" in done.err
 
 
-def test_a_variable_that_is_not_set_is_named(tmp_path: Path, check: Run) -> None:
+def test_reference_to_unset_variable_is_reported(tmp_path: Path, check: Run) -> None:
     assert "uses $NOWHERE, which is not set" in check("--data-dir", "$NOWHERE/data").err
     (tmp_path / ".env").write_text("RAFTMQ_DATA_DIR=${NOWHERE}/data\n")
     assert ".env line 1: RAFTMQ_DATA_DIR uses ${NOWHERE}, which is not set" in check().err
 
 
-def test_what_others_leave_at_the_end_of_a_value_does_no_harm(check: Run, run: Run) -> None:
-    """Docker takes the lines of a file as they are; YAML may have a line end, or several lines."""
+def test_trailing_whitespace_in_values_is_tolerated(check: Run, run: Run) -> None:
+    """Docker passes env file lines verbatim, and YAML values may contain newlines."""
     port = free_port()
     done = run(
         *("node", "--check", "--port", free_port(), "--http-port", free_port()),
@@ -246,7 +246,7 @@ def test_what_others_leave_at_the_end_of_a_value_does_no_harm(check: Run, run: R
         assert f"RAFTMQ_CLUSTER_NAME ends with {told}, which is a part of the name" in done.err
 
 
-def test_quotes_mean_what_they_mean_in_shells(tmp_path: Path) -> None:
+def test_env_file_quoting_follows_shell_rules(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text(
         "export RAFTMQ_PASSWORD='pa${HOME}ss'\n"
         'RAFTMQ_CLUSTER_SECRET="${HOME}/secret"\n'
@@ -267,7 +267,7 @@ def test_quotes_mean_what_they_mean_in_shells(tmp_path: Path) -> None:
     assert "typographic quotes, which are a part of its value" in told.why
 
 
-def test_an_empty_value_is_the_default_and_said(tmp_path: Path, check: Run) -> None:
+def test_empty_value_uses_default_with_warning(tmp_path: Path, check: Run) -> None:
     (tmp_path / ".env").write_text("RAFTMQ_SHARDS=\nRAFTMQ_JOIN=\n")
     done = check(RAFTMQ_CLUSTER_NAME="")
     assert done.code == 0
@@ -277,9 +277,7 @@ def test_an_empty_value_is_the_default_and_said(tmp_path: Path, check: Run) -> N
     ]
 
 
-def test_the_environment_beats_the_file_and_the_command_line_both(
-    tmp_path: Path, check: Run
-) -> None:
+def test_precedence_is_command_line_then_environment_then_file(tmp_path: Path, check: Run) -> None:
     (tmp_path / ".env").write_text("RAFTMQ_SHARDS=4\n")
     assert check().setting("shards")[0] == "4"
     assert check(RAFTMQ_SHARDS="5").setting("shards") == ("5", "environment, RAFTMQ_SHARDS")
@@ -287,7 +285,7 @@ def test_the_environment_beats_the_file_and_the_command_line_both(
     assert done.setting("shards") == ("6", "command line")
 
 
-def test_what_kubernetes_sets_for_a_service_is_no_setting(tmp_path: Path, run: Run) -> None:
+def test_kubernetes_service_variables_are_ignored(tmp_path: Path, run: Run) -> None:
     of_service = {
         "RAFTMQ_SERVICE_HOST": "192.0.2.1",
         "RAFTMQ_SERVICE_PORT": "7650",
@@ -312,9 +310,9 @@ def test_what_kubernetes_sets_for_a_service_is_no_setting(tmp_path: Path, run: R
     assert "not a setting" not in done.err
 
 
-def test_names_that_the_project_reads_are_known() -> None:
-    """A new one goes to `ELSEWHERE` when no option of `raftmq` has it."""
-    known = names_of(cli) | ELSEWHERE | {"RAFTMQ_SHARD"}  # the example of a mistyped one
+def test_every_variable_used_in_project_is_known() -> None:
+    """Add a new variable to `ELSEWHERE` if it does not belong to a `raftmq` option."""
+    known = names_of(cli) | ELSEWHERE | {"RAFTMQ_SHARD"}  # used as an example of a typo
     suffixes = (".py", ".md", ".yaml", ".yml", ".sh", ".example", ".service", "Dockerfile")
     for part in ("broker", "kombu_transport", "deploy", "docs", "examples", "README.md"):
         paths = [ROOT / part, *(ROOT / part).rglob("*")]
@@ -337,16 +335,16 @@ def test_names_that_the_project_reads_are_known() -> None:
         ("QUEUE_MAX", "QUEUES_MAX"),
     ],
 )
-def test_a_mistyped_name_has_a_nearest(typed: str, meant: str) -> None:
+def test_mistyped_variable_gets_suggestion(typed: str, meant: str) -> None:
     assert nearest(f"RAFTMQ_{typed}", names_of(cli)) == f"RAFTMQ_{meant}"
 
 
 @pytest.mark.parametrize("own", ["VERSION", "NAMESPACE", "REPLICAS", "IMAGE_TAG"])
-def test_names_of_operators_resemble_nothing(own: str) -> None:
+def test_unrelated_variable_gets_no_suggestion(own: str) -> None:
     assert nearest(f"RAFTMQ_{own}", names_of(cli)) == ""
 
 
-def test_check_names_every_port_that_is_taken(check: Run) -> None:
+def test_check_reports_every_port_in_use(check: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("", 0)) as other:
         ports = [taken.getsockname()[1] for taken in (one, other)]
         done = check("--port", ports[0], "--http-port", ports[1])
@@ -355,7 +353,7 @@ def test_check_names_every_port_that_is_taken(check: Run) -> None:
         assert f"127.0.0.1:{port} (in use): choose another {name}," in done.err
 
 
-def test_check_says_whose_the_data_directory_is(tmp_path: Path, check: Run) -> None:
+def test_check_reports_owner_of_data_directory(tmp_path: Path, check: Run) -> None:
     def make(node: str) -> LmdbStore:
         own = Identity(Config().cluster_id.hex(), node)
         return LmdbStore.open(tmp_path / node, own, {}, map_bytes=1 << 20, cache_bytes=1 << 20)
@@ -374,7 +372,7 @@ def test_check_says_whose_the_data_directory_is(tmp_path: Path, check: Run) -> N
 
 
 @pytest.mark.parametrize(("offset", "option"), [(1, "--port"), (100, "--port"), (202, "--http")])
-def test_dev_starts_nothing_when_a_port_is_taken(
+def test_dev_starts_no_node_if_port_is_in_use(
     tmp_path: Path, run: Run, offset: int, option: str
 ) -> None:
     port = free_ports(3)
@@ -385,14 +383,14 @@ def test_dev_starts_nothing_when_a_port_is_taken(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_dev_gives_no_port_to_two_nodes(run: Run) -> None:
+def test_dev_rejects_overlapping_port_ranges(run: Run) -> None:
     port = free_ports(3)
     done = run("dev", "--port", port, "--http-port", port + 1)
     assert done.err.startswith(f"raftmq: n1 and n2 would share port {port + 1}: choose another")
 
 
 def found_cluster(folder: Path, count: int) -> None:
-    """What `raftmq dev --data-dir` keeps of its first node."""
+    """Create the first node's data directory as `raftmq dev --data-dir` would leave it."""
     nodes = tuple(Peer(f"n{i}", "127.0.0.1", 7750 + i) for i in range(1, count + 1))
     charter = founding_charter(Config(cluster_nodes=nodes, peer_port=7751))
     own = Identity(charter.cluster.hex(), "n1")
@@ -401,16 +399,18 @@ def found_cluster(folder: Path, count: int) -> None:
         store.write_meta(NAME, encode_charter(charter))
 
 
-@pytest.mark.timeout(60)  # of fewer nodes it would serve
-def test_dev_starts_as_many_nodes_as_a_directory_holds(tmp_path: Path, run: Run) -> None:
+@pytest.mark.timeout(60)  # with too few nodes, `dev` would start and never exit
+def test_dev_takes_node_count_from_data_directory(tmp_path: Path, run: Run) -> None:
     found_cluster(tmp_path / "d1", 5)
     port = free_ports(5)
-    with socket.create_server(("127.0.0.1", port + 4)):  # of the fifth node, so nothing starts
+    with socket.create_server(("127.0.0.1", port + 4)):  # block the fifth node's port
         done = run("dev", "--port", port, "--data-dir", "d1")
     assert (done.code, f"127.0.0.1:{port + 4} (in use)" in done.err) == (2, True)
 
 
-def test_dev_says_how_many_nodes_a_directory_holds(tmp_path: Path, run: Run) -> None:
+def test_dev_rejects_node_count_that_conflicts_with_data_directory(
+    tmp_path: Path, run: Run
+) -> None:
     found_cluster(tmp_path / "d1", 3)
     done = run("dev", "--data-dir", "d1", "--nodes", 1)
     told = "raftmq: d1 holds a cluster of 3 nodes: use --nodes 3, or choose another directory\n"
@@ -419,19 +419,19 @@ def test_dev_says_how_many_nodes_a_directory_holds(tmp_path: Path, run: Run) -> 
     assert (done.code, "is the data directory of a single node" in done.err) == (2, True)
 
 
-def test_dev_does_not_keep_what_was_mistyped(tmp_path: Path, run: Run) -> None:
+def test_dev_creates_no_cluster_with_mistyped_setting(tmp_path: Path, run: Run) -> None:
     done = run("dev", "--data-dir", "new", RAFTMQ_SHARD="16")
     assert (done.code, "RAFTMQ_SHARD (environment) is not a setting" in done.err) == (2, True)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_check_shows_the_settings_beside_what_is_wrong_with_them(check: Run) -> None:
+def test_check_prints_settings_along_with_errors(check: Run) -> None:
     done = check("--node-id", "n9")
     assert done.setting("node-id") == ("n9", "command line")
     assert (done.code, "--node-id 'n9' is not one of" in done.err) == (2, True)
 
 
-def test_a_wrong_value_is_named_with_its_variable_and_a_password_never(check: Run) -> None:
+def test_invalid_value_error_names_variable_and_masks_password(check: Run) -> None:
     told = "Invalid value for '--shards' (env var: 'RAFTMQ_SHARDS'): 'many' is not a valid integer"
     assert told in check(RAFTMQ_SHARDS="many").err
     done = check("--join", "raftmq://me:geheim@192.0.2.1:7651")
@@ -439,7 +439,7 @@ def test_a_wrong_value_is_named_with_its_variable_and_a_password_never(check: Ru
     assert (done.code, "geheim" in done.out + done.err) == (2, False)
 
 
-def test_times_and_sizes_may_have_a_unit_and_large_numbers_commas(check: Run) -> None:
+def test_settings_accept_units_and_thousands_separators(check: Run) -> None:
     done = check(
         *("--store-bytes-max", "10GB", "--cache-bytes-max", "64 MiB", "--scrub-bytes-per-s=4000"),
         RAFTMQ_GRACE_MS="5s",
@@ -467,7 +467,7 @@ def test_times_and_sizes_may_have_a_unit_and_large_numbers_commas(check: Run) ->
         assert told in check(**wrong).err
 
 
-def test_help_has_the_common_settings_and_help_all_each(run: Run) -> None:
+def test_help_lists_common_settings_and_help_all_lists_all(run: Run) -> None:
     few, all_of_them = (run("node", word).out for word in ("--help", "--help-all"))
     shown = re.findall(r"^  --([a-z-]+)", few, re.MULTILINE)
     assert {"node-id", "cluster-nodes", "data-dir", "port", "check", "help-all"} <= set(shown)
@@ -478,11 +478,11 @@ def test_help_has_the_common_settings_and_help_all_each(run: Run) -> None:
         assert field.metadata["help"].endswith((".", "..."))
 
 
-def test_the_unit_for_systemd_has_a_node_read_its_file(tmp_path: Path, check: Run) -> None:
+def test_systemd_unit_makes_node_read_its_env_file(tmp_path: Path, check: Run) -> None:
     unit = ConfigParser(interpolation=None)
     unit.read(ROOT / "deploy" / "raftmq.service")
     program, *words = unit["Service"]["ExecStart"].split()
-    assert (Path(program).name, words) == ("raftmq", ["node"])  # what `check` runs
+    assert (Path(program).name, words) == ("raftmq", ["node"])  # the command that `check` runs
     environment = dict(each.split("=") for each in unit["Service"]["Environment"].split())
     file = tmp_path / Path(environment["RAFTMQ_ENV_FILE"]).name
     file.write_text("RAFTMQ_SHARDS=16\n")
@@ -491,8 +491,8 @@ def test_the_unit_for_systemd_has_a_node_read_its_file(tmp_path: Path, check: Ru
     assert done.setting("require-security")[0] == "yes"
 
 
-def test_what_deploy_makes_is_what_nodes_take(tmp_path: Path, check: Run) -> None:
-    """Also a second time, when certificates are renewed."""
+def test_files_from_certificate_script_pass_check(tmp_path: Path, check: Run) -> None:
+    """The script runs twice, as it would when certificates are renewed."""
     for _ in range(2):
         script = ROOT / "deploy" / "certificates.sh"
         subprocess.run([script, "n1,127.0.0.1", "n2"], cwd=tmp_path, check=True, timeout=60)
@@ -510,7 +510,7 @@ def test_what_deploy_makes_is_what_nodes_take(tmp_path: Path, check: Run) -> Non
         assert "refuse" not in done.out
 
 
-def test_kubernetes_gives_nodes_what_they_take(tmp_path: Path, run: Run) -> None:
+def test_kubernetes_manifest_settings_pass_check(tmp_path: Path, run: Run) -> None:
     documents = list(yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_text()))
     pods = next(each["spec"] for each in documents if each["kind"] == "StatefulSet")
     (container,) = pods["template"]["spec"]["containers"]
@@ -530,7 +530,7 @@ def test_kubernetes_gives_nodes_what_they_take(tmp_path: Path, run: Run) -> None
         assert done.setting("node-id")[0] == f"raftmq-{number}"
 
 
-def test_settings_go_on_under_their_old_names(check: Run) -> None:
+def test_renamed_settings_accept_old_names(check: Run) -> None:
     done = check("--near-uses-min", 3, "--near-uses-max", 30, "--patience-ms", 4)
     assert done.setting("move-client-uses-min")[0] == "3"
     assert done.setting("move-client-uses-max")[0] == "30"
@@ -539,7 +539,7 @@ def test_settings_go_on_under_their_old_names(check: Run) -> None:
     assert old.setting("batch-delay-ms") == ("7", "environment, RAFTMQ_PATIENCE_MS")
 
 
-def test_a_single_node_takes_any_name_and_port_without_a_list_of_nodes(run: Run) -> None:
+def test_single_node_needs_no_node_list(run: Run) -> None:
     port = free_port()
     ports = ("--port", free_port(), "--peer-port", port, "--http-port", free_port())
     done = run("node", "--check", "--node-id", "web1", *ports)
@@ -547,7 +547,7 @@ def test_a_single_node_takes_any_name_and_port_without_a_list_of_nodes(run: Run)
     assert done.setting("cluster-nodes") == (f"web1:127.0.0.1:{port}", "default")
 
 
-def test_a_single_node_goes_on_with_another_port(run: Run, tmp_path: Path) -> None:
+def test_single_node_can_restart_with_different_peer_port(run: Run, tmp_path: Path) -> None:
     found_cluster(tmp_path, 1)
     port = free_port()
     ports = ("--port", free_port(), "--peer-port", port, "--http-port", free_port())

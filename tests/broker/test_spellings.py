@@ -1,4 +1,4 @@
-"""Every parser of durations, sizes, rates and booleans accepts the ordinary spellings."""
+"""Tests that all parsers of durations, sizes, rates and booleans accept common spellings."""
 
 from __future__ import annotations
 
@@ -63,19 +63,19 @@ def test_ambiguous_milliseconds_are_rejected(parse: Callable[[str], float], text
 
 
 @pytest.mark.parametrize(("text", "expected_s"), [("5", 5), ("5s", 5), ("2min", 120)])
-def test_watch_interval_is_not_a_search_word(text: str, expected_s: int) -> None:
+def test_watch_interval_is_not_taken_as_search_term(text: str, expected_s: int) -> None:
     context = cli.commands["task"].commands["history"].make_context("history", ["--watch", text])
     assert context.params["words"] == ()
     assert context.meta["broker.cli.output.every"] == expected_s
 
 
 @pytest.mark.parametrize("text", ["2030013108", "202612261000", "20261226100000"])
-def test_date_without_separators_is_not_a_unix_time(text: str) -> None:
+def test_date_without_separators_is_not_read_as_unix_time(text: str) -> None:
     with pytest.raises(ConfigError, match="is no time"):
         unix_ms_of("since", text, NOW_MS)
 
 
-def test_current_unix_time_that_resembles_a_date_is_accepted() -> None:
+def test_current_unix_time_resembling_date_is_accepted() -> None:
     assert unix_ms_of("since", "2030013108", 2_030_013_200_000) == 2_030_013_108_000
 
 
@@ -121,7 +121,7 @@ def test_ambiguous_rate_is_rejected(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["0.5/s", "100/H", "1/w"])
 def test_replicated_rate_grammar_is_unchanged(text: str) -> None:
-    """Replicas of earlier versions ignore these in the log, so current ones must as well."""
+    """Replicas of earlier versions ignore these rates in the log, so current ones must too."""
     assert isinstance(rate_of(text), str)
 
 

@@ -1,11 +1,11 @@
-"""Three engines in one process, in virtual time, on disks in memory: for tests of few steps.
+"""An in-process three-node cluster with virtual time and in-memory disks, for short tests.
 
-    three_nodes = ThreeNodes()          all of them serve
-    three_nodes.say(p.Publish(...))     what a client of n1 is told
-    three_nodes.run(ticks)              time passes
+    three_nodes = ThreeNodes()          starts all nodes and waits until they are ready
+    three_nodes.say(p.Publish(...))     sends as a client of n1 and returns the responses
+    three_nodes.run(ticks)              advances the clock
 
-Frames arrive at once and in order. A node whose engine raises what stops a node is taken out,
-and the error stays in `ended`. Writes take no time, except at the nodes in `write_ms`.
+Frames are delivered immediately and in order. A node whose engine raises a fatal error is removed,
+and the error is stored in `ended`. Writes take no time, except on the nodes listed in `write_ms`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ NODES = ("n1", "n2", "n3")
 
 
 class ThreeNodes:
-    """A cluster of n1, n2 and n3; its one client is connected to n1."""
+    """A cluster of n1, n2 and n3, with a default client connected to n1."""
 
     def __init__(
         self,
@@ -51,12 +51,15 @@ class ThreeNodes:
         on_frame: Callable[[str, str, bytes], bytes] = lambda source, target, frame: frame,
         **settings: int,
     ) -> None:
-        """doors: what nodes know of clients. disks: makes those of the nodes; None: they are empty.
+        """Start the nodes and run until they are ready.
 
-        nodes: n1 is one of them. host: where they are for one another. without: those that do not
-        run yet.
-
-        settings: other fields of `Config`.
+        Args:
+            doors: Client authentication of each node, keyed by node name.
+            disks: Factory for each node's store. By default the stores are empty.
+            nodes: Node names, which must include n1.
+            host: Host name in the nodes' peer addresses.
+            without: Nodes that are not started yet.
+            settings: Other fields of `Config`.
         """
         peers = tuple(Peer(name, host, number) for number, name in enumerate(nodes, 1))
         self.configs = {
@@ -72,21 +75,21 @@ class ThreeNodes:
             for peer in peers
         }
         self.now_ms = 0
-        self.clocks: dict[str, int] = {}  #: by how many ms a node's clock is wrong
+        self.clocks: dict[str, int] = {}  #: clock offset of each node, in ms
         self.logs: list[str] = []
         self.ended: dict[str, Exception] = {}
         self.told: list[p.AnyAnswer] = []
         self.on_frame = on_frame
-        #: Called with (node, identity, answers) of all but the one client.
+        #: `on_client` receives (node, identity, responses) for all but the default client.
         self.doors = doors or {}
         self.on_client: Callable[[str, bytes, list[p.AnyAnswer]], object] | None = None
         empty = lambda c: MemoryStore(voters(c), f"disk of {c.node_id}".encode())  # noqa: E731
         self.disks = {name: (disks or empty)(config) for name, config in self.configs.items()}
         self.engines: dict[str, Engine] = {}
         self.boots = 0
-        self.flushes_at_once = True  #: and not only at the next tick
-        self.write_ms: dict[str, float] = {}  #: a thread waits so long for each write of these
-        self.writing: dict[str, tuple[int, list[GroupWrite]]] = {}  #: since when, and what
+        self.flushes_at_once = True  #: if false, low-priority work waits for the next tick
+        self.write_ms: dict[str, float] = {}  #: duration of each background write, by node
+        self.writing: dict[str, tuple[int, list[GroupWrite]]] = {}  #: start time and batch
         self._sent = False
         for name in nodes:
             if name not in without:
@@ -94,7 +97,7 @@ class ThreeNodes:
         self.run_until(lambda: all(e.readiness()[0] for e in self.engines.values()))
 
     def start(self, name: str) -> Engine:
-        """A new process on the node's disk."""
+        """Start or restart a node on its existing disk."""
         self.boots += 1
         self.writing.pop(name, None)
         engine = self.engines[name] = Engine(
@@ -109,7 +112,7 @@ class ThreeNodes:
         return engine
 
     def run(self, ticks: int) -> None:
-        """So many ticks, and all work between them."""
+        """Advance the clock by `ticks` ticks, processing all work after each one."""
         for _ in range(ticks):
             self.now_ms += self.configs["n1"].tick_ms
             for name in tuple(self.engines):
@@ -117,7 +120,7 @@ class ThreeNodes:
             self._rest()
 
     def run_until(self, condition: Callable[[], bool], ticks: int = 400) -> None:
-        """Until it holds, but not for ever."""
+        """Run until `condition` holds; fail after `ticks` ticks."""
         for _ in range(ticks):
             if condition():
                 return
@@ -125,28 +128,28 @@ class ThreeNodes:
         raise AssertionError(f"not within {ticks} ticks: {self.logs[-10:]}")
 
     def say(self, *operations: p.AnyOperation) -> list[p.AnyAnswer]:
-        """What the client is told as soon as there is nothing to do any more."""
+        """Send as the default client, process all work, and return the responses."""
         self.told = []
         self.say_as("n1", CLIENT, *operations)
         self._rest()
         return self.told
 
     def say_as(self, node: str, identity: bytes, *operations: p.AnyOperation) -> None:
-        """A client of any node says something; nothing is done about it yet."""
+        """Pass a client's operations to a node without running the cluster."""
         frame = p.encode_operations(1, list(operations))
         self._do(node, lambda engine: engine.client_frame(identity, frame))
 
     def leader_of(self, shard: int) -> str:
-        """The one node that leads a shard, and serves it."""
+        """Return the name of the node that is the shard's active leader."""
         (name,) = [name for name, e in self.engines.items() if e.shards[shard].in_service]
         return name
 
     def led(self, shard: int) -> Shard:
-        """A shard at its leader."""
+        """Return the leader's replica of the shard."""
         return self.engines[self.leader_of(shard)].shards[shard]
 
     def lose(self, node: str, identity: bytes) -> None:
-        """The link to a client is gone."""
+        """Notify a node that a client's connection was lost."""
         self._do(node, lambda engine: engine.client_lost(identity))
 
     def _tick(self, name: str) -> Callable[[Engine], None]:
@@ -158,7 +161,7 @@ class ThreeNodes:
     def _rest(self) -> None:
         for _ in range(ROUNDS_MAX):
             busy = [self._turn(name) for name in tuple(self.engines) if name in self.engines]
-            # One that had its turn may have been given work, or an answer to pass on, since.
+            # A node that already ran in this pass may since have received more to do.
             sent, self._sent = self._sent, False
             if sent or any(busy) or any(map(self._has_work, self.engines)):
                 continue
@@ -205,18 +208,18 @@ class ThreeNodes:
 
     def _end_round(self, name: str, engine: Engine, writes: list[GroupWrite]) -> None:
         self.disks[name].write(writes)
-        if engine.promise() and name in self.engines:  # it may have died in what it sent
+        if engine.promise() and name in self.engines:  # the node may have failed while sending
             self._send(name)
         engine.end()
 
     def _send(self, name: str) -> bool:
-        """Whether anything was sent, or anything is left to do."""
+        """Deliver a node's outgoing frames; return whether it sent any or has more work."""
         engine = self.engines[name]
         frames = engine.peer_frames() + engine.part_frames()
         self._sent = self._sent or bool(frames)
         for target, frame in frames:
             data = self.on_frame(name, target, frame)
-            if data and target in self.engines:  # b"": it is lost
+            if data and target in self.engines:  # b"" means that the frame was dropped
                 self._do(target, lambda other, data=data: other.peer_frame(data))  # type: ignore[misc]
         for identity, frame in engine.client_frames():
             if identity == CLIENT:
@@ -236,7 +239,7 @@ class ThreeNodes:
 
 
 def service_of(engine: Engine, kind: type[S]) -> S:
-    """The service of this class at a node."""
+    """Return the engine's service of the given class."""
     (service,) = [each for each in engine._clients.services.all if isinstance(each, kind)]
     return service
 
@@ -246,7 +249,7 @@ def hello() -> p.Hello:
 
 
 def without(frame: bytes, is_lost: Callable[[AnyRecord], bool]) -> bytes:
-    """The frame without some records: nobody notices that anything is missing."""
+    """Return the frame without the matching records, so that their loss goes undetected."""
     opened = decode_peer_frame(frame)
     kept = [record for record in opened.records if not is_lost(record)]
     return encode_peer_frame(msgspec.structs.replace(opened, records=kept))

@@ -1,9 +1,10 @@
-"""Frames of a `Locking` that are late or lost, between nodes that lead a shard each.
+"""Helpers that delay or drop frames in a `Locking` cluster where each node leads a shard.
 
-cluster = spread()
-queue, shard = queue_led_by(cluster, ann, "n2")
-way = Underway(cluster, "n1", lost=shard)      what clients at n1 ask stays on its way
-way.arrive()
+Example:
+    cluster = spread()
+    queue, shard = queue_led_by(cluster, ann, "n2")
+    way = Underway(cluster, "n1", lost=shard)      delays the requests of n1's clients
+    way.arrive()
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ SHARDS = 4
 
 
 def spread() -> Locking:
-    """Three nodes, of which each leads a shard with queues."""
+    """Return a three-node cluster in which each node leads one queue shard."""
     cluster = Locking(shards=SHARDS)
     cluster.run_until(lambda: len({cluster.leader_of(n) for n in range(1, SHARDS)}) == 3)
     return cluster
 
 
 class Underway:
-    """What a client at `source` asks of shards stays on its way, or is lost there."""
+    """Delays client requests forwarded by `source`, and drops those for the shard `lost`."""
 
     def __init__(self, cluster: Locking, source: str, lost: int) -> None:
         self._cluster, self._source, self._lost = cluster, source, lost
@@ -37,7 +38,7 @@ class Underway:
         cluster.on_frame = self.change
 
     def arrive(self) -> None:
-        """What was not lost comes."""
+        """Deliver the delayed requests."""
         self._arrives = True
         self._cluster.run(20)
         assert not self._held
@@ -59,12 +60,12 @@ class Underway:
 
 
 def asked(record: Forward) -> bool:
-    """Whether a client has, not a node."""
+    """Return whether the record carries a command from a client rather than from a node."""
     return any(session for session, _ in record.commands)
 
 
 def queue_led_by(cluster: Locking, party: Party, node: str) -> tuple[str, int]:
-    """Declares one that no other node leads. (name, shard)"""
+    """Declare a queue whose shard is led by `node`; return its name and shard."""
     for number in range(100):
         name = f"{node} {number}"
         party.ask(p.DeclareQueue(party.next(), name))
@@ -76,7 +77,7 @@ def queue_led_by(cluster: Locking, party: Party, node: str) -> tuple[str, int]:
 
 
 def domain_led_by(cluster: Locking, node: str) -> tuple[str, int]:
-    """One whose locks are on a shard of this node. (name, shard)"""
+    """Return the name and shard of a lock domain whose shard is led by `node`."""
     for number in range(100):
         name = f"domain {number}"
         shard = lock_shard("/", name, cluster.configs[node])
@@ -91,7 +92,7 @@ def ready(cluster: Locking, shard: int) -> int:
 
 
 def moves(party: Party, node: str) -> None:
-    """To another node, or by another link to the same one; until it is welcomed there."""
+    """Reconnect a client to `node`, which may be its current node, and wait for `Welcome`."""
     party.node = node
     party.heard.clear()
     party.greet()

@@ -1,6 +1,7 @@
-"""A headless Chromium, and real nodes for it to look at.
+"""Fixtures that run the dashboard in headless Chromium against real nodes.
 
-Each test fails if the page writes an error to the console, or asks any host but the nodes.
+A test fails if the dashboard logs a console error or sends a request to a host other than the
+nodes.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ EXPECTED = (
     *("ERR_CONNECTION_REFUSED", "ERR_CONNECTION_RESET", "ERR_EMPTY_RESPONSE"),
     *("status of 400", "status of 401", "status of 404", "status of 409"),
 )
-"""What the browser itself writes when a node has gone, refuses a wish or wants a login."""
+"""Console errors that the browser itself logs for a stopped node or a rejected request."""
 FIELD_ERROR = re.compile(r"unknown (?:query )?field|must be empty|is repeated|is empty: send")
 
 
@@ -60,7 +61,7 @@ Open = Callable[..., Any]
 
 @pytest.fixture
 def look(chromium: Any, cluster: Cluster) -> Iterator[Open]:
-    """`look("#/queues", dark=True)`: a new tab with this page."""
+    """Yield a function that opens the dashboard in a new tab: `look("#/queues", dark=True)`."""
     faults: list[str] = []
     contexts = []
 
@@ -97,7 +98,7 @@ def rejected_fields(response: Any) -> list[str]:
 
 
 def strangers(url: str, cluster: Cluster) -> list[str]:
-    """The request, if it does not go to a node."""
+    """Return an error in a list if the URL is not on a node; otherwise an empty list."""
     known = {urlsplit(node.http_url).netloc for node in cluster.nodes}
     parts = urlsplit(url)
     return [] if parts.scheme == "data" or parts.netloc in known else [f"asked {url}"]
@@ -105,5 +106,5 @@ def strangers(url: str, cluster: Cluster) -> list[str]:
 
 @pytest.fixture
 def pictures(tmp_path: Path) -> Path:
-    """Where screenshots go: PICTURES, or a folder that is forgotten."""
+    """Return the screenshot directory: `PICTURES` if set, otherwise a temporary directory."""
     return Path(os.environ.get("PICTURES") or tmp_path)

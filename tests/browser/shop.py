@@ -1,4 +1,4 @@
-"""Sends the tasks of `shop_app`, starts its workers, and waits until the cluster has the ends."""
+"""A helper that starts `shop_app` workers, sends tasks and waits for their final states."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.cluster import eventually
 
 
 class Shop:
-    """The shop in the virtual host of this URL."""
+    """The sample application, running in the virtual host of the given URL."""
 
     def __init__(self, url: str, directory: Path) -> None:
         self.url, self.directory = url, directory
@@ -45,7 +45,7 @@ class Shop:
         return str(self.app.send_task(task, arguments, **options).id)
 
     def run(self, *calls: tuple[Any, ...]) -> list[str]:
-        """Send these tasks, each a name with arguments. Return their ids when all have ended."""
+        """Send tasks, given as (name, *arguments), and return their ids once all finish."""
         wanted = self.runs() + len(calls)
         ids = [self.send(*call) for call in calls]
         self.wait_for(wanted)

@@ -1,4 +1,4 @@
-"""The Celery application of the browser tests: a shop whose payments can be broken."""
+"""The Celery application for the browser tests: a shop whose payment task can fail."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ODD = "<img src=x onerror=\"document.title='run'\"> \u202e\U0001f355 50% #1?&=+/
 
 @app.task(name="shop.orders.pay")  # type: ignore[untyped-decorator]
 def pay(order: int, currency: str = "") -> str:
-    """Fails without a currency, until the file `SHOP_MENDED` is there."""
+    """Fail if `currency` is empty, unless the file named by `SHOP_MENDED` exists."""
     time.sleep(0.004)
     mended = os.environ.get("SHOP_MENDED", "")
     if not currency and not os.path.exists(mended):
@@ -44,7 +44,7 @@ def report(seconds: float) -> None:
 
 @app.task(name="shop.export")  # type: ignore[untyped-decorator]
 def export(path: str) -> None:
-    """Makes the file, and never ends."""
+    """Create the file, then block until the worker is killed."""
     Path(path).touch()
     time.sleep(600)
 

@@ -1,4 +1,4 @@
-"""The web page while nodes go away, and with thousands of queues."""
+"""Tests for the dashboard during node failures and with thousands of queues."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DRAWN = "new Promise((done) => requestAnimationFrame(() => setTimeout(done)))"
 PAGES, SHARE, MEASURED_S = 10, 0.1, 20.0
 
 
-def test_ten_open_pages_cost_a_node_little(look: Open, cluster: Cluster) -> None:
+def test_ten_open_dashboards_use_little_node_cpu(look: Open, cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         for number in range(20):
             client.declare_queue(f"usual{number}")
@@ -53,7 +53,7 @@ def test_ten_open_pages_cost_a_node_little(look: Open, cluster: Cluster) -> None
     assert (used_s() - used) / (time.monotonic() - began) < SHARE
 
 
-def test_the_cluster_says_which_node_lags_behind(look: Open, cluster: Cluster) -> None:
+def test_cluster_page_shows_lagging_node(look: Open, cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("ahead")
         gone = next(n for n in cluster.nodes[1:] if n is not cluster.leader_of_queue("ahead"))
@@ -68,18 +68,18 @@ def test_the_cluster_says_which_node_lags_behind(look: Open, cluster: Cluster) -
         row.get_by_text("member").wait_for()
 
 
-def test_thousands_of_queues_are_filtered_and_sorted_at_once(look: Open, cluster: Cluster) -> None:
+def test_thousands_of_queues_are_filtered_and_sorted_quickly(look: Open, cluster: Cluster) -> None:
     with Client(cluster.url) as client, ThreadPoolExecutor(64) as pool:
-        for queue in client.inspect("queues"):  # of other tests
+        for queue in client.inspect("queues"):  # left over from other tests
             client.delete_queue(queue["name"])
         list(pool.map(client.declare_queue, [f"many{number:04}" for number in range(QUEUES)]))
         publish(client, "many4321", 3)
     page = look("#/queues")
     page.get_by_text("50 of 5,000").wait_for()
-    hide(page)  # new data are drawn too, and do not count
+    hide(page)  # stop polling, so that refreshes are not measured
     first = page.locator("tbody tr").first
     clock = page.context.new_cdp_session(page)
-    # Of the page's thread, for this machine may be busy with something else.
+    # Measure the page thread's CPU time, because the machine may be busy with other work.
     clock.send("Performance.enable", {"timeDomain": "threadTicks"})
 
     def worked_ms() -> float:
@@ -103,7 +103,9 @@ def test_thousands_of_queues_are_filtered_and_sorted_at_once(look: Open, cluster
     assert took_ms(sort, "many4321") < LIMIT_MS
 
 
-def test_a_page_outlives_the_leader_and_then_its_own_node(look: Open, cluster: Cluster) -> None:
+def test_dashboard_survives_failure_of_leader_and_of_its_own_node(
+    look: Open, cluster: Cluster
+) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("kept")
         publish(client, "kept", 2)

@@ -1,4 +1,4 @@
-"""With too many failure causes, the dashboard offers only actions that select the right runs."""
+"""Tests that a row of merged failure causes offers only actions that select the right runs."""
 
 from __future__ import annotations
 

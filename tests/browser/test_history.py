@@ -1,4 +1,4 @@
-"""A shop with a broken deploy: each question about its tasks takes three clicks at most."""
+"""Tests that the dashboard explains a broken deploy in at most three clicks per question."""
 
 from __future__ import annotations
 
@@ -30,14 +30,17 @@ PLACES = ("#/", "#/tasks", "#/failures", "#/workers", f"#/tasks?name={PAY}")
 
 
 def next_slice() -> None:
-    """Wait until the numbers count in a new slice of time."""
+    """Wait until the next statistics interval starts."""
     began = time.time() * 1000 // FINE_MS
     eventually(lambda: time.time() * 1000 // FINE_MS > began, 15.0, "the next slice")
 
 
 @pytest.fixture(scope="module")
 def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    """Before the deploy 3 of 90 runs fail, and after it 11 of 25 payments. Tests add no runs."""
+    """Yield a shop in which 3 of 90 runs failed before a deploy and 11 of 25 payments after.
+
+    Tests must not add runs to this virtual host.
+    """
     with Shop(cluster.url, tmp_path_factory.mktemp("shop")) as shop, shop.worker() as worker:
         worker.wait_ready()
         shop.run(
@@ -60,7 +63,7 @@ def headline(page: Any, text: str) -> Any:
     return page.locator(".headline").filter(has_text=text)
 
 
-def test_the_first_sentence_says_what_fails_and_one_click_why(look: Open, shop: Shop) -> None:
+def test_headline_names_failing_task_and_links_to_traceback(look: Open, shop: Shop) -> None:
     page = look()
     first = page.locator(".headline").first
     first.get_by_text(f"44 % of {PAY} fail since deploy 3f2a1c: KeyError 'currency'").wait_for()
@@ -70,7 +73,7 @@ def test_the_first_sentence_says_what_fails_and_one_click_why(look: Open, shop: 
     page.get_by_text('raise KeyError("currency")').first.wait_for()
 
 
-def test_two_clicks_show_the_causes_since_the_deploy(look: Open, shop: Shop) -> None:
+def test_failure_causes_can_be_filtered_by_deploy(look: Open, shop: Shop) -> None:
     page = look()
     page.get_by_role("link", name="Failures", exact=True).click()
     causes = rows(page, "Failures by cause")
@@ -82,7 +85,7 @@ def test_two_clicks_show_the_causes_since_the_deploy(look: Open, shop: Shop) -> 
     expect(rows(page, "Runs")).to_have_count(11)
 
 
-def test_two_clicks_show_what_is_slow(look: Open, shop: Shop) -> None:
+def test_sorting_by_run_time_shows_slowest_task(look: Open, shop: Shop) -> None:
     page = look()
     names = rows(page, "Task names")
     expect(names.first).to_contain_text(re.compile(rf"{PAY}\s*25\s*11 \(44 %\).*{CURRENCY}"))
@@ -98,7 +101,7 @@ def test_two_clicks_show_what_is_slow(look: Open, shop: Shop) -> None:
     assert plot.locator("path.line0").get_attribute("d").count("L") <= 1, "no line without runs"
 
 
-def test_a_search_tells_what_became_of_an_order(look: Open, shop: Shop) -> None:
+def test_search_finds_runs_by_argument(look: Open, shop: Shop) -> None:
     page = look()
     page.get_by_role("searchbox").fill("order 4711")
     page.keyboard.press("Enter")
@@ -109,7 +112,7 @@ def test_a_search_tells_what_became_of_an_order(look: Open, shop: Shop) -> None:
     page.get_by_text("paid 4711").first.wait_for()
 
 
-def test_two_clicks_show_why_a_chord_does_not_finish(
+def test_search_leads_to_reason_for_stuck_chord(
     look: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/chord", tmp_path) as shop, shop.worker():
@@ -124,7 +127,7 @@ def test_two_clicks_show_why_a_chord_does_not_finish(
         shop.client.delete_queue("slow")
 
 
-def test_filters_and_older_runs(look: Open, shop: Shop) -> None:
+def test_run_list_supports_filters_and_paging(look: Open, shop: Shop) -> None:
     page = look("#/tasks")
     page.get_by_text("The newest 50 runs").wait_for()
     for text in ("The newest 100 runs", "115 runs, as of"):
@@ -141,8 +144,8 @@ def test_filters_and_older_runs(look: Open, shop: Shop) -> None:
     page.locator(".fault").get_by_text("soon").wait_for()
 
 
-def test_a_search_goes_on_after_empty_pages_and_can_be_stopped(look: Open, shop: Shop) -> None:
-    """Only a history of millions has empty pages. So the first three answers are made here."""
+def test_search_continues_after_empty_pages_and_can_be_stopped(look: Open, shop: Shop) -> None:
+    """Only a history of millions of runs has empty pages, so the first responses are faked."""
     page = look("#/queues")
     held: list[Any] = []
     page.route(re.compile(r"/history\?"), lambda route: held.append(route))
@@ -171,7 +174,7 @@ def test_a_search_goes_on_after_empty_pages_and_can_be_stopped(look: Open, shop:
 
 
 def told_by_bars(page: Any) -> dict[str, str]:
-    """The time of each bar with runs -> what the keyboard shows of it."""
+    """Return the tooltip of each nonempty bar, keyed by time, using keyboard navigation."""
     plot = page.get_by_role("group", name="Runs per")
     plot.focus()
     page.keyboard.press("Home")
@@ -185,7 +188,7 @@ def told_by_bars(page: Any) -> dict[str, str]:
     return told
 
 
-def test_bars_tell_their_values_and_keep_them_after_a_restart(
+def test_bar_chart_shows_values_and_keeps_them_after_restart(
     look: Open, shop: Shop, cluster: Cluster
 ) -> None:
     next_slice()
@@ -213,7 +216,7 @@ def test_bars_tell_their_values_and_keep_them_after_a_restart(
         expect(rows(page, "Task names").first).to_contain_text("11 (44 %)")
 
 
-def test_a_bar_leads_to_its_runs(look: Open, shop: Shop) -> None:
+def test_clicking_bar_lists_its_runs(look: Open, shop: Shop) -> None:
     page = look(f"#/tasks?name={PAY}&since=7d")
     plot = page.get_by_role("group", name="Runs per")
     plot.locator("path.failed").click(force=True)
@@ -223,12 +226,14 @@ def test_a_bar_leads_to_its_runs(look: Open, shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_everybody_can_read_the_pages_of_tasks(look: Open, shop: Shop, dark: bool) -> None:
+def test_task_pages_have_no_serious_accessibility_violations(
+    look: Open, shop: Shop, dark: bool
+) -> None:
     one = f"#/tasks?id={shop.client.tasks.failures()[0].example_id}"
     assert serious_faults(look(dark=dark), (*PLACES, one), dark) == {}
 
 
-def test_odd_names_and_errors_are_text_and_fit_a_phone(
+def test_unusual_names_and_errors_are_escaped_and_fit_phone_screen(
     look: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/odd", tmp_path) as shop, shop.worker() as worker:
@@ -256,7 +261,7 @@ def test_odd_names_and_errors_are_text_and_fit_a_phone(
     assert page.title() != "run"
 
 
-def test_failed_runs_are_sent_again_once_in_two_clicks(
+def test_bulk_retry_sends_each_failed_run_once(
     look: Open, shop: Shop, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/again", tmp_path) as own, own.worker() as worker:
@@ -270,7 +275,7 @@ def test_failed_runs_are_sent_again_once_in_two_clicks(
         dialog.get_by_role("heading", name="Run 7 tasks again?").wait_for()
         dialog.get_by_text(f"7 of {PAY} with {CURRENCY}").wait_for()
         assert page.evaluate("document.activeElement.textContent") == "Cancel"
-        own.run((PAY, 99))  # nobody has confirmed this one
+        own.run((PAY, 99))  # fails after the dry run, so the confirmation excludes it
         assert own.runs() == 9, "the dry run has sent nothing"
         own.mended.touch()
         confirm(page, "Run 7 again")
@@ -284,7 +289,7 @@ def test_failed_runs_are_sent_again_once_in_two_clicks(
     assert shop.runs() == 115, "another virtual host"
 
 
-def test_one_click_shows_which_worker_died_and_with_what(
+def test_workers_page_shows_crashed_worker_and_its_lost_task(
     look: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/dying", tmp_path) as shop:
@@ -313,7 +318,7 @@ def test_one_click_shows_which_worker_died_and_with_what(
     assert id in page.url
 
 
-def test_a_few_failures_are_no_finding_but_not_well(
+def test_few_failures_are_shown_in_headline_without_warning(
     look: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/few", tmp_path) as shop, shop.worker() as worker:
@@ -325,8 +330,8 @@ def test_a_few_failures_are_no_finding_but_not_well(
     assert page.get_by_text("no problems").count() == 0
 
 
-def test_the_page_says_that_the_history_is_off(look: Open, shop: Shop) -> None:
-    """This deletes the history, so it comes last."""
+def test_dashboard_explains_disabled_history(look: Open, shop: Shop) -> None:
+    """This test deletes the history, so it must run after the others that use it."""
     shop.client.tasks.keep(keep_ms=0)
     eventually(lambda: not shop.client.tasks.size().tasks, 30.0, "the history to be empty")
     page = look("#/?vhost=/")
@@ -341,8 +346,8 @@ PICTURE_S = 500
 
 @pytest.mark.skipif(not os.environ.get("PICTURES"), reason="it takes minutes; set PICTURES")
 @pytest.mark.timeout(2 * PICTURE_S)
-def test_the_picture_of_the_manual(chromium: Any, tmp_path: Path, pictures: Path) -> None:
-    """`make test-page PICTURES=docs` makes it anew."""
+def test_manual_screenshot_is_generated(chromium: Any, tmp_path: Path, pictures: Path) -> None:
+    """Run `make test-page PICTURES=docs` to regenerate the screenshot."""
     chance = random.Random(1)
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""The keys of a queue on its page."""
+"""Tests for the fairness keys tab of a queue's page."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.browser
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
-def test_the_page_of_a_queue_lists_its_keys(look: Open, cluster: Cluster) -> None:
+def test_queue_page_lists_fairness_keys(look: Open, cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         fill(client, "mail", {MARKUP: 50, None: 40, **{f"c{n}": n for n in range(1, 30)}})
         client.hold_key("mail", "c29", 600)

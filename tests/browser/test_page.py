@@ -1,4 +1,4 @@
-"""What people do with the web page, in a real browser against three real nodes."""
+"""Tests for common dashboard actions, in a real browser against three real nodes."""
 
 from __future__ import annotations
 
@@ -54,33 +54,33 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 
 def settle(page: Any) -> None:
-    """Wait until the page has its data."""
+    """Wait until the page has loaded its data."""
     sync_api.expect(page.locator(".waiting")).to_have_count(0)
 
 
 def hide(page: Any) -> None:
-    """Have the page believe that another tab is shown."""
+    """Make the page behave as if its browser tab were in the background."""
     page.evaluate(
         "Object.defineProperty(document, 'hidden', {get: () => true, configurable: true})"
     )
 
 
 def kill_messages(client: Client, queue: str, count: int) -> None:
-    """Have a consumer reject so many messages for good."""
+    """Consume `count` messages and reject them without requeuing."""
     channel = client.channel()
     channel.settle([channel.get(queue) for _ in range(count)], Outcome.DROP)
     channel.close()
 
 
 def go(page: Any, place: str) -> None:
-    """To another page of the same tab."""
+    """Navigate to another dashboard page in the same tab."""
     drawn = "new Promise((done) => requestAnimationFrame(() => setTimeout(done, 50)))"
     page.evaluate(f"(place) => {{ location.hash = place; return {drawn} }}", place)
     settle(page)
     assert page.locator("main > :first-child h1").count() == 1, f"{place} begins with its name"
 
 
-def test_each_page_of_an_empty_cluster(look: Open) -> None:
+def test_every_page_renders_for_empty_cluster(look: Open) -> None:
     page = look(phone=True)
     for place, name in PAGES.items():
         go(page, place)
@@ -90,7 +90,7 @@ def test_each_page_of_an_empty_cluster(look: Open) -> None:
         assert page.evaluate(wide) <= 0, f"{place} is wider than a phone"
 
 
-def test_without_tasks_the_first_page_shows_messages(look: Open) -> None:
+def test_overview_shows_message_chart_when_there_are_no_tasks(look: Open) -> None:
     page = look()
     page.get_by_text("No run of a Celery task was counted in the last hour.").wait_for()
     assert page.get_by_role("heading", name="Messages in all queues").bounding_box()["y"] < 500
@@ -98,7 +98,7 @@ def test_without_tasks_the_first_page_shows_messages(look: Open) -> None:
 
 
 def serious_faults(page: Any, places: Iterable[str], dark: bool) -> dict[Any, list[str]]:
-    """What keeps some people from reading or using these pages, by the rules of axe."""
+    """Return the serious and critical accessibility violations that axe finds on the pages."""
     axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe()
     serious = {}
     for place in places:
@@ -112,14 +112,16 @@ def serious_faults(page: Any, places: Iterable[str], dark: bool) -> dict[Any, li
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_everybody_can_read_and_use_the_pages(look: Open, client: Client, dark: bool) -> None:
+def test_pages_have_no_serious_accessibility_violations(
+    look: Open, client: Client, dark: bool
+) -> None:
     client.declare_queue("read")
     publish(client, "read", 3)
     assert serious_faults(look(dark=dark), (*PAGES, "#/queues/%2F/read"), dark) == {}
 
 
 @pytest.mark.parametrize("kind", NAMES)
-def test_names_of_strangers_are_text(look: Open, client: Client, kind: str) -> None:
+def test_untrusted_names_are_rendered_as_text(look: Open, client: Client, kind: str) -> None:
     name = NAMES[kind]
     client.declare_queue(name)
     publish(client, name, task=name)
@@ -135,7 +137,7 @@ def test_names_of_strangers_are_text(look: Open, client: Client, kind: str) -> N
     client.delete_queue(name)
 
 
-def test_a_purge_asks_with_the_right_number_first(look: Open, client: Client) -> None:
+def test_purge_asks_for_confirmation_with_message_count(look: Open, client: Client) -> None:
     client.declare_queue("purged")
     publish(client, "purged", 17)
     publish(client, "purged", 3, task="shop.tasks.mail")
@@ -163,7 +165,7 @@ def test_a_purge_asks_with_the_right_number_first(look: Open, client: Client) ->
     page.get_by_text("3 messages were deleted.").wait_for()
 
 
-def test_chosen_messages_move_with_keys_alone(look: Open, client: Client) -> None:
+def test_selected_messages_can_be_moved_with_keyboard_only(look: Open, client: Client) -> None:
     client.declare_queue("from")
     client.declare_queue("to")
     publish(client, "from", 5)
@@ -197,9 +199,7 @@ def confirm(page: Any, button: str, name: str = "") -> None:
     dialog.get_by_role("button", name=button, exact=True).click()
 
 
-def test_a_queue_runs_what_is_scheduled_and_is_paused_and_deleted(
-    look: Open, client: Client
-) -> None:
+def test_queue_page_can_run_scheduled_pause_resume_and_delete(look: Open, client: Client) -> None:
     client.declare_queue("later")
     publish(client, "later", 2, not_before_ms=int(time.time() * 1000) + 3_600_000)
     page = look("#/queues/%2F/later")
@@ -224,7 +224,7 @@ def test_a_queue_runs_what_is_scheduled_and_is_paused_and_deleted(
         client.declare_queue("later", passive=True)
 
 
-def test_a_lock_is_broken_and_a_cache_emptied(look: Open, client: Client) -> None:
+def test_lock_can_be_broken_and_cache_cleared(look: Open, client: Client) -> None:
     lock = client.lock("stock/<b>17</b>", ttl=60.0)
     lock.acquire()
     client.cache("prices").put("tea", 1)
@@ -240,7 +240,7 @@ def test_a_lock_is_broken_and_a_cache_emptied(look: Open, client: Client) -> Non
     assert client.cache("prices").get("tea") is None
 
 
-def test_a_policy_is_set_and_a_wrong_one_refused(look: Open, client: Client) -> None:
+def test_policy_form_sets_valid_policy_and_rejects_invalid(look: Open, client: Client) -> None:
     client.declare_queue("<b>shadowed")
     page = look("#/cluster?tab=policies")
     page.get_by_role("button", name="New policy…").click()
@@ -263,7 +263,7 @@ def test_a_policy_is_set_and_a_wrong_one_refused(look: Open, client: Client) -> 
     client.delete_policy("short")
 
 
-def test_the_cluster_tells_its_time_if_the_browser_has_another(look: Open, client: Client) -> None:
+def test_cluster_time_is_shown_if_browser_clock_differs(look: Open, client: Client) -> None:
     client.declare_queue("due")
     publish(client, "due", 1, not_before_ms=int(time.time() * 1000) + 3_600_000)
     page = look("#/schedule")
@@ -275,7 +275,7 @@ def test_the_cluster_tells_its_time_if_the_browser_has_another(look: Open, clien
     client.delete_queue("due")
 
 
-def test_polling_moves_neither_focus_nor_rows(look: Open, client: Client) -> None:
+def test_polling_preserves_focus_and_rows(look: Open, client: Client) -> None:
     client.declare_queue("steady")
     publish(client, "steady", 3)
     page = look("#/queues/%2F/steady")
@@ -288,7 +288,7 @@ def test_polling_moves_neither_focus_nor_rows(look: Open, client: Client) -> Non
     assert page.evaluate("document.activeElement.marked")
 
 
-def test_a_hidden_page_asks_nothing(look: Open) -> None:
+def test_hidden_tab_stops_polling(look: Open) -> None:
     page = look("#/queues")
     settle(page)
     asked: list[str] = []

@@ -1,4 +1,4 @@
-"""Nothing on the page moves while somebody aims at it, and charts tell what they know."""
+"""Tests for the dashboard's layout stability, charts and formatting."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def top_of(page: Any, text: str) -> float:
     return float(box["y"])
 
 
-def test_charts_have_their_place_before_they_are_drawn(look: Open, client: Client) -> None:
+def test_drawing_charts_does_not_shift_layout(look: Open, client: Client) -> None:
     client.declare_queue("aimed")
     publish(client, "aimed", 3)
     page = look("#/queues/%2F/aimed")
@@ -42,7 +42,7 @@ def test_charts_have_their_place_before_they_are_drawn(look: Open, client: Clien
     assert top_of(page, "Delete all…") == before
 
 
-def test_rows_keep_their_places_while_the_pointer_is_on_them(look: Open, client: Client) -> None:
+def test_rows_do_not_move_under_pointer(look: Open, client: Client) -> None:
     for name, size in (("rows-a", 5), ("rows-b", 3)):
         client.declare_queue(name)
         publish(client, name, size)
@@ -54,7 +54,7 @@ def test_rows_keep_their_places_while_the_pointer_is_on_them(look: Open, client:
     moves = count()
 
     def aimed(change: Callable[[], object], what: Any) -> None:
-        """Change something, and move the pointer on the second row until it is seen."""
+        """Run `change` while moving the pointer over the second row, until `what` appears."""
         changing = Thread(target=change)
         changing.start()
         while changing.is_alive() or not what.count():
@@ -71,7 +71,7 @@ def test_rows_keep_their_places_while_the_pointer_is_on_them(look: Open, client:
     rows.first.get_by_text("rows-b").wait_for()
 
 
-def test_the_menu_stays_where_it_is(look: Open) -> None:
+def test_menu_position_is_same_on_all_pages(look: Open) -> None:
     page = look()
     places = "[...document.querySelectorAll('nav a')].map((link) => link.getBoundingClientRect().x)"
     settle(page)
@@ -81,7 +81,7 @@ def test_the_menu_stays_where_it_is(look: Open) -> None:
         assert page.evaluate(places) == first, place
 
 
-def test_the_chosen_tab_is_in_sight_on_a_phone(look: Open, client: Client) -> None:
+def test_selected_tab_is_visible_on_phone(look: Open, client: Client) -> None:
     client.declare_queue("narrow")
     page = look("#/queues/%2F/narrow?state=parked", phone=True)
     box = page.get_by_role("tab", name="Dead").bounding_box()
@@ -89,7 +89,7 @@ def test_the_chosen_tab_is_in_sight_on_a_phone(look: Open, client: Client) -> No
     assert box["x"] + box["width"] <= 390
 
 
-def test_a_chart_tells_its_values_and_a_burst_does_not_hide_the_rest(look: Open) -> None:
+def test_chart_shows_values_and_scale_ignores_short_bursts(look: Open) -> None:
     page = look()
     plot = page.get_by_role("group", name="Messages per second")
     plot.locator("path").first.wait_for(state="attached")
@@ -110,7 +110,7 @@ def test_a_chart_tells_its_values_and_a_burst_does_not_hide_the_rest(look: Open)
     assert told == [8, [[100, 130]], 143]
 
 
-def test_a_chart_has_a_gap_where_the_page_did_not_look(look: Open, client: Client) -> None:
+def test_chart_has_gap_for_time_when_tab_was_hidden(look: Open, client: Client) -> None:
     client.declare_queue("unseen")
     page = look("#/queues/%2F/unseen")
     line = page.locator(".plot path").first
@@ -121,7 +121,7 @@ def test_a_chart_has_a_gap_where_the_page_did_not_look(look: Open, client: Clien
     sync_api.expect(line).to_have_attribute("d", re.compile("L.*M"), timeout=WAIT_MS)
 
 
-def test_numbers_keep_their_meaning(look: Open) -> None:
+def test_number_formatting_and_decoding_preserve_meaning(look: Open) -> None:
     told = look().evaluate("""async () => {
         const { duration, share } = await import("/page/parts.js");
         const { decode } = await import("/page/live.js");
@@ -142,7 +142,7 @@ def test_numbers_keep_their_meaning(look: Open) -> None:
     ]
 
 
-def test_a_part_of_a_task_s_name_is_enough(look: Open, client: Client) -> None:
+def test_task_filter_matches_part_of_name(look: Open, client: Client) -> None:
     client.declare_queue("filtered")
     for task in ("shop.orders.pack", "shop.orders.ship", "shop.mail"):
         publish(client, "filtered", 2, task=task)
@@ -159,7 +159,7 @@ def test_a_part_of_a_task_s_name_is_enough(look: Open, client: Client) -> None:
     sync_api.expect(page.locator("tbody tr")).to_have_count(2)
 
 
-def test_a_process_has_one_row_and_what_it_says_is_text(look: Open, cluster: Cluster) -> None:
+def test_worker_has_one_row_and_its_description_is_escaped(look: Open, cluster: Cluster) -> None:
     name = NAMES["script"]
     with Client(cluster.url) as worker, Client(cluster.url):
         worker.declare_queue("held")
@@ -181,7 +181,7 @@ def test_a_process_has_one_row_and_what_it_says_is_text(look: Open, cluster: Clu
         delivery.ack()
 
 
-def test_the_error_comes_first_and_progress_has_a_bar(look: Open) -> None:
+def test_traceback_and_progress_are_parsed_from_result(look: Open) -> None:
     page = look()
     told = page.evaluate("""async () => {
         const { partsOf, progressOf, textOf } = await import("/page/results.js");
@@ -196,7 +196,7 @@ def test_the_error_comes_first_and_progress_has_a_bar(look: Open) -> None:
     assert told == ["shop.Refused: no\nmoney", True, [3, 10], [1, 2], None, '[1,"a"]']
 
 
-def test_a_node_is_drained_and_leads_again(look: Open, cluster: Cluster) -> None:
+def test_node_can_be_drained_and_undrained(look: Open, cluster: Cluster) -> None:
     page = look("#/cluster")
     row = page.locator("tbody tr").filter(has_text=cluster.nodes[2].id)
     for button, answer in (("Drain…", "Drain"), ("Let it lead…", "Let it lead")):

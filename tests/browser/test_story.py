@@ -1,4 +1,4 @@
-"""A chord that does not finish, a failed task and the schedule, in a browser."""
+"""Browser tests for task timelines, stuck chords and the schedule page."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def fits(page: Any) -> bool:
     return bool(page.evaluate("document.documentElement.scrollWidth <= innerWidth"))
 
 
-def test_a_chord_leads_to_its_parts_and_follows_them(
+def test_chord_page_links_to_its_parts_and_updates_live(
     look: Open, shop: Shop, tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
@@ -55,7 +55,7 @@ def test_a_chord_leads_to_its_parts_and_follows_them(
     assert page.locator("main img").count() == 0
 
 
-def test_the_search_offers_only_what_can_be_an_id(look: Open, shop: Shop) -> None:
+def test_search_offers_task_link_only_for_possible_ids(look: Open, shop: Shop) -> None:
     body = shop.chord([shop.part("nobody")])
     page = look(f"#/tasks?text={body.id}&vhost={shop.vhost}")
     page.get_by_text("a task that is not sent yet").get_by_role("link").click()
@@ -70,7 +70,7 @@ def test_the_search_offers_only_what_can_be_an_id(look: Open, shop: Shop) -> Non
     page.get_by_text("A task has this id").wait_for()
 
 
-def test_a_failed_task_has_its_runs_its_traceback_and_its_parents(look: Open, shop: Shop) -> None:
+def test_failed_task_page_shows_runs_traceback_and_parents(look: Open, shop: Shop) -> None:
     shop.app.send_task("shop.order", ("o", 1), task_id="o-1")
     shop.story("o-last", "failed")
     phone = look(f"#/tasks?id=o-last&vhost={shop.vhost}", phone=True, dark=True)
@@ -86,7 +86,7 @@ def test_a_failed_task_has_its_runs_its_traceback_and_its_parents(look: Open, sh
     page.get_by_role("table", name="It has sent").get_by_text("('o', 0)").wait_for()
 
 
-def test_the_schedule_shows_results_and_what_is_overdue(look: Open, shop: Shop) -> None:
+def test_schedule_shows_results_and_overdue_entries(look: Open, shop: Shop) -> None:
     shop.app.conf.beat_schedule = {
         MARKUP: {"task": "shop.part", "schedule": 1, "kwargs": {"how": "fail"}},
         "report": {"task": "shop.total", "schedule": crontab("30", "7", "mon-fri")},

@@ -1,4 +1,4 @@
-"""From a failed task to its traceback, and back to work: counted in clicks."""
+"""Tests that count the clicks needed to inspect and retry failed tasks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MANY = 1000
 
 
 class Clicks:
-    """Clicks on what has a name, and counts."""
+    """Clicks elements by role and name, and counts the clicks."""
 
     def __init__(self, page: Any) -> None:
         self.page, self.count = page, 0
@@ -32,7 +32,7 @@ class Clicks:
 
 
 def reject(client: Client, queue: str, count: int) -> None:
-    """Have a consumer reject so many messages for good."""
+    """Consume `count` messages and reject them without requeuing."""
     channel, taken = client.channel(), []
     channel.set_prefetch(count)
     channel.consume(queue)
@@ -43,7 +43,9 @@ def reject(client: Client, queue: str, count: int) -> None:
     channel.close()
 
 
-def test_three_clicks_lead_to_the_traceback(look: Open, cluster: Cluster, tmp_path: Path) -> None:
+def test_traceback_is_reachable_in_three_clicks(
+    look: Open, cluster: Cluster, tmp_path: Path
+) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("letters")
         client.set_policy(
@@ -82,7 +84,7 @@ def test_three_clicks_lead_to_the_traceback(look: Open, cluster: Cluster, tmp_pa
         page.get_by_text("w1@test").wait_for()
 
 
-def test_a_thousand_dead_letters_go_back_in_five_clicks(look: Open, cluster: Cluster) -> None:
+def test_thousand_dead_letters_are_requeued_in_five_clicks(look: Open, cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("dead")
         client.declare_queue(
@@ -105,7 +107,7 @@ def test_a_thousand_dead_letters_go_back_in_five_clicks(look: Open, cluster: Clu
         assert clicks.count <= 5
         assert (count("dead"), count("orders")) == (0, MANY)
 
-        # The same with keys alone.
+        # Repeat the action with the keyboard only.
         reject(client, "orders", 1)
         page.locator("tbody").get_by_role("link", name=TASK).wait_for()
         page.get_by_role("status").wait_for(state="detached")

@@ -1,4 +1,4 @@
-"""Names that a browser would interpret: dot segments and bidirectional controls."""
+"""Tests for names that a browser would interpret: dot segments and bidirectional controls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page of an upgraded node whose neighbours keep no history of tasks yet."""
+"""Tests for the dashboard of an upgraded node whose peers have no task history yet."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Versions]:
         yield cluster
 
 
-def test_the_pages_say_why_they_have_no_tasks(look: Open) -> None:
+def test_task_pages_explain_missing_history(look: Open) -> None:
     page = look()
     page.get_by_role("heading", name="Messages in all queues").wait_for()
     for place in ("#/", "#/tasks", "#/failures", "#/workers", "#/tasks?name=shop.pay"):
@@ -42,7 +42,7 @@ def test_the_pages_say_why_they_have_no_tasks(look: Open) -> None:
         assert page.get_by_text("No run").count() == 0, place
 
 
-def test_a_task_and_the_schedule_are_shown_all_the_same(look: Open, cluster: Versions) -> None:
+def test_task_and_schedule_pages_work_without_history(look: Open, cluster: Versions) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("later")
         (id,) = publish(client, "later", not_before_ms=int(time.time() * 1000) + 3_600_000)

@@ -1,4 +1,4 @@
-"""The web page of a cluster whose users log in: what a role may not do has no button."""
+"""Tests for the dashboard with security enabled, where buttons depend on the user's role."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def log_in(page: Any, user: str, password: str) -> None:
     page.keyboard.press("Enter")
 
 
-def test_who_only_looks_has_no_buttons_and_sees_no_messages(look: Open) -> None:
+def test_monitor_role_sees_no_buttons_or_messages(look: Open) -> None:
     page = look("#/queues/%2F/private")
     page.get_by_label("User").fill("looker")
     page.get_by_label("Password").fill("wrong")
@@ -54,7 +54,7 @@ def test_who_only_looks_has_no_buttons_and_sees_no_messages(look: Open) -> None:
     by_hand = """fetch("queues/%2F/private/purge", {
         method: "POST", headers: {"Content-Type": "application/json"}, body: "{}",
     }).then((answer) => answer.status)"""
-    page.remove_listener("console", page.listener)  # the browser writes about this one
+    page.remove_listener("console", page.listener)  # the browser logs the expected 403
     assert page.evaluate(by_hand) == 403
     page.on("console", page.listener)
 
@@ -64,7 +64,7 @@ def test_who_only_looks_has_no_buttons_and_sees_no_messages(look: Open) -> None:
     page.get_by_role("button", name="Delete all…").wait_for()
 
 
-def test_who_only_looks_sees_numbers_deploys_and_workers_but_no_runs(
+def test_monitor_role_sees_statistics_deploys_and_workers_but_no_runs(
     look: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     url = f"raftmq://admin:{PASSWORD}@{cluster.nodes[0].address}/shop"
@@ -92,7 +92,7 @@ def test_who_only_looks_sees_numbers_deploys_and_workers_but_no_runs(
         assert page.get_by_text(re.compile("See one|again…|top secret")).count() == 0, place
 
 
-def test_an_admin_changes_users_and_sees_who_did_what(look: Open, cluster: Cluster) -> None:
+def test_admin_can_manage_users_and_read_audit_log(look: Open, cluster: Cluster) -> None:
     page = look("#/cluster?tab=users")
     log_in(page, "admin", PASSWORD)
     page.get_by_role("button", name="Add a user…").click()
@@ -129,7 +129,7 @@ def test_an_admin_changes_users_and_sees_who_did_what(look: Open, cluster: Clust
     row.wait_for(state="detached")
 
 
-def test_logins_are_switched_on_once_it_is_said_who_could_not_go_on(
+def test_enabling_security_lists_clients_that_would_be_locked_out(
     look: Open, cluster: Cluster
 ) -> None:
     page = look("#/cluster?tab=users")

@@ -1,9 +1,10 @@
-"""Fill a node of a released commit, and pack its backup or the data directory that a kill leaves.
+"""Fill a node of a released commit, then archive its backup or its data directory.
 
     python -m tests.upgrade.back_up COMMIT tests/upgrade/backup-COMMIT.xz
     python -m tests.upgrade.back_up COMMIT tests/upgrade/directory-COMMIT.tar.xz
 
-Needs the project's history. `fill.py` says what is in there.
+The data directory is archived after the node is killed. Requires the Git history. See `fill.py` for
+the contents.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tests.upgrade import fill
 from tests.upgrade.earlier import Versions, check_out
 
 SMALL = {"RAFTMQ_REPLAY_COMMANDS_MAX": "20", "RAFTMQ_LOG_BYTES_MAX": "4000"}
-"""So that the backup has checkpoints, bodies without an entry, and logs."""
+"""Low limits, so that the backup has checkpoints, log entries and bodies without an entry."""
 
 
 def main(commit: str, file: str) -> None:

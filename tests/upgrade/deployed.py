@@ -1,9 +1,9 @@
-"""Nodes that are started, asked and stopped as the files in `deploy/` say, without their machines.
+"""A local cluster that starts, probes and stops nodes as the files in `deploy/` specify.
 
-    raftmq.service   ExecStart, Environment and the signal that stops it, of both versions
-    kubernetes.yaml  env, probes and preStop, of today's nodes
+    raftmq.service   ExecStart, Environment and the stop signal, for both versions
+    kubernetes.yaml  env, probes and preStop, for nodes of the current version
 
-Each node has an address of its own, with the usual ports, and a file of settings like that in
+Each node has its own loopback address, the default ports, and a settings file like the one in
 docs/install.md.
 """
 
@@ -35,7 +35,7 @@ STOP_S = 20.0
 
 
 def service() -> dict[str, str]:
-    """What the systemd unit says of the process."""
+    """Return the `[Service]` section of the systemd unit."""
     parser = ConfigParser(interpolation=None)
     parser.optionxform = str  # type: ignore[assignment]
     parser.read(DEPLOY / "raftmq.service")
@@ -43,7 +43,7 @@ def service() -> dict[str, str]:
 
 
 def container() -> dict[str, Any]:
-    """The container of a pod."""
+    """Return the container specification from the Kubernetes manifest."""
     documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
     pods = next(each["spec"] for each in documents if each["kind"] == "StatefulSet")
     (found,) = pods["template"]["spec"]["containers"]
@@ -51,7 +51,7 @@ def container() -> dict[str, Any]:
 
 
 class Machine(ClusterNode):
-    """A node with the usual ports."""
+    """A node that uses the default ports on its own address."""
 
     def __init__(self, id: str, directory: Path, host: str) -> None:
         super().__init__(id, directory, {})
@@ -68,7 +68,7 @@ class Machine(ClusterNode):
 
 
 class Deployed(Versions):
-    """Three machines with the earlier version, which an operator upgrades."""
+    """A three-node cluster of an earlier version that is upgraded as an operator would."""
 
     def __init__(self, directory: Path, code: Path) -> None:
         self._network = f"127.{random.randint(1, 254)}.{random.randint(0, 255)}"
@@ -84,11 +84,11 @@ class Deployed(Versions):
         return Machine(id, self.directory / id, f"{self._network}.{id.removeprefix('n')}")
 
     def host_of(self, node: ClusterNode) -> str:
-        """Its address without a port."""
+        """Return the node's address without the port."""
         return node.address.partition(":")[0]
 
     def _settings_of(self, node: ClusterNode) -> dict[str, str]:
-        """The file of settings. Today's nodes also get what a pod has in its environment."""
+        """Return the node's settings; upgraded nodes also get the pod's environment."""
         host = self.host_of(node)
         members = [f"{each.id}:{self.host_of(each)}:{each.peer_port}" for each in self.nodes]
         settings = {
@@ -105,7 +105,7 @@ class Deployed(Versions):
         return {n: v.replace(SECRETS, self._secrets) for n, v in pod.items()} | settings
 
     def _spawn(self, node: ClusterNode) -> None:
-        """As systemd does."""
+        """Start the node as systemd would."""
         program, *words = shlex.split(self._service["ExecStart"])
         said = dict(word.split("=", 1) for word in shlex.split(self._service["Environment"]))
         assert (program, said["RAFTMQ_ENV_FILE"]) == (PROGRAM, SETTINGS_FILE)
@@ -114,14 +114,14 @@ class Deployed(Versions):
         settings.write_text("".join(f"{n}={v}\n" for n, v in self._settings_of(node).items()))
         command = [sys.executable, "-m", "broker.cli", *words]
         with node.log_path.open("ab") as log:
-            if node.id in self.earlier:  # it looks for this file in its directory
+            if node.id in self.earlier:  # old versions read .env from the working directory
                 node.process = self.run_earlier(command, node.directory, log)
             else:
                 environment = python_environment(**said | {"RAFTMQ_ENV_FILE": str(settings)})
                 node.process = NODES.start(command, cwd=node.directory, env=environment, output=log)
 
     def upgrade(self, node: ClusterNode) -> None:
-        """Stop a node by the signal of the unit, start today's, and wait as Kubernetes does."""
+        """Stop a node with the unit's signal, start the current version, and await its probes."""
         assert node.process is not None
         node.process.send_signal(signal.Signals[self._service.get("KillSignal", "SIGTERM")])
         assert node.process.wait(STOP_S) == 0
@@ -132,14 +132,14 @@ class Deployed(Versions):
             eventually(lambda path=path: node.http(path)[0] == 200, READY_S, f"{node.id} {path}")
 
     def start_worker(self, log: Path) -> Process | subprocess.Popen[bytes]:
-        """A Celery worker of the earlier version, on the tasks of `tests.support.celery_app`."""
+        """Start a Celery worker of the earlier version for `tests.support.celery_app`."""
         shutil.copy(celery_app.__file__, self._code / "tests" / "support")
         words = ["-m", "celery", "-A", "tests.support.celery_app", "-b", self.url, "worker"]
         with log.open("wb") as output:
             return self.run_earlier([sys.executable, *words, "-l", "INFO"], self._code, output)
 
     def run_pre_stop(self, node: ClusterNode) -> str:
-        """What a pod does before it is told to stop. Return what it prints."""
+        """Run the pod's preStop hook and return its output."""
         *shell, script = self._container["lifecycle"]["preStop"]["exec"]["command"]
         program = self.directory / "raftmq.sh"
         program.write_text(f'exec {sys.executable} -m broker.cli "$@"\n')

@@ -1,6 +1,7 @@
-"""Nodes and programs of released commits, out of the project's history, beside today's.
+"""Helpers that run nodes and clients of released commits alongside the current code.
 
-They run in today's environment: what those versions need is still what is needed.
+The old code comes from the Git history. It runs in the current environment, because its
+dependencies have not changed.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ PACKAGES = ("broker", "kombu_transport", "raftlog")
 
 
 class NoHistory(Exception):
-    """The earlier version cannot be had here; says why."""
+    """Raised when an earlier version cannot be checked out."""
 
 
 def check_out(folder: Path, commit: str = FIRST) -> Path:
-    """Its packages, below this folder, which is new."""
+    """Extract the packages of `commit` into the new directory `folder` and return it."""
     words = ["git", "-C", str(ROOT), "archive", "--output", f"{folder}.tar", commit, *PACKAGES]
     try:
         done = subprocess.run(words, capture_output=True, text=True, check=False)
@@ -34,17 +35,17 @@ def check_out(folder: Path, commit: str = FIRST) -> Path:
     with open_archive(f"{folder}.tar") as archive:
         archive.extractall(folder)
     (support := folder / "tests" / "support").mkdir(parents=True)
-    shutil.copy(warm_start.__file__, support)  # it starts that version, too
+    shutil.copy(warm_start.__file__, support)  # needed to start the old version too
     return folder
 
 
 class Versions(Cluster):
-    """A cluster whose nodes run the earlier version until they are told otherwise."""
+    """A cluster whose nodes run the earlier version until they are removed from `earlier`."""
 
     def __init__(
         self, directory: Path, code: Path, nodes: int = 3, shards: int = 4, **settings: str
     ) -> None:
-        """code: of the earlier version."""
+        """Create the cluster; `code` is a checkout of the earlier version."""
         super().__init__(directory, nodes, shards=shards, settings=settings)
         self.earlier = {node.id for node in self.nodes}
         self._code = code
@@ -64,6 +65,6 @@ class Versions(Cluster):
     def run_earlier(
         self, command: list[str], folder: Path, output: object
     ) -> Process | subprocess.Popen[bytes]:
-        """Start a program that finds the earlier version when it imports."""
+        """Start a process that imports the earlier version of RaftMQ."""
         environment = python_environment(PYTHONPATH=str(self._code), **self.settings)
         return self._starter.start(command, cwd=folder, env=environment, output=output)

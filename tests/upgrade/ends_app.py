@@ -1,7 +1,8 @@
-"""An application for workers and programs of any release. It needs no other file of the tests.
+"""A self-contained Celery application for workers and clients of any release.
 
-python ends_app.py send WORD   send a task for later and purge it; print its id, its state, the code
-python ends_app.py get ID      print the name of its error
+Usage:
+    python ends_app.py send WORD   schedule and purge a task; print id, state and code path
+    python ends_app.py get ID      print the name of the task's exception
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ app.conf.update(task_default_queue="ends", broker_connection_retry_on_startup=Tr
 
 @app.task(name="note")
 def note(word: str) -> str:
-    """Return the file of the transport that has run it."""
+    """Append `word` to a file and return the path of the transport that ran the task."""
     with open("lines", "a") as lines:
         lines.write(f"{word}\n")
     return kombu_transport.__file__

@@ -1,7 +1,8 @@
-"""Put something of each kind into a node of an earlier version, and keep it. See README.md.
+"""Store every kind of data in a node of an earlier version, then preserve it.
 
-python fill.py raftmq://127.0.0.1:7650 PID      kills the node: its data directory is left
-python fill.py raftmq://127.0.0.1:7650 FILE     makes a backup, while the client is there
+Usage (see README.md):
+    python fill.py raftmq://127.0.0.1:7650 PID    kill the node, leaving its data directory
+    python fill.py raftmq://127.0.0.1:7650 FILE   take a backup while the client is connected
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ LARGE = b"large" * 60_000
 
 
 def fill(url: str, keep: str) -> None:
-    """All of it. A node that is killed gets no time to bring into LMDB what its journal has."""
+    """Store the data, then take a backup or kill the node before it flushes its journal."""
     with Client(url, grace=0.1) as client:
         _publish(client)
         client.results.put("result", b"value")

@@ -1,7 +1,7 @@
-"""What a later surface lacks of an earlier one, in words; see the folder `surface`.
+"""Detection of breaking changes between two listings of the public API (see `surface/`).
 
-More is growth: another line, another argument that may be left out, an argument that may be left
-out from now on, an option that takes any text instead of a number.
+These changes are compatible: a new line, a new optional argument, an argument that becomes
+optional, and an option that accepts any string instead of only a number.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 WIDER = {"integer": ("float", "text"), "float": ("text",), "choice": ("text",)}
-"""Types of options, and those that take the same values and others."""
+"""For each option type, the types that accept a superset of its values."""
 
 
 class Argument(NamedTuple):
-    """One of a Python function."""
+    """A parameter of a Python function."""
 
     name: str
     by_place: bool
@@ -24,14 +24,14 @@ class Argument(NamedTuple):
 
 
 def faults(earlier: set[str], later: set[str]) -> list[str]:
-    """A sentence for each line of `earlier` that does not hold any more."""
+    """Return a description of each change that breaks users of `earlier`."""
     now = {_subject(line): line for line in later}
     gone = (line for line in sorted(earlier - later) if not _holds(line, now))
     return [*(_sentence(line, now) for line in gone), *_demands(earlier, later)]
 
 
 def _subject(line: str) -> str:
-    """What a line is about: all but the arguments, the value or the type."""
+    """Return the name that a line describes, without its arguments, value or type."""
     if line.startswith("argument"):
         return " ".join(re.split(r"(?<= \d) ", line)[:1])
     if line.startswith("option"):
@@ -60,7 +60,7 @@ def _holds(line: str, now: dict[str, str]) -> bool:
 
 
 def _demands(earlier: set[str], later: set[str]) -> Iterator[str]:
-    """What earlier command lines leave out, and must not any more."""
+    """Yield new required arguments and options of commands that already existed."""
     subjects = {_subject(line) for line in earlier}
     for line in sorted(later):
         command = re.match(r"(?:argument|option) (.*?) (?:\d|-)", line)
@@ -70,11 +70,11 @@ def _demands(earlier: set[str], later: set[str]) -> Iterator[str]:
             yield f"demanded from now on: {line}"
 
 
-# --- arguments of functions -----------------------------------------------------------------
+# --- function arguments ---------------------------------------------------------------------
 
 
 def lacking(earlier: str, later: str) -> str:
-    """Why a call that was right for one function is wrong for the other; "" when it is not."""
+    """Return why a call valid for the earlier signature fails with the later one, or ""."""
     before, after = _arguments(earlier), _arguments(later)
     if not before or "..." in before:
         return ""
@@ -100,7 +100,7 @@ def lacking(earlier: str, later: str) -> str:
 
 
 def _arguments(line: str) -> dict[str, Argument]:
-    """By name, in their order."""
+    """Parse a signature into its parameters, keyed by name and in order."""
     inside = re.search(r"\(([^()]*)\)$", line)
     words = inside[1].split(", ") if inside and inside[1] else []
     found: dict[str, Argument] = {}

@@ -1,8 +1,8 @@
-"""Have three nodes of commit 70b00d3 killed in the midst of their work, and pack what they leave.
+"""Kill three nodes of commit 70b00d3 under load, and archive their data directories.
 
     python -m tests.upgrade.leave cluster-70b00d3.tar.xz
 
-Needs the project's history. `leftovers.py` says what is in there.
+Requires the Git history. See `leftovers.py` for the contents.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.upgrade.earlier import Versions, check_out
 
 TRAFFIC = 150
 SMALL = {"RAFTMQ_REPLAY_COMMANDS_MAX": "40", "RAFTMQ_LOG_BYTES_MAX": "8000"}
-"""So that a part of it is in checkpoints, a part in logs, and the last in journals alone."""
+"""Low limits, so that the data is spread over checkpoints, logs and journals."""
 
 
 def main(file: str) -> None:
@@ -38,7 +38,7 @@ def main(file: str) -> None:
 
 
 def leave(cluster: Versions, folder: Path) -> None:
-    """Fill the cluster, and kill all nodes while messages go from one shard to another."""
+    """Fill the cluster, then kill all nodes while messages are moving between shards."""
     words = [sys.executable, leftovers.__file__, cluster.url, str(folder)]
     with (folder / "program.log").open("wb") as output:
         program = cluster.run_earlier(words, folder, output)
@@ -51,7 +51,7 @@ def leave(cluster: Versions, folder: Path) -> None:
     eventually(lambda: has("settled") and has("published", TRAFFIC), 120, "traffic")
     source, target = (cluster.leader_of_queue(name) for name in ("source", "target"))
     assert source is not target, "one node leads both shards: give one of the queues another name"
-    # A shard whose leader is silent takes nothing, until another one leads it.
+    # While its leader is paused, the target shard accepts nothing until a new leader is elected.
     cluster.pause(target)
     eventually(lambda: any(view.departures for view in cluster.status(source).shards), 5, "moves")
     for node in cluster.running:

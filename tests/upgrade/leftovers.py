@@ -1,9 +1,9 @@
-"""Put something in every state into a cluster of an earlier version, and go on until killed.
+"""Create data in every state in a cluster of an earlier version, and run until killed.
 
     python leftovers.py URL FOLDER
 
-Runs with that version's client, under `leave.py`. After each step the file `confirmed` in FOLDER
-says in JSON what is certain.
+`leave.py` runs this script with the old version's client. After each step, the JSON file
+`confirmed` in FOLDER records what the cluster has confirmed.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ MOVED = 30
 SETTLED = 40
 PAUSE_S = 0.01
 SLOWLY_S = 2.0
-"""Between two messages, so that most of them are still there at the end."""
+"""Delay between consumed messages, so that most are still queued at the end."""
 
 
 class Confirmed:
-    """What is certain, for who looks when this process is dead."""
+    """A file of confirmed progress, which tests read after this process has been killed."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -37,7 +37,7 @@ class Confirmed:
         self._facts: dict[str, int] = {}
 
     def note(self, name: str, value: int) -> None:
-        """Replace the file as a whole: a kill leaves the old one or the new one."""
+        """Record a value, replacing the file atomically so that a kill cannot corrupt it."""
         with self._lock:
             self._facts[name] = value
             new = self._folder / "confirmed.new"
@@ -46,7 +46,7 @@ class Confirmed:
 
 
 def fill(client: Client, confirmed: Confirmed) -> list[Any]:
-    """What stays as it is when the nodes die. Returns what must not be let go before."""
+    """Create the static data; return the objects that must stay alive until the kill."""
     _declare(client)
     for number in range(3):
         client.publish(b"%d" % number, "events", "order.new")
@@ -92,7 +92,7 @@ def _declare(client: Client) -> None:
 
 
 def _park(client: Client) -> None:
-    """A message that comes back more often than it may."""
+    """Requeue a message until it exceeds its delivery limit and is parked."""
     client.publish(b"poison", "", "parked")
     channel = client.channel()
     while not client.browse("parked", "parked").messages:
@@ -111,7 +111,7 @@ def _token_of_released(client: Client) -> int:
 
 
 def publish(client: Client, confirmed: Confirmed) -> None:
-    """Numbered messages and a counter, until the end."""
+    """Publish numbered messages and increment a counter until killed."""
     for number in range(1, sys.maxsize):
         client.publish(b"%d" % (number - 1), "", "traffic")
         confirmed.note("published", number)
@@ -120,7 +120,7 @@ def publish(client: Client, confirmed: Confirmed) -> None:
 
 
 def consume(client: Client, confirmed: Confirmed) -> None:
-    """Some of these messages for certain, then more of them, slowly."""
+    """Consume and settle a known number of messages, then keep consuming slowly."""
     channel = client.channel()
     channel.set_prefetch(5)
     consumer = channel.consume("traffic")
@@ -138,7 +138,7 @@ def consume(client: Client, confirmed: Confirmed) -> None:
 
 
 def _take(client: Client, confirmed: Confirmed) -> bool:
-    """Take one message, and note it before it can be settled."""
+    """Receive one message, record it before acknowledging, and return whether one came."""
     event = client.next_event(0.2)
     if event is None:
         return False
@@ -148,7 +148,7 @@ def _take(client: Client, confirmed: Confirmed) -> bool:
 
 
 def move(client: Client) -> None:
-    """Messages from one shard to another and back, again and again."""
+    """Move messages back and forth between two shards until killed."""
     while True:
         for queue, other in (("source", "target"), ("target", "source")):
             ids = [message.id for message in client.browse(queue).messages]

@@ -1,4 +1,4 @@
-"""Two programs that work together, one of each version, and what they must have seen."""
+"""Runs an old and a current client against each other and checks what they observed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ENDS_S = 90.0
 
 
 class Programs:
-    """One of each version, which consume what the other publishes."""
+    """An old and a current client process, each consuming what the other publishes."""
 
     def __init__(
         self,
@@ -28,7 +28,7 @@ class Programs:
         pause_s: float,
         urls: Mapping[str, str] | None = None,
     ) -> None:
-        """urls: of the old and the new program; None: that of the cluster."""
+        """Start both clients; `urls` maps "old" and "new" to a URL (default: the cluster's)."""
         folder.mkdir()
         self._pause_s = pause_s
         self._urls = urls or dict.fromkeys(("old", "new"), cluster.url)
@@ -53,7 +53,7 @@ class Programs:
             return NODES.start(words, cwd=self._folder, env=environment, output=output)
 
     def end(self) -> dict[str, Any]:
-        """What each has seen, once all that was published is consumed."""
+        """Stop both clients once all messages are consumed, and return their reports."""
         self._stop.touch()
         seen = {}
         for name, program in self._running.items():
@@ -65,7 +65,7 @@ class Programs:
 
 
 def assert_nothing_is_lost(seen: dict[str, Any]) -> None:
-    """All messages, tasks and results have arrived, once and in order; see `traffic.py`."""
+    """Assert that all messages, tasks and results arrived exactly once and in order."""
     faults = [fault for program in seen.values() for fault in program["faults"]]
     assert not faults, "\n".join(faults)
     for own, other in (("old", "new"), ("new", "old")):
@@ -78,7 +78,7 @@ def assert_nothing_is_lost(seen: dict[str, Any]) -> None:
 
 
 def assert_cache_is_true(seen: dict[str, Any]) -> None:
-    """Each read found the last value whose write was over when it began, or a later one."""
+    """Assert that no read returned a value older than the last write completed before it."""
     for reader in seen.values():
         for whose, begin, end, value in reader["reads"]:
             writes = seen[whose]["writes"]

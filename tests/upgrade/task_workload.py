@@ -18,7 +18,7 @@ from broker.client import Client
 
 PASSWORD = "a-password-from-before"
 OUTCOMES = {"paid": "success", "declined": "failure", "shadowed": "success", "purged": "revoked"}
-"""The final state of each task, by the end of its id."""
+"""Expected final state of each task, keyed by the suffix of its id."""
 
 
 def main(url: str, name: str) -> None:

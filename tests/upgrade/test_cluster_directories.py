@@ -1,4 +1,4 @@
-"""Today's nodes take over what three nodes of an earlier version had when all were killed."""
+"""Tests that current nodes recover the data of an old three-node cluster that was killed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.upgrade.leftovers import MOVED, SETTLED, TASK, YEAR_2100_MS
 
 DIRECTORIES = Path(__file__).with_name("cluster-70b00d3.tar.xz")
 SESSION_ENDS_S = 60
-"""The dead client's, which is kept for its grace of 5 s; a busy machine needs longer."""
+"""Timeout for the dead client's session to expire: a 5 s grace period plus a wide margin."""
 
 pytestmark = pytest.mark.slow
 
@@ -34,14 +34,14 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def confirmed(folder: Path) -> dict[str, int]:
-    """What the client knew for certain when the nodes were killed."""
+    """Return what had been confirmed to the client when the nodes were killed."""
     found: dict[str, int] = json.loads((folder / "left" / "confirmed").read_text())
     return found
 
 
 @pytest.fixture(scope="module")
 def client(folder: Path) -> Iterator[Client]:
-    """Of three nodes that run on these directories."""
+    """Yield a client of three current nodes that run on the old data directories."""
     cluster = Cluster(folder)
     for node in cluster.nodes:
         node.directory.mkdir()
@@ -52,7 +52,7 @@ def client(folder: Path) -> Iterator[Client]:
             yield client
 
 
-def test_one_disk_is_enough_for_a_backup(tmp_path: Path) -> None:
+def test_backup_can_be_recovered_from_one_disk(tmp_path: Path) -> None:
     with open_archive(DIRECTORIES) as directories:
         directories.extractall(tmp_path)
     words = ["--data-dir", str(tmp_path / "n1"), "--accept-loss", "test"]
@@ -68,7 +68,7 @@ def test_one_disk_is_enough_for_a_backup(tmp_path: Path) -> None:
 
 
 def drained(client: Client, queue: str) -> list[bytes]:
-    """All that is ready in a queue."""
+    """Consume and return all ready messages in a queue."""
     channel = client.channel()
     found = []
     while (delivery := channel.get(queue)) is not None:
@@ -81,8 +81,8 @@ def numbers(count: int) -> list[bytes]:
     return [b"%d" % number for number in range(count)]
 
 
-def test_traffic_goes_on_where_it_was(client: Client, confirmed: dict[str, int]) -> None:
-    """What was settled for certain is gone, what nobody had taken is there, all in their order."""
+def test_queue_keeps_unsettled_messages_in_order(client: Client, confirmed: dict[str, int]) -> None:
+    """Settled messages are gone, and undelivered messages are all present."""
     assert SETTLED <= confirmed["settled"] <= confirmed["taken"] < confirmed["published"]
     eventually(lambda: not client.browse("traffic", "checked_out").messages, SESSION_ENDS_S, "all")
     found = [int(body) for body in drained(client, "traffic")]
@@ -92,7 +92,7 @@ def test_traffic_goes_on_where_it_was(client: Client, confirmed: dict[str, int])
     assert set(range(confirmed["taken"], confirmed["published"])) <= set(found)
 
 
-def test_messages_on_their_way_to_another_shard_arrive_once(client: Client) -> None:
+def test_messages_in_transit_between_shards_arrive_once(client: Client) -> None:
     queues = ("source", "target")
 
     def have_arrived() -> bool:
@@ -103,20 +103,20 @@ def test_messages_on_their_way_to_another_shard_arrive_once(client: Client) -> N
     assert sorted(found) == sorted(numbers(MOVED))
 
 
-def test_what_a_dead_client_held_comes_again(client: Client) -> None:
+def test_in_flight_messages_of_dead_client_are_redelivered(client: Client) -> None:
     eventually(lambda: len(client.browse("held").messages) == 3, SESSION_ENDS_S, "its messages")
     assert [message.deliveries for message in client.browse("held").messages] == [1, 1, 0]
     assert drained(client, "held") == numbers(3)
 
 
-def test_what_came_back_too_often_is_still_parked(client: Client) -> None:
+def test_poison_message_is_still_parked(client: Client) -> None:
     (message,) = client.browse("parked", "parked").messages
     assert message.body == "poison"
     assert client.wake_messages("parked", [message.id]) == 1
     assert drained(client, "parked") == [b"poison"]
 
 
-def test_a_task_of_later_is_found_and_waits(client: Client) -> None:
+def test_scheduled_task_is_found_and_still_waits(client: Client) -> None:
     ((place,),) = client.find_tasks([TASK]).values()
     assert (place.queue, place.state) == ("later", "scheduled")
     (message,) = client.browse("later", "scheduled", task="app.later").messages
@@ -124,7 +124,7 @@ def test_a_task_of_later_is_found_and_waits(client: Client) -> None:
     assert client.revoke_tasks([TASK]).removed == 1
 
 
-def test_bindings_priorities_policies_and_ids_are_in_force(client: Client) -> None:
+def test_bindings_priorities_policies_and_deduplication_still_apply(client: Client) -> None:
     client.publish(b"3", "events", "order.paid", mandatory=True)
     assert drained(client, "plain") == numbers(4)
     assert drained(client, "urgent") == numbers(3)[::-1]
@@ -134,7 +134,7 @@ def test_bindings_priorities_policies_and_ids_are_in_force(client: Client) -> No
     assert drained(client, "unique") == [b"first"]
 
 
-def test_an_exclusive_queue_is_gone(client: Client) -> None:
+def test_exclusive_queue_of_dead_client_is_deleted(client: Client) -> None:
     def is_gone() -> bool:
         try:
             client.declare_queue("exclusive", passive=True)
@@ -147,7 +147,9 @@ def test_an_exclusive_queue_is_gone(client: Client) -> None:
     eventually(is_gone, SESSION_ENDS_S, "the end of its session")
 
 
-def test_results_counters_and_chords_are_there(client: Client, confirmed: dict[str, int]) -> None:
+def test_results_counters_and_chords_are_preserved(
+    client: Client, confirmed: dict[str, int]
+) -> None:
     assert client.results.get_many(["result", "final"]) == [b"value", b"success"]
     client.results.put("final", b"failure", unless_final=True)
     assert client.results.get("final") == b"success"
@@ -156,7 +158,7 @@ def test_results_counters_and_chords_are_there(client: Client, confirmed: dict[s
     assert client.results.chord_values("chord") == [b"1", b"2"]
 
 
-def test_locks_are_free_after_their_lease_and_tokens_rise(
+def test_locks_expire_and_fencing_tokens_keep_increasing(
     client: Client, confirmed: dict[str, int]
 ) -> None:
     for name, token in (("lock", confirmed["held"]), ("free", confirmed["released"])):
@@ -165,9 +167,7 @@ def test_locks_are_free_after_their_lease_and_tokens_rise(
         lock.release()
 
 
-def test_cached_keys_have_their_values_and_versions(
-    client: Client, confirmed: dict[str, int]
-) -> None:
+def test_cache_values_and_versions_are_preserved(client: Client, confirmed: dict[str, int]) -> None:
     cache = client.cache("cache")
     assert cache.get_many(["key", "changed", "deleted"]) == {"key": {"a": 1}, "changed": "after"}
     assert cache.look("key") == ({"a": 1}, confirmed["version"])

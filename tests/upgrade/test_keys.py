@@ -1,4 +1,4 @@
-"""Keys and limits begin to count when the last node of an earlier release is replaced."""
+"""Tests that fairness keys and limits take effect only after the last node is upgraded."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def take_all(client: Client) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_replicas_of_two_releases_deliver_alike(tmp_path: Path) -> None:
+def test_fair_scheduling_starts_only_after_last_node_is_upgraded(tmp_path: Path) -> None:
     try:
         code = check_out(tmp_path / "earlier", THIRD)
     except NoHistory as why:

@@ -1,4 +1,4 @@
-"""The state that only the latest release has: equal on mixed replicas, and kept by an upgrade."""
+"""Tests that the latest release's state matches on mixed replicas and survives an upgrade."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def run_workload(cluster: Versions, folder: Path, name: str) -> None:
-    """Run it with the released code if the name is "old", and otherwise with the current code."""
+    """Run the workload with the released code if `name` is "old", else the current code."""
     command, log = [sys.executable, task_workload.__file__, cluster.url, name], folder / name
     with log.open("wb") as output:
         if name == "old":
@@ -52,7 +52,7 @@ def state_of(cluster: Versions, id: str) -> list[object]:
         ]
 
 
-def test_mixed_replicas_agree_and_the_upgrade_keeps_their_state(tmp_path: Path) -> None:
+def test_mixed_replicas_agree_and_upgrade_keeps_their_state(tmp_path: Path) -> None:
     try:
         code = check_out(tmp_path / "earlier", LATEST)
     except NoHistory as why:

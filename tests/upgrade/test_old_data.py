@@ -1,4 +1,4 @@
-"""All that a node of an earlier version had is there, from its data directory or from a backup."""
+"""Tests that the current version loads data directories and backups of earlier releases."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 
 def unpacked(name: str, folder: Path) -> Path:
-    """The file of the backup."""
+    """Decompress an archived backup into `folder` and return its path."""
     file = folder / "shop.backup"
     file.write_bytes(lzma.decompress((HERE / name).read_bytes()))
     return file
@@ -34,7 +34,7 @@ def unpacked(name: str, folder: Path) -> Path:
 def client(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Client]:
-    """Of a node that has this data."""
+    """Yield a client of a current node that was started on the old data."""
     folder = tmp_path_factory.mktemp("cluster")
     cluster = Cluster(folder, nodes=1, shards=3)
     node = cluster.nodes[0]
@@ -55,8 +55,8 @@ def client(
 
 
 @pytest.mark.parametrize("name", BACKUPS)
-def test_the_backup_has_parts_of_each_kind(name: str, tmp_path: Path) -> None:
-    """Or the tests below would say little about them."""
+def test_archived_backup_contains_every_part_type(name: str, tmp_path: Path) -> None:
+    """Otherwise the tests below would not cover restoring each type of part."""
     with Backup(unpacked(name, tmp_path)) as backup:
         shards = range(backup.header.shards)
         assert any(part.bodies for n in shards for part in backup.parts(BodiesPart, n))
@@ -65,7 +65,7 @@ def test_the_backup_has_parts_of_each_kind(name: str, tmp_path: Path) -> None:
 
 
 def bodies(client: Client, queue: str) -> list[bytes]:
-    """All that is ready in a queue."""
+    """Consume and return all ready messages in a queue."""
     channel = client.channel()
     found = []
     while (delivery := channel.get(queue)) is not None:
@@ -74,32 +74,32 @@ def bodies(client: Client, queue: str) -> list[bytes]:
     return found
 
 
-def test_messages_are_there_in_their_order(client: Client) -> None:
+def test_messages_are_preserved_in_order(client: Client) -> None:
     assert bodies(client, "plain") == [b"0", b"1", b"2", LARGE]
     assert bodies(client, "urgent") == [b"2", b"1", b"0"]
     assert bodies(client, "journal") == [b"last"]
 
 
-def test_a_message_of_a_client_that_is_gone_comes_again(client: Client) -> None:
+def test_in_flight_message_of_dead_client_is_redelivered(client: Client) -> None:
     channel = client.channel()
     delivery = eventually(lambda: channel.get("returned"), 20, "the message to come again")
     assert delivery.payload == b"again" and delivery.redelivered
 
 
-def test_a_scheduled_message_waits_for_its_time(client: Client) -> None:
+def test_scheduled_message_keeps_its_due_time(client: Client) -> None:
     assert client.channel().get("later") is None
     (message,) = client.browse("later", "scheduled").messages
     assert message.due_ms == YEAR_2100_MS and message.body == "in 2100"
 
 
-def test_bindings_and_policies_are_in_force(client: Client) -> None:
+def test_bindings_and_policies_still_apply(client: Client) -> None:
     client.publish(b"routed", "events", "order.paid", mandatory=True)
     assert bodies(client, "plain")[-1] == b"routed"
     client.publish(b"3", "", "limited")
     assert bodies(client, "limited") == [b"2", b"3"]
 
 
-def test_results_chords_and_caches_are_there(client: Client) -> None:
+def test_results_chords_and_caches_are_preserved(client: Client) -> None:
     assert client.results.get("result") == b"value"
     assert client.results.increment("counter") == 8
     assert client.results.chord_part("chord", "second", b"2").claimed
@@ -107,7 +107,7 @@ def test_results_chords_and_caches_are_there(client: Client) -> None:
     assert client.cache("cache").get("key") == {"a": 1}
 
 
-def test_tokens_of_locks_go_on_rising(client: Client) -> None:
+def test_fencing_tokens_keep_increasing(client: Client) -> None:
     before = client.results.get("lock-token")
     assert before is not None
     lock = client.lock("lock")

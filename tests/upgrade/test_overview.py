@@ -1,4 +1,4 @@
-"""The HTTP API of a node whose neighbours run the earlier version."""
+"""Tests for the HTTP API of a node whose peers run an earlier version."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ __all__ = ["cluster"]
 
 
 @pytest.mark.parametrize("release", [SECOND])
-def test_both_versions_tell_of_the_whole_cluster(cluster: Versions) -> None:
-    """What only today's nodes count is missing of the others, and nothing else."""
+def test_both_versions_report_on_whole_cluster(cluster: Versions) -> None:
+    """The only data missing for old nodes is what only the current version tracks."""
     replace(cluster, "n1", kill=False)
     today, earlier, _ = cluster.nodes
-    names = {f"q{number}" for number in range(9)}  # led by all nodes
+    names = {f"q{number}" for number in range(9)}  # enough for every node to lead some
     for name in names:
         done(today, "PUT", f"/queues/%2F/{name}", {})
         done(today, "POST", f"/queues/%2F/{name}/publish", {"body": "a"})

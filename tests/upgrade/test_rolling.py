@@ -1,4 +1,4 @@
-"""The nodes of a cluster are replaced one by one by today's, under traffic of both versions."""
+"""Tests for rolling upgrades under traffic from both old and current clients."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.upgrade.programs import Programs, assert_nothing_is_lost
 
 @pytest.fixture
 def cluster(tmp_path: Path, release: str) -> Iterator[Versions]:
-    """Three nodes of an earlier version."""
+    """Yield a three-node cluster of an earlier release."""
     try:
         code = check_out(tmp_path / "earlier", release)
     except NoHistory as why:
@@ -41,7 +41,7 @@ def cluster(tmp_path: Path, release: str) -> Iterator[Versions]:
 
 
 def replace(cluster: Versions, id: str, *, kill: bool) -> None:
-    """Have a node go on with today's code."""
+    """Stop or kill a node and restart it with the current code."""
     if kill:
         cluster.kill(id)
     else:
@@ -67,16 +67,18 @@ def replace(cluster: Versions, id: str, *, kill: bool) -> None:
         ),
     ],
 )
-def test_nothing_is_lost_doubled_or_out_of_order(
+def test_rolling_upgrade_loses_duplicates_and_reorders_nothing(
     cluster: Versions,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     stage_s: float,
     pause_s: float,
 ) -> None:
-    """The quick one begins with the latest release; the tests below use the first two.
+    """The quick variant starts from the latest release; the tests below cover the first two.
 
-    stage_s: between two replacements. pause_s: between two calls of the same kind."""
+    `stage_s` is the delay between node upgrades, and `pause_s` is the delay between a client's
+    calls of the same kind.
+    """
     programs = Programs(cluster, tmp_path / "programs", pause_s)
     for id in ("n1", "n2", "n3"):
         time.sleep(stage_s)
@@ -101,7 +103,7 @@ def test_nothing_is_lost_doubled_or_out_of_order(
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("release", [SECOND])
-def test_commands_of_both_releases_back_up_nodes_of_both(cluster: Versions, tmp_path: Path) -> None:
+def test_old_and_new_cli_can_back_up_mixed_cluster(cluster: Versions, tmp_path: Path) -> None:
     with Client(cluster.url) as client:
         for number in range(30):
             client.declare_queue(f"q{number}")
@@ -120,7 +122,7 @@ def test_commands_of_both_releases_back_up_nodes_of_both(cluster: Versions, tmp_
 
 
 class TaskSender(Publisher):
-    """Sends tasks that write their numbers into a file, at a pace that a worker keeps."""
+    """Sends tasks that append their number to a file, at a rate that a worker can sustain."""
 
     def __init__(self, url: str, file: Path) -> None:
         super().__init__(url, str(file))
@@ -132,8 +134,8 @@ class TaskSender(Publisher):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_tasks_go_on_while_the_files_of_deploy_are_put_in_force(tmp_path: Path) -> None:
-    """With a worker of the earlier version, and a program of today's that sends tasks."""
+def test_tasks_keep_running_during_upgrade_with_deploy_files(tmp_path: Path) -> None:
+    """The worker runs the earlier version, and the producer runs the current one."""
     try:
         code = check_out(tmp_path / "earlier")
     except NoHistory as why:

@@ -1,4 +1,4 @@
-"""A cluster gets TLS, a secret and users, and goes back, while programs of both versions work."""
+"""Tests for enabling and disabling security under traffic from old and current clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PAUSE_S = 0.1
 
 
 def run(url: str, *words: str, code: int = 0) -> str:
-    """What a command prints to the admin."""
+    """Run a command as the admin and return its output."""
     environment = {"RAFTMQ_URL": url, "RAFTMQ_USER": "admin", "RAFTMQ_PASSWORD": PASSWORD}
     result = CliRunner(env=environment).invoke(cli, words)
     assert result.exit_code == code, result.output
@@ -30,7 +30,7 @@ def run(url: str, *words: str, code: int = 0) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_nothing_is_lost_from_off_to_on_and_back(tmp_path: Path) -> None:
+def test_nothing_is_lost_when_security_is_enabled_and_disabled(tmp_path: Path) -> None:
     try:
         code = check_out(tmp_path / "earlier")
     except NoHistory as why:
@@ -56,7 +56,7 @@ def test_nothing_is_lost_from_off_to_on_and_back(tmp_path: Path) -> None:
         assert_nothing_is_lost(before.end())
 
         nodes = ",".join(node.address for node in cluster.nodes)
-        urls = {  # the old one knows no TLS, and may do without on this machine
+        urls = {  # the old client has no TLS, which is allowed on localhost
             "old": f"raftmq://shop:{password}@{nodes}/shop",
             "new": f"raftmqs://shop:{password}@{nodes}/shop?ca={trust.ca}",
         }

@@ -1,4 +1,4 @@
-"""What programs, operators and dashboards use of an earlier version is still there."""
+"""Tests that the public API of every earlier release is still available."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DOTTED_NAME = re.compile(r"""[`"]((?:broker|kombu_transport)(?:\.(?!py\b)\w+)+)[
 
 @pytest.fixture(scope="module")
 def today() -> set[str]:
-    """Taken in a process of its own: the plugin adds options to Celery's commands only once."""
+    """List the current API in a subprocess, since the plugin adds its Celery options once."""
     taken = subprocess.run(
         [sys.executable, str(HERE / "surface")],
         env=python_environment(),
@@ -37,7 +37,7 @@ def today() -> set[str]:
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_nothing_is_gone_or_changed(today: set[str], file: Path) -> None:
+def test_released_api_has_no_breaking_changes(today: set[str], file: Path) -> None:
     released = {line for line in file.read_text().splitlines() if not line.startswith("import ")}
     found = faults(released, today)
     assert not found, "\n".join([f"{len(found)} of {file.name}:", *found])
@@ -66,7 +66,7 @@ def test_old_paths_do_not_replace_real_modules() -> None:
 
 
 def test_surface_covers_modules_named_in_manual(today: set[str]) -> None:
-    """The manual promises that each module it names stays."""
+    """The manual promises that every module it mentions is stable."""
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     guides = [page for page in pages if not {"internals", "reference"} & set(page.parts)]
     named = {name for page in guides for name in DOTTED_NAME.findall(page.read_text())}
@@ -76,7 +76,7 @@ def test_surface_covers_modules_named_in_manual(today: set[str]) -> None:
     assert not named - known
 
 
-def test_the_surface_has_what_documents_and_examples_import(today: set[str]) -> None:
+def test_surface_covers_imports_in_docs_and_examples(today: set[str]) -> None:
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*")]
     texts = [page.read_text() for page in pages if page.suffix in (".md", ".py")]
     names = {
@@ -102,7 +102,7 @@ def test_the_surface_has_what_documents_and_examples_import(today: set[str]) -> 
         ("command raftmq a", "command raftmq a\ncommand raftmq b\nargument raftmq b 1 name"),
     ],
 )
-def test_more_is_growth(before: str, after: str) -> None:
+def test_additions_are_compatible(before: str, after: str) -> None:
     assert not faults({before}, set(after.splitlines()))
 
 
@@ -128,6 +128,6 @@ def test_more_is_growth(before: str, after: str) -> None:
         ("command raftmq a", "command raftmq a\noption raftmq a --b text required", "demanded"),
     ],
 )
-def test_what_breaks_a_program_is_named(before: str, after: str, said: str) -> None:
+def test_breaking_changes_are_reported(before: str, after: str, said: str) -> None:
     (fault,) = faults({before}, set(after.splitlines()))
     assert said in fault

@@ -1,4 +1,4 @@
-"""Today's commands about tasks, with a node that has no history."""
+"""Tests for the current task commands against an old node without a task history."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.upgrade.earlier import SECOND, NoHistory, Versions, check_out
 pytestmark = pytest.mark.slow
 
 
-def test_they_use_the_result_or_say_what_is_missing(tmp_path: Path) -> None:
+def test_task_commands_fall_back_to_result_or_explain_missing_history(tmp_path: Path) -> None:
     try:
         code = check_out(tmp_path / "earlier", SECOND)
     except NoHistory as why:
@@ -25,7 +25,7 @@ def test_they_use_the_result_or_say_what_is_missing(tmp_path: Path) -> None:
         with Client(cluster.url) as client:
             with pytest.raises(PreconditionFailed, match="update the nodes"):
                 client.tasks.deploys()
-            client.declare_queue("celery")  # the session goes on
+            client.declare_queue("celery")  # the session is still usable
             result = {"status": "FAILURE", "name": "pay", "args": [17], "kwargs": {}}
             client.results.put("celery-task-meta-t", json.dumps(result).encode())
         assert raftmq(cluster, "task", "show", "t")["state"] == "FAILURE"

@@ -1,4 +1,4 @@
-"""Workers, nodes and programs of earlier releases work beside those that end every task."""
+"""Tests task finalization in a mix of old and current workers, nodes and clients."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ APP = Path(__file__).with_name("ends_app.py")
 
 
 class Programs:
-    """Starts the application with the code of one release."""
+    """Runs the test application with the code of one release."""
 
     def __init__(self, code: Path, url: str, folder: Path) -> None:
         self.code, self._folder = code, folder
@@ -66,7 +66,7 @@ class Programs:
     "release",
     [pytest.param(SECOND, marks=pytest.mark.slow), pytest.param(THIRD, marks=pytest.mark.long)],
 )
-def test_no_earlier_worker_runs_what_only_needs_an_end(tmp_path: Path, release: str) -> None:
+def test_old_worker_does_not_run_tasks_pending_finalization(tmp_path: Path, release: str) -> None:
     try:
         code = check_out(tmp_path / "earlier", release)
     except NoHistory as why:
@@ -84,7 +84,7 @@ def test_no_earlier_worker_runs_what_only_needs_an_end(tmp_path: Path, release: 
             result = app.send_task("note", (word,), **options)
             return Path(result.get(timeout=READY_S)).is_relative_to(programs.code)
 
-        # Some nodes are old: all works as before, and a removed task gets no end.
+        # While some nodes are old, behavior is unchanged and removed tasks are not finalized.
         cluster.wait_ready()
         replace(cluster, "n1", kill=False)
         once = {"headers": {"x-deduplication-id": "once"}}
@@ -95,7 +95,8 @@ def test_no_earlier_worker_runs_what_only_needs_an_end(tmp_path: Path, release: 
             for id in ("n2", "n3"):
                 replace(cluster, id, kill=id == "n2")
             assert is_run_by(new, "upgraded")
-            with Client(cluster.url) as client:  # each task is counted as soon as the shard knows
+            # wait until the shard starts recording removed tasks
+            with Client(cluster.url) as client:
 
                 def counts_a_purge() -> bool:
                     app.send_task("note", ("purged",), countdown=600, ignore_result=True)

@@ -1,7 +1,7 @@
-"""The texts of refusals that `apply` decides are those of the released versions.
+"""Tests that the rejection messages produced by `apply` match those of released versions.
 
-They are part of a shard's state. Replicas of two versions that word one differently would have
-different states during an upgrade, and the audit would stop a node.
+These messages are part of a shard's state. If two versions worded one differently, their replicas
+would diverge during an upgrade and the consistency audit would stop a node.
 """
 
 from __future__ import annotations
@@ -22,9 +22,7 @@ def today() -> set[str]:
 
 
 @pytest.mark.parametrize("released", RELEASED, ids=lambda file: file.stem)
-def test_replicas_of_both_versions_refuse_with_the_same_texts(
-    today: set[str], released: Path
-) -> None:
+def test_replicated_rejection_messages_are_unchanged(today: set[str], released: Path) -> None:
     known = released.read_text().splitlines()
     assert len(known) > 100
     assert [text for text in known if text not in today] == []

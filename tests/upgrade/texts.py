@@ -1,8 +1,8 @@
-"""Print the texts with which the state machines of a version refuse.
+"""Print the rejection messages of a version's state machines.
 
     python -m tests.upgrade.texts CHECKOUT > tests/upgrade/texts-COMMIT.txt
 
-They are in the modules that the machines import, and in those that these import.
+The messages are collected from all modules that the state machines import, directly or indirectly.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 FOR_PEOPLE = ("metrics.py", "status.py", "deadlocks.py", "errors.py")
-"""Their texts are in no shard's state."""
+"""Modules whose strings never become part of a shard's state."""
 _IS_TYPE = re.compile(r"[\w\[\], .\"]+( \| [\w\[\], .\"]+)+")
 _IS_DRAWING = re.compile(r"^ {4}| --> ")
 
 
 def texts(source: str) -> Iterator[str]:
-    """All texts of several words in a module, but no docstrings; {} for what is put into them."""
+    """Yield a module's multiword strings except docstrings, with {} for interpolated values."""
     left = [ast.parse(source)]
     while left:
         node = left.pop()
@@ -38,7 +38,7 @@ def texts(source: str) -> Iterator[str]:
 
 
 def modules(checkout: Path) -> set[Path]:
-    """The files of `broker` that decide what `apply` does."""
+    """Return the files in `broker` that determine the behavior of `apply`."""
     found: set[Path] = set()
     left = list((checkout / "broker").glob("*/machine.py"))
     while left:
@@ -54,7 +54,7 @@ def modules(checkout: Path) -> set[Path]:
 
 
 def main(checkout: Path) -> None:
-    """Print them in order, a line each."""
+    """Print the messages in sorted order, one per line."""
     files = [file for file in modules(checkout) if file.name not in FOR_PEOPLE]
     found = {text for file in files for text in texts(file.read_text())}
     for text in sorted(found):

@@ -1,10 +1,11 @@
-"""A program of either version: it publishes, consumes, runs tasks, holds a lock, reads a cache.
+"""A client workload for any version, covering messages, tasks, locks and the cache.
 
     python traffic.py URL OWN OTHER STOP PAUSE
 
-OWN and OTHER name this program and the one whose messages it consumes, whose tasks it runs, whose
-lock it must not get and whose cached key it reads. It does each of these every PAUSE seconds until
-the file STOP is there, and prints what it saw.
+OWN is the name of this client and OTHER is that of its counterpart. The client consumes the
+counterpart's messages, runs its tasks, reads its cache key, and tries to acquire its lock, which
+must fail. It repeats each action every PAUSE seconds until the file STOP exists, then prints its
+observations as JSON.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from broker.errors import LockTimeout
 
 PATIENCE_S = 60.0
 START_S = 240.0
-"""A busy machine needs so long to import all this."""
+"""Startup timeout, which allows for slow imports on a busy machine."""
 WORK_S = 800.0
 LOOK_S = 0.05
 END = b"end"
@@ -40,7 +41,7 @@ OPTIONS = {"session_grace": 30.0, "reconnect_timeout": PATIENCE_S, "request_time
 
 
 class Traffic:
-    """What the program does, each in a thread of its own; they share one client."""
+    """The workload: one thread per activity, all sharing one client."""
 
     def __init__(
         self, client: Client, url: str, own: str, other: str, stop: Path, pause_s: float
@@ -54,17 +55,17 @@ class Traffic:
             result_backend_transport_options={**OPTIONS, "connect_timeout": PATIENCE_S},
         )
         self.code = [broker.__file__, kombu_transport.__file__]
-        self.confirmed: list[float] = []  #: when each message was
+        self.confirmed: list[float] = []  #: time at which each publish was confirmed
         self.consumed: list[int] = []
         self.counted = 0
-        self.answered: list[int] = []  #: by the other program, for tasks 0, 1, 2 ...
+        self.answered: list[int] = []  #: the counterpart's results for tasks 0, 1, 2, ...
         self.worked: list[int] = []
-        self.writes: list[tuple[float, float, int]] = []  #: begin, end, value
-        self.reads: list[tuple[str, float, float, int]] = []  #: whose key, begin, end, value
+        self.writes: list[tuple[float, float, int]] = []  #: (start, end, value)
+        self.reads: list[tuple[str, float, float, int]] = []  #: (key owner, start, end, value)
         self.faults: list[str] = []
 
     def run(self) -> None:
-        """Until all of them are done."""
+        """Run all activities and wait for them to finish."""
         works = (
             *(self._publish, self._consume, self._ask, self._work),
             *(self._count, self._hold, self._write, self._read),
@@ -83,7 +84,7 @@ class Traffic:
             self.faults.append(f"{work.__name__}: {error!r}")
 
     def _goes_on(self, *, needs_more: bool = False) -> bool:
-        """needs_more: the test's minimum is not reached yet, because the machine is slow."""
+        """Pause, then return whether to continue; `needs_more` overrides a stop request."""
         time.sleep(self._pause_s)
         return needs_more or not self._stop.exists()
 
@@ -108,7 +109,7 @@ class Traffic:
         channel.close()
 
     def _ask(self) -> None:
-        """Celery's way: tasks to the other program, one after the other, and their results."""
+        """Send Celery tasks to the counterpart one at a time, and collect their results."""
         queue = TASKS.format(self._other)
         try:
             while self._goes_on(needs_more=len(self.answered) <= 3):
@@ -118,7 +119,7 @@ class Traffic:
             self._app.send_task("end", queue=queue)
 
     def _work(self) -> None:
-        """As a worker does, in a thread."""
+        """Run the counterpart's tasks in this thread, as a worker would."""
         ended = threading.Event()
 
         def run(body: Any, message: Any) -> None:
@@ -147,7 +148,7 @@ class Traffic:
             self.counted += 1
 
     def meet(self, where: str, patience_s: float = PATIENCE_S) -> None:
-        """Wait for the other program, which has to come here, too."""
+        """Wait until the counterpart reaches the barrier named `where`."""
         self._stop.with_name(f"{where}-{self._own}").touch()
         others = self._stop.with_name(f"{where}-{self._other}")
         deadline = time.monotonic() + patience_s
@@ -156,7 +157,7 @@ class Traffic:
             time.sleep(LOOK_S)
 
     def _hold(self) -> None:
-        """Its own lock all the time, and try to get the other one's."""
+        """Hold this client's lock throughout, and keep trying to acquire the counterpart's."""
         lock = self._client.lock(LOCK.format(self._own), ttl=PATIENCE_S)
         token = lock.acquire()
         self.meet("holds")

@@ -1,4 +1,4 @@
-"""Each action has a command, a path and a record, and all of them come from its one definition."""
+"""Tests that one action definition yields its CLI command, HTTP route and audit record."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class PaintQueue(Action):
         return Report("painted", {"coats": answer.done})
 
 
-def test_an_action_answers_over_http() -> None:
+def test_action_is_served_as_http_endpoint() -> None:
     made = endpoint(PaintQueue, lambda change: change)
     assert (made.method, made.path, made.role) == ("POST", PaintQueue.path, Role.OPERATOR)
     assert made.text == "Paint a queue." and made.view is DoneView
@@ -95,7 +95,7 @@ class ShowWall(ReadAction):
         return "build one"
 
 
-def test_what_only_reads_answers_over_http() -> None:
+def test_read_action_is_served_as_http_endpoint() -> None:
     def fail(change: Any) -> Any:
         raise AssertionError("a look is no change")
 
@@ -119,7 +119,7 @@ def test_what_only_reads_answers_over_http() -> None:
         ("w --json", True, "Error: there is no wall w; build one\n", 1),
     ],
 )
-def test_what_only_reads_is_a_command(
+def test_read_action_is_available_as_command(
     words: str, ends: bool, output: str, code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = SimpleNamespace(walls={("w", "red"): DoneView(7)})
@@ -132,7 +132,7 @@ def test_what_only_reads_is_a_command(
     assert (done.output, done.exit_code) == (output, code)
 
 
-def test_a_number_in_a_path_reaches_the_action_as_a_number() -> None:
+def test_numeric_path_parameter_is_converted_to_int() -> None:
     class MoveShelf(Action):
         """Move a shelf."""
 
@@ -153,7 +153,7 @@ def test_a_number_in_a_path_reaches_the_action_as_a_number() -> None:
         made.answer(None, id="9" * 30)
 
 
-def test_the_catalogue_has_all_actions() -> None:
+def test_catalog_lists_every_action() -> None:
     found, left = set(), [Definition]
     while left:
         kind = left.pop()
@@ -164,7 +164,7 @@ def test_the_catalogue_has_all_actions() -> None:
 
 
 @pytest.mark.parametrize("action", OF_CLIENTS)
-def test_an_action_is_a_command_with_its_text(action: type[Action]) -> None:
+def test_action_command_has_matching_help_and_options(action: type[Action]) -> None:
     kind, verb = action.command.split()
     group = cli.commands[kind]
     assert isinstance(group, click.Group)
@@ -177,7 +177,7 @@ def test_an_action_is_a_command_with_its_text(action: type[Action]) -> None:
 
 
 @pytest.mark.parametrize("action", ALL)
-def test_an_action_has_a_name_for_programs_and_for_the_audit_log(action: type[Definition]) -> None:
+def test_action_has_operation_id_and_audit_name(action: type[Definition]) -> None:
     record = RECORDS.get((action.method, action.path))
     if issubclass(action, ReadAction):
         assert record is None and action.method == "GET"

@@ -1,4 +1,4 @@
-"""Scripts read the JSON output of commands: its keys stay."""
+"""Tests that the keys in each command's JSON output are stable, because scripts use them."""
 
 from __future__ import annotations
 
@@ -227,7 +227,7 @@ KEYS = {
 
 
 class Cluster:
-    """A client whose cluster does all that it is told."""
+    """A fake client for which every operation succeeds."""
 
     address = SimpleNamespace(vhost="/")
     caches = SimpleNamespace(
@@ -272,7 +272,7 @@ class Cluster:
         return KeysView()
 
     def call(self, build: Any, timeout: None) -> Any:
-        return [[], None]  # of a search in the history
+        return [[], None]  # an empty task history search result
 
     def policies(self) -> list[Policy]:
         return [Policy("/", "p", "", "all", 0, {})]
@@ -291,7 +291,9 @@ class Cluster:
 
 
 @pytest.mark.parametrize(("words", "keys"), KEYS.items())
-def test_the_keys_stay(words: str, keys: set[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_output_keys_are_stable(
+    words: str, keys: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(action_commands, "connected", lambda url: nullcontext(Cluster()))
     done = CliRunner().invoke(cli, [*words.split(), "--json"])
     assert done.exit_code == 0, done.output
@@ -299,5 +301,5 @@ def test_the_keys_stay(words: str, keys: set[str], monkeypatch: pytest.MonkeyPat
     assert set(told[0] if isinstance(told, list) else told) == keys
 
 
-def test_each_action_is_looked_at() -> None:
+def test_every_action_has_expected_json_keys() -> None:
     assert {action.command for action in OF_CLIENTS} == {" ".join(w.split()[:2]) for w in KEYS}

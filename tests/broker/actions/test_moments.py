@@ -1,4 +1,4 @@
-"""Times as people write them."""
+"""Tests for parsing absolute and relative times such as `2h` or `yesterday 8:00`."""
 
 from __future__ import annotations
 
@@ -34,21 +34,21 @@ NOW = MIDNIGHT + 10 * HOUR
         (str(NOW), NOW),
         (str(NOW // 1000), NOW),
         ("0", 0),
-        ("1960-01-01", 1),  # as `until`, 0 would choose everything
+        ("1960-01-01", 1),  # not 0, which as `until` would match everything
     ],
 )
-def test_a_time_is_read(text: str, unix_ms: int) -> None:
+def test_time_formats_are_parsed(text: str, unix_ms: int) -> None:
     assert unix_ms_of("since", text, NOW) == unix_ms
 
 
 @pytest.mark.parametrize("text", ["15", "2030", "25:00", "2030-02-30", "1M", "t", "nan", "9" * 400])
-def test_what_is_unclear_is_refused(text: str) -> None:
+def test_ambiguous_or_invalid_time_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match=r"since '.*' is no time: write 2h"):
         unix_ms_of("since", text, NOW)
 
 
 @given(st.text() | st.text("0123456789-+:. tzhde", max_size=25))
-def test_any_text_is_a_time_or_is_refused(text: str) -> None:
+def test_any_string_parses_in_range_or_raises_config_error(text: str) -> None:
     try:
         unix_ms = unix_ms_of("since", text, NOW)
     except ConfigError:

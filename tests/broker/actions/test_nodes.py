@@ -1,4 +1,4 @@
-"""What a change of nodes says before it is made, and what it posts."""
+"""Tests for the plans and requests of the actions that change cluster membership."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ ANSWERS = {
         ),
     ],
 )
-def test_what_would_be_done(
+def test_node_action_describes_plan_and_builds_request(
     action: NodeAction, text: str, posted: NodeChange | LeaderChange
 ) -> None:
     plan = action.plan(ANSWERS.__getitem__)
@@ -106,7 +106,7 @@ def test_what_would_be_done(
     assert action.request() == posted
 
 
-def test_a_new_node_needs_no_plan() -> None:
+def test_add_node_has_no_plan() -> None:
     action = AddNode(node="n4", address="h:7651")
     assert action.plan(ANSWERS.__getitem__) is None
     assert action.request() == NodeChange("n4", "h:7651")
@@ -120,19 +120,21 @@ def test_a_new_node_needs_no_plan() -> None:
         (TransferLeaders(node="n1", shards=(1,), all=True), ConfigError, "or --all"),
     ],
 )
-def test_what_cannot_be_done(action: NodeAction, error: type[Exception], text: str) -> None:
+def test_invalid_node_action_is_rejected_when_planned(
+    action: NodeAction, error: type[Exception], text: str
+) -> None:
     with pytest.raises(error, match=text):
         action.plan(ANSWERS.__getitem__)
 
 
-def test_the_only_member_stays() -> None:
+def test_last_member_cannot_be_removed() -> None:
     alone = msgspec.structs.replace(SEEN, nodes=NODES[:1])
     with pytest.raises(PreconditionFailed, match="the only member"):
         RemoveNode(node="n1").plan(lambda path: encode_cluster(alone))
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-def test_an_action_of_a_node_is_a_command(action: type[NodeAction]) -> None:
+def test_node_action_is_available_as_cluster_command(action: type[NodeAction]) -> None:
     group = cli.commands["cluster"]
     assert isinstance(group, click.Group)
     command = group.commands[action.verb()]

@@ -1,4 +1,4 @@
-"""Printed commands reach the program unchanged when they are pasted into a shell."""
+"""Tests that printed commands are quoted so that they can be pasted into a shell."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bisection by which a story passes over the old messages of a deep queue."""
+"""Tests for the binary search with which a timeline skips old messages in a long queue."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from broker.actions.tasks.timeline.queues import last_of
 
 
 @given(st.sets(st.integers(1, 1 << 48) | st.integers(1, 300), min_size=1).map(sorted))
-def test_the_last_number_is_found_with_few_questions(numbers: list[int]) -> None:
+def test_last_message_id_is_found_in_few_lookups(numbers: list[int]) -> None:
     asked: list[int] = []
 
     def first_behind(number: int) -> int | None:

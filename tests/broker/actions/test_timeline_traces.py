@@ -1,4 +1,7 @@
-"""A timeline reads messages before runs, so a message may have been settled in between."""
+"""Tests for messages that are settled while a timeline is being built.
+
+A timeline reads messages before runs, so a message may be settled between the two reads.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +30,10 @@ def run(state: str, retries: int = 0, ended_ms: int = SEEN_MS + 5) -> Trace:
     [
         ([], False),
         ([run("success")], True),
-        ([run("failure", ended_ms=SENT_MS + 5)], False),  # a dead letter was sent back
-        ([run("crashed")], False),  # the same message runs again
+        ([run("failure", ended_ms=SENT_MS + 5)], False),  # a dead letter was requeued
+        ([run("crashed")], False),  # the same message is redelivered
         ([run("retry"), run("failure", retries=1)], True),
-        ([run("failure", retries=1)], False),  # the retry has overtaken the run that sent it
+        ([run("failure", retries=1)], False),  # the retry finished before the original run
     ],
 )
 def test_message_is_settled_only_by_its_own_recent_run(runs, expected):

@@ -1,4 +1,4 @@
-"""A backup of three engines under traffic, and a new cluster that is made of it."""
+"""Tests for backing up a three-node cluster under load and restoring it as a new cluster."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ DEAD = {"x-message-ttl": 1, "x-dead-letter-exchange": ""}
 
 
 class Engines:
-    """The source of a backup: each part is asked of another node.
+    """A backup source that requests each part from a different node.
 
-    between: what happens before each part.
+    The `between` callback runs before each request.
     """
 
     def __init__(self, old: Locking, between: Callable[[], object] = lambda: None) -> None:
@@ -72,7 +72,7 @@ def taken(old: Locking, file: Path, between: Callable[[], object] = lambda: None
 
 
 def new_cluster(file: Path) -> Locking:
-    """Three new engines, on disks that are made of a backup."""
+    """Return a new three-node cluster restored from the backup file."""
 
     def disk(config: Config) -> MemoryStore:
         store = MemoryStore(voters(config), f"new disk of {config.node_id}".encode())
@@ -83,7 +83,7 @@ def new_cluster(file: Path) -> Locking:
     return Locking(shards=SHARDS, disks=disk)
 
 
-def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+def test_restore_reports_data_directory_it_cannot_create(tmp_path: Path) -> None:
     file = tmp_path / "shop.backup"
     taken(Locking(shards=SHARDS), file)
     where = file / "n1"
@@ -94,7 +94,7 @@ def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 
 
 def consumed(party: Party, *queues: str) -> dict[str, list[tuple[bytes, int]]]:
-    """All messages of some queues: (payload, deliveries with this one)."""
+    """Consume the queues and return each queue's messages as (payload, delivery count)."""
     found = {}
     for queue in queues:
         number = party.next()
@@ -108,7 +108,7 @@ def consumed(party: Party, *queues: str) -> dict[str, list[tuple[bytes, int]]]:
     return found
 
 
-def test_a_new_cluster_has_all_that_the_old_one_had(tmp_path: Path) -> None:
+def test_restored_cluster_has_state_of_original(tmp_path: Path) -> None:
     old = Locking(shards=SHARDS, replay_commands_max=80)
     ann, bob = old.join("n1"), old.join("n2")
     confirmed: list[bytes] = []
@@ -162,8 +162,8 @@ def test_a_new_cluster_has_all_that_the_old_one_had(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", [14, 21, 34])
-def test_a_message_that_moves_between_shards_is_never_lost(seed: int, tmp_path: Path) -> None:
-    """Reports of arrivals get lost, and no two leaders have the same time."""
+def test_backup_keeps_messages_in_transit_between_shards(seed: int, tmp_path: Path) -> None:
+    """No message is lost despite dropped transfer confirmations and skewed leader clocks."""
     chance = random.Random(seed)
     old = Locking(shards=SHARDS, replay_commands_max=chance.choice((40, 4000)))
     old.clocks = {name: chance.randrange(-200, 200) for name in NODES}
@@ -171,7 +171,8 @@ def test_a_message_that_moves_between_shards_is_never_lost(seed: int, tmp_path: 
         frame, lambda record: isinstance(record, TransferAnswers) and chance.random() < 0.5
     )
     ann = old.join("n1")
-    # Of each shard a queue in which messages die, and one for those of the shard before.
+    # Each shard has a source queue, whose messages expire, and a target queue that receives the
+    # dead letters of the previous shard.
     sources, targets = (
         {shard_of("/", f"{kind}{n}", SHARDS - 1): f"{kind}{n}" for n in range(30)}
         for kind in ("source", "target")
@@ -199,21 +200,23 @@ def test_a_message_that_moves_between_shards_is_never_lost(seed: int, tmp_path: 
     new = new_cluster(tmp_path / "shop")
     bob = new.join("n1")
     for source, _ in pairs:
-        for _ in range(8):  # the shards number them like some that the old cluster had sent
+        for _ in range(8):  # these reuse transfer numbers of the old cluster
             bob.ask(p.Publish(bob.next(), "", source, False, 0, None, b"-1"))
-    new.run((old.now_ms - new.now_ms) // 50 + 60)  # its clock began at 0, and shards do not go back
+    # The new cluster's clock starts at 0 and must catch up, because shard time never decreases.
+    new.run((old.now_ms - new.now_ms) // 50 + 60)
     found = consumed(bob, *(target for _, target in pairs))
     for at, (_, target) in enumerate(pairs):
         assert [body for body, _ in found[target]].count(b"-1") == 8
         numbers = {int(body) for body, _ in found[target]} - {-1}
         published = range(at, confirmed, 3)
-        assert numbers == set(published[: len(numbers)])  # the first ones, without a gap
+        # a prefix of what was published, with no gap
+        assert numbers == set(published[: len(numbers)])
         assert numbers >= set(range(at, before, 3))
     sizes = [shard.machine.sizes() for shard in new.engines["n1"].shards.values()]
     assert not any(size["departures"] for size in sizes)
 
 
-def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
+def test_corrupt_or_truncated_backup_is_rejected(tmp_path: Path) -> None:
     old = Locking(shards=SHARDS)
     ann = old.join("n1")
     ann.ask(p.DeclareQueue(ann.next(), "q"))
@@ -233,7 +236,7 @@ def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
             checked(file, lambda text: None)
 
 
-def test_nodes_of_earlier_releases_give_and_take_the_same_parts() -> None:
+def test_backup_part_encoding_matches_earlier_releases() -> None:
     parts: list[tuple[BackupPart, list[object]]] = [
         (CheckpointPart(1, 8, 2, 0, b"state"), [1, 1, 8, 2, 0, b"state"]),
         (BodiesPart(1, [(5, b"body")]), [2, 1, [[5, b"body"]]]),
@@ -246,14 +249,14 @@ def test_nodes_of_earlier_releases_give_and_take_the_same_parts() -> None:
         assert msgspec.msgpack.decode(data, type=BackupAnswer) == answer
 
 
-def test_a_file_of_a_later_format_says_so(tmp_path: Path) -> None:
+def test_backup_in_newer_format_is_rejected(tmp_path: Path) -> None:
     with NewBackup(tmp_path / "later", BackupHeader(2, "shop", 4, "9.0", 0)) as new:
         new._file.flush()
         with pytest.raises(BackupBroken, match="has format 2, and this version knows 1"):
             Backup(new.partial)
 
 
-def test_what_ends_a_backup_leaves_the_last_one(tmp_path: Path) -> None:
+def test_failed_backup_leaves_previous_file_intact(tmp_path: Path) -> None:
     old = Locking(shards=SHARDS)
     file = tmp_path / "shop"
     taken(old, file)
@@ -266,7 +269,7 @@ def test_what_ends_a_backup_leaves_the_last_one(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         taken(old, file, interrupt)
     most, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # as on a disk that gets full
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # simulates a full disk
     try:
         with pytest.raises(OSError, match="File too large"):
             taken(old, file)
@@ -275,7 +278,7 @@ def test_what_ends_a_backup_leaves_the_last_one(tmp_path: Path) -> None:
     assert [*tmp_path.iterdir()] == [file] and file.read_bytes() == whole
 
 
-def test_what_a_killed_command_has_left_is_removed_by_the_next(tmp_path: Path) -> None:
+def test_partial_file_of_killed_backup_is_removed_by_next_backup(tmp_path: Path) -> None:
     path = tmp_path / "shop [1].backup"
     begin = (
         "import os, sys; from pathlib import Path\n"
@@ -294,7 +297,7 @@ def test_what_a_killed_command_has_left_is_removed_by_the_next(tmp_path: Path) -
         assert new.partial.exists(), "it is still being written"
 
 
-def test_no_other_file_is_replaced(tmp_path: Path) -> None:
+def test_backup_does_not_overwrite_unrelated_file(tmp_path: Path) -> None:
     file = tmp_path / "orders.csv"
     file.write_text("7,tea")
     with pytest.raises(ConfigError, match="is no backup"):

@@ -1,4 +1,4 @@
-"""A backup of the disks that are left of a cluster, and a new cluster that is made of it."""
+"""Tests for creating a backup from a cluster's surviving disks and restoring it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.broker.backup.test_backup import SHARDS, consumed, new_cluster
 from tests.broker.parties import Locking
 
 
-def test_what_is_left_is_the_best_copy_of_each_shard(tmp_path: Path) -> None:
-    """n1 is lost, n3 had been away, and no disk has shard 2."""
+def test_salvage_uses_most_recent_replica_of_each_shard(tmp_path: Path) -> None:
+    """Node n1 is lost, n3 is out of date, and shard 2 is missing from every disk."""
     old = Locking(shards=SHARDS)
     ann = old.join("n1")
     queues = {shard_of("/", f"q{n}", SHARDS - 1): f"q{n}" for n in range(30)}
@@ -41,7 +41,7 @@ def test_what_is_left_is_the_best_copy_of_each_shard(tmp_path: Path) -> None:
 
     new = new_cluster(tmp_path / "left")
     bob = new.join("n1")
-    new.run(30)  # the leader of shard 2 creates its queue anew
+    new.run(30)  # the leader of shard 2 recreates its queue
     for shard, queue in queues.items():
         bob.ask(p.Publish(bob.next(), "", queue, False, 0, None, b"new"))
         bodies = [b"new"] if shard + 1 == 2 else [b"body", b"new"]
@@ -49,8 +49,8 @@ def test_what_is_left_is_the_best_copy_of_each_shard(tmp_path: Path) -> None:
     assert not new.ended
 
 
-def test_a_disk_with_a_checkpoint_gives_what_is_alive(tmp_path: Path) -> None:
-    """Some bodies are before the log, and a part of them belongs to consumed messages."""
+def test_salvage_from_checkpoint_keeps_only_unconsumed_messages(tmp_path: Path) -> None:
+    """Some bodies predate the start of the log, and some of those were already consumed."""
     old = Locking(shards=SHARDS, replay_commands_max=20, log_bytes_max=2000)
     ann = old.join("n1")
     ann.ask(p.DeclareQueue(ann.next(), "q"))

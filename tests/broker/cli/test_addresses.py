@@ -1,4 +1,4 @@
-"""What commands make of addresses: those of other programs and of older nodes."""
+"""Tests for how commands resolve addresses, including those of older nodes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ STATUS = NodeStatus(
 
 
 class Page(BaseHTTPRequestHandler):
-    """A node's status, whatever is asked."""
+    """A handler that responds to every GET request with a node status."""
 
     status = STATUS
 
@@ -69,7 +69,7 @@ class Page(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def http_port() -> Iterator[int]:
-    """The HTTP side of an older node."""
+    """Run a fake HTTP server of an older node and yield its port."""
     with HTTPServer(("127.0.0.1", 0), Page) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
         thread.start()
@@ -80,7 +80,7 @@ def http_port() -> Iterator[int]:
 
 @pytest.fixture
 def old_node() -> Iterator[int]:
-    """The port for clients of a node that denies with a code and a text alone."""
+    """Yield the client port of a fake old node, whose denial has only a code and a message."""
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         router.linger = 0
         port = router.bind_to_random_port("tcp://127.0.0.1")
@@ -95,7 +95,7 @@ def old_node() -> Iterator[int]:
         thread.join(5)
 
 
-def test_the_environments_proxy_is_not_asked(
+def test_proxy_environment_variables_are_ignored(
     http_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy"):
@@ -104,7 +104,7 @@ def test_the_environments_proxy_is_not_asked(
     assert fetch(f"http://127.0.0.1:{http_port}", "/status")[0] == 200
 
 
-def test_the_user_is_named_to_this_machine_but_not_in_clear_text_to_others(
+def test_credentials_are_sent_over_plain_http_only_to_localhost(
     http_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[str | None] = []
@@ -122,8 +122,8 @@ def test_the_user_is_named_to_this_machine_but_not_in_clear_text_to_others(
     assert (logins[0], logins[-1], asked[-1]) == (b"admin:secret", b"shop:own", None)
 
 
-def test_the_secret_of_the_nodes_is_for_nodes_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A weak one could be guessed from the cookie."""
+def test_cluster_secret_cookie_is_sent_only_to_known_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another host could use the cookie to brute-force a weak secret."""
     for name in ("USER", "PASSWORD", "PASSWORD_FILE", "CLUSTER_SECRET_FILE"):
         monkeypatch.delenv(f"RAFTMQ_{name}", raising=False)
     monkeypatch.setenv("RAFTMQ_CLUSTER_SECRET", "a secret of the nodes")
@@ -139,7 +139,7 @@ def test_the_secret_of_the_nodes_is_for_nodes_alone(monkeypatch: pytest.MonkeyPa
     assert "Authorization" in http_view._authorization("192.0.2.9", ("shop", b"own"))
 
 
-def test_a_command_says_that_it_has_held_back_a_login(
+def test_command_explains_that_credentials_were_withheld(
     http_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(page: Page) -> None:
@@ -161,7 +161,7 @@ def test_a_command_says_that_it_has_held_back_a_login(
     assert "begin the address with https://" in said()
 
 
-def test_the_health_check_of_the_image_asks_the_node_and_no_proxy(http_port: int) -> None:
+def test_docker_health_check_bypasses_proxy(http_port: int) -> None:
     check = re.search(r"^HEALTHCHECK [^[]+CMD (\[.+\])$", DOCKERFILE.read_text(), re.MULTILINE)
     assert check is not None
     _, *words = json.loads(check[1])
@@ -175,7 +175,7 @@ def test_the_health_check_of_the_image_asks_the_node_and_no_proxy(http_port: int
     assert (code(http_port), code(free_port())) == (0, 1)
 
 
-def test_each_url_of_several_is_asked() -> None:
+def test_url_lists_are_split_and_validated() -> None:
     assert split_urls(["http://192.0.2.1:1,http://192.0.2.2:2 raftmq://a:1,b:2//", "c:3"]) == [
         "http://192.0.2.1:1",
         "http://192.0.2.2:2",
@@ -188,15 +188,15 @@ def test_each_url_of_several_is_asked() -> None:
     assert "secret" not in str(no.value)
 
 
-def test_all_commands_look_for_a_node_and_for_raftmq_dev() -> None:
+def test_default_url_expands_to_node_and_dev_addresses() -> None:
     assert split_urls([DEFAULT_URL]) == [*DEFAULT_URLS]
 
 
-def test_an_older_node_names_its_peers_ports_for_clients(http_port: int) -> None:
+def test_client_url_of_older_node_falls_back_to_its_peers(http_port: int) -> None:
     assert client_url(f"http://127.0.0.1:{http_port}") == "raftmq://192.0.2.2:7650//"
 
 
-def test_an_older_node_alone_does_not_say_where_clients_are_served(
+def test_client_url_fails_for_older_node_without_peers(
     http_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Page, "status", msgspec.structs.replace(STATUS, peers=[]))
@@ -204,7 +204,7 @@ def test_an_older_node_alone_does_not_say_where_clients_are_served(
         client_url(f"http://127.0.0.1:{http_port}")
 
 
-def test_an_older_node_does_not_say_where_http_is(
+def test_http_url_lookup_fails_for_older_node(
     old_node: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(addresses, "HTTP_PORT", free_port())
@@ -212,12 +212,12 @@ def test_an_older_node_does_not_say_where_http_is(
         http_url_of(f"127.0.0.1:{old_node}")
 
 
-def test_a_port_for_http_is_one_whatever_the_url_calls_it(http_port: int) -> None:
+def test_http_port_is_detected_despite_raftmq_scheme(http_port: int) -> None:
     search = NodeSearch([f"raftmq://127.0.0.1:{http_port}//"])
     assert next(search.answers("/status"))[0] == 200
 
 
-def test_a_dead_port_is_called_dead() -> None:
+def test_closed_port_is_reported_as_unreachable() -> None:
     port = free_port()
     search = NodeSearch([f"http://127.0.0.1:{port}", f"raftmq://127.0.0.1:{port}//"])
     assert list(search.answers("/status")) == []
@@ -229,13 +229,13 @@ def test_a_dead_port_is_called_dead() -> None:
 
 @pytest.mark.parametrize("scheme", ["http", "raftmq"])
 @pytest.mark.parametrize("words", ["queue list", "status", "cluster members", "doctor"])
-def test_a_command_that_no_node_answers_ends_with_code_2(words: str, scheme: str) -> None:
+def test_unreachable_node_raises_error_with_exit_code_2(words: str, scheme: str) -> None:
     url = f"{scheme}://127.0.0.1:{free_port()}"
     ended = CliRunner().invoke(cli, [*words.split(), "--url", url], standalone_mode=False)
     assert isinstance(ended.exception, ConfigError | NoAnswer), ended
 
 
-def test_a_name_without_an_answer_takes_no_longer_than_a_node_without_one() -> None:
+def test_slow_dns_lookup_respects_request_timeout() -> None:
     answers = threading.Event()
 
     def find(_: str) -> list[str]:
@@ -251,7 +251,7 @@ def test_a_name_without_an_answer_takes_no_longer_than_a_node_without_one() -> N
 @pytest.mark.parametrize(
     "url", ["http://[::1:7652", "http://u:secret@127.0.0.1:1", "http://127.0.0.1:none", "http://"]
 )
-def test_what_cannot_be_an_address_is_said_to_be_none(url: str) -> None:
+def test_malformed_url_is_rejected_without_leaking_password(url: str) -> None:
     search = NodeSearch([url])
     with suppress(ConfigError):
         assert list(search.answers("/status")) == []
@@ -261,7 +261,7 @@ def test_what_cannot_be_an_address_is_said_to_be_none(url: str) -> None:
     assert "secret" not in str(wrong.value) + search.fault
 
 
-def test_a_url_can_name_other_nodes() -> None:
+def test_url_hosts_can_be_replaced() -> None:
     url = "raftmqs://u:p@h1:1,h2:2/shop?ca=/x"
     assert at_nodes(url, "h3:3") == "raftmqs://u:p@h3:3/shop?ca=/x"
     assert at_nodes("raftmq://h1", "h3:3,h4:4") == "raftmq://h3:3,h4:4"

@@ -1,4 +1,4 @@
-"""Whether it is safe to stop a node."""
+"""Tests for the check of whether a node can be stopped safely."""
 
 from __future__ import annotations
 
@@ -63,13 +63,13 @@ def seen(votes: dict[str, list[int]], *away: str, name: str = "n2") -> StopCheck
     return checked(name, members(votes), nodes, ())
 
 
-def test_one_of_three_can_stop_and_no_second_one() -> None:
+def test_only_one_of_three_nodes_can_stop() -> None:
     assert seen(THREE) == StopCheck(node="n2", safe=True, reasons=[], failures_borne=0, clients=0)
     assert seen(THREE, "n3").reasons == ["shards 0-1 would stop: n3 is down"]
     assert seen(THREE, "n2").safe, "it is down already"
 
 
-def test_a_shard_counts_only_its_own_voters() -> None:
+def test_quorum_counts_only_voters_of_each_shard() -> None:
     five = {"n1": [0, 1], "n2": [0, 1], "n3": [0, 1], "n4": [0], "n5": [0]}
     assert seen(five, "n4").safe
     assert seen(five, "n3").reasons == ["shard 1 would stop: n3 is down"]
@@ -77,7 +77,7 @@ def test_a_shard_counts_only_its_own_voters() -> None:
 
 
 @pytest.mark.parametrize("votes", [{"n2": [0]}, {"n1": [0], "n2": [0]}])
-def test_a_cluster_of_one_or_two_bears_no_stop(votes: dict[str, list[int]]) -> None:
+def test_no_node_can_stop_in_one_or_two_node_cluster(votes: dict[str, list[int]]) -> None:
     assert seen(votes).reasons == ["shard 0 would stop: too few other nodes have a copy"]
 
 
@@ -92,7 +92,7 @@ def test_a_cluster_of_one_or_two_bears_no_stop(votes: dict[str, list[int]]) -> N
         (None, False),
     ],
 )
-def test_who_lags_behind_or_says_nothing_does_not_count(
+def test_lagging_or_unresponsive_node_does_not_count_toward_quorum(
     third: NodeStatus | None, safe: bool
 ) -> None:
     nodes = {node: status(node, [0, 1]) for node in ("n1", "n2")} | ({"n3": third} if third else {})
@@ -101,16 +101,16 @@ def test_who_lags_behind_or_says_nothing_does_not_count(
     assert describe(found).startswith("yes, n2" if safe else "no, do not stop n2")
 
 
-def test_nobody_stops_while_data_moves() -> None:
+def test_stop_is_unsafe_while_shards_move() -> None:
     nodes = {node: status(node, [0, 1]) for node in THREE}
     assert "data is moving" in checked("n2", members(THREE, settled=False), nodes, ()).reasons[0]
 
 
 @pytest.mark.parametrize(("words", "code"), [(["--wait", "5s"], 0), (["--wait", "2s"], 1), ([], 2)])
-def test_it_waits_until_the_others_are_back(
+def test_wait_option_polls_until_stop_is_safe(
     words: list[str], code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """First no node answers, then one is down."""
+    """No node responds to the first poll, and one node is down in the next two."""
     clock = iter(range(99))
     looks = iter([None, seen(THREE, "n1"), seen(THREE, "n1"), seen(THREE)])
 

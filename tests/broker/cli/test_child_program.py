@@ -1,4 +1,4 @@
-"""Programs that end with the command that started them."""
+"""Tests for child processes that exit with the command that started them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import subprocess
 from broker.cli.dev.child_program import child_program, lifeline
 
 
-def test_nothing_is_said_beside_what_the_program_says() -> None:
+def test_child_wrapper_adds_nothing_to_stderr() -> None:
     words = child_program("platform", "--terse")
     done = subprocess.run(words, stdin=lifeline(), capture_output=True, text=True, timeout=30)
     assert done.returncode == 0

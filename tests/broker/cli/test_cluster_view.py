@@ -1,4 +1,4 @@
-"""The list of nodes as a terminal shows it, and the settings of a node that joins."""
+"""Tests for the member list output and for the settings of a joining node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def member(node: str, votes: list[int], learns: list[int] | None = None) -> Memb
     )
 
 
-def test_the_list_is_a_table() -> None:
+def test_member_list_is_printed_as_table() -> None:
     drained = msgspec.structs.replace(member("n1", [0, 1, 2, 5]), leads=[2], drained=True)
     nodes = [drained, member("n4", [], [0])]
     text = describe(ClusterStatus(version=3, settled=True, moving=[], nodes=nodes))
@@ -45,7 +45,7 @@ def test_the_list_is_a_table() -> None:
     ]
 
 
-def test_a_list_that_is_not_settled_names_the_shards_on_their_way() -> None:
+def test_unsettled_member_list_shows_moving_shards() -> None:
     moving = describe(ClusterStatus(version=4, settled=False, moving=[1, 3], nodes=[]))
     assert "not settled; these shards are moving: 1, 3" in moving
     assert "does not exist yet" in describe(
@@ -53,7 +53,7 @@ def test_a_list_that_is_not_settled_names_the_shards_on_their_way() -> None:
     )
 
 
-def test_the_plan_to_rebalance_says_how_many_copies_and_bytes_move() -> None:
+def test_rebalance_plan_shows_replica_and_byte_counts() -> None:
     nodes = [member("n1", [0, 1, 2, 3]), member("n2", [0])]
     seen = ClusterStatus(version=4, settled=True, moving=[], nodes=nodes)
     moves = [
@@ -74,19 +74,19 @@ def test_the_plan_to_rebalance_says_how_many_copies_and_bytes_move() -> None:
 CHARTER = ClusterIdentity(b"12345678", "shop", 5, 3, (("n1", "a", 1), ("n4", "d", 4)))
 
 
-def test_a_charter_survives_the_store() -> None:
+def test_cluster_identity_survives_encoding() -> None:
     assert decode_charter(encode_charter(CHARTER)) == CHARTER
     assert founding_charter(Config()).nodes == (("n1", "127.0.0.1", 7651),)
 
 
-def test_a_node_that_joins_has_what_the_cluster_was_founded_with() -> None:
+def test_joining_node_adopts_cluster_settings() -> None:
     asked = Config(node_id="n4", join="a:1", peer_port=4)
     config = joined(asked, CHARTER)
     assert (config.cluster_name, config.shards, config.join) == ("shop", 5, "")
     assert config.cluster_nodes == (Peer("n1", "a", 1), Peer("n4", "d", 4))
 
 
-def test_a_node_that_listens_elsewhere_than_it_was_added_is_told() -> None:
+def test_joining_node_rejects_mismatched_peer_port() -> None:
     with pytest.raises(ConfigError, match=r"peer port 4, but --peer-port is 9"):
         joined(Config(node_id="n4", join="a:1", peer_port=9), CHARTER)
 
@@ -95,7 +95,7 @@ def test_a_node_that_listens_elsewhere_than_it_was_added_is_told() -> None:
     ("name", "value", "own"),
     [("shards", 8, 5), ("replication_factor", 5, 3), ("cluster_name", "raftmq", "shop")],
 )
-def test_what_a_node_that_joins_was_given_must_be_the_clusters(
+def test_joining_node_rejects_settings_that_conflict_with_cluster(
     name: str, value: object, own: object
 ) -> None:
     asked = replace(Config(node_id="n4", join="a:1", peer_port=4), **{name: value})
@@ -105,7 +105,7 @@ def test_what_a_node_that_joins_was_given_must_be_the_clusters(
     joined(replace(asked, **{name: own}), CHARTER, ["node_id", name])
 
 
-def test_what_never_changes_is_checked_at_every_start() -> None:
+def test_immutable_settings_are_checked_at_every_start() -> None:
     CHARTER.check(Config(shards=5))
     with pytest.raises(ConfigError, match=r"--shards is 8.*created with 5"):
         CHARTER.check(Config(shards=8))
@@ -114,7 +114,7 @@ def test_what_never_changes_is_checked_at_every_start() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a", "a:", ":7", "a:0", "a:70000", "a:b", ","])
-def test_a_wrong_join_is_refused(text: str) -> None:
+def test_invalid_join_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="--join"):
         parse_addresses(text)
 
@@ -122,19 +122,19 @@ def test_a_wrong_join_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["h h:1", "tcp://1.2.3.4:7", "*:7", "a/b:7", "x" * 254 + ":7", "[:7", "a\n:7"]
 )
-def test_what_nobody_could_connect_to_is_no_address(text: str) -> None:
+def test_address_with_invalid_host_is_rejected(text: str) -> None:
     assert split_address(text) == ("", 0)
 
 
-def test_addresses_may_be_of_both_kinds() -> None:
+def test_ipv6_addresses_and_host_names_are_parsed() -> None:
     assert split_address("[::1]:7651") == ("::1", 7651)
     assert split_address(join_address("2001:db8::1", 7651)) == ("2001:db8::1", 7651)
-    assert split_address("2001:db8::1:7651") == ("2001:db8::1", 7651)  # older nodes say so
+    assert split_address("2001:db8::1:7651") == ("2001:db8::1", 7651)  # older nodes' format
     assert split_address("fe80::1%eth0:7651") == ("fe80::1%eth0", 7651)
     assert split_address("my_node.local:7651") == ("my_node.local", 7651)
     assert parse_addresses("a:1, b:2") == (Peer("", "a", 1), Peer("", "b", 2))
 
 
-def test_a_node_that_joins_needs_a_name_that_may_be_one() -> None:
+def test_joining_node_rejects_invalid_node_name() -> None:
     with pytest.raises(ConfigError, match="not a valid node name"):
         Config(node_id="n 4", join="a:1")

@@ -1,4 +1,4 @@
-"""What a shell gets that asks what fits."""
+"""Tests for shell completion."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def said(capsys: pytest.CaptureFixture[str]) -> str:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_the_script_asks_this_program(
+def test_completion_script_calls_raftmq(
     shell: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if shell == "bash" and shutil.which("bash") is None:
@@ -33,7 +33,7 @@ def test_the_script_asks_this_program(
 @pytest.mark.parametrize(
     ("shell", "check"), [("bash", "-n"), ("zsh", "-n"), ("fish", "--no-execute")]
 )
-def test_the_shell_reads_its_script(
+def test_completion_script_has_valid_syntax(
     shell: str,
     check: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -49,14 +49,14 @@ def test_the_shell_reads_its_script(
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_fish_gets_names_with_commas_whole(
+def test_fish_completion_preserves_commas_in_names(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["raftmq", "completion", "fish"])
     assert 'string split --max 1 ","' in said(capsys)
 
 
-def test_commands_are_completed(
+def test_subcommands_are_completed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["raftmq"])
@@ -77,7 +77,7 @@ def test_commands_are_completed(
         ("raftmq queue list -o jsonl", "plain,jsonl"),
     ],
 )
-def test_bash_hands_over_the_line_as_it_is(
+def test_bash_completion_parses_raw_command_line(
     line: str,
     completed: str,
     monkeypatch: pytest.MonkeyPatch,

@@ -1,4 +1,4 @@
-"""How commands ask before they destroy something."""
+"""Tests for the confirmation prompt of destructive commands."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from broker.cli.confirmation import confirm
 
 
 class Terminal(io.StringIO):
-    """Somebody who types this."""
+    """A fake interactive stdin with predefined input."""
 
     def isatty(self) -> bool:
         return True
@@ -27,7 +27,7 @@ class Terminal(io.StringIO):
         ("", 130, "interrupted: nothing was changed"),
     ],
 )
-def test_whoever_does_not_say_yes_hears_that_nothing_was_changed(
+def test_declined_prompt_reports_that_nothing_changed(
     typed: str, code: int, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal(typed))
@@ -36,14 +36,14 @@ def test_whoever_does_not_say_yes_hears_that_nothing_was_changed(
     assert (declined.value.exit_code, declined.value.message) == (code, said)
 
 
-def test_yes_goes_on_and_so_does_yes_as_an_option(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_typed_yes_or_yes_option_confirms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
     confirm("Remove it?", yes=False)
     assert sys.stdin.read() == ""
     confirm("Remove it?", yes=True)
 
 
-def test_where_nobody_can_be_asked_a_command_ends_unless_it_may_go_on_alone(
+def test_prompt_without_terminal_fails_unless_unattended_use_is_allowed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
@@ -62,6 +62,6 @@ def test_where_nobody_can_be_asked_a_command_ends_unless_it_may_go_on_alone(
         (5, "5 members are left without n9: 2 of them can fail"),
     ],
 )
-def test_a_removal_says_what_is_left(left: int, text: str) -> None:
+def test_removal_prompt_states_remaining_fault_tolerance(left: int, text: str) -> None:
     assert removal_text("n9", left) == text
     assert removal_text("n9", left, "shop") == text.replace("left", "left in cluster 'shop'")

@@ -1,4 +1,4 @@
-"""Names for clusters: the file as people edit it, and which address counts."""
+"""Tests for contexts (named cluster URLs): the file format and URL precedence."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ URL = "raftmqs://ops:p:w@192.0.2.1,192.0.2.2//?ca=/etc/ca.crt"
 
 @pytest.fixture(autouse=True)
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where the contexts of these tests are."""
+    """Return the path of a temporary contexts file."""
     for name in ("RAFTMQ_URL", "RAFTMQ_HTTP_URL", "RAFTMQ_CONTEXT"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
@@ -36,7 +36,7 @@ def ask(*words: str, code: int = 0, command: click.Command = cli, stdin: str = "
     return result.output
 
 
-def test_a_context_is_saved_for_its_owner_alone_and_shown_without_its_password(file: Path) -> None:
+def test_context_file_is_private_and_password_is_masked(file: Path) -> None:
     ask("context", "add", "prod", "-", stdin=f"{URL}\n")
     ask("context", "use", "prod")
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
@@ -51,14 +51,14 @@ def test_a_context_is_saved_for_its_owner_alone_and_shown_without_its_password(f
 
 
 @pytest.mark.parametrize("url", ["redis://a:1", "raftmq://a:none", "http://u:secret@a:1", " "])
-def test_what_is_no_address_is_not_saved(url: str, file: Path) -> None:
+def test_context_with_invalid_url_is_not_saved(url: str, file: Path) -> None:
     result = CliRunner().invoke(cli, ["context", "add", "prod", url])
     assert isinstance(result.exception, ConfigError)
     assert "secret" not in str(result.exception) and not file.exists()
 
 
 @pytest.mark.parametrize("option", [url_option, http_side])
-def test_the_first_address_that_is_given_counts(
+def test_url_precedence_is_options_then_environment_then_file(
     option: object, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @click.command()
@@ -88,7 +88,9 @@ WHOLE = (
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_the_file_is_read_as_editors_save_it(encoding: str, end: str, file: Path) -> None:
+def test_context_file_accepts_common_encodings_and_line_endings(
+    encoding: str, end: str, file: Path
+) -> None:
     file.write_bytes(WHOLE.replace("\n", end).encode(encoding))
     assert read().urls == {"a": "raftmq://a", "b": "raftmq://b"}
 
@@ -108,7 +110,7 @@ def test_the_file_is_read_as_editors_save_it(encoding: str, end: str, file: Path
     ],
 )
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_a_mistake_in_the_file_is_named_with_its_line(
+def test_context_file_error_includes_line_number(
     before: str, after: str, line: int, word: str, end: str, file: Path
 ) -> None:
     assert before in WHOLE
@@ -118,11 +120,9 @@ def test_a_mistake_in_the_file_is_named_with_its_line(
     assert f"{file} line {line}: " in str(wrong.value) and word in str(wrong.value)
 
 
-def test_the_file_of_another_user_does_not_stop_a_command(
-    file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreadable_context_file_is_ignored(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file.write_text('{"current": "a", "contexts": {"a": "raftmq://a"}}')
-    monkeypatch.setattr(os, "access", lambda *_: False)  # root could read it
+    monkeypatch.setattr(os, "access", lambda *_: False)  # chmod would have no effect on root
 
     @click.command()
     @url_option

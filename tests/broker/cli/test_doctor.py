@@ -1,4 +1,4 @@
-"""`raftmq doctor`: what follows from the clocks, versions and members of a cluster."""
+"""Tests for how `raftmq doctor` evaluates a cluster's clocks, versions and members."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ def node(name: str, **ahead_ms: int) -> NodeStatus:
     return replace(WELL, node=name, peers=peers)
 
 
-def test_two_views_of_the_clocks_give_the_round_trip_and_the_difference() -> None:
-    """n2's clock is 900 ms ahead of n1's; a report takes 3 ms there and 5 ms back."""
+def test_round_trip_and_clock_skew_are_derived_from_both_directions() -> None:
+    """The clock of n2 is 900 ms ahead of n1's; latency is 3 ms one way and 5 ms back."""
     nodes = {"n1": node("n1", n2=900 - 3), "n2": node("n2", n1=-900 - 5)}
     (pair,) = pairs_of(nodes)
     assert pair == Pair(nodes=("n1", "n2"), round_trip_ms=8, clocks_apart_ms=901)
     assert list(pairs_of({"n1": nodes["n1"]})) == []
 
 
-def test_the_findings_stand_below_what_was_measured() -> None:
+def test_warnings_are_printed_after_measurements() -> None:
     nodes = {name: node(name) for name in ("n1", "n2")}
     near = Pair(nodes=("n1", "n2"), round_trip_ms=2, clocks_apart_ms=-20)
     few = findings(WELL, measured=Measured(members=["n1", "n2"]))
@@ -33,7 +33,7 @@ def test_the_findings_stand_below_what_was_measured() -> None:
     assert said.endswith("See `raftmq manual operate.md#add-a-node`.")
 
 
-def test_a_single_node_is_no_fault() -> None:
+def test_single_node_cluster_causes_no_warning() -> None:
     few = findings(WELL, measured=Measured(members=["n1"]))
     assert few == []
     said = describe(
@@ -42,7 +42,7 @@ def test_a_single_node_is_no_fault() -> None:
     assert said.endswith("make backups\n\nthere is nothing to change")
 
 
-def test_nodes_compare_their_clocks() -> None:
+def test_nodes_measure_peer_clock_offsets() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(30)
     for engine in three_nodes.engines.values():

@@ -1,4 +1,4 @@
-"""`raftmq node --check` names files with secrets that everybody can read."""
+"""Tests that `raftmq node --check` warns about world-readable secret files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SECRET = "a-secret-of-the-cluster"
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    """Everybody can get into it, and into those above it."""
+    """Yield a directory that all users can enter, along with its parents."""
     parents = [each for each in tmp_path.parents if each.stat().st_uid == tmp_path.stat().st_uid]
     before = {each: each.stat().st_mode for each in (tmp_path, *parents) if each != Path("/")}
     for each, mode in before.items():
@@ -27,7 +27,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
         each.chmod(mode)
 
 
-def test_files_that_everybody_can_read_are_named(folder: Path, check: Run) -> None:
+def test_world_readable_secret_files_are_reported(folder: Path, check: Run) -> None:
     trust = Authority(folder / "ca").issue("n1", "127.0.0.1")
     secret, env = folder / "cluster.secret", folder / ".env"
     secret.write_text(SECRET)

@@ -1,4 +1,4 @@
-"""`raftmq` and its groups without a command."""
+"""Tests for the top-level `raftmq` command and its command groups."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GROUPS = [name for name, command in cli.commands.items() if hasattr(command, "co
 
 
 @pytest.mark.parametrize("words", [[], *([name] for name in GROUPS if name != "node")], ids=str)
-def test_a_group_without_a_command_prints_its_help_as_it_is(
+def test_group_without_subcommand_prints_help(
     words: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said = []
@@ -34,7 +34,7 @@ def test_a_group_without_a_command_prints_its_help_as_it_is(
     assert bare.err == ""
 
 
-def test_the_help_answers_questions_with_commands_that_exist() -> None:
+def test_help_examples_refer_to_existing_commands() -> None:
     text = CliRunner().invoke(cli, ["--help"]).output
     answers = re.findall(r"^  .*\?  +raftmq (.+)$", text, re.MULTILINE)
     assert len(answers) == 14
@@ -45,14 +45,14 @@ def test_the_help_answers_questions_with_commands_that_exist() -> None:
         assert all(option in found.output for option in words[2:] if option.startswith("-"))
 
 
-def test_names_of_rabbitmqctl_lead_to_commands_that_exist() -> None:
+def test_rabbitmqctl_command_names_suggest_equivalents() -> None:
     for name, answer in _IN_RABBITMQ.items():
         asked = CliRunner().invoke(cli, [name, "--vhost", "/"])
         assert asked.exit_code == 2 and f"`raftmq {answer}`" in asked.output
         assert CliRunner().invoke(cli, [*answer.split(), "--help"]).exit_code == 0
 
 
-def test_a_command_without_its_group_leads_to_the_whole_one() -> None:
+def test_subcommand_without_group_suggests_full_command() -> None:
     asked = CliRunner().invoke(cli, ["rebalance"])
     assert (asked.exit_code, "`raftmq cluster rebalance`?" in asked.output) == (2, True)
     asked = CliRunner().invoke(cli, ["move", "letters"])
@@ -60,7 +60,7 @@ def test_a_command_without_its_group_leads_to_the_whole_one() -> None:
     assert "No such command 'queu'" in CliRunner().invoke(cli, ["queu", "list"]).output
 
 
-def test_an_option_without_its_value_is_not_sent_to_the_help_of_another_command(
+def test_missing_option_value_does_not_point_to_wrong_help(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["raftmq", "queue", "purge", "celery", "--task"])
@@ -89,18 +89,18 @@ def test_an_option_without_its_value_is_not_sent_to_the_help_of_another_command(
         ("publish a --context prod", "publish a --context prod"),
     ],
 )
-def test_options_of_all_commands_also_stand_before_them(typed: str, read: str) -> None:
+def test_global_options_are_accepted_before_subcommand(typed: str, read: str) -> None:
     assert move_options(cli, typed.split()) == read.split()
 
 
-def test_an_early_option_does_what_it_does_behind_the_command(tmp_path: Path) -> None:
+def test_option_before_subcommand_has_same_effect_as_after(tmp_path: Path) -> None:
     asked = CliRunner(env={"XDG_CONFIG_HOME": str(tmp_path)})
     assert asked.invoke(cli, ["-o", "json", "context", "list"]).output == "[]\n"
     refused = asked.invoke(cli, ["--context", "prod", "completion", "bash"])
     assert refused.exit_code == 2 and "No such option" in refused.output
 
 
-def test_a_command_starts_without_loading_the_node() -> None:
+def test_cli_import_does_not_load_server_modules() -> None:
     program = f"import sys, broker.cli; print(*(set(sys.modules) & {set(NOT_LOADED)}))"
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert (ran.stdout.strip(), ran.stderr) == ("", "")

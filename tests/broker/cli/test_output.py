@@ -1,4 +1,4 @@
-"""How commands print: tables, JSON, and the same again and again."""
+"""Tests for command output: tables, JSON and `--watch`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SHOWING = re.compile(r"list|show|status|stats|members|bindings|peek|browse|find|
 @click.argument("name", default="")
 @json_option
 def items(name: str, as_json: bool) -> None:
-    """A command as others are written."""
+    """Print sample items the way a typical command does."""
     tell(ITEMS, as_json, f"two items {name}".strip())
 
 
@@ -40,7 +40,7 @@ def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, click.Co
             yield from commands(command, f"{path}{name} ")
 
 
-def test_every_command_that_shows_something_can_be_repeated_and_prints_json() -> None:
+def test_every_read_command_supports_watch_and_json() -> None:
     found = {
         path: {name for option in command.params for name in option.opts}
         for path, command in commands(cli)
@@ -50,14 +50,14 @@ def test_every_command_that_shows_something_can_be_repeated_and_prints_json() ->
     assert not [path for path, names in found.items() if not {"-o", "--json", "--watch"} <= names]
 
 
-def test_one_value_is_printed_as_a_table_as_json_or_in_lines() -> None:
+def test_output_formats_are_table_json_and_jsonl() -> None:
     assert said() == said("-o", "table") == "two items\n"
     assert json.loads(said("-o", "json")) == json.loads(said("--json")) == ITEMS
     assert [json.loads(line) for line in said("-o", "jsonl").splitlines()] == ITEMS
     assert said("--json", "-o", "jsonl") == said("-o", "jsonl")
 
 
-def test_a_long_list_is_printed_page_by_page() -> None:
+def test_long_list_is_printed_page_by_page() -> None:
     @click.command("pages")
     @json_option
     def pages(as_json: bool) -> None:
@@ -69,7 +69,7 @@ def test_a_long_list_is_printed_page_by_page() -> None:
 
 
 def ends_after(times: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Somebody presses Ctrl-C during the last of so many waits; the list gets their lengths."""
+    """Simulate Ctrl-C during sleep number `times`; return a list of the sleep durations."""
     waits: list[float] = []
 
     def sleep(length_s: float) -> None:
@@ -81,7 +81,7 @@ def ends_after(times: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return waits
 
 
-def test_a_pipe_gets_one_picture_below_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_appends_each_update_when_piped(monkeypatch: pytest.MonkeyPatch) -> None:
     waits = ends_after(2, monkeypatch)
     lines = said("--watch").splitlines()
     assert [lines[1], lines[4]] == ["two items"] * 2
@@ -91,7 +91,7 @@ def test_a_pipe_gets_one_picture_below_the_other(monkeypatch: pytest.MonkeyPatch
     assert len(said("-o", "jsonl", "--watch", "5").splitlines()) == 4
 
 
-def test_the_word_after_watch_is_taken_only_if_it_is_a_number(
+def test_watch_consumes_next_argument_only_if_numeric(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for words in (["--watch", "celery"], ["celery", "--watch"], ["--watch", "0.5", "celery"]):
@@ -99,7 +99,7 @@ def test_the_word_after_watch_is_taken_only_if_it_is_a_number(
         assert "two items celery" in said(*words)
 
 
-def test_a_failure_ends_the_first_picture_alone(
+def test_watch_exits_on_error_only_in_first_update(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail() -> None:
@@ -114,7 +114,7 @@ def test_a_failure_ends_the_first_picture_alone(
     assert (printed.out, printed.err) == ("back\n", "raftmq: no node answers\n")
 
 
-def test_a_terminal_gets_the_picture_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_redraws_in_place_on_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     class Terminal(io.StringIO):
         def isatty(self) -> bool:
             return True
@@ -127,4 +127,4 @@ def test_a_terminal_gets_the_picture_in_place(monkeypatch: pytest.MonkeyPatch) -
     repeat(lambda: click.echo(next(texts)), 1.0, "json")
     first, second = terminal.getvalue().split("\x1b[?7l")[1:]
     assert re.findall(r"^[^\x1b\r]+", first, re.MULTILINE) == ["a", "b", "c", "(3 more lines)"]
-    assert second.startswith("\x1b[4Fnew\x1b[K")  # over the four lines
+    assert second.startswith("\x1b[4Fnew\x1b[K")  # overwrites the previous four lines

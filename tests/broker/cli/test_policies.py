@@ -1,4 +1,4 @@
-"""What `raftmq policy` makes of settings as people write them."""
+"""Tests for how `raftmq policy` parses settings and warns before dropping messages."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from broker.wire.status import QueueStatus
         (('{"message-ttl": "2d", "max-length-bytes": "1kB"}',), (172_800_000, 1000)),
     ],
 )
-def test_durations_and_sizes_may_have_units(
+def test_durations_and_sizes_accept_units(
     words: tuple[str, ...], settings: tuple[int, int]
 ) -> None:
     assert settings_from(words) == dict(
@@ -44,7 +44,7 @@ def test_durations_and_sizes_may_have_units(
         ("max-length=1h", "must be a whole number"),
     ],
 )
-def test_what_is_wrong_is_said_with_what_is_right(word: str, fault: str) -> None:
+def test_invalid_setting_error_shows_expected_format(word: str, fault: str) -> None:
     with pytest.raises(click.BadParameter) as wrong:
         settings_from((word,))
     assert fault in wrong.value.message
@@ -56,7 +56,7 @@ def queue(name: str, **fields: Any) -> QueueStatus:
     return QueueStatus(name=name, **usual | flags | fields)
 
 
-def test_queues_that_lose_messages_to_a_policy_are_known_before() -> None:
+def test_queues_that_policy_would_drop_messages_from_are_identified() -> None:
     queues = [
         queue("old", ready=1, oldest_age_s=90.0),
         queue("long", ready=9),
@@ -70,7 +70,7 @@ def test_queues_that_lose_messages_to_a_policy_are_known_before() -> None:
 
 
 @pytest.mark.parametrize(("limit", "asked"), [(8, 1), (9, 0)])
-def test_a_question_comes_only_before_messages_are_lost(
+def test_policy_set_prompts_only_if_messages_would_be_dropped(
     limit: int, asked: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     questions, done = [], []

@@ -1,4 +1,4 @@
-"""The line that shows how far a command is, while the command asks something."""
+"""Tests for the interaction between the progress line and confirmation prompts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Screen(io.StringIO):
 
 
 class SlowReader(io.StringIO):
-    """Somebody who thinks first, and notes what the screen shows then."""
+    """A fake stdin that pauses, then records the screen content before it responds."""
 
     def __init__(self, answer: str, screen: Screen) -> None:
         super().__init__(answer)
@@ -53,7 +53,7 @@ def wait_for(screen: Screen, text: str) -> None:
         (lambda: node_recover._agree("shop", None), "shop\n", "Type the name of the cluster"),
     ],
 )
-def test_a_question_stays_on_the_screen(
+def test_progress_line_does_not_overwrite_prompt(
     ask: Callable[[], None], answer: str, question: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     screen = Screen()
@@ -72,7 +72,7 @@ def test_a_question_stays_on_the_screen(
     assert "working" not in last
 
 
-def test_all_questions_go_through_one_file() -> None:
+def test_only_confirmation_module_prompts() -> None:
     files = Path(progress.__file__).parent.glob("*.py")
     asking = [
         file.name for file in files if re.search(r"\bclick\.(confirm|prompt)\b", file.read_text())

@@ -1,4 +1,4 @@
-"""What commands read of their words before they ask the cluster."""
+"""Tests for parsing arguments, escaping message bodies and naming client programs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.cli.named_values import arguments_from
 from broker.client.session.login import program_name
 
 
-def test_arguments_are_what_they_look_like() -> None:
+def test_argument_types_are_inferred() -> None:
     words = ("x-message-ttl=1h", "x-max-length=5", "x-queue-type=quorum", "x-single=true", "a=b=c")
     assert arguments_from(words) == {
         "x-message-ttl": 3_600_000,
@@ -25,7 +25,7 @@ def test_arguments_are_what_they_look_like() -> None:
             arguments_from((wrong,))
 
 
-def test_a_message_cannot_steer_the_terminal_that_shows_it() -> None:
+def test_control_characters_in_message_are_escaped() -> None:
     title, grown = "\x1b]0;owned\x07", '{"a": "Größe"}\r\n\tb'
     assert for_terminal(title.encode()) == r"\x1b]0;owned\x07"
     assert for_terminal(grown.encode()) == '{"a": "Größe"}\n\tb'
@@ -45,5 +45,5 @@ def test_a_message_cannot_steer_the_terminal_that_shows_it() -> None:
         (["\udcfc" * 99], "?" * 60),
     ],
 )
-def test_a_program_is_called_as_operators_call_it(words: list[str], name: str) -> None:
+def test_program_name_is_derived_from_command_line(words: list[str], name: str) -> None:
     assert program_name(words) == name

@@ -1,4 +1,4 @@
-"""Which builds of Python are called slow."""
+"""Tests for detecting Python builds that were compiled without optimizations."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from broker.cli.node.python_build import is_slow
             True,
         ),
         ("'--prefix=/opt/python' '--enable-optimizations' '--with-lto'", False),
-        ("'--enable-shared' '--prefix=/usr' 'CFLAGS=-g -O2'", False),  # of Debian
+        ("'--enable-shared' '--prefix=/usr' 'CFLAGS=-g -O2'", False),  # Debian's build
         ("", True),
         (None, False),  # on Windows
     ],
 )
-def test_builds_without_optimization_are_named(arguments: str | None, slow: bool) -> None:
+def test_unoptimized_python_build_is_detected(arguments: str | None, slow: bool) -> None:
     assert is_slow(arguments) == slow

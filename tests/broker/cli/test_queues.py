@@ -1,4 +1,4 @@
-"""`raftmq queue`: what a list leaves out, and words at a wrong place."""
+"""Tests for `raftmq queue`: hidden queues, misplaced arguments and narrow terminals."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.tables import table_of
 from tests.broker.cli.test_policies import queue
 
 
-def test_a_list_says_what_it_leaves_out() -> None:
+def test_queue_list_summarizes_hidden_queues() -> None:
     shop = [queue(name, ready=0, vhost="shop") for name in ("a", "b")]
     own = [queue("celery", ready=0), queue("events", ready=0, exclusive=True)]
     assert _hidden_text(own[:1], "/") == ""
@@ -23,7 +23,7 @@ def test_a_list_says_what_it_leaves_out() -> None:
     assert "4 of other virtual hosts ('/', 'shop')" in _hidden_text(own + shop, "nope")
 
 
-def test_a_target_without_its_option_is_told_about_it(
+def test_move_with_positional_target_suggests_to_option(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["raftmq", "queue", "move", "extra", "other one"])
@@ -33,7 +33,7 @@ def test_a_target_without_its_option_is_told_about_it(
     assert "add --to 'other one'" in capsys.readouterr().err
 
 
-def test_a_narrow_terminal_shows_what_explains_a_standstill(
+def test_narrow_queue_table_keeps_consumers_and_paused_columns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("broker.tables.terminal_width", lambda: 70)

@@ -1,4 +1,4 @@
-"""`raftmq cluster remove` where nobody can be asked: scripts, and what they may do."""
+"""Tests for `raftmq cluster remove` in scripts, where it cannot prompt."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ Remove = Callable[..., tuple[int, str]]
 
 
 class Node(HTTPServer):
-    """A node's HTTP side, in a cluster with this many members and one node that joins."""
+    """A fake HTTP server of a node whose cluster has `members` members and a joining node."""
 
     members = 3
     removed: list[str]
 
 
 class Pages(BaseHTTPRequestHandler):
-    """The list of nodes, and the change that is asked for."""
+    """A handler that serves the member list and records removal requests."""
 
     server: Node
 
@@ -70,7 +70,10 @@ def node() -> Iterator[Node]:
 def remove(
     node: Node, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Remove:
-    """Runs the command without a terminal; its exit code, and all that it says."""
+    """Return a function that runs the command without a terminal.
+
+    The function returns the exit code and the combined output.
+    """
 
     def run(*words: str) -> tuple[int, str]:
         url = f"http://127.0.0.1:{node.server_port}"
@@ -83,7 +86,7 @@ def remove(
     return run
 
 
-def test_a_script_removes_what_leaves_three_members(node: Node, remove: Remove) -> None:
+def test_removal_needs_no_confirmation_if_three_members_remain(node: Node, remove: Remove) -> None:
     node.members = 4
     assert remove("n2") == (0, "it leaves\n")
     node.members = 3
@@ -91,7 +94,7 @@ def test_a_script_removes_what_leaves_three_members(node: Node, remove: Remove) 
     assert node.removed == ["n2", "new"]
 
 
-def test_a_script_that_leaves_fewer_has_to_say_so(node: Node, remove: Remove) -> None:
+def test_removal_below_three_members_requires_yes_option(node: Node, remove: Remove) -> None:
     code, said = remove("n2")
     assert code == 2
     assert (
@@ -106,7 +109,7 @@ def test_a_script_that_leaves_fewer_has_to_say_so(node: Node, remove: Remove) ->
 
 
 @pytest.mark.parametrize("word", ["--yes", "--dry-run"])
-def test_the_only_member_stays_and_nobody_is_asked(node: Node, remove: Remove, word: str) -> None:
+def test_removing_last_member_fails_without_prompt(node: Node, remove: Remove, word: str) -> None:
     node.members = 1
     told = "raftmq: cannot remove n1, because it is the only member\n"
     assert remove("n1") == remove("n1", word) == (1, told)

@@ -1,4 +1,4 @@
-"""Columns for a terminal."""
+"""Tests for formatting tables for a terminal."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.tables import fields, table
 from broker.wire.queues import Holder, MessageView
 
 
-def test_columns_are_aligned_and_numbers_stand_at_the_right() -> None:
+def test_columns_are_aligned_and_numbers_are_right_aligned() -> None:
     rows = [("celery", 12, True, None), ("x", 7000, False, "n1")]
     assert table(("NAME", "READY", "UP", "LEADER"), rows).splitlines() == [
         "NAME    READY  UP   LEADER",
@@ -21,16 +21,16 @@ def test_columns_are_aligned_and_numbers_stand_at_the_right() -> None:
     ]
 
 
-def test_no_rows() -> None:
+def test_empty_table_prints_only_header() -> None:
     assert table(("A", "B"), []) == "A  B"
 
 
-def test_a_name_cannot_move_the_cursor() -> None:
+def test_control_characters_in_cells_are_replaced() -> None:
     assert "\x1b" not in table(("NAME",), [("\x1b[2Jgone",)])
     assert fields([("queue", "a\nready  0\x1b[2J")]) == ["queue  a?ready  0?[2J"]
 
 
-def test_fields_are_aligned_and_what_is_not_known_is_left_out() -> None:
+def test_fields_are_aligned_and_none_values_are_omitted() -> None:
     assert fields([("queue", "q"), ("task", None), ("deliveries", 2)]) == [
         "queue       q",
         "deliveries  2",
@@ -41,7 +41,7 @@ HEADS = ("VHOST", "NAME", "READY", "DEAD", "SHARD", "POLICY")
 ROWS = [("/", "a" * 50, 12, 0, 3, "short"), ("/", "celery", 7000, 0, 1, "short")]
 
 
-def test_a_narrow_table_has_shorter_texts_then_fewer_columns() -> None:
+def test_narrow_table_truncates_cells_before_dropping_columns() -> None:
     widths = {}
     for width in (200, 80, 75, 55, 10):
         lines = table(HEADS, ROWS, width).splitlines()
@@ -56,20 +56,20 @@ def test_a_narrow_table_has_shorter_texts_then_fewer_columns() -> None:
     }
 
 
-def test_what_says_nothing_is_left_out_first() -> None:
+def test_all_zero_column_is_dropped_first() -> None:
     lines = table(HEADS, ROWS, 65).splitlines()
     assert lines[0].split() == ["VHOST", "NAME", "READY", "SHARD", "POLICY"]
     assert lines[-1] == "(too narrow for DEAD)"
 
 
-def test_a_table_can_keep_a_column_that_is_zero() -> None:
+def test_kept_column_is_not_dropped_when_all_zero() -> None:
     rows = [("/", "celery", 0, 0, 3, "short")]
     assert table(HEADS, rows, 25).splitlines()[0].split() == ["VHOST", "NAME", "SHARD"]
     assert table(HEADS, rows, 25, kept=3).splitlines()[0].split() == ["VHOST", "NAME", "READY"]
 
 
-def test_only_what_goes_to_a_terminal_is_made_to_fit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLUMNS", "65")  # some tools export it to all that they run
+def test_table_is_narrowed_only_on_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "65")  # some tools export this to every child process
     assert table(HEADS, ROWS) == table(HEADS, ROWS, 500), "a script would miss columns"
     terminal, other = os.openpty()
     with open(other, "w") as stream, monkeypatch.context() as patch:
@@ -78,7 +78,7 @@ def test_only_what_goes_to_a_terminal_is_made_to_fit(monkeypatch: pytest.MonkeyP
     os.close(terminal)
 
 
-def test_who_holds_a_message_is_shown_in_a_narrow_terminal() -> None:
+def test_message_holder_is_shown_on_narrow_terminal() -> None:
     holder = Holder(session=5, consumer=1, host="worker-17.example", pid="1234567")
     message = MessageView(
         queue="celery",

@@ -1,4 +1,4 @@
-"""The live picture of a cluster, and its keys."""
+"""Tests for `raftmq top`: the live cluster view and its keyboard shortcuts."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ STATUS = NodeStatus(
 )
 
 
-def test_each_node_has_its_share_of_the_work() -> None:
+def test_node_load_counts_led_shards_and_connected_sessions() -> None:
     seen = [(n.node, n.connected, n.leads, n.sessions) for n in loads(STATUS)]
     assert seen == [("n1", True, 2, 1), ("n2", True, 1, 1), ("n3", False, 0, 0)]
 
 
-def test_the_picture_names_the_first_queues_and_counts_the_others() -> None:
+def test_top_lists_first_queues_and_counts_remainder() -> None:
     overview = OverviewView(
         cluster="test",
         node="n2",
@@ -75,7 +75,7 @@ def test_the_picture_names_the_first_queues_and_counts_the_others() -> None:
     assert text.endswith("... and 5 more queues")
 
 
-def test_keys_sort_and_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keyboard_shortcuts_sort_and_quit(monkeypatch: pytest.MonkeyPatch) -> None:
     keyboard, terminal = os.openpty()
     tty.setcbreak(terminal)
     with os.fdopen(terminal) as stdin, click.Context(top) as context:

@@ -1,4 +1,4 @@
-"""`raftmq definitions`: files of RabbitMQ, files of its own, and what an import makes of them."""
+"""Tests for `raftmq definitions`: reading RabbitMQ and RaftMQ files and planning imports."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ OWN = Definitions(
 )
 
 
-def test_a_file_of_rabbitmq_is_read_but_for_what_is_named() -> None:
+def test_rabbitmq_file_is_read_and_unsupported_entries_are_reported() -> None:
     found, left_out = read(RABBITMQ, "/")
     assert found == Definitions(
         exchanges=[
@@ -71,7 +71,7 @@ def test_a_file_of_rabbitmq_is_read_but_for_what_is_named() -> None:
     ]
 
 
-def test_what_the_files_of_rabbitmq_4_say_has_its_counterpart() -> None:
+def test_rabbitmq_4_defaults_and_patterns_are_translated() -> None:
     queue = {"name": "a", "arguments": {"x-delivery-limit": -1, "x-max-priority": 0, "x": 1}}
     policy = {"name": "all", "pattern": r"^(?!amq\.).*", "definition": {"max-length": 5}}
     found, (left_out,) = read(json.dumps({"queues": [queue], "policies": [policy]}), "/")
@@ -80,7 +80,7 @@ def test_what_the_files_of_rabbitmq_4_say_has_its_counterpart() -> None:
     assert "it is written as '^([^a]|" in left_out
 
 
-def test_a_policy_for_one_type_of_queues_is_named_because_it_applies_to_all() -> None:
+def test_policy_for_one_queue_type_applies_to_all_with_warning() -> None:
     policy = {"vhost": "/", "name": "old", "pattern": "^a", "apply-to": "classic_queues"}
     policy |= {"definition": {"message-ttl": 5}, "priority": 0}
     found, left_out = read(json.dumps({"rabbit_version": "4.2.0", "policies": [policy]}), "/")
@@ -90,14 +90,14 @@ def test_a_policy_for_one_type_of_queues_is_named_because_it_applies_to_all() ->
     ]
 
 
-def test_a_file_of_its_own_comes_back_whole_and_changes_nothing() -> None:
+def test_exported_file_round_trips_and_import_changes_nothing() -> None:
     text = written(OWN)
     assert read(text, "/") == (OWN, [])
     assert '    {"vhost": "/", "name": "held", "paused": true}\n' in text
     assert planned(OWN, OWN) == ([], 7)
 
 
-def test_import_compares_rates_in_their_stored_spelling() -> None:
+def test_import_compares_rates_in_normalized_form() -> None:
     def with_rate(rate: str) -> Definitions:
         return Definitions(
             queues=[QueueDefinition("/", "mail", arguments={"x-rate": rate})],
@@ -109,7 +109,7 @@ def test_import_compares_rates_in_their_stored_spelling() -> None:
     assert [each.action for each in changes] == ["conflict", "change"]
 
 
-def test_arguments_that_json_cannot_hold_are_packed() -> None:
+def test_arguments_not_representable_in_json_are_packed() -> None:
     odd = {"binary": b"\0\xff", "numbers": {1: "a"}, "long": "n" * 300}
     plain = {"long": "n" * 300, "deep": [[[[[[1]]]]]]}
     own = Definitions(
@@ -127,8 +127,8 @@ def test_arguments_that_json_cannot_hold_are_packed() -> None:
         read(text.replace('"packed_arguments": "', '"packed_arguments": "!'), "/")
 
 
-def test_entries_without_a_virtual_host_belong_to_that_of_the_url() -> None:
-    """RabbitMQ exports a single virtual host so, with its own limits."""
+def test_entries_without_vhost_default_to_vhost_of_url() -> None:
+    """RabbitMQ uses this format to export a single virtual host with its limits."""
     exported = {
         "rabbitmq_version": "4.1.0",
         "original_vhost_name": "/",
@@ -156,12 +156,12 @@ def test_entries_without_a_virtual_host_belong_to_that_of_the_url() -> None:
         ('{"bindings": [{"source": "a", "destination": "b", "destination_type": "c"}]}', "entry 1"),
     ],
 )
-def test_a_wrong_file_is_refused_with_the_place(text: str, words: str) -> None:
+def test_invalid_file_error_includes_location(text: str, words: str) -> None:
     with pytest.raises(FileFault, match=words):
         read(text, "/")
 
 
-def test_an_import_takes_nothing_away_and_names_what_it_cannot_change() -> None:
+def test_import_deletes_nothing_and_reports_conflicts() -> None:
     replace = msgspec.structs.replace
     there = replace(
         OWN,
@@ -181,7 +181,7 @@ def test_an_import_takes_nothing_away_and_names_what_it_cannot_change() -> None:
     assert same == 3
 
 
-def test_what_programs_declare_when_they_start_is_not_exported() -> None:
+def test_export_omits_auto_delete_entities_and_their_bindings() -> None:
     queue, events = QueueDefinition("/", "celery"), ExchangeDefinition("/", "ev")
     stays = [BindingDefinition("/", "amq.topic", "celery"), BindingDefinition("/", "ev", "celery")]
     goes = [BindingDefinition("/", "ev", "own"), BindingDefinition("/", "brief", "celery")]
@@ -194,12 +194,12 @@ def test_what_programs_declare_when_they_start_is_not_exported() -> None:
 
 
 @pytest.mark.parametrize("vhost", ["/", "shop", "/shop", "shop/", "a b?c#d%2F@é"])
-def test_a_url_leads_to_any_virtual_host(vhost: str) -> None:
+def test_any_vhost_name_can_be_encoded_in_url(vhost: str) -> None:
     address = parse_url(with_vhost("raftmqs://u:p@h1:1,h2:2/old?ca=/x/y", vhost))
     assert (address.vhost, address.nodes, address.ca) == (vhost, ("h1:1", "h2:2"), "/x/y")
 
 
-def test_numbers_are_those_that_arguments_can_have() -> None:
+def test_whole_floats_become_integers_and_nan_is_rejected() -> None:
     (queue,) = read('{"queues": [{"name": "a", "arguments": {"x": 8.64e+07}}]}', "/")[0].queues
     assert json.dumps(queue.arguments) == '{"x": 86400000}'
     with pytest.raises(FileFault, match="NaN"):

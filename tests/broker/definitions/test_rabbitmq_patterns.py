@@ -1,4 +1,4 @@
-"""Patterns of RabbitMQ match the same names here."""
+"""Tests that RabbitMQ policy patterns match the same names after being rewritten."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ NAMES = st.text("amq.x-^]\\", min_size=1, max_size=6)
     [r"^(?!amq\.).*", r"^(?!amq\.)", r"^(?!^amq\..*).*$", "^(?!a).+", r"^(?!m-\^\]\\x).*?$"],
 )
 @given(name=NAMES)
-def test_the_same_names_match(pattern: str, name: str) -> None:
+def test_rewritten_lookahead_matches_same_names(pattern: str, name: str) -> None:
     written = rewritten(pattern)
     assert "?!" not in written
     assert Pattern(written).matches(name) == (re.search(pattern, name) is not None)
 
 
-def test_other_notations_have_their_counterpart() -> None:
+def test_pcre_anchors_and_posix_classes_are_translated() -> None:
     assert rewritten(r"\Aorders\.\z") == r"^orders\.$"
     assert rewritten(r"^[[:alnum:]_]+$") == "^[A-Za-z0-9_]+$"
     assert rewritten(r"a\\Ab") == r"a\\Ab", "a backslash, and then a letter"
 
 
 @pytest.mark.parametrize("pattern", ["", "^celery", r"^(?!amq\.)orders", "^(?!a.b).*", r"^(?!\d)"])
-def test_other_patterns_stay_as_they_are(pattern: str) -> None:
+def test_other_patterns_are_left_unchanged(pattern: str) -> None:
     assert rewritten(pattern) == pattern

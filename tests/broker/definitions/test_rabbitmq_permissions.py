@@ -1,4 +1,4 @@
-"""An import lets nobody do more than RabbitMQ did."""
+"""Tests that an import never grants a user more access than RabbitMQ did."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def entry(patterns: Patterns) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("patterns", [ALL, ("", ".*", "^.*$"), NOTHING, ("", "", ""), ("a",) * 3])
-def test_only_who_may_use_all_names_gets_a_role(patterns: Patterns) -> None:
+def test_only_unrestricted_permissions_become_role(patterns: Patterns) -> None:
     found = Permissions([entry(patterns)], [], "/")
     assert found.vhosts_of("shop") == (["my shop"] if patterns == ALL else [])
     assert found.vhosts_of("other") == []
@@ -26,7 +26,7 @@ def test_only_who_may_use_all_names_gets_a_role(patterns: Patterns) -> None:
     assert all(why.endswith("raftmq user grant shop --vhost 'my shop'") for why in told)
 
 
-def test_a_limit_for_topics_counts_too() -> None:
+def test_topic_restriction_prevents_role_grant() -> None:
     topics = {"user": "shop", "exchange": "events", "write": "^eu", "read": ".*"}
     found = Permissions([entry(ALL)], [{**topics, "vhost": "my shop"}], "/")
     assert found.vhosts_of("shop") == []

@@ -1,4 +1,4 @@
-"""What is said of a cluster that is not well."""
+"""Tests for the cluster health checks and their warnings."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ WELL = NodeStatus(
 GONE = LostWorker(worker="w1@web1", program="celery worker", pid="7", host="web1", at_ms=5, lost=3)
 
 
-def test_nothing_is_said_of_a_cluster_that_is_well() -> None:
+def test_healthy_cluster_has_no_warnings() -> None:
     assert findings(WELL) == []
 
 
@@ -63,7 +63,7 @@ def with_queue(**changed: object) -> NodeStatus:
 
 
 @pytest.mark.parametrize("key", [KeyCount("", 5000, 3), KeyCount("acme", 3000, 3)])
-def test_a_long_queue_is_no_flood_of_one_key(key: KeyCount) -> None:
+def test_long_queue_without_dominant_key_causes_no_warning(key: KeyCount) -> None:
     assert findings(with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[key])) == []
 
 
@@ -141,17 +141,17 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         ),
     ],
 )
-def test_each_fault_is_one_sentence(status: NodeStatus, said: str) -> None:
+def test_each_problem_yields_one_warning(status: NodeStatus, said: str) -> None:
     (finding,) = findings(status)
     assert said in finding.text
     assert finding.text.endswith(".")
 
 
-def test_a_worker_that_restarts_is_no_fault() -> None:
+def test_brief_absence_of_consumers_causes_no_warning() -> None:
     assert findings(with_queue(ready=2, oldest_age_s=5.0, consumers=0)) == []
 
 
-def test_many_queues_are_one_sentence_and_the_worst_comes_first() -> None:
+def test_warnings_are_grouped_and_sorted_by_severity() -> None:
     queues = [replace(QUEUE, name=f"q{n}", parked=1) for n in range(50)]
     status = replace(WELL, queues=queues, ready=False, reason="x")
     first, second = findings(status)
@@ -159,14 +159,14 @@ def test_many_queues_are_one_sentence_and_the_worst_comes_first() -> None:
     assert second.text == "There are 50 dead messages in queues 'q0', 'q1', 'q2' and 47 more."
 
 
-def test_signs_of_all_nodes_count() -> None:
+def test_health_checks_cover_all_nodes() -> None:
     found = findings(WELL, {"n1": Signs(), "n2": Signs(disk_free=0.01)})
     assert [(each.severity, each.text) for each in found] == [
         (Severity.CRITICAL, "The disk of node n2 has 1% free.")
     ]
 
 
-def test_a_few_long_writes_are_no_fault() -> None:
+def test_few_slow_writes_cause_no_warning() -> None:
     assert findings(replace(WELL, signs=Signs(commit_ms=2.0, write_ms=30.0))) == []
 
 
@@ -180,7 +180,7 @@ def test_a_few_long_writes_are_no_fault() -> None:
         (["192.0.2.1:7650", "", ""], False),
     ],
 )
-def test_a_disk_may_take_longer_if_all_nodes_run_on_one_machine(
+def test_slow_disk_threshold_is_higher_on_single_machine(
     addresses: list[str], is_one_machine: bool
 ) -> None:
     own, *others = addresses
@@ -192,7 +192,7 @@ def test_a_disk_may_take_longer_if_all_nodes_run_on_one_machine(
         assert findings(status, {"n1": signs})
 
 
-def test_a_node_whose_disk_hangs_names_no_other_cause() -> None:
+def test_stalled_disk_suppresses_secondary_warnings() -> None:
     hanging = Signs(stalled_s=7, write_ms=7000.0)
     status = replace(
         with_queue(departing=1),
@@ -209,12 +209,12 @@ def test_a_node_whose_disk_hangs_names_no_other_cause() -> None:
     assert "n2 has not finished a write for 7 s" in other.text and "kernel" in other.advice
 
 
-def test_a_link_leads_to_the_queue_whatever_its_name() -> None:
+def test_warning_link_escapes_queue_name() -> None:
     (finding,) = findings(with_queue(ready=2, oldest_age_s=7300.0))
     assert finding.link == "/queues/%2F/shop%2Fpay"
 
 
-def test_each_finding_says_what_to_do_and_where_to_read_more() -> None:
+def test_every_alert_has_advice_and_valid_manual_link() -> None:
     docs = Path(__file__).parents[3] / "docs"
     for alarm in ALARMS:
         page, _, section = alarm.help.partition("#")
@@ -244,12 +244,12 @@ MEMBERS = ("n1", "n2", "n3")
         ),
     ],
 )
-def test_what_was_measured_is_judged_too(measured: Measured, said: str) -> None:
+def test_doctor_measurements_yield_warnings(measured: Measured, said: str) -> None:
     (finding,) = findings(WELL, measured=measured)
     assert said in finding.text and finding.advice
 
 
-def test_a_node_needs_a_file_for_each_client() -> None:
+def test_file_limit_below_session_limit_causes_warning() -> None:
     def said(files_max: int, **limits: int) -> list[str]:
         node = replace(WELL, signs=Signs(files_max=files_max), limits=limits)
         return [each.text for each in findings(node, measured=Measured(nodes={"n1": node}))]
@@ -260,7 +260,7 @@ def test_a_node_needs_a_file_for_each_client() -> None:
     assert shortage(10_199, 10_000) and not shortage(10_200, 10_000), "the node warns of the same"
 
 
-def test_nodes_with_several_versions_are_named() -> None:
+def test_mixed_versions_cause_warning() -> None:
     signs = {"n1": Signs(version="2"), "n2": Signs(version="1"), "n3": Signs()}
     (finding,) = findings(WELL, signs)
     assert "n1 runs 2, n2 runs 1." in finding.text

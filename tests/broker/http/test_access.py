@@ -1,4 +1,4 @@
-"""Who may ask for what over HTTP: engines with users, real hashes, and the application."""
+"""Tests for HTTP authentication and authorization, with real engines and password hashes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ BODY = {"node": "n4", "address": "192.0.2.4:7651"}
 
 
 class Answering(WebClients):
-    """Answers without a cluster. So a test sees who is let through, and as whom."""
+    """A fake client pool that responds with the virtual host and user of each request."""
 
     async def answer(self, vhost, look, asker=None) -> web.Response:
         return response({"vhost": vhost, "user": asker.user})
@@ -54,7 +54,7 @@ class Answering(WebClients):
 
 
 class Site:
-    """The HTTP side of one node of a party."""
+    """The HTTP application of one node in a test cluster."""
 
     def __init__(self, party: Party, node: str = "n1", secret: str = "s" * 16, on: bool = True):
         self.party = party
@@ -79,7 +79,7 @@ class Site:
     def run(
         self, test: Callable[[TestClient], Awaitable[None]], address: str = "127.0.0.1"
     ) -> None:
-        """address: from which the client asks."""
+        """Run `test` with an HTTP client that connects from the source address `address`."""
 
         async def with_client() -> None:
             async with self.client(address) as client:
@@ -94,7 +94,7 @@ def party() -> Party:
 
 
 def changed(party: Party, name: str, **more) -> None:
-    """Change a user, as an admin."""
+    """Create or update a user through the admin's session."""
     seq = party.seq = getattr(party, "seq", 1) + 1
     assert party.ask(b"admin", SetUser(seq, name, **more)) == p.Confirmed((seq,))
 
@@ -115,7 +115,7 @@ async def asked(client: TestClient, route: Endpoint, auth: dict[str, str]) -> in
         body = {"vhost": "shop", **more}
     sent = {} if route.method == "GET" else {"json": body}
     async with client.request(route.method, path, params=query, headers=auth, **sent) as answer:
-        await answer.read()  # an old aiohttp client hangs on a connection with a large unread body
+        await answer.read()  # Old aiohttp clients hang on a connection with a large unread body.
         return answer.status
 
 
@@ -131,7 +131,7 @@ async def asked(client: TestClient, route: Endpoint, auth: dict[str, str]) -> in
         ("other", Role.OPERATOR),
     ],
 )
-def test_each_role_gets_the_paths_that_are_for_it(party: Party, vhost: str, role: Role) -> None:
+def test_each_role_can_access_only_its_routes(party: Party, vhost: str, role: Role) -> None:
     name = f"{role.name}-{vhost}"
     changed(party, name, password=hashed(b"right"), grants={vhost: role}, new=True)
 
@@ -152,7 +152,7 @@ def test_each_role_gets_the_paths_that_are_for_it(party: Party, vhost: str, role
     Site(party).run(test)
 
 
-def test_a_refusal_names_the_user_the_path_and_the_role(party: Party) -> None:
+def test_forbidden_response_names_user_path_and_required_role(party: Party) -> None:
     async def test(client: TestClient) -> None:
         for method, path, needed in (
             ("GET", "/status", "monitor in all virtual hosts (*)"),
@@ -166,8 +166,8 @@ def test_a_refusal_names_the_user_the_path_and_the_role(party: Party) -> None:
     Site(party).run(test)
 
 
-def test_who_has_only_the_secret_of_the_nodes_is_told_to_log_in(party: Party) -> None:
-    """Nobody can grant him a role."""
+def test_cluster_secret_cannot_make_changes_and_error_suggests_login(party: Party) -> None:
+    """A caller with only the cluster secret is not a user, so it cannot be granted a role."""
 
     async def test(client: TestClient) -> None:
         cookie = {"Cookie": f"{cookies.COOKIE}={cookies.for_node(b's' * 16)}"}
@@ -182,7 +182,7 @@ def test_who_has_only_the_secret_of_the_nodes_is_told_to_log_in(party: Party) ->
     Site(party).run(test)
 
 
-def test_pages_ask_as_the_user_in_a_virtual_host_that_he_may_use(party: Party) -> None:
+def test_request_defaults_to_vhost_that_user_can_access(party: Party) -> None:
     async def test(client: TestClient) -> None:
         async with client.get("/queues", headers=SHOP) as answer:
             assert await answer.json() == {"vhost": "shop", "user": "shop"}
@@ -192,7 +192,7 @@ def test_pages_ask_as_the_user_in_a_virtual_host_that_he_may_use(party: Party) -
     Site(party).run(test)
 
 
-def test_the_audit_log_says_who_has_changed_nodes_and_limits(party: Party) -> None:
+def test_audit_log_records_membership_and_limit_changes(party: Party) -> None:
     party.clear_audit()
 
     async def test(client: TestClient) -> None:
@@ -217,8 +217,8 @@ def test_the_audit_log_says_who_has_changed_nodes_and_limits(party: Party) -> No
     assert wrong.startswith("refused: 400 address 'h:1'")
 
 
-def test_whoever_changes_something_is_in_the_audit_log_with_his_address(party: Party) -> None:
-    """What applications do all the time is there only if they may not do it."""
+def test_every_change_is_audited_with_user_and_address(party: Party) -> None:
+    """Routine application operations are audited only when they are denied."""
     changed(party, "nobody", password=hashed(b"right"), new=True)
     party.clear_audit()
     told = {}
@@ -226,7 +226,7 @@ def test_whoever_changes_something_is_in_the_audit_log_with_his_address(party: P
     async def test(client: TestClient) -> None:
         for route in TABLE:
             for user, auth in (("admin", ADMIN), ("nobody", basic("nobody", "right"))):
-                party.run(2)  # stay below the log's limit of refusals per simulated second
+                party.run(2)  # stay below the audit log's per-second limit on rejections
                 party.audit.clear()
                 if route.role is not None:
                     await asked(client, route, auth)
@@ -245,10 +245,10 @@ def test_whoever_changes_something_is_in_the_audit_log_with_his_address(party: P
 
 
 @pytest.mark.parametrize("fault", [asyncio.CancelledError, ConnectionResetError])
-def test_requests_that_break_off_are_in_the_audit_log_if_they_decide_something(
+def test_aborted_request_is_audited_only_if_it_is_administrative(
     party: Party, monkeypatch: pytest.MonkeyPatch, fault: type[BaseException]
 ) -> None:
-    """Programs wait for messages, and go while they wait, all day."""
+    """Clients routinely disconnect while they wait for messages, which must not be audited."""
 
     async def break_off(*_: object) -> None:
         raise fault
@@ -269,7 +269,7 @@ def test_requests_that_break_off_are_in_the_audit_log_if_they_decide_something(
     ]
 
 
-def test_strangers_learn_whether_the_node_works_and_nothing_else(party: Party) -> None:
+def test_anonymous_client_can_access_only_health_and_ready(party: Party) -> None:
     async def test(client: TestClient) -> None:
         for path, status in (("/health", 200), ("/ready", 200), ("/", 401), ("/nothing", 401)):
             async with client.get(path) as answer:
@@ -281,7 +281,7 @@ def test_strangers_learn_whether_the_node_works_and_nothing_else(party: Party) -
     Site(party).run(test)
 
 
-def test_a_wrong_password_and_an_unknown_user_get_the_same_answer(party: Party) -> None:
+def test_wrong_password_and_unknown_user_get_same_response(party: Party) -> None:
     async def test(client: TestClient) -> None:
         said = []
         for user in ("shop", "shot"):
@@ -302,7 +302,7 @@ def test_a_wrong_password_and_an_unknown_user_get_the_same_answer(party: Party) 
     Site(party).run(test)
 
 
-def test_a_cookie_counts_at_all_nodes_until_the_user_changes(party: Party) -> None:
+def test_cookie_is_valid_on_all_nodes_until_password_changes(party: Party) -> None:
     changed(party, "ann", password=hashed(b"right"), grants={"*": Role.MONITOR}, new=True)
     given: list[str] = []
 
@@ -340,8 +340,8 @@ def test_a_cookie_counts_at_all_nodes_until_the_user_changes(party: Party) -> No
     assert status(Site(party, "n2"), cookie) == 401
 
 
-def test_a_cookie_counts_as_long_as_its_password() -> None:
-    """Another role does not log anybody out, nor does a new password beside the old one."""
+def test_cookie_is_valid_as_long_as_its_password() -> None:
+    """Changing a role or adding a second password does not log the user out."""
     party = secured()
     party.clocks.update(dict.fromkeys(party.engines, int(time.time() * 1000)))
     first, second = hashed(b"first"), hashed(b"second")
@@ -372,7 +372,7 @@ def test_a_cookie_counts_as_long_as_its_password() -> None:
     Site(party).run(test)
 
 
-def test_a_cookie_of_an_earlier_version_counts_until_the_user_changes(party: Party) -> None:
+def test_old_format_cookie_is_valid_until_user_changes(party: Party) -> None:
     changed(party, "old", password=hashed(b"right"), grants={"*": Role.MONITOR}, new=True)
     record, key = party.engines["n1"].user("old"), cookies.key_of(b"s" * 16)
     ticket = cookies.opened(access._cookie_for(record, record.passwords[0], b"s" * 16), [key])
@@ -389,7 +389,7 @@ def test_a_cookie_of_an_earlier_version_counts_until_the_user_changes(party: Par
     Site(party).run(test)
 
 
-def test_who_has_the_secret_of_the_nodes_may_look_at_them(party: Party) -> None:
+def test_cluster_secret_grants_read_access_to_node_status(party: Party) -> None:
     async def test(client: TestClient) -> None:
         for path, status in (("/status", 200), ("/cluster/members", 200), ("/audit", 403)):
             for secret, expected in ((b"s" * 16, status), (b"t" * 16, 401)):
@@ -400,8 +400,8 @@ def test_who_has_the_secret_of_the_nodes_may_look_at_them(party: Party) -> None:
     Site(party).run(test)
 
 
-def test_a_valid_cookie_counts_before_the_login_of_a_proxy(party: Party) -> None:
-    """A browser sends the node what it has told a proxy before it, with each request."""
+def test_valid_cookie_takes_precedence_over_proxy_credentials(party: Party) -> None:
+    """A browser includes its credentials for a reverse proxy in every request to the node."""
     proxy = [basic("person", "of the proxy"), {"Authorization": "Bearer abc"}]
 
     async def test(client: TestClient) -> None:
@@ -422,7 +422,7 @@ def test_a_valid_cookie_counts_before_the_login_of_a_proxy(party: Party) -> None
     Site(party).run(test)
 
 
-def test_the_page_tells_where_the_nodes_are_only_after_a_login(
+def test_dashboard_reveals_node_addresses_only_after_login(
     party: Party, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = msgspec.structs.replace(CLUSTER.nodes[0], page="inside.example:7652")
@@ -443,7 +443,7 @@ def test_the_page_tells_where_the_nodes_are_only_after_a_login(
     Site(party).run(test)
 
 
-def test_json_of_an_editor_on_windows_is_read(party: Party) -> None:
+def test_json_body_with_byte_order_mark_is_accepted(party: Party) -> None:
     async def test(client: TestClient) -> None:
         headers = SHOP | {"Content-Type": "application/json"}
         body = b'\xef\xbb\xbf{"body": "tea"}'
@@ -453,7 +453,7 @@ def test_json_of_an_editor_on_windows_is_read(party: Party) -> None:
     Site(party).run(test)
 
 
-def test_json_that_is_nested_too_deeply_is_refused(party: Party) -> None:
+def test_deeply_nested_json_is_rejected(party: Party) -> None:
     deep = '{"a": ' + "[" * 20_000 + "]" * 20_000 + "}"
 
     async def test(client: TestClient) -> None:
@@ -467,7 +467,7 @@ def test_json_that_is_nested_too_deeply_is_refused(party: Party) -> None:
     Site(party).run(test)
 
 
-def test_a_cookie_ends(party: Party, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cookie_expires(party: Party, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(client: TestClient) -> None:
         for seconds, status in ((60, 200), (0, 401)):
             monkeypatch.setattr(access, "COOKIE_S", seconds)
@@ -480,8 +480,8 @@ def test_a_cookie_ends(party: Party, monkeypatch: pytest.MonkeyPatch) -> None:
     Site(party).run(test)
 
 
-def test_a_node_that_has_heard_less_asks_before_it_refuses_a_cookie(party: Party) -> None:
-    """The login was at another node, a moment after the user had changed."""
+def test_lagging_node_catches_up_before_rejecting_cookie(party: Party) -> None:
+    """The cookie was issued by another node just after the user was changed."""
     held: list[bool] = [True]
     party.on_frame = lambda source, target, frame: b"" if target == "n3" and held else frame
     changed(party, "late", password=hashed(b"right"), grants={"*": Role.MONITOR}, new=True)
@@ -504,27 +504,28 @@ def request_from(theirs: str, ours: str, auth: Mapping[str, str] = SHOP) -> web.
 
 
 @pytest.mark.parametrize("auth", [SHOP, {}])
-def test_another_machine_must_use_tls(party: Party, auth: dict[str, str]) -> None:
+def test_remote_client_must_use_tls(party: Party, auth: dict[str, str]) -> None:
     entrance = access.WebAccess(Site(party).users)
     with pytest.raises(AccessRefused, match="https://"):
         asyncio.run(entrance.asker(request_from("192.0.2.9", "192.0.2.1", auth)))
 
 
 @pytest.mark.parametrize("place", ["127.0.0.1", "::1", "192.0.2.1", "::ffff:192.0.2.1"])
-def test_this_machine_may_use_clear_text(party: Party, place: str) -> None:
+def test_local_client_may_use_plain_http(party: Party, place: str) -> None:
     assert access._safe_origin(request_from(place, place)).is_safe
 
 
-def test_a_new_password_does_not_cross_the_network_in_clear_text() -> None:
+def test_remote_client_cannot_set_password_over_plain_http() -> None:
     has_password = [r for r in TABLE if r.body and hasattr(r.body.type, "password")]
     assert {r.path for r in has_password if r.body.is_secret} == {"/users", "/users/{name}"}
-    assert [r.path for r in has_password if not r.body.is_secret] == ["/login"]  # checked there
+    # The login route makes this check itself.
+    assert [r.path for r in has_password if not r.body.is_secret] == ["/login"]
     access.refuse_clear_text(request_from("127.0.0.1", "127.0.0.1"))
     with pytest.raises(AccessRefused, match="https://"):
         access.refuse_clear_text(request_from("192.0.2.9", "192.0.2.1"))
 
 
-def test_any_host_name_will_do_but_no_page_of_another_site(party: Party) -> None:
+def test_any_host_name_is_accepted_but_cross_site_request_is_not(party: Party) -> None:
     async def test(client: TestClient) -> None:
         browser = FIREFOX | {"Host": "mq.example.com", "Accept-Language": "en"}
         async with client.get("/me", headers=SHOP | browser) as answer:
@@ -542,7 +543,7 @@ def test_any_host_name_will_do_but_no_page_of_another_site(party: Party) -> None
     Site(party).run(test)
 
 
-def test_without_security_everybody_may_do_everything() -> None:
+def test_anonymous_client_is_admin_when_security_is_off() -> None:
     party = Party()
 
     async def test(client: TestClient) -> None:
@@ -558,8 +559,8 @@ def test_without_security_everybody_may_do_everything() -> None:
     Site(party, on=False).run(test)
 
 
-def test_a_node_that_does_not_know_its_users_yet_lets_nobody_in() -> None:
-    """It has just started, and security was on before."""
+def test_node_returns_503_until_users_are_loaded() -> None:
+    """The node has just restarted, and security was enabled before the restart."""
     party = Party()
     party.start("n1")
     assert not party.engines["n1"].readiness()[0]
@@ -574,8 +575,8 @@ def test_a_node_that_does_not_know_its_users_yet_lets_nobody_in() -> None:
     asyncio.run(test())
 
 
-def test_strangers_are_not_told_why_a_node_is_not_ready(party: Party) -> None:
-    """The reason names nodes, and may have the text of an error."""
+def test_readiness_reason_is_hidden_from_anonymous_client(party: Party) -> None:
+    """The reason contains node names and may contain an error message."""
     view = View(state=(False, "shard 0 receives a snapshot from node n2"))
 
     async def test() -> None:
@@ -587,8 +588,8 @@ def test_strangers_are_not_told_why_a_node_is_not_ready(party: Party) -> None:
     asyncio.run(test())
 
 
-def test_an_admin_sees_who_has_changed_what_the_newest_first(party: Party) -> None:
-    """At any node, and whichever node it was done by."""
+def test_audit_route_lists_records_newest_first(party: Party) -> None:
+    """Any node returns the records of all nodes."""
     party.clear_audit()
     for role in (Role.MONITOR, Role.APP):
         changed(party, "shop", grants={"other": role})

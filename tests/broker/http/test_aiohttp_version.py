@@ -1,4 +1,4 @@
-"""A node warns about a vulnerable aiohttp, which a plain install allows."""
+"""Tests for the warning about vulnerable aiohttp versions, which a plain install allows."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.cluster import ROOT
     ("version", "warns"),
     [("3.9.0", True), ("3.14.2", True), ("3.14.3", False), ("3.14.10", False), ("4.0.0a1", False)],
 )
-def test_warning_depends_on_the_version(version: str, warns: bool) -> None:
+def test_only_vulnerable_versions_cause_warning(version: str, warns: bool) -> None:
     assert (aiohttp_warning(version) is not None) == warns
 
 

@@ -1,4 +1,4 @@
-"""Answers are compressed for those who can read that, and not sent to those who have them."""
+"""Tests for response compression and ETags."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ GZIP = {"Accept-Encoding": "gzip, br"}
 
 
 @pytest.mark.parametrize("size", [2_000, 2 * LARGE_BYTES])
-def test_an_answer_is_compressed_and_tagged(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_is_compressed_and_has_etag(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     body = b"a" * size
     sent = compressed(web.Response(body=body), GZIP)
     assert sent.headers["Content-Encoding"] == "gzip"
@@ -25,12 +25,12 @@ def test_an_answer_is_compressed_and_tagged(size: int, monkeypatch: pytest.Monke
     assert (known.status, known.body) == (304, None)
     other = compressed(web.Response(body=body + b"b"), {"If-None-Match": sent.headers["ETag"]})
     assert other.status == 200
-    if size > LARGE_BYTES:  # the next ones cost nothing
+    if size > LARGE_BYTES:  # large responses are compressed once and cached
         monkeypatch.setattr(endpoints, "gzip", None)
         assert compressed(web.Response(body=body), GZIP).body == sent.body
 
 
-def test_small_answers_and_errors_are_sent_as_they_are() -> None:
+def test_small_responses_and_errors_are_sent_unchanged() -> None:
     assert compressed(web.Response(body=b"a"), GZIP).body == b"a"
     fault = web.Response(body=b"a" * 5000, status=404)
     assert "ETag" not in compressed(fault, GZIP).headers

@@ -1,4 +1,4 @@
-"""The HTTP pages and the metrics behind them, without a node."""
+"""Tests for the HTTP routes and metrics, using a fake engine."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ CLUSTER = ClusterStatus(
 
 @dataclass
 class Operator:
-    """Stands in for `Changes`: the answer comes when it has been asked for often enough."""
+    """A fake `Changes` that returns its verdict after `deaf` unanswered polls."""
 
     verdict: Verdict = field(default_factory=lambda: Verdict(OK, "so it is"))
     deaf: int = 0
@@ -129,14 +129,14 @@ class Operator:
 
 @dataclass
 class View:
-    """Stands in for the engine."""
+    """A fake engine."""
 
     state: tuple[bool, str] = (True, "")
     shown: NodeStatus = STATUS
     counters: Counters = field(default_factory=Counters)
     in_force: dict[str, int] = field(default_factory=lambda: {"queues_max": 2, "bindings_max": 3})
     operator: Operator = field(default_factory=lambda: Operator())
-    deaf: int = 0  #: so many changes are lost on their way
+    deaf: int = 0  #: number of limit changes to drop
 
     @property
     def changes(self) -> Operator:
@@ -197,7 +197,7 @@ def scrape(view: View) -> dict[tuple[str, frozenset[tuple[str, str]]], float]:
     }
 
 
-def test_a_node_without_a_quorum_is_healthy_and_says_why_it_is_not_ready() -> None:
+def test_node_without_quorum_is_healthy_but_not_ready() -> None:
     view = View(state=(False, "shard 0 has no leader"))
     assert ask(view, "/health")[0] == 200
     status, kind, body = ask(view, "/ready")
@@ -205,11 +205,11 @@ def test_a_node_without_a_quorum_is_healthy_and_says_why_it_is_not_ready() -> No
     assert json.loads(body) == {"ready": False, "reason": "shard 0 has no leader"}
 
 
-def test_a_ready_node() -> None:
+def test_ready_node_returns_200() -> None:
     assert ask(View(), "/ready")[0] == 200
 
 
-def test_status_survives_json() -> None:
+def test_status_round_trips_through_json() -> None:
     _, kind, body = ask(View(), "/status")
     assert kind == "application/json"
     assert decode_status(body) == msgspec.structs.replace(STATUS, pid=os.getpid())
@@ -227,14 +227,14 @@ def test_errors_are_json(method: str, path: str, code: int) -> None:
     assert path in json.loads(body)["error"]
 
 
-def test_the_first_page_names_the_others() -> None:
+def test_index_lists_all_routes() -> None:
     code, kind, body = ask(View(), "/")
     assert (code, kind) == (200, "application/json")
     paths = json.loads(body)["paths"]
     assert {"GET /status", "GET /cluster/limits", "POST /cluster/limits"} <= set(paths)
 
 
-def test_a_page_that_fails_does_not_show_its_inside() -> None:
+def test_internal_error_does_not_leak_details() -> None:
     class Broken(View):
         def readiness(self) -> tuple[bool, str]:
             raise RuntimeError("secret")
@@ -244,7 +244,7 @@ def test_a_page_that_fails_does_not_show_its_inside() -> None:
     assert b"secret" not in body
 
 
-def test_every_counter_is_a_series_with_its_value() -> None:
+def test_every_counter_is_exported_as_metric() -> None:
     view = View()
     apart = ("dead_lettered", "services", "certificate_left_s", "disk_free", "store_free")
     plain = [name.name for name in fields(Counters) if name.name not in apart]
@@ -258,7 +258,7 @@ def test_every_counter_is_a_series_with_its_value() -> None:
         assert seen["raftmq_dead_lettered_total", frozenset({("reason", reason)})] == count
 
 
-def test_gauges_of_raft_queues_and_sessions() -> None:
+def test_raft_queue_and_session_gauges_are_exported() -> None:
     seen = scrape(View())
     queue = {("vhost", "/"), ("queue", 'odd "name"\n')}
     assert seen["raftmq_queue_messages", frozenset(queue | {("state", "ready")})] == 4
@@ -280,7 +280,7 @@ def test_gauges_of_raft_queues_and_sessions() -> None:
 @pytest.mark.parametrize(
     "page", ["deploy/alerts.yml", "deploy/monitoring/dashboard.json", "docs/monitoring.md"]
 )
-def test_series_that_operators_are_to_watch_are_there(page: str) -> None:
+def test_metrics_used_in_alerts_dashboard_and_docs_exist(page: str) -> None:
     text = (Path(__file__).parents[3] / page).read_text()
     places = re.findall(r"`raftmq_\w+|^ +\"?expr\"?: [^|]+", text, re.MULTILINE)
     wanted = set(re.findall(r"\braftmq_\w+", " ".join(places)))
@@ -303,7 +303,7 @@ def test_series_that_operators_are_to_watch_are_there(page: str) -> None:
     assert wanted <= seen
 
 
-def test_queues_beyond_the_limit_have_no_series_and_are_counted(
+def test_queues_beyond_metrics_limit_are_only_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("broker.queues.metrics.QUEUES_MAX", 2)
@@ -322,12 +322,12 @@ def test_queues_beyond_the_limit_have_no_series_and_are_counted(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_a_body_may_come_from_a_file_as_windows_saves_it(encoding: str) -> None:
+def test_request_body_may_use_windows_encodings(encoding: str) -> None:
     body = '{"queues_max": 5}\r\n'.encode(encoding)
     assert ask(View(), "/cluster/limits", "POST", body)[0] == 200
 
 
-def test_limits_are_shown_and_changed_and_the_answer_comes_when_they_are_in_force(
+def test_limit_change_responds_once_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(node_pages, "LOOK_S", 0.001)
@@ -346,7 +346,7 @@ def test_limits_are_shown_and_changed_and_the_answer_comes_when_they_are_in_forc
         (b'{"shards": 5}', "no such limit"),
     ],
 )
-def test_a_wrong_limit_is_refused_by_its_name(body: bytes, named: str) -> None:
+def test_invalid_limit_is_rejected_by_name(body: bytes, named: str) -> None:
     view = View()
     status, _, answer = ask(view, "/cluster/limits", "POST", body)
     assert status == 400
@@ -354,14 +354,14 @@ def test_a_wrong_limit_is_refused_by_its_name(body: bytes, named: str) -> None:
     assert view.in_force == View().in_force
 
 
-def test_a_change_that_nobody_takes_is_said_to_be_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unapplied_limit_change_returns_503(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_pages, "CHANGE_S", 0.1)
     status, _, answer = ask(View(deaf=99), "/cluster/limits", "POST", b'{"queues_max": 5}')
     assert status == 503
     assert "leader" in json.loads(answer)["error"]
 
 
-def test_the_plan_to_rebalance_has_the_sizes_that_leaders_tell(
+def test_rebalance_plan_includes_sizes_reported_by_leaders(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     moves = [ShardMove(shard=number, comes=["n4"], goes=["n1"]) for number in (2, 5)]
@@ -374,7 +374,7 @@ def test_the_plan_to_rebalance_has_the_sizes_that_leaders_tell(
     assert [(move["shard"], move["bytes"]) for move in told] == [(2, 700), (5, None)]
 
 
-def test_the_list_of_nodes_survives_json() -> None:
+def test_member_list_round_trips_through_json() -> None:
     status, kind, body = ask(View(), "/cluster/members")
     assert (status, kind) == (200, "application/json")
     assert decode_cluster(body) == CLUSTER
@@ -391,7 +391,7 @@ def test_the_list_of_nodes_survives_json() -> None:
         ("rebalance", b"{}", ("rebalance", "", "", 0, ())),
     ],
 )
-def test_a_change_of_the_list_is_asked_for_until_it_is_answered(
+def test_membership_change_is_polled_until_answered(
     kind: str, body: bytes, wish: tuple[Any, ...]
 ) -> None:
     view = View(operator=Operator(deaf=2))
@@ -405,13 +405,15 @@ def test_a_change_of_the_list_is_asked_for_until_it_is_answered(
     ("code", "status"),
     [(Code.PRECONDITION_FAILED, 409), (Code.NOT_FOUND, 404), (Code.INVALID_ARGUMENT, 400)],
 )
-def test_a_refused_change_says_why_with_a_status_of_its_own(code: Code, status: int) -> None:
+def test_rejected_membership_change_maps_to_http_status(code: Code, status: int) -> None:
     view = View(operator=Operator(Verdict(code, "start n3 first")))
     answered, _, body = ask(view, "/cluster/remove", "POST", b'{"node": "n2"}')
     assert (answered, json.loads(body)) == (status, {"error": "start n3 first"})
 
 
-def test_a_change_that_nobody_answers_may_be_done_or_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unanswered_membership_change_reports_unknown_outcome(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(node_pages, "MEMBERS_S", 0.3)
     view = View(operator=Operator(deaf=99))
     status, _, body = ask(view, "/cluster/remove", "POST", b'{"node": "n2"}')
@@ -436,14 +438,14 @@ def test_a_change_that_nobody_answers_may_be_done_or_not(monkeypatch: pytest.Mon
         ("/cluster/rebalance", b'{"node": "n4"}'),
     ],
 )
-def test_a_wrong_wish_is_refused_and_asked_of_nobody(path: str, body: bytes) -> None:
+def test_invalid_membership_request_is_rejected_before_submission(path: str, body: bytes) -> None:
     view = View()
     assert ask(view, path, "POST", body)[0] == 400
     assert view.operator.wishes == []
 
 
-def test_only_json_may_be_posted_and_not_much_of_it() -> None:
-    """What a form on a page of the web could send must not change a cluster."""
+def test_post_requires_json_of_limited_size() -> None:
+    """A cross-site HTML form must not be able to change the cluster."""
     view, body = View(), b'{"node": "n2"}'
     assert ask(view, "/cluster/remove", "POST", body, "text/plain")[0] == 415
     form = "application/x-www-form-urlencoded"
@@ -452,8 +454,8 @@ def test_only_json_may_be_posted_and_not_much_of_it() -> None:
     assert view.operator.wishes == []
 
 
-def test_every_path_has_a_role() -> None:
-    """Nothing is open but what is listed here, and who only looks can change nothing."""
+def test_every_route_requires_appropriate_role() -> None:
+    """Only the listed routes are public, and the monitor role cannot make changes."""
     table = routes(node_pages.NodePages(View()), ClusterPages(View()))
     opened = {route.path for route in table if route.role is None}
     assert opened == {"/health", "/ready", "/login", "/logout"}
@@ -464,7 +466,7 @@ def test_every_path_has_a_role() -> None:
     assert {route.role for route in of_nodes} == {Role.ADMIN}
 
 
-def test_every_field_of_a_request_has_a_type_that_a_document_can_name() -> None:
+def test_every_request_field_has_json_schema_type() -> None:
     table = routes(node_pages.NodePages(View()), ClusterPages(View()))
     types = [field.type for route in table for field in (route.query or {}).values()]
     bodies = [route.body.type for route in table if route.body is not None]

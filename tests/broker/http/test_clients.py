@@ -1,4 +1,4 @@
-"""Requests that a client answers are worked on a few at a time; nobody waits behind too many."""
+"""Tests for the client pool behind the HTTP API: concurrency, backlog and eviction."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.client import Client
 from broker.http.page_clients import AT_ONCE, CLIENTS_MAX, WAITING_MAX, WebClients
 
 
-def test_more_requests_than_may_wait_are_refused_and_the_others_are_served() -> None:
+def test_requests_beyond_backlog_get_503_and_others_succeed() -> None:
     free = threading.Event()
     running: list[int] = []
 
@@ -42,7 +42,7 @@ def test_more_requests_than_may_wait_are_refused_and_the_others_are_served() -> 
     assert max(most) <= AT_ONCE
 
 
-def test_an_old_virtual_hosts_client_makes_room_for_a_new_ones() -> None:
+def test_client_of_oldest_vhost_is_evicted_when_pool_is_full() -> None:
     async def many() -> list[str]:
         clients = WebClients(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
         for number in range(CLIENTS_MAX + 2):
@@ -52,7 +52,7 @@ def test_an_old_virtual_hosts_client_makes_room_for_a_new_ones() -> None:
     assert asyncio.run(many()) == [f"vhost {number}" for number in range(2, CLIENTS_MAX + 2)]
 
 
-def test_a_client_stays_while_a_request_waits_with_it() -> None:
+def test_client_with_pending_request_is_not_evicted() -> None:
     async def many() -> list[str]:
         clients = WebClients(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
         ends = asyncio.Event()

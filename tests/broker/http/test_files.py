@@ -1,4 +1,4 @@
-"""The files of the web page: who gets them, how large they are, and what may not be in them."""
+"""Tests for the dashboard's static files: serving, size and forbidden constructs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def ask(path: str, view: View | None = None, **headers: str) -> tuple[ClientResp
     return asyncio.run(one())
 
 
-def test_browsers_get_the_page_and_programs_the_paths() -> None:
+def test_index_serves_html_to_browsers_and_json_to_others() -> None:
     answer, body = ask("/", **BROWSER)
     assert (answer.status, answer.content_type) == (200, "text/html")
     assert gzip.decompress(body) == (FOLDER / "index.html").read_bytes()
@@ -50,7 +50,7 @@ def test_browsers_get_the_page_and_programs_the_paths() -> None:
         assert "GET /status" in json.loads(body)["paths"]
 
 
-def test_each_file_is_served_once_and_then_known() -> None:
+def test_static_files_are_served_with_etags() -> None:
     for name, file in read_files().items():
         answer, body = ask(f"/page/{name}", **{"Accept-Encoding": "identity"})
         assert (answer.status, body) == (200, file.content)
@@ -60,13 +60,13 @@ def test_each_file_is_served_once_and_then_known() -> None:
 
 
 @pytest.mark.parametrize("path", ["/page/none.js", "/page/..%2Fconfig.py", "/page/vendor/LICENCES"])
-def test_no_other_file_is_served(path: str) -> None:
+def test_unlisted_files_are_not_served(path: str) -> None:
     answer, body = ask(path, **BROWSER)
     assert answer.status == 404
     assert "Not Found" in json.loads(body)["error"]
 
 
-def test_all_that_the_files_name_is_there() -> None:
+def test_all_referenced_files_exist() -> None:
     names = set(read_files())
     index = (FOLDER / "index.html").read_text()
     assert set(re.findall(r'(?:src|href)="page/([^"]+)"', index)) <= names
@@ -75,7 +75,7 @@ def test_all_that_the_files_name_is_there() -> None:
             assert set(re.findall(r'from "\./([^"]+)"', path.read_text())) <= names, path.name
 
 
-def test_the_page_may_look_whether_other_nodes_are_there_but_not_elsewhere() -> None:
+def test_content_security_policy_allows_connections_only_to_nodes() -> None:
     n1 = CLUSTER.nodes[0]
     pages = ["n1.example.com:7652", "192.0.2.2:7652", "", "x:1; script-src *"]
     nodes = [msgspec.structs.replace(n1, page=page) for page in pages]
@@ -88,7 +88,7 @@ def test_the_page_may_look_whether_other_nodes_are_there_but_not_elsewhere() -> 
 
 
 @pytest.mark.parametrize("path", ["/", "/page/app.js", "/status", "/nowhere"])
-def test_every_answer_says_what_a_page_may_load(path: str) -> None:
+def test_every_response_has_security_headers(path: str) -> None:
     answer, _ = ask(path, **BROWSER)
     assert answer.headers["Content-Security-Policy"] == POLICY
     assert "'unsafe" not in POLICY and "*" not in POLICY
@@ -97,7 +97,7 @@ def test_every_answer_says_what_a_page_may_load(path: str) -> None:
     assert answer.headers["Cache-Control"] in ("no-store", "no-cache")
 
 
-def test_errors_in_a_browser_name_the_lines_of_the_source() -> None:
+def test_minified_scripts_preserve_line_numbers() -> None:
     served = read_files()["app.js"].content.decode().split("\n")
     source = (FOLDER / "app.js").read_text().split("\n")
     assert len(served) == len(source)
@@ -105,22 +105,22 @@ def test_errors_in_a_browser_name_the_lines_of_the_source() -> None:
     assert served[0] == "", "comments are left out"
 
 
-def test_the_page_is_small() -> None:
+def test_dashboard_stays_within_size_budget() -> None:
     files = read_files().values()
     assert sum(len(file.content) for file in files) <= BYTES_MAX
     assert sum(len(file.compressed) for file in files) <= COMPRESSED_MAX
 
 
 @pytest.mark.parametrize("path", OWN, ids=lambda path: path.name)
-def test_what_strangers_wrote_can_only_be_text(path: Path) -> None:
-    """Preact makes text of all values, unless one of these is used."""
+def test_dashboard_has_no_html_injection_sinks(path: Path) -> None:
+    """Preact escapes all values unless one of these constructs is used."""
     text = path.read_text()
     makes_html = r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|srcdoc|DOMParser"
     assert not re.findall(rf"{makes_html}|\beval\b|new Function|javascript:|style=\"", text)
     assert re.findall(r"https?://[^\"' ]+", text) in ([], ["http://www.w3.org/2000/svg"])
 
 
-def test_libraries_are_the_published_ones() -> None:
+def test_vendored_libraries_match_checksums() -> None:
     sums = (FOLDER / "vendor" / "SHA256SUMS").read_text().split()
     known = dict(zip(sums[1::2], sums[::2], strict=True))
     served = {path.name for path in FILES if path.parent != FOLDER} - {"LICENCES", "SHA256SUMS"}
@@ -130,7 +130,7 @@ def test_libraries_are_the_published_ones() -> None:
         assert hashlib.sha256(content).hexdigest() == digest, name
 
 
-def test_a_wheel_has_all_files_of_the_page(tmp_path: Path) -> None:
+def test_wheel_contains_all_dashboard_files(tmp_path: Path) -> None:
     pytest.importorskip("setuptools")
     build = ["setup.py", "-q", "build_py", "-d", str(tmp_path)]
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}

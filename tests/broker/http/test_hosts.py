@@ -1,4 +1,4 @@
-"""Under which names a browser may reach a node, and that programs may under every name."""
+"""Tests for Host and Origin validation, which applies only to browsers."""
 
 from __future__ import annotations
 
@@ -40,33 +40,33 @@ def fault(host: str, method: str = "GET", path: str = "/queues", **headers: str)
         "[2001:db8::1]:7652",
         "localhost:9000",
         "shop.localhost:7652",
-        "n1:7652",  # a name that only the own network gives
+        "n1:7652",  # a single-label name resolves only on the local network
         "n1.example.com:7652",
         "N1.Example.Com.:7652",
-        "n4.example.com",  # it joined later
+        "n4.example.com",  # a node that joined later
         "mq.example.com",
         "web1.example.com:7652",
         "proxy.example.com",
     ],
 )
-def test_a_browser_is_answered_under_addresses_and_own_names(host: str) -> None:
+def test_browser_may_use_ip_addresses_and_known_names(host: str) -> None:
     assert fault(host) == ""
     assert fault(host, "POST", Origin=f"http://{host}") == ""
 
 
 @pytest.mark.parametrize("host", ["rebound.example", "127.0.0.1.rebound.example:7652", "", ":7652"])
-def test_a_browser_is_refused_under_a_strangers_name_and_told_the_setting(host: str) -> None:
+def test_browser_with_unknown_host_is_rejected_with_hint(host: str) -> None:
     assert "--http-names" in fault(host)
     assert fault(host, path="/health") == fault(host, path="/ready") == ""
 
 
 @pytest.mark.parametrize("left", ["User-Agent", "Accept-Language"])
-def test_a_page_cannot_hide_that_a_browser_asks(left: str) -> None:
+def test_browser_is_detected_by_either_header(left: str) -> None:
     headers = {"Host": "rebound.example", left: FIREFOX[left]}
     assert HOSTS.fault("GET", "/metrics", headers)
 
 
-def test_programs_are_answered_under_every_name() -> None:
+def test_non_browser_client_may_use_any_host() -> None:
     for agent in ("Prometheus/3.1.0", "kube-probe/1.33", "curl/8.5.0", "Python-urllib/3.11"):
         headers = {"Host": "raftmq.shop.svc.cluster.local:7652", "User-Agent": agent}
         assert HOSTS.fault("GET", "/metrics", headers) == ""
@@ -76,16 +76,16 @@ def test_programs_are_answered_under_every_name() -> None:
 @pytest.mark.parametrize(
     "origin", ["http://127.0.0.1:3000", "https://rebound.example", "null", "http://[", ""]
 )
-def test_another_page_changes_nothing(origin: str) -> None:
+def test_cross_origin_write_is_rejected(origin: str) -> None:
     assert "may not change anything" in fault("127.0.0.1:7652", "POST", Origin=origin)
     assert "may not change anything" in fault("127.0.0.1:7652", "DELETE", Origin=origin)
 
 
-def test_a_page_behind_a_proxy_that_is_named_may_change_something() -> None:
+def test_write_from_configured_proxy_origin_is_allowed() -> None:
     assert fault("127.0.0.1:7652", "POST", Origin="https://proxy.example.com:8443") == ""
 
 
-def test_the_pages_ask_before_they_do_anything() -> None:
+def test_host_is_validated_before_handler_runs() -> None:
     view = View()
 
     async def ask() -> tuple[int, bytes]:
@@ -101,6 +101,6 @@ def test_the_pages_ask_before_they_do_anything() -> None:
 
 
 @pytest.mark.parametrize("names", ["https://mq.example.com", "mq.example.com:443", "a b"])
-def test_what_is_no_name_is_refused_with_the_form(names: str) -> None:
+def test_invalid_http_names_setting_is_rejected(names: str) -> None:
     with pytest.raises(ConfigError, match=r"--http-names: .* without http:// and port"):
         Config(http_names=names)

@@ -1,4 +1,4 @@
-"""The chart of the last hour: a sum over nodes, of which some may have restarted."""
+"""Tests for the last-hour chart, which sums data from nodes that may have restarted."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def hour(newest: int, *counts: int, boot: int = 0) -> Hour:
     return Hour(newest, *[list(counts)] * 4, boot)
 
 
-def test_the_last_hour_is_the_sum_of_the_nodes_and_has_gaps_where_nobody_knows() -> None:
+def test_chart_sums_nodes_and_has_gaps_without_data() -> None:
     seen = last_hour({"n1": hour(9, 1, 2, 3), "n2": hour(8, 10, 20, 30), "n3": Hour()}, {})
     assert seen is not None
     assert (seen.ends_ms, seen.published) == (80_000, [10, 21, 32])
@@ -25,19 +25,19 @@ def test_the_last_hour_is_the_sum_of_the_nodes_and_has_gaps_where_nobody_knows()
     assert last_hour({"n3": Hour()}, {}) is None
 
 
-def test_what_a_node_counted_just_before_it_stopped_is_a_gap_and_the_rest_stays() -> None:
+def test_node_restart_leaves_gap_only_for_unreported_samples() -> None:
     others = {"n1": hour(9, *[5] * 8, boot=1), "n2": hour(9, 3, 3, boot=4)}
     seen = last_hour(others, {2: hour(5, 3, 3, 3, 3, boot=2)})
     assert seen is not None
     assert seen.published == [8, 8, 8, 8, None, None, 8, 8]
-    # A node that others take for gone, and that answers, counts once.
+    # A node that responds although its peers consider it stopped is counted only once.
     again = last_hour(others, {4: hour(8, 3, boot=4)})
     assert again is not None
     assert again.published == [5] * 6 + [8] * 2
 
 
 def seen_from(three_nodes: ThreeNodes, node: str) -> dict[int, int | None]:
-    """Published messages by row, as a browser at this node gets them."""
+    """Return the publish count of each chart interval, as served by the given node."""
     told: list[GatheredStatus] = []
     three_nodes.engines[node].gather("status", told.append)
     three_nodes.run_until(lambda: bool(told))
@@ -49,7 +49,7 @@ def seen_from(three_nodes: ThreeNodes, node: str) -> dict[int, int | None]:
     )
 
 
-def test_a_restart_of_each_node_does_not_change_the_past() -> None:
+def test_rolling_restart_preserves_chart_history() -> None:
     three_nodes = ThreeNodes()
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
@@ -60,7 +60,7 @@ def test_a_restart_of_each_node_does_not_change_the_past() -> None:
     before = seen_from(three_nodes, "n1")
     assert sum(filter(None, before.values())) > 40
     for name in ("n2", "n3", "n1"):
-        three_nodes.run(TICKS_OF_ROW)  # the others ask once in each row
+        three_nodes.run(TICKS_OF_ROW)  # peers poll once per interval
         del three_nodes.engines[name]
         three_nodes.run(TICKS_OF_ROW)
         for other in three_nodes.engines:

@@ -1,4 +1,4 @@
-"""The description of the API says all that generators of clients need, in words that they know."""
+"""Tests that the OpenAPI document is complete and usable by common client generators."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OPERATIONS = {
 
 
 def schemas(place: str, part: Any) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Return all schemas below this part, with their places."""
+    """Yield every schema nested in `part`, together with its path in the document."""
     if isinstance(part, dict):
         if place.endswith(("/schema", "/items", "/additionalProperties")) or re.search(
             r"/(schemas|properties|anyOf)/\w+$", place
@@ -40,7 +40,7 @@ ALL = dict(schemas("", DOCUMENT))
 
 
 def odd(schema: Any, place: str) -> str:
-    """Return what a generator would stumble over, or ""."""
+    """Return the reason that a generator could not handle the schema, or ""."""
     default = {"components": DOCUMENT["components"], **schema}
     if schema.get("type") == "integer" and schema.get("format") not in ("int32", "int64"):
         return "an integer of unknown size"
@@ -57,13 +57,13 @@ def odd(schema: Any, place: str) -> str:
     return ""
 
 
-def test_generators_know_each_schema() -> None:
+def test_schemas_use_only_constructs_that_generators_support() -> None:
     assert len(ALL) > 500
     assert {place: odd(schema, place) for place, schema in ALL.items() if odd(schema, place)} == {}
 
 
-def test_no_field_is_called_like_its_class() -> None:
-    """Some generators keep both in one variable."""
+def test_no_field_has_same_name_as_its_schema() -> None:
+    """Some generators would use one variable for both."""
 
     def flat(name: str) -> str:
         return name.replace("_", "").lower()
@@ -77,19 +77,19 @@ def test_no_field_is_called_like_its_class() -> None:
     assert same == []
 
 
-def test_operations_have_names_of_their_own() -> None:
+def test_operation_ids_are_unique_and_camel_case() -> None:
     names = [operation["operationId"] for operation in OPERATIONS.values()]
     assert len(set(names)) == len(names) > 70
     assert [name for name in names if not re.fullmatch(r"[a-z]+([A-Z][a-z]+)*", name)] == []
 
 
-def test_numbers_say_their_size() -> None:
+def test_integer_fields_declare_format() -> None:
     task = SCHEMAS["NewTask"]["properties"]
     assert task["priority"]["format"] == "int32"
     assert SCHEMAS["HeldView"]["properties"]["token"]["format"] == "int64"
 
 
-def test_fields_say_what_they_mean() -> None:
+def test_fields_have_descriptions() -> None:
     assert SCHEMAS["HeldView"]["properties"]["token"]["description"] == (
         "higher than those of all earlier holders"
     )
@@ -97,15 +97,15 @@ def test_fields_say_what_they_mean() -> None:
     assert inherited["description"] == "seconds until the message is ready"
 
 
-def test_clients_send_json_with_each_change() -> None:
-    """The node refuses all else, because a form on a foreign page could send it."""
+def test_post_and_put_operations_declare_json_body() -> None:
+    """The node rejects other content types, which a cross-site form could send."""
     changes = [name for name in OPERATIONS if name.startswith(("POST", "PUT"))]
     assert len(changes) > 30
     for name in changes:
         assert "application/json" in OPERATIONS[name]["requestBody"]["content"], name
 
 
-def test_no_text_speaks_of_the_command_line() -> None:
+def test_descriptions_do_not_mention_command_line_syntax() -> None:
     said = [
         part[kind]
         for part in [*OPERATIONS.values(), *ALL.values()]

@@ -1,4 +1,4 @@
-"""One look at the cluster is for all who ask, and what they see of it is what they may see."""
+"""Tests that requests share one cluster status, filtered by each user's permissions."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tests.broker.findings.test_findings import QUEUE, WELL
 
 
 class Asked:
-    """Stands in for a client."""
+    """A fake client."""
 
     def __init__(self, asker: Asker = EVERYBODY) -> None:
         self.asker = asker
 
 
 class Nodes:
-    """Stands in for the engine; the cluster has one more queue at each look."""
+    """A fake engine that reports one more queue each time its status is gathered."""
 
     def __init__(self) -> None:
         self.looks = 0
@@ -53,7 +53,7 @@ def count(pages: ClusterPages) -> int:
 
 
 @pytest.mark.timing
-def test_who_waits_at_the_same_time_gets_one_look_and_never_an_old_one() -> None:
+def test_concurrent_requests_share_one_fresh_status() -> None:
     async def main() -> None:
         nodes = Nodes()
         nodes.go_on.clear()
@@ -62,7 +62,7 @@ def test_who_waits_at_the_same_time_gets_one_look_and_never_an_old_one() -> None
         first = asyncio.create_task(asyncio.to_thread(count, pages))
         assert await asyncio.to_thread(nodes.begun.wait, 10)
         late = [asyncio.create_task(asyncio.to_thread(count, pages)) for _ in range(3)]
-        await asyncio.sleep(0.05)  # they have begun, and wait
+        await asyncio.sleep(0.05)  # let the requests start and block
         nodes.go_on.set()
         assert await first == 1
         assert set(await asyncio.gather(*late)) == {2}
@@ -72,7 +72,7 @@ def test_who_waits_at_the_same_time_gets_one_look_and_never_an_old_one() -> None
 
 
 @pytest.mark.timing
-def test_a_look_that_costs_much_is_kept_for_a_while_unless_somebody_changes_something(
+def test_expensive_status_is_cached_until_change(
     monkeypatch: Any,
 ) -> None:
     async def main() -> None:
@@ -91,7 +91,7 @@ def test_a_look_that_costs_much_is_kept_for_a_while_unless_somebody_changes_some
     asyncio.run(main())
 
 
-def test_users_see_their_virtual_hosts_alone() -> None:
+def test_overview_shows_only_permitted_vhosts() -> None:
     status = replace(
         WELL,
         queues=[replace(QUEUE, vhost=vhost, parked=2) for vhost in ("/", "shop")],
@@ -124,7 +124,7 @@ def test_users_see_their_virtual_hosts_alone() -> None:
     asyncio.run(main())
 
 
-def test_dead_letters_are_looked_for_where_they_may_go() -> None:
+def test_dead_letter_queues_are_found_through_bindings() -> None:
     def bound(exchange: str, queue: str = "", destination: str = "") -> BindingStatus:
         return BindingStatus(
             vhost="/",

@@ -1,4 +1,4 @@
-"""Every field of an HTTP request either applies or causes a 400, on every route."""
+"""Tests that every field of an HTTP request either applies or causes a 400, on every route."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Request(NamedTuple):
     route: Endpoint
     query: str = ""
     body: str = ""
-    named: str = ""  #: what the error must mention
+    named: str = ""  #: text that the error must contain
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Pages about all of a node: made beside the loop, and once for all who wait."""
+"""Tests for responses that are rendered off the event loop and shared between requests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from broker.queues.metrics import QueueCounts
 from tests.broker.http.test_app import View
 
 
-def test_who_waits_at_the_same_time_gets_one_page_and_never_an_old_one() -> None:
+def test_concurrent_requests_share_one_fresh_page() -> None:
     state, looks = 0, 0
     begun, go_on = threading.Event(), threading.Event()
 
@@ -28,7 +28,7 @@ def test_who_waits_at_the_same_time_gets_one_page_and_never_an_old_one() -> None
 
     def make(seen: int) -> bytes:
         begun.set()
-        assert go_on.wait(10)  # the loop, which is not held up, says so
+        assert go_on.wait(10)  # set by the event loop, which proves it is not blocked
         return b"%d" % seen
 
     async def main() -> None:
@@ -48,7 +48,7 @@ def test_who_waits_at_the_same_time_gets_one_page_and_never_an_old_one() -> None
     asyncio.run(main())
 
 
-def test_a_page_that_costs_much_is_not_made_most_of_the_time() -> None:
+def test_expensive_page_rendering_is_throttled() -> None:
     async def main() -> None:
         page = CachedPage(lambda: None, lambda _: b"")
         await page.page()
@@ -60,7 +60,7 @@ def test_a_page_that_costs_much_is_not_made_most_of_the_time() -> None:
     asyncio.run(main())
 
 
-def test_a_page_that_costs_much_is_kept_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expensive_page_is_cached_temporarily(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cached_page, "PAGE_KEPT_FROM_S", -1.0)
     monkeypatch.setattr(cached_page, "SHARE", 1e-9)
     monkeypatch.setattr(cached_page, "KEPT_S", 60.0)
@@ -80,7 +80,7 @@ def test_a_page_that_costs_much_is_kept_for_a_while(monkeypatch: pytest.MonkeyPa
     asyncio.run(main())
 
 
-def test_metrics_are_written_of_one_moment_with_pauses() -> None:
+def test_metrics_are_rendered_from_snapshot_with_pauses() -> None:
     view, rests = View(), 0
     view.counters.of(QueueCounts).published = 5
     measurement = measure(view.counters, view.look())
@@ -94,7 +94,7 @@ def test_metrics_are_written_of_one_moment_with_pauses() -> None:
     text = paused_exposition(measurement, rest).decode()
     assert "\nraftmq_published_total 5.0\n" in text
     assert "\nraftmq_cache_hits_total 0.0\n" in text
-    assert rests == 0  # of so few samples
+    assert rests == 0  # too few samples to need a pause
     view.shown = msgspec.structs.replace(view.shown, queues=view.shown.queues * 100)
     paused_exposition(measure(view.counters, view.look()), rest)
     assert rests > 0

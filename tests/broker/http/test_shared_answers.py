@@ -1,4 +1,4 @@
-"""An expensive answer is made once for all who ask the same."""
+"""Tests that identical requests share one expensive response."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.http.action_endpoints import endpoint
 from broker.http.shared_answers import ANSWERS_MAX, SharedAnswers
 
 
-def test_an_answer_is_kept_for_its_time_and_an_error_is_not() -> None:
+def test_response_is_cached_until_expiry_but_error_is_not() -> None:
     now = [0.0]
     shared, make = SharedAnswers(1.0, lambda: now[0]), count().__next__
     assert [shared.get(question, make) for question in "aab"] == [0, 0, 1]
@@ -25,7 +25,7 @@ def test_an_answer_is_kept_for_its_time_and_an_error_is_not() -> None:
     assert shared.get("a", make) == 3
 
 
-def test_virtual_hosts_and_filters_share_nothing() -> None:
+def test_responses_are_not_shared_across_vhosts_or_filters() -> None:
     made, numbers = endpoint(ShowNumbers, lambda change: change), count()
     tasks = SimpleNamespace(numbers=lambda *_, **how: next(numbers))
     shop, other = (SimpleNamespace(tasks=tasks, address=SimpleNamespace(vhost=v)) for v in "so")

@@ -1,4 +1,4 @@
-"""Where a task runs again whose result does not tell the exchange to which it was sent."""
+"""Tests for routing a retried task whose result does not record its original exchange."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BINDINGS = [
 ]
 
 
-def test_the_queue_is_found_by_its_binding() -> None:
+def test_queue_is_found_through_binding() -> None:
     assert queue_for("celery", KINDS, BINDINGS, has_queue=True) == "celery"
     assert queue_for("feed.import", KINDS, BINDINGS, has_queue=False) == "feed_tasks"
     assert queue_for("own", KINDS, BINDINGS, has_queue=True) == "own"
@@ -27,12 +27,12 @@ def test_the_queue_is_found_by_its_binding() -> None:
     ("key", "has_queue", "said"),
     [("feed.import", True, "feed.import or feed_tasks"), ("gone", False, "leads to no queue")],
 )
-def test_no_task_goes_into_a_queue_by_chance(key: str, has_queue: bool, said: str) -> None:
+def test_ambiguous_or_unroutable_key_is_rejected(key: str, has_queue: bool, said: str) -> None:
     with pytest.raises(Refused, match=said):
         queue_for(key, KINDS, BINDINGS, has_queue=has_queue)
 
 
-def test_the_result_or_somebody_tells_where() -> None:
+def test_retry_target_comes_from_result_or_explicit_queue() -> None:
     result = TaskResult(status="FAILURE", queue="feed.import")
     assert target_of(result, "") is None
     assert target_of(result, "other") == TaskTarget("", "other")

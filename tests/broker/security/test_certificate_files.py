@@ -1,4 +1,4 @@
-"""Certificates and keys are taken in the forms in which people have them, or the way is told."""
+"""Tests that common certificate and key formats are accepted or get a helpful error."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="module")
 def issuing(root: Authority) -> Authority:
-    """As companies have it: the root signs the CA that signs."""
+    """Return an intermediate CA signed by the root, as is typical in companies."""
     return Authority(root.folder.parent / "issuing", root)
 
 
@@ -40,7 +40,10 @@ def trust(issuing: Authority) -> Trust:
 @pytest.fixture
 def copy(tmp_path: Path) -> Callable[..., str]:
     def write(name: str, *contents: str | bytes) -> str:
-        """The path of a new file. A text is the name of a file with a part of it."""
+        """Concatenate `contents` into a new file and return its path.
+
+        A string item is the path of a file whose content is included.
+        """
         parts = [Path(each).read_bytes() if isinstance(each, str) else each for each in contents]
         (tmp_path / name).write_bytes(b"".join(parts))
         return str(tmp_path / name)
@@ -49,7 +52,7 @@ def copy(tmp_path: Path) -> Callable[..., str]:
 
 
 def chain_shown(trust: Trust, ca: str) -> None:
-    """Shake hands in memory. Raise `TlsFault` if the client does not believe the server."""
+    """Perform an in-memory handshake; raise `TlsFault` if the client distrusts the server."""
     accepts = Tls(server_context(trust, NAMES))
     connects = Tls(client_context(Trust(ca), NAMES), "127.0.0.1")
     while not accepts.ready:
@@ -67,7 +70,7 @@ def to_der(data: bytes) -> bytes:
 
 
 def _damaged(path: str) -> bytes:
-    """The file without a line in its middle."""
+    """Return the file's content with one line removed from the middle."""
     lines = Path(path).read_bytes().splitlines(keepends=True)
     return b"".join(lines[:3] + lines[4:])
 
@@ -83,7 +86,7 @@ FORMS: dict[str, Change] = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_all_files_may_have_any_form_of_text(
+def test_pem_files_accept_any_text_encoding(
     form: str, root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
 ) -> None:
     change = FORMS[form]
@@ -93,10 +96,10 @@ def test_all_files_may_have_any_form_of_text(
     chain_shown(Trust("", cert, key), ca)
 
 
-def test_a_file_may_be_in_the_home_directory(
+def test_tilde_in_file_paths_is_expanded(
     trust: Trust, copy: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where no shell has seen the name: in a URL, in .env, in a setting."""
+    """No shell expands a path that comes from a URL, a .env file or a setting."""
     copy("ca.crt", trust.ca)
     copy("password", b"secret")
     monkeypatch.setenv("HOME", str(Path(copy("x", b"")).parent))
@@ -106,7 +109,7 @@ def test_a_file_may_be_in_the_home_directory(
     assert config.tls_ca == os.path.expanduser("~/ca.crt")
 
 
-def test_certificates_may_be_in_der(
+def test_der_certificates_are_accepted(
     trust: Trust, issuing: Authority, copy: Callable[..., str]
 ) -> None:
     cert, ca = (
@@ -116,7 +119,7 @@ def test_certificates_may_be_in_der(
     chain_shown(Trust("", cert, trust.key), ca)
 
 
-def test_the_certificates_of_a_file_may_have_any_order(
+def test_certificate_chain_may_be_in_any_order(
     root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
 ) -> None:
     for files in (
@@ -128,7 +131,7 @@ def test_the_certificates_of_a_file_may_have_any_order(
         chain_shown(Trust("", cert, "" if trust.key in files else trust.key), root.ca)
 
 
-def test_files_may_be_joined_without_a_line_end(
+def test_pem_blocks_may_be_concatenated_without_newline(
     root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
 ) -> None:
     one, other = (Path(path).read_bytes().strip() for path in (trust.cert, issuing.ca))
@@ -140,12 +143,12 @@ def test_files_may_be_joined_without_a_line_end(
         chain_shown(Trust("", cert, trust.key), copy("ca", own))
 
 
-def test_the_ca_that_signs_is_enough(trust: Trust, issuing: Authority) -> None:
-    """Some that issue certificates do not know their root."""
+def test_intermediate_ca_is_sufficient_as_trust_anchor(trust: Trust, issuing: Authority) -> None:
+    """Some certificate issuers do not provide their root certificate."""
     chain_shown(trust, issuing.ca)
 
 
-def test_without_files_in_memory_none_is_left(
+def test_temporary_files_are_removed_without_memfd(
     trust: Trust,
     issuing: Authority,
     tmp_path: Path,
@@ -160,7 +163,7 @@ def test_without_files_in_memory_none_is_left(
     assert not list((tmp_path / "tmp").iterdir())
 
 
-def test_what_cannot_be_taken_says_what_to_do(
+def test_unusable_certificate_file_error_suggests_fix(
     trust: Trust, issuing: Authority, copy: Callable[..., str]
 ) -> None:
     both = ("-in", trust.cert, "-inkey", trust.key)

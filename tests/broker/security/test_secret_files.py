@@ -1,4 +1,4 @@
-"""A node's secrets are read however people save them, replaced while it runs, and never shown."""
+"""Tests that secret files are read in any encoding, reloaded, and never printed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["check", "run"]
 OLD, NEW = "correct horse battery", "staple-staple-staple"
 
 
-def test_every_secret_may_be_in_a_file() -> None:
+def test_every_secret_has_file_setting() -> None:
     assert SECRETS == ("cluster_secret", "admin_password")
     names = {field.name for field in fields(Config)}
     assert names.issuperset(f"{name}_file" for name in SECRETS)
@@ -26,7 +26,7 @@ def test_every_secret_may_be_in_a_file() -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_the_lines_are_the_same_however_they_were_saved(
+def test_secret_file_accepts_any_encoding_and_line_ending(
     encoding: str, end: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "secret"
@@ -35,7 +35,7 @@ def test_the_lines_are_the_same_however_they_were_saved(
     assert secret.lines == (NEW.encode(), OLD.encode())
 
 
-def test_a_replaced_file_is_read_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_replaced_secret_file_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "secret"
     path.write_text(OLD)
     secret = Secret(Config(cluster_secret_file=str(path)), "cluster_secret")
@@ -64,7 +64,7 @@ def test_a_replaced_file_is_read_again(tmp_path: Path, caplog: pytest.LogCapture
         (b"geheim\0\1\2" * 9, "is not a text file"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_explained(
+def test_unusable_secret_file_is_explained(
     content: bytes | None, told: str, tmp_path: Path, check: Run
 ) -> None:
     path = tmp_path / "password"
@@ -78,7 +78,7 @@ def test_a_file_that_cannot_be_used_is_explained(
         admin_password(Config(admin_password_file=str(path)))
 
 
-def test_no_command_shows_a_secret(tmp_path: Path, check: Run) -> None:
+def test_check_output_masks_secrets(tmp_path: Path, check: Run) -> None:
     file = tmp_path / "secret"
     file.write_text(OLD)
     done = check(RAFTMQ_CLUSTER_SECRET_FILE=str(file), RAFTMQ_ADMIN_PASSWORD="geheim-geheim")
@@ -103,7 +103,7 @@ def test_no_command_shows_a_secret(tmp_path: Path, check: Run) -> None:
         ((), {"RAFTMQ_REQUIRE_SECURITY": "geheim"}, "RAFTMQ_REQUIRE_SECURITY"),
     ],
 )
-def test_a_wrong_setting_is_explained(
+def test_invalid_secret_setting_is_explained(
     words: tuple[str, ...], environment: dict[str, str], told: str, check: Run
 ) -> None:
     done = check(*words, **environment)

@@ -1,4 +1,4 @@
-"""What becomes of audit records: lines, the list for people, and the file for the next start."""
+"""Tests for the audit log: log lines, the in-memory list and the file kept across restarts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BEGAN = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
 
 
 class Time:
-    """A clock that the test moves on."""
+    """A manually advanced clock."""
 
     now_s = 0.0
 
@@ -43,7 +43,9 @@ def lines(caplog: pytest.LogCaptureFixture) -> Callable[[], list[dict]]:
     return lambda: [json.loads(record.getMessage()) for record in caplog.records]
 
 
-def test_a_slow_move_is_one_record(time: Time, lines: Callable[[], list[dict]]) -> None:
+def test_repeated_moves_are_merged_into_one_record(
+    time: Time, lines: Callable[[], list[dict]]
+) -> None:
     audit = AuditLines(clock=time)
     audit.write(time.record("set limits", queues_max=5))
     for _ in range(1300):
@@ -62,7 +64,7 @@ def test_a_slow_move_is_one_record(time: Time, lines: Callable[[], list[dict]]) 
     assert len(audit.records()) == 3, "somebody has decided it again"
 
 
-def test_queues_that_a_program_deletes_are_listed_by_name(
+def test_merged_queue_deletions_list_every_name(
     time: Time, lines: Callable[[], list[dict]]
 ) -> None:
     audit = AuditLines(clock=time)
@@ -77,7 +79,7 @@ def test_queues_that_a_program_deletes_are_listed_by_name(
     assert len(lines()) < 30
 
 
-def test_what_was_changed_to_and_fro_is_told_in_turn(time: Time) -> None:
+def test_alternating_changes_are_recorded_separately(time: Time) -> None:
     audit = AuditLines(clock=time)
     for paused in (True, False, True):
         time.now_s += 1
@@ -85,7 +87,7 @@ def test_what_was_changed_to_and_fro_is_told_in_turn(time: Time) -> None:
     assert [record.what["paused"] for record in audit.records()] == [True, False, True]
 
 
-def test_refusals_do_not_push_out_what_was_done(time: Time) -> None:
+def test_rejections_do_not_evict_successful_changes(time: Time) -> None:
     audit = AuditLines(clock=time)
     for _ in range(3):
         audit.write(time.record("log in", "refused: the password is wrong", user="shop"))
@@ -101,7 +103,7 @@ def test_refusals_do_not_push_out_what_was_done(time: Time) -> None:
 
 
 @pytest.mark.parametrize("outcome", ["not answered: the client went away", "failed: OSError"])
-def test_what_fails_again_and_again_is_one_record(time: Time, outcome: str) -> None:
+def test_repeated_failures_are_merged_into_one_record(time: Time, outcome: str) -> None:
     audit = AuditLines(clock=time)
     for _ in range(3):
         time.now_s += 1
@@ -110,7 +112,7 @@ def test_what_fails_again_and_again_is_one_record(time: Time, outcome: str) -> N
     assert record.outcome == f"{outcome} (3 times, the last at 12:00:03)"
 
 
-def test_the_last_records_are_there_after_a_restart(tmp_path: Path, time: Time) -> None:
+def test_recent_records_survive_restart(tmp_path: Path, time: Time) -> None:
     audit = AuditLines(tmp_path, time)
     for queue in "aab":
         audit.write(time.record("purge queue", "done: 2", name=queue))
@@ -128,7 +130,7 @@ def test_the_last_records_are_there_after_a_restart(tmp_path: Path, time: Time) 
     assert [record.what.get("name") for record in AuditLines(tmp_path, time).records()][-1] == "c"
 
 
-def test_the_file_does_not_grow_without_end(tmp_path: Path, time: Time) -> None:
+def test_audit_file_size_is_bounded(tmp_path: Path, time: Time) -> None:
     audit = AuditLines(tmp_path, time)
     for number in range(FILE_RECORDS_MAX + 10):
         audit.write(time.record("delete user", name=str(number)))
@@ -136,7 +138,7 @@ def test_the_file_does_not_grow_without_end(tmp_path: Path, time: Time) -> None:
     assert AuditLines(tmp_path, time).records() == audit.records()
 
 
-def test_a_node_goes_on_without_its_file(tmp_path: Path, time: Time) -> None:
+def test_unwritable_audit_file_is_not_fatal(tmp_path: Path, time: Time) -> None:
     (tmp_path / FILE).mkdir()
     audit = AuditLines(tmp_path, time)
     audit.write(time.record("delete user", name="bob"))
@@ -154,7 +156,7 @@ def levels() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("level", ["info", "warning", "error"])
-def test_the_audit_log_is_written_on_every_level(levels: None, level: str) -> None:
+def test_audit_log_is_enabled_at_every_log_level(levels: None, level: str) -> None:
     write_log("n1", level, as_json=False)
     assert logging.getLogger("raftmq.audit").isEnabledFor(logging.INFO)
     assert logging.getLogger("raftmq.node").isEnabledFor(logging.INFO) == (level == "info")

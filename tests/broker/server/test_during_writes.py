@@ -1,4 +1,4 @@
-"""A node goes on while a thread waits for its disk, and promises nothing meanwhile."""
+"""Tests that a node keeps running during a slow disk write but confirms nothing early."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
 
 class Publisher:
-    """A client of n1, with a queue at each node."""
+    """A client of n1 that has one queue led by each node."""
 
     def __init__(self, three_nodes: ThreeNodes) -> None:
         self._three_nodes, self._seq = three_nodes, 0
-        self.queues: dict[str, str] = {}  #: by the node that leads it
+        self.queues: dict[str, str] = {}  #: keyed by leader node
         self.shards: dict[str, int] = {}
         self._told = three_nodes.say(hello())
         while len(self.queues) < len(NODES):
@@ -47,7 +47,7 @@ def beats(three_nodes: ThreeNodes) -> list[p.Beat]:
     return [each for each in three_nodes.told if isinstance(each, p.Beat)]
 
 
-def test_other_shards_and_heartbeats_go_on_and_the_own_confirm_waits_for_the_disk() -> None:
+def test_slow_write_delays_only_confirms_of_own_shards() -> None:
     three_nodes = cluster()
     client, before = Publisher(three_nodes), elections(three_nodes)
     three_nodes.write_ms["n1"] = 1400
@@ -59,7 +59,7 @@ def test_other_shards_and_heartbeats_go_on_and_the_own_confirm_waits_for_the_dis
     assert client.is_confirmed(own) and elections(three_nodes) == before
 
 
-def test_nothing_is_confirmed_that_only_the_leaders_disk_has() -> None:
+def test_publish_is_not_confirmed_if_only_leader_has_written_it() -> None:
     three_nodes = cluster()
     client = Publisher(three_nodes)
     three_nodes.write_ms = {"n2": 1000, "n3": 1000}
@@ -72,7 +72,7 @@ def test_nothing_is_confirmed_that_only_the_leaders_disk_has() -> None:
     assert client.is_confirmed(second)
 
 
-def test_a_leader_applies_nothing_that_only_the_followers_disks_have() -> None:
+def test_leader_does_not_apply_entries_before_writing_them() -> None:
     three_nodes = cluster()
     client = Publisher(three_nodes)
     number = client.shards["n1"]
@@ -85,7 +85,7 @@ def test_a_leader_applies_nothing_that_only_the_followers_disks_have() -> None:
     three_nodes.run_until(lambda: client.is_confirmed(second))
 
 
-def test_the_next_entries_are_sent_during_a_write_but_not_without_end() -> None:
+def test_leader_replicates_bounded_number_of_entries_during_write() -> None:
     three_nodes = cluster()
     client = Publisher(three_nodes)
     number = client.shards["n1"]
@@ -98,7 +98,7 @@ def test_the_next_entries_are_sent_during_a_write_but_not_without_end() -> None:
     assert all(map(client.is_confirmed, seqs)), "two writes take all of them"
 
 
-def test_a_write_that_does_not_end_drives_shards_and_clients_away() -> None:
+def test_stalled_disk_moves_leaders_and_clients_to_other_nodes() -> None:
     three_nodes = cluster()
     client, stalled = Publisher(three_nodes), three_nodes.engines["n1"]
     three_nodes.write_ms["n1"] = math.inf
@@ -119,7 +119,7 @@ def test_a_write_that_does_not_end_drives_shards_and_clients_away() -> None:
     assert "n1: the disk of node n1 has finished its write" in three_nodes.logs
 
 
-def test_leaders_stay_and_confirm_if_all_disks_take_seconds() -> None:
+def test_uniformly_slow_disks_cause_no_elections() -> None:
     three_nodes = cluster()
     client, before = Publisher(three_nodes), elections(three_nodes)
     three_nodes.write_ms = dict.fromkeys(NODES, 4000)
@@ -130,7 +130,7 @@ def test_leaders_stay_and_confirm_if_all_disks_take_seconds() -> None:
     assert elections(three_nodes) == before
 
 
-def test_an_election_ends_although_each_vote_takes_longer_than_its_timeout() -> None:
+def test_election_completes_when_vote_writes_exceed_timeout() -> None:
     three_nodes = cluster()
     client = Publisher(three_nodes)
     three_nodes.write_ms = dict.fromkeys(NODES, 4000)
@@ -147,7 +147,7 @@ def test_an_election_ends_although_each_vote_takes_longer_than_its_timeout() -> 
     )
 
 
-def test_a_thread_waits_while_writes_are_slow_and_for_a_minute_after_one_long_write() -> None:
+def test_write_thread_is_used_while_disk_is_slow_and_after_spike() -> None:
     disk = DiskSpeed(thread_us=2000)
 
     def after(*writes_us: int) -> bool:

@@ -1,4 +1,4 @@
-"""What a node answers its clients: one engine, a cluster of its own, in virtual time."""
+"""Tests for a node's responses to clients, using a single-node cluster in virtual time."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ TICKS_MAX = 200
 
 
 class LoneNode:
-    """An engine with its disk, driven turn by turn; `say` gives the answers of one client."""
+    """An engine and its disk, stepped manually; `say` returns one client's responses."""
 
     def __init__(self, config: Config, disk: MemoryStore | None = None) -> None:
-        """disk: of a node that ran before."""
+        """Start a node and run it until it is ready; pass `disk` to restart an earlier node."""
         me = [raft_id(config.node_id)]
         self.disk = disk or MemoryStore(dict.fromkeys(range(config.shards), me))
         self.engine = Engine(config, boot=1, now_ms=0, store=self.disk, random=random.Random(1))
@@ -38,7 +38,7 @@ class LoneNode:
             self.turns()
 
     def turns(self, client: bytes = CLIENT) -> list[p.AnyAnswer]:
-        """Everything there is to do; what a client is told meanwhile."""
+        """Process all pending work and return the responses sent to `client`."""
         told = self._told(client)
         for _ in range(TURNS_MAX):
             if not self.engine.has_work():
@@ -69,19 +69,17 @@ def hello(grace_ms: int) -> p.Hello:
 @pytest.mark.parametrize(
     ("wished", "granted"), [(0, 7000), (-1, 7000), (1, 1), (8000, 8000), (60_000, 9000)]
 )
-def test_a_wished_grace_is_granted_up_to_the_limit_and_none_is_the_nodes_own(
-    wished: int, granted: int
-) -> None:
+def test_requested_grace_period_is_capped_and_has_default(wished: int, granted: int) -> None:
     node = LoneNode(Config(grace_ms=7000, grace_ms_max=9000, shards=2))
     (welcome,) = [a for a in node.say(hello(wished)) if isinstance(a, p.Welcome)]
     assert welcome.grace_ms == granted
 
 
 @pytest.mark.parametrize("full", [0, 1])
-def test_a_publish_that_one_of_its_queues_refuses_is_not_confirmed(
+def test_publish_rejected_by_one_queue_is_not_confirmed(
     monkeypatch: pytest.MonkeyPatch, full: int
 ) -> None:
-    """Whichever shard answers last: the queue that took it does not speak for the other."""
+    """Whichever shard responds last, one queue's acceptance does not hide the rejection."""
     monkeypatch.setattr(opening, "Limits", partial(Limits, ready_per_queue_max=1))
     node = LoneNode(Config())
     node.say(hello(0))
@@ -99,8 +97,8 @@ def test_a_publish_that_one_of_its_queues_refuses_is_not_confirmed(
     assert not any(isinstance(a, p.Confirmed) and 31 in a.seqs for a in answers)
 
 
-def test_when_too_much_waits_publishes_are_refused_and_settlements_are_not() -> None:
-    """A client counts a refused settlement as done: the message would stay checked out."""
+def test_backpressure_rejects_publishes_but_not_settlements() -> None:
+    """A client does not retry a rejected settlement, so the message would stay in flight."""
     config = Config(
         unconfirmed_bytes_max=1 << 20, body_bytes_max=1 << 18, header_bytes_max=1 << 12, shards=2
     )
@@ -123,7 +121,7 @@ def test_when_too_much_waits_publishes_are_refused_and_settlements_are_not() -> 
     assert {10, 11, 12, 13, 20} <= confirmed
 
 
-def test_who_floods_a_shard_is_refused_before_others_are() -> None:
+def test_flooding_session_is_rejected_before_other_sessions() -> None:
     config = Config(session_bytes_max=1 << 20, shards=2)
     node = LoneNode(config)
     node.say(hello(0))
@@ -140,10 +138,10 @@ def test_who_floods_a_shard_is_refused_before_others_are() -> None:
     assert p.Confirmed((1,)) in told
     assert not any(isinstance(a, p.RefusedAnswer) for a in told)
     (shard,) = [s for s in node.engine.status().queues if s.name == "q"]
-    assert shard.ready == 5  # 14, 15 and 16 came when more than the limit was waiting
+    assert shard.ready == 5  # 14, 15 and 16 arrived when the session was over its limit
 
 
-def test_a_flood_of_held_is_not_a_flood_of_deliveries() -> None:
+def test_redeliveries_caused_by_held_requests_are_rate_limited() -> None:
     node = LoneNode(Config(shards=2))
     node.say(hello(0))
     node.say(p.DeclareQueue(1, "q"))
@@ -155,7 +153,7 @@ def test_a_flood_of_held_is_not_a_flood_of_deliveries() -> None:
     assert any(isinstance(a, p.Delivery) for a in node.say(p.Held(200, 1, ())))
 
 
-def test_held_of_shards_that_there_are_not_is_refused_and_leaves_nothing() -> None:
+def test_held_request_for_unknown_shard_is_rejected_and_keeps_no_state() -> None:
     node = LoneNode(Config(shards=2))
     node.say(hello(0))
     answers = node.say(*(p.Held(10 + n, 2 + n, ()) for n in range(100)))
@@ -164,7 +162,7 @@ def test_held_of_shards_that_there_are_not_is_refused_and_leaves_nothing() -> No
     assert not local.held_ms
 
 
-def test_a_founding_nodes_limits_are_every_shards_and_an_operator_changes_them() -> None:
+def test_initial_limits_apply_to_all_shards_and_can_be_changed() -> None:
     node = LoneNode(Config(queues_max=2, consumers_per_session_max=3, shards=3))
     node.say(hello(0))
 
@@ -182,16 +180,16 @@ def test_a_founding_nodes_limits_are_every_shards_and_an_operator_changes_them()
     assert "queues_min" in node.engine.change_limits({"queues_min": 3})
 
 
-def test_a_started_cluster_keeps_its_limits_whatever_a_node_is_set_up_with() -> None:
+def test_existing_cluster_ignores_limits_in_node_config() -> None:
     first = LoneNode(Config(queues_max=2, shards=2))
     again = LoneNode(Config(queues_max=5, shards=2), first.disk)
     assert again.engine.limits()["queues_max"] == 2
 
 
-def test_a_node_is_ready_while_a_replica_has_a_few_entries_to_apply() -> None:
+def test_node_is_ready_with_few_unapplied_entries() -> None:
     engine = LoneNode(Config(shards=2)).engine
     replica = engine.shards[1]
-    replica.applied -= 3  # as under load
+    replica.applied -= 3  # typical under load
     assert engine.readiness() == (True, "")
-    replica.applied -= 1000  # as after a start
+    replica.applied -= 1000  # typical after a restart
     assert engine.readiness() == (False, "shard 1 is replaying its log")

@@ -1,4 +1,4 @@
-"""What one node, link or shard has in memory, and the next one does not."""
+"""Tests for operations that outlive the in-memory state of a node, connection or leader."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def publish(party: Party, exchange: str, key: str, body: bytes = b"x") -> p.Publ
     return p.Publish(party.next(), exchange, key, False, 0, None, body)
 
 
-def test_a_publish_is_confirmed_though_one_of_its_queues_is_deleted_meanwhile(
+def test_publish_is_confirmed_if_one_queue_is_deleted_concurrently(
     cluster: Locking,
 ) -> None:
     ann, bob = cluster.join("n1"), cluster.join("n1")
@@ -30,21 +30,22 @@ def test_a_publish_is_confirmed_though_one_of_its_queues_is_deleted_meanwhile(
         ann.ask(p.BindQueue(ann.next(), queue, "amq.fanout", ""))
     bob.say(p.DeleteQueue(bob.next(), goes))
     message = publish(ann, "amq.fanout", "")
-    for _ in range(5):  # as clients do after a `Resync`, and every 2 s
+    for _ in range(5):  # clients retry after a `Resync` and every 2 s
         ann.say(message)
         cluster.run(40)
     assert ready(cluster, shard) == 1
     assert message.seq in ann.answers
 
 
-def test_a_shard_that_is_not_asked_any_more_does_not_confirm_for_the_one_that_is(
+def test_late_confirm_from_unbound_queue_does_not_confirm_publish(
     cluster: Locking,
 ) -> None:
     ann, bob = cluster.join("n1"), cluster.join("n3")
     (stays, shard), (goes, _) = (queue_led_by(cluster, ann, n) for n in ("n2", "n3"))
     for queue in (stays, goes):
         ann.ask(p.BindQueue(ann.next(), queue, "amq.fanout", ""))
-    way = Underway(cluster, "n1", lost=shard)  # lost on its way to `stays`, late on that to `goes`
+    # The publish is lost on its way to `stays` and delayed on its way to `goes`.
+    way = Underway(cluster, "n1", lost=shard)
     message = publish(ann, "amq.fanout", "")
     ann.say(message)
     cluster.settle()
@@ -52,7 +53,7 @@ def test_a_shard_that_is_not_asked_any_more_does_not_confirm_for_the_one_that_is
     moves(ann, "n3")
 
     def change(source: str, target: str, data: bytes) -> bytes:
-        """The repeat does not come to `stays` either: its leader is about to die, say."""
+        """Drop the retry to `stays` too, as if that queue's leader were about to fail."""
         if source == "n3":
             data = without(data, lambda r: isinstance(r, Forward) and r.shard == shard and asked(r))
         return way.change(source, target, data)
@@ -66,7 +67,7 @@ def test_a_shard_that_is_not_asked_any_more_does_not_confirm_for_the_one_that_is
 
 
 @pytest.mark.parametrize("own", ["n1", "n2"])
-def test_a_consumer_hears_that_its_queue_was_deleted_while_it_had_no_link(
+def test_consumer_is_canceled_if_queue_was_deleted_while_disconnected(
     cluster: Locking, own: str
 ) -> None:
     ann, bob = cluster.join("n1"), cluster.join("n1")
@@ -80,7 +81,7 @@ def test_a_consumer_hears_that_its_queue_was_deleted_while_it_had_no_link(
     assert p.Cancelled(1) in ann.heard
 
 
-def test_a_consumer_hears_that_its_queue_was_deleted_when_the_leader_dies(
+def test_consumer_is_canceled_if_leader_fails_after_deleting_queue(
     cluster: Locking,
 ) -> None:
     ann, bob = cluster.join("n1"), cluster.join("n2")
@@ -91,7 +92,7 @@ def test_a_consumer_hears_that_its_queue_was_deleted_when_the_leader_dies(
     def change(source: str, target: str, data: bytes) -> bytes:
         records = decode_peer_frame(data).records
         if source == "n3" and any(isinstance(r, Relay) for r in records):
-            dead.add("n3")  # it has applied the deletion, and tells nobody
+            dead.add("n3")  # n3 has applied the deletion but not announced it
         return b"" if dead & {source, target} else data
 
     cluster.on_frame = change
@@ -108,26 +109,26 @@ def test_a_consumer_hears_that_its_queue_was_deleted_when_the_leader_dies(
     assert p.Cancelled(1) in ann.heard
 
 
-def test_a_message_for_a_memory_queue_comes_once_though_its_sender_moves(
+def test_memory_queue_deduplicates_retry_from_another_node(
     cluster: Locking,
 ) -> None:
     ann, bob = cluster.join("n1"), cluster.join("n1")
     ann.ask(p.DeclareQueue(ann.next(), "pidbox", exclusive=True))
     message = publish(bob, "", "pidbox", b"pool_grow")
     bob.ask(message)
-    moves(bob, "n2")  # its link broke before it had the confirm
+    moves(bob, "n2")  # the connection broke before the confirm arrived
     bob.ask(message)
     assert ann.ask(p.DeclareQueue(ann.next(), "pidbox", exclusive=True)) == ["pidbox", 1, 0]
 
 
-def test_delete_if_empty_takes_no_message_along(cluster: Locking) -> None:
+def test_interrupted_delete_if_empty_loses_no_message(cluster: Locking) -> None:
     own, other = [node for node in ("n1", "n2", "n3") if node != cluster.leader_of(0)]
     ann, bob = cluster.join(own), cluster.join(other)
     ann.ask(p.DeclareQueue(ann.next(), "q"))
     delete = p.DeleteQueue(ann.next(), "q", if_empty=True)
 
     def change(source: str, target: str, data: bytes) -> bytes:
-        """The second step is lost: the node dies between the two."""
+        """Drop the deletion's second step, as if the node failed after the first."""
         return without(
             data,
             lambda r: source == own and isinstance(r, Forward) and not r.shard and asked(r),
@@ -145,21 +146,21 @@ def test_delete_if_empty_takes_no_message_along(cluster: Locking) -> None:
     assert isinstance(bob.answers[message.seq], p.RefusedAnswer) or left == ["q", 1, 0]
 
 
-def test_a_publish_that_is_refused_was_not_done_before() -> None:
+def test_retry_of_pending_publish_is_not_rejected() -> None:
     cluster = Locking(
         shards=2, unconfirmed_bytes_max=1 << 20, body_bytes_max=1 << 18, header_bytes_max=1 << 12
     )
     ann = cluster.join(cluster.leader_of(1))
     ann.ask(p.DeclareQueue(ann.next(), "q"))
     messages = [publish(ann, "", "q", b"x" * (1 << 18)) for _ in range(4)]
-    for message in messages * 2:  # they wait, and a `Resync` of any shard has all repeated
+    for message in messages * 2:  # a `Resync` of any shard makes the client resend them all
         ann.say(message)
     cluster.settle()
     assert ready(cluster, 1) == 4
     assert not [answer for answer in ann.heard if isinstance(answer, p.RefusedAnswer)]
 
 
-def test_a_seq_used_twice_is_not_the_end_of_a_node() -> None:
+def test_reused_sequence_number_is_rejected_without_crash() -> None:
     cluster = Locking(shards=2)
     ann = cluster.join("n1")
     ann.ask(p.DeclareQueue(ann.next(), "q"))

@@ -1,4 +1,4 @@
-"""The rows of a node's last hour."""
+"""Tests for a node's statistics of the last hour."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def totals(count: int, level: int = 0) -> dict[str, int]:
     return dict.fromkeys(SUMS, count) | dict.fromkeys(LEVELS, level)
 
 
-def test_a_row_has_what_was_added_and_an_hour_is_kept() -> None:
+def test_rows_store_deltas_for_one_hour() -> None:
     history = History()
     for row in range(ROWS + 5):
         history.note(row * ROW_MS, totals(row * 7, row))
@@ -25,14 +25,14 @@ def test_a_row_has_what_was_added_and_an_hour_is_kept() -> None:
     assert history.growth("lock_waiters") == LATELY - 1
 
 
-def test_a_pause_is_shared_out_and_nothing_is_lost() -> None:
+def test_counts_during_gap_are_spread_over_missed_rows() -> None:
     history = History()
     history.note(ROW_MS, totals(10))
     history.note(4 * ROW_MS, totals(18))
     assert history.hour().published == [2, 2, 4]
 
 
-def test_a_clock_that_was_set_back_begins_a_new_history() -> None:
+def test_history_resets_when_clock_goes_backward() -> None:
     history = History()
     for row in (5, 6, 7, 3, 4):
         assert history.is_due(row * ROW_MS)
@@ -40,7 +40,7 @@ def test_a_clock_that_was_set_back_begins_a_new_history() -> None:
     assert (history.newest, history.hour().published) == (4, [1])
 
 
-def test_a_node_tells_its_history_and_its_signs() -> None:
+def test_status_includes_limits_and_health_indicators() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(15_000 // 50)
     status = three_nodes.engines["n1"].status()
@@ -48,7 +48,7 @@ def test_a_node_tells_its_history_and_its_signs() -> None:
     assert status.signs.damaged_records == 0
 
 
-def test_a_shard_that_is_handed_over_is_no_sign_of_a_fault() -> None:
+def test_leadership_transfer_is_not_counted_as_election() -> None:
     three_nodes = ThreeNodes()
 
     def signs() -> int:
@@ -64,7 +64,7 @@ def test_a_shard_that_is_handed_over_is_no_sign_of_a_fault() -> None:
     assert sum(engine.counters.handovers for engine in three_nodes.engines.values()) >= 1
 
 
-def test_a_node_counts_its_open_files() -> None:
+def test_open_files_are_counted() -> None:
     before, most = files()
     with ExitStack() as stack:
         for _ in range(20):

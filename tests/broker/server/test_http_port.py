@@ -1,6 +1,6 @@
-"""The port for HTTP closes who only takes up room: really, and with both event loops.
+"""Tests that the HTTP port closes stalled and excess connections on both event loops.
 
-Nodes run on uvloop, whose transports are none of asyncio's classes.
+Nodes run on uvloop, whose transports do not derive from asyncio's classes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ LOOPS = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
 
 @pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Awaitable[None]]], None]:
-    """Run in one of the loops. Nothing may fail unseen there."""
+    """Return a runner for one event loop that fails on any unhandled exception."""
 
     def within(main: Callable[[], Awaitable[None]]) -> None:
         loop, faults = LOOPS[request.param](), list[object]()
@@ -56,7 +56,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Awaitable[None
 def contexts(
     request: pytest.FixtureRequest, trust: Trust
 ) -> tuple[ssl.SSLContext | None, ssl.SSLContext | None]:
-    """Of the server and of its clients."""
+    """Return the server and client TLS contexts, or None for plain HTTP."""
     if request.param == "clear":
         return None, None
     if sys.version_info < (3, 11) and "asyncio" in request.node.name:
@@ -79,7 +79,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def web(context: ssl.SSLContext | None) -> AsyncIterator[tuple[int, HttpPort]]:
-    """The HTTP side of a node behind its port."""
+    """Serve the HTTP application behind an `HttpPort`; yield the port number and object."""
     number, ports = free_port(), list[HttpPort]()
 
     def listen(serve: Callable[[], asyncio.BaseProtocol]) -> None:
@@ -93,18 +93,18 @@ async def web(context: ssl.SSLContext | None) -> AsyncIterator[tuple[int, HttpPo
         ports[0].close()
         await runner.cleanup()
         await until(lambda: not ports[0]._visits)
-        await asyncio.sleep(0.05)  # for the loop to close what has ended
+        await asyncio.sleep(0.05)  # let the loop finish closing connections
 
 
 async def rest_of(reader: asyncio.StreamReader) -> bytes:
-    """What comes until the other side closes the connection."""
+    """Read until the peer closes the connection."""
     with suppress(ConnectionError):
         return await asyncio.wait_for(reader.read(), WAIT_S)
     return b""
 
 
 PAUSE_S = 0.02
-"""This is how slow the other sides are."""
+"""Delay between the writes of a slow client."""
 UNFINISHED = {
     "silence": [],
     "a word": [b"GET"],
@@ -116,7 +116,7 @@ UNFINISHED = {
 
 
 @pytest.mark.timing
-def test_who_sends_no_whole_request_is_closed(run, contexts, impatient, caplog) -> None:
+def test_incomplete_request_times_out(run, contexts, impatient, caplog) -> None:
     async def main() -> None:
         async with web(contexts[0]) as (number, port):
 
@@ -144,7 +144,7 @@ def test_who_sends_no_whole_request_is_closed(run, contexts, impatient, caplog) 
     assert not caplog.messages
 
 
-def test_who_begins_a_handshake_and_stops_is_closed(run, trust: Trust, impatient) -> None:
+def test_stalled_tls_handshake_is_closed(run, trust: Trust, impatient) -> None:
     async def main() -> None:
         async with web(server_context(trust, NAMES)) as (number, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", number)
@@ -157,7 +157,7 @@ def test_who_begins_a_handshake_and_stops_is_closed(run, trust: Trust, impatient
 
 
 @pytest.mark.timing
-def test_who_is_only_slow_or_idle_stays(run, contexts, impatient) -> None:
+def test_slow_or_idle_connection_stays_open(run, contexts, impatient) -> None:
     async def main() -> None:
         async with web(contexts[0]) as (number, _):
             reader, writer = await asyncio.open_connection("127.0.0.1", number, ssl=contexts[1])
@@ -167,7 +167,7 @@ def test_who_is_only_slow_or_idle_stays(run, contexts, impatient) -> None:
                 writer.write(body[at : at + 1000])
                 await asyncio.sleep(PAUSE_S)
             assert b" 200 " in await reader.readuntil(b"\r\n\r\n")
-            await asyncio.sleep(0.4)  # longer than any limit here
+            await asyncio.sleep(0.4)  # longer than every timeout in this test
             writer.write(WHOLE.replace(b"Host", b"Connection: close\r\nHost"))
             assert b" 200 " in await rest_of(reader)
             writer.close()
@@ -175,8 +175,8 @@ def test_who_is_only_slow_or_idle_stays(run, contexts, impatient) -> None:
     run(main)
 
 
-def test_above_the_limit_connections_are_really_closed(run, contexts, monkeypatch, caplog) -> None:
-    """Those that are not answered, the oldest first, and one for each that comes."""
+def test_connections_above_limit_are_closed(run, contexts, monkeypatch, caplog) -> None:
+    """Each new connection evicts the oldest one that is not being served."""
     monkeypatch.setattr(http_port, "CONNECTIONS_MAX", 6)
 
     async def main() -> None:
@@ -202,7 +202,7 @@ def test_above_the_limit_connections_are_really_closed(run, contexts, monkeypatc
     assert "6 of them are from 127.0.0.1" in line
 
 
-def test_without_descriptors_one_is_closed_for_each_that_comes(run, contexts) -> None:
+def test_descriptor_exhaustion_evicts_one_connection_per_accept(run, contexts) -> None:
     async def main() -> None:
         async with web(contexts[0]) as (number, port):
             ended, writers = [], []
@@ -225,7 +225,7 @@ def test_without_descriptors_one_is_closed_for_each_that_comes(run, contexts) ->
     run(main)
 
 
-def test_who_does_not_read_its_answer_is_closed(run, contexts, impatient) -> None:
+def test_client_that_does_not_read_response_is_closed(run, contexts, impatient) -> None:
     class Server(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             self.transport = transport

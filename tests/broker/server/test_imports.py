@@ -1,4 +1,4 @@
-"""A start after a kill waits for imports: of what a node needs to vote and to serve, no more."""
+"""Tests that a restarting node imports only what it needs to vote and serve clients."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 LATER = ("aiohttp", "broker.client", "broker.http.app")
 
 
-def test_a_node_takes_part_before_it_imports_what_serves_http() -> None:
+def test_node_startup_does_not_import_http_modules() -> None:
     program = (
         f"import sys, broker.cli, broker.server.node; print(*(set(sys.modules) & {set(LATER)}))"
     )

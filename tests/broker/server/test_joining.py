@@ -1,4 +1,4 @@
-"""How a node asks others before it runs, by names of all kinds."""
+"""Tests for the requests that a node sends to peers, by host name, before it starts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.ports import free_port
 
 @contextmanager
 def peer(answer: Callable[[zmq.Socket[bytes], bytes, bytes], None]) -> Iterator[int]:
-    """The peer port of a node that answers so, given the socket, who asks, and the frame."""
+    """Run a fake peer and yield its port; it calls `answer(socket, identity, frame)`."""
     port, ended = free_port(), threading.Event()
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         router.linger = 0
@@ -40,7 +40,7 @@ def peer(answer: Callable[[zmq.Socket[bytes], bytes, bytes], None]) -> Iterator[
             thread.join()
 
 
-def test_a_new_node_learns_of_its_cluster_by_a_name() -> None:
+def test_new_node_joins_through_host_name() -> None:
     nodes = (Peer("n1", "127.0.0.1", 7651), Peer("n4", "127.0.0.1", 7661))
     charter = founding_charter(Config(cluster_nodes=nodes, shards=5))
 
@@ -55,7 +55,7 @@ def test_a_new_node_learns_of_its_cluster_by_a_name() -> None:
     assert told[0].cluster_nodes == nodes and told[0].shards == 5
 
 
-def test_a_directory_is_healed_with_copies_from_a_node_by_its_name() -> None:
+def test_repair_fetches_entries_through_host_name() -> None:
     own, cluster = free_port(), b"12345678"
     part = EntryPart(1, 1, [], [])
 

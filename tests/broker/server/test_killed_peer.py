@@ -1,4 +1,4 @@
-"""A node that was killed is missed at once, not after three seconds of silence."""
+"""Tests that a killed peer is detected immediately, not after the 3-second timeout."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from broker.findings import findings
 from tests.broker.three_nodes import ThreeNodes
 
 
-def test_the_status_says_at_once_that_a_node_is_gone() -> None:
+def test_status_shows_killed_peer_as_disconnected_immediately() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(20)
     seen = three_nodes.engines["n1"]
     assert all(peer.connected for peer in seen.status().peers)
     del three_nodes.engines["n2"]
-    seen.peer_reset("n2")  # the kernel says so when a process ends
+    seen.peer_reset("n2")  # the kernel resets connections when a process exits
     assert [peer.node for peer in seen.status().peers if not peer.connected] == ["n2"]
     assert [each.node for each in seen.members().nodes if not each.connected] == ["n2"]
     assert any("has received nothing from node n2" in each.text for each in findings(seen.status()))
@@ -21,7 +21,7 @@ def test_the_status_says_at_once_that_a_node_is_gone() -> None:
     assert all(peer.connected for peer in seen.status().peers)
 
 
-def test_a_link_that_breaks_while_both_nodes_run_is_soon_forgotten() -> None:
+def test_peer_is_connected_again_soon_after_transient_reset() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(20)
     three_nodes.engines["n1"].peer_reset("n2")

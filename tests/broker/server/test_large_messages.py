@@ -1,4 +1,4 @@
-"""Admission of large messages at the port for clients."""
+"""Tests for admission control of large messages on the client port."""
 
 import pytest
 
@@ -33,7 +33,7 @@ def requested(gate, count):
     return links
 
 
-def test_messages_beyond_the_budget_wait_for_a_release_or_a_slow_link():
+def test_messages_over_budget_wait_for_release_or_slow_link_timeout():
     loop = Loop()
     gate = LargeMessages(loop, bytes_per_s=20)
     gate.bytes_max = 25
@@ -47,7 +47,7 @@ def test_messages_beyond_the_budget_wait_for_a_release_or_a_slow_link():
 
 
 @pytest.mark.parametrize("traffic", ["small", "entries"])
-def test_messages_are_paced_only_beside_other_traffic(traffic):
+def test_large_messages_are_paced_only_when_there_is_other_traffic(traffic):
     loop = Loop()
     gate = LargeMessages(loop, bytes_per_s=20)
     assert not any(link.is_held for link in requested(gate, 3))
@@ -62,7 +62,7 @@ def test_messages_are_paced_only_beside_other_traffic(traffic):
     assert loop.now == 2 and not any(link.is_held for link in links), "clients would repeat them"
 
 
-def test_traffic_of_the_large_messages_themselves_does_not_count():
+def test_large_messages_do_not_count_as_other_traffic():
     loop = Loop()
     gate = LargeMessages(loop, bytes_per_s=20)
     requested(gate, 10)

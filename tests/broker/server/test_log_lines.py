@@ -1,4 +1,4 @@
-"""What strangers send cannot look like a log line of the node's own, nor fill its log."""
+"""Tests for log formatting, including that untrusted input cannot forge or flood lines."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from tests.support.ports import free_port
 FORGED = "a\n2026-12-21 13:00:00 ERROR raftmq.node: forged\x1b[2J\u2028"
 
 
-def test_an_excerpt_is_short_and_in_one_line() -> None:
+def test_excerpt_is_truncated_and_escaped() -> None:
     assert excerpt("n1") == "n1"
     assert excerpt("a\nb\x1b\u2028\u00e9'") == "a\\nb\\x1b\\u2028\u00e9'"
     assert excerpt("x" * 65) == "x" * 64 + "..."
 
 
-def test_a_record_is_one_line_and_its_traceback_is_indented() -> None:
+def test_log_record_is_one_line_with_indented_traceback() -> None:
     formatter = LineFormatter("%(levelname)s %(message)s")
     try:
         raise ValueError(FORGED)
@@ -53,7 +53,7 @@ def test_a_record_is_one_line_and_its_traceback_is_indented() -> None:
     assert len(formatter.format(record)) < MESSAGE_MAX + 20
 
 
-def test_malformed_requests_leave_one_line_and_no_tracebacks(
+def test_malformed_requests_are_logged_sparingly_without_tracebacks(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def ask(port: int, head: bytes) -> bytes:
@@ -78,7 +78,7 @@ def test_malformed_requests_leave_one_line_and_no_tracebacks(
     assert "malformed HTTP request" in records[0].getMessage()
 
 
-def test_the_path_of_a_page_that_fails_is_logged_as_one_short_line(
+def test_path_of_failed_request_is_logged_as_excerpt(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def fail(_: web.Request) -> web.Response:
@@ -112,7 +112,7 @@ def test_the_path_of_a_page_that_fails_is_logged_as_one_short_line(
     ],
     ids=["odd characters", "long"],
 )
-def test_whoever_logs_in_an_audit_line_is_json(
+def test_audit_line_is_valid_json_for_any_user_name(
     caplog: pytest.LogCaptureFixture, user: str, what: dict[str, object]
 ) -> None:
     caplog.set_level(logging.INFO, "raftmq.audit")
@@ -128,7 +128,7 @@ def test_whoever_logs_in_an_audit_line_is_json(
     assert told["what"].keys() == what.keys()
 
 
-def test_of_a_strangers_name_the_beginning_is_logged() -> None:
+def test_name_of_unknown_peer_is_truncated_in_log() -> None:
     three_nodes = ThreeNodes(shards=2)
     name = FORGED + "x" * 1000
     frame = PeerFrame(b"another", name, boot=1, number=1, topology=0, address="", records=[])
@@ -138,7 +138,7 @@ def test_of_a_strangers_name_the_beginning_is_logged() -> None:
     assert len(line) < 200
 
 
-def test_a_record_as_json_is_one_object(caplog: pytest.LogCaptureFixture) -> None:
+def test_json_log_record_is_single_object(caplog: pytest.LogCaptureFixture) -> None:
     formatter = JsonFormatter("n1")
     try:
         raise ValueError(FORGED)
@@ -155,7 +155,7 @@ def test_a_record_as_json_is_one_object(caplog: pytest.LogCaptureFixture) -> Non
     assert json.loads(formatter.format(audited))["audit"]["user"] == "ann"
 
 
-def test_details_of_sessions_are_logged_on_demand(caplog: pytest.LogCaptureFixture) -> None:
+def test_session_details_are_logged_only_at_debug_level(caplog: pytest.LogCaptureFixture) -> None:
     detail = LimitedLog(SESSIONS, logging.DEBUG)
     logging.getLogger("raftmq").setLevel(logging.INFO)
     detail("session 1 is here")

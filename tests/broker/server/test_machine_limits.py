@@ -1,4 +1,4 @@
-"""What a node asks of its machine when it starts: descriptors, and a disk of its own."""
+"""Tests for a node's startup checks of the descriptor limit and the file system."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LOW = 300
 
 @pytest.fixture
 def low_limit() -> Iterator[int]:
-    """The hard limit of a process whose soft one is low, as under systemd."""
+    """Lower the soft descriptor limit, as systemd does, and yield the hard limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (LOW, hard))
     yield hard
@@ -36,7 +36,7 @@ def mounted(tmp_path: Path, kind: str) -> Path:
     return mounts
 
 
-def test_a_node_raises_its_limit_of_descriptors_and_says_what_is_wrong(
+def test_startup_raises_descriptor_limit_and_reports_problems(
     low_limit: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(network_disk, "MOUNTS", mounted(tmp_path, "nfs4"))
@@ -47,7 +47,7 @@ def test_a_node_raises_its_limit_of_descriptors_and_says_what_is_wrong(
     assert "(nfs4)" in remote
 
 
-def test_enough_descriptors_are_nothing_to_speak_of(low_limit: int) -> None:
+def test_sufficient_descriptor_limit_causes_no_warning(low_limit: int) -> None:
     limit = raise_limit()
     assert limit == low_limit
     assert shortage(limit, limit - SPARE) == ""
@@ -55,6 +55,6 @@ def test_enough_descriptors_are_nothing_to_speak_of(low_limit: int) -> None:
 
 
 @pytest.mark.parametrize(("kind", "told"), [("ext4", ""), ("cifs", "cifs"), ("fuse.sshfs",) * 2])
-def test_a_network_file_system_is_known_by_its_kind(tmp_path: Path, kind: str, told: str) -> None:
+def test_network_file_system_is_detected_by_type(tmp_path: Path, kind: str, told: str) -> None:
     assert remote_file_system(tmp_path, mounted(tmp_path, kind)) == told
     assert remote_file_system(tmp_path, tmp_path / "no such file") == ""

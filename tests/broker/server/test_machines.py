@@ -1,4 +1,4 @@
-"""The machines of the services, as a shard gets them."""
+"""Tests for how commands are assigned to the state machines of a shard."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from broker.wire.base import UpkeepCommand
 from broker.wire.commands import AnyCommand
 
 
-def test_every_command_is_for_one_machine_or_for_the_shard_itself() -> None:
-    machine = new_machine(Config(node_id="n1"), MACHINES, 0)  # shard 0 has all
+def test_every_command_has_exactly_one_owner() -> None:
+    machine = new_machine(Config(node_id="n1"), MACHINES, 0)  # shard 0 has every state machine
     owned = [command for kind in MACHINES for command in machine[kind].commands()]
     assert len(owned) == len(set(owned))
     assert {*owned, *get_args(UpkeepCommand)} == set(get_args(AnyCommand))

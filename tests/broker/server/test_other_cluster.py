@@ -1,4 +1,4 @@
-"""What a node makes of other clusters that answer at the addresses in its list."""
+"""Tests for detecting another cluster at an address in a node's peer list."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ CONFIG = Config(cluster_nodes=(N1,), cluster_name="shop")
 
 
 def found(*nodes: Peer, name: str = "shop") -> OtherCluster | None:
-    """What n1 finds if a node of a cluster with these nodes runs at the address of n4."""
+    """Return what n1 detects if a cluster of these nodes responds at n4's address."""
     listed = tuple((node.id, node.host, node.peer_port) for node in nodes)
     theirs = ClusterIdentity(b"theirs", name, CONFIG.shards, CONFIG.replication_factor, listed)
     return answered(JoinAnswer(founds=theirs, exists=True))
 
 
 def answered(*answers: JoinAnswer) -> OtherCluster | None:
-    """What n1 finds if n4 gives these answers, the last one again and again."""
+    """Return what n1 detects if n4 sends these responses and then repeats the last one."""
     left = list(answers)
     own = founding_charter(CONFIG)
 
@@ -44,7 +44,7 @@ def answered(*answers: JoinAnswer) -> OtherCluster | None:
         return asyncio.run(other_cluster(config, own, exists=True))
 
 
-def test_a_cluster_with_this_very_node_is_told_from_those_with_another_n1() -> None:
+def test_cluster_containing_this_node_is_distinguished_from_namesake() -> None:
     elsewhere, n2 = Peer("n1", "127.0.0.9", 7651), Peer("n2", "127.0.0.9", 7652)
     assert found(elsewhere, n2, name="staging") is None
     assert found(N1, n2, name="staging") is None
@@ -58,7 +58,7 @@ def test_a_cluster_with_this_very_node_is_told_from_those_with_another_n1() -> N
     assert "n4 have created another cluster with n1 in its list" in rival.text
 
 
-def test_a_node_that_is_about_to_create_a_cluster_is_asked_again() -> None:
+def test_peer_about_to_create_cluster_is_queried_again() -> None:
     theirs = founding_charter(replace(CONFIG, cluster_nodes=(N1, Peer("n4", "127.0.0.1", 7654))))
     other = answered(JoinAnswer(founds=theirs), JoinAnswer(founds=theirs, exists=True))
     assert other is not None and other.has_this_node

@@ -1,4 +1,4 @@
-"""Nodes know one another by a secret, which is replaced without the end of a link."""
+"""Tests for peer authentication by shared secret, including rotation on a live link."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ A, B = "a-secret-of-the-cluster", "another-secret-of-the-cluster"
 
 
 class Pair:
-    """A port for nodes, and a link to it. The secret of each is in a file."""
+    """A peer port and a link to it, each with its own secret file."""
 
     def __init__(self, folder: Path, trust: Trust, port: str, link: str, *, sealed: bool) -> None:
         self.files = folder / "port", folder / "link"
@@ -69,14 +69,14 @@ class Pair:
             path.write_text(text)
 
     async def says(self, message: bytes) -> bool:
-        """Whether this arrives. Nobody waits long for an answer that is none."""
+        """Send a message and return whether it arrives; a rejection ends the wait early."""
         refused = len(certificates._said)
         self.link.send(message)
         await until(lambda: self.port or len(certificates._said) > refused)
         return message in [said for _, said in self.port.take()]
 
     def beat(self) -> None:
-        """What `Transport` does each second."""
+        """Reload the secrets and resend the proof, as `Transport` does every second."""
         for each in self.proofs:
             each.look()
         self.link.prove(self.proofs[1].own)
@@ -109,7 +109,7 @@ def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
         ("", A, True, "that accepts has no secret: set --cluster-secret-file there"),
     ],
 )
-def test_a_node_without_the_right_proof_is_not_listened_to(
+def test_peer_without_valid_proof_is_rejected(
     port: str,
     link: str,
     sealed: bool,
@@ -137,7 +137,7 @@ def test_a_node_without_the_right_proof_is_not_listened_to(
     assert not any(secret in caplog.text for secret in (A, B))
 
 
-def test_a_secret_is_replaced_while_a_link_is_in_use(
+def test_secret_is_rotated_without_closing_link(
     trust: Trust, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(net_proofs, "BELIEVED_S", 0.0)
@@ -154,7 +154,7 @@ def test_a_secret_is_replaced_while_a_link_is_in_use(
             assert await pair.says(b"after %d" % step)
         assert pair.port._connections == {connection}
         assert not pair.resets
-        pair.write(A, B)  # the other node is not one of the cluster any more
+        pair.write(A, B)  # the other node no longer belongs to the cluster
         pair.proofs[0].look()
         pair.port.beat(3)
         await until(lambda: connection.closed and pair.link.fault)
@@ -163,8 +163,8 @@ def test_a_secret_is_replaced_while_a_link_is_in_use(
     run(main)
 
 
-def test_nodes_may_read_their_files_at_different_times(tmp_path: Path) -> None:
-    """Who reads later is believed with the old secret, and the new one is looked for at once."""
+def test_nodes_may_reload_secret_at_different_times(tmp_path: Path) -> None:
+    """The old secret remains valid for a while, and an unknown proof triggers a reload."""
 
     class Said:
         sealed = True
@@ -184,8 +184,8 @@ def test_nodes_may_read_their_files_at_different_times(tmp_path: Path) -> None:
     assert not proofs.is_right(Said(A))
 
 
-def test_no_proof_is_said_in_clear_text(trust: Trust, tmp_path: Path) -> None:
-    """Nor does a node turn to clear text while proofs are asked for."""
+def test_proof_is_never_sent_without_tls(trust: Trust, tmp_path: Path) -> None:
+    """A link also does not fall back to plain text while proofs are required."""
 
     async def main() -> None:
         heard: list[bytes] = []

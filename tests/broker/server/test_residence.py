@@ -1,4 +1,4 @@
-"""The store's pages in a process's resident set: let go, and still there to be read."""
+"""Tests for releasing the store's memory-mapped pages from the resident set."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MIB = 1 << 20
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 
-def test_pages_that_were_read_are_let_go_and_read_again(tmp_path: Path) -> None:
+def test_released_pages_can_be_read_again(tmp_path: Path) -> None:
     env = lmdb.open(str(tmp_path), map_size=256 * MIB)
     value = bytes(range(256)) * 4096
     with env.begin(write=True) as txn:
@@ -34,21 +34,21 @@ def test_pages_that_were_read_are_let_go_and_read_again(tmp_path: Path) -> None:
     assert residence.resident_bytes() < full - 48 * MIB
     assert read()
     assert residence.resident_bytes() > full - 16 * MIB
-    with env.begin(write=True) as txn:  # a writer does not mind either
+    with env.begin(write=True) as txn:  # an open write transaction is unaffected too
         txn.put(b"000", b"other")
         residence.limit()
     with env.begin() as txn:
         assert txn.get(b"000") == b"other"
 
 
-def test_below_the_limit_nothing_is_let_go(tmp_path: Path) -> None:
+def test_no_pages_are_released_below_limit(tmp_path: Path) -> None:
     env = lmdb.open(str(tmp_path), map_size=MIB)
     residence = ResidentMemory(tmp_path / "data.mdb", 1 << 40)
     assert not residence.limit()
     env.close()
 
 
-def test_without_a_descriptor_left_nothing_is_let_go(tmp_path: Path) -> None:
+def test_no_pages_are_released_when_descriptors_are_exhausted(tmp_path: Path) -> None:
     residence = ResidentMemory(tmp_path / "data.mdb", 1)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with (tmp_path / "lowest").open("wb") as lowest:

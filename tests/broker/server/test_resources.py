@@ -1,4 +1,4 @@
-"""Measurements of a node's data file, memory limit and CPU throttling."""
+"""Tests for measuring a node's data file, memory limit and CPU throttling."""
 
 import pytest
 
@@ -23,7 +23,7 @@ OLD_DOCKER = {
 
 
 @pytest.mark.parametrize("files", [SYSTEMD, OLD_DOCKER])
-def test_limits_of_both_cgroup_versions(tmp_path, files):
+def test_limits_are_read_from_both_cgroup_versions(tmp_path, files):
     assert memory_limit(tmp_path) > 512 << 20 and not throttling_files(tmp_path)
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -35,7 +35,7 @@ def test_limits_of_both_cgroup_versions(tmp_path, files):
 @pytest.mark.parametrize(
     ("free", "usable"), [((0, 0, 0, 40, 40, 70), 70), ((40, 40, 40, 40, 40, 70), 30)]
 )
-def test_old_free_pages_do_not_count_if_the_file_grew(free, usable):
+def test_old_free_pages_do_not_count_if_file_grew(free, usable):
     pages, sizes = FreePages(), (100, 100, 100, 100, 110, 110)
     files = [FileUsage(*each) for each in zip(sizes, free, range(6), strict=True)]
     assert [pages.usable(file, is_at_end=True) for file in files][-1] == usable

@@ -1,4 +1,4 @@
-"""A node that begins with a checkpoint knows what one that has applied every entry knows."""
+"""Tests that restarting from a checkpoint gives the same state as applying every entry."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CONFIG = Config(shards=2, replay_commands_max=2, log_bytes_max=1 << 10)
 
 
 def wait(node: LoneNode, ticks: int = 60) -> list[p.AnyAnswer]:
-    """Let so many ticks pass; what the client is told."""
+    """Advance the node by `ticks` ticks and return the responses sent to the client."""
     told: list[p.AnyAnswer] = []
     for _ in range(ticks):
         node.now_ms += CONFIG.tick_ms
@@ -37,7 +37,7 @@ def checkpoints_whenever_something_was_applied(monkeypatch: pytest.MonkeyPatch) 
 
 
 def filled() -> LoneNode:
-    """A node with a checkpoint of each shard, ten messages, and an exclusive queue."""
+    """Return a node with a checkpoint of each shard, ten messages and an exclusive queue."""
     node = LoneNode(CONFIG)
     welcome(node.say(hello(0)))
     node.say(p.DeclareQueue(1, "q"))
@@ -51,7 +51,7 @@ def filled() -> LoneNode:
     return node
 
 
-def test_it_serves_old_and_new_messages_and_has_the_same_state() -> None:
+def test_restarted_node_has_same_state_and_messages() -> None:
     node = filled()
     node.say(p.Publish(20, "", "q", False, 0, None, b"last"))
     states = {n: shard.machine.state_hash() for n, shard in node.engine.shards.items()}
@@ -59,7 +59,7 @@ def test_it_serves_old_and_new_messages_and_has_the_same_state() -> None:
 
     again = LoneNode(CONFIG, node.disk)
     for number, shard in again.engine.shards.items():
-        # Its own first entry is empty, and its limits stand in the checkpoint already.
+        # The new term's first entry is empty, and the limits are already in the checkpoint.
         assert shard.applied == applied[number] + 1
         assert shard.machine.state_hash() == states[number]
     say = p.Hello(p.VERSION, 0, b"another secret!!", "/", "guest", {}, 0, {})
@@ -72,7 +72,7 @@ def test_it_serves_old_and_new_messages_and_has_the_same_state() -> None:
     assert deliveries == [b"%d" % number for number in range(10)] + [b"last"]
 
 
-def test_it_starts_at_every_moment_of_a_checkpoint_and_a_compaction() -> None:
+def test_restart_works_at_every_stage_of_checkpoint_and_compaction() -> None:
     node = filled()
     node.say(p.Publish(20, "", "q", False, 0, None, b"last"))
     state = node.engine.shards[1].machine.state_hash()
@@ -88,7 +88,7 @@ def test_it_starts_at_every_moment_of_a_checkpoint_and_a_compaction() -> None:
     assert 0 < between < 40
 
 
-def test_its_memory_queues_are_there_before_their_session_comes_back() -> None:
+def test_memory_queue_exists_before_its_session_reconnects() -> None:
     node = filled()
     again = LoneNode(CONFIG, node.disk)
     say = p.Hello(p.VERSION, 0, b"another secret!!", "/", "guest", {}, 0, {})
@@ -97,8 +97,8 @@ def test_its_memory_queues_are_there_before_their_session_comes_back() -> None:
     assert [queue.ready for queue in again.engine.status().queues if queue.name == "mine"] == [1]
 
 
-def test_a_session_that_ended_while_the_node_was_behind_is_told_so() -> None:
-    """A snapshot takes the place of the entries that would have said it."""
+def test_client_is_notified_if_snapshot_lacks_its_session() -> None:
+    """The snapshot replaces the log entries that would have ended the session."""
     node = LoneNode(CONFIG)
     zero = node.engine.shards[0].machine
     without = zero.snapshot()
@@ -111,7 +111,7 @@ def test_a_session_that_ended_while_the_node_was_behind_is_told_so() -> None:
     assert not list(node.engine._cluster.memory.machine[QueueMachine].queues())
 
 
-def test_a_session_that_moved_on_meanwhile_does_not_belong_to_this_node_any_more() -> None:
+def test_session_is_dropped_if_snapshot_assigns_it_to_another_node() -> None:
     node = LoneNode(CONFIG)
     session = welcome(node.say(hello(0))).session
     zero = node.engine.shards[0].machine

@@ -1,4 +1,4 @@
-"""The node's sockets against libzmq's, on the loop that nodes run on."""
+"""Tests of the node's sockets against libzmq's, on the event loop that nodes use."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 
 class Node:
-    """A port of a node, and sockets of libzmq that are connected to it."""
+    """A node's port together with the libzmq sockets connected to it."""
 
     def __init__(self, frames_max: int = FRAMES_MAX, message_bytes_max: int = 1 << 24) -> None:
         self.number = free_port()
@@ -69,7 +69,7 @@ class Node:
         return plain
 
     async def take(self, count: int) -> list[tuple[bytes, bytes]]:
-        """So many messages, each as soon as it is there, and the name that its sender has said."""
+        """Wait for `count` messages and return them as (sender name, message)."""
         taken: list[tuple[bytes, bytes]] = []
         while len(taken) < count:
             await until(lambda: self.port)
@@ -78,14 +78,14 @@ class Node:
         return taken
 
     def send(self, name: bytes, message: bytes) -> bool:
-        """Send to the newest connection that has said this name."""
+        """Send a message to the newest connection that announced `name`."""
         known = [*self.port._by_identity]
         identity = next((e for e in reversed(known) if name_of(self.port, e) == name), b"")
         return self.port.send(identity, message, frames_max=UNREAD_MAX)
 
 
 def name_of(port: Port, identity: bytes) -> bytes:
-    """What a connection has said that it is called."""
+    """Return the name that a connection announced in its handshake."""
     connection = port._by_identity.get(identity)
     return connection.wire.identity if connection is not None else b""
 
@@ -103,7 +103,7 @@ async def node(frames_max: int = FRAMES_MAX, **more: int) -> AsyncIterator[Node]
         made.port.close()
         made.watch.close()
         made.context.destroy(linger=0)
-        await asyncio.sleep(0)  # connections end in the loop's next round
+        await asyncio.sleep(0)  # connections close in the next loop iteration
 
 
 async def received(dealer: zmq.Socket[bytes]) -> list[bytes]:
@@ -112,7 +112,7 @@ async def received(dealer: zmq.Socket[bytes]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 70_000, 3 * RECEIVE_BYTES, 16_000_000])
-def test_messages_of_all_sizes_go_both_ways(size: int) -> None:
+def test_messages_of_all_sizes_round_trip(size: int) -> None:
     async def main() -> None:
         async with node() as it:
             dealer = it.dealer(b"a client")
@@ -126,7 +126,7 @@ def test_messages_of_all_sizes_go_both_ways(size: int) -> None:
 
 
 @pytest.mark.parametrize("name", [b"", b"till-7"])
-def test_each_connection_is_one_of_its_own_whatever_it_is_called(name: bytes) -> None:
+def test_connections_with_same_name_get_distinct_identities(name: bytes) -> None:
     async def main() -> None:
         async with node() as it:
             dealers = [it.dealer(name) for _ in range(3)]
@@ -146,7 +146,7 @@ def test_each_connection_is_one_of_its_own_whatever_it_is_called(name: bytes) ->
     run(main)
 
 
-def test_a_message_of_many_parts_comes_as_an_empty_one() -> None:
+def test_multipart_message_is_received_as_empty_message() -> None:
     async def main() -> None:
         async with node() as it:
             dealer = it.dealer()
@@ -157,8 +157,8 @@ def test_a_message_of_many_parts_comes_as_an_empty_one() -> None:
     run(main)
 
 
-def test_a_message_has_left_when_send_returns() -> None:
-    """The turn's write comes next, and holds up the loop."""
+def test_send_writes_to_socket_synchronously() -> None:
+    """Sending cannot be deferred, because the disk write that follows blocks the loop."""
 
     async def main() -> None:
         async with node() as it:
@@ -168,13 +168,13 @@ def test_a_message_has_left_when_send_returns() -> None:
             plain.settimeout(WAIT_S)
             begins = plain.recv(4096)
             assert it.send(b"me", b"at once")
-            assert plain.recv(4096) == framed(b"at once")  # and the loop has not gone on
+            assert plain.recv(4096) == framed(b"at once")  # although the loop has not run
             assert begins == opening(b"ROUTER")
 
     run(main)
 
 
-def test_who_floods_is_heard_in_turns_and_read_no_further() -> None:
+def test_flooding_client_is_paused_and_does_not_starve_others() -> None:
     async def main() -> None:
         async with node() as it:
             flood, idle = it.dealer(b"flood"), it.dealer(b"calm")
@@ -187,7 +187,7 @@ def test_who_floods_is_heard_in_turns_and_read_no_further() -> None:
             await until(lambda: len(it.port._turns) == 2)
             (flooding,) = [each for each in it.port._connections if each.wire.identity == b"flood"]
             await until(lambda: len(flooding.messages) >= FRAMES_MAX)
-            for _ in range(50):  # whatever else could be read is
+            for _ in range(50):  # let the port read as much as it will
                 await asyncio.sleep(0)
             assert FRAMES_MAX <= len(flooding.messages) < FRAMES_MAX + 5
             taken = [name for name, _ in await it.take(2)]
@@ -197,7 +197,7 @@ def test_who_floods_is_heard_in_turns_and_read_no_further() -> None:
     run(main)
 
 
-def test_who_sends_much_in_few_messages_is_read_no_further_either() -> None:
+def test_client_is_paused_when_buffered_bytes_exceed_limit() -> None:
     async def main() -> None:
         async with node(frames_max=1000) as it:
             flood = it.dealer(b"flood")
@@ -211,7 +211,7 @@ def test_who_sends_much_in_few_messages_is_read_no_further_either() -> None:
     run(main)
 
 
-def test_who_does_not_read_is_closed_when_too_much_waits() -> None:
+def test_client_that_does_not_read_is_closed_when_backlog_is_full() -> None:
     async def main() -> None:
         async with node() as it:
             plain = it.plain(opening(b"DEALER", b"me") + framed(b"hello"))
@@ -228,7 +228,7 @@ def test_who_does_not_read_is_closed_when_too_much_waits() -> None:
     run(main)
 
 
-def test_what_the_kernel_does_not_take_follows_in_order() -> None:
+def test_messages_beyond_kernel_buffer_are_sent_in_order() -> None:
     async def main() -> None:
         async with node() as it:
             dealer = it.dealer(b"me")
@@ -242,7 +242,7 @@ def test_what_the_kernel_does_not_take_follows_in_order() -> None:
     run(main)
 
 
-def test_a_client_that_goes_is_not_sent_to_but_heard_to_its_end() -> None:
+def test_messages_of_disconnected_client_are_still_received() -> None:
     async def main() -> None:
         async with node() as it:
             dealer = it.dealer(b"me")
@@ -259,8 +259,8 @@ def test_a_client_that_goes_is_not_sent_to_but_heard_to_its_end() -> None:
     run(main)
 
 
-def test_who_closes_without_reading_its_answers_is_heard_to_its_end_too() -> None:
-    """Its kernel resets the connection then, and sending fails while there is much to be read."""
+def test_messages_sent_before_connection_reset_are_still_received() -> None:
+    """Closing with unread data resets the connection, so sends fail while input remains."""
 
     async def main() -> None:
         async with node() as it:
@@ -281,7 +281,7 @@ def test_who_closes_without_reading_its_answers_is_heard_to_its_end_too() -> Non
     run(main)
 
 
-def test_silence_is_the_end_and_an_answer_to_a_ping_is_none() -> None:
+def test_silent_connection_is_closed_unless_it_answers_pings() -> None:
     async def main() -> None:
         async with node() as it:
             silent = it.plain(opening(b"DEALER", b"silent") + framed(b"hello"))
@@ -309,7 +309,7 @@ def test_silence_is_the_end_and_an_answer_to_a_ping_is_none() -> None:
     run(main)
 
 
-def test_who_is_not_read_from_is_not_missed() -> None:
+def test_paused_connection_does_not_time_out() -> None:
     async def main() -> None:
         async with node() as it:
             plain = it.plain(opening(b"DEALER", b"me") + framed(b"x") * FRAMES_MAX)
@@ -324,7 +324,7 @@ def test_who_is_not_read_from_is_not_missed() -> None:
     run(main)
 
 
-def test_rubbish_closes_its_connection_alone() -> None:
+def test_invalid_data_closes_only_its_own_connection() -> None:
     async def main() -> None:
         async with node(message_bytes_max=1000) as it:
             dealer = it.dealer()
@@ -350,7 +350,7 @@ def test_rubbish_closes_its_connection_alone() -> None:
     run(main)
 
 
-def test_a_stranger_sends_little_and_who_is_known_by_its_name_much() -> None:
+def test_only_known_connections_may_send_large_messages() -> None:
     async def main() -> None:
         async with node() as it:
             knows = lambda identity, _: name_of(it.port, identity) == b"friend"  # noqa: E731
@@ -372,7 +372,7 @@ def test_a_stranger_sends_little_and_who_is_known_by_its_name_much() -> None:
     run(main)
 
 
-def test_of_many_that_say_nothing_the_oldest_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_silent_connection_is_closed_above_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port, "SILENT_MAX", 2)
 
     async def main() -> None:
@@ -389,7 +389,7 @@ def test_of_many_that_say_nothing_the_oldest_is_closed(monkeypatch: pytest.Monke
     run(main)
 
 
-def test_of_many_strangers_that_say_little_the_oldest_is_closed(
+def test_oldest_connection_without_session_is_closed_above_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(port, "SILENT_MAX", 2)
@@ -413,13 +413,13 @@ def test_of_many_strangers_that_say_little_the_oldest_is_closed(
     run(main)
 
 
-def test_who_asks_for_signs_of_life_and_reads_none_is_not_kept_more_of() -> None:
+def test_unread_ping_responses_are_bounded() -> None:
     async def main() -> None:
         async with node() as it:
             with it.plain(opening(b"DEALER") + framed(b"hello")) as plain:
                 await it.take(1)
                 (connection,) = it.port._connections
-                while not connection.backlog:  # nothing fits into the kernel any more
+                while not connection.backlog:  # until the kernel's send buffer is full
                     assert it.send(b"", bytes(1 << 16))
                 for number in range(3 * ANSWERS_BEHIND):
                     plain.sendall(PING + framed(b"%d" % number))
@@ -430,8 +430,8 @@ def test_who_asks_for_signs_of_life_and_reads_none_is_not_kept_more_of() -> None
     run(main)
 
 
-def test_what_comes_while_nobody_reads_is_kept_by_the_kernel() -> None:
-    """A turn that writes holds up the loop; its client must not stand still with it."""
+def test_kernel_buffers_large_message_while_loop_is_blocked() -> None:
+    """A disk write blocks the node's loop, but it must not block the sending client."""
 
     async def main() -> None:
         async with node() as it:
@@ -442,7 +442,7 @@ def test_what_comes_while_nobody_reads_is_kept_by_the_kernel() -> None:
             plain.setblocking(False)
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
             sent, body = 0, framed(bytes(1 << 20))
-            while sent < len(body):  # and the loop has not gone on
+            while sent < len(body):  # although the loop does not run
                 sent += plain.send(body[sent:])
             assert [len(message) for _, message in await it.take(1)] == [1 << 20]
             plain.close()
@@ -450,7 +450,7 @@ def test_what_comes_while_nobody_reads_is_kept_by_the_kernel() -> None:
     run(main)
 
 
-def test_a_taken_port_is_told_before_anything_listens() -> None:
+def test_port_in_use_raises_before_listening() -> None:
     async def main() -> None:
         async with node() as it:
             with pytest.raises(OSError, match="in use"):
@@ -459,10 +459,10 @@ def test_a_taken_port_is_told_before_anything_listens() -> None:
     run(main)
 
 
-def test_a_node_listens_at_all_addresses_of_its_name() -> None:
+def test_port_binds_all_local_addresses_of_host_name() -> None:
     def find(host: str, port: int, **more: Any) -> list[Any]:
         assert host == "node.example"
-        hosts = ("127.0.0.2", "192.0.2.1", "127.0.0.3")  # the second is another machine's
+        hosts = ("127.0.0.2", "192.0.2.1", "127.0.0.3")  # the second is not a local address
         return [each for one in hosts for each in socket.getaddrinfo(one, port, **more)]
 
     async def main() -> None:
@@ -481,10 +481,10 @@ def test_a_node_listens_at_all_addresses_of_its_name() -> None:
     run(main)
 
 
-# --- the other direction -------------------------------------------------------------------------
+# --- outgoing links ------------------------------------------------------------------------------
 
 
-def test_a_link_to_a_peer_is_made_again_and_a_reset_is_told() -> None:
+def test_peer_link_reconnects_and_reports_reset() -> None:
     async def main() -> None:
         watch, number = Watch(asyncio.get_running_loop()), free_port()
         resets: list[int] = []
@@ -509,7 +509,7 @@ def test_a_link_to_a_peer_is_made_again_and_a_reset_is_told() -> None:
     run(main)
 
 
-def test_a_link_keeps_what_it_is_asked_to_until_it_is_up() -> None:
+def test_link_buffers_latest_messages_until_connected() -> None:
     async def main() -> None:
         watch, number = Watch(asyncio.get_running_loop()), free_port()
         link = Outgoing(watch, "127.0.0.1", number, on_reset=lambda: None, keeps=2)
@@ -528,7 +528,7 @@ def test_a_link_keeps_what_it_is_asked_to_until_it_is_up() -> None:
     run(main)
 
 
-def test_a_peer_that_accepts_and_says_nothing_is_tried_again() -> None:
+def test_link_reconnects_if_peer_accepts_but_stays_silent() -> None:
     async def main() -> None:
         watch = Watch(asyncio.get_running_loop())
         resets: list[int] = []
@@ -542,7 +542,7 @@ def test_a_peer_that_accepts_and_says_nothing_is_tried_again() -> None:
                 for _ in range(3):
                     link.beat(3)
                 await until(lambda: link._connection is not seen[-1])
-            assert not resets  # it was never up
+            assert not resets  # the link was never established
             link.close()
             watch.close()
             await asyncio.sleep(0)
@@ -553,7 +553,7 @@ def test_a_peer_that_accepts_and_says_nothing_is_tried_again() -> None:
 @pytest.mark.parametrize(
     ("host", "port"), [("a..b", 7651), ("x" * 64 + ".example", 7651), ("localhost", 1 << 64)]
 )
-def test_a_name_that_no_host_can_have_is_asked_for_again(host: str, port: int) -> None:
+def test_lookup_of_invalid_host_name_is_retried(host: str, port: int) -> None:
     async def main() -> None:
         watch = Watch(asyncio.get_running_loop())
         asked: list[str] = []
@@ -573,7 +573,7 @@ def test_a_name_that_no_host_can_have_is_asked_for_again(host: str, port: int) -
 
 @asynccontextmanager
 async def link_to(host: str, names: Names) -> AsyncIterator[tuple[Outgoing, zmq.Socket[bytes]]]:
-    """A link to a peer of this name, who listens on 127.0.0.1."""
+    """Yield a link to `host` and the peer's socket, which listens on 127.0.0.1."""
     watch, number, context = Watch(asyncio.get_running_loop()), free_port(), zmq.Context()
     router = context.socket(zmq.ROUTER)
     router.bind(f"tcp://127.0.0.1:{number}")
@@ -585,7 +585,7 @@ async def link_to(host: str, names: Names) -> AsyncIterator[tuple[Outgoing, zmq.
     await asyncio.sleep(0)
 
 
-def test_each_address_of_a_name_is_tried() -> None:
+def test_link_tries_each_address_of_host_name() -> None:
     async def main() -> None:
         names = Names(lambda _: ["::1", "127.0.0.2", "127.0.0.1"])
         async with link_to("both.example", names) as (link, router):
@@ -595,7 +595,7 @@ def test_each_address_of_a_name_is_tried() -> None:
     run(main)
 
 
-def test_a_name_without_an_answer_keeps_no_link_from_other_names() -> None:
+def test_slow_dns_lookup_does_not_block_other_links() -> None:
     async def main() -> None:
         answers, asked = threading.Event(), []
 
@@ -622,7 +622,7 @@ def test_a_name_without_an_answer_keeps_no_link_from_other_names() -> None:
     run(main)
 
 
-def test_the_last_known_addresses_do_when_name_servers_are_gone() -> None:
+def test_link_uses_last_known_addresses_when_dns_is_down() -> None:
     async def main() -> None:
         answers, asked = threading.Event(), []
 

@@ -1,4 +1,4 @@
-"""A node that other machines reach says that it is open, or does not start."""
+"""Tests that an unsecured node on a network logs a warning or refuses to start."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ OPTIONS = ("--tls-cert", "--cluster-secret-file", "--admin-password-file")
         *((host, False) for host in ("0.0.0.0", "::", "", "*", "192.0.2.1", "fe80::1%lo")),
     ],
 )
-def test_an_address_of_this_machine_alone(host: str, local: bool) -> None:
+def test_only_loopback_addresses_are_local(host: str, local: bool) -> None:
     assert is_local(host) == local
 
 
-def test_a_name_is_what_it_points_to(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_name_is_local_only_if_all_its_addresses_are(monkeypatch: pytest.MonkeyPatch) -> None:
     places = ["127.0.1.1"]
     found: Any = lambda *_, **__: [(0, 0, 0, "", (place, 0)) for place in places]  # noqa: E731
     monkeypatch.setattr(socket, "getaddrinfo", found)
@@ -50,7 +50,7 @@ def test_a_name_is_what_it_points_to(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("given", [*product((False, True), repeat=3)])
-def test_what_is_missing_is_named(given: tuple[bool, ...], tmp_path: Path) -> None:
+def test_missing_security_settings_are_listed(given: tuple[bool, ...], tmp_path: Path) -> None:
     settings = {name: ALL[name] for name, is_given in zip(ALL, given, strict=True) if is_given}
     config = Config(data_dir=str(tmp_path / "new"), **settings)  # type: ignore[arg-type]
     missing = ", ".join(name for name, is_given in zip(OPTIONS, given, strict=True) if not is_given)
@@ -69,14 +69,14 @@ def test_what_is_missing_is_named(given: tuple[bool, ...], tmp_path: Path) -> No
 
 
 class Kept(dict[str, bytes]):
-    """What a store keeps."""
+    """A fake store for metadata."""
 
     read_meta = dict.get
     write_meta = dict.__setitem__
 
 
-def test_a_node_remembers_that_security_was_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a start it has not read the state yet, and strangers may be there already."""
+def test_node_remembers_security_across_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unauthenticated peers may connect before a restarted node has loaded its state."""
     now = [0.0]
     monkeypatch.setattr(exposure.time, "monotonic", lambda: now[0])
     kept, state = Kept(), {"on": False, "ready": False}
@@ -116,8 +116,8 @@ def test_a_node_remembers_that_security_was_on(monkeypatch: pytest.MonkeyPatch) 
     assert started(secured=True).asks_proofs()
 
 
-def test_nodes_of_one_machine_need_no_secret() -> None:
-    """Such as those of `raftmq dev`, when somebody tries users there."""
+def test_loopback_cluster_needs_no_secret() -> None:
+    """This allows trying out users on a `raftmq dev` cluster."""
     for config, asked in (
         (Config(), False),
         (Config(tls_cert="/c", cluster_secret="x" * 16), True),
@@ -126,7 +126,7 @@ def test_nodes_of_one_machine_need_no_secret() -> None:
         assert Exposure(config, Kept(), secured=True).asks_proofs() == asked
 
 
-def test_the_check_of_settings_tells_it(check: Run) -> None:
+def test_check_reports_that_node_is_local_only(check: Run) -> None:
     done = check()
     assert "only this machine can reach the node" in done.out
     assert done.code == 0
@@ -149,8 +149,8 @@ cat status node.log
 
 
 @pytest.mark.slow
-def test_a_node_in_a_network_tells_everywhere_that_it_is_open(tmp_path: Path) -> None:
-    """In a network namespace of its own, so nobody can reach it."""
+def test_unsecured_node_warns_in_log_status_and_metrics(tmp_path: Path) -> None:
+    """The node runs in its own network namespace, so it is not actually exposed."""
     alone = ("unshare", "--user", "--map-root-user", "--net")
     if subprocess.run([*alone, "ip", "link"], capture_output=True, check=False).returncode:
         pytest.skip("this machine allows no network namespaces")

@@ -1,4 +1,4 @@
-"""Short turns end in the same state as general ones."""
+"""Tests that fast-path loop iterations reach the same state as regular ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def publish(three_nodes: ThreeNodes, seq: int, queue: str, body: bytes = b"x") -
     assert three_nodes.say(p.Publish(seq, "", queue, False, 0, None, body))
 
 
-def test_a_follower_applies_entries_later_and_together() -> None:
+def test_follower_defers_and_batches_applying_entries() -> None:
     three_nodes = ThreeNodes(shards=SHARDS)
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "a"))
@@ -42,11 +42,11 @@ def test_a_follower_applies_entries_later_and_together() -> None:
     known = [each.raft.commit for each in there]
     three_nodes.run(1)
     assert all(each.applied >= commit for each, commit in zip(there, known, strict=True))
-    three_nodes.run(20)  # a heartbeat tells the last commit
+    three_nodes.run(20)  # a heartbeat carries the latest commit index
     assert min(each.applied for each in there) >= last
 
 
-def test_a_follower_that_is_given_the_shard_has_applied_everything() -> None:
+def test_follower_applies_deferred_entries_on_becoming_leader() -> None:
     three_nodes = ThreeNodes(shards=SHARDS)
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "a"))
@@ -63,7 +63,7 @@ def test_a_follower_that_is_given_the_shard_has_applied_everything() -> None:
 
 
 def play(steps: list[int], put_off: int) -> list[bytes]:
-    """The messages that are left after some steps. All nodes must have the same state."""
+    """Run the steps, check that all replicas agree, and return the remaining messages."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(short_turns, "APPLY_LATER_BYTES", put_off)
         three_nodes = ThreeNodes(shards=SHARDS)
@@ -99,5 +99,5 @@ def play(steps: list[int], put_off: int) -> list[bytes]:
 
 @settings(max_examples=8, deadline=None)
 @given(st.lists(st.integers(0, 100), min_size=5, max_size=40))
-def test_both_ways_end_in_the_same_state(steps: list[int]) -> None:
+def test_deferred_and_immediate_apply_reach_same_state(steps: list[int]) -> None:
     assert play(steps, put_off=32 << 10) == play(steps, put_off=0)

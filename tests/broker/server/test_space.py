@@ -1,4 +1,4 @@
-"""A full cluster frees its own space."""
+"""Tests for how a full cluster reclaims disk space and memory."""
 
 import random
 
@@ -36,8 +36,8 @@ def stored_results(client, count):
 
 
 @pytest.mark.parametrize("nodes", [("n1",), ("n1", "n2", "n3")])
-def test_consuming_a_small_part_of_the_backlog_frees_its_space(nodes):
-    """The sweeper's pass over all records is made too slow to find them."""
+def test_consuming_part_of_backlog_frees_its_space(nodes):
+    """The sweeper is slowed down so that its full scan cannot be what frees the space."""
     cluster = SmallDisks(nodes=nodes, sweep_entries_max=2)
     client = producer(cluster)
     client.call(lambda seq: p.DeclareQueue(seq, "stuck"))
@@ -80,7 +80,7 @@ def test_few_large_results_in_many_shards_are_evicted():
     assert 20 < sum(shard.machine[ResultMachine].evictable_count for shard in shards) < 28
 
 
-def test_results_are_not_evicted_for_a_large_backlog():
+def test_results_are_not_evicted_for_large_backlog():
     cluster = SmallDisks()
     client = producer(cluster)
     for number in range(30):
@@ -114,7 +114,7 @@ def test_memory_pressure_evicts_results_only_if_they_cause_it(level, size, share
 
 
 @pytest.mark.parametrize("deduplicates", [False, True])
-def test_space_for_the_next_checkpoint_follows_a_purge(deduplicates):
+def test_space_reserved_for_checkpoint_shrinks_after_purge(deduplicates):
     """Deduplication ids outlive their messages."""
 
     def message(seq):
@@ -136,7 +136,7 @@ def test_space_for_the_next_checkpoint_follows_a_purge(deduplicates):
     assert charged() > 130_000 if deduplicates else charged() < 10_000
 
 
-def test_cache_cannot_block_tasks():
+def test_full_cache_does_not_block_publishes():
     cluster = SmallDisks()
     client = producer(cluster)
     fill(client, lambda number: lambda seq: p.PutCached(seq, "c", str(number), BODY))
@@ -160,7 +160,7 @@ def test_history_is_trimmed_to_make_space():
     assert RESERVE / 32 < worker.tasks.size().bytes < whole / 2 and ids(worker)[0] == "15-99"
 
 
-def test_purge_of_small_tasks_frees_the_disk_without_a_worker():
+def test_purge_of_small_tasks_frees_disk_without_worker():
     cluster = SmallDisks()
     client = producer(cluster)
     payload = p.encode_content(p.Content({}, {"task": "t", "id": "i"}, bytes(1000)))
@@ -185,7 +185,7 @@ def test_purge_of_small_tasks_frees_the_disk_without_a_worker():
         (250, Level.CRITICAL, {RESULTS: 2000, QUEUE: 7000}, {RESULTS: 0.75}),
     ],
 )
-def test_shares_to_shed(free, level, sizes, shares):
+def test_eviction_shares_depend_on_pressure_and_usage(free, level, sizes, shares):
     gauge = Gauge(resource=DISK, capacity=10_000, free=free, reserve=1000, level=level)
     usage = [Usage(kind=kind, count=1, bytes=size) for kind, size in sizes.items()]
     assert shares_to_shed(gauge, usage) == pytest.approx(shares)

@@ -1,4 +1,4 @@
-"""TLS on a node's ports: what fails is told on both sides, and what works is ZeroMQ's protocol."""
+"""Tests for ZeroMQ's protocol over TLS and for the errors reported on both sides."""
 
 from __future__ import annotations
 
@@ -55,19 +55,19 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="module")
 def trust(authority: Authority) -> Trust:
-    """A certificate for this machine."""
+    """Return a certificate for localhost."""
     return authority.issue("here", "127.0.0.1", "localhost")
 
 
 @pytest.fixture(autouse=True)
 def nothing_said(caplog: pytest.LogCaptureFixture) -> None:
-    """A line that an earlier test has caused is logged again."""
+    """Reset log deduplication so that lines logged by earlier tests are logged again."""
     certificates._said.clear()
-    caplog.set_level(logging.WARNING)  # another test may have started a node that says less
+    caplog.set_level(logging.WARNING)  # another test may have raised the log level
 
 
 class Echo:
-    """A port in a loop of its own: it sends back whatever comes."""
+    """An echo server that runs a port on its own event loop."""
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self.number = free_port()
@@ -130,14 +130,14 @@ def until(link: Link, condition: Callable[[], object]) -> None:
 
 
 def received(link: Link) -> bytes:
-    """The next message."""
+    """Wait for the next message and return it."""
     got: list[bytes | None] = [None]
     until(link, lambda: got.append(link.receive()) or got[-1] is not None)
     assert got[-1] is not None
     return got[-1]
 
 
-def test_messages_of_all_sizes_go_both_ways(trust: Trust) -> None:
+def test_messages_of_all_sizes_round_trip(trust: Trust) -> None:
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
         assert link.up, link.fault
         for size in SIZES:
@@ -146,7 +146,7 @@ def test_messages_of_all_sizes_go_both_ways(trust: Trust) -> None:
             assert received(link) == message[:size]
 
 
-def test_clients_in_clear_text_share_the_port(trust: Trust) -> None:
+def test_plain_and_tls_clients_share_port(trust: Trust) -> None:
     with (
         Echo(server_context(trust, NAMES)) as echo,
         zmq.Context() as context,
@@ -162,11 +162,11 @@ def test_clients_in_clear_text_share_the_port(trust: Trust) -> None:
         assert received(link) == b"sealed"
 
 
-def test_bytes_after_the_end_of_tls_do_not_hold_the_node_up(trust: Trust) -> None:
+def test_data_after_tls_shutdown_does_not_block_node(trust: Trust) -> None:
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
         assert link._tls is not None
         link.send(b"the last message")
-        with suppress(ssl.SSLWantReadError):  # the node does not answer the end of TLS
+        with suppress(ssl.SSLWantReadError):  # the node does not respond to the TLS shutdown
             link._tls._object.unwrap()
         link._socket.sendall(link._tls.take() + b"GET / HTTP/1.1\r\n\r\n")
         with linked(trust, echo.number) as other:
@@ -176,8 +176,8 @@ def test_bytes_after_the_end_of_tls_do_not_hold_the_node_up(trust: Trust) -> Non
         assert received(link) == b"the last message"
 
 
-def test_a_node_shakes_no_hands_with_who_has_gone(trust: Trust) -> None:
-    """After a node's death, clients may have to wait so long that they try another one."""
+def test_handshake_is_skipped_for_disconnected_client(trust: Trust) -> None:
+    """After a node fails, clients may queue for so long that they try another node."""
     hello = Tls(client_context(trust, NAMES), "127.0.0.1").take()
     seen: list[Connection] = []
     with Echo(server_context(trust, NAMES)) as echo:
@@ -201,10 +201,10 @@ def test_a_node_shakes_no_hands_with_who_has_gone(trust: Trust) -> None:
 
 
 @pytest.mark.parametrize(("turn_s", "rounds"), [(0.0, 8), (0.004, 4), (1.0, 1)])
-def test_handshakes_get_as_much_time_as_the_turns_of_a_busy_node(
+def test_handshake_time_budget_grows_with_loop_iteration_time(
     trust: Trust, monkeypatch: pytest.MonkeyPatch, turn_s: float, rounds: int
 ) -> None:
-    """16 clients come from one address. By the port's clock a handshake takes 1.1 ms."""
+    """Sixteen clients connect from one address; a handshake takes 1.1 ms on the fake clock."""
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(router_socket, "time", clock)
     hello = Tls(client_context(trust, NAMES), "127.0.0.1").take()
@@ -233,8 +233,8 @@ def test_handshakes_get_as_much_time_as_the_turns_of_a_busy_node(
     assert seen == list(range(16, 0, -16 // rounds))
 
 
-def test_a_client_waits_anew_when_the_node_has_begun_its_handshake(trust: Trust) -> None:
-    """In a long line the node comes to a client just before the client would leave."""
+def test_client_timeout_restarts_when_node_begins_handshake(trust: Trust) -> None:
+    """With a long queue, the node may reach a client just before the client times out."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         link = TlsLink(trust, None, f"127.0.0.1:{server.getsockname()[1]}", WakeSignal())
         with closing(link), server.accept()[0] as accepted:
@@ -248,7 +248,7 @@ def test_a_client_waits_anew_when_the_node_has_begun_its_handshake(trust: Trust)
 
 
 @pytest.mark.timing
-def test_what_is_said_last_arrives_although_nobody_has_read_the_answers(trust: Trust) -> None:
+def test_last_messages_arrive_despite_unread_responses(trust: Trust) -> None:
     heard: list[bytes] = []
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
         take = echo.port.take
@@ -267,7 +267,7 @@ def test_what_is_said_last_arrives_although_nobody_has_read_the_answers(trust: T
 
 
 @pytest.mark.timing
-def test_a_node_that_reads_slowly_does_not_hold_up_a_client_that_ends(trust: Trust) -> None:
+def test_slow_node_does_not_delay_client_close(trust: Trust) -> None:
     own, other = socket.socketpair()
     ended = threading.Event()
 
@@ -287,8 +287,8 @@ def test_a_node_that_reads_slowly_does_not_hold_up_a_client_that_ends(trust: Tru
     assert took_s < 2
 
 
-def test_a_client_that_computes_keeps_its_link_for_a_while(trust: Trust) -> None:
-    """Its thread answers no PING, and its machine acknowledges them."""
+def test_cpu_bound_client_keeps_connection_for_limited_time(trust: Trust) -> None:
+    """The client's thread does not answer pings, but its kernel acknowledges them."""
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
         counts: list[int] = []
 
@@ -332,7 +332,7 @@ def expired(tmp: Path, authority: Authority) -> tuple[Trust, Trust]:
         (expired, "its certificate has expired: replace the files", "finds .* certificate expired"),
     ],
 )
-def test_a_certificate_that_is_refused_is_explained_on_both_sides(
+def test_rejected_certificate_is_explained_on_both_sides(
     make: Callable[[Path, Authority], tuple[Trust, Trust]],
     told: str,
     logged: str,
@@ -345,12 +345,12 @@ def test_a_certificate_that_is_refused_is_explained_on_both_sides(
         url = f"raftmqs://127.0.0.1:{echo.number}//?ca={client.ca}"
         with pytest.raises(ConnectFailed, match=told):
             Client(url).open()
-    (line,) = caplog.messages  # once, although the client has tried several times
+    (line,) = caplog.messages  # logged once despite several attempts
     assert re.search(f"^127.0.0.1 .*{logged}", line)
 
 
-def test_a_busy_client_may_take_seconds_for_its_handshake(trust: Trust) -> None:
-    """It would have to begin anew, and so would all others that begin together with it."""
+def test_busy_client_may_take_seconds_to_complete_handshake(trust: Trust) -> None:
+    """Otherwise all clients that started at the same time would have to start over."""
     with (
         Echo(server_context(trust, NAMES)) as echo,
         socket.create_connection(("127.0.0.1", echo.number), WAIT_S) as link,
@@ -376,8 +376,8 @@ def test_a_busy_client_may_take_seconds_for_its_handshake(trust: Trust) -> None:
         assert said[:1] == b"\xff", "the greeting of ZeroMQ"
 
 
-def test_a_program_reads_a_replaced_ca_at_its_next_connection(trust: Trust, tmp_path: Path) -> None:
-    """So both CAs may be in the file while the certificates of the nodes are changed."""
+def test_client_reloads_ca_file_on_next_connection(trust: Trust, tmp_path: Path) -> None:
+    """The file can therefore hold both CAs while the node certificates are rotated."""
     old, new = Path(trust.ca).read_bytes(), Path(Authority(tmp_path / "new").ca).read_bytes()
     ca = tmp_path / "ca.crt"
     believed = []
@@ -389,8 +389,8 @@ def test_a_program_reads_a_replaced_ca_at_its_next_connection(trust: Trust, tmp_
     assert believed == [True, False, True]
 
 
-def test_an_address_that_cannot_be_used_does_not_hide_the_next_one(trust: Trust) -> None:
-    """As IPv6 addresses on a machine without IPv6: there is not even a socket for them."""
+def test_client_tries_next_address_if_one_is_unusable(trust: Trust) -> None:
+    """For example, a machine without IPv6 cannot even create a socket for an IPv6 address."""
     names = Names(lambda _: ["no-address", "127.0.0.1"], patience_s=WAIT_S)
     with Echo(server_context(trust, NAMES)) as echo:
         link = TlsLink(trust, None, f"localhost:{echo.number}", WakeSignal(), names)
@@ -399,8 +399,8 @@ def test_an_address_that_cannot_be_used_does_not_hide_the_next_one(trust: Trust)
         link.close()
 
 
-def test_a_large_message_leaves_no_memory_behind(trust: Trust) -> None:
-    """A node may have thousands of connections, each of which had one some day."""
+def test_memory_is_released_after_large_message(trust: Trust) -> None:
+    """A node may have thousands of connections that each carried a large message once."""
     server, client = server_context(trust, NAMES), client_context(trust, NAMES)
     first, *pairs = [shaken(server, client) for _ in range(11)]
     message = bytes(8 << 20)
@@ -409,7 +409,7 @@ def test_a_large_message_leaves_no_memory_behind(trust: Trust) -> None:
         accepts, connects = pair
         assert connects.open(accepts.seal(b"head", message)) == b"head" + message
 
-    send(first)  # the process keeps the memory in which it joins pieces, for the next message
+    send(first)  # the process retains this buffer memory for the next message
     before = resident_bytes()
     for pair in pairs:
         send(pair)
@@ -430,9 +430,9 @@ def resident_bytes() -> int:
 
 
 @pytest.mark.timing
-def test_a_forked_child_does_not_keep_the_connection_open(trust: Trust) -> None:
+def test_forked_child_does_not_inherit_connection(trust: Trust) -> None:
     with Echo(server_context(trust, NAMES)) as echo:
-        echo.port._on_messages = lambda: None  # the client waits for an answer
+        echo.port._on_messages = lambda: None  # keep the client waiting for a response
         client = Client(f"raftmqs://127.0.0.1:{echo.number}//?ca={trust.ca}", connect_timeout=1)
 
         def open_in_vain() -> None:
@@ -454,7 +454,7 @@ def test_a_forked_child_does_not_keep_the_connection_open(trust: Trust) -> None:
 
 
 def connections_to(port: int) -> int:
-    """How many descriptors of this process are connections to this port."""
+    """Return the number of this process's descriptors that are connected to `port`."""
     count = 0
     for name in os.listdir("/proc/self/fd"):
         with suppress(OSError), socket.socket(fileno=os.dup(int(name))) as copy:
@@ -462,7 +462,7 @@ def connections_to(port: int) -> int:
     return count
 
 
-def test_a_node_without_a_certificate_says_so(
+def test_missing_node_certificate_is_explained_on_both_sides(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Echo(None) as echo:
@@ -472,10 +472,8 @@ def test_a_node_without_a_certificate_says_so(
     assert "this node has no certificate: set --tls-cert" in caplog.text
 
 
-def test_a_server_that_wants_a_certificate_of_the_client_gets_it(
-    authority: Authority, trust: Trust
-) -> None:
-    """As a proxy before the nodes may."""
+def test_client_certificate_is_sent_when_required(authority: Authority, trust: Trust) -> None:
+    """A proxy in front of the nodes may require a client certificate."""
     strict = server_context(trust, NAMES)
     strict.load_verify_locations(authority.ca)
     strict.verify_mode = ssl.CERT_REQUIRED
@@ -488,7 +486,7 @@ def test_a_server_that_wants_a_certificate_of_the_client_gets_it(
 
 
 @pytest.mark.parametrize("has_certificate", [True, False])
-def test_nodes_speak_tls_where_both_can(
+def test_peers_use_tls_when_both_have_certificates(
     has_certificate: bool, trust: Trust, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -525,8 +523,8 @@ def test_nodes_speak_tls_where_both_can(
     assert said != has_certificate
 
 
-def test_a_link_that_breaks_within_tls_is_a_reset_as_any_other(trust: Trust) -> None:
-    """The node then sends again what was lost. It does not turn to clear text."""
+def test_tls_error_on_established_link_is_reported_as_reset(trust: Trust) -> None:
+    """The node then resends the lost frames and does not fall back to plain text."""
 
     async def main() -> None:
         watch = Watch(asyncio.get_running_loop())
@@ -559,12 +557,12 @@ def test_a_link_that_breaks_within_tls_is_a_reset_as_any_other(trust: Trust) -> 
     uvloop.run(main())
 
 
-def test_copies_for_a_repair_are_encrypted(trust: Trust, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes of a cluster with security lend them to who knows its secret."""
+def test_repair_traffic_is_encrypted(trust: Trust, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a secured cluster, nodes send repair data only to peers that have the secret."""
     receive, buffer_lock = Connection._receive, threading.Lock()
 
     def receive_with_lock(connection: Connection) -> int:
-        """All connections of a process share one buffer, and this test has two event loops."""
+        """Serialize reads, because this test's two event loops share one receive buffer."""
         with buffer_lock:
             return receive(connection)
 
@@ -576,7 +574,7 @@ def test_copies_for_a_repair_are_encrypted(trust: Trust, monkeypatch: pytest.Mon
     known = replace(config_of(trust), cluster_secret="a-secret-of-the-cluster")
 
     async def lend() -> None:
-        """Another node, which answers over a link of its own."""
+        """Act as another node, which responds over its own outgoing link."""
         watch = Watch(asyncio.get_running_loop())
         server, client = server_context(trust, NAMES), client_context(trust, NAMES)
         port = Port(
@@ -617,9 +615,11 @@ def test_copies_for_a_repair_are_encrypted(trust: Trust, monkeypatch: pytest.Mon
     assert all(spoke_tls)
 
 
-def test_a_repair_by_the_earlier_version_gets_its_copies(trust: Trust) -> None:
-    """It listens with libzmq, which takes the first bytes of a handshake for a message of an old
-    protocol. The command passes over what is no frame."""
+def test_repair_command_of_earlier_version_receives_data(trust: Trust) -> None:
+    """The old command listens with libzmq and skips anything that is not a frame.
+
+    libzmq misreads the start of a TLS handshake as a message in an old protocol version.
+    """
 
     async def main(router: zmq.Socket[bytes]) -> None:
         number = router.bind_to_random_port("tcp://127.0.0.1")
@@ -651,7 +651,7 @@ def config_of(trust: Trust, host: str = "127.0.0.1") -> Config:
     )
 
 
-def test_a_node_does_not_start_with_a_certificate_that_nobody_would_believe(
+def test_node_refuses_to_start_with_invalid_certificate(
     authority: Authority, trust: Trust, tmp_path: Path
 ) -> None:
     other = Authority(tmp_path / "other")
@@ -675,7 +675,7 @@ def test_a_node_does_not_start_with_a_certificate_that_nobody_would_believe(
         replace(Config(), tls_key="x")
 
 
-def test_files_that_are_replaced_count_from_then_on(
+def test_replaced_certificate_files_are_reloaded(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -687,7 +687,7 @@ def test_files_that_are_replaced_count_from_then_on(
 
     new = authority.issue("new", "127.0.0.1", days=10)
     Path(used.cert).write_bytes(Path(new.cert).read_bytes())
-    certificates.look()  # the key is still the old one: it may come a moment later
+    certificates.look()  # the new key may be written a moment later
     assert certificates.server() is first
     assert not caplog.messages
     certificates.look()
@@ -703,10 +703,10 @@ def test_files_that_are_replaced_count_from_then_on(
     assert len(caplog.messages) == 2
 
 
-def test_files_that_could_not_be_used_are_tried_again(
+def test_unusable_certificate_files_are_retried(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What heals them need not show in size and time: the key may get its right owner."""
+    """A fix such as changing the key's owner does not alter the file's size or mtime."""
     used, new = (authority.issue(name, "127.0.0.1") for name in ("tried", "again"))
     certificates = Certificates(config_of(used))
     first = certificates.server()

@@ -1,4 +1,4 @@
-"""Who may send large frames to a node: clients that it serves, and the nodes of its cluster."""
+"""Tests that only established clients and cluster members may send large frames."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def peer_frame(cluster: bytes, size: int) -> bytes:
     [
         (True, b"node", peer_frame(CLUSTER, 1 << 20), True),
         (True, b"node", peer_frame(b"another8", 1 << 20), False),
-        (True, b"node", peer_frame(b"another8", 1 << 10), True),  # dropped and counted, by its name
+        (True, b"node", peer_frame(b"another8", 1 << 10), True),  # dropped and counted by name
         (False, b"served", bytes(1 << 20), True),
         (False, b"stranger", bytes(1 << 20), False),
         (False, b"stranger", bytes(1 << 13), True),
     ],
 )
-def test_large_frames_are_taken_of_those_who_are_known(
+def test_large_frames_are_accepted_only_from_known_senders(
     to_peers: bool, identity: bytes, frame: bytes, taken: bool
 ) -> None:
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""The order of a turn: who waits for what."""
+"""Tests for the order of sends, writes and applies within a loop iteration."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.broker.server.test_engine import CLIENT, hello
 from tests.broker.three_nodes import ThreeNodes
 
 
-def test_an_acknowledgement_leaves_before_what_came_with_it_is_applied() -> None:
+def test_follower_replies_to_append_before_applying() -> None:
     three_nodes = ThreeNodes()
     three_nodes.say(hello(0))
     three_nodes.say(p.DeclareQueue(1, "q"))
-    told: list[tuple[str, int]] = []  # (follower, commit index in the last append)
-    late: list[tuple[int, int]] = []  # (what it has applied, what it knows to be committed)
+    told: list[tuple[str, int]] = []  # (follower, index in its reply)
+    late: list[tuple[int, int]] = []  # (applied index, known commit index)
     commits: dict[str, int] = {}
 
     def overhear(source: str, target: str, frame: bytes) -> bytes:
@@ -42,7 +42,7 @@ def test_an_acknowledgement_leaves_before_what_came_with_it_is_applied() -> None
     assert all(applied < commit for applied, commit in late), late
 
 
-def test_a_confirm_does_not_wait_for_the_write_of_what_came_later(
+def test_confirm_does_not_wait_for_write_of_later_entries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     three_nodes = ThreeNodes(shards=4)
@@ -57,7 +57,7 @@ def test_a_confirm_does_not_wait_for_the_write_of_what_came_later(
         if three_nodes.leader_of(shard) == "n1":
             break
     first, second = (p.Publish(seq, "", queue, False, 0, None, b"") for seq in (1001, 1002))
-    confirmed: list[tuple[int, ...]] = []  # at each write of entries
+    confirmed: list[tuple[int, ...]] = []  # publishes confirmed at each write of entries
     disk, injected = three_nodes.disks["n1"], False
     write = disk.write
 
@@ -73,7 +73,7 @@ def test_a_confirm_does_not_wait_for_the_write_of_what_came_later(
             if injected or target != "n1" or not isinstance(record, RaftRecord):
                 continue
             if record.group == shard and isinstance(decode_message(record.message), AppendReply):
-                injected = True  # it comes with the acknowledgement of the first
+                injected = True  # arrives together with the append reply for the first
                 three_nodes.say_as("n1", CLIENT, second)
         return frame
 
@@ -88,7 +88,7 @@ def test_a_confirm_does_not_wait_for_the_write_of_what_came_later(
 
 
 class Consumer:
-    """Holds messages of a queue. Low-priority work waits for the next tick."""
+    """A consumer with messages in flight. Low-priority work is deferred to the next tick."""
 
     def __init__(self, messages: int, window: int) -> None:
         self.three_nodes = three_nodes = ThreeNodes()
@@ -109,14 +109,14 @@ class Consumer:
         return p.SettleMessages(self.seq, held.shard, held.queue, outcome, (held.id,))
 
     def say(self, *operations: p.AnyOperation) -> tuple[int, list[int]]:
-        """(entries that it took, what is confirmed)"""
+        """Send operations; return the number of new log entries and the confirmed seqs."""
         before = self.three_nodes.led(1).raft.last_index
         told = self.three_nodes.say(*operations)
         confirmed = [seq for each in told if isinstance(each, p.Confirmed) for seq in each.seqs]
         return self.three_nodes.led(1).raft.last_index - before, confirmed
 
 
-def test_an_acknowledgement_that_nobody_waits_for_shares_the_next_entry() -> None:
+def test_non_urgent_ack_is_batched_with_next_entry() -> None:
     consumer = Consumer(messages=2, window=5)
     assert consumer.say(consumer.settle()) == (0, [])
     assert consumer.say(consumer.publish()) == (1, [5, 6])
@@ -127,13 +127,13 @@ def test_an_acknowledgement_that_nobody_waits_for_shares_the_next_entry() -> Non
     ]
 
 
-def test_an_acknowledgement_that_makes_room_has_an_entry_at_once() -> None:
+def test_ack_that_unblocks_delivery_is_proposed_immediately() -> None:
     consumer = Consumer(messages=3, window=1)
     entries, confirmed = consumer.say(consumer.settle())
     assert (entries, confirmed) == (1, [6])
 
 
-def test_an_acknowledgement_is_urgent_when_a_message_comes_that_waits_for_its_room() -> None:
+def test_deferred_ack_becomes_urgent_when_message_arrives() -> None:
     consumer = Consumer(messages=1, window=1)
     three_nodes, settlement = consumer.three_nodes, [consumer.settle()]
 
@@ -151,12 +151,12 @@ def test_an_acknowledgement_is_urgent_when_a_message_comes_that_waits_for_its_ro
     assert any(isinstance(each, p.Delivery) for each in told)
 
 
-def test_what_comes_back_has_an_entry_at_once() -> None:
+def test_requeue_is_proposed_immediately() -> None:
     consumer = Consumer(messages=1, window=5)
     assert consumer.say(consumer.settle(Outcome.REQUEUE)) == (1, [4])
 
 
-def test_a_follower_that_no_majority_needs_gets_its_entries_later() -> None:
+def test_follower_not_needed_for_quorum_receives_entries_later() -> None:
     consumer = Consumer(messages=1, window=5)
     three_nodes = consumer.three_nodes
     for _ in range(5):

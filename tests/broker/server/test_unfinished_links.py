@@ -1,4 +1,4 @@
-"""Both ZeroMQ ports of a node close who stops in the middle of something, with both event loops."""
+"""Tests that both ZeroMQ ports close stalled connections, on both event loops."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SILENT_MAX = 3
 @pytest.mark.parametrize("stalled_max", [STALLED_BEATS, 0], ids=["clients", "peers"])
 @pytest.mark.parametrize("is_secured", [False, True], ids=["clear", "tls"])
 @pytest.mark.timing
-def test_who_stops_in_the_middle_is_closed(
+def test_connection_stalled_mid_message_is_closed(
     new_loop: Callable[[], asyncio.AbstractEventLoop],
     stalled_max: int,
     is_secured: bool,
@@ -64,9 +64,9 @@ def test_who_stops_in_the_middle_is_closed(
             beats += 1
             assert beats <= max(SILENT_MAX, stalled_max) + 3
             port.beat(SILENT_MAX, stalled_max)
-            await asyncio.sleep(0.01)  # what was sent is on its way
+            await asyncio.sleep(0.01)  # let the sent data arrive
         for reader, writer in links.values():
-            await asyncio.wait_for(reader.read(), 5)  # until the end: the socket is closed
+            await asyncio.wait_for(reader.read(), 5)  # reaches EOF, so the socket is closed
             writer.close()
         port.close()
         watch.close()

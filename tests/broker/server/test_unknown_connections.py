@@ -1,4 +1,4 @@
-"""Who is unknown to a node has a place that he may lose, and takes none from the others."""
+"""Tests that unauthenticated connections are bounded and cannot crowd out others."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ __all__ = ["authority", "trust"]
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 5))))
-def test_the_oldest_of_those_with_most_goes_first(steps: list[tuple[bool, int]]) -> None:
+def test_oldest_connection_of_busiest_source_is_evicted_first(
+    steps: list[tuple[bool, int]],
+) -> None:
     strangers: UnknownConnections[int] = UnknownConnections()
     present: list[tuple[int, str]] = []
     for number, (comes, source) in enumerate(steps):
@@ -49,7 +51,7 @@ def test_the_oldest_of_those_with_most_goes_first(steps: list[tuple[bool, int]])
             assert strangers.first == next(each for each, of in present if of == of_first)
 
 
-def test_sources_take_turns() -> None:
+def test_sources_are_served_round_robin() -> None:
     turns: Turns[str] = Turns()
     for address, size in (("10.0.0.1", 6), ("10.0.0.2", 3), ("10.0.0.3", 1)):
         for number in range(size):
@@ -60,7 +62,7 @@ def test_sources_take_turns() -> None:
     assert (turns.take(8), len(turns), turns.take(8)) == (["15"], 0, [])
 
 
-def test_a_network_of_ipv6_is_one_source() -> None:
+def test_ipv6_network_counts_as_one_source() -> None:
     assert source_of("2001:db8::1") == source_of("2001:db8::ffff:1") != source_of("2001:db8:1::1")
     assert source_of("::ffff:192.0.2.1") == source_of("192.0.2.1")
     assert source_of("fe80::1%eth0") == source_of("fe80::2%eth0")
@@ -82,7 +84,7 @@ def connected(number: int, data: bytes = b"", source: str = "127.0.0.1") -> sock
     return link
 
 
-def test_a_flood_of_one_address_takes_no_place_of_another() -> None:
+def test_flood_from_one_address_does_not_evict_other_addresses() -> None:
     async def main(watch: Watch) -> None:
         number = free_port()
         port = Port("127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20, strangers_max=10)
@@ -101,7 +103,7 @@ def test_a_flood_of_one_address_takes_no_place_of_another() -> None:
     run(main)
 
 
-def test_many_connections_are_asked_for_a_sign_of_life_in_groups() -> None:
+def test_many_connections_are_pinged_in_batches() -> None:
     async def main(watch: Watch) -> None:
         number, count = free_port(), BEATS_AT_ONCE + 1
         port = Port("127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20)
@@ -120,8 +122,8 @@ def test_many_connections_are_asked_for_a_sign_of_life_in_groups() -> None:
     run(main)
 
 
-def test_a_stranger_costs_little_memory() -> None:
-    """However small the pieces are in which it comes."""
+def test_unknown_connection_uses_bounded_memory() -> None:
+    """The bound holds even if the data arrives in tiny chunks."""
     senders = 20
 
     async def main(watch: Watch) -> None:
@@ -146,7 +148,7 @@ def test_a_stranger_costs_little_memory() -> None:
 
 
 @pytest.mark.timing
-def test_little_of_a_stranger_waits_to_be_taken() -> None:
+def test_buffered_input_of_unknown_connection_is_bounded() -> None:
     async def main(watch: Watch) -> None:
         number = free_port()
         port = Port("127.0.0.1", number, frames_max=1000, message_bytes_max=1 << 26)
@@ -164,8 +166,8 @@ def test_little_of_a_stranger_waits_to_be_taken() -> None:
     run(main)
 
 
-def test_who_never_gets_ready_is_closed() -> None:
-    """By the number of bytes, and by time, although something comes again and again."""
+def test_connection_that_never_completes_greeting_is_closed() -> None:
+    """The timeout applies even though the client keeps sending single bytes."""
 
     async def main(watch: Watch) -> None:
         number = free_port()
@@ -184,7 +186,7 @@ def test_who_never_gets_ready_is_closed() -> None:
     run(main)
 
 
-def test_a_handshake_that_never_ends_has_a_limit(trust: Trust) -> None:
+def test_oversized_tls_handshake_is_closed(trust: Trust) -> None:
     server = server_context(trust, NAMES)
 
     async def main(watch: Watch) -> None:
@@ -193,7 +195,7 @@ def test_a_handshake_that_never_ends_has_a_limit(trust: Trust) -> None:
             "127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20, tls=lambda: server
         )
         port.listen(watch, lambda: None)
-        # Records of a ClientHello that says it is longer than all that comes.
+        # TLS records of a ClientHello whose declared length exceeds all the data that follows.
         record = b"\x16\x03\x01\x40\x00"
         with connected(number, record + b"\x01\x01\xff\xff" + bytes(0x4000 - 4)) as link:
             await until(lambda: port._connections)
@@ -209,7 +211,7 @@ def test_a_handshake_that_never_ends_has_a_limit(trust: Trust) -> None:
 
 @contextmanager
 def few_files(spare: int) -> Iterator[None]:
-    """This process can open only so many more."""
+    """Limit this process to `spare` more file descriptors."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     used = {int(path.name) for path in Path("/proc/self/fd").iterdir()}
     free = (number for number in count() if number not in used)
@@ -220,7 +222,7 @@ def few_files(spare: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_without_descriptors_strangers_make_room(caplog: pytest.LogCaptureFixture) -> None:
+def test_descriptor_exhaustion_evicts_unknown_connections(caplog: pytest.LogCaptureFixture) -> None:
     async def main(watch: Watch) -> None:
         number = free_port()
         port = Port("127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20)
@@ -239,8 +241,8 @@ def test_without_descriptors_strangers_make_room(caplog: pytest.LogCaptureFixtur
 
 
 @pytest.mark.timing
-def test_http_shakes_few_hands_at_a_time(trust: Trust) -> None:
-    """Many that begin in the same moment do not hold up the node."""
+def test_http_port_limits_tls_handshakes_per_iteration(trust: Trust) -> None:
+    """A burst of simultaneous handshakes must not block the node's loop."""
     server, client = server_context(trust, NAMES), client_context(trust, NAMES)
 
     async def main(_: Watch) -> None:

@@ -1,4 +1,4 @@
-"""A file that people have edited is refused with the line to change, and what to do there."""
+"""Tests that errors in hand-edited JSON files give the line and the fix."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from broker.system.json_errors import json_fault
         ('{"a":\n nothing}', "line 2: this is not valid JSON"),
     ],
 )
-def test_the_line_and_the_change_are_named(text: str, told: str) -> None:
+def test_json_error_gives_line_and_fix(text: str, told: str) -> None:
     with pytest.raises(json.JSONDecodeError) as caught:
         json.loads(text)
     assert json_fault(caught.value).startswith(told)

@@ -1,4 +1,4 @@
-"""No command silently drops a repeated or empty value, or prints a traceback for bad input."""
+"""Tests that no command ignores a repeated or empty value, or crashes on invalid input."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ OPTIONS = [
 
 
 def usage_error(path: str, *words: str) -> str:
-    """Return the error of a command line. --help keeps an accepted command from running."""
+    """Return a command line's usage error, or "". `--help` stops a valid one from running."""
     try:
         cli.main([*path.split(), "--help", *words], "raftmq", standalone_mode=False)
     except click.UsageError as error:
@@ -112,11 +112,11 @@ def test_name_with_two_values_is_rejected(path: str, words: list[str]) -> None:
         ("node", ["--join", "", "--zone", ""]),
     ],
 )
-def test_values_that_all_apply_are_accepted(path: str, words: list[str]) -> None:
+def test_harmless_repeated_or_empty_values_are_accepted(path: str, words: list[str]) -> None:
     assert usage_error(path, *words) == ""
 
 
-def test_option_before_the_command_counts_as_a_repetition() -> None:
+def test_option_before_subcommand_counts_as_repetition() -> None:
     assert "--url is repeated" in usage_error("--url a queue list", "--watch", "--url", "b")
 
 
@@ -162,7 +162,7 @@ def test_misread_filter_is_rejected_before_connecting(words: list[str], message:
         "queue create q --argument a={}",
     ],
 )
-def test_deeply_nested_json_is_a_usage_error(template: str, depth: int) -> None:
+def test_deeply_nested_json_is_usage_error(template: str, depth: int) -> None:
     words = template.format("[" * depth + "]" * depth).split()
     with pytest.raises(click.BadParameter, match="nested more than 900 levels"):
         cli.main(words, standalone_mode=False)
@@ -172,7 +172,7 @@ def test_deeply_nested_json_is_a_usage_error(template: str, depth: int) -> None:
 @pytest.mark.parametrize(
     ("words", "env_file"), [(["--cluster-name", "café"], ""), ([], "RAFTMQ_DATA_DIR=café\n")]
 )
-def test_accent_in_ascii_locale_is_one_error(
+def test_non_ascii_setting_in_ascii_locale_gives_one_line_error(
     words: list[str], env_file: str, tmp_path: Path
 ) -> None:
     (tmp_path / ".env").write_text(env_file, encoding="utf-8")

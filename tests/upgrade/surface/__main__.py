@@ -1,11 +1,12 @@
-"""Print the public surface of the RaftMQ that Python finds: a sorted line for each thing.
+"""Print the public API of the importable RaftMQ version, one sorted line per item.
 
-python tests/upgrade/surface > FILE
+Usage:
+    python tests/upgrade/surface > FILE
 """
 
 from __future__ import annotations
 
-import commands  # first: it looks at Celery before ours is added
+import commands  # first, to record Celery's options before the plugin adds its own
 import python_names
 import services
 

@@ -1,10 +1,11 @@
-"""What is typed: a line for each command, argument, option, choice and environment variable.
+"""Lists the command-line interface: commands, arguments, options, choices and variables.
 
-command raftmq queue purge
-argument raftmq queue purge 1 NAME
-option raftmq node --port integer
-choice raftmq policy set --apply-to queues
-variable raftmq node --port RAFTMQ_PORT
+Example:
+    command raftmq queue purge
+    argument raftmq queue purge 1 NAME
+    option raftmq node --port integer
+    choice raftmq policy set --apply-to queues
+    variable raftmq node --port RAFTMQ_PORT
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ _KINDS = {
 
 
 _WORKERS_OWN = frozenset(worker.params)
-"""Before ours are added to them, which an import does."""
+"""Celery's own worker options, recorded before importing the plugin adds RaftMQ's."""
 
 
 def lines() -> Iterator[str]:
-    """Of `raftmq`, of `celery raftmq`, and what `celery worker` has of ours."""
+    """Yield the lines for `raftmq`, `celery raftmq` and RaftMQ's `celery worker` options."""
     from broker.cli import cli
     from kombu_transport.plugin import raftmq
 

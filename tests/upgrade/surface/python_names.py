@@ -1,4 +1,4 @@
-"""What a program can import and call: a line for each function, class, method, attribute and value.
+"""Lists the Python API: one line for each function, class, method, attribute and value.
 
     function kombu_transport.app_cache(app, name, *, url=, **options)
     class broker.client.Client(url=, *, timeout=, ...)
@@ -8,9 +8,10 @@
     value broker.errors.Code.NO_ROUTE = 312
     import broker.client.session.url.parse_url is broker.client.parse_url
 
-An argument with a default is followed by `=`. What a public class returns is listed below the path
-by which a program reaches it, unless it has a public name itself. An `import` line records the
-module that defines a public name, because editors import it from there and pickles refer to it.
+An argument with a default is followed by `=`. The members of a returned object are listed under the
+path by which an application reaches it, unless its class has a public name. An `import` line
+records the module that defines a public name, because editors import it from there and pickles
+refer to it.
 """
 
 from __future__ import annotations
@@ -57,13 +58,15 @@ MODULES: dict[str, tuple[str, ...]] = {
     ),
     "kombu_transport.transport": ("Transport",),
 }
-"""With the names that documents, examples, entry points and other projects' settings say; without
-any, all of its public names are meant."""
+"""Public modules and the names that docs, examples, entry points or settings refer to.
+
+An empty tuple stands for all public names of the module.
+"""
 SPECIAL = (
     "__enter__ __exit__ __aenter__ __aexit__ __iter__ __next__ __aiter__ __anext__ __await__ "
     "__call__ __contains__ __len__ __bool__ __getitem__ __setitem__ __delitem__"
 )
-"""Methods that have no name where a program uses them."""
+"""Special methods, which applications use without naming them."""
 FOR_THE_PACKAGE = {
     "Client": "call check_publish engine events_waiting io_thread wait",
     "Cache": (
@@ -72,16 +75,16 @@ FOR_THE_PACKAGE = {
     ),
     "Consumer": "cancel deaf doubted hand seat window window_seq",
 }
-"""Without an underscore, since other modules of the client use them, and in no document."""
+"""Undocumented members that lack an underscore only because other client modules use them."""
 MADE_BY_PROGRAMS = ("Client", "AsyncLocks", "AsyncCache")
-"""And data and errors. Other classes of the client are had from these."""
+"""Classes that applications instantiate, in addition to data and exception classes."""
 
 
 _DATA = (msgspec.Struct, tuple, BaseException)
 
 
 def lines() -> Iterator[str]:
-    """All of it; some lines come more than once."""
+    """Yield every line of the Python API, possibly with duplicates."""
     public = {
         f"{module}.{name}": thing
         for module, names in MODULES.items()
@@ -127,7 +130,7 @@ def _names_of(module: types.ModuleType, names: tuple[str, ...]) -> Iterator[tupl
 
 
 def _is_ours(thing: Any) -> bool:
-    """Not a module, nor what was imported from somewhere else to be used."""
+    """Return whether an object is defined by RaftMQ and is not a module."""
     if isinstance(thing, types.ModuleType) or type(thing).__module__ == "__future__":
         return False
     home = getattr(thing, "__module__", None)
@@ -153,7 +156,7 @@ def _class_lines(name: str, kind: type, known: dict[type, str]) -> Iterator[str]
 def _member_lines(
     name: str, kind: type, known: dict[type, str], above: tuple[type, ...]
 ) -> Iterator[str]:
-    """above: the classes on the way here, which are not listed once more."""
+    """Yield the lines for a class's members, without recursing into the classes in `above`."""
     if issubclass(kind, enum.Enum):
         yield from (f"value {name}.{one.name} = {one.value!r}" for one in kind)
     for member, (thing, module) in sorted(_members(kind).items()):
@@ -167,7 +170,7 @@ def _member_lines(
         else:
             yield f"attribute {name}.{member}"
         if name.startswith("kombu_transport."):
-            continue  # what is behind it is asked for by Kombu and Celery, not by programs
+            continue  # only Kombu and Celery use the returned objects
         for given in _given(thing, module):
             if given not in known and given not in above:
                 path = f"{name}.{member}{'()' if called else ''}"
@@ -175,7 +178,7 @@ def _member_lines(
 
 
 def _members(kind: type) -> dict[str, tuple[Any, str]]:
-    """Name -> (what it is, its module), of all that our own classes give it."""
+    """Map each public member that RaftMQ's classes define to (object, module)."""
     found: dict[str, tuple[Any, str]] = {}
     for one in reversed(kind.__mro__):
         if one.__module__.split(".")[0] not in PACKAGES:
@@ -200,7 +203,7 @@ def _slots(kind: type) -> tuple[str, ...]:
 
 
 def _set_on_self(kind: type) -> list[str]:
-    """Attributes that its methods give to `self`, where it is more than data."""
+    """Return the attributes that the class assigns on `self`; none for data classes."""
     if issubclass(kind, (msgspec.Struct, tuple)):
         return []
     return _attributes_set(kind.__module__).get(kind.__qualname__, [])
@@ -208,7 +211,7 @@ def _set_on_self(kind: type) -> list[str]:
 
 @cache
 def _attributes_set(module: str) -> dict[str, list[str]]:
-    """The same for all classes at the top of a module."""
+    """Return the attributes assigned on `self` by each top-level class of a module."""
     tree = ast.parse(inspect.getsource(sys.modules[module]))
     return {
         kind.name: [
@@ -225,7 +228,7 @@ def _attributes_set(module: str) -> dict[str, list[str]]:
 
 
 def _given(thing: Any, module: str) -> list[type]:
-    """Our classes that an attribute has or a method returns, as it is annotated."""
+    """Return the RaftMQ classes in an attribute's annotation or a method's return type."""
     if isinstance(thing, property | cached_property):
         thing = thing.fget if isinstance(thing, property) else thing.func
     if isinstance(thing, staticmethod | classmethod):
@@ -242,10 +245,10 @@ def _given(thing: Any, module: str) -> list[type]:
 
 
 def arguments_of(thing: Any, *, bound: bool = False) -> str:
-    """`(a, b=, *, c=)`. bound: the first one is given by Python."""
+    """Format a signature as `(a, b=, *, c=)`, omitting the first parameter if `bound`."""
     is_error = isinstance(thing, type) and issubclass(thing, BaseException)
     if is_error and not isinstance(thing.__init__, types.FunctionType):
-        return "(...)"  # anything; how Python describes that depends on its version
+        return "(...)"  # any arguments; the reported signature varies by Python version
     arguments = list(inspect.signature(thing).parameters.values())[bound:]
     words, last = [], None
     for argument in arguments:

@@ -1,16 +1,17 @@
-"""What a node answers and counts, and what programs may set: found by name, wherever it is defined.
+"""Lists HTTP routes, metrics, alerts and settings, finding their definitions by name.
 
-route GET /queues/{vhost}/{name}
-metric raftmq_queue_messages gauge
-label raftmq_queue_messages state=ready
-queue argument x-max-length
-policy setting max-length
-limit queues_max
-alarm RaftMQDiskFills raftmq_disk_free_ratio < 0.2
-transport option request_timeout float
-result option session_grace float
-url raftmq://h/shop = h:7650 vhost shop user guest
-entry point console_scripts raftmq
+Example:
+    route GET /queues/{vhost}/{name}
+    metric raftmq_queue_messages gauge
+    label raftmq_queue_messages state=ready
+    queue argument x-max-length
+    policy setting max-length
+    limit queues_max
+    alarm RaftMQDiskFills raftmq_disk_free_ratio < 0.2
+    transport option request_timeout float
+    result option session_grace float
+    url raftmq://h/shop = h:7650 vhost shop user guest
+    entry point console_scripts raftmq
 """
 
 from __future__ import annotations
@@ -47,11 +48,11 @@ OWN_NAMES = frozenset(
     {"le", "shard", "vhost", "queue", "node", "cluster", "version", "peer", "limit"}
     | {"task", "worker", "deploy"}
 )
-"""Labels whose values come from the cluster. Of others each value is a promise, too."""
+"""Labels whose values depend on the cluster. The values of all other labels are public API."""
 
 
 def lines() -> Iterator[str]:
-    """All of it."""
+    """Yield every line for routes, metrics, settings, alerts, URLs and entry points."""
     yield from asyncio.run(_routes())
     yield from _metrics()
     rules = defined("RULES")
@@ -74,7 +75,7 @@ def lines() -> Iterator[str]:
 
 
 def _alarms() -> Iterator[str]:
-    """Their names and expressions, which users copy into their own rules and silences."""
+    """Yield alert names and expressions, which users copy into their rules and silences."""
     rules = Path(broker.__file__).parents[1] / "deploy" / "alerts.yml"
     text = rules.read_text() if rules.exists() else ""
     for name, expression in re.findall(r"- alert: (\w+)\n +expr: (.+)", text):
@@ -83,7 +84,7 @@ def _alarms() -> Iterator[str]:
 
 @cache
 def _sources() -> dict[str, str]:
-    """Module -> its text."""
+    """Return the source of each broker module, keyed by module name."""
     home = Path(broker.__file__).parent
     return {
         ".".join(path.relative_to(home.parent).with_suffix("").parts): path.read_text()
@@ -92,7 +93,7 @@ def _sources() -> dict[str, str]:
 
 
 def defined(name: str) -> Any:
-    """What this name stands for in the one module of the broker that defines it."""
+    """Return the object called `name` from the only broker module that defines it."""
     definition = re.compile(rf"^(?:class |def |async def )?{name}\b[^.,\n]*[:=(]", re.MULTILINE)
     found = [module for module, text in _sources().items() if definition.search(text)]
     assert len(found) == 1, f"{name} is defined in {found}: tell this script what it is called now"
@@ -103,7 +104,7 @@ def defined(name: str) -> Any:
 
 
 async def _routes() -> list[str]:
-    """What a node registers; nobody asks it, so nothing needs to be behind it."""
+    """Return the registered routes; a stub engine is enough because no request is made."""
     view = SimpleNamespace(look=None, counters=None, status=None)
     runner = await defined("start_web")(view, "127.0.0.1", 0, "127.0.0.1:1")
     try:
@@ -122,15 +123,15 @@ async def _routes() -> list[str]:
 def _metrics() -> Iterator[str]:
     status = _example(defined("NodeStatus"))
     for queue in status.queues:
-        getattr(queue, "settings", {})["paused"] = True  # these alone have a series of it
+        getattr(queue, "settings", {})["paused"] = True  # only paused queues export this series
     for queue in status.queues[:1]:  # temporary queues have no series
         status.queues[0] = msgspec.structs.replace(queue, exclusive=False, auto_delete=False)
     for shard in getattr(status, "tasks", {}).values():
         for worker in shard.workers:
-            worker.goodbye = False  # as above
+            worker.goodbye = False  # only lost workers export a series
     counters = defined("Counters")()
     for field in dataclasses.fields(counters):
-        if field.default is None:  # there is a value on some nodes only
+        if field.default is None:  # only some nodes report this value
             setattr(counters, field.name, 1.0)
     measured = SimpleNamespace(counters=counters, status=lambda: status)
     for family in defined("NodeCollector")(measured).collect():
@@ -144,7 +145,7 @@ def _metrics() -> Iterator[str]:
 
 
 def _example(kind: Any) -> Any:
-    """A value of this type, with something in each container."""
+    """Return a sample value of the given type, with one item in each container."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is list:
         return [_example(arguments[0])]
