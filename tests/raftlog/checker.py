@@ -1,13 +1,13 @@
-"""What must hold of a Raft group at every step; it remembers what was ever true of the group.
+"""Invariants of a Raft group, checked at every step against the group's whole history.
 
-each message sent        promises are durable
-each message taken       pre-votes change nothing, but that who knows better asks itself
-each write               log matching · terms begin with a candidate · one vote per term
-                         · terms and commits never go back
+each message sent        its promises are durable
+each message received    a pre-vote changes no state, but a better node may start its own
+each write               log matching · terms start with a candidate · one vote per term
+                         · term and commit index never decrease
 each step of a node      one leader per term · leader completeness · commit and applied
-                         never go back · commits are on a majority's disks
-                         · memberships agree · candidates know no leader
-each applied entry       one history of commits
+                         indexes never decrease · commits are on a majority of disks
+                         · memberships agree · candidates have no leader
+each applied entry       all nodes commit the same entries
 each answered read       reads are not stale
 """
 
@@ -37,11 +37,11 @@ from tests.simulation.violation import Violation
 
 STANDING = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 COMPLETE_LAST = 5
-"""How many of the last commits are looked for in a leader's log; the others were before."""
+"""Number of recent commits to check in a leader's log. Older ones were checked earlier."""
 
 
 class _Life(NamedTuple):
-    """What was seen last of a node between two crashes."""
+    """The last observed state of a node since its latest restart."""
 
     node: RawNode
     commit: int
@@ -51,23 +51,23 @@ class _Life(NamedTuple):
 
 
 class Checker:
-    """Looks at all that the hosts of one group do. Nothing may contradict it later."""
+    """Observes all hosts of one group and raises `Violation` if an invariant is broken."""
 
     def __init__(self, hosts: Mapping[int, Host], founders: Membership) -> None:
         self.hosts = hosts
-        self.leaders: dict[int, int] = {}  # term -> who led it
-        self.stood: set[int] = set()  # terms in which somebody was a candidate
-        self.entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # with the term before
+        self.leaders: dict[int, int] = {}  # leader by term
+        self.stood: set[int] = set()  # terms that had a candidate
+        self.entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # with the previous term
         self.committed: list[tuple[int, bytes]] = [(0, b"")]  # by index
-        self.memberships = [founders]  # by index, as the second implementation makes them
-        self.votes: dict[tuple[int, int], int] = {}  # (term, who) -> for whom, as written
+        self.memberships = [founders]  # by index, according to the reference model
+        self.votes: dict[tuple[int, int], int] = {}  # durable vote by (term, voter)
         self.durable: dict[int, HardState] = {}
         self.lives: dict[int, _Life] = {}
 
     # --- messages ------------------------------------------------------------------------
 
     def sent(self, host: Host, message: Message) -> None:
-        """A promise on the wire is in its sender's durable image."""
+        """Check that the promise in `message` is durable on its sender."""
         hard, _ = host.storage.initial_state()
         match message:
             case AppendReply():
@@ -84,7 +84,7 @@ class Checker:
             raise _found("promises are durable", message, hard, host.storage.last_index())
 
     def step(self, host: Host, message: Message) -> None:
-        """Give a message to a node, and look at what it does."""
+        """Deliver a message to a node and check the resulting state."""
         before, may_ask = _standing(host.node), _may_ask_instead(host.node, message)
         host.node.step(message)
         if isinstance(message, PreVoteRequest):
@@ -97,7 +97,7 @@ class Checker:
     # --- disks ---------------------------------------------------------------------------
 
     def written(self, host: Host, entries: list[Entry]) -> None:
-        """An entry of (index, term) is the same everywhere, and so is its past."""
+        """Check a completed write: log matching, durable votes and monotonic hard state."""
         for entry in entries:
             before = host.storage.term(entry.index - 1)
             known = self.entries.setdefault((entry.index, entry.term), (entry, before))
@@ -120,7 +120,7 @@ class Checker:
         self.votes[hard.term, host.node.id] = hard.vote
 
     def applied(self, entries: list[Entry]) -> None:
-        """One history of commits."""
+        """Check that every node applies the same entry at each index."""
         name = "one history of commits"
         for entry in entries:
             if not (entry.index <= len(self.committed)):
@@ -145,7 +145,7 @@ class Checker:
     # --- nodes ---------------------------------------------------------------------------
 
     def looked_at(self, host: Host) -> None:
-        """Look at a node to which something has happened."""
+        """Check a node's invariants after an event."""
         node = host.node
         old = self.lives.get(node.id)
         if old is None or old.node is not node:
@@ -187,7 +187,7 @@ class Checker:
                 raise _found("no campaign with an unapplied change", node.status())
 
     def _is_elected(self, node: RawNode) -> None:
-        """Both majorities have written their votes for it."""
+        """Check that both majorities have durably voted for the new leader."""
         term = node.term
         have = {id for id in self.hosts if self.votes.get((term, id)) == node.id}
         if not _is_majority(have, node.membership):
@@ -201,27 +201,27 @@ class Checker:
                 term = log.term(index)
             except StorageError:
                 term = -1
-            later = host.node.term < its  # committed after its time
+            later = host.node.term < its  # committed in a later term
             if not (later or term == its):
                 raise _found("leader completeness", host.node.id, index, its, term)
 
     def _is_of_its_term(self, node: RawNode) -> None:
-        """Thesis, figure 3.8: entries of older terms are never committed by counting."""
+        """Check that older terms are not committed by counting (Raft thesis, figure 3.8)."""
         term = node._raft.log.term(node.commit)
         if term != node.term:
             raise _found("leaders commit entries of their term", node.status(), term)
 
     def _is_durable(self, node: RawNode, memberships: Iterable[Membership]) -> None:
-        """What a leader has just committed is on the disks of a majority of each half.
+        """Check that a new commit is durable on a majority of each half of a membership.
 
-        Of one of the memberships: a step may have brought a commit and a new one.
+        Any of `memberships` suffices, because one step can both commit and change the membership.
         """
         log, index = node._raft.log, node.commit
         low = self.lives[node.id].applied + 1
         if low <= index:
             part = log.entries(low, index + 1, 1 << 60)
             if sum(entry.kind == EntryKind.CHANGE for entry in part) > 1:
-                return  # counted by a membership that is gone already
+                return  # the quorum came from an intermediate membership
         have = {id for id, host in self.hosts.items() if _has(host, index, log.term(index))}
         if not any(_is_majority(have, membership) for membership in memberships):
             raise _found("commits are on a majority's disks", node.status(), sorted(have))
@@ -235,7 +235,7 @@ def _is_majority(have: set[int], membership: Membership) -> bool:
 def _has(host: Host, index: int, term: int) -> bool:
     storage = host.storage
     if index < storage.first_index() - 1:
-        return True  # compacted: it was applied there
+        return True  # compacted, so it was applied
     return index <= storage.last_index() and storage.term(index) == term
 
 
@@ -246,7 +246,7 @@ def _standing(node: RawNode) -> tuple[object, ...]:
 
 
 def _may_ask_instead(node: RawNode, message: Message) -> bool:
-    """Whether a follower whose leader seems dead has more of the log than who asks."""
+    """Return whether a follower that doubts its leader has a newer log than the requester."""
     raft = node._raft
     return (
         isinstance(message, PreVoteRequest)

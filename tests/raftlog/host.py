@@ -1,4 +1,4 @@
-"""A node with its storage and machine, driven by the rules of `Ready`."""
+"""A test driver for a Raft node, its storage and its state machine, following `Ready`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftlog.storage import MemoryStorage
 
 @dataclass(slots=True)
 class Applied:
-    """The simplest machine: the data of all entries. Its snapshot is all of them."""
+    """A minimal state machine that keeps the data of all entries and snapshots all of it."""
 
     index: int
     membership: Membership
@@ -29,7 +29,7 @@ class Applied:
 
 
 class Host:
-    """One node: `storage` and `durable` survive a crash, `node` and `machine` do not."""
+    """One Raft node. `storage` survives a crash, but `node` and `machine` do not."""
 
     def __init__(self, config: Config, membership: Membership | Iterable[int]) -> None:
         self.config = config
@@ -38,22 +38,22 @@ class Host:
         self.start()
 
     def start(self) -> None:
-        """Start from what the storage holds, its newest snapshot first."""
+        """Start or restart the node from its storage, beginning with the latest snapshot."""
         snapshot = self.storage.snapshot()
         self.storage.set_membership(snapshot.membership)
         self.machine = Applied.load(snapshot.index, snapshot.membership, snapshot.data)
         self.node = RawNode(replace(self.config, applied=snapshot.index), self.storage)
         self.ready: Ready | None = None
 
-    # --- the steps of a turn -------------------------------------------------------------
+    # --- steps of a loop iteration -------------------------------------------------------
 
     def begin(self, *, applies_later: bool = False) -> list[Message]:
-        """Take a Ready; the messages that may leave at once."""
+        """Take a `Ready` and return the messages that may be sent before the write."""
         self.ready = self.node.ready(applies_later=applies_later)
         return self.ready.messages
 
     def write(self) -> list[Message]:
-        """Make it durable; the messages that may leave now."""
+        """Persist the `Ready` and return the messages that may be sent after the write."""
         assert self.ready is not None
         ready, storage = self.ready, self.storage
         if ready.must_sync:
@@ -65,7 +65,7 @@ class Host:
         return ready.messages_after
 
     def finish(self) -> None:
-        """Apply, and tell the node."""
+        """Apply the committed entries and advance the node."""
         assert self.ready is not None
         ready, machine = self.ready, self.machine
         if ready.snapshot is not None:
@@ -85,7 +85,7 @@ class Host:
         self.ready = None
 
     def turn(self, send: Callable[[Message], None]) -> None:
-        """Everything in the right order."""
+        """Process one `Ready` completely: send, write, send and apply."""
         for message in self.begin():
             send(message)
         for message in self.write():
@@ -93,7 +93,7 @@ class Host:
         self.finish()
 
     def take_snapshot(self) -> None:
-        """Make a snapshot of the machine as it is."""
+        """Snapshot the current state of the machine."""
         self.storage.create_snapshot(
             self.machine.index, self.machine.membership, self.machine.dump()
         )

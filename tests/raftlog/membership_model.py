@@ -1,6 +1,6 @@
-"""A second implementation of membership changes and of what decides, written from the thesis.
+"""A reference implementation of membership changes and quorums, based on the Raft thesis.
 
-Slow and plain: it gives each node its place now and its place then, and counts by trying out.
+It favors simplicity over speed: it assigns each node a role and enumerates all quorums.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftlog.messages import Membership
 
 @cache
 def quorums(membership: Membership) -> list[set[int]]:
-    """All sets of nodes that can decide something."""
+    """Return every set of nodes that is a quorum of `membership`."""
     everybody = sorted({*membership.voters, *membership.outgoing})
     subsets = chain.from_iterable(combinations(everybody, n) for n in range(len(everybody) + 1))
     return [
@@ -29,7 +29,7 @@ def quorums(membership: Membership) -> list[set[int]]:
 
 
 def model(current: Membership, change: Change) -> Membership | None:
-    """One node at a time, each with its place now and its place then; None: refused."""
+    """Return the membership after `change`, or None if the change is invalid."""
     joint = bool(current.outgoing)
     if joint != (not change.steps):
         return None

@@ -1,9 +1,9 @@
-"""A group in a bad network, from one seed, with its invariants checked at every step.
+"""A seeded simulation of a Raft group on a faulty network, checking invariants at every step.
 
-Messages are lost, doubled and overtake each other; links break in one direction; nodes crash
-between any two steps of a turn and lose what was not written; they take snapshots, compact,
-change members, hand over leadership and answer reads. `run` ends with a time in which all is
-well, and demands progress.
+Messages are lost, duplicated and reordered, and links fail in one direction. Nodes crash between
+any two steps of a loop iteration and lose unwritten state. They also take snapshots, compact,
+change membership, transfer leadership and answer reads. `run` ends with a fault-free period in
+which the group must make progress.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ HEALING_ROUNDS = 1000
 
 
 class Network:
-    """The group, its messages and its troubles."""
+    """A simulated group, its messages in transit and its faults."""
 
     def __init__(self, seed: int, *, swarm: bool = True) -> None:
         self.rng = Random(seed)
@@ -66,7 +66,7 @@ class Network:
         self.checker = Checker(self.hosts, Membership(voters=self.founders))
         self.pool: list[Message] = []
         self.broken: set[tuple[int, int]] = set()
-        self.reads: dict[bytes, int] = {}  # name -> what was committed when it was asked
+        self.reads: dict[bytes, int] = {}  # commit index at the start of each read
         self.answered = 0
         self.number = 0
         self.trace: deque[str] = deque(maxlen=60)
@@ -78,7 +78,7 @@ class Network:
     # --- one step ------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Something happens to somebody."""
+        """Perform a random action on a random host."""
         action = self.rng.choices(ACTIONS, self.weights)[0]
         host = self.rng.choice(list(self.hosts.values()))
         self.trace.append(f"{action.__name__} {host.node.id}")
@@ -93,7 +93,7 @@ class Network:
             return
         place = self.rng.randrange(len(self.pool))
         message = self.pool[place]
-        if self.rng.random() >= 0.1:  # otherwise it will come once more
+        if self.rng.random() >= 0.1:  # otherwise it is duplicated
             self.pool[place] = self.pool[-1]
             self.pool.pop()
         if self.rng.random() >= self.loss:
@@ -105,7 +105,7 @@ class Network:
         self.checker.step(self.hosts[message.target], decode_message(encode_message(message)))
 
     def turn(self, host: Host) -> None:
-        """The next part of a turn; a crash may come between any two."""
+        """Run the next half of a loop iteration, so that a crash can occur in between."""
         if host.node.low_priority and self.whims.random() < 0.2:
             host.node.flush()
         if host.ready is None:
@@ -121,13 +121,13 @@ class Network:
         if ready.must_sync:
             self.checker.written(host, ready.entries)
         if self.rng.random() < crash:
-            host.start()  # written, but nobody hears of it
+            host.start()  # crash after the write, before sending
             return
         self.send(host, after)
         self.checker.applied(ready.committed)
         host.finish()
         self._check_reads(host)
-        self.checker.looked_at(host)  # before its membership changes once more
+        self.checker.looked_at(host)  # before the membership changes again
 
     def send(self, host: Host, messages: list[Message]) -> None:
         for message in messages:
@@ -179,7 +179,7 @@ class Network:
                 host.storage.compact(limit)
 
     def _check_compaction(self, host: Host, limit: int) -> None:
-        """Nobody who answers is cut off, except where a snapshot is on its way."""
+        """Check that compaction keeps the entries that active followers still need."""
         for member, progress in host.node.status().progress.items():
             near = max(progress.match, progress.pending_snapshot)
             if progress.recent_active and near < limit:
@@ -203,7 +203,7 @@ class Network:
         elif kind == 2:
             side = set(self.rng.sample(ids, len(ids) // 2))
             self.broken = {(a, b) for a in ids for b in ids if (a in side) != (b in side)}
-        else:  # a bridge: all hear `host`, and it them; the rest is in two halves
+        else:  # two partitions, bridged only by `host`
             bridge = host.node.id
             side = set(self.rng.sample(ids, len(ids) // 2))
             self.broken = {
@@ -242,10 +242,10 @@ class Network:
     def _leaders(self) -> list[Host]:
         return [host for host in self.hosts.values() if host.node.role is Role.LEADER]
 
-    # --- in the end ----------------------------------------------------------------------
+    # --- recovery ------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """All is well from now on: within a bounded time all members apply a new entry."""
+        """Stop all faults and check that every member applies a new entry in bounded time."""
         self.broken, self.loss, wanted = set(), 0.0, b"at last"
         for host in self.hosts.values():
             if host.ready is not None:
@@ -259,7 +259,7 @@ class Network:
         raise Violation("liveness", f"no progress: {self.states()}")
 
     def rounds(self, count: int, still: Collection[int] = ()) -> None:
-        """Time passes, not for those in `still`, and what was sent arrives where it can."""
+        """Run `count` rounds of ticks and deliveries. Nodes in `still` do not tick."""
         for _ in range(count):
             self._round(still)
 
@@ -277,19 +277,19 @@ class Network:
             self.arrive(message)
 
     def cut_off(self, id: int) -> None:
-        """Break every link of a node."""
+        """Break all links to and from a node."""
         self.broken |= {link for other in self.hosts for link in ((id, other), (other, id))}
 
     def top(self) -> Host | None:
-        """The leader of the highest term, if somebody leads."""
+        """Return the leader with the highest term, or None if there is no leader."""
         return max(self._leaders(), key=lambda host: host.node.term, default=None)
 
     def states(self) -> list[object]:
-        """What all nodes are, for a text."""
+        """Return the status of every node, for error messages."""
         return [host.node.status() for host in self.hosts.values()]
 
     def _propose_at_the_top(self, data: bytes) -> None:
-        """To leaders that have committed all they have: that is due without any proposal."""
+        """Propose `data` to fully committed leaders, which must get there without proposals."""
         for host in self._leaders():
             if host.node.commit < host.node.last_index:
                 continue
@@ -321,11 +321,11 @@ ACTIONS: list[Callable[[Network, Host], None]] = [
 WEIGHTS = [150, 400, 400, 40, 20, 3, 8, 2, 2, 2, 4]
 RARE = ACTIONS[5:]
 FACTORS = [0, 1, 1, 3, 10]
-"""How much more often than usual a trouble comes in a seed: each has its own mixture."""
+"""Multipliers for fault frequencies, so that each seed has its own mix of faults."""
 
 
 def run(seed: int, steps: int, *, swarm: bool = True) -> Network:
-    """Run one seed; a `Violation` names it and shows what happened last."""
+    """Run one seed. A `Violation` includes the seed and the most recent steps."""
     network = Network(seed, swarm=swarm)
     try:
         for _ in range(steps):

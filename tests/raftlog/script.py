@@ -1,18 +1,18 @@
-"""The commands of the golden scripts: a group of nodes, and a network that only waits.
+"""Commands of the golden scripts: a Raft group whose messages are delivered on demand.
 
-nodes COUNT [option=value]...   a new group; options are those of `Config`, and learners=4,5
-logs 1=1,1,4 2=1,1 ...          begin with logs of these terms; term=7 for all
+nodes COUNT [option=value]...   create a group; options are `Config` fields and learners=4,5
+logs 1=1,1,4 2=1,1 ...          start with logs of these terms; term=7 applies to all nodes
 campaign N · propose N TEXT · bytes N COUNT · tick N [COUNT] · timeout N TICKS
 read N NAME · transfer N TO · change N v4 l5 r6 [joint|explicit] · leave N
-ready N [later=1]               one Ready, shown and carried out; later: without committed entries
-begin N                         its first part: what leaves before the write; then crash N
-deliver [from=N] [to=N] [kind=append] [max=1]     messages that wait arrive
-drop    [from=N] [to=N] [kind=append]             ... or are lost
-settle [quiet] [without=N] [hold=snapshot]        Readies and deliveries until nothing is left
+ready N [later=1]               show and process one Ready; `later` defers committed entries
+begin N                         send only the messages before the write; follow with crash N
+deliver [from=N] [to=N] [kind=append] [max=1]     deliver pending messages
+drop    [from=N] [to=N] [kind=append]             drop pending messages
+settle [quiet] [without=N] [hold=snapshot]        process Readies and messages until idle
 snapshot N · compact N INDEX · crash N · unreachable N MEMBER · lost N MEMBER
-flush N                         the node does its low-priority work
+flush N                         run the node's low-priority work
 report N MEMBER ok|failed|alive · log N · state [N...] · progress N · applied [N...]
-fetched N FROM                  the snapshot that waits for N arrives, as FROM has it by now
+fetched N FROM                  complete N's pending snapshot with FROM's current one
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ ROUNDS_MAX = 200
 
 
 class Script:
-    """The state of one script; call it with each command."""
+    """The state of one script. Call it with each command to get that command's output."""
 
     def __init__(self) -> None:
         self.hosts: dict[int, Host] = {}
@@ -107,7 +107,7 @@ class Script:
         }
 
     def do_join(self, id: str) -> None:
-        """A new node with nothing: it learns who belongs from the leader."""
+        """Add an empty node, which learns the membership from the leader."""
         config = Config(id=int(id), rng=SeededChance(int(id)))
         self.hosts[int(id)] = Host(config, Membership())
 
@@ -180,7 +180,7 @@ class Script:
         return ""
 
     def do_fetched(self, id: str, source: str) -> str:
-        """What a driver does that fetches snapshots: the last request that waits is stepped."""
+        """Step the last pending snapshot request with the snapshot that a driver fetched."""
         asked = self._matching(1000, kind="snapshot", to=id)[-1]
         assert isinstance(asked, SnapshotRequest)
         self.network.remove(asked)
@@ -199,7 +199,7 @@ class Script:
     def do_crash(self, id: str) -> None:
         self.hosts[int(id)].start()
 
-    # --- turns and messages --------------------------------------------------------------
+    # --- Readies and messages ------------------------------------------------------------
 
     def do_ready(self, id: str, later: str = "") -> str:
         host = self.hosts[int(id)]
@@ -214,7 +214,7 @@ class Script:
         return "\n".join(lines)
 
     def do_begin(self, id: str) -> str:
-        """What leaves before the write. `crash` follows, and the write never comes."""
+        """Send the messages that precede the write, to be followed by `crash`."""
         host = self.hosts[int(id)]
         messages = host.begin()
         self.network.extend(messages)
@@ -236,9 +236,9 @@ class Script:
         return "\n".join(lines) or "no message"
 
     def do_settle(self, quiet: str = "", without: str = "", hold: str = "") -> str:
-        """`without`: nodes that are cut off: nothing reaches them, nothing leaves them.
+        """Process Readies and deliver messages until the group is idle.
 
-        `hold`: a kind of messages that wait on.
+        `without` lists partitioned nodes, and `hold` names a message kind that stays pending.
         """
         cut_off = {int(word) for word in without.split(",") if word}
         lines: list[str] = []
@@ -278,7 +278,7 @@ class Script:
             and (not source or message.sender == int(source))
         ][:max]
 
-    # --- looking -------------------------------------------------------------------------
+    # --- inspection ----------------------------------------------------------------------
 
     def do_state(self, *ids: str) -> str:
         return "\n".join(self._state(id) for id in self._ids(ids))
@@ -330,11 +330,11 @@ class Script:
         return [int(word) for word in words] or list(self.hosts)
 
 
-# --- text -----------------------------------------------------------------------------------
+# --- formatting -----------------------------------------------------------------------------
 
 
 def show(message: Message) -> str:
-    """One message in one line."""
+    """Format a message as one line."""
     values = msgspec.structs.asdict(message)
     sender, target, term = values.pop("sender"), values.pop("target"), values.pop("term")
     if "granted" in values:
@@ -388,7 +388,7 @@ def show_context(context: bytes | int) -> str:
 
 
 def show_ready(id: str, ready: Ready) -> list[str]:
-    """The parts of a Ready, in the order in which they are carried out."""
+    """Format the parts of a `Ready` in the order in which they are processed."""
     lines = []
     if ready.soft_state is not None:
         lines.append(

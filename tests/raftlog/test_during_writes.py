@@ -1,4 +1,4 @@
-"""What a node does while the write of its last Ready is on its way to the disk."""
+"""Tests for a node's behavior while the write of its last `Ready` is in progress."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def entries(term: int, *indices: int) -> tuple[Entry, ...]:
     return tuple(Entry(index, term, EntryKind.NORMAL, b"x") for index in indices)
 
 
-def test_a_follower_answers_heartbeats_and_promises_nothing() -> None:
+def test_follower_answers_heartbeats_but_acknowledges_no_entries() -> None:
     node, storage = follower(1, 1)
     node.step(AppendRequest(1, 3, 1, 2, 1, 0, entries(1, 3)))
     writing = node.ready()
@@ -41,7 +41,7 @@ def test_a_follower_answers_heartbeats_and_promises_nothing() -> None:
     assert node.applied == 4
 
 
-def test_no_vote_and_no_new_term_leaves_before_its_own_write() -> None:
+def test_vote_and_new_term_are_not_sent_before_their_write() -> None:
     node, _ = follower(1)
     node.step(AppendRequest(1, 3, 1, 1, 1, 0, entries(1, 2)))
     node.ready()
@@ -51,7 +51,7 @@ def test_no_vote_and_no_new_term_leaves_before_its_own_write() -> None:
     assert node.ready_without_write().messages == []
 
 
-def test_a_leader_sends_the_next_entries_and_applies_what_its_own_disk_has() -> None:
+def test_leader_sends_new_entries_but_applies_only_durable_ones() -> None:
     storage = MemoryStorage(TRIO)
     node = RawNode(Config(id=1, pre_vote=False), storage)
     node.campaign()
@@ -73,7 +73,7 @@ def test_a_leader_sends_the_next_entries_and_applies_what_its_own_disk_has() -> 
     assert node.ready_without_write().committed == []
 
 
-def test_a_change_of_members_waits_for_a_write_of_the_commit_index() -> None:
+def test_membership_change_waits_for_durable_commit_index() -> None:
     node, storage = follower(1)
     change = encode_change(Change((Step(StepKind.ADD_LEARNER, 4),)))
     later = (Entry(2, 1, EntryKind.CHANGE, change), *entries(1, 3))
@@ -85,8 +85,8 @@ def test_a_change_of_members_waits_for_a_write_of_the_commit_index() -> None:
     assert ready.must_sync and [entry.index for entry in ready.committed] == [2, 3]
 
 
-def test_what_is_left_of_a_write_whose_end_was_replaced_is_durable() -> None:
-    """Or the next write would replace committed entries, which the store refuses."""
+def test_prefix_of_partly_replaced_write_counts_as_durable() -> None:
+    """Otherwise the next write would replace committed entries, which the store rejects."""
     node, storage = follower(1)
     node.step(AppendRequest(1, 3, 1, 1, 1, 3, entries(1, 2, 3, 4, 5)))
     writing = node.ready()

@@ -1,4 +1,4 @@
-"""The cache of entries takes the memory that it says."""
+"""Tests for the memory use and eviction order of `EntryCache`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def fill(cache: EntryCache, count: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [20, 60, 200, 1000])
-def test_a_full_cache_takes_no_more_than_its_limit(size: int) -> None:
+def test_full_cache_stays_within_memory_limit(size: int) -> None:
     tracemalloc.start()
     try:
         cache = EntryCache(BYTES_MAX)
@@ -31,7 +31,7 @@ def test_a_full_cache_takes_no_more_than_its_limit(size: int) -> None:
     assert 0.7 * BYTES_MAX < taken <= BYTES_MAX
 
 
-def test_entries_give_the_garbage_collector_no_work() -> None:
+def test_cached_entries_add_no_garbage_collector_load() -> None:
     cache = EntryCache(BYTES_MAX)
     gc.disable()
     try:
@@ -42,7 +42,7 @@ def test_entries_give_the_garbage_collector_no_work() -> None:
         gc.enable()
 
 
-def test_the_oldest_entries_of_all_groups_go_first() -> None:
+def test_oldest_entries_across_groups_are_evicted_first() -> None:
     cache = EntryCache(BYTES_MAX)
     fill(cache, 11, BYTES_MAX // 9)
     kept = [list(cache.of_group(group)) for group in range(GROUPS)]

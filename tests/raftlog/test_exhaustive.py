@@ -1,7 +1,7 @@
-"""Majorities and changes of small groups against a second implementation: all there are.
+"""Exhaustive tests of quorums and membership changes in small groups.
 
-The second implementation knows no arithmetic: it goes over all sets of nodes and looks which of
-them decide.
+The reference implementation uses no arithmetic. It enumerates all sets of nodes and checks which
+are quorums.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ PAIRS = [Membership(voters=v, outgoing=o) for v in HALVES if v for o in HALVES]
 
 
 @pytest.mark.parametrize("size", range(1, 6))
-def test_every_commit_index_of_every_pair_of_majorities(size: int) -> None:
-    """All pairs of halves of five nodes, all that they may have acknowledged of 0 to 2."""
+def test_joint_commit_index_matches_model(size: int) -> None:
+    """Covers all joint configurations of five nodes with acknowledged indexes from 0 to 2."""
     for membership in (pair for pair in PAIRS if len(pair.voters) == size):
         everybody = sorted({*membership.voters, *membership.outgoing})
         deciding = quorums(membership)
@@ -52,8 +52,8 @@ def test_every_commit_index_of_every_pair_of_majorities(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", range(1, 6))
-def test_every_election_of_every_pair_of_majorities(size: int) -> None:
-    """All pairs of halves, and each node has granted, refused or not answered."""
+def test_joint_election_result_matches_model(size: int) -> None:
+    """Covers all joint configurations, with each vote granted, rejected or missing."""
     for membership in (pair for pair in PAIRS if len(pair.voters) == size):
         everybody = sorted({*membership.voters, *membership.outgoing})
         deciding = quorums(membership)
@@ -64,18 +64,18 @@ def test_every_election_of_every_pair_of_majorities(size: int) -> None:
             possible = granted | (set(everybody) - votes.keys())
             won = any(quorum <= granted for quorum in deciding)
             assert (result is VoteResult.WON) == won
-            # A quorum that is still possible is one of each half: then, and only then, pending.
+            # The election is lost exactly when no joint quorum is possible anymore.
             open_still = any(quorum <= possible for quorum in deciding)
             assert (result is VoteResult.LOST) == (not open_still)
 
 
-def test_nobody_agrees_to_everything() -> None:
+def test_empty_configuration_agrees_to_everything() -> None:
     assert joint_index((), (), {}) == INDEX_MAX
     assert joint_vote((), (), {}) is VoteResult.WON
 
 
-def test_every_change_of_every_membership_of_four_nodes() -> None:
-    """All memberships that can be reached, all changes of one or two steps, and leaving."""
+def test_all_membership_changes_of_four_nodes_match_model() -> None:
+    """Covers all reachable memberships, with changes of one or two steps and leaving joint."""
     changes = [Change()]
     for steps in chain(product(STEPS, repeat=1), product(STEPS, repeat=2)):
         changes += [Change(steps, transition) for transition in Transition]

@@ -1,4 +1,4 @@
-"""Membership changes against a second implementation, and what makes them safe."""
+"""Property tests of membership changes against a reference implementation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CHANGES = st.one_of(
 
 
 @given(st.sets(NODES, min_size=1, max_size=4), st.lists(CHANGES, max_size=8))
-def test_changes_are_those_of_the_model_and_keep_majorities_overlapping(
+def test_changes_match_model_and_keep_quorums_overlapping(
     voters: set[int], changes: list[Change]
 ) -> None:
     current = Membership(voters=tuple(sorted(voters)))
@@ -50,12 +50,12 @@ def test_changes_are_those_of_the_model_and_keep_majorities_overlapping(
 
 
 @given(CHANGES)
-def test_a_change_survives_its_encoding(change: Change) -> None:
+def test_change_round_trips(change: Change) -> None:
     assert decode_change(encode_change(change)) == change
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x91\x01", b"\x93\x91\x92\x07\x01\x00\xc4\x00"])
-def test_other_bytes_are_no_change(data: bytes) -> None:
+def test_malformed_change_is_rejected(data: bytes) -> None:
     with pytest.raises(ChangeInvalid):
         decode_change(data)
 
@@ -72,6 +72,6 @@ def test_other_bytes_are_no_change(data: bytes) -> None:
         Membership(voters=(0,)),
     ],
 )
-def test_contradictions_are_found(membership: Membership) -> None:
+def test_inconsistent_membership_is_rejected(membership: Membership) -> None:
     with pytest.raises(ChangeInvalid):
         validate(membership)

@@ -1,4 +1,4 @@
-"""Safety at every step and progress in the end, in bad networks from many seeds."""
+"""Tests for Raft safety and eventual progress on simulated faulty networks."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ STEPS = 4000
 
 
 @pytest.mark.parametrize("seed", [100134, 100274, 100369, 101296, 200132, 200558])
-def test_networks_that_once_failed(seed: int) -> None:
+def test_regression_seeds_pass(seed: int) -> None:
     run(seed, 6000, swarm=False)
 
 
 @pytest.mark.parametrize("half", [0, 1])
-def test_bad_networks(half: int) -> None:
+def test_group_is_safe_and_live_on_faulty_network(half: int) -> None:
     committed = answered = 0
     for seed in SLICES["group"][half::2]:
         network = run(seed, STEPS)
         committed += len(network.checker.committed)
         answered += network.answered
-    # The troubles must leave something to check.
+    # Despite the faults, enough must succeed for the checks to be meaningful.
     assert committed > 300
     assert answered > 50

@@ -1,4 +1,4 @@
-"""The arithmetic of majorities against its definition, by trying everything."""
+"""Property tests of quorum arithmetic against brute-force definitions."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def has_majority(voters: list[int], agreeing: set[int]) -> bool:
 
 
 @given(VOTERS, VOTERS, ACKED)
-def test_an_index_is_agreed_when_both_majorities_have_it(
+def test_index_is_agreed_when_both_majorities_have_it(
     voters: list[int], outgoing: list[int], acked: dict[int, int]
 ) -> None:
     def agreed(index: int) -> bool:
@@ -43,7 +43,7 @@ def test_an_index_is_agreed_when_both_majorities_have_it(
 
 
 @given(VOTERS, VOTERS, VOTES)
-def test_a_vote_is_decided_when_no_answer_can_change_it(
+def test_vote_is_decided_when_no_reply_can_change_it(
     voters: list[int], outgoing: list[int], votes: dict[int, bool]
 ) -> None:
     silent = sorted({*voters, *outgoing} - votes.keys())
@@ -60,8 +60,8 @@ def test_a_vote_is_decided_when_no_answer_can_change_it(
     if {*voters} == {*outgoing} or not voters or not outgoing:
         assert result is expected
     elif result is not VoteResult.PENDING:
-        # Two halves that can only be won by different voters are looked at one by one: the
-        # answer may come later than it could, but never wrong.
+        # The halves are evaluated separately, so with different voters the result may come later
+        # than necessary, but it is never wrong.
         assert result is expected
 
 
@@ -76,10 +76,12 @@ def test_a_vote_is_decided_when_no_answer_can_change_it(
         ([1, 2, 3, 4, 5], {1: 5, 2: 4, 3: 3}, 3),
     ],
 )
-def test_majority_index(voters: list[int], acked: dict[int, int], index: int) -> None:
+def test_majority_index_is_highest_index_on_majority(
+    voters: list[int], acked: dict[int, int], index: int
+) -> None:
     assert majority_index(voters, acked) == index
 
 
-def test_votes_of_strangers_do_not_count() -> None:
+def test_votes_of_non_members_are_ignored() -> None:
     assert majority_vote([1, 2, 3], {1: True, 8: True, 9: True}) is VoteResult.PENDING
     assert majority_vote([1, 2, 3], {2: False, 8: True, 3: False}) is VoteResult.LOST

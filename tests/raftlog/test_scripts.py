@@ -1,4 +1,4 @@
-"""The golden scripts of the Raft core: read them as its specification."""
+"""Runs the golden scripts, which serve as the specification of the Raft core."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ SCRIPTS = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script(path: Path) -> None:
+def test_golden_script_output_matches(path: Path) -> None:
     datadriven.run(path, Script())

@@ -1,4 +1,4 @@
-"""Single steps that no well-behaved group takes, each with the accident it prevents."""
+"""Tests for single Raft steps that rarely occur in a healthy group."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def follower(*terms: int, term: int = 1, commit: int = 0) -> tuple[RawNode, Memo
 
 
 def carry_out(node: RawNode, storage: MemoryStorage) -> list[Message]:
-    """Carry out one Ready; the messages it sends."""
+    """Process one `Ready` and return the messages that it sends."""
     ready = node.ready()
     if ready.snapshot is not None:
         storage.apply_snapshot(ready.snapshot)
@@ -57,23 +57,23 @@ def carry_out(node: RawNode, storage: MemoryStorage) -> list[Message]:
     return [*ready.messages, *ready.messages_after]
 
 
-def test_nothing_is_committed_beyond_what_the_message_showed_to_be_equal() -> None:
+def test_commit_is_limited_to_matched_entries() -> None:
     """The follower's entry 3 may differ from the one that the leader committed."""
     node, _ = follower(1, 1, 1)
     node.step(AppendRequest(1, 3, 2, 1, 1, 3, (Entry(2, 1, 0, b"x"),)))
     assert (node.commit, node.last_index) == (2, 3)
 
 
-def test_an_old_message_does_not_shorten_the_log() -> None:
-    """What lies behind it may have been acknowledged."""
+def test_stale_append_does_not_truncate_log() -> None:
+    """The later entries may have been acknowledged."""
     node, storage = follower(1, 1, 1)
     node.step(AppendRequest(1, 3, 1, 0, 0, 0, (Entry(1, 1, 0, b"x"),)))
     assert node.last_index == 3
     assert carry_out(node, storage) == [AppendReply(3, 1, 1, 1)]
 
 
-def test_a_snapshot_whose_entry_is_here_keeps_what_follows() -> None:
-    """The entries behind it may have been acknowledged."""
+def test_snapshot_matching_log_keeps_later_entries() -> None:
+    """The later entries may have been acknowledged."""
     node, storage = follower(1, 1, 1)
     node.step(SnapshotRequest(1, 3, 1, Snapshot(2, 1, TRIO)))
     assert (node.commit, node.last_index) == (2, 3)
@@ -81,12 +81,12 @@ def test_a_snapshot_whose_entry_is_here_keeps_what_follows() -> None:
     assert storage.last_index() == 3
 
 
-def test_a_snapshot_that_contradicts_the_log_replaces_it() -> None:
+def test_conflicting_snapshot_replaces_log() -> None:
     node, storage = follower(1, 1, 1)
     larger = Membership(voters=(1, 2, 3, 4))
     node.step(SnapshotRequest(1, 3, 2, Snapshot(2, 2, larger)))
     node.campaign()
-    assert node.role is Role.FOLLOWER  # not before the snapshot is durable
+    assert node.role is Role.FOLLOWER  # no campaign until the snapshot is durable
     assert carry_out(node, storage) == [AppendReply(3, 1, 2, 2)]
     assert (node.commit, node.applied, node.last_index) == (2, 2, 2)
     assert node.membership == larger
@@ -94,21 +94,21 @@ def test_a_snapshot_that_contradicts_the_log_replaces_it() -> None:
 
 
 def test_entries_replaced_during_their_write_are_not_durable() -> None:
-    """What was written is not what stands there now: it must be written again."""
+    """The completed write contains the old entries, so the new ones must still be written."""
     node, storage = follower(1)
     node.step(AppendRequest(1, 3, 1, 1, 1, 0, (Entry(2, 1, 0, b"old"), Entry(3, 1, 0, b"old"))))
     ready = node.ready()
     node.step(AppendRequest(2, 3, 2, 1, 1, 0, (Entry(2, 2, 0, b"new"), Entry(3, 2, 0, b"new"))))
     storage.append(ready.entries)
     assert ready.hard_state is None
-    assert not node.has_ready()  # one at a time
+    assert not node.has_ready()  # only one Ready is outstanding at a time
     node.advance(ready)
     again = node.ready()
     assert [entry.data for entry in again.entries] == [b"new", b"new"]
     assert again.messages_after == [AppendReply(3, 2, 2, 3)]
 
 
-def test_a_change_handed_out_before_a_snapshot_builds_on_the_old_membership() -> None:
+def test_change_issued_before_snapshot_applies_to_old_membership() -> None:
     node, storage = follower(term=1)
     change = Change((Step(StepKind.ADD_LEARNER, 4),))
     node.step(AppendRequest(1, 3, 1, 0, 0, 1, (Entry(1, 1, 1, encode_change(change)),)))
@@ -122,11 +122,11 @@ def test_a_change_handed_out_before_a_snapshot_builds_on_the_old_membership() ->
     assert (node.membership, node.applied) == (later, 9)
 
 
-def test_a_removed_node_votes_for_no_shorter_log_but_says_that_it_is_removed() -> None:
-    """1 and 2 need its vote as long as they do not know that it is removed.
+def test_removed_node_rejects_shorter_log_and_reports_commit() -> None:
+    """Nodes 1 and 2 need the removed node's vote until they learn of the removal.
 
-    Its acknowledgements count just as long with a leader that does not know it either, so its
-    entries from after its removal may be committed.
+    A leader that is unaware of the removal also counts that node's acknowledgments, so its entries
+    from after the removal may be committed.
     """
     storage = MemoryStorage(Membership(voters=(1, 2)))
     storage.append([Entry(index, 1, 0, b"x") for index in range(1, 6)])
@@ -140,18 +140,18 @@ def test_a_removed_node_votes_for_no_shorter_log_but_says_that_it_is_removed() -
     ]
 
 
-def test_a_commit_that_a_refusal_tells_of_counts_only_when_its_entry_is_here() -> None:
+def test_commit_in_vote_rejection_needs_matching_local_entry() -> None:
     node, storage = follower(1, 2, 2, term=4)
     node.campaign()
     carry_out(node, storage)
-    node.step(PreVoteReply(1, 3, 4, False, 3, 3))  # another entry
+    node.step(PreVoteReply(1, 3, 4, False, 3, 3))  # a conflicting entry
     node.step(PreVoteReply(1, 3, 4, False, 9, 3))  # a longer log
     assert (node.role, node.commit) == (Role.PRE_CANDIDATE, 0)
     node.step(PreVoteReply(1, 3, 4, False, 2, 2))
     assert (node.role, node.commit) == (Role.PRE_CANDIDATE, 2)
 
 
-def test_who_hears_in_a_refusal_of_a_committed_change_does_not_stand_before_it_is_applied() -> None:
+def test_change_learned_from_rejection_blocks_campaign_until_applied() -> None:
     node, storage = follower(term=1)
     change = encode_change(Change((Step(StepKind.REMOVE, 1),)))
     node.step(AppendRequest(1, 3, 1, 0, 0, 0, (Entry(1, 1, 1, change), Entry(2, 1, 0, b"x"))))
@@ -164,18 +164,18 @@ def test_who_hears_in_a_refusal_of_a_committed_change_does_not_stand_before_it_i
     assert node.role is Role.FOLLOWER
 
 
-def test_an_answer_to_an_older_pre_vote_counts_for_nothing() -> None:
+def test_reply_to_older_pre_vote_is_ignored() -> None:
     node, storage = follower(1, term=4)
     node.campaign()
     carry_out(node, storage)
-    node.step(PreVoteReply(1, 3, 4, True))  # asked when this node was in term 3
+    node.step(PreVoteReply(1, 3, 4, True))  # requested when this node was in term 3
     assert node.role is Role.PRE_CANDIDATE
     node.step(PreVoteReply(2, 3, 5, True))
     assert (node.role, node.term) == (Role.CANDIDATE, 5)
 
 
-def test_a_pre_vote_refused_by_a_node_behind_is_counted() -> None:
-    """It is in a lower term, but has the longer log."""
+def test_pre_vote_rejection_from_lower_term_is_counted() -> None:
+    """The voter is in a lower term but has the longer log."""
     node, storage = follower(1, term=4)
     node.campaign()
     carry_out(node, storage)
@@ -184,7 +184,7 @@ def test_a_pre_vote_refused_by_a_node_behind_is_counted() -> None:
     assert (node.role, node.term) == (Role.FOLLOWER, 4)
 
 
-def test_old_refusals_are_not_obeyed() -> None:
+def test_stale_append_rejections_are_ignored() -> None:
     progress = Progress(Inflights(8, 1 << 20), next=11, match=9, state=ProgressState.REPLICATE)
     assert not progress.rejected(9, 3)
     assert (progress.state, progress.next) == (ProgressState.REPLICATE, 11)
@@ -193,15 +193,15 @@ def test_old_refusals_are_not_obeyed() -> None:
     assert progress.next == 10
 
 
-def test_promises_of_a_term_that_is_over_are_not_sent() -> None:
-    """The log may be cut before they would leave: they would not be true any more."""
+def test_acknowledgments_of_ended_term_are_not_sent() -> None:
+    """The log may be truncated before they are sent, which would make them false."""
     node, storage = follower(1)
     node.step(AppendRequest(1, 3, 1, 1, 1, 0, (Entry(2, 1, 0, b"old"),)))
     node.step(AppendRequest(2, 3, 2, 1, 1, 0, (Entry(2, 2, 0, b"new"),)))
     assert carry_out(node, storage) == [AppendReply(3, 2, 2, 2)]
 
 
-def test_a_heartbeat_is_answered_at_once_only_in_a_durable_term() -> None:
+def test_heartbeat_is_answered_immediately_only_in_durable_term() -> None:
     node, _ = follower(1)
     node.step(HeartbeatRequest(1, 3, 2, 0, 7))
     ready = node.ready()
@@ -212,8 +212,8 @@ def test_a_heartbeat_is_answered_at_once_only_in_a_durable_term() -> None:
     assert node.ready().messages == [HeartbeatReply(3, 1, 2, 8)]
 
 
-def test_replies_to_another_life_answer_no_read() -> None:
-    """Two lives number their reads from different places."""
+def test_read_reply_from_before_restart_is_ignored() -> None:
+    """Each start of a node numbers its reads from a different offset."""
     lives = []
     for seed in (1, 2):
         node = RawNode(Config(id=3, seed=seed), MemoryStorage(TRIO))
@@ -230,27 +230,27 @@ def test_replies_to_another_life_answer_no_read() -> None:
     assert [read.index for read in node.ready().read_states] == [6]
 
 
-def test_a_lost_disk_stops_the_node() -> None:
-    """A leader that says "committed, as you have acknowledged" to a log without it."""
+def test_lost_acknowledged_entries_stop_node() -> None:
+    """The leader reports a commit index that this node acknowledged but no longer has."""
     node, _ = follower(1)
     with pytest.raises(AssertionError, match="entries lost"):
         node.step(HeartbeatRequest(1, 3, 1, 9, 0))
 
 
-def test_two_leaders_in_one_term_stop_the_node() -> None:
+def test_two_leaders_in_one_term_stop_node() -> None:
     node, _ = follower(1)
     node.step(HeartbeatRequest(1, 3, 1, 0, 0))
     with pytest.raises(AssertionError, match="1"):
         node.step(HeartbeatRequest(2, 3, 1, 0, 0))
 
 
-def test_a_message_for_another_node_is_ignored() -> None:
+def test_message_for_other_node_is_ignored() -> None:
     node, _ = follower(1)
     node.step(HeartbeatRequest(1, 2, 9, 0, 0))
     assert (node.term, node.has_ready()) == (1, False)
 
 
-def test_the_machine_may_be_ahead_of_the_durable_commit_index() -> None:
+def test_applied_index_may_exceed_durable_commit_index() -> None:
     storage = MemoryStorage(TRIO)
     storage.append([Entry(index, 1, 0, b"x") for index in range(1, 6)])
     storage.set_hard_state(HardState(1, 2, 1))
@@ -259,7 +259,7 @@ def test_the_machine_may_be_ahead_of_the_durable_commit_index() -> None:
     assert not node.has_ready()
 
 
-def test_an_unsent_proposal_says_why() -> None:
+def test_dropped_proposal_reports_reason() -> None:
     node, _ = follower(1)
     with pytest.raises(ProposalDropped) as caught:
         node.propose(b"x")
@@ -285,7 +285,7 @@ MESSAGES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_messages_survive_the_wire(message: Message) -> None:
+def test_messages_round_trip_and_truncation_is_rejected(message: Message) -> None:
     data = encode_message(message)
     assert decode_message(data) == message
     assert decode_message(memoryview(data)) == message
@@ -295,7 +295,7 @@ def test_messages_survive_the_wire(message: Message) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\x90", b"\x91\x63", b"\x94\x0b\xa1x\x02\x03", b"\xc1"])
-def test_other_bytes_are_no_message(data: bytes) -> None:
+def test_malformed_message_is_rejected(data: bytes) -> None:
     with pytest.raises(MessageInvalid):
         decode_message(data)
 
@@ -311,12 +311,12 @@ def test_other_bytes_are_no_message(data: bytes) -> None:
         {"applied": -1},
     ],
 )
-def test_a_wrong_setting_is_named(wrong: dict[str, int]) -> None:
+def test_error_names_invalid_setting(wrong: dict[str, int]) -> None:
     with pytest.raises(ConfigError, match=next(iter(wrong))):
         Config(**{"id": 1, **wrong})  # type: ignore[arg-type]
 
 
-def test_what_memory_storage_does_not_have() -> None:
+def test_memory_storage_rejects_unavailable_ranges() -> None:
     storage = MemoryStorage([1, 2, 3])
     storage.append([Entry(index, 1, 0, b"12345") for index in range(1, 6)])
     storage.create_snapshot(3, TRIO, b"sum")
@@ -339,8 +339,8 @@ def test_what_memory_storage_does_not_have() -> None:
     assert (storage.last_index(), storage.term(4)) == (4, 2)
 
 
-def test_votes_that_come_before_the_turn_is_over_wait_for_its_end() -> None:
-    """The request left after the write; the driver still applies when the answers are there."""
+def test_votes_received_before_advance_count_after_it() -> None:
+    """The requests were sent after the write, and replies arrive while the driver applies."""
     node, storage = follower(1)
     node.campaign()
     carry_out(node, storage)
@@ -355,7 +355,7 @@ def test_votes_that_come_before_the_turn_is_over_wait_for_its_end() -> None:
     assert node.role is Role.LEADER
 
 
-def test_ticks_passed_at_once_are_as_many_one_by_one() -> None:
+def test_pass_ticks_equals_individual_ticks() -> None:
     one, _ = follower(1)
     other, _ = follower(1)
     idle = one.idle_ticks()
@@ -370,8 +370,8 @@ def test_ticks_passed_at_once_are_as_many_one_by_one() -> None:
         one.pass_ticks(one.idle_ticks() + 1)
 
 
-def test_whoever_knows_its_place_in_the_succession_stands_then_and_not_before() -> None:
-    """Else the followers of a dead leader stand together, and split the votes."""
+def test_follower_campaigns_at_its_place_in_succession() -> None:
+    """Otherwise the followers of a failed leader would campaign together and split the vote."""
     node, storage = follower(1)
     node.step(HeartbeatRequest(1, 3, 1, 0, 0))
     carry_out(node, storage)
@@ -384,14 +384,14 @@ def test_whoever_knows_its_place_in_the_succession_stands_then_and_not_before() 
 
 
 class _Last:
-    """Chance at its worst: always the last of the numbers there are."""
+    """A worst-case random source that always returns the largest value."""
 
     def randrange(self, stop: int, /) -> int:
         return stop - 1
 
 
-def test_who_stands_again_waits_up_to_twice_as_long_until_there_is_a_leader() -> None:
-    """Candidates that split the votes once would else split them again."""
+def test_repeated_campaigns_widen_election_timeout() -> None:
+    """Otherwise candidates that split the vote once would be likely to split it again."""
     storage = MemoryStorage(TRIO)
     node = RawNode(Config(id=3, pre_vote=False, rng=_Last()), storage)
 
@@ -409,12 +409,12 @@ def test_who_stands_again_waits_up_to_twice_as_long_until_there_is_a_leader() ->
     assert [ticks_until_it_stands() for _ in range(3)] == [29, 19, 29]
 
 
-def test_a_node_that_has_said_that_nothing_is_new_says_so_until_something_happens() -> None:
-    """A host asks all its groups in every turn: each must notice whatever there is."""
+def test_has_ready_notices_every_new_event() -> None:
+    """A host polls all its groups in every loop iteration, so none may miss pending work."""
     node, storage = follower(1)
     assert not node.has_ready()
     ticks = 0
-    while not node.has_ready():  # a timeout is news
+    while not node.has_ready():  # the election timeout produces a Ready
         node.tick()
         ticks += 1
     assert ticks >= 10
@@ -428,7 +428,7 @@ def test_a_node_that_has_said_that_nothing_is_new_says_so_until_something_happen
     assert [type(message) for message in carry_out(node, storage)] == [AppendReply]
 
 
-def test_leaders_of_many_groups_can_beat_in_the_same_tick() -> None:
+def test_heartbeats_of_many_groups_can_be_aligned() -> None:
     nodes = []
     for late in range(3):
         storage = MemoryStorage(Membership(voters=(3,)))

@@ -1,9 +1,9 @@
-"""What a healed group must bear: each trial hurts it in one way and demands what is due then.
+"""Liveness scenarios for a recovered group. Each injects one fault and checks the response.
 
-reads            every read that was asked in peace is answered
-sticky voters    who loses its link to the leader alone unseats nobody
-lost majority    a leader that nobody hears falls silent, and the others go on
-bridge           who led and reaches one voter alone cannot keep it from the others
+reads            every read on a healthy network is answered
+sticky voters    a voter that loses only its link to the leader does not depose it
+lost majority    a partitioned leader stops sending, and the others continue
+bridge           an old leader that reaches only one voter cannot block an election
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ELECTION_ROUNDS = 300
 
 
 def all_trials(network: Network) -> None:
-    """One after the other, each from a healed group."""
+    """Run all scenarios in order, each starting from a healthy group."""
     _reads(network)
     _paused_leader(network)
     options = network.options
@@ -38,7 +38,7 @@ def all_trials(network: Network) -> None:
 
 
 def _calm(network: Network) -> Host | None:
-    """A leader whom all voters hear, of a group of three or more; None without one."""
+    """Heal the network and return the leader if it is one of at least three non-joint voters."""
     network.broken = set()
     network.rounds(CALM_ROUNDS)
     leader = network.top()
@@ -107,7 +107,7 @@ def _lost_majority(network: Network) -> None:
 
 
 def _bridge(network: Network) -> None:
-    """openraft#2080: five voters, one is dead, and the old leader reaches one of the others."""
+    """Reproduce openraft#2080: of five voters one is down, and the leader reaches only one."""
     leader = _calm(network)
     if leader is None or len(leader.node.membership.voters) != 5:
         return
@@ -123,7 +123,7 @@ def _bridge(network: Network) -> None:
 
 
 def _silent(network: Network, leader: Host) -> None:
-    """All leader's traffic has stopped, not only heartbeats."""
+    """Check that the leader sends neither heartbeats nor appends."""
     with suppress(RaftError):
         leader.node.propose(b"nobody hears this")
     for _ in range(leader.config.heartbeat_tick):

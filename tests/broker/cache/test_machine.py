@@ -1,7 +1,7 @@
-"""The cache of a shard against a model of plain dicts, under whatever Hypothesis thinks of.
+"""Hypothesis test of a shard's cache state machine against a model of plain dicts.
 
-The model knows whole values and who owns what, and looks at everything each time. A second machine
-is restored from snapshots again and again.
+The model stores complete values and key ownership, and the whole state is compared after each step.
+A second machine is repeatedly restored from snapshots.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
         for session in (8, 9):
             self.join(session, 2000)
 
-    # --- help -----------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def apply(self, command: c.AnyCommand) -> list[e.Effect]:
         self.index += 1
@@ -87,7 +87,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
         return session, self.seq, 0
 
     def answer(self, command: c.CacheJoin | c.CacheWrite) -> object:
-        """What was replied, or the code of the refusal."""
+        """Apply `command` and return the reply value or the rejection code."""
         (effect,) = self.apply(command)
         self.past.append((command, effect))
         assert isinstance(effect, e.Reply | e.Refuse)
@@ -97,7 +97,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
     def written(
         self, key: bytes, done: bool, crowded: bool = False
     ) -> tuple[bool, int, int, int | None, bool]:
-        """What is to be said of a key as it stands in the model."""
+        """Return the reply that the model expects for a write of `key`."""
         there = self.values.get(key)
         if there is None:
             return done, 0, self.index, None, crowded
@@ -218,7 +218,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
                 self.joined[owner].lost_keys = True
         assert answer == len(gone)
 
-    # --- rights ---------------------------------------------------------------------------
+    # --- ownership ------------------------------------------------------------------------
 
     @rule(session=SESSIONS, ttl=st.sampled_from([500, 2000]))
     def join(self, session: int, ttl: int) -> None:
@@ -266,7 +266,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
         keep: bool,
         late: bool,
     ) -> None:
-        """By the owner, if there is any, or by somebody else."""
+        """Return a key on behalf of its owner, if it has one, or of another session."""
         rights = st.sampled_from(list(self.owners.items())) if self.owners else st.nothing()
         key, session = data.draw(rights | st.tuples(KEYS, SESSIONS))
         epoch = (self.joined[session].epoch if session in self.joined else 1) - late
@@ -295,7 +295,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
         what=st.sampled_from(["flush", "fence", "session ends"]),
     )
     def much_ends(self, session: int, prefix: bytes, late: bool, what: str) -> None:
-        """One rule for all of this, or there would never be much."""
+        """Run a destructive step. These share one rule so that state can accumulate."""
         match what:
             case "flush":
                 self.flush(session, prefix)
@@ -326,7 +326,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
 
     @rule(ms=st.sampled_from([1, 49, 1000]), limit=st.integers(1, 5), early=st.integers(0, 60))
     def time_passes(self, ms: int, limit: int, early: int) -> None:
-        """By itself it changes nothing."""
+        """Advance the clock, which alone must change nothing, then expire due keys."""
         self.now_ms += ms
         self.apply(c.Tick())
         self.agree()
@@ -342,7 +342,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def repeat(self, data: st.DataObject) -> None:
-        """The same operation again is answered alike, and changes nothing."""
+        """Repeat a past operation, which must get the same reply and change nothing."""
         if self.past:
             command, first = data.draw(st.sampled_from(self.past))
             assert self.apply(command) == [first]

@@ -1,4 +1,4 @@
-"""What a view of cached keys has counted, as metrics show it, and summed over nodes."""
+"""Tests for cache metrics and their totals across nodes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def shard(number: int, *, in_service: bool) -> ShardStatus:
     )
 
 
-def test_sizes_are_those_of_the_shards_that_are_led_in_service() -> None:
+def test_key_gauge_covers_only_shards_in_service() -> None:
     view = DirectoryView(node="n1", copies=7, sharers=[3, 9])
     shards = [shard(0, in_service=True), shard(1, in_service=True), shard(2, in_service=False)]
     seen = samples(CacheCounts(), view, *shards)
@@ -56,7 +56,7 @@ def test_sizes_are_those_of_the_shards_that_are_led_in_service() -> None:
     assert (seen["copies[]"], seen["sessions[]"]) == (7, 2)
 
 
-def test_each_change_of_state_has_a_series_from_the_start() -> None:
+def test_every_state_transition_has_series_from_start() -> None:
     counts = CacheCounts(reads=5, heeded=2)
     counts.turn(KeyState.QUIET, KeyState.CLEARING, 0)
     seen = samples(counts, DirectoryView())
@@ -71,7 +71,7 @@ def test_each_change_of_state_has_a_series_from_the_start() -> None:
     assert (seen["reads_total[]"], seen["heeded_total[]"], seen["lapses_total[]"]) == (5, 2, 0)
 
 
-def test_what_clients_tell_has_series_by_why_and_by_state() -> None:
+def test_client_reports_are_labeled_by_reason_and_state() -> None:
     counts = CacheCounts()
     counts.tell({"hits": 3, "gone.evict": 2, "steps.shared>invalid": 4})
     seen = samples(counts, DirectoryView())
@@ -81,7 +81,7 @@ def test_what_clients_tell_has_series_by_why_and_by_state() -> None:
     assert seen["steps_total['reading', 'shared']"] == 0
 
 
-def test_rounds_are_histograms_by_what_was_waited_for() -> None:
+def test_round_histograms_are_labeled_by_state() -> None:
     counts = CacheCounts()
     for ms in (0, 1, 2, 4, 2_020, 200_000):
         counts.turn(KeyState.CLEARING, KeyState.WRITING, ms)
@@ -97,7 +97,7 @@ def test_rounds_are_histograms_by_what_was_waited_for() -> None:
     assert seen["round_seconds_count['recalling']"] == 1
 
 
-def test_sums_over_nodes_count_a_session_once() -> None:
+def test_cluster_totals_count_each_session_once() -> None:
     total = totals(
         [
             DirectoryView(node="n1", reads=3, copies=4, sharers=[1, 2]),

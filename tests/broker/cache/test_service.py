@@ -1,4 +1,4 @@
-"""Writes of cached keys wait until nobody has a copy, whoever leads meanwhile."""
+"""Tests that cache writes wait for all copies to be invalidated, even across failovers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COUNTED_MS = TTL_MS + TTL_MS // 100 + 1
 
 
 class Reader(Party):
-    """A session that has copies, and heeds what it is told when the test says so."""
+    """A session that holds cached copies and acknowledges invalidations only on demand."""
 
     def __init__(self, party: Party) -> None:
         self.__dict__ = party.__dict__
@@ -34,7 +34,7 @@ class Reader(Party):
         assert self.renew_copies()[0] == CacheLease.LIVE
 
     def renew_copies(self) -> Any:
-        """The answer, which is heeded."""
+        """Renew the lease, adopt the term and invalidation number, and return the reply."""
         renewed = self.ask(p.RenewCache(self.next(), SHARD, self.term, self.epoch, self.number))
         if renewed is not None:
             if renewed[0] == CacheLease.TERM:
@@ -43,12 +43,12 @@ class Reader(Party):
         return renewed
 
     def read(self, *keys: str, newest: bool = False) -> Any:
-        """(keep, value) of each; None: no answer yet."""
+        """Return `(keep, value)` for each key, or None if the read is still pending."""
         reads = self.ask(p.ReadCache(self.next(), "c", keys or ("k",), newest))
         return None if reads is None else [(read[3], read[5]) for read in reads]
 
     def put(self, value: bytes | int = b"new", key: str = "k", **fields: Any) -> Any:
-        """(done, version) of the write; None: no answer yet."""
+        """Return `(done, version)` of the write, or None if it is still pending."""
         written = self.ask(p.PutCached(self.next(), "c", key, value, **fields))
         return None if written is None else (written[0], written[1])
 
@@ -56,7 +56,7 @@ class Reader(Party):
         return [each for each in self.heard if isinstance(each, p.Invalidated)]
 
     def see(self) -> None:
-        """Heed the last thing it was told."""
+        """Acknowledge the latest invalidation."""
         self.number = self.told()[-1].number
         self.ask(p.SeeInvalidated(self.next(), SHARD, self.term, self.number))
 
@@ -66,7 +66,7 @@ class Reader(Party):
 
 
 class Caching(Locking):
-    """Three nodes and those who have copies there."""
+    """A three-node cluster with cache clients."""
 
     def reader(self, node: str = "n1", ttl_ms: int = TTL_MS, **fields: object) -> Reader:
         reader = Reader(self.join(node, **fields))
@@ -74,7 +74,7 @@ class Caching(Locking):
         return reader
 
     def keep_alive(self, *readers: Reader, ms: int) -> None:
-        """Time passes, and these renew."""
+        """Advance time by `ms` while `readers` renew their leases."""
         for _ in range(ms // TICK_MS):
             self.run(1)
             for reader in readers:
@@ -86,18 +86,18 @@ def two(**settings: int) -> tuple[Caching, Reader, Reader]:
     return cluster, cluster.reader("n1"), cluster.reader("n2")
 
 
-def test_a_write_of_what_nobody_has_is_done_at_once_and_its_writer_has_a_copy() -> None:
+def test_uncached_key_is_written_immediately_and_writer_keeps_copy() -> None:
     _, ann, bob = two()
     done, version = ann.put(b"one")
     assert done and version > 0
-    assert bob.put(b"two") is None  # ann has what she wrote
+    assert bob.put(b"two") is None  # ann still has a copy of her write
     assert ann.told()[-1].keys == [("c", "k")]
     ann.see()
     assert bob.answer(bob.seq)[0] is True
     assert bob.read() == [(True, b"two")]
 
 
-def test_a_write_waits_until_all_copies_are_given_up_and_reads_wait_for_it() -> None:
+def test_write_waits_for_invalidations_and_blocks_reads() -> None:
     cluster, ann, bob = two()
     cid = cluster.reader("n3")
     assert ann.read() == [(True, None)]
@@ -106,14 +106,14 @@ def test_a_write_waits_until_all_copies_are_given_up_and_reads_wait_for_it() -> 
     write = cid.seq
     ann.see()
     assert cid.answer(write) is None
-    assert cid.read("k", newest=True) is None  # nobody sees it while bob can read the old one
+    assert cid.read("k", newest=True) is None  # blocked while bob can read the old value
     read = cid.seq
     bob.see()
     assert cid.answer(write)[0] is True
     assert cid.answer(read)[0][5] == b"new"
 
 
-def test_writes_that_wait_together_are_done_together_and_nobody_has_a_copy() -> None:
+def test_waiting_writes_are_batched_and_leave_no_copies() -> None:
     cluster, ann, bob = two()
     cid = cluster.reader("n3")
     shard = cluster.led(SHARD)
@@ -134,7 +134,7 @@ def test_writes_that_wait_together_are_done_together_and_nobody_has_a_copy() -> 
     assert bob.put() is None, "who writes alone has a copy"
 
 
-def test_many_writes_of_one_session_are_done_together_though_it_had_a_copy() -> None:
+def test_writes_of_one_session_are_batched_despite_its_copy() -> None:
     cluster, ann, _ = two()
     shard = cluster.led(SHARD)
     assert ann.put(1) == (True, shard.raft.last_index << 20)
@@ -150,7 +150,7 @@ def test_many_writes_of_one_session_are_done_together_though_it_had_a_copy() -> 
     assert [ann.answer(seq)[3] for seq in adds] == list(range(2, 52))
 
 
-def test_of_large_writes_few_are_done_together() -> None:
+def test_large_writes_limit_batch_size() -> None:
     cluster, ann, bob = two()
     ann.read()
     for _ in range(3):
@@ -161,7 +161,7 @@ def test_of_large_writes_few_are_done_together() -> None:
     assert [bob.answer(seq)[4] for seq in writes] == [True, True, False]
 
 
-def test_who_is_silent_delays_a_write_by_no_more_than_its_lease_and_hears_of_it_later() -> None:
+def test_silent_reader_delays_write_by_at_most_its_lease() -> None:
     cluster, ann, bob = two()
     ann.read()
     start = cluster.now_ms
@@ -176,7 +176,7 @@ def test_who_is_silent_delays_a_write_by_no_more_than_its_lease_and_hears_of_it_
     assert renewed[5] == [["c", "k"]]
 
 
-def test_who_lives_and_has_not_seen_it_is_told_again() -> None:
+def test_unacknowledged_invalidation_is_resent() -> None:
     cluster, ann, bob = two()
     ann.read()
     bob.put()
@@ -190,27 +190,27 @@ def test_who_lives_and_has_not_seen_it_is_told_again() -> None:
     assert len(ann.told()) == told
 
 
-def test_a_renewal_that_names_it_is_not_yet_heeded() -> None:
-    """Its answer may be lost, and then its lease is the old one, with the old copy under it."""
+def test_invalidation_in_renewal_reply_still_needs_acknowledgment() -> None:
+    """The reply may be lost, in which case the old copy is still readable under the old lease."""
     _, ann, bob = two()
     ann.read()
     bob.put()
     write = bob.seq
     assert ann.renew_copies()[5] == [["c", "k"]]
     assert bob.answer(write) is None
-    ann.renew_copies()  # says what it has seen
+    ann.renew_copies()  # acknowledges the invalidation
     assert bob.answer(write)[0] is True
 
 
 @pytest.mark.parametrize("clears", [True, False])
-def test_a_new_leader_writes_nothing_until_everybody_has_said_its_term(clears: bool) -> None:
+def test_new_leader_blocks_writes_until_all_sessions_know_its_term(clears: bool) -> None:
     cluster, ann, bob = two()
     assert ann.read() == [(True, None)]
     cluster.transfer(cluster.followers()[0])
     start = cluster.now_ms
     bob.renew_copies()
     assert bob.renew_copies()[0] == CacheLease.LIVE
-    assert bob.read() == [(True, None)]  # reads go on
+    assert bob.read() == [(True, None)]  # reads are not blocked
     assert bob.put() is None
     write = bob.seq
     if clears:
@@ -223,8 +223,8 @@ def test_a_new_leader_writes_nothing_until_everybody_has_said_its_term(clears: b
         assert cluster.now_ms - start >= COUNTED_MS
 
 
-def test_a_leader_that_nobody_hears_renews_no_lease() -> None:
-    """Its successor may write already, and has waited for the leases of which it could know."""
+def test_partitioned_leader_renews_no_lease() -> None:
+    """A new leader may already accept writes, having waited only for the earlier leases."""
     cluster = Caching()
     leader = cluster.leader_of(SHARD)
     ann = cluster.reader(leader)
@@ -232,11 +232,11 @@ def test_a_leader_that_nobody_hears_renews_no_lease() -> None:
     cluster.cut_off(leader)
     assert cluster.engines[leader].shards[SHARD].in_service
     assert ann.renew_copies() is None
-    assert ann.read() == [(True, None)]  # for what that is worth under the lease that ann has
+    assert ann.read() == [(True, None)]  # valid only under ann's existing lease
 
 
-def test_a_session_that_ended_is_waited_for_too() -> None:
-    """Its client may not know it, and reads what it has under its lease."""
+def test_write_waits_for_lease_of_ended_session() -> None:
+    """The client may not know that its session ended, and still reads copies under its lease."""
     cluster = Caching()
     ann = cluster.reader("n1", grace_ms=100)
     bob = cluster.reader("n2")
@@ -255,7 +255,7 @@ def test_a_session_that_ended_is_waited_for_too() -> None:
     cluster.run_until(lambda: cluster.led(SHARD).machine[CacheMachine].node(ann.session) is None)
 
 
-def test_who_leaves_delays_nobody() -> None:
+def test_session_that_left_does_not_delay_writes() -> None:
     cluster, ann, bob = two()
     ann.read()
     ann.ask(p.LeaveCache(ann.next(), SHARD))
@@ -263,8 +263,8 @@ def test_who_leaves_delays_nobody() -> None:
     assert cluster.led(SHARD).machine[CacheMachine].node(ann.session) is not None
 
 
-def test_who_renews_and_hears_nothing_delays_a_write_by_the_lease_that_it_had() -> None:
-    """What it says arrives, and nothing that it is told."""
+def test_renewals_without_acknowledgment_do_not_extend_write_delay() -> None:
+    """The client's requests reach the leader, but no reply or invalidation reaches the client."""
     cluster, ann, bob = two()
     ann.read()
     start = cluster.now_ms
@@ -277,7 +277,7 @@ def test_who_renews_and_hears_nothing_delays_a_write_by_the_lease_that_it_had() 
     assert cluster.now_ms - start >= TTL_MS - 2 * TICK_MS
 
 
-# --- rights -------------------------------------------------------------------------------
+# --- ownership ----------------------------------------------------------------------------
 
 
 def own(reader: Reader) -> Any:
@@ -290,10 +290,10 @@ def give_back(reader: Reader, value: bytes | int, change: int = OwnedChange.VALU
 
 
 @pytest.mark.parametrize("wish", ["read", "write"])
-def test_what_somebody_owns_is_called_back(wish: str) -> None:
+def test_owned_key_is_recalled_for_read_or_write(wish: str) -> None:
     _, ann, bob = two()
     assert own(ann)[0] is True
-    assert ann.read() == [(False, None)]  # it has the key, and would not be told
+    assert ann.read() == [(False, None)]  # not cacheable: owners get no invalidations
     assert (bob.read() if wish == "read" else bob.put(b"bob's")) is None
     seq = bob.seq
     assert ann.told()[-1].recalled == [("c", "k")]
@@ -305,8 +305,8 @@ def test_what_somebody_owns_is_called_back(wish: str) -> None:
         assert bob.read() == [(True, b"bob's")]
 
 
-def test_a_late_repeat_does_not_hide_a_copy() -> None:
-    """What was read after the first time is still read."""
+def test_late_duplicate_ownership_request_keeps_copy_tracked() -> None:
+    """A copy that was read after the original request must still be invalidated."""
     _, ann, bob = two()
     request = p.OwnCached(ann.next(), "c", "k", ann.epoch)
     assert ann.ask(request)[0] is True
@@ -318,8 +318,8 @@ def test_a_late_repeat_does_not_hide_a_copy() -> None:
     assert bob.answer(bob.seq)[0] is True
 
 
-def test_a_claim_that_comes_late_does_not_hide_a_copy() -> None:
-    """Its session has given it up, and read the key since: of the right it knows nothing."""
+def test_late_ownership_request_keeps_copy_tracked() -> None:
+    """The session abandoned the request and then read the key, unaware that it owns it."""
     _, ann, bob = two()
     assert ann.read() == [(True, None)]
     assert own(ann)[0] is True
@@ -327,16 +327,16 @@ def test_a_claim_that_comes_late_does_not_hide_a_copy() -> None:
     write = bob.seq
     assert ann.told()[-1].recalled == [("c", "k")]
     assert give_back(ann, b"", OwnedChange.NONE)[0] is True
-    assert bob.answer(write) is None  # ann reads her copy
+    assert bob.answer(write) is None  # ann can still read her copy
     assert ann.told()[-1].keys == [("c", "k")]
     ann.see()
     assert bob.answer(write)[0] is True
 
 
-def test_a_silent_owner_loses_its_rights_and_what_it_says_later_is_void() -> None:
+def test_silent_owner_is_fenced_and_late_write_back_ignored() -> None:
     cluster, ann, bob = two()
     bob.put(b"old")
-    assert own(ann) is None  # bob has what he wrote
+    assert own(ann) is None  # bob still has a copy of his write
     bob.see()
     assert bob.read() is None
     read, start = bob.seq, cluster.now_ms
@@ -348,7 +348,7 @@ def test_a_silent_owner_loses_its_rights_and_what_it_says_later_is_void() -> Non
     assert ann.renew_copies()[0] == CacheLease.FENCED
 
 
-def test_an_owner_that_lives_and_gives_nothing_back_loses_its_rights_in_the_end() -> None:
+def test_live_owner_that_ignores_recall_is_eventually_fenced() -> None:
     cluster, ann, bob = two()
     own(ann)
     assert bob.read() is None
@@ -361,7 +361,7 @@ def test_an_owner_that_lives_and_gives_nothing_back_loses_its_rights_in_the_end(
     assert give_back(ann, b"too late")[0] is False
 
 
-def test_rights_outlive_their_leader() -> None:
+def test_ownership_survives_leader_change() -> None:
     cluster, ann, bob = two()
     own(ann)
     cluster.transfer(cluster.followers()[0])
@@ -374,8 +374,8 @@ def test_rights_outlive_their_leader() -> None:
     assert bob.answer(seq)[0][5] == 7
 
 
-def test_who_did_not_hear_of_a_flush_hears_of_it_from_the_next_leader() -> None:
-    """Rights outlive leaders: so this one would go on with a key that others own by now."""
+def test_new_leader_reports_missed_flush_to_owner() -> None:
+    """Otherwise the session would keep using a key that another session may now own."""
     cluster, ann, bob = two()
     assert own(ann)[0] is True
     cluster.run(COUNTED_MS // TICK_MS + 2)
@@ -383,15 +383,15 @@ def test_who_did_not_hear_of_a_flush_hears_of_it_from_the_next_leader() -> None:
     cluster.transfer(cluster.followers()[0])
     assert ann.renew_copies()[0] == CacheLease.TERM
     renewed = ann.renew_copies()
-    assert renewed[0] == CacheLease.LIVE and renewed[4]  # everything
+    assert renewed[0] == CacheLease.LIVE and renewed[4]  # all copies are invalidated
     ann.renew_copies()
     assert not ann.renew_copies()[4]
 
 
-# --- time, flushes, limits ----------------------------------------------------------------
+# --- expiry, flushes, limits --------------------------------------------------------------
 
 
-def test_a_key_expires_when_its_copies_are_given_up() -> None:
+def test_key_expires_only_after_copies_are_invalidated() -> None:
     cluster, ann, bob = two()
     bob.put(b"short", ttl_ms=500)
     assert ann.read() == [(True, b"short")]
@@ -405,7 +405,7 @@ def test_a_key_expires_when_its_copies_are_given_up() -> None:
     assert ann.read() == [(True, None)]
 
 
-def test_a_flush_waits_for_copies_and_for_writes_that_are_under_way() -> None:
+def test_flush_waits_for_copies_and_pending_writes() -> None:
     cluster, ann, bob = two()
     cid = cluster.reader("n3")
     for key in ("a1", "a2", "b1"):
@@ -415,7 +415,7 @@ def test_a_flush_waits_for_copies_and_for_writes_that_are_under_way() -> None:
     write = bob.seq
     cid.ask(p.FlushCache(cid.next(), "c", "a"))
     flush = cid.seq
-    assert bob.read("a2") == [(True, b"x")]  # it has not begun
+    assert bob.read("a2") == [(True, b"x")]  # the flush has not started
     ann.see()
     cid.see()
     assert bob.answer(write)[0] is True
@@ -431,7 +431,7 @@ def test_a_flush_waits_for_copies_and_for_writes_that_are_under_way() -> None:
 
 
 @pytest.mark.parametrize("limit", ["cache_value_bytes_max", "body_bytes_max"])
-def test_a_value_has_the_smaller_of_two_limits(limit: str) -> None:
+def test_value_size_is_bounded_by_smaller_limit(limit: str) -> None:
     cluster = Caching(**{limit: 100})
     ann = cluster.reader("n1")
     assert ann.put(b"x" * 100)[0] is True
@@ -439,7 +439,7 @@ def test_a_value_has_the_smaller_of_two_limits(limit: str) -> None:
     assert ann.refused() == (311, f"value has 101 bytes; the limit is 100 ({limit})")
 
 
-def test_a_repeated_write_is_done_once() -> None:
+def test_repeated_write_is_applied_once() -> None:
     _, ann, bob = two()
     ann.read()
     write = p.AddCached(bob.next(), "c", "k", 5, initial=10)
@@ -451,7 +451,7 @@ def test_a_repeated_write_is_done_once() -> None:
     assert bob.read() == [(True, 15)]
 
 
-def test_a_write_whose_session_ends_on_its_way_holds_up_nobody() -> None:
+def test_pending_write_of_ended_session_does_not_block_reads() -> None:
     cluster, ann, bob = two()
     leader = cluster.leader_of(SHARD)
     led = cluster.led(SHARD)
@@ -465,7 +465,7 @@ def test_a_write_whose_session_ends_on_its_way_holds_up_nobody() -> None:
     cluster.run_until(lambda: ann.answer(read) is not None)
 
 
-def test_flushes_of_a_session_that_is_over_hold_up_nobody() -> None:
+def test_flushes_of_ended_session_do_not_block_writes() -> None:
     cluster, ann, bob = two()
     ann.put(b"x")
     bob.ask(p.FlushCache(bob.next(), "c", ""))  # waits for ann
@@ -481,20 +481,20 @@ def test_flushes_of_a_session_that_is_over_hold_up_nobody() -> None:
     assert cluster.now_ms - start < 3_000
 
 
-def test_who_has_more_copies_than_are_noted_is_told_to_drop_them() -> None:
+def test_exceeding_tracked_copy_limit_invalidates_all_copies() -> None:
     _, ann, bob = two(cached_per_session_max=10)
     for number in range(11):
         assert ann.read(f"k{number}") == [(True, None)]
     assert ann.told()[-1].everything
-    assert bob.put(b"x", "k3") is None  # she has not seen that yet
+    assert bob.put(b"x", "k3") is None  # ann has not acknowledged yet
     write = bob.seq
     ann.see()
     assert bob.answer(write)[0] is True
-    assert bob.put(b"x", "k4") is not None  # nobody knows of a copy any more
+    assert bob.put(b"x", "k4") is not None  # no copy of k4 is tracked anymore
     assert bob.put(b"x", "k10") is None
 
 
-def test_what_a_session_was_told_to_drop_and_has_not_is_remembered_whatever_it_reads() -> None:
+def test_unacknowledged_invalidations_survive_further_reads() -> None:
     _, ann, bob = two(cached_per_session_max=1)
     for number in range(3):
         assert ann.read(f"k{number}") == [(True, None)]
@@ -502,7 +502,7 @@ def test_what_a_session_was_told_to_drop_and_has_not_is_remembered_whatever_it_r
         assert bob.put(b"x", f"k{number}") is None
 
 
-def test_an_answer_that_is_lost_is_asked_for_again() -> None:
+def test_lost_reply_is_requested_again() -> None:
     cluster, ann, _ = two()
     node = cluster.leader_of(SHARD)
     if node == "n1":
@@ -524,10 +524,10 @@ def test_an_answer_that_is_lost_is_asked_for_again() -> None:
     assert lost
 
 
-def test_upkeep_of_the_cache_is_no_traffic() -> None:
+def test_lease_renewals_write_no_log_entries() -> None:
     cluster, ann, _ = two()
     ann.read()
     before = cluster.led(SHARD).raft.last_index
     cluster.keep_alive(ann, ms=5000)
-    assert cluster.led(SHARD).raft.last_index - before <= 6  # audits
+    assert cluster.led(SHARD).raft.last_index - before <= 6  # consistency audits
     assert CacheExpire.__struct_config__.tag != CacheFence.__struct_config__.tag

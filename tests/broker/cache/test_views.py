@@ -1,4 +1,4 @@
-"""What three engines show of cached keys: who has copies, who waits; and what they count."""
+"""Tests for cache inspection on three engines: copy holders, waiters and counters."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def total(reader: Reader) -> CacheTotals:
     return totals(msgspec.convert(told, list[DirectoryView]))
 
 
-def test_a_key_is_shown_with_who_has_copies_and_who_waits() -> None:
+def test_key_view_lists_sharers_and_waiters() -> None:
     cluster = Caching()
     ann = cluster.reader("n1", client={"hostname": "web-1", "pid": "7"})
     bob, cid = cluster.reader("n2"), cluster.reader("n3")
@@ -51,7 +51,7 @@ def test_a_key_is_shown_with_who_has_copies_and_who_waits() -> None:
     assert 0 < hers.lives_ms <= TTL_MS + TTL_MS // 100 + 1
     assert cid.put(5) is None
     assert bob.read() is None
-    assert bob.read() is None  # he asks again
+    assert bob.read() is None  # a repeated read
     cluster.run(4)
     seen = show(ann)
     assert seen is not None
@@ -65,14 +65,14 @@ def test_a_key_is_shown_with_who_has_copies_and_who_waits() -> None:
     ann.see()
     seen = show(ann)
     assert seen is not None
-    assert [each.by.session for each in seen.sharers] == [bob.session]  # it waits for him alone
+    assert [each.by.session for each in seen.sharers] == [bob.session]  # only bob is still awaited
     bob.see()
     seen = show(ann)
     assert seen is not None
     assert (seen.number, seen.state, seen.waiting, seen.ttl_ms) == (5, "quiet", 0, -1)
 
 
-def test_an_owner_is_shown_with_what_is_left_of_its_lease() -> None:
+def test_key_view_shows_owner_and_remaining_lease() -> None:
     cluster, ann, bob = two()
     assert own(ann)[0] is True
     seen = show(bob)
@@ -90,7 +90,7 @@ def test_an_owner_is_shown_with_what_is_left_of_its_lease() -> None:
     assert (seen.owner, seen.state, seen.shared) == (None, "quiet", 1)
 
 
-def test_keys_are_counted_by_cache_and_by_their_beginning() -> None:
+def test_keys_are_counted_by_cache_and_prefix() -> None:
     _, ann, _ = two()
     for key in ("a1", "a2", "b1"):
         ann.put(b"x", key)
@@ -109,7 +109,7 @@ def test_keys_are_counted_by_cache_and_by_their_beginning() -> None:
         assert (code, text.startswith(field)) == (Code.INVALID_ARGUMENT, True)
 
 
-def test_a_crowd_of_sharers_is_told_by_its_size() -> None:
+def test_long_sharer_list_is_truncated_but_counted() -> None:
     cluster, _, bob = two()
     crowd = [cluster.reader("n3") for _ in range(3)]
     for reader in crowd:
@@ -117,7 +117,7 @@ def test_a_crowd_of_sharers_is_told_by_its_size() -> None:
     led = cluster.led(1)
     service = service_of(cluster.engines[cluster.leader_of(1)], CacheService)
     copies = service._directory(led).copies
-    for session in range(1 << 40, (1 << 40) + SHOWN_MAX):  # that nobody knows any more
+    for session in range(1 << 40, (1 << 40) + SHOWN_MAX):  # unregistered sessions
         copies.note(Sharer(session, 1000, cleared=True), b"/\0c\0k", 10)
     seen = show(bob)
     assert seen is not None
@@ -125,7 +125,7 @@ def test_a_crowd_of_sharers_is_told_by_its_size() -> None:
     assert (seen.sharers[-1].by.node, seen.sharers[-1].lives_ms) == ("", 0)
 
 
-def test_leaders_count_what_copies_cost() -> None:
+def test_leaders_count_invalidations_and_lease_lapses() -> None:
     cluster, ann, bob = two()
     bob.put(b"x")
     ann.read()
@@ -156,7 +156,7 @@ def test_leaders_count_what_copies_cost() -> None:
     }
 
 
-def test_what_clients_tell_adds_up_as_far_as_it_is_known() -> None:
+def test_client_reports_are_summed_and_invalid_entries_ignored() -> None:
     _, ann, bob = two()
     ann.say(p.TellCopies(ann.next(), {"hits": 5, "gone.evict": 1, "nonsense": 1, "misses": -7}))
     bob.say(p.TellCopies(bob.next(), {"hits": 2}))

@@ -1,7 +1,7 @@
-"""A node of one thread on a real socket: queues in memory, nothing durable, one client at a time.
+"""A single-threaded fake node on a real socket, with in-memory queues, for one client at a time.
 
-It confirms publishes, keeps them per routing key, and hands them to the consumers of that queue
-one window at a time. Enough to test sockets, threads and processes; never semantics.
+It confirms publishes, stores them by routing key, and delivers them to that queue's consumers
+within their windows. Use it to test sockets, threads and processes, not broker semantics.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from tests.support.ports import free_port
 
 
 class Loopback:
-    """`with Loopback() as node:` serves at `node.url`."""
+    """A context manager that runs the fake node at `url`."""
 
     def __init__(self, port: int | None = None, *, expire: bool = False) -> None:
         self.resumed = 0
@@ -53,16 +53,16 @@ class Loopback:
         self.published: list[bytes] = []
         self.declared: list[DeclareQueue] = []
         self.settled: list[int] = []
-        self.mute = False  #: read everything, answer nothing
-        self.still = False  #: read nothing, and go on later
-        self.expire = expire  #: deny every resume
-        self.nearer = ""  #: what its beats say after each publish
-        self.why = ""  #: it cannot serve, as its beats say after each publish
-        self.refuse: dict[str, int] = {}  #: routing key: refusal code
-        self.refused_watches = 0  #: so many are still to be refused
+        self.mute = False  #: read requests but send no replies
+        self.still = False  #: stop reading until cleared
+        self.expire = expire  #: deny every session resumption
+        self.nearer = ""  #: nearer node to advertise in a heartbeat after each publish
+        self.why = ""  #: reason for unavailability, sent in a heartbeat after each publish
+        self.refuse: dict[str, int] = {}  #: rejection code by routing key
+        self.refused_watches = 0  #: number of upcoming watch requests to reject
         self.watched: list[str] = []
-        self.stored: dict[str, list[bytes]] = {}  #: all values that were put under each key
-        self.refused_puts = 0  #: so many are still to be refused
+        self.stored: dict[str, list[bytes]] = {}  #: all values stored under each key
+        self.refused_puts = 0  #: number of upcoming result writes to reject
         self._context = zmq.Context()
         self._socket: Any = self._context.socket(zmq.ROUTER)
         self._socket.linger = 0
@@ -172,10 +172,10 @@ class Loopback:
             case WatchResults() if self.refused_watches:
                 self.refused_watches -= 1
                 answers.append(RefusedAnswer(op.seq, 506, "too many"))
-            case WatchResults():  # there are none
+            case WatchResults():  # always reports the results as missing
                 self.watched += op.keys
                 answers.append(Replied(op.seq, [(1, 1, 0, None) for _ in op.keys]))
-            case FindTasks():  # there are none
+            case FindTasks():  # always finds no tasks
                 answers.append(Replied(op.seq, []))
             case Inspect(what="nothing"):
                 pass

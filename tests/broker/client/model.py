@@ -1,12 +1,12 @@
-"""Real machines behind a session core, and a network between them that a test controls.
+"""Real shard state machines behind a `ClientCore`, over a network that the test controls.
 
-Each shard is a `ShardMachine`; the client's node only translates operations and effects, and
-to the order it sends things in: confirms after everything else of a frame.
+Each shard is a `ShardMachine`. The model of the client's node only translates operations and
+effects, and reproduces the node's ordering: confirms come last in a frame.
 
     core --operations--> to[shard] --(applied)--> back[shard] --frames--> core
 
-Losing a leader loses what is under way to and from its shard, and says `Resync` in a new term;
-losing the link loses everything under way, and the client says Hello again.
+Losing a leader drops the messages in transit to and from its shard and sends `Resync` in a new
+term. Losing the link drops all messages in transit, and the client sends `Hello` again.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class Shard:
 
 
 class Broker:
-    """Queues q0, q1, ... one on each shard; and the client's core with one channel."""
+    """A client core with one channel, and one queue (q0, q1, ...) on each shard."""
 
     def __init__(self, shards: int, prefetch: int) -> None:
         self.now_ms = 0
@@ -134,7 +134,7 @@ class Broker:
         self.hands: list[Delivery] = []
         self.seen: Counter[bytes] = Counter()  #: deliveries of each payload to the application
         self.requeued: Counter[bytes] = Counter()
-        self.newest: dict[Consumer, int] = {}  #: the token of what it got last
+        self.newest: dict[Consumer, int] = {}  #: token of each consumer's latest delivery
         self.published = 0
         self.confirmed: list[tuple[bytes, Call]] = []
         self.connect()
@@ -192,10 +192,10 @@ class Broker:
                 self.requeued[delivery.payload] += 1
             self.core.consuming.settle((delivery,), outcome)
 
-    # --- the world ------------------------------------------------------------------------
+    # --- the network ----------------------------------------------------------------------
 
     def turn(self) -> None:
-        """The client's turn: what it wants to say is under way."""
+        """Run one client loop iteration and route its operations to the shards."""
         self.core.finish_turn()
         while operations := self.core.take(self.now_ms):
             frame = decode_operations(encode_operations(self.core.floor, operations))
@@ -237,7 +237,7 @@ class Broker:
         self.shards[number].to.append(command)
 
     def hear(self, number: int, count: int) -> None:
-        """A frame with up to `count` answers of one shard reaches the client."""
+        """Deliver a frame with up to `count` replies from one shard to the client."""
         back = self.shards[number].back
         answers = [back.popleft() for _ in range(min(count, len(back)))]
         rest = [answer for answer in answers if not isinstance(answer, Confirmed)]
@@ -252,7 +252,7 @@ class Broker:
 
     @staticmethod
     def _numbered(answer: AnyAnswer, number: int) -> AnyAnswer:
-        """Machines are told that their shard is 1, 2, ...: so are deliveries."""
+        """Set the shard number in a delivery to the 1-based number that its machine uses."""
         if isinstance(answer, DeliveryAnswer):
             fields = [getattr(answer, name) for name in DeliveryAnswer.__struct_fields__]
             fields[0] = number + 1
@@ -271,7 +271,7 @@ class Broker:
         self.core.receive([Resync(number + 1, shard.term)])
 
     def lose_commands(self, number: int) -> None:
-        """Lost on the way to the leader, and nobody noticed: only time helps."""
+        """Silently drop the commands in transit, so that only a timed retry recovers them."""
         self.shards[number].to.clear()
 
     def lose_link(self) -> None:
@@ -282,7 +282,7 @@ class Broker:
         self.connect()
 
     def settle_down(self) -> None:
-        """Until nothing is under way and nothing unanswered."""
+        """Run until no message is in transit and every request is answered."""
         for _ in range(1000):
             self.turn()
             for shard in self.shards:

@@ -1,4 +1,4 @@
-"""What the scenes of locks and of caches have in common: a part whose cluster is the test."""
+"""The base of the lock and cache harnesses, in which the test acts as the cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from broker.errors import RaftMQError
 
 
 class PartScene:
-    """A part in service, a clock, and what the part has sent and nobody has answered."""
+    """A connected client component with a manual clock and its unanswered requests."""
 
     part: LockRequests | CacheCoherence
 
@@ -22,23 +22,23 @@ class PartScene:
 
     @property
     def open(self) -> dict[int, Any]:
-        """What has no answer, by its seq."""
+        """Unanswered operations by sequence number."""
         return {op.seq: op for op in self.sender.operations()}
 
     def said(self, after_ms: int = 0) -> list[Any]:
-        """What is sent with this turn, `after_ms` later. Nothing is repeated."""
+        """Advance the clock by `after_ms` and return the operations sent, excluding retries."""
         self.now_ms += after_ms
         self.part.finish_turn(self.in_service)
         return self.sender.take(0)
 
     def one(self, kind: type[Any], after_ms: int = 0) -> Any:
-        """The only thing that is sent."""
+        """Assert that exactly one operation is sent, of type `kind`, and return it."""
         (op,) = self.said(after_ms)
         assert type(op) is kind, op
         return op
 
     def of(self, kind: type[Any], after_ms: int = 0) -> Any:
-        """The only one of its kind that is sent."""
+        """Return the only operation of type `kind` among those sent."""
         (op,) = [each for each in self.said(after_ms) if type(each) is kind]
         return op
 

@@ -1,4 +1,4 @@
-"""Locks for asyncio: whose they are, whatever task awaits them."""
+"""Tests for the ownership of asyncio locks when another task awaits the operation."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def town() -> SimulatedLockClients:
     return SimulatedLockClients()
 
 
-def test_a_lock_is_of_the_task_that_asks_for_it(town: SimulatedLockClients) -> None:
-    """`gather`, and until Python 3.12 `wait_for`, have another one await it."""
+def test_lock_belongs_to_calling_task(town: SimulatedLockClients) -> None:
+    """`gather`, and `wait_for` before Python 3.12, await the operation in another task."""
 
     async def main() -> None:
         locks = AsyncLocks(cast(Client, town))
@@ -38,7 +38,7 @@ def test_a_lock_is_of_the_task_that_asks_for_it(town: SimulatedLockClients) -> N
     asyncio.run(main())
 
 
-def test_tasks_are_still_owners_of_their_own(town: SimulatedLockClients) -> None:
+def test_each_task_is_separate_owner(town: SimulatedLockClients) -> None:
     async def main() -> None:
         lock = AsyncLocks(cast(Client, town)).lock("a")
 

@@ -1,4 +1,4 @@
-"""The client's threads, sockets and processes, against a node in memory."""
+"""Tests for the client's threads, sockets and fork handling, against an in-memory node."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def is_readable(client: Client) -> bool:
     return bool(select.select([client.fileno()], [], [], 0)[0])
 
 
-def test_publish_opens_by_itself_and_close_says_goodbye(client: Client, node: Loopback) -> None:
+def test_publish_connects_lazily_and_close_sends_goodbye(client: Client, node: Loopback) -> None:
     assert not client.is_open
     client.publish(Content({"a": 1}, {}, b"x"), routing_key="q")
     assert client.is_open
@@ -76,9 +76,7 @@ def test_publish_opens_by_itself_and_close_says_goodbye(client: Client, node: Lo
         client.publish(b"", routing_key="q")
 
 
-def test_a_pipeline_confirms_everything_and_tells_the_first_error(
-    client: Client, node: Loopback
-) -> None:
+def test_pipeline_confirms_all_and_flush_raises_first_error(client: Client, node: Loopback) -> None:
     with client.pipeline(window=10) as pipeline:
         for number in range(1000):
             pipeline.publish(b"%d" % number, routing_key="q")
@@ -92,7 +90,7 @@ def test_a_pipeline_confirms_everything_and_tells_the_first_error(
     client.flush()
 
 
-def test_a_full_window_blocks_up_to_the_timeout(node: Loopback) -> None:
+def test_full_publish_window_blocks_until_timeout(node: Loopback) -> None:
     client = Client(node.url, publish_window=3).open()
     node.mute = True
     for _ in range(3):
@@ -104,7 +102,7 @@ def test_a_full_window_blocks_up_to_the_timeout(node: Loopback) -> None:
     client.collect()
 
 
-def test_mistakes_are_refused_before_anything_is_sent(client: Client, node: Loopback) -> None:
+def test_invalid_input_is_rejected_before_sending(client: Client, node: Loopback) -> None:
     client.open()
     with pytest.raises(ContentTooLarge, match="the body of the message has 1048577 bytes"):
         client.publish(bytes((1 << 20) + 1), routing_key="q")
@@ -132,7 +130,7 @@ def test_mistakes_are_refused_before_anything_is_sent(client: Client, node: Loop
         Client(node.url, timeout=0)
 
 
-def test_deliveries_are_events_and_the_descriptor_follows(client: Client) -> None:
+def test_descriptor_is_readable_while_deliveries_are_pending(client: Client) -> None:
     channel = client.channel()
     channel.set_prefetch(2)
     consumer = channel.consume("q")
@@ -161,7 +159,7 @@ def test_deliveries_are_events_and_the_descriptor_follows(client: Client) -> Non
         channel.set_prefetch(1)
 
 
-def test_no_ack_settles_by_itself(client: Client, node: Loopback) -> None:
+def test_no_ack_consumer_acknowledges_automatically(client: Client, node: Loopback) -> None:
     channel = client.channel()
     channel.set_prefetch(1)
     channel.consume("q", no_ack=True)
@@ -172,7 +170,7 @@ def test_no_ack_settles_by_itself(client: Client, node: Loopback) -> None:
     until(lambda: len(node.settled) == 50)
 
 
-def test_get(client: Client, node: Loopback) -> None:
+def test_get_fetches_single_message(client: Client, node: Loopback) -> None:
     channel = client.channel()
     assert channel.get("q") is None
     client.publish(b"x", routing_key="q")
@@ -184,7 +182,7 @@ def test_get(client: Client, node: Loopback) -> None:
 
 
 @pytest.mark.timing
-def test_a_deadline_passes_and_the_client_lives(client: Client, node: Loopback) -> None:
+def test_client_stays_usable_after_deadline(client: Client, node: Loopback) -> None:
     client.open()
     began = time.monotonic()
     with pytest.raises(DeadlineExceeded):
@@ -194,33 +192,33 @@ def test_a_deadline_passes_and_the_client_lives(client: Client, node: Loopback) 
     assert client.io_thread().core.unanswered == 0
 
 
-def test_a_deadline_tells_why_nobody_answers(client: Client, node: Loopback) -> None:
+def test_deadline_error_includes_reason_from_node(client: Client, node: Loopback) -> None:
     node.why = "n2 stopped: its disk is full"
     client.publish(b"", routing_key="q")
     with pytest.raises(DeadlineExceeded, match=node.why):
         client.inspect("nothing", timeout=0.1)
 
 
-def test_a_port_that_is_another_ones_is_asked_about(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_tcp_port_suggests_wrong_port(monkeypatch: pytest.MonkeyPatch) -> None:
     give_up_after(monkeypatch, "_dial", 200)
-    with socket.create_server(("127.0.0.1", 0)) as other:  # a node's for HTTP, say
+    with socket.create_server(("127.0.0.1", 0)) as other:  # such as a node's HTTP port
         url = f"raftmq://127.0.0.1:{other.getsockname()[1]}//"
         with pytest.raises(ConnectFailed, match=r"check that this is a node's port for clients"):
             Client(url, connect_timeout=SECONDS).open()
 
 
-def test_so_is_a_port_that_takes_the_greeting_and_says_nothing(
+def test_silent_zmq_port_suggests_wrong_port(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     give_up_after(monkeypatch, "_send_hello", 500)
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as other:  # a node's for its peers
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as other:  # such as a peer port
         url = f"raftmq://127.0.0.1:{other.bind_to_random_port('tcp://127.0.0.1')}//"
         with pytest.raises(ConnectFailed, match=r"not open the session in time: check that this"):
             Client(url, connect_timeout=SECONDS).open()
 
 
-def test_closed_clients_keep_no_descriptors(node: Loopback) -> None:
-    """Kombu's pools and web frameworks may keep the objects, and the collector may come late."""
+def test_closed_clients_release_file_descriptors(node: Loopback) -> None:
+    """Kombu pools and web frameworks may retain closed clients, and collection may be late."""
     gc.collect()
     gc.disable()
     try:
@@ -235,7 +233,7 @@ def test_closed_clients_keep_no_descriptors(node: Loopback) -> None:
 
 
 @pytest.mark.timing
-def test_nobody_there() -> None:
+def test_closed_port_fails_fast() -> None:
     with Loopback() as gone:
         url = gone.url
     began = time.monotonic()
@@ -244,7 +242,7 @@ def test_nobody_there() -> None:
     assert time.monotonic() - began < 3
 
 
-def test_a_first_call_without_time_to_connect_does_not_break_the_client(
+def test_client_recovers_from_zero_connect_timeout(
     node: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The I/O thread gives up before the caller waits for it."""
@@ -263,7 +261,7 @@ def test_a_first_call_without_time_to_connect_does_not_break_the_client(
         assert client.is_open
 
 
-def test_a_thread_does_not_fail_with_another_that_had_less_time_to_connect(node: Loopback) -> None:
+def test_short_connect_timeout_does_not_fail_other_threads(node: Loopback) -> None:
     client = Client(node.url)
     hasty, _ = client._present_or_new(0.0)
     with client:
@@ -271,7 +269,7 @@ def test_a_thread_does_not_fail_with_another_that_had_less_time_to_connect(node:
 
 
 @pytest.mark.timing
-def test_a_dead_host_does_not_cost_much(node: Loopback) -> None:
+def test_dead_node_barely_delays_connection(node: Loopback) -> None:
     with Loopback() as gone:
         dead = gone.port
     began = time.monotonic()
@@ -281,8 +279,10 @@ def test_a_dead_host_does_not_cost_much(node: Loopback) -> None:
 
 @pytest.fixture
 def stranger() -> Iterator[int]:
-    """The port of something that shakes hands, and then speaks another language: an HTTP server
-    is understood so, now and then."""
+    """Provide a port that completes the handshake and then replies in another protocol.
+
+    An HTTP server occasionally looks like this to the client.
+    """
     with zmq.Context() as context, context.socket(zmq.ROUTER) as server:
         server.linger = 0
         port = server.bind_to_random_port("tcp://127.0.0.1", 15000, 30000)
@@ -300,17 +300,17 @@ def stranger() -> Iterator[int]:
         thread.join()
 
 
-def test_what_speaks_another_language_is_passed_over(
+def test_port_with_foreign_protocol_is_skipped(
     stranger: int, node: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for _ in range(4):  # which is tried first is a matter of chance
+    for _ in range(4):  # the nodes are tried in random order
         Client(f"raftmq://127.0.0.1:{stranger},127.0.0.1:{node.port}//").open().close()
     give_up_after(monkeypatch, "_lose", 1000)
     with pytest.raises(ConnectFailed, match="not a port for clients"):
         Client(f"raftmq://127.0.0.1:{stranger}//", connect_timeout=SECONDS).open()
 
 
-def test_a_node_that_comes_back_finds_the_session_again() -> None:
+def test_session_resumes_after_node_restart() -> None:
     with Loopback() as first:
         client = Client(first.url, timeout=SECONDS).open()
         port = first.port
@@ -330,7 +330,7 @@ def test_a_node_that_comes_back_finds_the_session_again() -> None:
         client.close()
 
 
-def test_a_client_moves_to_a_nearer_node_that_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_moves_to_reachable_nearer_node(monkeypatch: pytest.MonkeyPatch) -> None:
     # After one slow handshake, the client would not try to move again for a minute.
     monkeypatch.setattr("broker.client.session.io_thread.CONNECT_MS", 60_000)
     with Loopback() as first, Loopback() as second, Client(first.url, timeout=SECONDS) as client:
@@ -344,16 +344,16 @@ def test_a_client_moves_to_a_nearer_node_that_is_there(monkeypatch: pytest.Monke
         assert second.resumed == 1
         assert client.resumed == 0  # no link was lost
         second.nearer = f"127.0.0.1:{first.port}"
-        for _ in range(50):  # and not back at once
+        for _ in range(50):  # it does not move back immediately
             client.publish(b"", routing_key="q")
         assert first.resumed == 0
         sent = [b"%d" % each for each in range(number + 1)]
-        # What was under way when it moved is said again.
+        # Publishes that were pending during the move are resent.
         assert sorted({*first.published, *second.published} - {b""}) == sorted(sent)
 
 
 @pytest.mark.parametrize("there", [False, True], ids=["nobody", "a mute one"])
-def test_a_nearer_node_that_cannot_be_reached_changes_nothing(there: bool) -> None:
+def test_unreachable_nearer_node_is_ignored(there: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as mute:
         port = mute.getsockname()[1]
         if not there:
@@ -371,7 +371,7 @@ def test_a_nearer_node_that_cannot_be_reached_changes_nothing(there: bool) -> No
             assert client._io._nearer is None
 
 
-def test_an_expired_session_fails_everyone() -> None:
+def test_expired_session_fails_all_calls() -> None:
     with Loopback() as first:
         client = Client(first.url, timeout=SECONDS).open()
         port = first.port
@@ -411,21 +411,21 @@ def is_readable_after_failure(client: Client) -> bool:
     return bool(select.select([io.part(Consuming).events.fileno(io)], [], [], 0)[0])
 
 
-def test_giving_up_after_the_time_for_reconnecting() -> None:
+def test_client_gives_up_after_reconnect_timeout() -> None:
     with Loopback() as node:
         client = Client(node.url, reconnect=0.3).open()
     with pytest.raises(ConnectFailed):
         client.next_event(SECONDS)
 
 
-def test_a_bug_in_the_thread_reaches_the_callers(client: Client) -> None:
+def test_io_thread_exception_reaches_callers(client: Client) -> None:
     io = client.open().io_thread()
     pending: list[BaseException] = []
 
     def wait() -> None:
         try:
             client.next_event(SECONDS)
-        except Exception as error:  # noqa: BLE001 - looked at below
+        except Exception as error:  # noqa: BLE001 - checked below
             pending.append(error)
 
     thread = threading.Thread(target=wait)
@@ -435,14 +435,14 @@ def test_a_bug_in_the_thread_reaches_the_callers(client: Client) -> None:
     assert isinstance(pending[0].__cause__, ZeroDivisionError)
 
 
-def test_a_dropped_client_ends_its_thread(node: Loopback) -> None:
+def test_garbage_collected_client_stops_its_thread(node: Loopback) -> None:
     io = Client(node.url).open().io_thread()
     gc.collect()
     until(lambda: io.ended.done)
 
 
 def in_child(act: object) -> int:
-    """Run in a fork; the exit status is 0 when it returned."""
+    """Run `act` in a forked child and return the exit status, which is 0 unless it raised."""
     assert callable(act)
     pid = os.fork()
     if pid == 0:
@@ -455,7 +455,7 @@ def in_child(act: object) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def test_a_forked_publisher_has_a_session_of_its_own(client: Client, node: Loopback) -> None:
+def test_forked_publisher_opens_own_session(client: Client, node: Loopback) -> None:
     client.publish(b"parent", routing_key="q")
 
     def child() -> None:
@@ -469,9 +469,7 @@ def test_a_forked_publisher_has_a_session_of_its_own(client: Client, node: Loopb
     assert node.resumed == 0
 
 
-def test_a_forked_consumer_is_closed_and_leaves_the_parent_alone(
-    client: Client, node: Loopback
-) -> None:
+def test_forked_consumer_is_closed_without_affecting_parent(client: Client, node: Loopback) -> None:
     channel = client.channel()
     channel.consume("q")
     client.publish(b"1", routing_key="q")
@@ -571,8 +569,8 @@ print("fine")
 
 
 @pytest.mark.parametrize(("library", "script"), [("gevent", GREEN), ("eventlet", EVENTLET)])
-def test_under_greenlets(node: Loopback, library: str, script: str) -> None:
-    if find_spec(library) is None:  # not imported here: it would watch over this process's forks
+def test_client_works_under_gevent_and_eventlet(node: Loopback, library: str, script: str) -> None:
+    if find_spec(library) is None:  # an import would install fork hooks in this process
         pytest.skip(f"{library} is not installed")
     done = subprocess.run(
         [sys.executable, "-c", script, node.url],

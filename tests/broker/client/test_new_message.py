@@ -1,4 +1,4 @@
-"""The message with which a failed task runs again."""
+"""Tests for building the message that reruns a failed task."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HEADERS = {
 }
 
 
-def test_what_was_meant_for_the_old_message_goes() -> None:
+def test_rerun_drops_fields_specific_to_original_message() -> None:
     in_chord = {"task": "ship", "options": {"task_id": "s", "chord": {"a": 1}, "group_id": "g"}}
     links = {"callbacks": [{"task": "thank"}], "chain": [in_chord], "chord": {"task": "sum"}}
     body = b'[[0.10, 123456789012345678901234567890], {"a": 1e2}, %s]' % json.dumps(links).encode()
@@ -51,10 +51,10 @@ def test_what_was_meant_for_the_old_message_goes() -> None:
 
 
 @pytest.mark.parametrize("body", [b"x\x9c\xff", b"[[NaN], {}]", b"{}", b""])
-def test_a_body_that_is_no_plain_json_stays(body: bytes) -> None:
+def test_body_that_is_not_plain_json_is_unchanged(body: bytes) -> None:
     assert renewed(Content(JSON, HEADERS, body), "new").body == body
 
 
 @pytest.mark.parametrize("payload", [b"\xc1", encode_content(Content(JSON, {}, b"{}"))])
-def test_only_messages_of_protocol_2_can_run_again(payload: bytes) -> None:
+def test_rerun_requires_task_protocol_2(payload: bytes) -> None:
     assert content_in(KeptMessage("", "celery", 0, payload)) is None

@@ -1,12 +1,14 @@
-"""The protocol of the cache, gone through: all orders of what a few sessions, their directory, its
-successor and a bad network can do.
+"""A model checker for the cache coherence protocol.
 
-plan.py     who wants what, how far the network goes; and rules, which may be left out one at a time
-world.py    a state of everybody, immutable
-session.py  what sessions do, by `coherence.STEPS`
-directory.py     what the leader of the shard does, by `coherence.KEY_STEPS`
-log.py      what entries do, and who leads next
-sameness.py which states are the same for all that can follow
-checks.py   what must hold in each state
-walk.py     from state to state, breadth first; and whether all can come to rest
+It explores every interleaving of a few sessions, their directory, its successor and an unreliable
+network.
+
+    plan.py       scenarios, and the protocol rules that can be disabled one at a time
+    world.py      the immutable global state
+    session.py    session transitions, driven by `coherence.STEPS`
+    directory.py  shard leader transitions, driven by `coherence.KEY_STEPS`
+    log.py        log entries and leader changes
+    sameness.py   normalization of equivalent states
+    checks.py     invariants
+    walk.py       breadth-first search and the liveness check
 """

@@ -1,4 +1,4 @@
-"""What must hold in every state."""
+"""Invariants that must hold in every state."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ UNDER_WAY = (Copy.READING, Copy.WRITING, Copy.OWNING, Copy.RETURNING)
 
 
 def check(world: World, plan: Plan) -> None:
-    """Look at every copy that can be read now."""
+    """Raise `Violation` if a readable copy is stale or conflicts with an owner or a write."""
     for place, key in enumerate(world.keys):
         readers = [
             (me, session.held[place])
@@ -28,14 +28,14 @@ def check(world: World, plan: Plan) -> None:
 
 
 def _changes(world: World, plan: Plan, wish: int, key: int) -> bool:
-    """Whether this entry is a write of the key that was not done before."""
+    """Return whether `wish` is a write of `key` that has not been applied before."""
     if wish == NOBODY or plan.wishes[wish].key != key or plan.wishes[wish].kind is Kind.CLAIM:
         return False
     return not world.calls[wish].as_of and world.calls[wish].status is not Status.DONE
 
 
 def is_quiet(world: World) -> bool:
-    """Nothing is under way anywhere."""
+    """Return whether no operation is in progress."""
     return (
         not world.log
         and not any(key.state for key in world.keys)

@@ -1,4 +1,4 @@
-"""What the leader of the shard does, by its table of states. None: that is not possible now."""
+"""Transitions of the shard leader. Each returns the next state, or None if it is not enabled."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from tests.broker.coherence.world import (
 )
 
 TOLD_MAX = 3
-"""So much of what the directory said can be on its way to a session; what is older is lost."""
+"""Maximum number of notifications in transit to a session. Older ones are lost."""
 
 
 def turn(world: World, key: int, want: KeyEvent) -> tuple[World, KeyAction]:
-    """An event at a key."""
+    """Apply an event to a key and return the next state and the required action."""
     found = KEY_STEPS.get((world.keys[key].state, want))
     if found is None:
         raise Violation(f"{world.keys[key].state.name} has no {want.name}")
@@ -31,11 +31,11 @@ def turn(world: World, key: int, want: KeyEvent) -> tuple[World, KeyAction]:
     return world.at_key(key, state=found.to), found.action
 
 
-# --- questions --------------------------------------------------------------------------------
+# --- requests ---------------------------------------------------------------------------------
 
 
 def serve(world: World, plan: Plan, place: int) -> World | None:
-    """The directory hears a wish, maybe again. None: the wish waits, or is done already."""
+    """Handle a request, possibly a duplicate. Return None if it must wait or is complete."""
     wish, call = plan.wishes[place], world.calls[place]
     if call.as_of and not plan.repeats:
         return None
@@ -48,9 +48,9 @@ def serve(world: World, plan: Plan, place: int) -> World | None:
         waits = key.waits | 1 << place
         return None if waits == key.waits else world.at_key(wish.key, waits=waits)
     is_flush = wish.kind is Kind.FLUSH
-    me = 0 if is_flush else 1 << wish.session  # who writes a key knows what it does
+    me = 0 if is_flush else 1 << wish.session  # the writer needs no invalidation
     if plan.crowds and place % 2:
-        me = 0  # as one that is to be done beside others
+        me = 0  # unless its write is to be batched
     if not _knows_copies(world, plan, wish.session):
         return None
     if key.owner not in (NOBODY, wish.session) and not is_flush:
@@ -75,7 +75,7 @@ def serve(world: World, plan: Plan, place: int) -> World | None:
 
 
 def _propose_write(world: World, plan: Plan, place: int) -> World:
-    """The write that a key is about, behind those that wait to be done beside it."""
+    """Propose the key's current write, after the waiting writes that are batched with it."""
     key = world.keys[place]
     waits = key.waits if plan.wishes[key.write].kind is Kind.WRITE else 0
     if key.owner != NOBODY or (key.copies and Rule.CROWDS_FIND_NOTHING not in plan.without):
@@ -88,7 +88,7 @@ def _propose_write(world: World, plan: Plan, place: int) -> World:
 
 
 def _knows_copies(world: World, plan: Plan, writer: int) -> bool:
-    """Whether no session may have copies of which only an earlier leader knew."""
+    """Return whether no session can have copies that only an earlier leader tracked."""
     if Rule.NEW_LEADERS_WAIT in plan.without:
         return True
     return not any(
@@ -106,14 +106,14 @@ def _read(world: World, me: int, place: int, call: int) -> World | None:
         return _recall(world, place)
     if action is not KeyAction.ANSWER:
         return None
-    keep = key.owner == NOBODY  # else it is called back, and not told
+    keep = key.owner == NOBODY  # an owned key is recalled, not invalidated
     if keep:
         world = world.at_key(place, copies=key.copies | 1 << me)
     return world.at_call(call, as_of=world.applied, value=key.value, term=world.term, keep=keep)
 
 
 def say_as_before(world: World, plan: Plan, call: int) -> World | None:
-    """The leader before this one answers a read, not knowing that it is deposed."""
+    """Let the previous leader, unaware that it is deposed, answer a read."""
     key = plan.wishes[call].key
     if world.past is None or world.calls[call].as_of or world.past.values[key] == NONE:
         return None
@@ -123,18 +123,18 @@ def say_as_before(world: World, plan: Plan, call: int) -> World | None:
 
 
 def take_back(world: World, _: Plan, me: int, place: int, number: int) -> World | None:
-    """The directory hears `ReturnCached`: nobody else has a copy, or it is not done."""
+    """Handle `ReturnCached`. It needs no invalidations, because no other copy can exist."""
     back = world.sessions[me].held[place].returns[number]
     entry = Entry(returned=(me, place, back))
     if back.as_of or entry in world.log:
         return None
     if world.keys[place].owner != me and not world.log:
-        return answer_return(world, me, place, back)  # without an entry: there may be many
+        return answer_return(world, me, place, back)  # no log entry, which bounds the search
     return _propose(world, entry)
 
 
 def answer_return(world: World, me: int, place: int, back: Return) -> World:
-    """What was given back is settled, done or not."""
+    """Answer a key's return, whether or not it was applied."""
     returns = world.sessions[me].held[place].returns
     if back not in returns:
         return world
@@ -146,7 +146,7 @@ def _propose(world: World, entry: Entry) -> World:
     return world._replace(log=(*world.log, entry))
 
 
-# --- telling ----------------------------------------------------------------------------------
+# --- notifications ----------------------------------------------------------------------------
 
 
 def _recall(world: World, key: int) -> World:
@@ -166,7 +166,7 @@ def _tell(world: World, session: int, key: int, *, recalled: bool, aloud: bool) 
 
 
 def see(world: World, plan: Plan, me: int) -> World | None:
-    """The directory hears `SeeInvalidated`, or the same in a renewal. None: it says nothing new."""
+    """Handle an acknowledgment from `SeeInvalidated` or a renewal, unless it is redundant."""
     session, guest = world.sessions[me], world.guests[me]
     if session.term != world.term:
         return None
@@ -180,7 +180,7 @@ def see(world: World, plan: Plan, me: int) -> World | None:
 
 
 def _cleared(world: World, plan: Plan, me: int, keys: list[int]) -> World:
-    """The session cannot read these any more."""
+    """Record that the session can no longer read `keys`, and propose the unblocked writes."""
     for place in keys:
         key = world.keys[place]
         if key.awaits >> me & 1:
@@ -193,7 +193,7 @@ def _cleared(world: World, plan: Plan, me: int, keys: list[int]) -> World:
 
 
 def remind(world: World, _: Plan, me: int) -> World | None:
-    """What is recalled is recalled again, until it is given back."""
+    """Resend the recalls of keys that have not been returned."""
     guest = world.guests[me]
     if world.sessions[me].told or not any(each.recalled for each in guest.news):
         return None
@@ -205,7 +205,7 @@ def remind(world: World, _: Plan, me: int) -> World | None:
 
 
 def renew(world: World, plan: Plan, me: int) -> World | None:
-    """The directory answers `RenewCache`, after a round of heartbeats."""
+    """Answer `RenewCache`, as the leader does after a round of heartbeats."""
     session, guest = world.sessions[me], world.guests[me]
     if session.live and not guest.news and session.term == world.term:
         return None
@@ -231,7 +231,7 @@ def renew(world: World, plan: Plan, me: int) -> World | None:
 
 
 def expire(world: World, plan: Plan, me: int) -> World | None:
-    """A lease is over by the directory's clock, so it is over by the session's too."""
+    """Expire a lease on the directory's clock, which implies expiry on the session's clock."""
     if world.guests[me].ticket is Ticket.OVER:
         return None
     late = tuple(each for each in world.sessions[me].renewed if each.lease is not CacheLease.LIVE)
@@ -240,7 +240,7 @@ def expire(world: World, plan: Plan, me: int) -> World | None:
 
 
 def fence(world: World, _: Plan, me: int) -> World | None:
-    """Somebody wants what a silent session owns."""
+    """Fence a session with an expired lease if another session needs a key that it owns."""
     guest = world.guests[me]
     wanted = any(key.owner == me and key.state is KeyState.RECALLING for key in world.keys)
     if guest.ticket is not Ticket.OVER or guest.fencing or not wanted:

@@ -1,4 +1,4 @@
-"""The log of the shard: what an entry does, and who leads next."""
+"""Transitions of the shard's log: applying entries and changing leaders."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.broker.coherence.world import (
 
 
 def apply(world: World, plan: Plan) -> World:
-    """The first entry of those that are proposed."""
+    """Apply the oldest proposed entry."""
     entry = world.log[0]
     world = world._replace(log=world.log[1:], applied=world.applied + 1)
     if entry.returned is not None:
@@ -31,7 +31,7 @@ def apply(world: World, plan: Plan) -> World:
     me, place = wish.session, wish.key
     value, call = world.keys[place].value, world.calls[entry.wish]
     match wish.kind:
-        case _ if call.as_of or call.status is Status.DONE:  # before, and it is answered as then
+        case _ if call.as_of or call.status is Status.DONE:  # a duplicate gets the first reply
             if wish.kind is Kind.WRITE and not entry.crowded:
                 world = world.at_key(place, copies=world.keys[place].copies | 1 << me)
         case Kind.CLAIM:
@@ -53,7 +53,7 @@ def apply(world: World, plan: Plan) -> World:
 
 
 def _quiet(world: World, place: int, write: int) -> World:
-    """A write is applied: its key is quiet, unless it waits for something else."""
+    """Make the key quiet after an applied entry, unless it still awaits something else."""
     key = world.keys[place]
     if key.state is KeyState.WRITING and write != NOBODY and key.beside >> write & 1:
         if others := key.beside & ~(1 << write):
@@ -82,7 +82,7 @@ def _returned(world: World, me: int, place: int, back: Return) -> World:
 
 
 def _fenced(world: World, plan: Plan, me: int) -> World:
-    """All its rights are over; what it has changed and not told is lost."""
+    """End all of a session's ownerships, losing changes that were not written back."""
     world = world.at_guest(me, epoch=world.guests[me].epoch + 1, fencing=False, lost_keys=False)
     for place, key in enumerate(world.keys):
         if key.owner == me:
@@ -94,7 +94,7 @@ def _fenced(world: World, plan: Plan, me: int) -> World:
 
 
 def elect(world: World, plan: Plan, length: int) -> World:
-    """Another node leads. It has so much of what was proposed, and an entry of its own."""
+    """Elect a leader that keeps the first `length` proposed entries and appends its own."""
     past = Past(
         world.applied,
         tuple(
@@ -118,6 +118,6 @@ def elect(world: World, plan: Plan, length: int) -> World:
 
 
 def _unheard(guest: Guest, plan: Plan) -> Guest:
-    """What a new leader knows of a session."""
+    """Return a new leader's initial record of a session."""
     unsure = guest.lost_keys and Rule.ENDED_RIGHTS_ARE_IN_THE_LOG not in plan.without
     return Guest(Ticket.UNKNOWN, guest.epoch, lost_keys=guest.lost_keys, unsure=unsure)

@@ -1,4 +1,4 @@
-"""How far a walk goes: who wants what, and what happens to the network, leases and leaders."""
+"""Scenarios for the model checker: session operations, faults and protocol rules."""
 
 from __future__ import annotations
 
@@ -7,22 +7,20 @@ from typing import NamedTuple
 
 
 class Kind(Enum):
-    """What a session does once, at any time."""
+    """A kind of operation, which a session performs once, at any time."""
 
-    READ = (
-        auto()
-    )  #: with a question to the directory; what is read from a copy is checked in each state
-    HIT = auto()  #: a thread reads the copy, and may be interrupted on its way
+    READ = auto()  #: read from the directory; local reads are checked in every state
+    HIT = auto()  #: read the local copy in several interruptible steps
     WRITE = auto()
-    FLUSH = auto()  #: remove the key, and the right to it
-    CLAIM = auto()  #: ask for the right to change it in memory
-    CHANGE = auto()  #: do so
-    SAVE = auto()  #: tell the directory, and keep the right
+    FLUSH = auto()  #: remove the key and its ownership
+    CLAIM = auto()  #: request ownership
+    CHANGE = auto()  #: change the owned value in memory
+    SAVE = auto()  #: write the value back and keep ownership
     EVICT = auto()
 
 
 class Wish(NamedTuple):
-    """Something that a session is to do."""
+    """An operation that a session must perform."""
 
     session: int
     kind: Kind
@@ -30,7 +28,7 @@ class Wish(NamedTuple):
 
 
 def wishes(text: str) -> tuple[Wish, ...]:
-    """From "0 read, 1 write, 1 write b"."""
+    """Parse a list of operations such as "0 read, 1 write, 1 write b"."""
     found = []
     for part in text.split(", "):
         session, kind, *key = part.split()
@@ -39,48 +37,58 @@ def wishes(text: str) -> tuple[Wish, ...]:
 
 
 class Rule(Enum):
-    """What both sides heed beside the tables. Without any one of them something goes wrong."""
+    """Protocol rules beyond the transition tables. Disabling any one causes a violation."""
 
-    DROPPED_COPIES_SAY_SO = auto()  #: to threads that have them in their hands
-    VOID_WHAT_IS_OLDER = auto()  #: what comes late from before an invalidation is not kept
-    READS_ARE_NOT_OLDER_THAN_WRITES = auto()  #: nor what is older than one's own last write
-    WRITES_OF_THE_TERM = auto()  #: what was written is kept under the lease under which it was sent
-    WRITES_STAY_UNDER_WAY = auto()  #: also when nobody waits for their answer any more
-    WHO_COMES_LATE_GETS_COPIES = auto()  #: an answer to an earlier question only if it is kept
-    TERMS_ONLY_GROW = auto()  #: what an earlier leader says late of a lease does not count
-    READS_OF_THE_TERM = auto()  #: an answer counts under a lease of the same term
-    CLAIMS_WAIT_FOR_RETURNS = auto()  #: nothing is claimed while it is on its way to the directory
-    REPEATS_ARE_REMEMBERED = auto()  #: a repeated write is answered as of the first time
-    NEW_LEADERS_WAIT = auto()  #: for all who may have copies of which they do not know
-    NEW_LEADERS_WAIT_FOR_WRITERS = auto()  #: also for the one who writes: it may read elsewhere
-    FENCES_HOLD = auto()  #: no renewal between a fence's proposal and its end
-    WRITERS_STAY_NOTED = auto()  #: who writes or claims a key that it has a copy of may keep that
-    OWNERS_STAY_NOTED = auto()  #: perhaps they have given up a claim, and have a copy since
-    ENDED_RIGHTS_ARE_IN_THE_LOG = auto()  #: so that the next leader, too, can tell who had them
-    CROWDS_KEEP_NOTHING = auto()  #: of writes that are done together nobody has a copy
-    CROWDS_FIND_NOTHING = auto()  #: nor had one before, which a repeated write would leave
-    RENEWALS_TELL = auto()  #: what was invalidated while the lease was out
+    #: A dropped copy is marked invalid for the threads that already fetched it.
+    DROPPED_COPIES_SAY_SO = auto()
+    VOID_WHAT_IS_OLDER = auto()  #: A late reply from before an invalidation is not cached.
+    #: A reply older than the session's own last write is not cached.
+    READS_ARE_NOT_OLDER_THAN_WRITES = auto()
+    #: A written value is cached only under the lease under which it was sent.
+    WRITES_OF_THE_TERM = auto()
+    WRITES_STAY_UNDER_WAY = auto()  #: A write stays pending even if its caller stops waiting.
+    #: A later reader shares the reply to an earlier request only if it is cached.
+    WHO_COMES_LATE_GETS_COPIES = auto()
+    TERMS_ONLY_GROW = auto()  #: A late renewal reply from an earlier leader is ignored.
+    READS_OF_THE_TERM = auto()  #: A read reply is valid only under a lease of the same term.
+    CLAIMS_WAIT_FOR_RETURNS = auto()  #: A key is not claimed while its return is in transit.
+    REPEATS_ARE_REMEMBERED = auto()  #: A duplicate write gets the reply of the original.
+    #: A new leader waits for all sessions that may have untracked copies.
+    NEW_LEADERS_WAIT = auto()
+    #: It also waits for the writer, which may still read from the old leader.
+    NEW_LEADERS_WAIT_FOR_WRITERS = auto()
+    FENCES_HOLD = auto()  #: A lease is not renewed while its fence is proposed but not applied.
+    #: A session's copy stays tracked while it writes or claims the key.
+    WRITERS_STAY_NOTED = auto()
+    #: An owner's copy stays tracked: it may have abandoned the claim and read the key.
+    OWNERS_STAY_NOTED = auto()
+    #: Ownership ended by a flush is logged, so the next leader can report it.
+    ENDED_RIGHTS_ARE_IN_THE_LOG = auto()
+    CROWDS_KEEP_NOTHING = auto()  #: Batched writes leave no copies.
+    #: Writes are batched only if no copy exists, which a duplicate write would leave valid.
+    CROWDS_FIND_NOTHING = auto()
+    RENEWALS_TELL = auto()  #: A renewal reports what was invalidated while the lease was expired.
 
 
 class Plan(NamedTuple):
-    """A walk."""
+    """A scenario: the operations to perform and the faults that may occur."""
 
     wishes: tuple[Wish, ...]
-    lapsing: tuple[int, ...] = ()  #: sessions whose leases may run out at any time
-    terms: int = 1  #: how many leaders there are, one after the other
-    early: bool = False  #: a session's deadline can be much earlier than the directory's
-    echoes: bool = False  #: what the directory said comes again after it was heeded
-    repeats: bool = False  #: the directory hears a write again after it was done
-    crowds: bool = False  #: writes that wait go into the log together
-    renewals: int = 1  #: so many answers to renewals can be on their way to a session
+    lapsing: tuple[int, ...] = ()  #: sessions whose leases may expire at any time
+    terms: int = 1  #: number of successive leaders
+    early: bool = False  #: a lease may expire much earlier for the session than for the directory
+    echoes: bool = False  #: notifications may be delivered again after they were handled
+    repeats: bool = False  #: a write may be delivered again after it was applied
+    crowds: bool = False  #: waiting writes are batched
+    renewals: int = 1  #: maximum number of renewal replies in transit to a session
     without: frozenset[Rule] = frozenset()
 
     @property
     def sessions(self) -> int:
-        """How many there are."""
+        """Number of sessions."""
         return 1 + max(wish.session for wish in self.wishes)
 
     @property
     def keys(self) -> int:
-        """How many there are."""
+        """Number of keys."""
         return 1 + max(wish.key for wish in self.wishes)

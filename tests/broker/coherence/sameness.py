@@ -1,4 +1,4 @@
-"""Which states are the same for all that can follow: entries and numbers count by their order."""
+"""Normalization of equivalent states. Only the order of log indexes and numbers matters."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from functools import lru_cache
 from tests.broker.coherence.world import Guest, News, Session, Told, World
 
 KNOWN_MAX = 1 << 16
-"""Sessions that have been looked at: most steps change one of them, or none."""
+"""Size of the per-session caches, which help because most steps change at most one session."""
 
 
 def plain(world: World) -> World:
-    """The same with the smallest entries and numbers."""
+    """Return the equivalent state with the smallest log indexes and invalidation numbers."""
     both = [_numbered(*each) for each in zip(world.guests, world.sessions, strict=True)]
     guests, sessions = zip(*both, strict=True)
     return _dated(world._replace(guests=guests, sessions=sessions))
 
 
 def _dated(world: World) -> World:
-    """With other entries in the same order."""
+    """Replace each log index with its rank."""
     found = {0, world.applied, *(call.as_of for call in world.calls)}
     if world.past is not None:
         found.add(world.past.applied)
@@ -52,7 +52,7 @@ def _dated(world: World) -> World:
 
 @lru_cache(KNOWN_MAX)
 def _entries(session: Session) -> frozenset[int]:
-    """Those that a session knows of."""
+    """Return the log indexes that `session` refers to."""
     found = {told.as_of for told in (*session.told, *session.renewed)}
     for held in session.held:
         found |= {held.void, held.since, *(back.as_of for back in held.returns)}
@@ -61,7 +61,7 @@ def _entries(session: Session) -> frozenset[int]:
 
 @lru_cache(KNOWN_MAX)
 def _numbered(guest: Guest, session: Session) -> tuple[Guest, Session]:
-    """With other numbers in the same order; none when there is nothing to be seen."""
+    """Replace each invalidation number with its rank, or reset them if none is pending."""
     if session.renewed:
         session = session._replace(renewed=tuple(map(_renewed, session.renewed)))
     if not guest.number:
@@ -93,5 +93,5 @@ def _numbered(guest: Guest, session: Session) -> tuple[Guest, Session]:
 
 
 def _renewed(told: Told) -> Told:
-    """Without news it says how the lease stands, and nothing else."""
+    """Reduce a renewal reply without invalidations to its lease status."""
     return told if told.news else told._replace(number=0, as_of=0)

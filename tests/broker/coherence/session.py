@@ -1,5 +1,4 @@
-"""What sessions do, by the table of copies. Each function gives the world after it; None: it is not
-possible now."""
+"""Transitions of a session. Each returns the next state, or None if it is not enabled."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ OWN = (Copy.EXCLUSIVE, Copy.MODIFIED)
 def happen(
     world: World, plan: Plan, me: int, key: int, event: CopyEvent, kept: int = NONE
 ) -> tuple[World, Act]:
-    """An event at a copy, and what is to be done. kept: the value that has come."""
+    """Apply an event to a copy and return the next state and action. `kept` is the new value."""
     session = world.sessions[me]
     held = session.held[key]
     step = STEPS.get((held.state, event))
@@ -40,23 +39,23 @@ def happen(
     elif step.to not in READABLE and step.to is not held.state:
         value = NONE
     if held.state in READABLE and step.to not in READABLE:
-        world = _each(world, plan, me, key, Kind.HIT, term=0)  # the copy in its hand says so
+        world = _each(world, plan, me, key, Kind.HIT, term=0)  # mark fetched copies as dropped
     return world.at_held(me, key, state=step.to, value=value, returns=returns), step.act
 
 
 def _each(world: World, plan: Plan, me: int, key: int, kind: Kind, **fields: int) -> World:
-    """Change all wishes of a kind that are under way."""
+    """Update the session's pending operations of the given kind on `key`."""
     for place, call in enumerate(world.calls):
         if call.status is Status.OPEN and plan.wishes[place] == (me, kind, key):
             world = world.at_call(place, **fields)
     return world
 
 
-# --- wishes -----------------------------------------------------------------------------------
+# --- operations -------------------------------------------------------------------------------
 
 
 def begin(world: World, plan: Plan, place: int) -> World | None:
-    """Somebody comes with a wish, or looks again."""
+    """Start an operation."""
     me, kind, key = plan.wishes[place]
     session = world.sessions[me]
     held = session.held[key]
@@ -100,9 +99,9 @@ def begin(world: World, plan: Plan, place: int) -> World | None:
 
 
 def read(world: World, plan: Plan, place: int) -> World | None:
-    """Somebody wants to know a key, or looks again.
+    """Start or retry a read.
 
-    Who comes while a question is on its way waits for its answer, too.
+    If a request for the key is already pending, the read waits for the same reply.
     """
     me, kind, key = plan.wishes[place]
     if not world.sessions[me].live:
@@ -112,7 +111,7 @@ def read(world: World, plan: Plan, place: int) -> World | None:
     if act is Act.WAIT:
         return None
     if act is Act.HIT:
-        done = world.calls[place].status is Status.WAITS  # else that is checked in each state
+        done = world.calls[place].status is Status.WAITS  # other hits are checked in every state
         return world.at_call(place, status=Status.DONE, truths=0) if done else None
     is_asked = any(
         call.status is Status.OPEN and wish == (me, kind, key)
@@ -122,7 +121,7 @@ def read(world: World, plan: Plan, place: int) -> World | None:
 
 
 def becomes_true(world: World, plan: Plan, key: int, value: int) -> World:
-    """From now on this is what everybody must read; who has asked before may get it or not."""
+    """Make `value` the current value. Pending reads may return it or an earlier one."""
     world = world.at_key(key, truth=value)
     for place, call in enumerate(world.calls):
         if call.truths and plan.wishes[place].key == key:
@@ -131,7 +130,7 @@ def becomes_true(world: World, plan: Plan, key: int, value: int) -> World:
 
 
 def hit(world: World, plan: Plan, place: int) -> World:
-    """The next step of a thread that reads a copy: the copy, the lease, the copy again."""
+    """Run the next step of a local read: fetch the copy, check the lease, recheck the copy."""
     me, _, key = plan.wishes[place]
     call = world.calls[place]
     if call.value == NONE:
@@ -148,16 +147,16 @@ def hit(world: World, plan: Plan, place: int) -> World:
 
 
 def leave(world: World, plan: Plan, place: int) -> World:
-    """Nobody waits for a write any more, and the session forgets that it is under way."""
+    """Abandon a write and forget that it is pending."""
     me, _, key = plan.wishes[place]
     return _written(world.at_call(place, status=Status.LEFT), plan, me, key)
 
 
-# --- answers ----------------------------------------------------------------------------------
+# --- replies ----------------------------------------------------------------------------------
 
 
 def hear(world: World, plan: Plan, place: int) -> World:
-    """The answer to a wish."""
+    """Handle the reply to an operation."""
     me, kind, key = plan.wishes[place]
     call = world.calls[place]
     if kind is Kind.READ:
@@ -182,7 +181,7 @@ def hear(world: World, plan: Plan, place: int) -> World:
 
 
 def _written(world: World, plan: Plan, me: int, key: int) -> World:
-    """The last write under way: the newest one says what stands there now."""
+    """After the last pending write, cache the value of the newest one if it is still valid."""
     held = world.sessions[me].held[key]
     if held.state is Copy.WRITING and not _under_way(world, plan, me, key, (Kind.WRITE,)):
         is_true = held.since > held.void and world.sessions[me].live
@@ -220,7 +219,7 @@ def _hear_read(world: World, plan: Plan, place: int) -> World:
 
 
 def hear_returned(world: World, plan: Plan, me: int, key: int, place: int) -> World:
-    """The directory has done, or refused, what was given back."""
+    """Handle the reply to a key's return, whether it was applied or rejected."""
     held = world.sessions[me].held[key]
     back = held.returns[place]
     rest = (*held.returns[:place], *held.returns[place + 1 :])
@@ -234,11 +233,11 @@ def hear_returned(world: World, plan: Plan, me: int, key: int, place: int) -> Wo
     return _tidy(world, plan, me, key)
 
 
-# --- what the directory says of itself --------------------------------------------------------
+# --- notifications ----------------------------------------------------------------------------
 
 
 def hear_told(world: World, plan: Plan, me: int, told: Told) -> World:
-    """`Invalidated`."""
+    """Handle `Invalidated`."""
     if not plan.echoes:
         rest = tuple(each for each in world.sessions[me].told if each.number > told.number)
         world = world.at_session(me, told=rest)
@@ -258,7 +257,7 @@ def _heed(world: World, plan: Plan, me: int, told: Told) -> World:
 
 
 def hear_renewed(world: World, plan: Plan, me: int, renewed: Told) -> World:
-    """`Renewed`. One that was overtaken by another leader or a fence says nothing any more."""
+    """Handle `Renewed`, ignoring a reply that a new leader or a fence has superseded."""
     session = world.sessions[me]
     rest = tuple(each for each in session.renewed if each != renewed)
     world = world.at_session(me, renewed=rest)
@@ -267,7 +266,7 @@ def hear_renewed(world: World, plan: Plan, me: int, renewed: Told) -> World:
             world = world.at_session(me, epoch=renewed.epoch, live=False)
             for key in range(plan.keys):
                 world, _ = happen(world, plan, me, key, CopyEvent.FENCED)
-                world = world.at_held(me, key, returns=())  # which are refused
+                world = world.at_held(me, key, returns=())  # the directory will reject them
         case CacheLease.TERM if renewed.term > session.term:
             world = world.at_session(me, term=renewed.term, live=False, seen=0, told=())
             for key in range(plan.keys):
@@ -281,14 +280,14 @@ def hear_renewed(world: World, plan: Plan, me: int, renewed: Told) -> World:
 
 
 def lapse(world: World, _: Plan, me: int) -> World | None:
-    """The session's deadline has passed."""
+    """Expire the lease on the session's clock."""
     return world.at_session(me, live=False) if world.sessions[me].live else None
 
 
-# --- its own ----------------------------------------------------------------------------------
+# --- helpers ----------------------------------------------------------------------------------
 
 _ASKED = (Kind.READ, Kind.WRITE, Kind.CLAIM)
-"""Wishes whose answers say something of a key."""
+"""Operations whose replies carry the state of a key."""
 _DONE = {"status": Status.DONE, "truths": 0, "as_of": 0, "value": NONE, "term": 0, "keep": True}
 _AGAIN = {"status": Status.WAITS, "as_of": 0, "value": NONE, "term": 0, "keep": True}
 
@@ -302,7 +301,7 @@ def _truth(world: World, key: int) -> int:
 
 
 def _era(session: Session) -> int:
-    """One number for the term and the epoch; 0 without a lease."""
+    """Return the term and epoch combined into one number, or 0 without a valid lease."""
     return 16 * session.term + session.epoch if session.live else 0
 
 
@@ -312,7 +311,7 @@ def _must_be_true(call: Call, value: int, what: str) -> None:
 
 
 def _under_way(world: World, plan: Plan, me: int, key: int, kinds: tuple[Kind, ...]) -> bool:
-    """Whether an answer of the directory is awaited."""
+    """Return whether an operation of one of `kinds` on `key` awaits a reply."""
     return any(
         call.status is Status.OPEN and wish.session == me and wish.key == key and wish.kind in kinds
         for wish, call in zip(plan.wishes, world.calls, strict=True)
@@ -320,7 +319,7 @@ def _under_way(world: World, plan: Plan, me: int, key: int, kinds: tuple[Kind, .
 
 
 def _tidy(world: World, plan: Plan, me: int, key: int) -> World:
-    """Nothing that is older can come when nothing is under way."""
+    """Reset a copy's log indexes once no pending request can bring an older reply."""
     held: Held = world.sessions[me].held[key]
     if (held.void or held.since) and not (held.returns or _under_way(world, plan, me, key, _ASKED)):
         return world.at_held(me, key, void=0, since=0)

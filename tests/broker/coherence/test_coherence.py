@@ -1,5 +1,4 @@
-"""Every order of events of the cache's protocol, for a few sessions, keys and wishes; and the rules
-without which it would not hold."""
+"""Exhaustive checks of small cache coherence scenarios, and that each protocol rule is needed."""
 
 from __future__ import annotations
 
@@ -27,15 +26,15 @@ from tests.broker.coherence.walk import Found, replay, walk
 
 
 class Walk(NamedTuple):
-    """How far to go, and how many states there are."""
+    """A scenario and its expected number of states."""
 
     states: int
     plan: Plan
 
 
 UNMET = [
-    ("WRITING", "FENCED"),  # by a writer of another key, which is in FAR
-    ("CLEARING", "WRITE_SHARED"),  # who has to give up a copy is not noted any more
+    ("WRITING", "FENCED"),  # needs a writer of another key, a scenario in FAR
+    ("CLEARING", "WRITE_SHARED"),  # copies being invalidated are no longer tracked
 ]
 WALKS = {
     "a reader, who may fall silent, and a writer": Walk(
@@ -168,11 +167,11 @@ NEEDED_FAR = {
         ),
     ),
 }
-"""Rules whose stories a walk takes long to find, with these stories."""
+"""Rules whose counterexamples are slow to find, each with a recorded trace."""
 
 
 class Recorder(dict[Any, Any]):
-    """A table, which notes what is looked up."""
+    """A transition table that records its lookups."""
 
     def __init__(self, table: Mapping[Any, Any]) -> None:
         super().__init__(table)
@@ -185,7 +184,7 @@ class Recorder(dict[Any, Any]):
 
 @cache
 def walked(name: str) -> tuple[Found, tuple[Any, ...]]:
-    """How the walk ended, and what was looked up in the tables."""
+    """Explore a scenario and return the result and the table entries that it used."""
     steps, turns = Recorder(STEPS), Recorder(KEY_STEPS)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(session, "STEPS", steps)
@@ -195,13 +194,13 @@ def walked(name: str) -> tuple[Found, tuple[Any, ...]]:
 
 
 def expect(found: Found, states: int) -> None:
-    """It went through all states, and nothing was wrong."""
+    """Assert that the search found no violation and visited `states` states."""
     assert not found.violation, "\n".join([found.violation, *found.story])
     assert found.states == states
 
 
 @pytest.mark.parametrize("name", WALKS)
-def test_every_order(name: str) -> None:
+def test_invariants_hold_in_every_interleaving(name: str) -> None:
     expect(walked(name)[0], WALKS[name].states)
 
 
@@ -209,25 +208,25 @@ def test_every_order(name: str) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", FAR)
-def test_every_order_far_away(name: str) -> None:
+def test_invariants_hold_in_large_scenarios(name: str) -> None:
     expect(walk(FAR[name].plan), FAR[name].states)
 
 
-def test_all_of_the_tables_happens() -> None:
+def test_scenarios_cover_transition_tables() -> None:
     asked = {key for name in WALKS for key in walked(name)[1]}
     missing = [key for key in (*STEPS, *KEY_STEPS) if key not in asked]
     assert [(state.name, event.name) for state, event in missing] == UNMET
 
 
 @pytest.mark.parametrize("rule", NEEDED, ids=lambda rule: rule.name.lower())
-def test_each_rule_is_needed(rule: Rule) -> None:
+def test_disabling_rule_causes_violation(rule: Rule) -> None:
     found = walk(NEEDED[rule]._replace(without=frozenset([rule])))
     assert found.violation
     assert found.story
 
 
 @pytest.mark.parametrize("rule", NEEDED_FAR, ids=lambda rule: rule.name.lower())
-def test_each_rule_is_needed_in_a_long_story(rule: Rule) -> None:
+def test_disabling_rule_causes_violation_in_recorded_trace(rule: Rule) -> None:
     plan, story = NEEDED_FAR[rule]
     violation = "a write is in the log while [0] can read"
     assert replay(plan._replace(without=frozenset([rule])), story) == violation
@@ -237,11 +236,11 @@ def test_each_rule_is_needed_in_a_long_story(rule: Rule) -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("rule", NEEDED_FAR, ids=lambda rule: rule.name.lower())
-def test_a_walk_finds_the_long_stories(rule: Rule) -> None:
+def test_search_finds_violations_with_long_traces(rule: Rule) -> None:
     assert walk(NEEDED_FAR[rule][0]._replace(without=frozenset([rule]))).violation
 
 
-def test_all_rules_are_needed() -> None:
+def test_every_rule_has_counterexample() -> None:
     assert set(Rule) == {*NEEDED, *NEEDED_FAR}
 
 
@@ -281,16 +280,16 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_a_table_that_is_wrong_is_found_out(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupted_transition_table_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     module, table, key, entry, plan, violation = WRONG[name]
     monkeypatch.setattr(module, table, {**getattr(module, table), key: entry})
     assert violation in walk(plan).violation
 
 
-def test_an_owner_does_not_drop_what_is_to_be_deleted_perhaps(
+def test_owner_keeps_changes_until_flush_is_certain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The story that a walk finds for this one after a while: the flush goes with its leader."""
+    """Replay a trace that is slow to find, in which the flush is lost with its leader."""
     plan = Plan(wishes("0 claim, 0 change, 1 flush, 1 read"), terms=2)
     story = (
         "begin 0, serve 0, begin 2, begin 3, apply, hear 0, begin 1, serve 2, hear_told 0, "

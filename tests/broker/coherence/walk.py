@@ -1,4 +1,4 @@
-"""From state to state, breadth first, so that the first violation has the shortest story."""
+"""Breadth-first search of the state space, so that a violation has the shortest trace."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from tests.broker.coherence.world import (
 
 
 class Step(NamedTuple):
-    """Something that can happen next, unless the world that it gives is None."""
+    """A candidate transition. It is not enabled if `act` returns None."""
 
-    act: Callable[..., World | None]  #: of the world, the plan, and what follows
+    act: Callable[..., World | None]  #: called with the world, the plan and `what`
     what: tuple[Any, ...]
 
     def __str__(self) -> str:
@@ -32,19 +32,19 @@ class Step(NamedTuple):
 
 
 NEEDLESS = (session.begin, session.lapse, directory.expire, directory.fence, log.elect)
-"""All must be able to come to rest without these."""
+"""Transitions that must not be necessary for the system to become quiescent."""
 
 
 class Found(NamedTuple):
-    """How a walk ended."""
+    """The result of a search."""
 
     states: int
     violation: str = ""
-    story: tuple[str, ...] = ()  #: how it came to that
+    story: tuple[str, ...] = ()  #: the steps that led to the violation
 
 
 def first(plan: Plan) -> World:
-    """All have joined, and their leases live."""
+    """Return the initial state, in which every session has joined and has a valid lease."""
     return World(
         keys=(Key(),) * plan.keys,
         guests=(Guest(),) * plan.sessions,
@@ -54,12 +54,12 @@ def first(plan: Plan) -> World:
 
 
 def walk(plan: Plan) -> Found:
-    """Go through all states, until one is wrong."""
+    """Explore all reachable states, stopping at the first violation."""
     worlds = [first(plan)]
     places = {worlds[0]: 0}
     came: list[tuple[int, Step | None]] = [(0, None)]
-    sources: list[list[int]] = [[]]  #: from where each is reached without what is needless
-    for place, world in enumerate(worlds):  # which grows meanwhile
+    sources: list[list[int]] = [[]]  #: predecessors of each state, excluding NEEDLESS steps
+    for place, world in enumerate(worlds):  # the list grows during iteration
         for step in steps(world, plan):
             try:
                 after = step.act(world, plan, *step.what)
@@ -84,9 +84,10 @@ def walk(plan: Plan) -> Found:
 
 
 def replay(plan: Plan, story: str) -> str:
-    """Go the way that a walk has found; of each step only as much is said as tells it from others.
+    """Replay a trace and return the violation that it leads to.
 
-    Returns the violation to which the last step leads; "" if there is none, or no such way.
+    Each step may be abbreviated to an unambiguous prefix. The result is "" if there is no violation
+    or if a step is not enabled.
     """
     world = first(plan)
     for said in story.split(", "):
@@ -104,7 +105,7 @@ def replay(plan: Plan, story: str) -> str:
 
 
 def steps(world: World, plan: Plan) -> Iterator[Step]:
-    """All that may be possible."""
+    """Yield all candidate transitions from `world`."""
     for place, (wish, call) in enumerate(zip(plan.wishes, world.calls, strict=True)):
         if call.status is Status.NEW:
             yield Step(session.begin, (place,))
@@ -161,7 +162,7 @@ def _story(came: list[tuple[int, Step | None]], place: int) -> tuple[str, ...]:
 
 
 def _stuck(worlds: list[World], sources: list[list[int]]) -> int | None:
-    """The first state from which no quiet one can be reached."""
+    """Return the index of the first state that cannot reach a quiescent one, or None."""
     todo = [place for place, world in enumerate(worlds) if is_quiet(world)]
     good = bytearray(len(worlds))
     for place in todo:

@@ -1,8 +1,8 @@
-"""A state of all: the log, the directory, the sessions, and what is on its way.
+"""The model's global state: the log, the directory, the sessions and messages in transit.
 
-Values are numbers: 0 is what stands there at the beginning, and the write of wish i writes i + 1.
-Questions are not messages here: the directory can hear whoever waits for an answer at any time,
-again and again. So they may be lost, late, doubled, and overtake one another.
+Values are integers: the initial value is 0, and operation i writes i + 1. Requests are not modeled
+as messages. Instead, the directory may handle any unanswered request at any time, repeatedly, which
+covers loss, delay, duplication and reordering.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ from broker.wire.cache import CacheLease, Copy, KeyState
 
 NOBODY = -1
 NONE = -1
-"""No value: nothing is known of it, or nothing has changed."""
+"""Marker for a value that is unknown or unchanged."""
 NEVER = 1 << 30
-"""Later than any entry."""
+"""A log index greater than any real one."""
 
 T = TypeVar("T")
 
 
 class Violation(Exception):
-    """Something happened that must not."""
+    """An invariant was violated."""
 
 
 class Status(IntEnum):
-    """Of a wish."""
+    """The progress of an operation."""
 
     NEW = 0
     OPEN = 1
-    LATE = 2  #: a read that waits for the answer to another one
-    WAITS = 3  #: a read that has to look again
-    LEFT = 4  #: nobody waits for it any more, and the directory may still do it
+    LATE = 2  #: a read that waits for the reply to another read
+    WAITS = 3  #: a read that must be retried
+    LEFT = 4  #: abandoned, but the directory may still apply it
     DONE = 5
 
 
 class Ticket(IntEnum):
-    """What a leader knows of a session's lease."""
+    """The state of a session's lease as seen by the leader."""
 
     UNKNOWN = 0  #: an earlier leader may have renewed it
     LIVE = 1
@@ -45,7 +45,7 @@ class Ticket(IntEnum):
 
 
 class News(NamedTuple):
-    """A key that a session has to give up."""
+    """An invalidation or recall of one key."""
 
     number: int
     key: int
@@ -53,7 +53,7 @@ class News(NamedTuple):
 
 
 class Told(NamedTuple):
-    """`Invalidated`, or `Renewed` with how the lease stands."""
+    """An `Invalidated` message, or a `Renewed` message with the lease status."""
 
     term: int
     number: int
@@ -64,12 +64,12 @@ class Told(NamedTuple):
 
 
 class Return(NamedTuple):
-    """What a session gives back of a key."""
+    """A session's write-back or return of an owned key."""
 
     epoch: int
-    value: int  #: NONE: as the directory has it
+    value: int  #: NONE if unchanged
     keep: bool
-    as_of: int = 0  #: the entry that did it; 0: none yet
+    as_of: int = 0  #: log index at which it was applied, or 0
 
 
 class Held(NamedTuple):
@@ -77,80 +77,82 @@ class Held(NamedTuple):
 
     state: Copy = Copy.INVALID
     value: int = NONE
-    void: int = 0  #: what is read or written as of this entry is not kept
-    returns: tuple[Return, ...] = ()  #: not answered
-    since: int = 0  #: the newest entry of this session for the key, as far as it is answered
+    void: int = 0  #: replies up to this log index are not cached
+    returns: tuple[Return, ...] = ()  #: unanswered returns
+    since: int = 0  #: log index of the session's latest confirmed write of the key
 
 
 class Session(NamedTuple):
-    """What a session knows, and what the directory has said to it."""
+    """A session's state and the messages in transit to it."""
 
     held: tuple[Held, ...]
     term: int = 1
     epoch: int = 1
-    live: bool = True  #: its lease, by its own clock
+    live: bool = True  #: whether the lease is valid on the session's clock
     seen: int = 0
     told: tuple[Told, ...] = ()
     renewed: tuple[Told, ...] = ()
 
 
 class Guest(NamedTuple):
-    """What the directory knows of a session; `epoch` and `lost_keys` are in the log."""
+    """The directory's record of a session. Only `epoch` and `lost_keys` are replicated."""
 
     ticket: Ticket = Ticket.LIVE
     epoch: int = 1
     number: int = 0
-    news: tuple[News, ...] = ()  #: that it has not said to have seen
+    news: tuple[News, ...] = ()  #: unacknowledged invalidations and recalls
     fencing: bool = False
-    lost_keys: bool = False  #: a flush has ended a right of it, of which it may not have heard
-    unsure: bool = False  #: only an earlier leader knew whether it has
+    lost_keys: bool = False  #: a flush ended an ownership, possibly unnoticed by the session
+    unsure: bool = False  #: only an earlier leader knew whether the session noticed
 
 
 class Key(NamedTuple):
-    """A key in the directory. Value and owner are in the log."""
+    """A key in the directory. Only `value` and `owner` are replicated."""
 
     value: int = 0
     owner: int = NOBODY
     state: KeyState = KeyState.QUIET
-    write: int = NOBODY  #: the wish for which copies are given up, or which is in the log
-    copies: int = 0  #: a bit for each session that may have one
-    awaits: int = 0  #: ... that has to give it up before the write
-    waits: int = 0  #: a bit for each write that waits
-    beside: int = 0  #: ... that is on its way through the log
-    truth: int = 0  #: what everybody must read
+    write: int = NOBODY  #: the operation that awaits invalidations or is in the log
+    copies: int = 0  #: bit set of sessions that may have a copy
+    awaits: int = 0  #: bit set of sessions that must drop their copy before the write
+    waits: int = 0  #: bit set of waiting writes
+    beside: int = 0  #: bit set of writes that are proposed but not applied
+    truth: int = 0  #: the value that every read must return
 
 
 class Call(NamedTuple):
-    """How a wish stands."""
+    """The state of one operation."""
 
     status: Status = Status.NEW
-    truths: int = 0  #: a bit for each value that was true since it was asked
-    as_of: int = 0  #: of the answer, or of the entry that did it; 0: none yet
+    truths: int = 0  #: bit set of the values that were current since it started
+    as_of: int = 0  #: log index of the reply or of the applying entry, or 0
     value: int = NONE
     term: int = 0
-    """Of a read's answer. When a write was sent: term and epoch. Of a claim: the epoch. Of a
-    hit: whether the copy is still one."""
-    keep: bool = True  #: what was read, or written, may be kept
+    """For a read, the term of the reply. For a write, the term and epoch when it was sent.
+
+    For a claim, the epoch. For a hit, whether the fetched copy is still valid.
+    """
+    keep: bool = True  #: whether the value read or written may be cached
 
 
 class Entry(NamedTuple):
-    """Proposed, and not applied."""
+    """A log entry that is proposed but not yet applied."""
 
     wish: int = NOBODY
-    crowded: bool = False  #: others write the key beside this one
-    returned: tuple[int, int, Return] | None = None  #: session, key, what
+    crowded: bool = False  #: batched with other writes of the key
+    returned: tuple[int, int, Return] | None = None  #: session, key, return
     fenced: int = NOBODY  #: session
 
 
 class Past(NamedTuple):
-    """What the leader before this one still believes."""
+    """The stale state of the previous leader."""
 
     applied: int
-    values: tuple[int, ...]  #: NONE: it says nothing of that key
+    values: tuple[int, ...]  #: NONE for a key whose reads it would not answer
 
 
 class World(NamedTuple):
-    """All of it."""
+    """One complete state of the model."""
 
     keys: tuple[Key, ...]
     guests: tuple[Guest, ...]
@@ -162,28 +164,28 @@ class World(NamedTuple):
     past: Past | None = None
 
     def at_key(self, key: int, **fields: Any) -> World:
-        """Another state of a key."""
+        """Return this state with fields of one key replaced."""
         return self._replace(keys=put(self.keys, key, self.keys[key]._replace(**fields)))
 
     def at_guest(self, guest: int, **fields: Any) -> World:
-        """Another state of what the directory knows of a session."""
+        """Return this state with fields of the directory's record of a session replaced."""
         return self._replace(guests=put(self.guests, guest, self.guests[guest]._replace(**fields)))
 
     def at_session(self, session: int, **fields: Any) -> World:
-        """Another state of a session."""
+        """Return this state with fields of one session replaced."""
         changed = self.sessions[session]._replace(**fields)
         return self._replace(sessions=put(self.sessions, session, changed))
 
     def at_held(self, session: int, key: int, **fields: Any) -> World:
-        """Another state of a copy."""
+        """Return this state with fields of one cached copy replaced."""
         held = self.sessions[session].held
         return self.at_session(session, held=put(held, key, held[key]._replace(**fields)))
 
     def at_call(self, place: int, **fields: Any) -> World:
-        """Another state of a wish."""
+        """Return this state with fields of one operation replaced."""
         return self._replace(calls=put(self.calls, place, self.calls[place]._replace(**fields)))
 
 
 def put(items: tuple[T, ...], place: int, item: T) -> tuple[T, ...]:
-    """With another item at a place."""
+    """Return `items` with the element at index `place` replaced by `item`."""
     return (*items[:place], item, *items[place + 1 :])

@@ -1,4 +1,4 @@
-"""Applications that have their own top-level module or package named `broker`."""
+"""Tests for applications that have their own top-level module or package named `broker`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def stop_after_the_revocation(logger, **_):
     logger.handlers[0].addFilter(stop)
 """
 CELERY = "import sys; sys.path.remove(''); from celery.__main__ import main; main()"
-"""Like the `celery` script, which loads plugins before the working directory is on the path."""
+"""Mimics the `celery` script, which loads plugins before the working directory is importable."""
 WITHOUT_BROKER = {
     "kombu_transport",
     "kombu_transport.plugin",
@@ -84,7 +84,7 @@ def project(tmp_path: Path, request: pytest.FixtureRequest) -> Project:
 
 
 def test_entry_points_load_without_importing_broker(project: Project) -> None:
-    """The other groups are loaded only by name, which means that RaftMQ is used."""
+    """The skipped groups are loaded only by name, so only if the application uses RaftMQ."""
     program = """
 import sys
 from importlib.metadata import distribution
@@ -97,7 +97,7 @@ print(len(loaded), "broker" in sys.modules)
 
 
 @pytest.mark.slow
-def test_worker_with_another_broker_runs(project: Project) -> None:
+def test_worker_with_other_broker_is_unaffected(project: Project) -> None:
     words = ["-A", "shop", "worker", "--pool", "solo", "--without-mingle", "--loglevel", "INFO"]
     code, output = project.python("-c", CELERY, *words, "--raftmq-ready-file", "ready")
     assert "Tasks flagged as revoked: some-id" in output
@@ -115,7 +115,7 @@ def test_worker_with_raftmq_stops_with_one_error(project: Project) -> None:
     assert code == 1
 
 
-def test_eager_tasks_run_with_an_unused_raftmq_url(project: Project) -> None:
+def test_eager_tasks_run_with_unused_raftmq_url(project: Project) -> None:
     program = """
 from celery import Celery
 app = Celery(broker="raftmq://127.0.0.1:1//", task_always_eager=True)
@@ -126,7 +126,7 @@ print(app.task(negate).delay(-2).get())
 
 
 @pytest.mark.slow
-def test_pytest_fails_only_the_tests_that_use_raftmq(project: Project) -> None:
+def test_pytest_fails_only_tests_that_use_raftmq(project: Project) -> None:
     (project.folder / "test_shop.py").write_text(
         "import sys, broker\n"
         "def test_own(): assert broker.URL and 'kombu' not in sys.modules\n"
@@ -139,7 +139,7 @@ def test_pytest_fails_only_the_tests_that_use_raftmq(project: Project) -> None:
 
 
 @pytest.mark.parametrize("project", ["broker.py", "broker/__init__.py"], indirect=True)
-def test_every_use_of_raftmq_names_the_collision(project: Project) -> None:
+def test_every_use_of_raftmq_reports_collision(project: Project) -> None:
     modules = {name for name in MODULES if name.startswith("kombu_transport")} - WITHOUT_BROKER
     uses = [
         *(f"import {module}" for module in sorted(modules)),
@@ -177,7 +177,7 @@ print(json.dumps(errors))
     ],
     ids=["raftmq", "celery raftmq"],
 )
-def test_commands_report_the_collision_in_one_line(
+def test_commands_report_collision_in_one_line(
     project: Project, arguments: tuple[str, ...], code: int, prefix: str
 ) -> None:
     found, output = project.python(*arguments)
@@ -186,13 +186,13 @@ def test_commands_report_the_collision_in_one_line(
     assert found == code
 
 
-def test_child_processes_ignore_the_working_directory(project: Project) -> None:
+def test_child_processes_ignore_working_directory(project: Project) -> None:
     """`raftmq dev`, `raftmq demo` and the pytest fixtures start their nodes this way."""
     code, output = project.run(*python_command("broker.cli", "--version"))
     assert (code, output.split()[0].rstrip(",")) == (0, "raftmq")
 
 
-def test_raftmq_is_recognized_if_its_packages_are_in_different_folders(monkeypatch) -> None:
-    """Some installers link each package from a folder of its own."""
+def test_split_installation_is_not_reported_as_collision(monkeypatch) -> None:
+    """Some installers link each package from a separate directory."""
     monkeypatch.setattr(name_collision, "__file__", "/elsewhere/kombu_transport/name_collision.py")
     assert name_collision.collision_message() is None

@@ -1,12 +1,12 @@
-"""A second implementation of locks, slow and plain: lists, searched from their beginning.
+"""A simple, slow reference implementation of locks, based on lists and linear search.
 
-It knows nothing of the table, the registry or the graph of the product. Whether somebody is stuck
-it finds out by playing on: whoever waits for nothing gives back all it holds, whoever is next gets
-it, and so on; who waits at the end would wait for ever.
+It does not use the product's transition table, registry or wait-for graph. It detects deadlocks by
+simulation: every owner that is not waiting releases its locks, the next waiters acquire them, and
+so on. Owners that are still waiting at the end are deadlocked.
 
-It is shown what the product answered and told, and objects (AssertionError) to what must not be.
-Two things it takes over, when they are allowed: which token a grant has, and whose wait was ended
-to cut a circle.
+The model receives the product's replies and notifications and raises `AssertionError` if they are
+wrong. It adopts two of the product's choices after validating them: the token of each grant and the
+victim of each deadlock.
 """
 
 from __future__ import annotations
@@ -61,19 +61,19 @@ class Lock:
         return next((wait for wait in self.queue if wait.owner == owner), None)
 
     def copy(self) -> Lock:
-        # Quicker than `copy.copy`: walks over all states take a hundred thousand of these.
+        # Faster than `copy.copy`, and exhaustive searches make about 100,000 copies.
         holds = [Hold(*vars(hold).values()) for hold in self.holds]
         queue = [Wait(*vars(wait).values()) for wait in self.queue]
         return Lock(self.limit, self.mode, holds, queue, self.free_at)
 
     def fits(self, mode: int) -> bool:
-        """Beside those who hold it."""
+        """Return whether `mode` is compatible with the current holders."""
         if mode == P:
             return len(self.holds) < self.limit
         return not self.holds or (mode, self.mode) == (S, S)
 
     def next(self, now: int) -> Wait | None:
-        """Who is first in the queue and can have it."""
+        """Return the first waiter if it can be granted the lock now."""
         if not self.queue or self.free_at > now:
             return None
         first = self.queue[0]
@@ -90,14 +90,15 @@ class Model:
         self.over: set[int] = set()
         self.locks: dict[str, Lock] = {}
         self.ended: dict[int, dict[int, tuple[int, int]]] = {}  #: request -> (outcome, token)
-        self._tokens: dict[tuple[int, int], int] = {}  #: of the product's grants in this step
+        #: tokens that the product granted in this step
+        self._tokens: dict[tuple[int, int], int] = {}
         self._victims: list[tuple[int, int, Any]] = []
         self._told: list[tuple[int, int, int]] = []
         self._grants = 0
         self._asked = (0, 0)
 
     def step(self, now: int, command: Any, effects: list[e.Effect]) -> None:
-        """An entry with one command, and all that the product made of it."""
+        """Apply one command and check the product's `effects` against the model."""
         told = [each for each in effects if isinstance(each, e.LockTold)]
         answers = [each for each in effects if isinstance(each, e.Reply | e.Refuse | e.Confirm)]
         self._tokens = {
@@ -128,7 +129,7 @@ class Model:
             assert self.last_token == max(before + 1, now << 10) + self._grants - 1
 
     def copy(self) -> Model:
-        """One that goes its own way from here."""
+        """Return an independent copy of the model."""
         other = copy(self)
         other.leases = {key: [*lease] for key, lease in self.leases.items()}
         other.over = {*self.over}
@@ -139,7 +140,7 @@ class Model:
     # --- time -----------------------------------------------------------------------------
 
     def _pass_time(self, now: int) -> None:
-        """All that ends by then, in the order of its time; a delay before a wait."""
+        """Expire lock delays and waits up to `now` in time order, with delays first on a tie."""
         while True:
             due: list[tuple[int, int, Any]] = []
             for name, lock in self.locks.items():
@@ -351,7 +352,7 @@ class Model:
         self._settle()
         return len(broken)
 
-    # --- what they have in common ---------------------------------------------------------
+    # --- shared steps ---------------------------------------------------------------------
 
     def _deadline(self, wait_ms: int) -> int | None:
         return None if wait_ms < 0 else self.now + wait_ms
@@ -376,7 +377,7 @@ class Model:
         return DEADLOCK, 0, count
 
     def _judge(self, session: int, request: int, cycle: Any, stuck: set[Owner]) -> None:
-        """Is this a circle, and its first the wait that must end?"""
+        """Assert that `cycle` is a real cycle that starts with the correct victim."""
         owners = [(turn[0], turn[1]) for turn in cycle]
         assert max(owners) == owners[0], "there is a younger one"
         assert set(owners) <= stuck and len(set(owners)) == len(owners)
@@ -397,7 +398,7 @@ class Model:
                 assert (wait.mode, ahead.mode) != (S, S)
 
     def _settle(self) -> None:
-        """Give all locks to whoever is next."""
+        """Grant every lock to its next eligible waiters."""
         for lock in self.locks.values():
             while (wait := lock.next(self.now)) is not None:
                 lock.queue.remove(wait)
@@ -445,7 +446,7 @@ class Model:
             for oldest in list(ended)[:-REMEMBERED]:
                 del ended[oldest]
 
-    # --- who waits for ever ---------------------------------------------------------------
+    # --- deadlock detection ---------------------------------------------------------------
 
     def stuck(self) -> set[Owner]:
         if not any(lock.queue for lock in self.locks.values()):
@@ -471,7 +472,7 @@ class Model:
 
 
 def _said(answer: Any) -> Any:
-    """An answer as the model gives it: a refusal is its code."""
+    """Convert a reply to the model's form, in which a rejection is only its code."""
     match answer:
         case e.Confirm():
             return None

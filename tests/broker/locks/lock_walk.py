@@ -1,8 +1,8 @@
-"""A long walk of chance among locks where many meet: the machine beside the second implementation.
+"""A random walk over contended locks that compares `LockMachine` with the reference model.
 
-Six owners in four sessions, five locks and three semaphores. They mostly want what others have, so
-that circles come about all the time, of locks and permits, through holds and through places in a
-queue, of owners with one wait and of such with several.
+Six owners in four sessions compete for five locks and three semaphores. Contention is high, so
+deadlocks are frequent and varied: they involve locks and permits, holds and queue positions, and
+owners with one or several waits.
 """
 
 from __future__ import annotations
@@ -61,17 +61,17 @@ class LockWalk:
         session, agent = self.chance.choice(OWNERS)
         name = self.chance.choice(NAMES)
         mode, limit = P if LIMITS[name] else self.chance.choice((S, X, X)), LIMITS[name]
-        if self.chance.random() < 0.02:  # in another use, or of another limit
+        if self.chance.random() < 0.02:  # a mismatched lock type or limit
             mode, limit = self.chance.choice(((X, 0), (S, 0), (P, 2)))
         wait = self.chance.choice((-1, -1, -1, -1, 40, 0))
         delay = self.chance.choice((0, 0, 0, 5, 40))
         head = self._head(session)
-        if self.chance.random() < 0.03:  # it comes after its own cancellation
+        if self.chance.random() < 0.03:  # the request arrives after its cancellation
             self._do(c.LockCancel(*self._head(session), head[1]))
         self._do(c.LockAcquire(*head, 1, "/", "", name, mode, limit, agent, wait, delay, ""))
 
     def _release(self) -> None:
-        """By one who waits for nothing, if there is one: else all would be over too soon."""
+        """Release a hold, preferring an owner that is not waiting so that contention lasts."""
         waiting = {wait.owner for _, wait in self._waits()}
         holds = self._holds()
         idle = [each for each in holds if each[1].owner not in waiting] or holds
@@ -124,7 +124,7 @@ class LockWalk:
         self.machine.restore(snapshot)
         assert self.machine.snapshot() == snapshot
 
-    # --- help -----------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def _head(self, session: int) -> tuple[int, int, int]:
         self.seq += 1
@@ -153,7 +153,7 @@ class LockWalk:
         match effect:
             case e.LockTold():
                 outcome, cycle = effect.outcome, effect.cycle
-            case e.Reply(value=(answer, _, _, circle)):  # that of a release has two parts
+            case e.Reply(value=(answer, _, _, circle)):  # a release reply has only two fields
                 outcome, cycle = answer, circle
         if outcome is not None:
             self.counts[LockOutcome(outcome).name] += 1

@@ -1,4 +1,4 @@
-"""Locks: circles of waits, what is bounded, what it costs, and what a replica depends on."""
+"""Tests for deadlock detection and for the bounds, cost and determinism of `LockMachine`."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from tests.support.traced import events_of
 
 ROOT = Path(__file__).resolve().parents[3]
 HELD_BYTES_MAX = 500
-"""Of one lock that one holds, with its name of 18 signs."""
+"""Memory budget for a lock with one holder and an 18-character name."""
 WALKS = SLICES["lock walks"]
 START_MS = 1_700_000_000_000
 
 
 class Locker:
-    """A machine, and sessions with a lease each."""
+    """A shard state machine with several sessions, each with one lease."""
 
     def __init__(self, sessions: int = 4) -> None:
         self.machine = machine()
@@ -67,7 +67,7 @@ class Locker:
         return c.LockAcquire(*self.head(session), 1, *lock)
 
     def lock(self, session: int, name: str, mode: int = X, **more: int) -> Any:
-        """What is replied."""
+        """Request a lock and return the reply value or the rejection."""
         answer = self.do(self.acquire(session, name, mode, **more))[0]
         return answer.value if isinstance(answer, e.Reply) else answer
 
@@ -75,10 +75,10 @@ class Locker:
         return c.LockRelease(*self.head(session), "/", "", name, agent, 0)
 
 
-# --- what is counted ----------------------------------------------------------------------
+# --- counters -----------------------------------------------------------------------------
 
 
-def test_what_a_lease_takes_along_is_lost_when_it_ran_out_and_not_when_it_is_closed() -> None:
+def test_expired_lease_counts_as_loss_but_closed_lease_does_not() -> None:
     locker = Locker()
     mine = locker.machine[LockMachine]
     for session, other in ((1, 2), (3, 4)):
@@ -89,7 +89,7 @@ def test_what_a_lease_takes_along_is_lost_when_it_ran_out_and_not_when_it_is_clo
     locker.machine[LockMachine].take_counts()
     lease = mine.lease(1, 1)
     assert lease is not None
-    locker.do(c.LeaseExpire(1, 1, lease.renewals - 1))  # void: it was renewed since
+    locker.do(c.LeaseExpire(1, 1, lease.renewals - 1))  # ignored: the lease was renewed since
     assert locker.machine[LockMachine].take_counts() == LockCounts()
     locker.do(c.LeaseExpire(1, 1, lease.renewals))
     counts = locker.machine[LockMachine].take_counts()
@@ -109,10 +109,10 @@ def test_what_a_lease_takes_along_is_lost_when_it_ran_out_and_not_when_it_is_clo
     )
 
 
-# --- who waits for ever -------------------------------------------------------------------
+# --- deadlock detection -------------------------------------------------------------------
 
 
-def test_circles_are_found_exactly_when_somebody_would_wait_for_ever() -> None:
+def test_deadlock_detection_matches_reference_model() -> None:
     counts: Counter[str] = Counter()
     for seed in WALKS:
         walk = LockWalk(seed)
@@ -126,12 +126,12 @@ def test_circles_are_found_exactly_when_somebody_would_wait_for_ever() -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_circles_are_found_on_long_walks() -> None:
+def test_deadlock_detection_matches_model_on_long_walks() -> None:
     for seed in range(10_000, 10_300):
         LockWalk(seed).run(800)
 
 
-def test_a_circle_of_ten_is_found_and_quickly() -> None:
+def test_cycle_of_ten_is_detected_cheaply() -> None:
     locker, costs = Locker(10), []
     for ring in range(20):
         for session in range(1, 11):
@@ -146,7 +146,7 @@ def test_a_circle_of_ten_is_found_and_quickly() -> None:
         assert (outcome, token, count) == (LockOutcome.DEADLOCK, 0, 0)
         assert [turn[0] for turn in cycle] == [10, *range(1, 10)]
         assert [turn[3] for turn in cycle] == [f"{ring}-{at}" for at in (1, *range(2, 11))]
-        for at, turn in enumerate(cycle):  # what the one before waits for, this one holds
+        for at, turn in enumerate(cycle):  # each member holds the lock that the previous awaits
             lock = locker.machine[LockMachine].registry.lock("/", "", cycle[at - 1][3])
             assert lock is not None and next(iter(lock.holds())).token == turn[5]
     assert max(costs) < 2000, "lines executed; earlier cycles must not add to them"
@@ -154,7 +154,7 @@ def test_a_circle_of_ten_is_found_and_quickly() -> None:
     assert counts.deadlocks == 20
 
 
-def test_of_a_long_circle_the_beginning_and_the_end_are_said() -> None:
+def test_long_cycle_is_reported_by_its_start_and_end() -> None:
     locker, owners = Locker(SAID_MAX + 6), range(1, SAID_MAX + 7)
     for session in owners:
         locker.lock(session, f"{session}")
@@ -166,15 +166,15 @@ def test_of_a_long_circle_the_beginning_and_the_end_are_said() -> None:
     assert len(cycle) == SAID_MAX
 
 
-def test_a_permit_is_waited_for_as_long_as_one_holder_can_let_go() -> None:
-    """Two permits, one owner of which waits for the asker: the other may still give his back."""
+def test_permit_wait_deadlocks_only_if_all_holders_are_blocked() -> None:
+    """One of two permit holders waits for the requester, but the other can still release."""
     locker = Locker()
     locker.lock(1, "p", P, limit=2)
     locker.lock(2, "p", P, limit=2)
     locker.lock(3, "a")
     assert locker.lock(1, "a")[0] == LockOutcome.WAITING
     assert locker.lock(3, "p", P, limit=2)[0] == LockOutcome.WAITING
-    # Now it cannot either: 3 waits for both, who wait for 3.
+    # Block the other holder too: 3 waits for both, and both wait for 3.
     assert locker.lock(2, "b")[0] == LockOutcome.GRANTED
     effects = locker.do(locker.acquire(2, "a"))
     told = [each for each in effects if isinstance(each, e.LockTold)]
@@ -182,19 +182,18 @@ def test_a_permit_is_waited_for_as_long_as_one_holder_can_let_go() -> None:
     assert told[0].cycle is not None and [turn.session for turn in told[0].cycle] == [3, 2]
 
 
-def test_who_waits_twice_needs_both() -> None:
-    """An owner with two waits is stuck when one of them is, though the other is not."""
+def test_owner_with_two_waits_deadlocks_if_either_does() -> None:
     locker = Locker()
     locker.lock(1, "a")
     locker.lock(2, "b")
     locker.lock(3, "c")
-    assert locker.lock(1, "c")[0] == LockOutcome.WAITING  # 3 will let go
+    assert locker.lock(1, "c")[0] == LockOutcome.WAITING  # 3 can still release
     assert locker.lock(1, "b")[0] == LockOutcome.WAITING
     assert locker.lock(2, "a")[0] == LockOutcome.DEADLOCK
 
 
-def test_a_reader_with_a_delay_before_it_is_in_the_circle_of_an_upgrade() -> None:
-    """Nobody is in the way of the upgrade itself, but what waits behind it waits for its owner."""
+def test_upgrade_deadlocks_with_reader_queued_behind_lock_delay() -> None:
+    """No holder blocks the upgrade itself, but the reader behind it waits for its owner."""
     locker = Locker()
     lock = ("/", "", "a", S, 0, 0, -1, 50, "")
     locker.lock(1, "a", S)
@@ -203,7 +202,7 @@ def test_a_reader_with_a_delay_before_it_is_in_the_circle_of_an_upgrade() -> Non
     assert renewals is not None
     locker.do(c.LeaseExpire(4, 1, renewals.renewals))
     locker.lock(2, "b")
-    assert locker.lock(2, "a", S)[0] == LockOutcome.WAITING  # for the end of the delay
+    assert locker.lock(2, "a", S)[0] == LockOutcome.WAITING  # waits for the lock delay to end
     assert locker.lock(1, "b")[0] == LockOutcome.WAITING
     effects = locker.do(c.LockConvert(*locker.head(1), "/", "", "a", 0, X, -1))
     assert [(each.session, each.outcome) for each in effects if isinstance(each, e.LockTold)] == [
@@ -211,8 +210,8 @@ def test_a_reader_with_a_delay_before_it_is_in_the_circle_of_an_upgrade() -> Non
     ]
 
 
-def test_one_request_ends_so_many_waits_of_others_and_then_its_own() -> None:
-    """A writer comes to what many read, who all wait for what it holds."""
+def test_request_aborts_limited_victims_and_then_itself() -> None:
+    """A writer requests a lock whose many readers all wait for a lock that the writer holds."""
     readers = VICTIMS_MAX + 4
     locker = Locker(readers + 1)
     locker.lock(1, "mine")
@@ -226,8 +225,8 @@ def test_one_request_ends_so_many_waits_of_others_and_then_its_own() -> None:
     assert answer.value[3][0][:2] == (1, 0)
 
 
-def test_a_crowd_is_looked_up_and_not_counted() -> None:
-    """The first who waits for what very many hold does not go through all of them, but is found."""
+def test_deadlock_through_lock_with_many_holders_is_detected() -> None:
+    """The first waiter does not visit every holder, but the search must still find it."""
     locker = Locker(3)
     for agent in range(CROWD + 1):
         locker.lock(2, "read", S, agent=agent)
@@ -244,7 +243,7 @@ def test_a_crowd_is_looked_up_and_not_counted() -> None:
 # --- bounds -------------------------------------------------------------------------------
 
 
-def test_so_many_ends_and_deadlocks_are_remembered() -> None:
+def test_outcome_and_deadlock_histories_are_bounded() -> None:
     locker = Locker()
     locker.lock(1, "a")
     first = locker.seq + 1
@@ -268,7 +267,7 @@ def test_so_many_ends_and_deadlocks_are_remembered() -> None:
     assert other[LockMachine].request(2, locker.seq) == asked(2, locker.seq)
 
 
-def test_an_entry_ends_so_many_waits_by_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeouts_per_log_entry_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "DUE_MAX", 3)
     locker = Locker()
     locker.lock(1, "a")
@@ -281,17 +280,17 @@ def test_an_entry_ends_so_many_waits_by_time(monkeypatch: pytest.MonkeyPatch) ->
     assert locker.machine[LockMachine].due_ms() is None
 
 
-def test_waits_that_ended_before_their_time_leave_nothing_behind() -> None:
+def test_canceled_waits_leave_no_timers() -> None:
     locker = Locker()
     locker.lock(1, "a")
     for _ in range(1000):
         locker.lock(2, "a", wait=1_000_000)
         locker.do(c.LockCancel(*locker.head(2), locker.seq - 1))
-        locker.machine.check()  # the times kept are no more than twice those that are needed
+        locker.machine.check()  # asserts that at most half of the timers are stale
     assert locker.machine[LockMachine].due_ms() is None
 
 
-def test_tokens_grow_when_time_stands_still_and_after_a_restart() -> None:
+def test_tokens_increase_with_frozen_clock_and_after_restart() -> None:
     locker = Locker()
     tokens = [locker.lock(1, f"{n}")[1] for n in range(3)]
     assert tokens == [START_MS * 1024 + n for n in range(3)]
@@ -306,7 +305,7 @@ def test_tokens_grow_when_time_stands_still_and_after_a_restart() -> None:
     assert locker.lock(1, "1")[1] == (START_MS + 1) * 1024
 
 
-# --- what it costs ------------------------------------------------------------------------
+# --- cost ---------------------------------------------------------------------------------
 
 
 def _filled(held: int, waiting: int) -> Locker:
@@ -322,12 +321,12 @@ def _filled(held: int, waiting: int) -> Locker:
 
 
 def _lines(act: Callable[[], object]) -> int:
-    """How many lines of Python run: what it costs, whatever else this machine does."""
+    """Return the number of Python lines that `act` executes, a load-independent cost."""
     return events_of(act)["line"]
 
 
 def _turnover(locker: Locker) -> None:
-    """Twenty locks come and go, one is waited for, one wait ends by time."""
+    """Acquire and release 20 locks, with one granted wait and one that times out."""
     for at in range(20):
         locker.do(locker.acquire(1, f"new-{at}", agent=7))
     locker.do(locker.acquire(2, "new-0", agent=7, wait=5))
@@ -339,14 +338,14 @@ def _turnover(locker: Locker) -> None:
     locker.machine.due_ms()
 
 
-def test_a_lock_costs_the_same_among_many() -> None:
+def test_lock_cost_is_independent_of_lock_count() -> None:
     few, many = _filled(0, 0), _filled(20_000, 2_000)
-    _turnover(few), _turnover(many)  # what is made once
+    _turnover(few), _turnover(many)  # warm-up
     alone, among = _lines(lambda: _turnover(few)), _lines(lambda: _turnover(many))
     assert among < 1.2 * alone
 
 
-def test_one_more_in_a_long_queue_costs_the_same() -> None:
+def test_wait_cost_is_independent_of_queue_length() -> None:
     locker = Locker(50)
     locker.lock(1, "hot")
 
@@ -361,7 +360,7 @@ def test_one_more_in_a_long_queue_costs_the_same() -> None:
     assert _lines(wait) < 1.2 * first
 
 
-def test_one_who_waits_for_a_crowd_costs_little() -> None:
+def test_waiting_for_many_holders_is_cheap() -> None:
     locker = Locker(3)
     locker.lock(3, "a")
     for agent in range(3_000):
@@ -369,15 +368,15 @@ def test_one_who_waits_for_a_crowd_costs_little() -> None:
     assert _lines(lambda: locker.lock(2, "read")) < 300
 
 
-def test_a_search_goes_no_further_than_it_reaches() -> None:
+def test_deadlock_search_visits_only_reachable_owners() -> None:
     locker = _filled(5_000, 500)
     locker.lock(1, "a", agent=9)
     locker.lock(2, "b", agent=9)
-    locker.lock(3, "a", agent=9)  # so that 1 is waited for
+    locker.lock(3, "a", agent=9)  # gives session 1 a waiter
     assert _lines(lambda: locker.lock(1, "b", agent=9)) < 500
 
 
-def test_a_held_lock_takes_little_memory() -> None:
+def test_held_lock_stays_within_memory_budget() -> None:
     held = 10_000
     locker = _filled(0, 0)
     gc.collect()
@@ -387,7 +386,7 @@ def test_a_held_lock_takes_little_memory() -> None:
         for at in range(held):
             command = locker.acquire(1 + at % 50, f"order:{at:012d}", agent=at % 8)
             locker.do(c.decode(c.encode(command)))
-        for session in range(1, 51):  # so that no answers are remembered
+        for session in range(1, 51):  # raise the floors to discard stored replies
             floor = locker.seq + 1
             locker.do(c.LeaseOpen(session, floor, floor, 1, 1000))
             locker.seq += 1
@@ -400,7 +399,7 @@ def test_a_held_lock_takes_little_memory() -> None:
     assert each < HELD_BYTES_MAX, f"{each:.0f} bytes"
 
 
-def test_a_checkpoint_of_locks_is_small() -> None:
+def test_checkpoint_size_per_lock_is_small() -> None:
     empty, full = _filled(0, 0), _filled(5_000, 0)
     for locker in (empty, full):
         for session in range(1, 51):
@@ -414,8 +413,7 @@ def test_a_checkpoint_of_locks_is_small() -> None:
 # --- replicas -----------------------------------------------------------------------------
 
 
-def test_no_order_of_a_set_decides() -> None:
-    """Two processes whose texts hash otherwise come to the same, step by step."""
+def test_state_is_independent_of_hash_seed() -> None:
     code = (
         "from tests.broker.locks.lock_walk import LockWalk\n"
         "for seed in range(3):\n"

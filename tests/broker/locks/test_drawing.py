@@ -1,6 +1,6 @@
-"""docs/internals/leases.md has the drawing of an owner's states at a lock, as the code has it.
+"""Tests that the lock state diagram in docs/internals/leases.md matches the code.
 
-python -m tests.broker.locks.test_drawing      puts the one of the code there
+To regenerate the diagram, run `python -m tests.broker.locks.test_drawing`.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ END = "<!-- end of drawing -->\n"
 
 
 def drawing() -> str:
-    """An arrow for each transition that changes the state; those between two states share one.
+    """Return a Mermaid diagram with one arrow for each pair of connected states.
 
-    Refusals and transitions that keep the state are not drawn, except requests that get no lock.
+    Rejections and transitions that keep the state are omitted, except for ungranted requests.
     """
     arrows: dict[tuple[OwnerState, OwnerState], list[str]] = {}
     for (state, event), move in sorted(MOVES.items()):
@@ -33,7 +33,7 @@ def drawing() -> str:
 
 
 def table() -> str:
-    """The whole table with refusals, in Markdown: a row for each event, a column for each state."""
+    """Return all transitions as a Markdown table with events as rows and states as columns."""
     states = list(OwnerState)
     rows = [
         "| | " + " | ".join(f"`{state.name}`" for state in states) + " |",
@@ -62,11 +62,11 @@ def _words(event: OwnerEvent) -> str:
 
 
 def block() -> str:
-    """What is to stand between the marks."""
+    """Return the text that belongs between the markers."""
     return f"```mermaid\n{drawing()}```\n\n{table()}"
 
 
-def test_the_drawing_in_the_manual_is_that_of_the_code() -> None:
+def test_manual_diagram_matches_code() -> None:
     before, _, rest = PAGE.read_text().partition(BEGIN)
     shown, _, after = rest.partition(END)
     assert before

@@ -1,4 +1,4 @@
-"""The waits-for graph as text and for Graphviz, and the circles in it."""
+"""Tests for rendering the wait-for graph as text and DOT, and for finding its cycles."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def edge(waiter: int, blocker: int, name: str = "a", domain: str = "", token: in
     )
 
 
-def test_text_names_each_wait_once_with_all_that_it_waits_for() -> None:
+def test_text_lists_each_wait_once_with_all_blockers() -> None:
     waiter = Party(session=3, agent=1, host="host", pid="42")
     edges = [edge(3, 1), edge(3, 2, token=0), edge(4, 3, "b", "stock")]
     edges = [
@@ -55,7 +55,7 @@ def test_text_names_each_wait_once_with_all_that_it_waits_for() -> None:
     assert "and more" in graph_text(Waits(edges=edges, deadlocks=[], cut=True))
 
 
-def test_a_circle_through_two_domains_is_told_and_says_what_to_do() -> None:
+def test_cross_domain_cycle_is_reported_with_remedy() -> None:
     waits = Waits(edges=[edge(1, 2, "a"), edge(2, 1, "b", "stock"), edge(3, 1)], deadlocks=[])
     text = graph_text(waits)
     assert "a circle through the domains '', 'stock'" in text
@@ -66,7 +66,7 @@ def test_a_circle_through_two_domains_is_told_and_says_what_to_do() -> None:
     assert graph_dot(waits).count("color=red") == 2
 
 
-def test_dot_is_what_graphviz_reads() -> None:
+def test_dot_output_format() -> None:
     waits = Waits(edges=[edge(2, 1), edge(3, 2, "b", "stock", 0)], deadlocks=[], cut=True)
     assert graph_dot(waits).splitlines() == [
         "digraph waits {",
@@ -88,7 +88,9 @@ STATEMENT = re.compile(
 
 
 @given(st.text() | st.just(NASTY), st.text() | st.just(NASTY), st.text() | st.just(NASTY))
-def test_no_name_ends_its_string_or_reaches_the_terminal(name: str, domain: str, host: str) -> None:
+def test_quotes_and_control_characters_in_names_are_escaped(
+    name: str, domain: str, host: str
+) -> None:
     each = edge(2, 1, name, domain)
     known = Party(session=1, agent=1, host=host, pid=name)
     waits = Waits(
@@ -108,7 +110,7 @@ def test_no_name_ends_its_string_or_reaches_the_terminal(name: str, domain: str,
     assert all(line.isprintable() for line in graph_text(waits).split("\n"))
 
 
-def test_a_deadlock_tells_the_whole_round() -> None:
+def test_deadlock_text_lists_whole_cycle() -> None:
     steps = [
         CycleStep(by=party(1), domain="", name="a", mode="exclusive", token=9),
         CycleStep(by=party(2), domain="", name="b", mode="shared", token=8),
@@ -124,7 +126,7 @@ def test_a_deadlock_tells_the_whole_round() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(1, 7), st.integers(1, 7)), max_size=20))
-def test_circles_are_found_where_there_are_any(pairs: list[tuple[int, int]]) -> None:
+def test_cycle_search_finds_maximal_disjoint_set(pairs: list[tuple[int, int]]) -> None:
     edges = [edge(waiter, blocker) for waiter, blocker in pairs]
     found = circles(edges)
     taken: list[int] = []
@@ -134,7 +136,7 @@ def test_circles_are_found_where_there_are_any(pairs: list[tuple[int, int]]) -> 
         assert all(ends[at][1] == ends[(at + 1) % len(ends)][0] for at in range(len(ends)))
         taken += [waiter for waiter, _ in ends]
     assert len(taken) == len(set(taken))
-    # Without who is in one of them there is none: whoever is left gets to an end.
+    # The graph must be acyclic once the members of the reported cycles are removed.
     rest = {(waiter, blocker) for waiter, blocker in pairs if not {waiter, blocker} & set(taken)}
     while rest:
         ends_ = {blocker for _, blocker in rest} - {waiter for waiter, _ in rest}

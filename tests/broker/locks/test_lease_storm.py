@@ -1,8 +1,8 @@
-"""Whatever happens to nodes and frames, no lease ends within its ttl of a renewal.
+"""Randomized tests that no lease expires within its TTL of a renewal, despite faults.
 
-Every clock goes wrong by nearly 1 %, nodes stand still and hear later what was said meanwhile,
-frames are lost, late or there twice, leaders are cut off and hand over; clients renew between
-the ticks. Each seed is another storm.
+Clocks drift by almost 1%. Nodes are suspended and receive their backlog later. Frames are lost,
+delayed or duplicated. Leaders are partitioned or transfer leadership. Clients renew between ticks.
+Each seed produces a different fault schedule.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DRIFT = 0.0099
 
 
 class Storm(Locking):
-    """A cluster to which things happen, in true time."""
+    """A cluster with random fault injection. `now_ms` is the true time, without drift."""
 
     def __init__(self, seed: int) -> None:
         self.chance = chance = random.Random(seed)
@@ -43,7 +43,7 @@ class Storm(Locking):
         self.renewers: list[Renewer] = []
 
     def step(self) -> None:
-        """Half of it before a tick, and half at it."""
+        """Advance by one tick. Clients act at a random moment before the nodes tick."""
         before = self.chance.randrange(TICK_MS)
         self.now_ms += before
         for renewer in self.renewers:
@@ -114,7 +114,7 @@ class Storm(Locking):
                 del self.asleep[name]
                 self.engines[name] = engine
                 if self.chance.random() < 0.5:
-                    self._deliver_late()  # or the tick comes first
+                    self._deliver_late()  # otherwise the tick comes first
 
     def _tick(self, name: str):  # type: ignore[no-untyped-def]
         now_ms = int(self.now_ms * self.rates[name])
@@ -130,18 +130,21 @@ class Storm(Locking):
 
 
 class Renewer:
-    """A client that opens leases and renews them, until it forgets to. It repeats what is not
-    answered, and counts from the first copy."""
+    """A client that opens and renews leases, and sometimes lets them expire.
+
+    It resends unanswered requests and measures each lease from the first transmission.
+    """
 
     def __init__(self, storm: Storm, party: Party) -> None:
         self.storm, self.party = storm, party
         self.lease = 0
         self.is_gone = True
         self.next_ms = 0
-        self.sent: dict[int, tuple[int, int, p.AnyOperation]] = {}  #: by seq: when, the lease
-        self.answered: list[tuple[int, int]] = []  #: (sent, lease) of what counts as a renewal
+        #: By sequence number: send time, lease and operation.
+        self.sent: dict[int, tuple[int, int, p.AnyOperation]] = {}
+        self.answered: list[tuple[int, int]] = []  #: (send time, lease) of successful renewals
         self.seen: set[tuple[str, int]] = set()
-        self.ended: dict[int, int] = {}  #: by lease: when it was first gone, anywhere
+        self.ended: dict[int, int] = {}  #: when each lease first disappeared from any node
 
     def act(self) -> None:
         self.hear()
@@ -194,7 +197,7 @@ class Renewer:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_lease_ends_within_its_ttl_of_a_renewal(seed: int) -> None:
+def test_no_lease_expires_within_ttl_of_renewal(seed: int) -> None:
     storm = Storm(seed)
     for node in (*NODES, *NODES):
         storm.is_calm = True
@@ -213,5 +216,5 @@ def test_no_lease_ends_within_its_ttl_of_a_renewal(seed: int) -> None:
     assert sum(len(renewer.answered) for renewer in storm.renewers) > 50
     assert sum(len(renewer.ended) for renewer in storm.renewers) > 10
     assert len(storm.leaders) > 1
-    for engine in storm.engines.values():  # nobody renews any more
+    for engine in storm.engines.values():  # all renewals have stopped
         assert not list(engine.shards[SHARD].machine[LockMachine].leases())

@@ -1,4 +1,4 @@
-"""Leases end when nobody renews them, and never before, whoever leads meanwhile."""
+"""Tests that leases expire without renewal but never early, even across leader changes."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from tests.broker.three_nodes import NODES, without
 
 TICK_MS = 50
 COUNTED_MS = TTL_MS + TTL_MS // 100 + 1
-"""For so long its leader counts a lease from a tick on."""
+"""Lease duration as measured by the leader, starting at a tick."""
 GRANTED, WAITING, LOST = LockOutcome.GRANTED, LockOutcome.WAITING, LockOutcome.LOST
 
 
 def ends(cluster: Locking, party: Party, lease: int = 1) -> int:
-    """After how many ms the lease is gone, if nobody renews it."""
+    """Run until the lease expires and return the elapsed time in milliseconds."""
     start = cluster.now_ms
     cluster.run_until(lambda: cluster.lease(party, lease) is None)
     return cluster.now_ms - start
 
 
 def two(**settings: int) -> tuple[Locking, Party, Party]:
-    """One who has the lock, and one who waits for it with a lease of a minute."""
+    """Return a cluster, a lock holder, and a waiter with a one-minute lease."""
     cluster = Locking(**settings)
     ann, bob = cluster.join("n1"), cluster.join("n2")
     ann.open()
@@ -45,10 +45,10 @@ def two(**settings: int) -> tuple[Locking, Party, Party]:
     return cluster, ann, bob
 
 
-# --- running out --------------------------------------------------------------------------
+# --- expiry -------------------------------------------------------------------------------
 
 
-def test_who_does_not_renew_loses_its_lock_after_the_ttl_and_hears_of_it() -> None:
+def test_unrenewed_holder_loses_lock_after_ttl_and_is_notified() -> None:
     cluster, ann, bob = two()
     token, request = ann.answers[2].value[1], bob.seq  # type: ignore[union-attr]
     after = ends(cluster, ann)
@@ -62,7 +62,7 @@ def test_who_does_not_renew_loses_its_lock_after_the_ttl_and_hears_of_it() -> No
 
 
 @pytest.mark.parametrize("node", NODES)
-def test_who_renews_keeps_it_for_as_long_as_he_likes(node: str) -> None:
+def test_renewals_keep_lock_indefinitely(node: str) -> None:
     cluster = Locking()
     ann = cluster.join(node)
     ann.open()
@@ -72,13 +72,14 @@ def test_who_renews_keeps_it_for_as_long_as_he_likes(node: str) -> None:
         cluster.run(TTL_MS // TICK_MS - 1)
         assert ann.renew() == [True]
     assert not ann.news
-    assert cluster.led(SHARD).raft.last_index - before < 40  # audits: a renewal is no entry
+    # Renewals write no log entries; these are consistency audits.
+    assert cluster.led(SHARD).raft.last_index - before < 40
     after = ends(cluster, ann)
     assert COUNTED_MS <= after <= COUNTED_MS + 2 * TICK_MS
 
 
-def test_a_renewal_counts_from_the_first_tick_after_it() -> None:
-    """Between two ticks the time at hand is that of the first: too early by up to a tick."""
+def test_renewal_is_measured_from_next_tick() -> None:
+    """Between ticks the node's time is that of the last tick, up to one tick too early."""
     cluster, ann, _ = two()
     cluster.run(2)
     cluster.now_ms += TICK_MS - 1  # just before the next tick
@@ -90,14 +91,14 @@ def test_a_renewal_counts_from_the_first_tick_after_it() -> None:
 
 
 @pytest.mark.parametrize("again", ["acquire", "open"])
-def test_an_entry_that_counts_renews(again: str) -> None:
+def test_acquire_and_reopen_renew_lease(again: str) -> None:
     cluster, ann, _ = two()
     cluster.run(TTL_MS // TICK_MS - 1)
     ann.acquire("another") if again == "acquire" else ann.open()
     assert ends(cluster, ann) >= COUNTED_MS
 
 
-def test_one_lease_is_renewed_and_another_ends() -> None:
+def test_leases_are_renewed_independently() -> None:
     cluster = Locking()
     ann = cluster.join("n1")
     for lease in (1, 2, 3):
@@ -110,7 +111,7 @@ def test_one_lease_is_renewed_and_another_ends() -> None:
     assert [news[1] for news in ann.news] == [LOST]
 
 
-def test_leases_of_different_ttls_end_each_in_its_time() -> None:
+def test_each_lease_expires_after_its_own_ttl() -> None:
     cluster = Locking()
     ann = cluster.join("n3")
     ttls = {lease: 500 + 137 * (lease * 7 % 20) for lease in range(1, 20)}
@@ -128,11 +129,11 @@ def test_leases_of_different_ttls_end_each_in_its_time() -> None:
         assert ttl_ms * 1.01 < ended[lease] <= ttl_ms * 1.01 + 3 * TICK_MS, (lease, ttl_ms)
 
 
-# --- renewals and expiries that meet ------------------------------------------------------
+# --- races between renewal and expiry -----------------------------------------------------
 
 
 class Holding(Locking):
-    """Entries of the locks' shard reach no follower until they are let through."""
+    """A cluster that can block replication of the lock shard's entries."""
 
     held = False
 
@@ -147,7 +148,7 @@ class Holding(Locking):
         )
 
 
-def test_an_expiry_is_void_if_an_acquire_came_in_between() -> None:
+def test_proposed_expiry_is_ignored_after_concurrent_acquire() -> None:
     cluster = Holding()
     ann = cluster.join("n1")
     ann.open()
@@ -156,7 +157,7 @@ def test_an_expiry_is_void_if_an_acquire_came_in_between() -> None:
     cluster.hold()
     ann.say(ann.acquiring("another"))
     cluster.settle()
-    cluster.run(3)  # now it is past its time, and the leader does not know what will be
+    cluster.run(3)  # the lease is overdue, and the acquire is not applied yet
     led = cluster.leases_of(cluster.leader_of(SHARD))._led[SHARD]
     assert [lease.expiring for lease in led.known.values()] == [True]
     assert cluster.led(SHARD).raft.last_index >= cluster.led(SHARD).applied + 2
@@ -169,7 +170,7 @@ def test_an_expiry_is_void_if_an_acquire_came_in_between() -> None:
     assert {news[1] for news in ann.news} == {LOST}
 
 
-def test_an_expiry_that_is_on_its_way_is_neither_renewed_nor_gone() -> None:
+def test_renewal_during_pending_expiry_is_inconclusive() -> None:
     cluster = Holding()
     ann = cluster.join("n1")
     ann.open()
@@ -179,10 +180,10 @@ def test_an_expiry_that_is_on_its_way_is_neither_renewed_nor_gone() -> None:
     cluster.run(4)
     ann.say(p.RenewLeases(ann.next(), "", (1, 2)))
     cluster.settle()
-    assert ann.seq not in ann.answers  # the round has no majority, either
+    assert ann.seq not in ann.answers  # the heartbeat round has no quorum either
     cluster.heal()
     cluster.run_until(lambda: ann.seq in ann.answers)
-    # The round is faster than the entry. Had it said yes, the lease would have ended after that.
+    # The heartbeat round completes before the expiry is applied, so True would have been wrong.
     assert ann.answers[ann.seq] == p.Replied(ann.seq, [None, True])
     cluster.run(1)
     assert ann.renew(1, 2) == [False, True]
@@ -192,7 +193,7 @@ def encode_question(session: int, *numbers: int) -> bytes:
     return msgspec.msgpack.encode(LeasesQuestion(session, numbers))
 
 
-def test_a_stale_expiry_changes_nothing() -> None:
+def test_stale_expiry_is_ignored() -> None:
     cluster, ann, _ = two()
     shard = cluster.led(SHARD)
     before = cluster.lease(ann)
@@ -206,7 +207,7 @@ def test_a_stale_expiry_changes_nothing() -> None:
     assert ends(cluster, ann) >= COUNTED_MS
 
 
-def test_a_lease_that_is_closed_is_gone_and_another_has_its_whole_time() -> None:
+def test_closed_lease_ends_and_new_lease_gets_full_ttl() -> None:
     cluster, ann, bob = two()
     cluster.run(TTL_MS // TICK_MS - 1)
     ann.close()
@@ -216,7 +217,7 @@ def test_a_lease_that_is_closed_is_gone_and_another_has_its_whole_time() -> None
     assert ends(cluster, ann, 2) >= COUNTED_MS
 
 
-def test_an_acquire_that_comes_too_late_is_refused_and_granted_under_another_lease() -> None:
+def test_acquire_under_expired_lease_is_rejected_and_can_be_retried() -> None:
     cluster, ann, bob = two()
     ends(cluster, ann)
     assert ann.acquire() is None
@@ -227,10 +228,10 @@ def test_an_acquire_that_comes_too_late_is_refused_and_granted_under_another_lea
     assert [news[1] for news in ann.news] == [LOST, GRANTED]
 
 
-# --- leaders that come and go -------------------------------------------------------------
+# --- leader changes -----------------------------------------------------------------------
 
 
-def test_a_new_leader_gives_every_lease_its_whole_time() -> None:
+def test_new_leader_gives_every_lease_full_ttl() -> None:
     cluster, ann, bob = two()
     old = cluster.leader_of(SHARD)
     if old in (ann.node, bob.node):
@@ -248,14 +249,14 @@ def test_a_new_leader_gives_every_lease_its_whole_time() -> None:
     assert [news[1] for news in bob.news] == [GRANTED]
 
 
-def test_a_transfer_in_the_middle_of_a_renewal_keeps_the_promise() -> None:
+def test_renewal_succeeds_across_leadership_transfer() -> None:
     cluster, ann, _ = two()
     for number in range(12):
         to = NODES[number % 3]
         if to == cluster.leader_of(SHARD):
             continue
         cluster.run(TTL_MS // TICK_MS - 8)
-        ann.say(p.RenewLeases(ann.next(), "", (1,)))  # it has not reached anybody yet
+        ann.say(p.RenewLeases(ann.next(), "", (1,)))  # not delivered yet
         sent = cluster.now_ms
         cluster.transfer(to)
         cluster.run_until(lambda: ann.seq in ann.answers)
@@ -264,7 +265,7 @@ def test_a_transfer_in_the_middle_of_a_renewal_keeps_the_promise() -> None:
         assert not ann.news
 
 
-def test_a_leader_that_does_not_know_that_it_is_deposed_renews_nothing() -> None:
+def test_partitioned_leader_renews_nothing() -> None:
     cluster = Locking()
     old = cluster.leader_of(SHARD)
     others = [name for name in NODES if name != old]
@@ -290,7 +291,7 @@ def test_a_leader_that_does_not_know_that_it_is_deposed_renews_nothing() -> None
     assert ann.answers[asked] == p.Replied(asked, [False])
 
 
-def test_what_a_deposed_leader_proposed_ends_nothing_that_its_successor_renewed() -> None:
+def test_expiry_proposed_by_deposed_leader_has_no_effect() -> None:
     cluster = Locking()
     old = cluster.leader_of(SHARD)
     others = [name for name in NODES if name != old]
@@ -302,7 +303,7 @@ def test_what_a_deposed_leader_proposed_ends_nothing_that_its_successor_renewed(
     deposed = cluster.engines[old].shards[SHARD]
     cluster.run(8)
     (expiring,) = cluster.leases_of(old)._led[SHARD].known.values()
-    assert expiring.expiring  # it is in its log, and nowhere else
+    assert expiring.expiring  # the entry is only in the deposed leader's log
     assert deposed.raft.last_index > deposed.applied
     cluster.run_until(lambda: cluster.has_other_leader(old))
     assert ann.renew() == [True]
@@ -314,7 +315,7 @@ def test_what_a_deposed_leader_proposed_ends_nothing_that_its_successor_renewed(
     assert ann.renew() == [True]
 
 
-def test_a_leader_that_was_deposed_before_it_got_round_to_it_says_neither_yes_nor_no() -> None:
+def test_leader_deposed_before_answering_is_inconclusive() -> None:
     cluster, ann, _ = two()
     leader = cluster.leader_of(SHARD)
     other = next(name for name in NODES if name != leader)
@@ -325,7 +326,7 @@ def test_a_leader_that_was_deposed_before_it_got_round_to_it_says_neither_yes_no
     assert renew.handler(questions._view(SHARD), asked) == [None, None]
 
 
-def test_a_leader_that_stood_still_and_was_deposed_ends_nothing_when_it_goes_on() -> None:
+def test_suspended_leader_expires_nothing_after_resuming() -> None:
     cluster = Locking()
     old = cluster.leader_of(SHARD)
     ann = cluster.join(cluster.followers()[0])
@@ -338,7 +339,7 @@ def test_a_leader_that_stood_still_and_was_deposed_ends_nothing_when_it_goes_on(
         assert ann.renew() == [True]
         cluster.run(TTL_MS // TICK_MS // 2)
     cluster.engines[old] = stopped
-    assert stopped.shards[SHARD].in_service  # so it thinks
+    assert stopped.shards[SHARD].in_service  # unaware that it is deposed
     assert ann.renew() == [True]
     cluster.run(TTL_MS // TICK_MS // 2)
     assert not stopped.shards[SHARD].in_service
@@ -346,8 +347,8 @@ def test_a_leader_that_stood_still_and_was_deposed_ends_nothing_when_it_goes_on(
     assert not ann.news
 
 
-def test_who_leads_again_knows_nothing_of_its_term_before() -> None:
-    """Its proposal of that term is in nobody's log any more."""
+def test_reelected_leader_forgets_expiries_of_earlier_term() -> None:
+    """The expiry that it proposed in that term is no longer in any log."""
     cluster = Holding()
     old = cluster.leader_of(SHARD)
     new, third = (name for name in NODES if name != old)
@@ -372,7 +373,7 @@ def test_who_leads_again_knows_nothing_of_its_term_before() -> None:
         others_tick()
     cluster.heal()
     while not (deposed.in_service and deposed.raft.term > before):
-        # Between two of its ticks it hears that it was deposed, and is made leader again.
+        # The old leader is deposed and reelected between two of its own ticks.
         others_tick()
         shard = cluster.engines[new].shards[SHARD]
         if shard.in_service:
@@ -389,7 +390,7 @@ def led_by(cluster: Locking, node: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("kind", [Question, Answered])
-def test_a_renewal_that_is_lost_is_asked_again_and_counts_from_then(kind: type) -> None:
+def test_lost_renewal_is_retried(kind: type) -> None:
     cluster = Locking()
     ann = cluster.join(cluster.followers()[0])
     ann.open(4000)
@@ -411,8 +412,8 @@ def test_a_renewal_that_is_lost_is_asked_again_and_counts_from_then(kind: type) 
 # --- pauses -------------------------------------------------------------------------------
 
 
-def test_a_pause_is_no_time_of_the_leases() -> None:
-    """Who renewed meanwhile is heard before anything ends."""
+def test_node_pause_does_not_count_against_leases() -> None:
+    """Renewals sent during the pause must be processed before any lease expires."""
     cluster, ann, _ = two()
     cluster.run(5)
     cluster.now_ms += 10 * TTL_MS
@@ -424,7 +425,7 @@ def test_a_pause_is_no_time_of_the_leases() -> None:
     assert left >= COUNTED_MS
 
 
-def test_a_short_gap_counts() -> None:
+def test_short_gap_between_ticks_counts_against_leases() -> None:
     cluster, ann, _ = two()
     cluster.run(1)
     start = cluster.now_ms
@@ -434,7 +435,7 @@ def test_a_short_gap_counts() -> None:
     assert cluster.now_ms - start <= COUNTED_MS + 2 * TICK_MS
 
 
-def test_a_node_that_is_slow_for_good_still_ends_leases() -> None:
+def test_permanently_slow_node_still_expires_leases() -> None:
     cluster, ann, _ = two()
     for _ in range(3 * COUNTED_MS // TICK_MS):
         cluster.now_ms += PAUSE_MS
@@ -445,7 +446,7 @@ def test_a_node_that_is_slow_for_good_still_ends_leases() -> None:
 # --- sessions -----------------------------------------------------------------------------
 
 
-def test_what_an_ended_session_held_is_free_when_its_lease_has_run_out() -> None:
+def test_locks_of_ended_session_are_freed_at_lease_expiry() -> None:
     cluster, ann, bob = two()
     cluster.run(3)
     ann.say(p.Goodbye())
@@ -457,7 +458,7 @@ def test_what_an_ended_session_held_is_free_when_its_lease_has_run_out() -> None
     assert [news[1] for news in bob.news] == [GRANTED]
 
 
-def test_an_ended_session_is_granted_nothing() -> None:
+def test_ended_session_is_granted_nothing() -> None:
     cluster, ann, bob = two()
     eve = cluster.join("n3")
     eve.open(60_000)
@@ -472,7 +473,7 @@ def test_an_ended_session_is_granted_nothing() -> None:
     assert [news[1] for news in eve.news] == [GRANTED]
 
 
-def test_a_repeat_after_a_lost_reply_gets_the_same_token_and_renews_nothing() -> None:
+def test_retried_acquire_gets_same_token_without_renewing() -> None:
     cluster = Locking()
     ann = cluster.join(cluster.followers()[0])
     ann.open()
@@ -498,7 +499,7 @@ def test_a_repeat_after_a_lost_reply_gets_the_same_token_and_renews_nothing() ->
     assert (after.renewals, len(after.holds)) == (before.renewals, 1)
 
 
-def test_a_session_has_so_many_leases_on_a_shard_and_no_more() -> None:
+def test_leases_per_session_and_shard_are_limited() -> None:
     cluster = Locking()
     ann = cluster.join("n2")
     for lease in range(64):
@@ -511,7 +512,7 @@ def test_a_session_has_so_many_leases_on_a_shard_and_no_more() -> None:
     assert ann.open(60_000, 64) == SHARD
 
 
-def test_leases_that_come_and_go_leave_nothing_behind() -> None:
+def test_closed_leases_leave_no_state() -> None:
     cluster = Locking()
     ann = cluster.join("n1")
     clock = cluster.leases_of(cluster.leader_of(SHARD))
@@ -527,7 +528,7 @@ def test_leases_that_come_and_go_leave_nothing_behind() -> None:
     assert len(led.due) <= 60 + SPARE
 
 
-def test_many_that_run_out_at_once_end_by_portions() -> None:
+def test_mass_expiry_is_batched() -> None:
     cluster = Locking()
     parties = [cluster.join(node) for node in NODES for _ in range(2)]
     for party in parties:
@@ -542,11 +543,11 @@ def test_many_that_run_out_at_once_end_by_portions() -> None:
     batches = [Batch(entry.data) for entry in entries if entry.data]
     commands = [batch.commands() for batch in batches]
     ended = [sum(type(command) is LeaseExpire for command in each) for each in commands]
-    assert sum(ended) == 360  # each once
+    assert sum(ended) == 360  # each lease exactly once
     assert max(ended) == EXPIRED_PER_TICK
 
 
-def test_a_new_leader_takes_in_what_it_finds_by_portions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_leader_adopts_leases_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks_leases, "TAKEN_IN_PER_TICK", 4)
     cluster = Locking()
     ann = cluster.join("n1")

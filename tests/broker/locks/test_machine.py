@@ -1,6 +1,6 @@
-"""Locks against a second implementation: each answer, all that is told, and what is shown.
+"""Hypothesis test of lock replies, notifications and views against the reference model.
 
-Two replicas take every entry; the second is restored from a snapshot again and again.
+Two replicas apply every entry, and the second is repeatedly restored from a snapshot.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ class LocksAgainstModel(RuleBasedStateMachine):
         self.model = Model()
         self.index = self.seq = 0
         self.now = 1
-        self.ids = {1: 1, 2: 2, 3: 3, 4: 4}  #: one that is over is followed by a younger one
+        self.ids = {1: 1, 2: 2, 3: 3, 4: 4}  #: an ended session is replaced by one with a higher ID
         self.said: dict[tuple[int, int], e.Effect] = {}
         self.last: Any = None
         for session in self.ids:
             for lease in (1, 2):
                 self.do(c.LeaseOpen(*self.head(session), lease, 1000))
 
-    # --- help -----------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def head(self, session: int) -> tuple[int, int, int]:
         self.seq += 1
@@ -93,7 +93,7 @@ class LocksAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.waits())
     @rule(data=st.data())
     def want_what_a_waiter_holds(self, data: Any) -> None:
-        """Or what anybody holds whom a holder of something waits for: this is how circles come."""
+        """Make a holder request a lock that a waiter holds, which tends to create cycles."""
         _, wait = data.draw(st.sampled_from(self.waits()))
         of_waiter = [name for name, hold in self.holds() if hold.owner == wait.owner]
         if of_waiter:
@@ -103,7 +103,7 @@ class LocksAgainstModel(RuleBasedStateMachine):
                 self.want(other.owner, name, data.draw(st.sampled_from(MODES[name])), real=True)
 
     def want(self, owner: tuple[int, int], name: str, mode: int, *, real: bool = False) -> None:
-        """real: the session is named by its id."""
+        """Request a lock. With `real`, `owner` contains a session ID instead of a slot."""
         self.seq += 1
         session = owner[0] if real else self.ids[owner[0]]
         limit = LIMITS.get(name, 0)
@@ -154,7 +154,7 @@ class LocksAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), session=st.integers(1, 4), lease=LEASES)
     def strike(self, data: Any, session: int, lease: int) -> None:
-        """What ends much at once is one rule among many, or nothing ever comes to be."""
+        """Run a destructive step. These share one rule so that state can accumulate."""
         match data.draw(st.integers(0, 7)):
             case 0:
                 known = self.model.leases.get((self.ids[session], lease), [0, 0])
@@ -197,7 +197,7 @@ class LocksAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: hasattr(self.last, "seq"))
     @rule()
     def repeat(self) -> None:
-        """Done once, and answered as before."""
+        """Repeat the last command, which must get the same reply and change nothing."""
         before = self.machines[0][LockMachine].state()
         self.index += 1
         effects = [each.apply(self.index, self.now, [self.last]) for each in self.machines]
@@ -212,7 +212,7 @@ class LocksAgainstModel(RuleBasedStateMachine):
         self.machines[1].restore(snapshot)
         assert self.machines[1].snapshot() == snapshot
 
-    # --- what is true ---------------------------------------------------------------------
+    # --- invariants -----------------------------------------------------------------------
 
     @invariant()
     def replicas_agree(self) -> None:

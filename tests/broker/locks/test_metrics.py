@@ -1,4 +1,4 @@
-"""Counts of locks add up, and metrics show those of the shards that a node leads."""
+"""Tests for lock counters and for the metrics of the shards that a node leads."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def shard(number: int, *, in_service: bool) -> ShardStatus:
 
 
 @given(st.lists(st.sampled_from(EVENTS)))
-def test_what_is_taken_now_and_then_adds_up_to_all(events: list[str]) -> None:
+def test_periodically_collected_counts_add_up(events: list[str]) -> None:
     total, counts = LockCounts(), LockCounts()
     for event in [*events, "take"]:
         if event == "take":
@@ -53,7 +53,7 @@ def test_what_is_taken_now_and_then_adds_up_to_all(events: list[str]) -> None:
     assert total.waits.sum_ms == 7 * sum(total.waits.within) == 7 * events.count("waits")
 
 
-def test_shards_that_are_not_led_in_service_have_no_series() -> None:
+def test_shards_not_in_service_have_no_series() -> None:
     seen = samples(LockCounts(), shard(1, in_service=True), shard(2, in_service=False))
     assert seen["raftmq_locks['1']"] == 11
     assert seen["raftmq_lock_waiters['1']"] == 21
@@ -61,7 +61,7 @@ def test_shards_that_are_not_led_in_service_have_no_series() -> None:
     assert not [name for name in seen if "'2'" in name]
 
 
-def test_waits_are_a_histogram() -> None:
+def test_wait_times_form_histogram() -> None:
     counts = LockCounts(grants=7)
     for waited_ms in (5, 10, 11, 2_000, 400_000):
         counts.waits.add(waited_ms)

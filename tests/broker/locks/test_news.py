@@ -1,4 +1,4 @@
-"""What becomes of locks is told at once, and found by asking when that was lost."""
+"""Tests that lock outcomes are pushed to clients, and can be polled if a notification is lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MINUTE = 60_000
 
 
 class Watched(Locking):
-    """Every record between nodes is written down, by frame."""
+    """A cluster that records all peer traffic, frame by frame."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ def is_news(record: AnyRecord) -> bool:
 
 @pytest.mark.parametrize("node", NODES)
 @pytest.mark.parametrize("other", NODES)
-def test_who_waits_is_granted_what_another_releases(node: str, other: str) -> None:
+def test_waiter_is_granted_released_lock(node: str, other: str) -> None:
     cluster = Locking()
     ann, bob = joined(cluster, node, other)
     outcome, token, count, cycle = ann.acquire()
@@ -57,7 +57,7 @@ def test_who_waits_is_granted_what_another_releases(node: str, other: str) -> No
     assert not ann.news
 
 
-def test_a_release_and_the_next_ones_grant_leave_with_one_frame() -> None:
+def test_release_reply_and_next_grant_share_one_frame() -> None:
     cluster = Watched()
     own = cluster.followers()[0]
     ann, bob = joined(cluster, own, own)
@@ -74,8 +74,8 @@ def _is_reply(record: AnyRecord) -> bool:
 
 
 @pytest.mark.parametrize("place", ["leader", "follower"])
-def test_an_acquire_costs_no_more_turns_and_frames_than_a_confirmed_publish(place: str) -> None:
-    """A queue and the locks are on the same shard, the only one that is not shard 0."""
+def test_acquire_costs_same_iterations_and_frames_as_publish(place: str) -> None:
+    """The queue and the locks share a shard, the only one besides the metadata shard."""
     cluster = Watched()
     leader = cluster.leader_of(SHARD)
     (ann,) = joined(cluster, leader if place == "leader" else cluster.followers()[0])
@@ -101,10 +101,10 @@ def test_an_acquire_costs_no_more_turns_and_frames_than_a_confirmed_publish(plac
 
 
 @pytest.mark.parametrize("how", ["lost", "leader"])
-def test_a_grant_whose_news_is_lost_is_found_by_asking(how: str) -> None:
+def test_lost_grant_notification_is_recovered_by_polling(how: str) -> None:
     cluster = Locking()
     if how == "leader":
-        cluster.transfer("n2")  # that serves nobody here
+        cluster.transfer("n2")  # a node without clients in this test
     own = next(n for n in NODES if n != cluster.leader_of(SHARD))
     ann, bob = joined(cluster, own, own)
     ann.acquire()
@@ -136,7 +136,7 @@ def test_a_grant_whose_news_is_lost_is_found_by_asking(how: str) -> None:
     ]
 
 
-def test_what_a_waiter_is_told_while_its_link_is_gone_it_hears_by_asking_after_welcome() -> None:
+def test_grant_during_disconnect_is_recovered_by_polling() -> None:
     cluster = Locking()
     ann, bob = joined(cluster, "n1", "n2")
     ann.acquire()
@@ -150,7 +150,7 @@ def test_what_a_waiter_is_told_while_its_link_is_gone_it_hears_by_asking_after_w
     assert bob.stands(request)[0][0] == GRANTED
 
 
-def test_a_wait_that_is_over_is_told_as_it_ended() -> None:
+def test_timeout_and_break_are_reported_with_their_outcome() -> None:
     cluster = Locking()
     ann, bob, eve = joined(cluster, *NODES)
     ann.acquire()
@@ -163,7 +163,7 @@ def test_a_wait_that_is_over_is_told_as_it_ended() -> None:
     assert [news[1] for news in ann.news] == [LockOutcome.BROKEN]
 
 
-def test_a_deadlock_is_told_to_the_one_whose_wait_closed_the_circle() -> None:
+def test_deadlock_is_reported_to_request_that_closed_cycle() -> None:
     cluster = Locking()
     ann, bob = joined(cluster, "n1", "n3")
     ann.acquire("a")
@@ -176,7 +176,7 @@ def test_a_deadlock_is_told_to_the_one_whose_wait_closed_the_circle() -> None:
     assert [news[1] for news in ann.news] == [GRANTED]
 
 
-def test_an_answer_about_many_circles_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_poll_reply_with_many_cycles_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "TURNS_MAX", 3)
     cluster = Locking()
     ann, bob = joined(cluster, "n1", "n2")
@@ -192,7 +192,7 @@ def test_an_answer_about_many_circles_is_cut(monkeypatch: pytest.MonkeyPatch) ->
     assert [len(cycle) for _, _, cycle in bob.stands(ended[1])] == [2]
 
 
-def test_a_wait_is_cancelled_and_the_next_one_comes() -> None:
+def test_canceled_waiter_is_skipped() -> None:
     cluster = Locking()
     ann, bob, eve = joined(cluster, *NODES)
     ann.acquire()
@@ -206,7 +206,7 @@ def test_a_wait_is_cancelled_and_the_next_one_comes() -> None:
     assert bob.ask(p.CancelLock(bob.next(), "", 9999))[0] == LockOutcome.UNKNOWN
 
 
-def test_a_lock_is_upgraded_and_downgraded() -> None:
+def test_lock_can_be_upgraded_and_downgraded() -> None:
     cluster = Locking()
     ann, bob = joined(cluster, "n1", "n2")
     first = ann.acquire(mode=Mode.SHARED)[1]
@@ -221,7 +221,7 @@ def test_a_lock_is_upgraded_and_downgraded() -> None:
     assert bob.acquire(mode=Mode.SHARED, wait_ms=0)[0] == GRANTED
 
 
-def test_permits_are_as_many_as_their_limit() -> None:
+def test_semaphore_grants_permits_up_to_limit() -> None:
     cluster = Locking()
     ann, bob = joined(cluster, "n1", "n2")
     permit = {"mode": Mode.PERMIT, "limit": 2, "wait_ms": 0}
@@ -231,7 +231,7 @@ def test_permits_are_as_many_as_their_limit() -> None:
     assert bob.acquire("s", **permit)[0] == GRANTED
 
 
-def test_a_closed_lease_gives_back_what_was_held_under_it() -> None:
+def test_closing_lease_releases_its_locks() -> None:
     cluster = Locking()
     ann, bob = joined(cluster, "n1", "n2")
     ann.acquire()
@@ -241,7 +241,7 @@ def test_a_closed_lease_gives_back_what_was_held_under_it() -> None:
     assert isinstance(ann.answers[ann.seq], p.Confirmed)
 
 
-def test_who_does_not_hold_it_cannot_release_it_and_hears_who_does() -> None:
+def test_release_by_non_holder_is_rejected_and_names_holder() -> None:
     cluster = Locking()
     ann, bob = joined(cluster, "n1", "n2")
     ann.acquire()
@@ -251,7 +251,7 @@ def test_who_does_not_hold_it_cannot_release_it_and_hears_who_does() -> None:
     assert str(ann.session) in text
 
 
-def test_what_is_wrong_with_an_operation_is_said_and_no_shard_hears_of_it() -> None:
+def test_invalid_operation_is_rejected_without_log_entry() -> None:
     cluster = Locking()
     (ann,) = joined(cluster, "n2")
     before = cluster.led(SHARD).raft.last_index
@@ -261,7 +261,7 @@ def test_what_is_wrong_with_an_operation_is_said_and_no_shard_hears_of_it() -> N
     assert cluster.led(SHARD).raft.last_index == before
 
 
-def test_a_domain_lives_where_its_lease_was_opened() -> None:
+def test_domains_are_spread_over_data_shards() -> None:
     cluster = Locking(shards=8)
     ann = cluster.join("n1")
     shards = {ann.ask(p.OpenLease(ann.next(), f"domain {n}", 1, MINUTE)) for n in range(40)}

@@ -1,4 +1,4 @@
-"""Pages of locks: each lock once and in its order, with little work for each page."""
+"""Tests that lock pages list each lock once, in order, with bounded work per page."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KEYS = st.tuples(st.sampled_from(["/", "other"]), st.sampled_from(["", "a", "b",
 
 
 def registry_with(keys: dict[tuple[str, str, str], bool]) -> LockRegistry:
-    """True: somebody waits for it."""
+    """Build a registry with the locks in `keys`, adding a waiter where the value is true."""
     registry, lease = LockRegistry(), SessionLease(1, 1, 1000)
     registry.tenant(1).leases[1] = lease
     for number, ((vhost, domain, name), waited) in enumerate(keys.items(), start=1):
@@ -62,7 +62,7 @@ def pages(registry: LockRegistry, question: LocksQuestion, looks: int) -> Iterat
     st.integers(1, 5),
     st.integers(1, 7),
 )
-def test_all_pages_are_all_locks_that_fit_in_their_order(
+def test_pages_contain_all_matching_locks_in_order(
     keys: dict[tuple[str, str, str], bool],
     domain: str | None,
     prefix: str,
@@ -81,7 +81,7 @@ def test_all_pages_are_all_locks_that_fit_in_their_order(
         and name.startswith(prefix)
         and (waited or not waited_only)
     )
-    # What came and went leaves no trace in the order.
+    # Released locks must leave no trace in the index.
     for number, place in enumerate(list(keys), start=1):
         lock = registry.lock(*place)
         assert lock is not None
@@ -93,7 +93,7 @@ def test_all_pages_are_all_locks_that_fit_in_their_order(
     assert page_of(registry, ask()) == LockPage(locks=[], next=None)
 
 
-def test_a_page_looks_at_no_more_than_it_may_however_many_there_are() -> None:
+def test_page_scans_bounded_number_of_locks() -> None:
     registry = registry_with({("/", f"{at % 50:02}", f"{at:05}"): at == 4999 for at in range(5000)})
     looked: Counter[str] = Counter()
     view = lock_views.lock_view
@@ -113,7 +113,7 @@ def test_a_page_looks_at_no_more_than_it_may_however_many_there_are() -> None:
         lock_views.lock_view = view
 
 
-def test_a_crowd_is_shown_by_its_first_ones_and_by_its_size() -> None:
+def test_long_holder_and_waiter_lists_are_truncated_but_counted() -> None:
     registry, lease = LockRegistry(), SessionLease(1, 1, 1000)
     registry.tenant(1).leases[1] = lease
     lock = registry.enter("/", "", "a", Mode.SHARED, 0)

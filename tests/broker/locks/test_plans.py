@@ -1,4 +1,4 @@
-"""Pages of locks are made of what several shards have, whatever each of them leaves out."""
+"""Tests for merging the partial lock pages of several shards."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def lock(domain: str, name: str, shard: int = 1) -> LockView:
 
 
 class Shards:
-    """What the leaders of all shards would answer."""
+    """Fake shard leaders that answer lock listing queries."""
 
     def __init__(self, keys: set[tuple[str, str]], looked_max: int) -> None:
         self.keys = keys
@@ -91,7 +91,7 @@ def page(locks: list[LockView], following: tuple[str, str] | None) -> msgspec.Ra
 
 
 def pages(shards: Shards, wish: ListLocks) -> list[LockPage]:
-    """All of them, as a client would page."""
+    """Return all pages, following the cursor as a client would."""
     seen: list[LockPage] = []
     while True:
         plan = lock_plan(CALLER, wish, CONFIG)
@@ -114,7 +114,7 @@ def pages(shards: Shards, wish: ListLocks) -> list[LockPage]:
     st.integers(1, 12),
     st.integers(1, 30),
 )
-def test_all_pages_together_are_all_locks_in_their_order(
+def test_merged_pages_contain_all_locks_in_order(
     keys: set[tuple[str, str]], domain: str | None, prefix: str, limit: int, looked_max: int
 ) -> None:
     shards = Shards(keys, looked_max)
@@ -127,7 +127,7 @@ def test_all_pages_together_are_all_locks_in_their_order(
         assert list(shards.asked) == [lock_shard("/", domain, CONFIG)]
 
 
-def test_a_large_domain_is_paged_without_asking_all_shards_for_as_much() -> None:
+def test_large_domain_is_paged_without_overfetching() -> None:
     keys = {("", f"{number:05}") for number in range(5000)}
     keys |= {(f"d{number}", "x") for number in range(500)}
     shards = Shards(keys, 10_000)
@@ -136,7 +136,7 @@ def test_a_large_domain_is_paged_without_asking_all_shards_for_as_much() -> None
     assert shards.shown <= 3 * len(keys)
 
 
-def test_what_cannot_be_is_refused_by_its_field() -> None:
+def test_invalid_listing_is_rejected_with_field_name() -> None:
     for wish, field in (
         (ListLocks(1, limit=0), "limit 0"),
         (ListLocks(1, limit=1001), "limit 1001"),
@@ -147,13 +147,13 @@ def test_what_cannot_be_is_refused_by_its_field() -> None:
         assert refused.value.code == Code.INVALID_ARGUMENT
 
 
-def test_one_lock_is_asked_of_its_domains_shard() -> None:
+def test_single_lock_query_goes_to_shard_of_its_domain() -> None:
     plan = lock_plan(CALLER, ShowLock(1, "stock", "a"), CONFIG)
     assert isinstance(plan, Query)
     assert plan.place == lock_shard("/", "stock", CONFIG)
 
 
-def test_the_graph_is_joined_with_the_newest_deadlocks_first_and_says_when_it_is_cut() -> None:
+def test_merged_graph_lists_newest_deadlocks_first_and_flags_truncation() -> None:
     plan = lock_plan(CALLER, ListWaits(1), MANY)
     assert isinstance(plan, Gather)
     assert len(plan.queries) == 64

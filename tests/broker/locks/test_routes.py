@@ -1,4 +1,4 @@
-"""What is wrong with an operation on locks is said by its client's node."""
+"""Tests for the validation of lock operations on the client's node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RENEW = p.RenewLeases(1, "", (1, 2))
 
 
 def fault(operation: p.OnLocks, **fields: object) -> str:
-    """What is said against the operation with other fields; "" for nothing."""
+    """Return the validation error for `operation` with `fields` replaced, or ""."""
     return lock_fault(msgspec.structs.replace(operation, **fields), CONFIG)  # type: ignore[arg-type]
 
 
@@ -48,25 +48,25 @@ def fault(operation: p.OnLocks, **fields: object) -> str:
         msgspec.structs.replace(ASK, requests=(1,) * p.REQUESTS_MAX),
     ],
 )
-def test_what_is_within_its_bounds_is_taken(operation: p.OnLocks) -> None:
+def test_operation_within_bounds_is_accepted(operation: p.OnLocks) -> None:
     assert fault(operation) == ""
 
 
 @pytest.mark.parametrize("ttl_ms", [-1, 0, 499, 3_600_001])
-def test_a_ttl_out_of_bounds_is_refused_with_them(ttl_ms: int) -> None:
+def test_ttl_out_of_range_is_rejected_with_bounds(ttl_ms: int) -> None:
     said = f"ttl_ms {ttl_ms} is not between 500 and 3600000 (lease_ttl_ms_min, lease_ttl_ms_max)"
     assert fault(OPEN, ttl_ms=ttl_ms) == said
 
 
 @pytest.mark.parametrize("mode", [-1, 3, 1 << 62])
-def test_an_unknown_mode_is_refused_with_a_list_of_them(mode: int) -> None:
+def test_unknown_mode_is_rejected_with_valid_modes(mode: int) -> None:
     said = f"mode {mode} is none of SHARED (0), EXCLUSIVE (1), PERMIT (2)"
     assert fault(ACQUIRE, mode=mode) == said
     said = f"mode {mode} is none to convert to: SHARED (0), EXCLUSIVE (1)"
     assert fault(CONVERT, mode=mode) == said
 
 
-def test_nothing_is_converted_to_permits() -> None:
+def test_conversion_to_permit_is_rejected() -> None:
     assert "none to convert to" in fault(CONVERT, mode=Mode.PERMIT)
 
 
@@ -79,19 +79,19 @@ def test_nothing_is_converted_to_permits() -> None:
         (Mode.PERMIT, 1_000_001, "limit 1000001 is not between 1 and 1000000"),
     ],
 )
-def test_a_limit_goes_with_permits_alone(mode: Mode, limit: int, said: str) -> None:
+def test_limit_is_valid_only_for_permits(mode: Mode, limit: int, said: str) -> None:
     assert fault(ACQUIRE, mode=mode, limit=limit).startswith(said)
 
 
 @pytest.mark.parametrize("operation", [ACQUIRE, CONVERT])
 @pytest.mark.parametrize("wait_ms", [-2, -1000, WAIT_MS_MAX + 1])
-def test_a_wait_is_not_negative_unless_it_is_for_ever(operation: p.OnLocks, wait_ms: int) -> None:
+def test_wait_out_of_range_is_rejected(operation: p.OnLocks, wait_ms: int) -> None:
     said = f"wait_ms {wait_ms} is not between -1 and {WAIT_MS_MAX}: -1 waits for ever"
     assert fault(operation, wait_ms=wait_ms).startswith(said)
 
 
 @pytest.mark.parametrize("delay_ms", [-1, 60_001])
-def test_a_delay_has_a_limit(delay_ms: int) -> None:
+def test_delay_out_of_range_is_rejected(delay_ms: int) -> None:
     said = f"delay_ms {delay_ms} is not between 0 and 60000 (lock_delay_ms_max)"
     assert fault(ACQUIRE, delay_ms=delay_ms) == said
 
@@ -116,7 +116,7 @@ def test_a_delay_has_a_limit(delay_ms: int) -> None:
         (p.ListWaits(1), "domain", "lock_name_bytes_max"),
     ],
 )
-def test_texts_are_limited_in_bytes(operation: p.OnLocks, field: str, limit: str) -> None:
+def test_strings_are_limited_in_bytes(operation: p.OnLocks, field: str, limit: str) -> None:
     assert fault(operation, **{field: "x" * 257}) == (
         f"{field} has 257 bytes; the limit is 256 ({limit})"
     )
@@ -133,7 +133,7 @@ def test_texts_are_limited_in_bytes(operation: p.OnLocks, field: str, limit: str
         p.ShowLock(1, "", "n"),
     ],
 )
-def test_a_lock_has_a_name(operation: p.OnLocks) -> None:
+def test_empty_lock_name_is_rejected(operation: p.OnLocks) -> None:
     assert fault(operation, name="") == "the name of the lock is empty"
 
 
@@ -152,27 +152,27 @@ def test_a_lock_has_a_name(operation: p.OnLocks) -> None:
     ],
 )
 @pytest.mark.parametrize("number", [-1, NUMBER_MAX + 1])
-def test_numbers_fit_what_keeps_them(operation: p.OnLocks, field: str, number: int) -> None:
+def test_integer_out_of_range_is_rejected(operation: p.OnLocks, field: str, number: int) -> None:
     assert fault(operation, **{field: number}) == (
         f"{field} {number} is not between 0 and {NUMBER_MAX}"
     )
 
 
 @pytest.mark.parametrize(("operation", "field"), [(RENEW, "leases"), (ASK, "requests")])
-def test_lists_are_limited_and_so_is_what_is_in_them(operation: p.OnLocks, field: str) -> None:
+def test_list_length_and_elements_are_validated(operation: p.OnLocks, field: str) -> None:
     assert (
         fault(operation, **{field: (3, -1)}) == f"{field}[1] -1 is not between 0 and {NUMBER_MAX}"
     )
     assert fault(operation, **{field: (1,) * 1025}) == f"{field} are 1025; name 1024 at a time"
 
 
-def test_a_domain_is_on_one_shard_that_keeps_queues() -> None:
+def test_domain_maps_to_stable_data_shard() -> None:
     shards = {lock_shard("/", f"domain {n}", CONFIG) for n in range(200)}
     assert shards == set(range(1, CONFIG.shards))
     assert lock_shard("/", "orders", CONFIG) == lock_shard("/", "orders", Config(node_id="n1"))
     assert len({lock_shard(f"vhost {n}", "", CONFIG) for n in range(50)}) > 1
 
 
-def test_bounds_of_a_ttl_fit_each_other() -> None:
+def test_maximum_ttl_below_minimum_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"--lease-ttl-ms-max 400 is too small"):
         Config(lease_ttl_ms_max=400)

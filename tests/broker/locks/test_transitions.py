@@ -1,8 +1,8 @@
-"""The table of locks, walked: all that a few owners can do to one or two locks, in every order.
+"""Exhaustive search of the lock transition table for a few owners and one or two locks.
 
-Each state that is met is left by every event once. What the product does is compared with the
-second implementation (`lock_model`), and its invariants are asserted. States count as the same when
-they differ in tokens, numbers of requests and times alone: then the same can happen in them.
+Every event is applied once in every reachable state. Each step is compared with the reference model
+(`lock_model`), and the product's invariants are asserted. States that differ only in tokens,
+request numbers and times are equivalent, because they allow the same transitions.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ WAIT_MS, DELAY_MS = 10, 5
 
 
 class Walk(NamedTuple):
-    """How far to go, and how many states there are."""
+    """A scenario and its expected number of states."""
 
     sessions: int
-    locks: dict[str, tuple[tuple[int, int], ...]]  #: name -> the (mode, limit) it is asked for in
+    locks: dict[str, tuple[tuple[int, int], ...]]  #: requested (mode, limit) pairs by lock name
     depth: int
     states: int
-    ending: int = 0  #: of the sessions, so many may end, and their leases
-    waits: tuple[int, ...] = (-1, 0)  #: ms
+    ending: int = 0  #: number of sessions that may end or lose their lease
+    waits: tuple[int, ...] = (-1, 0)  #: timeouts in milliseconds
 
 
 BOTH, ALONE, PERMIT = ((S, 0), (X, 0)), ((X, 0),), ((P, 2),)
 END = 99
-"""No state is so far away."""
+"""A depth greater than that of any state."""
 
 WALKS = {
     "two owners, a lock of any use": Walk(
@@ -78,7 +78,7 @@ FAR = {
 
 
 class Node(NamedTuple):
-    """A state of both implementations."""
+    """The combined state of the product and the model."""
 
     state: LocksState
     now: int
@@ -87,7 +87,7 @@ class Node(NamedTuple):
 
 
 class Recorder(dict[tuple[OwnerState, OwnerEvent], Transition]):
-    """The table, which notes what is looked up."""
+    """A transition table that records its lookups."""
 
     def __init__(self) -> None:
         super().__init__(MOVES)
@@ -99,7 +99,7 @@ class Recorder(dict[tuple[OwnerState, OwnerEvent], Transition]):
 
 
 def walk(plan: Walk) -> int:
-    """How many states there are within the depth."""
+    """Explore a scenario and return the number of states within its depth."""
     first = _step(Node(LocksState(), 1, 0, Model()), c.Tick())
     for session in range(1, plan.sessions + 1):
         first = _step(first, c.LeaseOpen(session, first.seq, 0, 1, 1000))
@@ -119,7 +119,7 @@ def walk(plan: Walk) -> int:
 
 
 def _step(node: Node, command: Any) -> Node:
-    """The product and the model take the same step from the same state."""
+    """Apply `command` to both the product and the model, and compare them."""
     context = Context(1, 2, lambda vhost, name: 1, Limits(), now_ms=node.now)
     locks, now = LockMachine(context), node.now
     locks.restore(node.state)
@@ -163,7 +163,7 @@ def _answer(command: Any, done: Any) -> e.Effect:
 
 
 def _commands(node: Node, plan: Walk) -> Iterator[Any]:
-    """All that can happen next."""
+    """Yield every command that can follow `node`."""
     model, seq = node.model, node.seq
     yield c.Tick()
     for session in range(1, plan.sessions + 1):
@@ -211,7 +211,7 @@ def _ends(model: Model, seq: int, session: int) -> Iterator[Any]:
 
 
 def _key(model: Model) -> Any:
-    """A state without its tokens, requests and times."""
+    """Return the model's state without tokens, request numbers and times."""
     return (
         tuple(
             (
@@ -234,7 +234,7 @@ def _key(model: Model) -> Any:
 
 @cache
 def walked(name: str) -> tuple[int, tuple[tuple[OwnerState, OwnerEvent], ...]]:
-    """How many states there are, and what was looked up in the table."""
+    """Explore a scenario and return its state count and the table entries that it used."""
     recorder = Recorder()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(lock_turns, "MOVES", recorder)
@@ -243,7 +243,7 @@ def walked(name: str) -> tuple[int, tuple[tuple[OwnerState, OwnerEvent], ...]]:
 
 
 @pytest.mark.parametrize("name", WALKS)
-def test_every_order(name: str) -> None:
+def test_every_interleaving_matches_model(name: str) -> None:
     assert walked(name)[0] == WALKS[name].states
 
 
@@ -251,18 +251,18 @@ def test_every_order(name: str) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("name", FAR)
-def test_every_order_far_away(name: str) -> None:
+def test_large_scenarios_match_model(name: str) -> None:
     assert walked(name)[0] == FAR[name].states
 
 
-def test_all_of_the_table_happens_and_nothing_else() -> None:
+def test_scenarios_use_exactly_the_defined_transitions() -> None:
     asked = {key: None for name in WALKS for key in walked(name)[1]}
     assert [key for key in sorted(MOVES) if key not in asked] == []
     assert [key for key in sorted(asked) if key not in MOVES] == []
 
 
-def test_each_event_of_a_wait_leads_out_of_it() -> None:
-    """Whatever ends a wait ends it for all modes, and says what it came to."""
+def test_terminating_events_leave_every_waiting_state() -> None:
+    """Each such transition must also report an outcome."""
     ends = (
         OwnerEvent.CANCEL,
         OwnerEvent.TIMEOUT,
@@ -280,13 +280,13 @@ def test_each_event_of_a_wait_leads_out_of_it() -> None:
             )
 
 
-def test_a_refusal_changes_nothing() -> None:
+def test_rejections_do_not_change_state() -> None:
     for (state, _), move in MOVES.items():
         if move.refusal:
             assert move == Transition(state, None, move.refusal)
 
 
-def test_the_drawing_has_an_arrow_for_each_way() -> None:
+def test_diagram_has_arrow_for_each_state_change() -> None:
     lines = drawing().splitlines()
     assert lines[:2] == ["stateDiagram-v2", "    [*] --> FREE"]
     ways = {line.split(":")[0].strip() for line in lines[2:]}
@@ -300,7 +300,7 @@ def test_the_drawing_has_an_arrow_for_each_way() -> None:
     assert "    SHARED --> SHARED: try / BUSY<br>meet / DEADLOCK" in lines
 
 
-def test_the_table_in_words_has_all_of_it() -> None:
+def test_markdown_table_contains_all_transitions() -> None:
     rows = [line.split("|")[1:-1] for line in table().splitlines()]
     assert [cell.strip(" `") for cell in rows[0][1:]] == [state.name for state in OwnerState]
     assert len(rows) == 2 + len(OwnerEvent)

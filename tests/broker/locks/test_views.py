@@ -1,4 +1,4 @@
-"""What three engines show of their locks: never too much at once; and what they count of them."""
+"""Tests for lock inspection on three engines: size limits and counters."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SHARED, EXCLUSIVE, PERMIT = 0, 1, 2
 
 
 class Hall(ThreeNodes):
-    """Three nodes with a session that holds a lease of each domain it names."""
+    """Three nodes and a session with a lease in the default domain."""
 
     def __init__(self, **settings: int) -> None:
         super().__init__(**settings)
@@ -35,14 +35,14 @@ class Hall(ThreeNodes):
         self.ask(p.OpenLease, "", LEASE, 600_000)
 
     def ask(self, kind: type[Any], *arguments: object) -> Any:
-        """The value of an answer; a refusal is returned as it is."""
+        """Send an operation and return the reply value or the rejection."""
         self.seq += 1
         return self._answers([kind(self.seq, *arguments)])[self.seq]
 
     def acquire(
         self, *wishes: tuple[str, int, int], limit: int = 0, domain: str = "", note: str = ""
     ) -> list[Any]:
-        """(name, agent, mode) of each; their answers."""
+        """Send an acquire for each `(name, agent, mode)` and return the replies."""
         said: list[p.AnyOperation] = []
         for name, agent, mode in wishes:
             self.seq += 1
@@ -63,8 +63,8 @@ class Hall(ThreeNodes):
         return msgspec.convert(self.ask(p.ListWaits, domain), Waits)
 
     def counted(self) -> LockCounts:
-        """Of all nodes together."""
-        self.run(1)  # leaders count with each tick
+        """Return the lock counters summed over all nodes."""
+        self.run(1)  # leaders collect their counts on each tick
         total = LockCounts()
         for engine in self.engines.values():
             total.add(engine.counters.of(LockCounts))
@@ -83,7 +83,7 @@ class Hall(ThreeNodes):
         return {operation.seq: told[operation.seq] for operation in said}
 
 
-def test_a_crowd_is_told_by_its_size_and_shown_by_its_first_ones() -> None:
+def test_long_holder_and_waiter_lists_are_truncated_but_counted() -> None:
     hall = Hall()
     count = SHOWN_MAX + 100
     hall.acquire(*(("a", agent, SHARED) for agent in range(count)))
@@ -105,7 +105,7 @@ def test_a_crowd_is_told_by_its_size_and_shown_by_its_first_ones() -> None:
     assert not hall.waits("other").cut
 
 
-def test_a_page_ends_when_enough_is_shown_or_looked_at() -> None:
+def test_page_ends_at_size_or_scan_limit() -> None:
     hall = Hall()
     note, names = "n" * 250, [f"{'x' * 240}-{number:04}" for number in range(900)]
     hall.acquire(*((name, 1, EXCLUSIVE) for name in names), note=note)
@@ -130,7 +130,7 @@ def test_a_page_ends_when_enough_is_shown_or_looked_at() -> None:
     assert [lock.name for lock in then.locks] == [f"y{LOCKS_LOOKED_MAX + 9:05}"]
 
 
-def test_deadlocks_are_shown_newest_first_and_not_all_of_many_long_ones() -> None:
+def test_deadlocks_are_listed_newest_first() -> None:
     hall = Hall()
     for agents in (range(2), range(10, 13)):
         hall.acquire(*((f"of {agent}", agent, EXCLUSIVE) for agent in agents))
@@ -147,7 +147,7 @@ def test_deadlocks_are_shown_newest_first_and_not_all_of_many_long_ones() -> Non
     assert STEPS_MAX >= 100 * 2, "a hundred usual ones are shown"
 
 
-def test_what_cannot_be_asked_is_refused_by_its_field() -> None:
+def test_invalid_query_is_rejected_with_field_name() -> None:
     hall = Hall()
     for answer, field in (
         (hall.ask(p.ListLocks, None, "", False, None, 0), "limit"),
@@ -162,7 +162,7 @@ def test_what_cannot_be_asked_is_refused_by_its_field() -> None:
         assert field in answer.text
 
 
-def test_what_happens_is_counted_by_the_one_that_leads() -> None:
+def test_events_are_counted_only_by_leader() -> None:
     hall = Hall()
     hall.acquire(("a", 1, EXCLUSIVE), ("b", 1, EXCLUSIVE), ("a", 2, EXCLUSIVE))
     hall.run(30)
@@ -180,7 +180,7 @@ def test_what_happens_is_counted_by_the_one_that_leads() -> None:
         (shard.locks, shard.lock_waiters, shard.lock_leases)
         for (shard,) in filter(None, led.values())
     ] == [(1, 0, 1)]
-    # Another one leads after a restart of all, and has applied it all anew: it counts nothing.
+    # After a full restart, the new leader has replayed the log and must not count it again.
     for name in list(hall.engines):
         hall.start(name)
     hall.run_until(lambda: all(engine.readiness()[0] for engine in hall.engines.values()))

@@ -1,4 +1,4 @@
-"""The fixtures in a small project of its own, which finds them as any project does."""
+"""Tests for the pytest fixtures, run in a sample project that discovers them as a plugin."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ Run = Callable[..., "subprocess.Popen[str]"]
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
-    """A function that starts pytest in a project with these files."""
+    """Provide a function that starts pytest in a project with the given files."""
     found = python_path(tmp_path / "installed")
     project = tmp_path / "project"
     temporary = tmp_path / "temporary"
@@ -105,8 +105,8 @@ def run(tmp_path: Path) -> Run:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["-n", "2"]], ids=["alone", "xdist"])
-def test_a_project_tests_with_a_real_node(run: Run, tmp_path: Path, words: list[str]) -> None:
-    # Celery prefers the variable to what is set in the program.
+def test_fixtures_run_tasks_on_real_node(run: Run, tmp_path: Path, words: list[str]) -> None:
+    # Celery gives the environment variable precedence over the application's setting.
     process = run(*words, settings={"CELERY_BROKER_URL": "memory://"}, shop=SHOP, test_shop=TESTS)
     said, _ = process.communicate(timeout=120)
     assert process.returncode == 0, said
@@ -115,7 +115,7 @@ def test_a_project_tests_with_a_real_node(run: Run, tmp_path: Path, words: list[
 
 
 @pytest.mark.slow
-def test_the_node_ends_with_tests_that_were_killed(run: Run, tmp_path: Path) -> None:
+def test_node_exits_when_pytest_is_killed(run: Run, tmp_path: Path) -> None:
     process = run(test_hangs=HANGS)
     url = tmp_path / "project" / "url"
     eventually(url.exists, 60, "the test begins")
@@ -126,7 +126,7 @@ def test_the_node_ends_with_tests_that_were_killed(run: Run, tmp_path: Path) -> 
     eventually(lambda: not list(data.glob("raftmq-tests-*")), 20, "the node removes its data")
 
 
-def test_projects_that_do_not_use_it_load_nothing(run: Run) -> None:
+def test_unused_plugin_imports_no_dependencies(run: Run) -> None:
     said, _ = run("-s", conftest=MODULES, test_passes=PASSES).communicate(timeout=60)
     assert "1 passed" in said
     assert "loaded: []" in said

@@ -1,4 +1,4 @@
-"""An operation has the fields of the command that it becomes, so they are copied in one go."""
+"""Tests that operations have the fields of their commands, which allows a direct copy."""
 
 from __future__ import annotations
 
@@ -15,24 +15,26 @@ from broker.wire.plans import Caller
 
 MODULES = ("access", "base", "cache", "keys", "locks", "metadata", "queues", "results")
 NAMES = {"queue", "key", "group", "part"}
-"""Fields whose names the routes replace by ids or digests."""
+"""Fields whose names the routes replace with IDs or digests."""
 
 
 @pytest.mark.parametrize(("operation", "command"), COMMANDS.items())
-def test_a_command_gets_each_field_from_its_operation_or_the_session(operation, command) -> None:
+def test_command_fields_come_from_operation_or_session(operation, command) -> None:
     mine, given = {*operation.__struct_fields__}, {"session", "floor", "vhost"}
     wanted = (
         {*command.__struct_fields__} - {"crowded", "has_limits", "is_of_task"} - ({"by"} - mine)
-    )  # a node adds these
+    )  # added by the node
     assert wanted <= mine | given | NAMES
-    # The place is chosen by these alone, or is part of what replaces a name.
+    # The remaining fields only select the shard or are part of an ID or digest.
     assert mine - wanted <= {"shard", "cache", "domain", "name"}
 
 
 @pytest.mark.parametrize("words", [AnyOperation, AnyCommand])
-def test_what_brings_a_value_is_refused_where_too_much_waits(words) -> None:
-    """But for a change that comes back: the session has no other place for it. And no client sends
-    the blocks of the history and of results."""
+def test_messages_with_values_are_subject_to_backpressure(words) -> None:
+    """Cache write-backs are exempt, because the session cannot keep the value elsewhere.
+
+    History and result blocks are exempt because clients do not send them.
+    """
     bringing = {
         word for word in get_args(words) if {"payload", "value"} & {*word.__struct_fields__}
     }
@@ -43,14 +45,14 @@ def test_what_brings_a_value_is_refused_where_too_much_waits(words) -> None:
     assert carrying <= bringing
 
 
-def test_a_command_has_the_fields_of_its_sources_and_what_replaces_them() -> None:
+def test_conversion_copies_fields_and_applies_overrides() -> None:
     caller, bound = Caller(5, "/", 6, "n1"), locks.BreakLock(7, "domain", "name", 3)
     command = converted(locks.LockBreak, bound, caller, name="other")
     assert command == locks.LockBreak(5, 7, 6, "/", "domain", "other", 3)
 
 
-def test_a_name_means_the_same_in_all_modules_whose_names_are_handed_on() -> None:
-    """`protocol` and `commands` import all names, so the second meaning would hide the first."""
+def test_reexported_modules_have_no_conflicting_names() -> None:
+    """`protocol` and `commands` import all names, so one definition would shadow another."""
     modules = [import_module(f"broker.wire.{name}") for name in MODULES]
     meanings: dict[str, list[object]] = {}
     for module in modules:

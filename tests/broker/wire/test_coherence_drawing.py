@@ -1,6 +1,6 @@
-"""docs/internals/leases.md has the drawings of copies and directories, as the code has them.
+"""Tests that the cache state diagrams in docs/internals/leases.md match the code.
 
-python -m tests.broker.wire.test_coherence_drawing      puts those of the code there
+To regenerate the diagrams, run `python -m tests.broker.wire.test_coherence_drawing`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ END = "<!-- end of drawing -->\n"
 
 
 def copies() -> str:
-    """Draw the table for copies: each event that changes the state, and what the session does."""
+    """Return the diagram of a cached copy's state changes and the session's actions."""
     arrows: dict[tuple[str, str], list[str]] = {}
     for (state, event), step in sorted(STEPS.items()):
         if step.to is not state:
@@ -26,7 +26,7 @@ def copies() -> str:
 
 
 def directories() -> str:
-    """Draw the table for directories in the same way, without requests that have to wait."""
+    """Return the diagram of a key's states in the directory, without requests that wait."""
     arrows: dict[tuple[str, str], list[str]] = {}
     for (state, want), turn in sorted(KEY_STEPS.items()):
         if turn.action is not KeyAction.WAIT:
@@ -61,17 +61,17 @@ DRAWINGS = {"copies": (copies, Copy), "directories": (directories, KeyState)}
 
 
 def begin(name: str) -> str:
-    """The mark before a drawing."""
+    """Return the marker that precedes the named diagram."""
     return f"<!-- drawing of {name}: made by broker/wire/cache.py -->\n"
 
 
 def block(name: str) -> str:
-    """What is to stand between the marks."""
+    """Return the text that belongs between the markers."""
     return f"```mermaid\n{DRAWINGS[name][0]()}```\n"
 
 
 @pytest.mark.parametrize("name", DRAWINGS)
-def test_the_drawing_in_the_manual_is_that_of_the_code(name: str) -> None:
+def test_manual_diagram_matches_code(name: str) -> None:
     _, mark, rest = PAGE.read_text().partition(begin(name))
     assert mark
     shown, mark, _ = rest.partition(END)

@@ -1,4 +1,4 @@
-"""Which tasks wait for a task, as the body of its message says."""
+"""Tests for finding a task's dependents in the body of its message."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ def signature(id: str, **options: Any) -> dict[str, Any]:
     return {"task": f"shop.{id}", "options": {"task_id": id, **options}, "subtask_type": None}
 
 
-def test_the_body_of_a_chord_names_its_header() -> None:
+def test_chord_body_refers_to_its_header_group() -> None:
     links = {"chain": None, "chord": signature("sum")}
     assert followers_in(links, "g") == (Follower("sum", "shop.sum", "g"),)
 
 
-def test_a_chain_in_a_header_leads_to_its_part_and_to_the_body() -> None:
+def test_chain_in_chord_header_yields_its_tasks_and_chord_body() -> None:
     last = signature("c", group_id="g", group_index=4, chord=signature("sum"))
     assert followers_in({"chain": [last, signature("b")]}, "") == (
         Follower("b", "shop.b"),
@@ -30,18 +30,18 @@ def test_a_chain_in_a_header_leads_to_its_part_and_to_the_body() -> None:
     )
 
 
-def test_of_a_long_chain_the_next_and_the_last_tasks_count() -> None:
+def test_long_chain_is_reduced_to_first_and_last_tasks() -> None:
     chain = [signature(str(step)) for step in reversed(range(1000))]
     ids = [each.task_id for each in followers_in({"chain": chain}, "")]
     assert ids == ["0", "1", "2", "997", "998", "999"]
 
 
 @pytest.mark.parametrize("links", [None, 3, "chord", {}, {"chain": 1, "chord": "x"}])
-def test_other_values_have_no_followers(links: Any) -> None:
+def test_malformed_links_have_no_followers(links: Any) -> None:
     assert followers_in(links, "g") == ()
 
 
-def test_a_signature_that_contains_itself_ends() -> None:
+def test_self_referencing_signature_terminates() -> None:
     body = signature("sum")
     body["options"] |= {"chord": body, "chain": [body] * 6}
     assert [each.task_id for each in followers_in({"chord": body}, "g")] == ["sum"]
@@ -57,7 +57,7 @@ VALUES = st.recursive(
 
 
 @given(VALUES, VALUES)
-def test_followers_always_fit_into_a_record(value: Any, other: Any) -> None:
+def test_followers_are_always_encodable(value: Any, other: Any) -> None:
     links = {"chain": [value, signature(str(other), group_index=value)], "chord": other}
     end = TaskEnd("t", "id", EndState.SUCCESS, followers=followers_in(links, "g"))
     assert decode_end(encode_end(end)) == end

@@ -1,6 +1,6 @@
-"""What a later version has written or says is refused in a sentence, and nothing is changed.
+"""Tests that data from a newer version is rejected with a clear error and changes nothing.
 
-The directory itself, and each of its records, are in tests/raftlog/store/test_store.py.
+The data directory and its records are covered by tests/raftlog/store/test_store.py.
 """
 
 from __future__ import annotations
@@ -44,21 +44,21 @@ HASHES = ["e1136be7b7667636f1210d949af5f2d0", "31a26b0d8227c1b32eb3027ae306f372"
 
 
 class AnotherGroup(MemoryGroup):
-    """One that was made anew under the same number."""
+    """A group that was recreated under the same number."""
 
     __slots__ = ()
     incarnation = FIRST_INCARNATION + 1
 
 
 def later(snapshot: bytes) -> bytes:
-    """What a version might write that has changed a type and added a field."""
+    """Return `snapshot` in a newer format, with a changed type and an added field."""
     fields = msgspec.msgpack.decode(snapshot)
     fields[0] = FORMAT + 1
     fields[4] = {"queues": "otherwise"}
     return msgspec.msgpack.encode([*fields, "more"])
 
 
-def test_the_format_of_a_snapshot_can_be_told_from_its_beginning() -> None:
+def test_snapshot_format_is_readable_from_prefix() -> None:
     snapshot = new_machine(Config(), MACHINES, 1).snapshot()
     assert format_of(snapshot[:16]) == 1
     assert format_of(later(snapshot)[:16]) == FORMAT + 1
@@ -66,7 +66,7 @@ def test_the_format_of_a_snapshot_can_be_told_from_its_beginning() -> None:
     assert format_of(b"") == format_of(b"\x91") == 0
 
 
-def test_a_later_checkpoint_is_refused_and_changes_nothing() -> None:
+def test_newer_checkpoint_is_rejected_without_changes() -> None:
     machine = new_machine(Config(), MACHINES, 1)
     machine.apply(1, 1000, [QueueCreate(5, 0, None)])
     before = machine.snapshot()
@@ -76,8 +76,8 @@ def test_a_later_checkpoint_is_refused_and_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("is_later", [False, True])
-def test_a_snapshot_of_a_later_version_is_not_installed(is_later: bool) -> None:
-    """Its receiver goes on as it is, and gets it when it is of that version, too."""
+def test_newer_snapshot_is_not_installed(is_later: bool) -> None:
+    """The receiver keeps running and installs the snapshot once the versions match."""
     three_nodes = ThreeNodes(replay_commands_max=20, log_bytes_max=1 << 10)
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
@@ -116,18 +116,18 @@ def test_a_snapshot_of_a_later_version_is_not_installed(is_later: bool) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        b"\x02" + encode_batch(1, [encode(QueueCreate(5, 0, None))])[1:],  # another batch
+        b"\x02" + encode_batch(1, [encode(QueueCreate(5, 0, None))])[1:],  # a newer batch format
         encode_batch(1, [msgspec.msgpack.encode([9999, 1])]),  # an unknown command
     ],
 )
-def test_an_entry_of_a_later_version_is_refused(data: bytes) -> None:
+def test_newer_log_entry_is_rejected(data: bytes) -> None:
     three_nodes = ThreeNodes()
     shard = three_nodes.engines["n1"].shards[1]
     with pytest.raises(FormatTooNew, match=r"entry \d+ of shard 1 cannot be read by this version"):
         shard.apply(Entry(shard.applied + 1, 1, 0, data))
 
 
-def test_peer_frames_of_a_later_version_are_dropped_named_and_counted() -> None:
+def test_newer_peer_frames_are_dropped_logged_and_counted() -> None:
     three_nodes = ThreeNodes()
     engine = three_nodes.engines["n1"]
     before = engine.counters.malformed_frames
@@ -141,7 +141,7 @@ def test_peer_frames_of_a_later_version_are_dropped_named_and_counted() -> None:
         decode_peer_frame(bytes([frame[0] + 1]) + frame[1:])
 
 
-def test_client_frames_of_a_later_version_are_answered() -> None:
+def test_newer_client_frame_gets_error_reply() -> None:
     three_nodes = ThreeNodes()
     engine = three_nodes.engines["n1"]
     frame = p.encode_operations(1, [hello()])
@@ -152,7 +152,7 @@ def test_client_frames_of_a_later_version_are_answered() -> None:
     assert (refused.code, "version 2, and this one is 1" in refused.text) == (501, True)
 
 
-def test_a_hello_of_a_later_version_is_denied() -> None:
+def test_newer_hello_is_denied() -> None:
     three_nodes = ThreeNodes()
     newer = msgspec.structs.replace(hello(), version=p.VERSION + 1)
     (denied,) = three_nodes.say(newer)
@@ -160,8 +160,8 @@ def test_a_hello_of_a_later_version_is_denied() -> None:
     assert denied.code == 530 and "version" in denied.text
 
 
-def test_raft_messages_of_another_incarnation_are_dropped_and_counted() -> None:
-    """A group that has had the same number: what it says is nothing to this one."""
+def test_raft_messages_of_other_incarnation_are_dropped_and_counted() -> None:
+    """Messages from a different group with the same number must have no effect."""
     three_nodes = ThreeNodes()
     three_nodes.run(5)
     n1 = three_nodes.engines["n1"]
@@ -170,22 +170,22 @@ def test_raft_messages_of_another_incarnation_are_dropped_and_counted() -> None:
     }
     assert set(before.values()) == {0}
     terms = {number: shard.raft.term for number, shard in n1.shards.items()}
-    # n3 has a disk on which group 1 is another one.
+    # Give n3 a different incarnation of group 1.
     three_nodes.disks["n3"].storages[1].__class__ = AnotherGroup  # type: ignore[assignment]
     three_nodes.run(100)
     assert n1.counters.other_incarnation > 0
     assert three_nodes.engines["n3"].counters.other_incarnation > 0
-    # The two whose group is the same go on: n3 can neither disturb them nor take part.
+    # n1 and n2 continue, and n3 can neither disrupt nor join their group.
     assert n1.shards[1].raft.term == terms[1] or n1.shards[1].raft.leader
     assert n1.shards[1].raft.leader != three_nodes.engines["n3"].shards[1].raft.id
     assert three_nodes.engines["n3"].shards[1].raft.leader == 0
     assert three_nodes.engines["n3"].shards[0].raft.leader != 0
 
 
-def test_the_hash_of_a_state_does_not_change_unnoticed() -> None:
-    """If this fails, what `state_hash` covers has changed: raise HASH_FORMAT, then the values.
+def test_state_hash_is_stable() -> None:
+    """If this fails, `state_hash` has changed: increase `HASH_FORMAT` and update `HASHES`.
 
-    Else nodes of the version before and of this one would stop one another.
+    Otherwise nodes of the previous and the current version would stop each other.
     """
     queues = new_machine(Config(), MACHINES, 1)
     queues.apply(1, 1000, [QueueCreate(5, 0, None)])

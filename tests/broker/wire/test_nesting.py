@@ -1,4 +1,4 @@
-"""Values that other Pythons could not decode are refused by all."""
+"""Tests that values nested too deeply for some Python versions are rejected on all of them."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def nested(levels: int, wrap: Callable[[object], object]) -> object:
 
 
 @pytest.mark.parametrize("wrap", [lambda inner: [0, inner], lambda inner: {"a": inner}])
-def test_plain_data(wrap: Callable[[object], object]) -> None:
+def test_deeply_nested_value_is_rejected(wrap: Callable[[object], object]) -> None:
     refuse_deep(nested(LEVELS_MAX - 1, wrap))
     with pytest.raises(RecursionError, match="nested more than"):
         refuse_deep(nested(LEVELS_MAX + 1, wrap))
 
 
-def test_json() -> None:
+def test_deeply_nested_json_is_rejected() -> None:
     refuse_deep_json(b"[" * LEVELS_MAX + b"]" * LEVELS_MAX)
     refuse_deep_json(b"[" + b'[1], "[[\\"[", ' * LEVELS_MAX + b"{}]")
     with pytest.raises(RecursionError, match="nested more than"):

@@ -1,4 +1,4 @@
-"""Where queues and shards go: the same everywhere, evenly, and moving little."""
+"""Tests that queue and shard placement is deterministic, balanced and moves little data."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def placed(nodes: list[str], shards: int, factor: int = 3) -> list[tuple[str, ..
 # --- queues to shards ---------------------------------------------------------------------
 
 
-def test_these_queues_stay_where_they_are() -> None:
-    """A change here would lose sight of every queue there is."""
+def test_queue_placement_is_stable() -> None:
+    """A change to this mapping would make all existing queues unreachable."""
     assert [shard_of("/", name, 7) for name in ("celery", "mail", "a", "")] == [4, 2, 2, 3]
     assert [shard_of("other", "celery", shards) for shards in (1, 7, 63)] == [0, 0, 49]
 
 
-def test_a_shard_does_not_depend_on_the_process() -> None:
+def test_placement_is_independent_of_hash_seed() -> None:
     code = (
         "from broker.wire.placement import replicas_of, shard_of\n"
         "print(shard_of('/', 'celery', 997), replicas_of(5, 'abcdef', 3))"
@@ -56,17 +56,17 @@ def test_a_shard_does_not_depend_on_the_process() -> None:
 
 
 @given(vhost=NAMES, queue=NAMES, shards=st.integers(1, 5000))
-def test_every_queue_has_a_shard(vhost: str, queue: str, shards: int) -> None:
+def test_every_queue_maps_to_valid_shard(vhost: str, queue: str, shards: int) -> None:
     assert 0 <= shard_of(vhost, queue, shards) < shards
 
 
-def test_queues_spread_over_the_shards() -> None:
+def test_queues_spread_evenly_over_shards() -> None:
     counts = Counter(shard_of("/", f"queue-{number}", 7) for number in range(7000))
     assert sorted(counts) == list(range(7))
     assert all(900 < count < 1100 for count in counts.values())
 
 
-def test_vhost_and_name_are_not_run_together() -> None:
+def test_vhost_and_queue_name_are_hashed_unambiguously() -> None:
     assert shard_of("a", "bc", 1 << 60) != shard_of("ab", "c", 1 << 60)
 
 
@@ -79,7 +79,7 @@ def test_vhost_and_name_are_not_run_together() -> None:
     factor=st.integers(1, 5),
     data=st.data(),
 )
-def test_replicas_are_distinct_nodes_however_they_are_named(
+def test_replicas_are_distinct_and_independent_of_node_order(
     nodes: list[str], shard: int, factor: int, data: st.DataObject
 ) -> None:
     replicas = replicas_of(shard, nodes, factor)
@@ -90,7 +90,7 @@ def test_replicas_are_distinct_nodes_however_they_are_named(
     assert preferred_leader(replicas) in replicas
 
 
-def test_of_few_nodes_each_keeps_all_and_they_lead_in_turn() -> None:
+def test_small_cluster_replicates_everywhere_and_rotates_leaders() -> None:
     nodes = ["n1", "n2", "n3"]
     assert [preferred_leader(replicas_of(shard, nodes, 3)) for shard in range(7)] == [
         *nodes,
@@ -102,7 +102,7 @@ def test_of_few_nodes_each_keeps_all_and_they_lead_in_turn() -> None:
 
 
 @pytest.mark.parametrize("shards", [7, 31, 63, 255])
-def test_no_node_keeps_much_more_than_its_share(shards: int) -> None:
+def test_no_node_gets_much_more_than_its_share(shards: int) -> None:
     for nodes in CLUSTERS:
         kept = Counter(node for replicas in placed(nodes, shards) for node in replicas)
         share_max = -(-5 * 3 * shards // (4 * len(nodes)))
@@ -111,14 +111,14 @@ def test_no_node_keeps_much_more_than_its_share(shards: int) -> None:
         assert max(led.values()) <= shards / len(nodes) + 2, (nodes, led)
 
 
-def test_more_shards_move_none() -> None:
+def test_adding_shards_moves_no_replicas() -> None:
     for nodes in CLUSTERS:
         assert placed(nodes, 63)[:7] == placed(nodes, 7)
 
 
 @pytest.mark.parametrize("shards", [7, 31, 63, 255])
-def test_another_node_moves_little_more_than_it_takes(shards: int) -> None:
-    """What a node that was there before has to copy is little, measured over many clusters."""
+def test_adding_node_moves_few_replicas_between_existing_nodes(shards: int) -> None:
+    """The moves are summed over many clusters."""
     copied = taken = 0
     for nodes in CLUSTERS:
         before, after = placed(nodes, shards), placed([*nodes, "new"], shards)
@@ -130,7 +130,7 @@ def test_another_node_moves_little_more_than_it_takes(shards: int) -> None:
     assert copied <= taken * 0.6, (copied, taken)
 
 
-def test_a_dead_leaders_shards_go_to_each_survivor_in_about_equal_parts() -> None:
+def test_failed_leaders_shards_spread_evenly_over_survivors() -> None:
     nodes = ("n1", "n2", "n3")
     for dead in nodes:
         left = [node for node in nodes if node != dead]
@@ -146,7 +146,7 @@ def test_a_dead_leaders_shards_go_to_each_survivor_in_about_equal_parts() -> Non
 
 
 def in_zones(size: int, zones: int) -> tuple[tuple[str, str], ...]:
-    """So many nodes, spread over zones; 0: none has a zone."""
+    """Return `size` nodes spread over `zones` zones, or without zones if that is 0."""
     names = [f"n{number}" for number in range(size)]
     return tuple(sorted((name, f"z{i % zones}" if zones else "") for i, name in enumerate(names)))
 
@@ -155,9 +155,7 @@ def in_zones(size: int, zones: int) -> tuple[tuple[str, str], ...]:
     zones=st.dictionaries(NAMES, st.sampled_from(["", "a", "b", "c", "d"]), min_size=1, max_size=9),
     factor=st.integers(1, 5),
 )
-def test_copies_are_in_different_zones_while_there_are_enough(
-    zones: dict[str, str], factor: int
-) -> None:
+def test_replicas_use_distinct_zones_where_possible(zones: dict[str, str], factor: int) -> None:
     placement = zoned_placement(tuple(sorted(zones.items())), factor, 8)
     apart = {zone or f"only {name}" for name, zone in zones.items()}
     assert set(placement[0]) == set(zones)
@@ -168,7 +166,7 @@ def test_copies_are_in_different_zones_while_there_are_enough(
 
 
 def fair_shares(zones: Counter[str], copies: int, shards: int) -> dict[str, float]:
-    """By zone: how many copies each of its nodes keeps, with at most one of a shard in a zone."""
+    """Return the ideal replica count per node by zone, given one replica per shard and zone."""
     shares, nodes = {}, zones.total()
     for zone, size in zones.most_common():
         shares[zone] = min(shards / size, copies / nodes)
@@ -178,8 +176,8 @@ def fair_shares(zones: Counter[str], copies: int, shards: int) -> dict[str, floa
 
 @pytest.mark.parametrize("zones", [0, 3, 4, 5, 6])
 @pytest.mark.parametrize("size", range(3, 17))
-def test_nodes_keep_and_lead_the_same_within_15_percent(size: int, zones: int) -> None:
-    """Or within one shard. Nodes of a small zone keep more if each shard needs a copy there."""
+def test_replicas_and_leaders_are_balanced_within_15_percent(size: int, zones: int) -> None:
+    """The tolerance is at least one shard. Nodes of a small zone may need a larger share."""
     if size < zones:
         return
     nodes = in_zones(size, zones)
@@ -194,7 +192,7 @@ def test_nodes_keep_and_lead_the_same_within_15_percent(size: int, zones: int) -
 
 
 @pytest.mark.parametrize("zones", [0, 3, 4, 5])
-def test_another_node_in_a_zone_moves_little_more_than_it_takes(zones: int) -> None:
+def test_adding_node_to_zone_moves_few_other_replicas(zones: int) -> None:
     copied = taken = 0
     for size in range(4, 16):
         before = zoned_placement(in_zones(size, zones), 3, 64)

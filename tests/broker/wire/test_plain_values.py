@@ -1,4 +1,4 @@
-"""Conversion of application values, the JSON of tasks, and redaction of error messages."""
+"""Tests for application value conversion, task JSON and the redaction of error messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.subclassed_values import VARIANTS, Variant
 
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("value", ["a", 7, 1.5, b"x"])
-def test_plain_returns_the_exact_builtin_type(variant: Variant, value: object) -> None:
+def test_plain_returns_exact_builtin_type(variant: Variant, value: object) -> None:
     converted = plain(variant(value))
     assert (type(converted), converted) == (type(value), value)
 

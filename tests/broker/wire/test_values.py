@@ -1,4 +1,4 @@
-"""Plain data: when two values are the same, and how any of it is shown."""
+"""Tests for comparing and displaying plain data."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ PLAIN = st.recursive(
         (math.nan, math.nan, False, False),
     ],
 )
-def test_when_values_are_the_same(
+def test_strict_and_numeric_equality_of_values(
     one: object, other: object, is_alike: bool, is_equivalent: bool
 ) -> None:
     assert (alike(one, other), alike(other, one)) == (is_alike, is_alike)
@@ -59,13 +59,13 @@ def test_when_values_are_the_same(
 
 
 @given(st.dictionaries(st.text(max_size=3), PLAIN, max_size=4))
-def test_whatever_an_application_sends_can_be_shown(table: dict[str, Any]) -> None:
+def test_any_application_value_is_displayable_as_json(table: dict[str, Any]) -> None:
     sent = msgspec.msgpack.decode(msgspec.msgpack.encode(table), strict=False)
     told = msgspec.json.decode(msgspec.json.encode(shown(sent)))
     assert list(told) == list(table)
 
 
-def test_what_is_long_or_deep_is_cut() -> None:
+def test_long_or_deep_values_are_truncated() -> None:
     deep: Any = "end"
     for _ in range(50):
         deep = [deep]
@@ -77,7 +77,7 @@ def test_what_is_long_or_deep_is_cut() -> None:
     assert shown(None) == {}
 
 
-def test_every_kind_has_a_word() -> None:
+def test_every_value_type_has_description() -> None:
     kinds = (None, True, 1, 1.5, "", b"", [], (), {}, msgspec.msgpack.Ext(1, b""))
     assert [word_for(value) for value in kinds] == [
         "nothing",

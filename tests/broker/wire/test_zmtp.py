@@ -1,6 +1,6 @@
-"""The bytes of a ZeroMQ connection, cut anywhere.
+"""Tests for parsing a ZMTP byte stream that is split at arbitrary points.
 
-In `test_router_socket.py`, libzmq is on the other side.
+`test_router_socket.py` tests against libzmq itself.
 """
 
 from __future__ import annotations
@@ -45,9 +45,7 @@ def command(body: bytes) -> bytes:
     messages=st.lists(st.binary(max_size=600), max_size=8),
     cuts=st.lists(st.integers(1, 400), min_size=1, max_size=20),
 )
-def test_messages_come_whole_however_their_bytes_are_cut(
-    messages: list[bytes], cuts: list[int]
-) -> None:
+def test_messages_are_reassembled_from_any_split(messages: list[bytes], cuts: list[int]) -> None:
     data = HELLO + b"".join(map(framed, messages))
     into, got, place, turn = wire(), [], 0, 0
     while place < len(data):
@@ -60,16 +58,16 @@ def test_messages_come_whole_however_their_bytes_are_cut(
 
 
 @pytest.mark.parametrize("size", [0, 255, 256, MESSAGE_BYTES_MAX])
-def test_short_and_long_frames(size: int) -> None:
+def test_short_and_long_frames_are_decoded(size: int) -> None:
     assert ready().receive(framed(b"x" * size)) == [b"x" * size]
 
 
-def test_a_message_of_many_parts_is_an_empty_one() -> None:
+def test_multipart_message_is_received_as_empty() -> None:
     parts = bytes((MORE, 1)) + b"a" + bytes((MORE, 0)) + framed(b"b")
     assert ready().receive(parts + framed(b"whole")) == [b"", b"whole"]
 
 
-def test_a_ping_is_answered_with_its_context_and_a_pong_is_not() -> None:
+def test_ping_is_answered_with_context_and_pong_is_ignored() -> None:
     opened = ready()
     assert opened.receive(command(b"\x04PING\x00\x0acontext") + framed(b"x")) == [b"x"]
     assert opened.answers == command(b"\x04PONGcontext")
@@ -78,14 +76,14 @@ def test_a_ping_is_answered_with_its_context_and_a_pong_is_not() -> None:
     assert not opened.answers
 
 
-def test_of_many_pings_that_come_at_once_the_last_is_answered() -> None:
+def test_only_last_ping_of_burst_is_answered() -> None:
     opened = ready()
     pings = b"".join(command(b"\x04PING\x00\x0a%d" % number) for number in range(10_000))
     assert opened.receive(pings + framed(b"x")) == [b"x"]
     assert opened.answers == command(b"\x04PONG9999")
 
 
-def test_nothing_can_be_sent_before_the_other_side_is_ready() -> None:
+def test_greeting_alone_does_not_complete_handshake() -> None:
     greeted = wire()
     greeted.receive(HELLO[:GREETING_BYTES])
     assert not greeted.ready
@@ -122,9 +120,9 @@ RUBBISH = {
 
 @pytest.mark.parametrize("data", RUBBISH.values(), ids=RUBBISH.keys())
 @pytest.mark.parametrize("at_once", [True, False])
-def test_rubbish_ends_the_connection(data: bytes, at_once: bool) -> None:
+def test_malformed_input_raises_zmtp_error(data: bytes, at_once: bool) -> None:
     into = wire()
-    with pytest.raises(ZmtpError):  # noqa: PT012 - whichever byte shows it
+    with pytest.raises(ZmtpError):  # noqa: PT012 - any byte may raise
         if at_once:
             into.receive(data)
         else:
@@ -132,8 +130,8 @@ def test_rubbish_ends_the_connection(data: bytes, at_once: bool) -> None:
                 into.receive(data[place : place + 1])
 
 
-def test_a_frame_in_many_pieces_is_joined_once() -> None:
-    """Joined at each piece, 16 MiB in pieces of 64 KiB would be copied 128 times over."""
+def test_fragmented_frame_is_joined_once() -> None:
+    """Joining after every 64 KiB fragment would copy a 16 MiB frame 128 times."""
     large = Wire(ROUTERS, 1 << 24)
     large.receive(HELLO)
     data = framed(bytes(1 << 24))
@@ -148,7 +146,7 @@ def test_a_frame_in_many_pieces_is_joined_once() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 9, 20, 500])
-def test_a_large_message_is_collected_only_of_who_is_known_by_its_beginning(cut: int) -> None:
+def test_large_message_is_accepted_only_with_known_prefix(cut: int) -> None:
     small, large = b"s" * STRANGER_BYTES_MAX, b"friend" + b"l" * STRANGER_BYTES_MAX
     asked: list[bytes] = []
 

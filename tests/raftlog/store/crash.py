@@ -1,4 +1,4 @@
-"""What a store's directory looks like to whoever comes after a process that was killed."""
+"""Simulation of the data directory that a killed process leaves behind."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FILES = (DATA_FILE, JOURNAL_FILE)
 
 
 def crashed(store: LmdbStore) -> tempfile.TemporaryDirectory[str]:
-    """A directory as that of an open store is now, were its process no more."""
+    """Return a copy of an open store's directory, as if its process had been killed."""
     left = tempfile.TemporaryDirectory(dir=store.path.parent)
     for name in (*FILES, "node.lock"):
         shutil.copy(store.path / name, Path(left.name) / name)

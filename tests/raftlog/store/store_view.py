@@ -1,4 +1,4 @@
-"""Everything that a group of a store can be asked, to compare what two stores answer."""
+"""A complete view of a group's storage, for comparing two stores."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ALL = 1 << 20
 
 
 def answer(ask: Callable[[], object]) -> object:
-    """What is answered, or the kind of refusal."""
+    """Return the result of `ask`, or the type of the `StorageError` that it raises."""
     try:
         return ask()
     except StorageError as error:
@@ -19,7 +19,7 @@ def answer(ask: Callable[[], object]) -> object:
 
 
 def view(storage: GroupStorage, highest: int) -> list[object]:
-    """Everything that a group can be asked."""
+    """Return the results of all read methods of `storage`, up to index `highest`."""
     first, last = storage.first_index(), storage.last_index()
     mark = storage.checkpoint
     checkpoint = mark.index if mark is not None else 0

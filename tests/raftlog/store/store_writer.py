@@ -1,9 +1,12 @@
-"""A process that writes to a store without end, and says what is durable. Killed by its test.
+"""A process that writes to a store and prints its durable progress until a test kills it.
 
-`python store_writer.py DIRECTORY MODE`: with mode `kill` the index of the last entry follows
-each write; with `limit` the size of any file is limited first, and the failure is told. With
-`cycle` the writes are of every kind, one after another (`cycle_write`), and their number is told.
-With `small` the journal is full after a few writes, and so it is with `limit-small`.
+Usage: `python store_writer.py DIRECTORY MODE`, where the mode is one of:
+
+    kill          print the last index after each write
+    limit         also limit the file size, and print the resulting failure
+    cycle         perform every kind of write in turn (`cycle_write`) and print its number
+    small         like `kill`, with a journal that fills after a few writes
+    limit-small   like `limit`, with the small journal
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ SMALL_JOURNAL = 97 * PAGE_BYTES
 
 
 def body(group: int, index: int) -> bytes:
-    """What the entry must hold; of very different lengths, to use overflow pages too."""
+    """Return the expected data of an entry. Sizes vary to exercise overflow pages."""
     return f"{group}/{index}/".encode() * (1 + index * 37 % 900)
 
 
@@ -52,13 +55,14 @@ def turn(store: LmdbStore, index: int) -> None:
 
 
 def cycle_write(number: int, group: int) -> GroupWrite:
-    """The write of this number, from 1: what is on disk after it depends on the number alone.
+    """Return write `number`, counted from 1. The number alone determines the resulting state.
 
-    Of each ten: 1 entries, 2 and 3 chunks, 4 the mark and compaction, 5 some kept entries copied
-    and dropped, 6 the rest of them dropped, 7 a few bodies dropped, 8 to 10 a snapshot.
+    In each cycle of ten, write 1 appends entries, 2 and 3 store chunks, 4 sets the mark and
+    compacts, 5 copies and drops some retained entries, 6 drops more, 7 drops some bodies, and 8 to
+    10 install a snapshot.
     """
     round_, step = divmod(number - 1, 10)
-    base = round_ * 50  # the log is empty and begins here
+    base = round_ * 50  # the log is empty and starts here
     index = base + 8
     mark = Mark(index, 1, Membership(voters=(1, 2, round_ + 3)), 2)
     snapshot = Mark(base + 50, 1, Membership(voters=(1, round_ + 3)), 2)
@@ -89,7 +93,7 @@ def cycle_write(number: int, group: int) -> GroupWrite:
 
 
 def cycle(store: LmdbStore) -> None:
-    """Begins in a new directory."""
+    """Perform the writes of `cycle_write` forever. The store must be new."""
     for number in count(1):
         store.write([cycle_write(number, group) for group in range(GROUPS)])
         print(number, flush=True)

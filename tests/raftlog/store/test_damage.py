@@ -1,4 +1,4 @@
-"""Damage of every kind of record is named, and put back only when it is proved."""
+"""Tests that corrupt records are identified, and repaired only with verified replacements."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def fill(store: LmdbStore) -> None:
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A closed store with records of every kind."""
+    """Provide a closed store with records of every kind."""
     with open_store(tmp_path) as store:
         fill(store)
     return tmp_path
@@ -132,13 +132,13 @@ def assert_whole(path: Path) -> None:
         store.verify(7)
 
 
-def test_nothing_is_wrong_with_what_was_written(path: Path) -> None:
+def test_intact_store_verifies_without_changes(path: Path) -> None:
     before = (path / "data" / "data.mdb").read_bytes()
     report = verify_directory(path / "data")
     assert report.damages == []
     assert report.identity == IDENTITY
     assert report.groups == [7, 9]
-    # format and identity, two states, the entries of both logs, and the rest
+    # Format and identity, two group states, the entries of both logs, and the other records.
     assert report.records == 2 + 2 + LAST - BEFORE + 1 + len(KEPT) + len(BODIES) + len(CHUNKS)
     assert (path / "data" / "data.mdb").read_bytes() == before
     assert_whole(path)
@@ -146,7 +146,7 @@ def test_nothing_is_wrong_with_what_was_written(path: Path) -> None:
 
 @pytest.mark.parametrize(("database", "key", "place"), ALL, ids=NAMES)
 @pytest.mark.parametrize("at", [0, 3, -1])
-def test_a_flipped_bit_is_named_when_read_and_by_verify(
+def test_flipped_bit_is_reported_by_read_and_verify(
     path: Path, database: str, key: bytes, place: Place, at: int
 ) -> None:
     flip(path, database, key, at)
@@ -166,7 +166,7 @@ def test_a_flipped_bit_is_named_when_read_and_by_verify(
     assert_whole(path)
 
 
-def test_every_damaged_record_is_named(path: Path) -> None:
+def test_every_corrupt_record_is_reported(path: Path) -> None:
     for database, key, _ in ALL:
         flip(path, database, key, -1)
     delete(path, "log", entry_key(7, 1, 90))
@@ -178,7 +178,7 @@ def test_every_damaged_record_is_named(path: Path) -> None:
     assert sorted(map(str, damages(path))) == sorted(map(str, expected))
 
 
-def test_a_missing_part_is_named(path: Path) -> None:
+def test_missing_record_part_is_reported(path: Path) -> None:
     key = entry_key(7, 1, 60)
     assert len(entry(60).data) > PART_BYTES
     delete(path, "log", key + part_number(1))
@@ -187,23 +187,23 @@ def test_a_missing_part_is_named(path: Path) -> None:
     assert_whole(path)
 
 
-def test_a_missing_chunk_is_named_at_opening(path: Path) -> None:
+def test_missing_chunk_is_reported_on_open(path: Path) -> None:
     delete(path, "checkpoint", chunk_key(7, CHECKPOINT, 1))
     with pytest.raises(CorruptRecord, match=rf"chunk 1 .* at {CHECKPOINT} of group 7"):
         open_store(path)
 
 
 @pytest.mark.parametrize("group", [7, 9])
-def test_a_group_whose_state_is_gone_is_not_made_anew(path: Path, group: int) -> None:
-    """It would vote again where it has voted."""
+def test_group_with_missing_state_is_not_recreated(path: Path, group: int) -> None:
+    """A recreated group could vote twice in one term."""
     delete(path, "state", group_key(group))
     with pytest.raises(CorruptRecord, match=f"state of group {group} .* is missing"):
         open_store(path)
     assert damages(path) == [Place("state", group)]
 
 
-def test_an_old_entry_of_another_history_is_named_and_put_back(path: Path) -> None:
-    """Whole, under the right key, with a sum that fits: only its neighbours tell."""
+def test_entry_from_other_history_is_reported_and_repaired(path: Path) -> None:
+    """The record has a valid key and checksum, so only its neighbors reveal the error."""
     key = entry_key(7, 1, 60)
     record, _ = encode_record(key, Entry(60, 2, 0, b"another"), 12345)
 
@@ -233,7 +233,7 @@ def test_an_old_entry_of_another_history_is_named_and_put_back(path: Path) -> No
 # --- repair -------------------------------------------------------------------------------
 
 
-def test_a_run_of_missing_entries_is_put_back_together(path: Path) -> None:
+def test_consecutive_missing_entries_are_repaired_together(path: Path) -> None:
     for index in (90, 91, 92):
         delete(path, "log", entry_key(7, 1, index))
     with open_repair(path / "data") as repair:
@@ -244,13 +244,13 @@ def test_a_run_of_missing_entries_is_put_back_together(path: Path) -> None:
 
 
 @pytest.mark.parametrize("index", [BEFORE + 1, 60, LAST])
-def test_the_first_and_the_last_entry_can_be_put_back(path: Path, index: int) -> None:
+def test_first_and_last_entry_can_be_repaired(path: Path, index: int) -> None:
     delete(path, "log", entry_key(7, 1, index))
     put_back(path, Place("log", 7, index))
     assert_whole(path)
 
 
-def test_damaged_neighbours_vouch_with_what_they_still_say(path: Path) -> None:
+def test_adjacent_corrupt_entries_can_be_repaired(path: Path) -> None:
     for index in (60, 61):
         flip(path, "log", entry_key(7, 1, index), -1)
         assert Place("log", 7, index) in damages(path)
@@ -259,7 +259,7 @@ def test_damaged_neighbours_vouch_with_what_they_still_say(path: Path) -> None:
     assert_whole(path)
 
 
-def test_an_entry_of_another_history_is_refused(path: Path) -> None:
+def test_repair_rejects_entry_from_other_history(path: Path) -> None:
     flip(path, "log", entry_key(7, 1, 60), -1)
     before = damages(path)
     right = entry(60)
@@ -282,7 +282,7 @@ def test_an_entry_of_another_history_is_refused(path: Path) -> None:
     assert damages(path) == before
 
 
-def test_another_body_or_chunk_is_refused(path: Path) -> None:
+def test_repair_rejects_wrong_body_or_chunk(path: Path) -> None:
     flip(path, "messages", body_key(7, 1, 5), -1)
     flip(path, "checkpoint", chunk_key(7, CHECKPOINT, 0), -1)
     before = damages(path)
@@ -296,7 +296,7 @@ def test_another_body_or_chunk_is_refused(path: Path) -> None:
     assert damages(path) == before
 
 
-def test_with_a_damaged_state_nothing_can_be_proved(path: Path) -> None:
+def test_repair_is_rejected_if_group_state_is_corrupt(path: Path) -> None:
     flip(path, "log", entry_key(7, 1, 60), -1)
     flip(path, "state", group_key(7), -1)
     with (
@@ -306,7 +306,7 @@ def test_with_a_damaged_state_nothing_can_be_proved(path: Path) -> None:
         repair.repair_entry(7, 60, entry(60))
 
 
-def test_a_running_node_is_neither_verified_nor_repaired_nor_compacted(path: Path) -> None:
+def test_offline_tools_reject_open_store(path: Path) -> None:
     with open_store(path):
         for work in (verify_directory, compact_directory):
             with pytest.raises(StoreLocked):
@@ -318,10 +318,10 @@ def test_a_running_node_is_neither_verified_nor_repaired_nor_compacted(path: Pat
     assert os.listdir(path) == ["data"]
 
 
-# --- compaction of the file ---------------------------------------------------------------
+# --- file compaction ----------------------------------------------------------------------
 
 
-def test_the_file_shrinks_to_what_it_holds_and_goes_on(path: Path) -> None:
+def test_compaction_shrinks_file_and_store_stays_usable(path: Path) -> None:
     with open_store(path) as store:
         for first in range(0, 300, 50):
             ids = range(1000 + first, 1050 + first)
@@ -337,7 +337,7 @@ def test_the_file_shrinks_to_what_it_holds_and_goes_on(path: Path) -> None:
         "node.lock",
     ]
     disk_ids = set()
-    for turn in range(4):  # the meta pages take turns
+    for turn in range(4):  # the two meta pages alternate
         assert_whole(path)
         with open_store(path) as store:
             disk_ids.add(store.disk_id)
@@ -345,7 +345,7 @@ def test_the_file_shrinks_to_what_it_holds_and_goes_on(path: Path) -> None:
     assert len(disk_ids) == 1
 
 
-def test_a_damaged_store_is_not_compacted(path: Path) -> None:
+def test_corrupt_store_is_not_compacted(path: Path) -> None:
     flip(path, *BODY[:2], -1)
     before = (path / "data" / "data.mdb").read_bytes()
     with pytest.raises(StoreCorrupt, match="body 5 of group 7"):
@@ -353,7 +353,7 @@ def test_a_damaged_store_is_not_compacted(path: Path) -> None:
     assert (path / "data" / "data.mdb").read_bytes() == before
 
 
-def test_a_compaction_that_was_cut_short_is_begun_again(path: Path) -> None:
+def test_interrupted_compaction_is_restarted(path: Path) -> None:
     (path / "data" / "compacted").mkdir()
     shutil.copy(path / "data" / "node.lock", path / "data" / "compacted" / "data.mdb")
     assert_whole(path)
@@ -361,11 +361,11 @@ def test_a_compaction_that_was_cut_short_is_begun_again(path: Path) -> None:
     assert_whole(path)
 
 
-# --- the format before --------------------------------------------------------------------
+# --- earlier format -----------------------------------------------------------------------
 
 
-def test_a_directory_of_format_1_is_taken_over(path: Path) -> None:
-    """Whole records of any length, a state without the later fields, and three databases."""
+def test_format_1_directory_is_upgraded(path: Path) -> None:
+    """Format 1 has unsplit records, a group state with fewer fields, and three databases."""
     from msgspec import msgpack
 
     from raftlog.record import seal

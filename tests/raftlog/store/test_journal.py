@@ -1,4 +1,4 @@
-"""The journal beside LMDB: whatever stops a node, what was acknowledged is in one or the other."""
+"""Tests that acknowledged writes survive any crash, in either the journal or LMDB."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ IDENTITY = Identity("cluster", "n1")
 GROUPS = {0: (1, 2, 3), 7: (1, 2, 3)}
 MAP_BYTES = 16 << 20
 SMALL = 6 * PAGE_BYTES
-"""Of a journal that is full after a few turns."""
+"""Size of a journal that fills after a few writes."""
 SECTOR = 512
 
 
@@ -61,7 +61,7 @@ def directory(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def left(directory: Path) -> Path:
-    """What a killed node has left: five turns in LMDB, and three behind them in the journal."""
+    """Provide a killed node's directory, with five writes in LMDB and three in the journal."""
     with open_store(directory) as store:
         for index in range(1, 9):
             if index == 6:
@@ -80,17 +80,17 @@ def flip(file: Path, at: int) -> None:
         opened.write(bytes([byte ^ 8]))
 
 
-# --- where turns go -----------------------------------------------------------------------
+# --- routing of writes --------------------------------------------------------------------
 
 
-def test_small_turns_wait_in_the_journal_and_come_into_lmdb_at_once(directory: Path) -> None:
+def test_small_writes_are_journaled_and_absorbed_together(directory: Path) -> None:
     with open_store(directory, SMALL) as store:
         base = store._env.info()["last_txnid"]
         for index in range(1, 6):
             store.write([appended(index)])
         assert (store.journaled, store._env.info()["last_txnid"]) == (5, base)
         assert store.journal_bytes == 5 * PAGE_BYTES
-        store.write([appended(6)])  # the journal is full: this one and all before
+        store.write([appended(6)])  # the journal is full, so all writes go to LMDB
         assert (store.journaled, store._env.info()["last_txnid"]) == (5, base + 1)
         store.write([appended(7)])
         assert (store.journaled, store._env.info()["last_txnid"]) == (6, base + 1)
@@ -111,9 +111,7 @@ def test_small_turns_wait_in_the_journal_and_come_into_lmdb_at_once(directory: P
     ],
     ids=["suffix", "bodies", "chunks", "mark", "install", "large"],
 )
-def test_other_turns_go_straight_into_lmdb_behind_the_journal(
-    directory: Path, write: GroupWrite
-) -> None:
+def test_other_writes_go_directly_to_lmdb_after_journal(directory: Path, write: GroupWrite) -> None:
     twin = MemoryStore(GROUPS)
     writes = [GroupWrite(7, HardState(1, 2, 0), [Entry(i, 1, 0, b"e") for i in range(1, 3)])]
     writes += [GroupWrite(7, HardState(1, 2, 2), [Entry(i, 1, 0, b"e")]) for i in (3, 4)]
@@ -127,7 +125,7 @@ def test_other_turns_go_straight_into_lmdb_behind_the_journal(
             assert again.verify(7) >= 0
 
 
-def test_a_map_that_might_be_full_takes_no_turn_by_the_journal(directory: Path) -> None:
+def test_journal_is_bypassed_if_map_may_be_full(directory: Path) -> None:
     with open_store(directory, map_bytes=4 << 20) as store:
         store.write([appended(1)])
         assert store.journaled == 0
@@ -136,8 +134,8 @@ def test_a_map_that_might_be_full_takes_no_turn_by_the_journal(directory: Path) 
         assert store.journaled == 1
 
 
-def test_what_the_journal_has_fits_into_the_map(directory: Path) -> None:
-    """However it is made up: turns are acknowledged before LMDB has taken them."""
+def test_journaled_writes_always_fit_into_map(directory: Path) -> None:
+    """Journaled writes are acknowledged before LMDB has accepted them."""
     with open_store(directory, map_bytes=6 << 20) as store:
         index = written = 0
         with pytest.raises(StoreFailed, match="raise store_bytes_max"):  # noqa: PT012
@@ -151,7 +149,7 @@ def test_what_the_journal_has_fits_into_the_map(directory: Path) -> None:
         assert store.verify(7) == written
 
 
-def test_an_entry_is_read_although_lmdb_does_not_have_it(directory: Path) -> None:
+def test_journaled_entry_is_readable_before_it_is_absorbed(directory: Path) -> None:
     with open_store(directory, cache_bytes=0) as store:
         entries = []
         for index in range(1, 5):
@@ -169,10 +167,10 @@ def test_an_entry_is_read_although_lmdb_does_not_have_it(directory: Path) -> Non
         assert store._env.info()["last_txnid"] == base, "a read has made the node wait for a sync"
 
 
-# --- a process that was killed ------------------------------------------------------------
+# --- killed processes ---------------------------------------------------------------------
 
 
-def test_what_a_killed_node_left_is_read_by_whoever_comes(left: Path) -> None:
+def test_journal_of_killed_node_is_recovered(left: Path) -> None:
     before = {name: (left / name).read_bytes() for name in FILES}
     report = verify_directory(left)
     assert report.damages == []
@@ -186,7 +184,7 @@ def test_what_a_killed_node_left_is_read_by_whoever_comes(left: Path) -> None:
         assert (store.group(7).last_index(), store.verify(7)) == (9, 9)
 
 
-def test_a_damaged_record_is_named_although_the_journal_waits(left: Path) -> None:
+def test_corrupt_record_is_reported_despite_pending_journal(left: Path) -> None:
     file = left / DATA_FILE
     data = file.read_bytes()
     at = -1
@@ -203,7 +201,7 @@ def test_a_damaged_record_is_named_although_the_journal_waits(left: Path) -> Non
         assert (store.group(7).last_index(), store.verify(7)) == (8, 8)
 
 
-def test_a_directory_is_compacted_with_its_journal(left: Path) -> None:
+def test_compaction_includes_journal(left: Path) -> None:
     compact_directory(left)
     assert verify_directory(left).records == 2 + 2 + 16
     for index in range(9, 20):
@@ -212,10 +210,10 @@ def test_a_directory_is_compacted_with_its_journal(left: Path) -> None:
             store.write([appended(index)])
 
 
-def test_a_compaction_between_its_renames_leaves_a_whole_directory(
+def test_compaction_interrupted_between_renames_loses_nothing(
     left: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The journal is new, and the file of the store the old one."""
+    """The directory is left with the new journal and the old data file."""
     replace = os.replace
 
     def renamed(source: Path, target: Path) -> None:
@@ -232,7 +230,7 @@ def test_a_compaction_between_its_renames_leaves_a_whole_directory(
 
 
 @pytest.mark.parametrize("journal_bytes", [0, SMALL, 2 * JOURNAL_BYTES])
-def test_a_journal_gets_another_size_when_it_is_empty(left: Path, journal_bytes: int) -> None:
+def test_journal_is_resized_once_empty(left: Path, journal_bytes: int) -> None:
     with open_store(left, journal_bytes) as store:
         assert (left / JOURNAL_FILE).stat().st_size == max(journal_bytes, PAGE_BYTES)
         assert (store.group(7).last_index(), store.verify(7)) == (8, 8)
@@ -242,14 +240,14 @@ def test_a_journal_gets_another_size_when_it_is_empty(left: Path, journal_bytes:
             assert again.verify(7) == 9
 
 
-def test_a_journal_that_was_not_finished_is_made_again(left: Path) -> None:
+def test_incomplete_new_journal_is_recreated(left: Path) -> None:
     (left / NEW_FILE).write_bytes(b"half of one")
     with open_store(left, SMALL) as store:
         assert store.verify(7) == 8
     assert not (left / NEW_FILE).exists()
 
 
-# --- what does not belong together --------------------------------------------------------
+# --- mismatched files ---------------------------------------------------------------------
 
 
 def repair(path: Path) -> None:
@@ -277,7 +275,7 @@ USES: dict[str, Callable[[Path], object]] = {
         ("other", "another data directory"),
     ],
 )
-def test_a_wrong_journal_is_refused_and_nothing_is_changed(
+def test_invalid_journal_is_rejected_without_changes(
     left: Path, tmp_path: Path, wrong: str, text: str, use: str
 ) -> None:
     journal = left / JOURNAL_FILE
@@ -307,8 +305,8 @@ def test_a_wrong_journal_is_refused_and_nothing_is_changed(
     assert {p.name: p.read_bytes() for p in left.iterdir() if p.name in FILES} == before
 
 
-def test_a_directory_of_format_2_gets_a_journal(left: Path) -> None:
-    """Also when one lies there from an upgrade that was cut short: it means nothing yet."""
+def test_format_2_directory_gets_journal(left: Path) -> None:
+    """A journal left by an interrupted upgrade is ignored."""
     open_store(left).close()
     moved = left.parent / "moved"
     moved.mkdir()
@@ -328,11 +326,11 @@ def test_a_directory_of_format_2_gets_a_journal(left: Path) -> None:
             assert store.verify(7) == last + 1
 
 
-# --- a disk that fails --------------------------------------------------------------------
+# --- disk failures ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("call", ["os.pwrite", "sync_data"])
-def test_a_failed_append_ends_the_store_and_is_not_tried_again(
+def test_failed_append_fails_store_without_retry(
     directory: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     def refuse(*arguments: object) -> int:
@@ -356,10 +354,11 @@ def test_a_failed_append_ends_the_store_and_is_not_tried_again(
     assert calls == [call]
     with open_store(directory) as store:
         assert store._env.info()["last_txnid"] == base + 1
-        assert store.group(7).last_index() == (1 if call == "os.pwrite" else 2)  # or neither
+        # if the write landed
+        assert store.group(7).last_index() == (1 if call == "os.pwrite" else 2)
 
 
-def test_a_short_write_is_a_failure(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_write_fails_store(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pwrite = os.pwrite
     with open_store(directory) as store:
         store.write([appended(1)])
@@ -371,11 +370,11 @@ def test_a_short_write_is_a_failure(directory: Path, monkeypatch: pytest.MonkeyP
         assert store.verify(7) == 1
 
 
-# --- power that fails ---------------------------------------------------------------------
+# --- power loss ---------------------------------------------------------------------------
 
 
 class Images(NamedTuple):
-    """Both files, as they are when everything is synced."""
+    """The contents of the data file and the journal after an fsync."""
 
     data: bytes
     journal: bytes
@@ -390,7 +389,7 @@ class Images(NamedTuple):
 
 
 def torn(chance: random.Random, old: bytes, new: bytes, unit: int) -> bytes:
-    """Some units of the new image on the disk, and the old ones otherwise."""
+    """Return a torn write: a random mix of `unit`-sized blocks from `old` and `new`."""
     size = max(len(old), len(new)) if chance.random() < 0.5 else len(old)
     share = chance.random()
     mixed = bytearray(old.ljust(size, b"\0")[:size])
@@ -401,16 +400,16 @@ def torn(chance: random.Random, old: bytes, new: bytes, unit: int) -> bytes:
 
 
 def power_failed(chance: random.Random, old: Images, new: Images) -> Images:
-    """The disk, when power fails between two images, whatever of the writes has reached it.
+    """Return a possible disk state after a power loss between two synced images.
 
-    Either the journal was being written, or LMDB: its pages in any order, then, synced, the meta
-    page.
+    The interrupted write went either to the journal or to LMDB, which writes its pages in any order
+    and the meta page after an fsync.
     """
     if old.data == new.data:
         return Images(old.data, torn(chance, old.journal, new.journal, SECTOR))
     metas = 2 * PAGE_BYTES
     if chance.random() < 0.3:
-        whole = old.data[:metas] + new.data[metas:]  # all but the meta page
+        whole = old.data[:metas] + new.data[metas:]  # everything except the meta pages
         return Images(whole, old.journal)
     if chance.random() < 0.3:
         return Images(new.data, torn(chance, old.journal, new.journal, SECTOR))
@@ -419,7 +418,7 @@ def power_failed(chance: random.Random, old: Images, new: Images) -> Images:
 
 
 def next_write(chance: random.Random, twin: MemoryStore, group: int) -> GroupWrite:
-    """Mostly what most turns are; sometimes anything else."""
+    """Return a random write: usually a plain append, sometimes another kind."""
     storage = twin.storages[group]
     hard_state, _ = storage.initial_state()
     last, mark = storage.last_index(), storage.checkpoint
@@ -442,14 +441,14 @@ def next_write(chance: random.Random, twin: MemoryStore, group: int) -> GroupWri
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_what_was_acknowledged_survives_a_loss_of_power(tmp_path: Path, seed: int) -> None:
+def test_acknowledged_writes_survive_power_loss(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     directory, dead = tmp_path / "data", tmp_path / "dead"
     journal_bytes = chance.choice([SMALL, 12 * PAGE_BYTES, JOURNAL_BYTES])
     dead.mkdir()
     twin = MemoryStore(GROUPS)
     shown = [[view(storage, 60) for storage in twin.storages.values()]]  # after each write
-    images: list[tuple[int, Images]] = []  # and how many writes are acknowledged
+    images: list[tuple[int, Images]] = []  # with the number of acknowledged writes
     with open_store(directory, journal_bytes) as store:
         images.append((0, Images.of(directory)))
         for _ in range(25):
@@ -471,14 +470,14 @@ def test_what_was_acknowledged_survives_a_loss_of_power(tmp_path: Path, seed: in
             assert answers in shown[acknowledged : acknowledged + 2]
             for group in GROUPS:
                 opened.verify(group)
-        # And power fails again, while LMDB absorbs the journal.
+        # Power fails again while LMDB absorbs the journal.
         power_failed(chance, lost, Images.of(dead)).write(dead)
         with open_store(dead, journal_bytes) as opened:
             assert [view(opened.group(group), 60) for group in sorted(twin.storages)] == answers
 
 
-def test_the_images_are_of_different_transactions(directory: Path) -> None:
-    """Else the test above would prove nothing of LMDB's meta pages."""
+def test_disk_images_capture_distinct_transactions(directory: Path) -> None:
+    """Otherwise the power loss test would not exercise LMDB's meta pages."""
     with open_store(directory) as store:
         old = Images.of(directory)
         store.write([appended(1)])

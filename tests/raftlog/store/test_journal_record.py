@@ -1,4 +1,4 @@
-"""A journal's bytes: what is whole counts, what was cut short ends it, what is damaged is told."""
+"""Tests for the journal format: complete writes, torn writes and corruption."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def found(data: bytes, base: int = BASE) -> list[list[Put]]:
     return [each.puts for each in journal_record.turns_behind(data, SEED, base)]
 
 
-def test_turns_are_read_in_order() -> None:
+def test_writes_are_read_in_order() -> None:
     data = journal(turn(1), turn(2, size=9000), turn(3))
     assert found(data) == [puts(1), puts(2, 9000), puts(3)]
     assert found(journal()) == []
@@ -53,14 +53,14 @@ def test_turns_are_read_in_order() -> None:
         st.builds(Put, st.sampled_from([STATE, LOG]), st.binary(max_size=16), st.binary())
     )
 )
-def test_what_was_written_is_read(puts: list[Put]) -> None:
+def test_journal_record_round_trips(puts: list[Put]) -> None:
     data = encode_turn(SEED, BASE, 1, puts)
     assert len(data) == bytes_of(puts)
     assert found(journal(data)) == [puts]
 
 
-def test_the_bytes_do_not_change() -> None:
-    """A change here is a new format: old journals must still be read, or be refused."""
+def test_journal_encoding_is_stable() -> None:
+    """Any change is a new format, and old journals must still be read or be rejected."""
     data = encode_turn(SEED, 258, 3, [Put(LOG, b"key", b"record")])
     assert len(data) == PAGE_BYTES
     assert data.rstrip(b"\0").hex() == (
@@ -72,15 +72,15 @@ def test_the_bytes_do_not_change() -> None:
     )
 
 
-def test_turns_behind_an_earlier_transaction_are_past() -> None:
+def test_writes_based_on_earlier_transaction_are_ignored() -> None:
     old = [turn(number, BASE - 1) for number in (1, 2, 3, 4)]
     assert found(journal(*old)) == []
     assert found(journal(turn(1), *old[1:])) == [puts(1)]
     assert found(journal(turn(1, size=5000), *old[2:])) == [puts(1, 5000)]
 
 
-def test_a_journal_ahead_of_lmdb_is_damage() -> None:
-    """LMDB has gone back, or another file was put in its place."""
+def test_journal_ahead_of_lmdb_is_corrupt() -> None:
+    """This means that the LMDB file was rolled back or replaced."""
     for data in (journal(turn(1)), journal(turn(1, BASE - 1), turn(2))):
         with pytest.raises(
             JournalDamaged, match="continues LMDB transaction 41, but LMDB is at transaction 40"
@@ -89,7 +89,7 @@ def test_a_journal_ahead_of_lmdb_is_damage() -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 1, 7, 23, 24, 30, 4095, 4096, 5000, 9000])
-def test_a_turn_cut_short_is_the_end(cut: int) -> None:
+def test_truncated_write_ends_journal(cut: int) -> None:
     last = turn(3, size=9000)
     old = bytes(range(256)) * 48
     data = journal(turn(1), turn(2), last[:cut] + old[cut : len(last)])
@@ -97,7 +97,7 @@ def test_a_turn_cut_short_is_the_end(cut: int) -> None:
 
 
 @given(st.sets(st.integers(0, 23)))
-def test_a_turn_of_which_some_sectors_are_there_is_the_end(sectors: set[int]) -> None:
+def test_write_with_missing_sectors_ends_journal(sectors: set[int]) -> None:
     new, old = turn(2, size=12000), turn(2, base=BASE - 1, size=12001)
     assert len(new) == len(old) == 24 * 512
     mixed = b"".join(
@@ -109,15 +109,15 @@ def test_a_turn_of_which_some_sectors_are_there_is_the_end(sectors: set[int]) ->
 
 
 @pytest.mark.parametrize("at", [0, 5, 9, 18, 21, 30, 50])
-def test_a_damaged_turn_before_a_whole_one_is_damage(at: int) -> None:
+def test_corrupt_write_before_intact_one_is_reported(at: int) -> None:
     data = bytearray(journal(turn(1), turn(2), turn(3)))
     data[2 * PAGE_BYTES + at] ^= 16
     with pytest.raises(JournalDamaged, match="write 2 is damaged, but the later write 3 is not"):
         found(bytes(data))
 
 
-def test_what_a_client_sends_is_no_turn() -> None:
-    """A body with the pages of a turn in it, of which the beginning was lost."""
+def test_record_forged_in_message_body_is_ignored() -> None:
+    """The body contains a valid-looking record, and the first page of its own write is lost."""
     forged = encode_turn(seed_of(b"another disk's.."), BASE, 9, puts(9))
     body = bytes(PAGE_BYTES - 24 - 6 - 3) + forged * 2
     lost = encode_turn(SEED, BASE, 2, [Put(LOG, b"key", body)])
@@ -125,7 +125,7 @@ def test_what_a_client_sends_is_no_turn() -> None:
     assert found(journal(turn(1), bytes(PAGE_BYTES), lost[PAGE_BYTES:])) == [puts(1)]
 
 
-def test_the_first_page_says_whose_it_is() -> None:
+def test_header_identifies_directory_and_size() -> None:
     head = encode_head(DISK, 4 * PAGE_BYTES)
     check_head(head + bytes(3 * PAGE_BYTES), DISK)
     with pytest.raises(JournalDamaged, match="another data directory"):

@@ -1,4 +1,4 @@
-"""Old entries are found, and looked into, without reading all of them."""
+"""Tests for listing and partially reading retained entries without loading them in full."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftlog.write import GroupWrite, Mark
 
 FULL = PART_BYTES - HEAD_BYTES
 SIZES = [10, FULL, FULL + 1, 5, 3 * PART_BYTES, 0, FULL - 1, 20 * PART_BYTES, 7]
-"""Bytes of the entries 1, 2, ...: parts of all kinds, next to one another."""
+"""Sizes of entries 1, 2, ..., chosen so that single-part and multipart records are adjacent."""
 
 
 def opened(path: Path) -> LmdbStore:
@@ -35,7 +35,7 @@ def opened(path: Path) -> LmdbStore:
 
 
 @pytest.mark.parametrize("dropped", [(), (1,), (3, 5), (8,), (9,), (2, 3, 4, 5, 6, 7, 8)])
-def test_kept_entries_are_listed_past_their_parts(tmp_path: Path, dropped: tuple[int, ...]) -> None:
+def test_listing_skips_continuation_parts(tmp_path: Path, dropped: tuple[int, ...]) -> None:
     with opened(tmp_path) as store:
         store.write([GroupWrite(3, drop_entries=dropped)])
         kept = [index for index in range(1, len(SIZES) + 1) if index not in dropped]
@@ -47,20 +47,18 @@ def test_kept_entries_are_listed_past_their_parts(tmp_path: Path, dropped: tuple
                     assert storage.kept_entries(low, limit) == wanted
 
 
-def test_a_list_ends_when_its_entries_have_too_many_parts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_listing_stops_at_part_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lmdb_records, "LISTED_PARTS_MAX", 8)
     with opened(tmp_path) as store:
         storage = store.group(4)
         assert storage.kept_entries(1, 100) == [1, 2, 3, 4, 5]  # 1, 1, 2, 1 and 4 parts
-        assert storage.kept_entries(6, 100) == [6, 7, 8]  # 1, 1 and 21
+        assert storage.kept_entries(6, 100) == [6, 7, 8]  # 1, 1 and 21 parts
         assert storage.kept_entries(8, 100) == [8]
         assert storage.kept_entries(9, 100) == [9]
 
 
 @pytest.mark.parametrize("most", [0, 1, 16, FULL - 1, FULL, FULL + 1, PART_BYTES * 2, 1 << 20])
-def test_the_beginning_of_an_entry_is_read(tmp_path: Path, most: int) -> None:
+def test_entry_prefix_is_readable(tmp_path: Path, most: int) -> None:
     with opened(tmp_path) as store:
         for index, size in enumerate(SIZES, start=1):
             wanted = (bytes([index]) * size)[:most]

@@ -1,4 +1,4 @@
-"""The store on disk and its twin in memory are told the same, and answer the same."""
+"""Hypothesis test that `LmdbStore` and `MemoryStore` behave identically."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ GROUPS = (0, 1, 300)
 SIZES = st.sampled_from([0, 1, 50, PART_BYTES - 19, PART_BYTES - 18, PART_BYTES - 5, 9000])
 MEMBERS = st.sampled_from([Membership(voters=(1, 2, 3)), Membership(voters=(1,), learners=(4,))])
 JOURNALS = st.sampled_from([0, 3 * PAGE_BYTES, JOURNAL_BYTES])
-"""None, one that is full after two turns, and one that these tests do not fill."""
+"""Journal sizes: disabled, full after two writes, and never full in these tests."""
 MEMORY = Path("/dev/shm")
-"""What is tested here does not depend on what a sync does, only how long it takes."""
+"""A RAM disk for speed. These tests do not depend on the effect of an fsync."""
 
 
 class TwinMachine(RuleBasedStateMachine):
-    """Writes of every kind, groups that come and go, and reopening; then both are asked."""
+    """Applies writes, group changes and restarts to both stores, and compares their reads."""
 
     @initialize(cache_bytes=st.sampled_from([0, 3000, 1 << 20]), journal_bytes=JOURNALS)
     def begin(self, cache_bytes: int, journal_bytes: int) -> None:
@@ -72,7 +72,7 @@ class TwinMachine(RuleBasedStateMachine):
         pending = self.store.start(batch)
         with ThreadPoolExecutor(1) as thread:
             thread.submit(pending.sync, lambda: None).result()
-        self._compare()  # the disk has it, and readers see none of it yet
+        self._compare()  # the write is durable but not yet visible
         pending.end()
         self.twin.write(batch)
 
@@ -164,7 +164,7 @@ class TwinMachine(RuleBasedStateMachine):
 
     @rule(data=st.data(), journal_bytes=JOURNALS)
     def crash(self, data: st.DataObject, journal_bytes: int) -> None:
-        """Some turns after LMDB has absorbed the journal, as all invariants let it do."""
+        """Crash after a few appends, because the invariant checks empty the journal."""
         assert self.store is not None
         for _ in range(data.draw(st.integers(0, 4))):
             self._append(data)
@@ -176,7 +176,7 @@ class TwinMachine(RuleBasedStateMachine):
         self.open()
 
     def _append(self, data: st.DataObject) -> None:
-        """As most turns are: short entries, and nothing else."""
+        """Perform the most common kind of write, which only appends short entries."""
         assert self.store is not None
         there = sorted(self.twin.storages)
         if not there:
@@ -224,8 +224,8 @@ TestTwins.settings = settings(max_examples=25, stateful_step_count=30, deadline=
 TestTwinsAtLength = at_length(TestTwins)
 
 
-def test_long_records_are_listed_a_few_at_a_time() -> None:
-    """They are listed in order to be deleted, and a transaction must not delete without bounds."""
+def test_large_records_are_listed_in_small_batches() -> None:
+    """Records are listed for deletion, and the size of a transaction must be bounded."""
     data = bytes(1 << 20)
     twin = MemoryStore({0: (1,)})
     with (

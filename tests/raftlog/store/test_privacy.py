@@ -1,4 +1,4 @@
-"""Who may read a node's directory, and in which format of LMDB's it is made."""
+"""Tests for the permissions and the LMDB format of a data directory."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def modes(path: Path) -> tuple[int, set[int]]:
     return S_IMODE(path.stat().st_mode), files
 
 
-def test_a_new_directory_is_the_owners_alone(tmp_path: Path) -> None:
+def test_new_directory_is_private_to_owner(tmp_path: Path) -> None:
     start(tmp_path / "new" / "data")
     assert modes(tmp_path / "new" / "data") == (0o700, {0o600})
     compact_directory(tmp_path / "new" / "data")
@@ -44,14 +44,14 @@ def test_a_new_directory_is_the_owners_alone(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("was", "directory", "files"),
     [
-        (0o755, 0o700, 0o600),  # as earlier versions made it
+        (0o755, 0o700, 0o600),  # as created by earlier versions
         (0o775, 0o700, 0o600),
-        (0o750, 0o750, 0o640),  # a group that somebody chose
-        (0o2775, 0o2770, 0o660),  # a volume that is shared with its group
+        (0o750, 0o750, 0o640),  # group access that an operator chose
+        (0o2775, 0o2770, 0o660),  # a volume shared with its group
         (0o1777, 0o1777, 0o600),
     ],
 )
-def test_a_directory_that_is_there_is_closed_to_others(
+def test_existing_directory_is_closed_to_other_users(
     tmp_path: Path, was: int, directory: int, files: int
 ) -> None:
     path = tmp_path / "data"
@@ -65,25 +65,25 @@ def test_a_directory_that_is_there_is_closed_to_others(
     assert S_IMODE((path / ".profile").stat().st_mode) == 0o644
 
 
-def test_a_directory_with_other_things_in_it_stays_open(tmp_path: Path) -> None:
+def test_directory_with_unrelated_files_keeps_its_mode(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     (tmp_path / "letters").mkdir(mode=0o755)
     start(tmp_path)
     assert modes(tmp_path) == (0o755, {0o755, 0o600})
 
 
-def test_a_directory_is_made_in_the_format_that_is_checked_whatever_is_set(tmp_path: Path) -> None:
+def test_lmdb_format_ignores_environment_default(tmp_path: Path) -> None:
     path = tmp_path / "data"
     code = f"from tests.raftlog.store.test_privacy import *; start(Path({str(path)!r}))"
     environment = os.environ | {"LMDB_DEFAULT_LIB_VERSION": "1"}
     subprocess.run([sys.executable, "-c", code], env=environment, check=True, timeout=60)
-    start(path)  # refuses any other format
+    start(path)  # rejects any other format
 
 
 @pytest.mark.skipif(
     not hasattr(lmdb.Environment, "lib_version"), reason="this lmdb has one format alone"
 )
-def test_a_directory_of_another_format_is_refused_by_name(tmp_path: Path) -> None:
+def test_other_lmdb_format_is_rejected_with_explanation(tmp_path: Path) -> None:
     with lmdb.open(str(tmp_path / "other"), max_dbs=8, lib_version=1) as env:
         env.open_db(b"meta")
     before = (tmp_path / "other" / "data.mdb").read_bytes()

@@ -1,4 +1,4 @@
-"""The slow reading of all records: what is whole stays silent, what is damaged is told once."""
+"""Tests that the background scrubber reports each corrupt record once and nothing else."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def body(group: int, index: int) -> bytes:
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
-    """Two groups: entries, of which some are only kept, bodies and a checkpoint."""
+    """Provide two groups, each with live and retained entries, bodies and a checkpoint."""
     groups = {0: MEMBERS.voters, 7: MEMBERS.voters}
     with LmdbStore.open(tmp_path, Identity("c", "n"), groups, 64 << 20, 1) as store:
         for group in groups:
@@ -46,7 +46,7 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
 
 
 def flip(store: LmdbStore, needle: bytes) -> None:
-    """One bit, under the open store."""
+    """Flip one bit in each occurrence of `needle` in the open store's data file."""
     with (store.path / "data.mdb").open("r+b") as file:
         data = file.read()
         place = data.find(needle)
@@ -58,7 +58,7 @@ def flip(store: LmdbStore, needle: bytes) -> None:
 
 
 def a_pass(scrubber: Scrubber, now_ms: int = 0, tick_ms: int = 50) -> tuple[list[Place], int]:
-    """Until a pass has come to its end: (what was told, the time then)."""
+    """Run one full pass and return the reported places and the end time."""
     passes, told = scrubber.passes, []
     for _ in range(100_000):
         told += [damage.place for damage in scrubber.run(now_ms)]
@@ -68,7 +68,7 @@ def a_pass(scrubber: Scrubber, now_ms: int = 0, tick_ms: int = 50) -> tuple[list
     raise AssertionError("a pass without an end")
 
 
-def test_a_whole_store_is_read_to_its_end_in_silence_as_fast_as_it_may(store: LmdbStore) -> None:
+def test_intact_store_is_scrubbed_silently_at_configured_rate(store: LmdbStore) -> None:
     scrubber = Scrubber(store, bytes_per_s=100_000, pass_ms=1000)
     told, took_ms = a_pass(scrubber)
     assert not told
@@ -77,7 +77,7 @@ def test_a_whole_store_is_read_to_its_end_in_silence_as_fast_as_it_may(store: Lm
     assert took_ms == pytest.approx(scrubber.bytes * 1000 / 100_000, rel=0.05)
 
 
-def test_a_pass_waits_for_its_time(store: LmdbStore) -> None:
+def test_next_pass_waits_for_interval(store: LmdbStore) -> None:
     scrubber = Scrubber(store, bytes_per_s=10 << 20, pass_ms=60_000)
     _, now_ms = a_pass(scrubber)
     read = scrubber.bytes
@@ -87,7 +87,7 @@ def test_a_pass_waits_for_its_time(store: LmdbStore) -> None:
     assert again_ms >= 60_000 and scrubber.bytes == 2 * read
 
 
-def test_after_a_long_silence_a_portion_is_still_small(store: LmdbStore) -> None:
+def test_batch_stays_small_after_long_pause(store: LmdbStore) -> None:
     scrubber = Scrubber(store, bytes_per_s=1 << 30, pass_ms=0)
     with_much = [Entry(ENTRIES + n, 1, 0, bytes(50_000)) for n in range(1, 101)]
     store.write([GroupWrite(7, entries=with_much)])
@@ -99,13 +99,13 @@ def test_after_a_long_silence_a_portion_is_still_small(store: LmdbStore) -> None
 @pytest.mark.parametrize(
     ("needle", "place"),
     [
-        (body(7, 150)[:16], Place("log", 7, 150)),  # behind the beginning
-        (body(0, 60)[:15], Place("log", 0, 60)),  # kept
+        (body(7, 150)[:16], Place("log", 7, 150)),  # a live entry
+        (body(0, 60)[:15], Place("log", 0, 60)),  # a retained entry
         (b"body 17;", Place("messages", 0, 17 << 20)),
         (b"chunk 2;", Place("checkpoint", 0, 2, 100)),
     ],
 )
-def test_a_flipped_bit_is_told_once(store: LmdbStore, needle: bytes, place: Place) -> None:
+def test_flipped_bit_is_reported_once(store: LmdbStore, needle: bytes, place: Place) -> None:
     flip(store, needle)
     scrubber = Scrubber(store, bytes_per_s=1 << 20, pass_ms=0)
     told, now_ms = a_pass(scrubber)
@@ -115,8 +115,8 @@ def test_a_flipped_bit_is_told_once(store: LmdbStore, needle: bytes, place: Plac
     assert not told
 
 
-def test_what_changes_meanwhile_is_no_damage(store: LmdbStore) -> None:
-    """Entries come, a suffix is replaced, records are dropped, a group goes."""
+def test_concurrent_changes_are_not_reported_as_corruption(store: LmdbStore) -> None:
+    """During the passes, entries are appended, replaced and dropped, and a group is removed."""
     scrubber = Scrubber(store, bytes_per_s=100_000, pass_ms=0)
     told, now_ms, last, low = [], 0, ENTRIES, 41
     while scrubber.passes < 3:

@@ -1,4 +1,4 @@
-"""The store, on a real LMDB: what is written is there again, or its loss is told."""
+"""Tests that `LmdbStore` either returns what was written or reports the loss."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ Open = Callable[..., LmdbStore]
 
 @pytest.fixture
 def opened(tmp_path: Path) -> Iterator[Open]:
-    """Opens the store of this test; whatever is left open is closed at the end."""
+    """Provide a function that opens the test's store, and close all stores afterward."""
     stores: list[LmdbStore] = []
 
     def open_it(
@@ -97,7 +97,7 @@ def on_disk(
     *,
     keep_turn: bool = True,
 ) -> None:
-    """Change a closed store behind its back."""
+    """Modify a closed store directly through LMDB."""
     with lmdb.open(str(path / "data"), max_dbs=8, map_size=MAP_BYTES) as env:
         dbs: dict[str, object] = {name: env.open_db(name.encode()) for name in DATABASES}
         with env.begin(write=True) as txn:
@@ -107,20 +107,20 @@ def on_disk(
 
 
 def flip(path: Path, needle: bytes, at: int) -> None:
-    """Flip one bit in data.mdb, `at` bytes from where `needle` stands."""
+    """Flip one bit in data.mdb, `at` bytes from each occurrence of `needle`."""
     file = path / "data" / "data.mdb"
     data = bytearray(file.read_bytes())
     places = [place for place in range(len(data)) if data.startswith(needle, place)]
     assert places, "the bytes are not in the file"
-    for place in places:  # older copies of the page, too
+    for place in places:  # includes older copies of the page
         data[place + at] ^= 0x10
     file.write_bytes(data)
 
 
-# --- what is written is there again -------------------------------------------------------
+# --- persistence --------------------------------------------------------------------------
 
 
-def test_a_new_group_is_empty_and_knows_its_voters(opened: Open) -> None:
+def test_new_group_is_empty_and_has_voters(opened: Open) -> None:
     storage = opened().group(7)
     assert storage.initial_state() == (HardState(), Membership(voters=(1, 2, 3)))
     assert (storage.first_index(), storage.last_index(), storage.term(0)) == (1, 0, 0)
@@ -128,7 +128,7 @@ def test_a_new_group_is_empty_and_knows_its_voters(opened: Open) -> None:
     assert storage.checkpoint is None
 
 
-def test_the_room_shrinks_by_what_is_written(opened: Open) -> None:
+def test_free_space_shrinks_by_amount_written(opened: Open) -> None:
     store = opened(map_bytes=8 << 20, journal_bytes=0)
     before = store.room()
     fill(store, 0, 100, size=10_000)
@@ -137,12 +137,12 @@ def test_the_room_shrinks_by_what_is_written(opened: Open) -> None:
     assert store.room_bytes() == after.in_file < after.on_disk
 
 
-def test_who_knows_no_members_has_no_snapshot(opened: Open) -> None:
+def test_group_without_members_has_no_snapshot(opened: Open) -> None:
     with pytest.raises(SnapshotUnavailable):
         opened(groups={9: ()}).group(9).snapshot()
 
 
-def test_entries_and_state_are_there_after_reopening(opened: Open) -> None:
+def test_entries_and_state_survive_reopening(opened: Open) -> None:
     store = opened()
     entries = fill(store, 7, 5)
     store.write([GroupWrite(7, HardState(3, 2, 5))])
@@ -161,7 +161,7 @@ def test_entries_and_state_are_there_after_reopening(opened: Open) -> None:
             store = opened()
 
 
-def test_what_the_directory_knows_of_a_group_wins_and_new_groups_are_added(opened: Open) -> None:
+def test_stored_membership_wins_and_new_groups_are_added(opened: Open) -> None:
     opened().close()
     store = opened(groups={7: (8, 9), 3: (4,)})
     assert store.groups == [0, 3, 7]
@@ -171,7 +171,7 @@ def test_what_the_directory_knows_of_a_group_wins_and_new_groups_are_added(opene
         store.group(1)
 
 
-def test_a_conflicting_suffix_is_gone(opened: Open) -> None:
+def test_conflicting_suffix_is_removed(opened: Open) -> None:
     store = opened()
     old = fill(store, 0, 9)
     new = log(4, 5, term=2)
@@ -191,15 +191,15 @@ def test_a_conflicting_suffix_is_gone(opened: Open) -> None:
     assert store.verify(0) == 7
 
 
-def test_a_replaced_entry_is_not_read_from_memory(opened: Open) -> None:
+def test_replaced_entry_is_not_served_from_cache(opened: Open) -> None:
     store = opened(cache_bytes=4000)
     fill(store, 0, 40, size=100)
-    assert store.entry(0, 3).term == 1  # read from the disk, and kept as read last
+    assert store.entry(0, 3).term == 1  # read from disk and cached
     store.write([GroupWrite(0, HardState(2, 1, 0), log(3, 40, term=2, size=100))])
     assert store.entry(0, 3).term == 2
 
 
-def test_a_whole_log_can_be_replaced(opened: Open) -> None:
+def test_whole_log_can_be_replaced(opened: Open) -> None:
     store = opened()
     fill(store, 0, 3)
     store.write([GroupWrite(0, HardState(2, 1, 0), log(1, 1, term=2))])
@@ -207,7 +207,7 @@ def test_a_whole_log_can_be_replaced(opened: Open) -> None:
     assert opened().verify(0) == 1
 
 
-def test_a_committed_entry_is_never_replaced(opened: Open) -> None:
+def test_committed_entry_is_never_replaced(opened: Open) -> None:
     store = opened()
     fill(store, 0, 3)
     store.write([GroupWrite(0, HardState(1, 2, 2))])
@@ -220,7 +220,7 @@ def test_a_committed_entry_is_never_replaced(opened: Open) -> None:
 
 
 @pytest.mark.parametrize("journal_bytes", [0, JOURNAL_BYTES])
-def test_many_groups_share_one_sync(opened: Open, journal_bytes: int) -> None:
+def test_many_groups_share_one_fsync(opened: Open, journal_bytes: int) -> None:
     groups = dict.fromkeys(range(64), (1, 2, 3))
     store = opened(groups=groups, journal_bytes=journal_bytes)
     before = store._env.info()["last_txnid"]
@@ -241,9 +241,7 @@ def test_many_groups_share_one_sync(opened: Open, journal_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("cache_bytes", [0, 1000, 1 << 20])
-def test_reading_is_bounded_and_the_same_from_memory_and_disk(
-    opened: Open, cache_bytes: int
-) -> None:
+def test_reads_are_bounded_and_independent_of_cache_size(opened: Open, cache_bytes: int) -> None:
     store = opened(cache_bytes=cache_bytes)
     entries = fill(store, 0, 30, size=100)
     storage = store.group(0)
@@ -265,7 +263,7 @@ def test_reading_is_bounded_and_the_same_from_memory_and_disk(
         storage.entry(0)
 
 
-def test_recent_entries_cost_no_read(opened: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recent_entries_need_no_disk_read(opened: Open, monkeypatch: pytest.MonkeyPatch) -> None:
     store = opened()
     entries = fill(store, 0, 30)
 
@@ -278,7 +276,7 @@ def test_recent_entries_cost_no_read(opened: Open, monkeypatch: pytest.MonkeyPat
     assert store.group(0).term(17) == 1
 
 
-def test_garbage_goes_also_where_nothing_is_written(opened: Open, tmp_path: Path) -> None:
+def test_garbage_is_collected_without_further_writes(opened: Open, tmp_path: Path) -> None:
     with opened() as store:
         fill(store, 7, 3 * PORTION)
         store.drop_group(7)
@@ -296,7 +294,7 @@ def test_garbage_goes_also_where_nothing_is_written(opened: Open, tmp_path: Path
     assert not [key for key in left if key.startswith(group_key(7))]
 
 
-def test_values_of_the_broker(opened: Open) -> None:
+def test_metadata_values_survive_reopening(opened: Open) -> None:
     store = opened()
     assert store.read_meta("boot") is None
     store.write_meta("boot", b"1")
@@ -305,10 +303,10 @@ def test_values_of_the_broker(opened: Open) -> None:
     assert opened().read_meta("boot") == b"2"
 
 
-# --- the directory of someone else --------------------------------------------------------
+# --- wrong directories --------------------------------------------------------------------
 
 
-def test_the_wrong_directory_is_refused_and_not_touched(opened: Open, tmp_path: Path) -> None:
+def test_directory_of_other_node_is_rejected_without_changes(opened: Open, tmp_path: Path) -> None:
     opened().close()
     before = (tmp_path / "data" / "data.mdb").read_bytes()
     with pytest.raises(StoreOfOtherCluster, match=r"'cluster'.*'other'.*cluster_name"):
@@ -319,7 +317,7 @@ def test_the_wrong_directory_is_refused_and_not_touched(opened: Open, tmp_path: 
     assert opened().groups == [0, 7]
 
 
-def test_a_newer_format_is_refused(opened: Open, tmp_path: Path) -> None:
+def test_newer_format_is_rejected(opened: Open, tmp_path: Path) -> None:
     opened().close()
     on_disk(
         tmp_path,
@@ -331,7 +329,7 @@ def test_a_newer_format_is_refused(opened: Open, tmp_path: Path) -> None:
     assert (tmp_path / "data" / "data.mdb").read_bytes() == before
 
 
-def test_a_second_process_is_refused(opened: Open, tmp_path: Path) -> None:
+def test_second_process_is_rejected(opened: Open, tmp_path: Path) -> None:
     store = opened()
     with pytest.raises(StoreLocked, match="another process uses"):
         opened()
@@ -355,33 +353,31 @@ def test_a_second_process_is_refused(opened: Open, tmp_path: Path) -> None:
     opened()
 
 
-def test_a_file_that_is_no_store_is_refused(opened: Open, tmp_path: Path) -> None:
+def test_non_lmdb_file_is_rejected(opened: Open, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "data.mdb").write_bytes(b"not LMDB " * 4096)
     with pytest.raises(StoreCorrupt, match="not an LMDB file"):
         opened()
 
 
-def test_a_place_that_cannot_be_used_is_refused(opened: Open, tmp_path: Path) -> None:
+def test_unusable_path_is_rejected(opened: Open, tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(b"a file, where a directory should be")
     with pytest.raises(StoreUnusable, match="cannot use"):
         opened()
 
 
-def test_an_unfinished_first_start_is_begun_again(opened: Open, tmp_path: Path) -> None:
+def test_interrupted_first_start_is_repeated(opened: Open, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     lmdb.open(str(tmp_path / "data"), max_dbs=8, map_size=MAP_BYTES).close()
     assert opened().groups == [0, 7]
 
 
-# --- damage -------------------------------------------------------------------------------
+# --- corruption ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [40, 9000])
 @pytest.mark.parametrize("at", [-HEAD_BYTES, 1 - HEAD_BYTES, -12, -8, -3, 0, 30])
-def test_a_flipped_bit_is_named_at_opening(
-    opened: Open, tmp_path: Path, size: int, at: int
-) -> None:
+def test_flipped_bit_is_reported_on_open(opened: Open, tmp_path: Path, size: int, at: int) -> None:
     store = opened()
     fill(store, 7, 9, size=size)
     store.close()
@@ -391,9 +387,7 @@ def test_a_flipped_bit_is_named_at_opening(
     assert (caught.value.group, caught.value.index) == (7, 6)
 
 
-def test_a_flipped_bit_in_an_old_entry_is_named_when_it_is_read(
-    opened: Open, tmp_path: Path
-) -> None:
+def test_flipped_bit_in_old_entry_is_reported_on_read(opened: Open, tmp_path: Path) -> None:
     store = opened()
     entries = fill(store, 7, TAIL_ENTRIES + 20)
     store.close()
@@ -411,7 +405,7 @@ def test_a_flipped_bit_in_an_old_entry_is_named_when_it_is_read(
     assert store.group(7).entries(2, 6, 1 << 20) == entries[1:5]
 
 
-def test_a_lost_suffix_is_noticed(opened: Open, tmp_path: Path) -> None:
+def test_lost_suffix_is_detected(opened: Open, tmp_path: Path) -> None:
     store = opened()
     fill(store, 7, 9)
     store.close()
@@ -421,7 +415,7 @@ def test_a_lost_suffix_is_noticed(opened: Open, tmp_path: Path) -> None:
     assert (caught.value.group, caught.value.index) == (7, 9)
 
 
-def test_a_lost_old_entry_is_noticed(opened: Open, tmp_path: Path) -> None:
+def test_lost_old_entry_is_detected(opened: Open, tmp_path: Path) -> None:
     store = opened()
     fill(store, 7, TAIL_ENTRIES + 20)
     store.close()
@@ -431,7 +425,7 @@ def test_a_lost_old_entry_is_noticed(opened: Open, tmp_path: Path) -> None:
     assert (caught.value.group, caught.value.index) == (7, 5)
 
 
-def test_a_record_too_many_is_noticed(opened: Open, tmp_path: Path) -> None:
+def test_extra_record_is_detected(opened: Open, tmp_path: Path) -> None:
     store = opened()
     fill(store, 0, 3)
     store.close()
@@ -443,8 +437,8 @@ def test_a_record_too_many_is_noticed(opened: Open, tmp_path: Path) -> None:
     assert (caught.value.group, caught.value.index) == (0, 5)
 
 
-def test_an_entry_of_another_history_is_noticed(opened: Open, tmp_path: Path) -> None:
-    """Whole, with a checksum that fits, under the right key: but not what was written there."""
+def test_entry_from_other_history_is_detected(opened: Open, tmp_path: Path) -> None:
+    """The record has a valid key and checksum, but is not the one that was written."""
     store = opened()
     fill(store, 0, 6)
     store.close()
@@ -456,7 +450,7 @@ def test_an_entry_of_another_history_is_noticed(opened: Open, tmp_path: Path) ->
     assert (caught.value.group, caught.value.index) == (0, 4)
 
 
-def test_a_damaged_state_is_named(opened: Open, tmp_path: Path) -> None:
+def test_corrupt_group_state_is_reported(opened: Open, tmp_path: Path) -> None:
     opened().close()
 
     def damage(txn: lmdb.Transaction, db: dict[str, object]) -> None:
@@ -473,10 +467,10 @@ def test_a_damaged_state_is_named(opened: Open, tmp_path: Path) -> None:
 @pytest.mark.parametrize("turns", [2, 3, 6])
 @pytest.mark.parametrize("page", [0, 1])
 @pytest.mark.parametrize("bit", [0, 1, 2, 17, 63])
-def test_a_meta_page_that_would_take_the_store_back_is_noticed(
+def test_rollback_by_corrupt_meta_page_is_detected(
     opened: Open, tmp_path: Path, page: int, bit: int, turns: int
 ) -> None:
-    """LMDB itself would show the state before the last write, as if that had never been."""
+    """LMDB itself would silently return the state before the last write."""
     store = opened(journal_bytes=0)
     for turn in range(2, turns + 1):
         store.write([GroupWrite(0, None, log(turn - 1, turn - 1))])
@@ -490,10 +484,10 @@ def test_a_meta_page_that_would_take_the_store_back_is_noticed(
     assert file.read_bytes() == data
 
 
-def test_a_meta_page_put_back_by_a_failed_commit_is_believed_of_that_commit_alone(
+def test_reverted_meta_page_is_accepted_only_for_recorded_failed_commit(
     opened: Open, tmp_path: Path
 ) -> None:
-    """LMDB takes back the turn of a meta page that it could not write, and leaves the new root."""
+    """If writing a meta page fails, LMDB reverts its transaction ID but leaves the new root."""
     store = opened(journal_bytes=0)
     for index in range(1, 6):
         store.write([GroupWrite(0, None, log(index, index))])
@@ -513,14 +507,14 @@ def test_a_meta_page_put_back_by_a_failed_commit_is_believed_of_that_commit_alon
             opened()
     note.write_text(str(newest))
     store = opened()
-    assert store.group(0).last_index() == 4  # without the commit that failed
+    assert store.group(0).last_index() == 4  # without the failed commit
     assert not note.exists()
     store.write([GroupWrite(0, None, log(5, 5))])
     store.close()
     assert opened().group(0).last_index() == 5
 
 
-def test_an_older_tree_under_the_newest_meta_page_is_noticed(opened: Open, tmp_path: Path) -> None:
+def test_stale_tree_under_newest_meta_page_is_detected(opened: Open, tmp_path: Path) -> None:
     store = opened()
     fill(store, 0, 3)
     store.close()
@@ -533,8 +527,8 @@ def test_an_older_tree_under_the_newest_meta_page_is_noticed(opened: Open, tmp_p
         opened()
 
 
-def test_the_bytes_of_a_record_do_not_change() -> None:
-    """A change here is a new format: old directories must still open, or be refused."""
+def test_record_encoding_is_stable() -> None:
+    """Any change is a new format, and old directories must still open or be rejected."""
     key = entry_key(7, 1, 258)
     assert key.hex() == "0007000000010000000000000102"
     record, chain = encode_record(key, Entry(258, 3, EntryKind.NORMAL, b"data"), 0x01020304)
@@ -543,13 +537,13 @@ def test_the_bytes_of_a_record_do_not_change() -> None:
     assert seal(b"format", b"\x01").hex() == "0115c0a19801"
 
 
-# --- a disk that has had enough -----------------------------------------------------------
+# --- full disks and crashes ---------------------------------------------------------------
 
 
-def test_a_full_map_fails_the_store_and_keeps_what_was_acknowledged(opened: Open) -> None:
+def test_full_map_fails_store_and_keeps_acknowledged_writes(opened: Open) -> None:
     store = opened(map_bytes=256 << 10)
     written = 0
-    with pytest.raises(StoreFailed, match=r"262144 bytes\): raise store_bytes_max"):  # noqa: PT012 - which write fails is LMDB's affair
+    with pytest.raises(StoreFailed, match=r"262144 bytes\): raise store_bytes_max"):  # noqa: PT012 - LMDB decides which write fails
         while True:
             store.write(
                 [GroupWrite(0, HardState(1, 1, 0), log(written + 1, written + 1, size=3000))]
@@ -579,7 +573,7 @@ def run_writer(path: Path, mode: str) -> subprocess.Popen[str]:
 
 
 def assert_durable(path: Path, written: int) -> int:
-    """All that was reported, perhaps one turn more, the same in each group; returns the last."""
+    """Assert that all groups have the reported writes, or one more; return the last index."""
     with store_writer.open_store(path) as store:
         last = store.group(0).last_index()
         assert last in (written, written + 1)
@@ -592,8 +586,8 @@ def assert_durable(path: Path, written: int) -> int:
 
 
 @pytest.mark.parametrize("mode", ["limit", "limit-small"])
-def test_a_write_that_the_disk_refuses_fails_the_store(tmp_path: Path, mode: str) -> None:
-    """The journal is refused first, or what LMDB absorbs of one that it has taken."""
+def test_write_rejected_by_disk_fails_store(tmp_path: Path, mode: str) -> None:
+    """The failing write is either to the journal or to LMDB while it absorbs the journal."""
     with run_writer(tmp_path / "data", mode) as writer:
         assert writer.stdout is not None
         lines = writer.stdout.read().splitlines()
@@ -603,7 +597,7 @@ def test_a_write_that_the_disk_refuses_fails_the_store(tmp_path: Path, mode: str
 
 
 @pytest.mark.parametrize("mode", ["kill", "small"])
-def test_what_a_killed_process_reported_is_there(tmp_path: Path, mode: str) -> None:
+def test_acknowledged_writes_survive_kill(tmp_path: Path, mode: str) -> None:
     written = 0
     for kill_after in (1, 25, 60, 61, 62):
         with run_writer(tmp_path / "data", mode) as writer:
@@ -617,8 +611,8 @@ def test_what_a_killed_process_reported_is_there(tmp_path: Path, mode: str) -> N
 
 
 @pytest.mark.parametrize("kill_after", [1, 14, 27, 40, 53, 66, 78, 79, 80, 81])
-def test_a_write_of_any_kind_is_there_whole_or_not_at_all(tmp_path: Path, kill_after: int) -> None:
-    """Killed in the middle: the disk is as after the last write told, or after the next."""
+def test_every_kind_of_write_is_atomic(tmp_path: Path, kill_after: int) -> None:
+    """After a kill, the store matches either the last reported write or the next one."""
     with run_writer(tmp_path / "data", "cycle") as writer:
         assert writer.stdout is not None
         for _ in range(kill_after):
@@ -648,11 +642,11 @@ def test_a_write_of_any_kind_is_there_whole_or_not_at_all(tmp_path: Path, kill_a
 
 
 JOURNALS = st.sampled_from([0, 3 * JOURNAL_PAGE_BYTES, JOURNAL_BYTES])
-"""None, one that is full after two turns, and one that these tests do not fill."""
+"""Journal sizes: disabled, full after two writes, and never full in these tests."""
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Writes, truncations and reopenings; a dict of lists is what should be there."""
+    """Checks writes, truncations and restarts against a model of plain lists."""
 
     def __init__(self) -> None:
         super().__init__()

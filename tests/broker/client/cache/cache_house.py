@@ -1,9 +1,8 @@
-"""A directory of cached keys: one shard's leader without a cluster, as lazy as the protocol allows.
+"""A fake cache directory for client tests: one shard leader without a cluster.
 
-    a write waits until every other session that may have a copy has said that it has seen it go,
-    or until its lease has run out; what comes after it for that key waits behind it
-
-For clients to be tested against. It is slow, and knows everything at once.
+It does as little as the protocol allows. A write waits until every other session that may have a
+copy has acknowledged the invalidation or its lease has expired. Later operations on the same key
+queue behind the write. The implementation favors simplicity over speed.
 """
 
 from __future__ import annotations
@@ -42,17 +41,18 @@ Key = tuple[str, str]
 
 @dataclass(slots=True)
 class Guest:
-    """A session that has joined."""
+    """The directory's record of a session that has joined."""
 
     ttl_ms: int
     epoch: int = 1
-    ends_ms: int = 0  #: of its lease
-    cleared: bool = True  #: it has said this term
+    ends_ms: int = 0  #: lease expiry
+    cleared: bool = True  #: whether the session has renewed in the current term
     number: int = 0
-    unseen: dict[int, tuple[str, Key]] = field(default_factory=dict)  #: by number: what is void
+    #: Unacknowledged invalidations by number.
+    unseen: dict[int, tuple[str, Key]] = field(default_factory=dict)
     copies: set[Key] = field(default_factory=set)
     recalled: set[Key] = field(default_factory=set)
-    told: tuple[int, frozenset[Key]] = (0, frozenset())  #: what it was told last
+    told: tuple[int, frozenset[Key]] = (0, frozenset())  #: last notification sent
     told_ms: int = 0
 
     def void(self, kind: str, key: Key) -> int:
@@ -74,32 +74,32 @@ class Guest:
 
 @dataclass(slots=True, eq=False)
 class _Item:
-    """A read or a write that waits."""
+    """A pending read or write."""
 
     session: int
     op: Any
-    awaits: dict[int, int] | None = None  #: by session: the number that it is to have seen
+    awaits: dict[int, int] | None = None  #: invalidation number awaited from each session
 
 
 class CacheHouse:
-    """The leader of shard 1, where all keys live. Times are in ms."""
+    """The leader of shard 1, which holds all keys. Times are in milliseconds."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.term = 1
         self.index = 10
-        self.keys: dict[Key, tuple[int, Any, int]] = {}  #: version, value, when its time is over
+        self.keys: dict[Key, tuple[int, Any, int]] = {}  #: version, value, expiry time
         self.owners: dict[Key, int] = {}
         self.guests: dict[int, Guest] = {}
-        self.out: list[tuple[int, AnyAnswer]] = []  #: (session, answer), to be taken by who can
-        self.written: Callable[[Key], None] = lambda _: None  #: hears of every change
+        self.out: list[tuple[int, AnyAnswer]] = []  #: outbox of (session, reply)
+        self.written: Callable[[Key], None] = lambda _: None  #: called after every change
         self._now_ms = now_ms
         self._queue: list[_Item] = []
         self._answers: dict[tuple[int, int], AnyAnswer] = {}
 
-    # --- what clients say -----------------------------------------------------------------
+    # --- client requests ------------------------------------------------------------------
 
     def hear(self, session: int, op: Any) -> None:
-        """One operation; answered at once or later, in `out`."""
+        """Handle one operation. The reply is added to `out`, immediately or later."""
         guest = self.guests.get(session)
         match op:
             case JoinCache():
@@ -147,16 +147,16 @@ class CacheHouse:
         answer = self._answers.get((session, op.seq))
         if answer is not None:
             self.out.append((session, answer))
-        elif isinstance(op, ReturnCached):  # somebody may wait for it: nobody has a copy
+        elif isinstance(op, ReturnCached):  # bypasses the queue, which may be waiting for it
             answer = self._answers[session, op.seq] = self._done(session, op)
             self.out.append((session, answer))
         elif not any((item.session, item.op.seq) == (session, op.seq) for item in self._queue):
             self._queue.append(_Item(session, op))
 
-    # --- one after the other for each key -------------------------------------------------
+    # --- per-key ordering -----------------------------------------------------------------
 
     def work(self) -> None:
-        """Do what need not wait any more; tell those for whom others wait."""
+        """Run the operations that are no longer blocked, then send invalidations and recalls."""
         again = True
         while again:
             again = False
@@ -190,7 +190,7 @@ class CacheHouse:
         return True
 
     def _recalls(self, session: int, keys: list[Key]) -> bool:
-        """Whether somebody else owns one of these; a silent owner is fenced."""
+        """Recall `keys` from other owners, fence expired ones, and return whether to wait."""
         waits = False
         for key in keys:
             owner = self.owners.get(key)
@@ -284,7 +284,7 @@ class CacheHouse:
             if self.owners.get(key) != session:
                 guest.recalled.discard(key)
             if guest.cleared and not isinstance(op, OwnCached | ReturnCached):
-                guest.copies.add(key)  # it knows what it has written
+                guest.copies.add(key)  # the writer may cache its own write
         self.written(key)
         version, value, _ = self._stands(key)
         number = value if isinstance(value, int) else None
@@ -305,7 +305,7 @@ class CacheHouse:
         ends_ms = self._now_ms() + ttl_ms if ttl_ms else -1
         self.keys[key] = (self.index << 8, value, ends_ms)
 
-    # --- what it says ---------------------------------------------------------------------
+    # --- replies and notifications --------------------------------------------------------
 
     def _reply(self, session: int, op: Any, value: Any) -> None:
         self.out.append((session, Replied(op.seq, value)))
@@ -323,7 +323,7 @@ class CacheHouse:
             guest.told = news
 
     def succeed(self) -> None:
-        """Another node leads: it has what is in the log, and knows nothing of copies."""
+        """Simulate a failover. The new leader has the replicated state but tracks no copies."""
         self.term += 1
         self.index += 1
         self._queue.clear()
@@ -340,7 +340,7 @@ def _keys_of(op: Any) -> list[Key]:
 
 
 def _touches(op: Any) -> Callable[[Key], bool]:
-    """Whether an operation is about a key."""
+    """Return a predicate for the keys that `op` affects."""
     if isinstance(op, FlushCache):
         return lambda key: key[0] == op.cache and key[1].startswith(op.prefix)
     keys = _keys_of(op)
@@ -348,7 +348,7 @@ def _touches(op: Any) -> Callable[[Key], bool]:
 
 
 def _meet(one: Any, other: Any) -> bool:
-    """Whether two operations are about a key that is the same."""
+    """Return whether two operations affect a common key."""
     if isinstance(one, FlushCache):
         return isinstance(other, FlushCache) or any(map(_touches(one), _keys_of(other)))
     return any(map(_touches(other), _keys_of(one)))

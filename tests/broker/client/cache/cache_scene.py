@@ -1,4 +1,4 @@
-"""Copies of keys whose directory is the test: what they say comes here, and is answered by hand."""
+"""A harness for `CacheCoherence` in which the test answers requests in place of the directory."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LASTS_MS = TTL_MS * 99 // 100 - 10
 
 
 class CacheScene(PartScene):
-    """A part in service, a clock, and what the part has said and nobody has answered.
+    """A connected `CacheCoherence` with a manual clock and its unanswered requests.
 
     All keys are in one shard, whose leader is in term 5.
     """
@@ -52,7 +52,7 @@ class CacheScene(PartScene):
     # --- leases ---------------------------------------------------------------------------
 
     def renewed(self, renewal: RenewCache, number: int = 0, as_of: int = 0, **names: Any) -> None:
-        """The leader says that the lease lives, and what must be dropped before."""
+        """Confirm the lease, together with the invalidations to be applied first."""
         assert renewal.term == self.term
         self.answer(renewal, Renewed(CacheLease.LIVE, self.term, number, as_of, **names))
 
@@ -60,7 +60,7 @@ class CacheScene(PartScene):
         self.answer(renewal, Renewed(lease, self.term, 0, 0))
 
     def join(self, op: JoinCache | None = None) -> RenewCache:
-        """The session joins; its first renewal with the right term is on the wire."""
+        """Answer the join and return the first renewal that has the current term."""
         if op is None:
             op = self.one(JoinCache)
         self.answer(op, (self.epoch, TTL_MS))
@@ -72,7 +72,7 @@ class CacheScene(PartScene):
         return renewal
 
     def invalidate(self, number: int, as_of: int, **names: Any) -> None:
-        """The leader says that copies are void."""
+        """Deliver an invalidation from the leader."""
         told = {"everything": False, "keys": [], "prefixes": [], "recalled": []} | names
         self.part.invalidated(Invalidated(SHARD, self.term, number, as_of, **told))
 
@@ -84,7 +84,7 @@ class CacheScene(PartScene):
         return ask
 
     def read(self, op: ReadCache, *values: Any, as_of: int = 100, **how: Any) -> None:
-        """The leader's answer, with version 1 of each value."""
+        """Answer a read with `values`, by default at version 1."""
         self.answer(op, [self.says(value, as_of=as_of, **how) for value in values])
 
     def says(
@@ -101,7 +101,7 @@ class CacheScene(PartScene):
         return Read(SHARD, term or self.term, as_of, keep, version, value, ttl_ms)
 
     def reading(self, *keys: str) -> tuple[Look, ReadCache]:
-        """A read that is on the wire; the lease lives."""
+        """Start a read under a valid lease and return the call and the request sent."""
         ask = self.look(*keys)
         while True:
             said = self.said()
@@ -115,13 +115,13 @@ class CacheScene(PartScene):
             assert said, "it is not asked for"
 
     def shared(self, key: str = "a", value: Any = b"1", **how: Any) -> None:
-        """There is a copy."""
+        """Create a shared copy of `key`."""
         ask, op = self.reading(key)
         self.read(op, value, **how)
         assert ask.done and self.state(key) is Copy.SHARED
 
     def hit(self, key: str = "a") -> Any:
-        """What a caller reads without asking; "miss" when it has to."""
+        """Return the locally readable value of `key`, or "miss" if a request is needed."""
         kept = self.table.copies.get(key)
         if kept is None:
             return "miss"
@@ -134,7 +134,7 @@ class CacheScene(PartScene):
         return self.table.state(key)
 
     def write(self, key: str = "a", value: bytes | int = b"2", **how: Any) -> tuple[WriteCall, Any]:
-        """A write that is on the wire."""
+        """Start a write and return the call and the request sent."""
         ask = WriteCall(self.table, PutCached(0, "c", key, value, **how))
         self.part.ask(ask)
         return ask, self.of(PutCached)
@@ -144,10 +144,10 @@ class CacheScene(PartScene):
     ) -> None:
         self.answer(op, Written(done, version or as_of << 8, as_of))
 
-    # --- rights ---------------------------------------------------------------------------
+    # --- ownership ------------------------------------------------------------------------
 
     def edit(self, edit: Edit, key: str = "a", *, blind: bool = True) -> Edition:
-        """A change as a caller makes it."""
+        """Apply `edit` as a caller would: locally if possible, otherwise through a request."""
         ask = Edition(self.table, key, edit, blind=blind)
         edited = self.table.edit(key, edit)
         if edited is not None:
@@ -163,7 +163,7 @@ class CacheScene(PartScene):
         return self.edit(_put(value, ttl_ms, ANY), key)
 
     def owned(self, key: str = "a", as_of: int = 50) -> None:
-        """The key is owned, and 1 stands there, which the directory does not know."""
+        """Take ownership of `key` and set it to 1 without writing it back."""
         ask = self.incr(key)
         (op,) = self.said()
         if type(op) is not OwnCached:
@@ -175,6 +175,6 @@ class CacheScene(PartScene):
 
 
 def found(ask: Look, key: str = "a") -> Any:
-    """What was told of a key."""
+    """Return the value that a completed read found for `key`."""
     told: CachedData = ask.found[key]
     return told.data

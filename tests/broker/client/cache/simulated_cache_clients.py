@@ -1,6 +1,7 @@
-"""Clients of one thread that share a directory for their caches, with nothing between them.
+"""Single-threaded cache clients connected directly to a shared fake directory.
 
-Whatever a call asks for is done, and heard by all, before `submit` returns; `mute` holds that up.
+Every request is processed, and every client notified, before `submit` returns, unless `mute` is
+set.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from tests.broker.client.locks.simulated_lock_clients import SimulatedLockClient
 
 
 class CacheClient(BlockingLocks):
-    """Client and io in one, as far as caches and locks know them."""
+    """A stand-in for the client and its I/O thread, as used by caches and locks."""
 
-    timeout = 0.0  #: nothing comes by itself
+    timeout = 0.0  #: no reply can arrive while a caller waits
     is_open = True
     reopens = False
     error = None  # type: ignore[assignment]
@@ -36,7 +37,7 @@ class CacheClient(BlockingLocks):
         self.town, self.number = town, number
         self.platform = self
         self.green = False
-        self.cut = False  #: nothing comes through, either way
+        self.cut = False  #: drops all traffic in both directions
         self.sender = Sender(lease_clock=lambda: town.now_ms)
         self.coherence = CacheCoherence(self.sender, "/")
         self.coherence.shards = 2
@@ -55,7 +56,7 @@ class CacheClient(BlockingLocks):
         own = {"fallback": False, "timeout": None} | own
         return Cache(lambda: cast(Client, self), options, **own)
 
-    # --- as a client and an io ---------------------------------------------------------
+    # --- client and I/O thread interface -----------------------------------------------
 
     def io_thread(self, timeout: float | None = None) -> CacheClient:
         return self
@@ -70,7 +71,7 @@ class CacheClient(BlockingLocks):
         raise AssertionError("nothing comes by itself")
 
     def wake_up(self) -> None:
-        """There is no thread."""
+        """Do nothing, because there is no I/O thread."""
 
     def submit(self, act: Callable[..., None], *arguments: Any) -> None:
         act(*arguments)
@@ -83,7 +84,7 @@ class CacheClient(BlockingLocks):
             raise_anew(call.error)
         return call.value
 
-    # --- to the house ---------------------------------------------------------------------
+    # --- replies from the directory -------------------------------------------------------
 
     def hear(self, answer: Any) -> None:
         match answer:
@@ -98,7 +99,7 @@ class CacheClient(BlockingLocks):
 
 
 class SimulatedCacheClients:
-    """A house, and the clients that live by it."""
+    """A fake directory and the clients connected to it."""
 
     def __init__(self) -> None:
         self.late_ms = 0
@@ -117,7 +118,7 @@ class SimulatedCacheClients:
         return client
 
     def work(self) -> None:
-        """Until nobody has anything to say."""
+        """Exchange messages until none are pending."""
         self.locks.work()
         again = True
         while again and not self.mute:

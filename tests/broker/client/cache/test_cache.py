@@ -1,4 +1,4 @@
-"""Caches as callers see them."""
+"""Tests for the public `Cache` API."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.broker.client.cache.simulated_cache_clients import CacheClient, Simul
 
 @pytest.fixture
 def town(monkeypatch: pytest.MonkeyPatch) -> SimulatedCacheClients:
-    """Only the test advances the clock of the caches, so a pause ends no lease and no value."""
+    """Provide clients with a manual clock, so that a slow test expires no lease or value."""
     monkeypatch.setattr(simulated_cache_clients, "lease_clock", lambda: 1_000_000)
     town = SimulatedCacheClients()
     monkeypatch.setattr(broker.client.cache.calls, "lease_clock", lambda: town.now_ms)
@@ -48,7 +48,7 @@ def town(monkeypatch: pytest.MonkeyPatch) -> SimulatedCacheClients:
 
 
 def pair(town: SimulatedCacheClients, **how: Any) -> tuple[Cache, Cache]:
-    """The same cache in two processes."""
+    """Return the same cache as opened by two clients."""
     return town.client().cache(**how), town.client().cache(**how)
 
 
@@ -59,7 +59,7 @@ both = pytest.mark.parametrize("volatile", [False, True])
 
 
 @both
-def test_what_one_writes_the_other_reads(town: SimulatedCacheClients, volatile: bool) -> None:
+def test_write_is_visible_to_other_client(town: SimulatedCacheClients, volatile: bool) -> None:
     here, there = pair(town, volatile=volatile)
     assert there.get("a") is None and there.get("a", "none") == "none"
     here.put("a", {"price": 17})
@@ -71,9 +71,7 @@ def test_what_one_writes_the_other_reads(town: SimulatedCacheClients, volatile: 
 
 
 @both
-def test_a_value_stands_until_its_version_does_not(
-    town: SimulatedCacheClients, volatile: bool
-) -> None:
+def test_add_and_compare_and_set_check_version(town: SimulatedCacheClients, volatile: bool) -> None:
     here, there = pair(town, volatile=volatile)
     assert here.add("a", 1) and not there.add("a", 2)
     seen = there.look("a")
@@ -84,8 +82,8 @@ def test_a_value_stands_until_its_version_does_not(
     assert not here.compare_and_set("x", 3, seen[1]) and here.compare_and_set("x", 3, 0)
 
 
-def test_a_version_of_one_process_is_none_of_another(town: SimulatedCacheClients) -> None:
-    """Both change the key in their memory, and the directory has seen neither change."""
+def test_local_version_is_invalid_in_other_process(town: SimulatedCacheClients) -> None:
+    """Both processes change the key in memory, and the directory has seen neither change."""
     here, there = pair(town, volatile=True)
     here.put("a", "first")
     seen = here.look("a")
@@ -97,7 +95,7 @@ def test_a_version_of_one_process_is_none_of_another(town: SimulatedCacheClients
 
 
 @both
-def test_numbers_are_counted_by_all_together(town: SimulatedCacheClients, volatile: bool) -> None:
+def test_incr_is_shared_between_clients(town: SimulatedCacheClients, volatile: bool) -> None:
     here, there = pair(town, volatile=volatile)
     assert [cache.incr("n") for cache in (here, there, here, here)] == [1, 2, 3, 4]
     here.put("n", 10)
@@ -113,7 +111,7 @@ def test_numbers_are_counted_by_all_together(town: SimulatedCacheClients, volati
 
 
 @both
-def test_many_at_a_time(town: SimulatedCacheClients, volatile: bool) -> None:
+def test_bulk_operations_and_flush(town: SimulatedCacheClients, volatile: bool) -> None:
     here, there = pair(town, volatile=volatile)
     here.put_many({f"k{number}": number for number in range(12)})
     assert there.get_many(["k3", "nothing", "k4", "k3"]) == {"k3": 3, "k4": 4}
@@ -127,7 +125,7 @@ def test_many_at_a_time(town: SimulatedCacheClients, volatile: bool) -> None:
 
 
 @both
-def test_a_time_to_live_ends_for_all(town: SimulatedCacheClients, volatile: bool) -> None:
+def test_ttl_expires_key_for_all_clients(town: SimulatedCacheClients, volatile: bool) -> None:
     here, there = pair(town, volatile=volatile)
     here.put("a", 1, ttl=0.5)
     here.put("b", 1)
@@ -138,7 +136,7 @@ def test_a_time_to_live_ends_for_all(town: SimulatedCacheClients, volatile: bool
     assert (here.get("a"), here.get("b"), there.get("a"), there.get("b")) == (1, None, 1, None)
 
 
-def test_a_counter_keeps_its_time_to_live(town: SimulatedCacheClients) -> None:
+def test_incr_preserves_ttl(town: SimulatedCacheClients) -> None:
     here, there = pair(town, volatile=True)
     here.put("a", 1, ttl=5)
     there.incr("a")
@@ -160,7 +158,7 @@ def test_a_counter_keeps_its_time_to_live(town: SimulatedCacheClients) -> None:
         ("msgpack", None, None),
     ],
 )
-def test_values_come_back(
+def test_serializers_round_trip_values(
     town: SimulatedCacheClients, serializer: str, value: Any, read: Any
 ) -> None:
     here, there = pair(town, serializer=serializer)
@@ -170,7 +168,7 @@ def test_values_come_back(
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
-def test_json_has_no_place_for_what_is_no_number(
+def test_json_serializer_rejects_nan_and_infinity(
     town: SimulatedCacheClients, number: float
 ) -> None:
     here, there = pair(town, serializer="json")
@@ -184,17 +182,17 @@ def test_json_has_no_place_for_what_is_no_number(
     assert repr(there.get("b")) == f"[{number}]"
 
 
-def test_who_changes_what_was_read_changes_nothing_for_others(town: SimulatedCacheClients) -> None:
+def test_mutating_returned_value_does_not_change_cache(town: SimulatedCacheClients) -> None:
     here, _ = pair(town)
     here.put("a", [1])
     here.get("a").append(2)
     assert here.get("a") == [1]
 
 
-# --- what is wrong ----------------------------------------------------------------------------
+# --- invalid input ----------------------------------------------------------------------------
 
 
-def test_wrong_arguments_are_named(town: SimulatedCacheClients) -> None:
+def test_error_names_invalid_argument(town: SimulatedCacheClients) -> None:
     cache = town.client().cache()
     for wrong in ("", 5, None, ["a"], "x" * 513):
         with pytest.raises(InvalidArgument, match="key"):
@@ -227,12 +225,12 @@ def test_wrong_arguments_are_named(town: SimulatedCacheClients) -> None:
         ("serializer", "yaml"),
     ],
 )
-def test_a_wrong_option_is_named(option: str, value: Any) -> None:
+def test_error_names_invalid_option(option: str, value: Any) -> None:
     with pytest.raises(ConfigError, match=option):
         Client().cache("c", **{option: value})
 
 
-def test_one_name_has_one_set_of_options() -> None:
+def test_conflicting_options_for_same_cache_are_rejected() -> None:
     client = Client()
     client.cache("c", lease=1.0)
     client.cache("c", lease=1.0, fallback=True, timeout=3)
@@ -246,10 +244,10 @@ def test_one_name_has_one_set_of_options() -> None:
             client.cache(name)
 
 
-# --- time -------------------------------------------------------------------------------------
+# --- timeouts and leases ----------------------------------------------------------------------
 
 
-def test_a_read_that_takes_too_long_says_so_and_a_change_may_be_done(
+def test_read_times_out_and_timed_out_write_may_still_apply(
     town: SimulatedCacheClients,
 ) -> None:
     here, there = pair(town)
@@ -260,14 +258,14 @@ def test_a_read_that_takes_too_long_says_so_and_a_change_may_be_done(
     with pytest.raises(DeadlineExceeded):
         here.put("a", 2)
     with pytest.raises(CacheUnavailable):
-        here.get("a")  # perhaps it is 2 by now
+        here.get("a")  # the write may have been applied
     town.mute = False
     town.work()
     assert here.get("a") == there.get("a") == 2
 
 
-def test_a_fallback_asks_for_the_newest_value(town: SimulatedCacheClients) -> None:
-    """A process that is cut off with a copy holds up a write, and those who read behind it."""
+def test_fallback_reads_newest_value_without_lease(town: SimulatedCacheClients) -> None:
+    """A partitioned process with a copy blocks a write and the reads queued behind it."""
     here = town.client().cache(fallback=True, timeout=1)
     here.put("a", 1)
     said: list[Any] = []
@@ -289,7 +287,7 @@ def in_asyncio(cache: Cache) -> Any:
 
 @pytest.mark.parametrize("read", [lambda cache: cache.get("a"), in_asyncio])
 @pytest.mark.parametrize("fallback", [False, True])
-def test_a_read_that_meets_the_loss_of_its_session_asks_in_the_next_one(
+def test_read_is_retried_in_new_session_after_expiry(
     town: SimulatedCacheClients, read: Callable[[Cache], Any], fallback: bool
 ) -> None:
     client = town.client()
@@ -310,7 +308,7 @@ def test_a_read_that_meets_the_loss_of_its_session_asks_in_the_next_one(
                 read(cache)
 
 
-def test_who_hears_nothing_reads_its_copies_no_longer_than_its_lease(
+def test_partitioned_client_reads_copies_only_until_lease_expires(
     town: SimulatedCacheClients,
 ) -> None:
     here, there = pair(town)
@@ -326,11 +324,14 @@ def test_who_hears_nothing_reads_its_copies_no_longer_than_its_lease(
         here.get("a")
 
 
-def test_a_copy_that_was_taken_out_before_a_renewal_does_not_live_by_it(
+def test_copy_fetched_before_renewal_is_not_revalidated_by_it(
     town: SimulatedCacheClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A thread stands still between the table and the clock. Meanwhile the lease runs out, somebody
-    else changes the key, and another thread has the lease renewed."""
+    """A thread is suspended between fetching a copy and reading the clock.
+
+    Meanwhile the lease expires, another client changes the key, and a second thread renews the
+    lease.
+    """
     here, there = pair(town)
     here.put("a", "old")
     assert here.get("a") == "old"
@@ -348,10 +349,10 @@ def test_a_copy_that_was_taken_out_before_a_renewal_does_not_live_by_it(
     assert here.get("a") == "new"
 
 
-def test_what_was_over_is_not_read_while_it_is_replaced(
+def test_expired_value_is_not_returned_during_replacement(
     town: SimulatedCacheClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A thread stands still between the data and the clock, and another one puts a new value."""
+    """A thread is suspended between reading the data and the clock while another one writes."""
     here, _ = pair(town, volatile=True)
     here.put("a", "old", ttl=0.2)
     town.pass_time(500)
@@ -367,10 +368,10 @@ def test_what_was_over_is_not_read_while_it_is_replaced(
     assert not meanwhile
 
 
-# --- computing --------------------------------------------------------------------------------
+# --- computed values --------------------------------------------------------------------------
 
 
-def test_a_value_is_computed_once(town: SimulatedCacheClients) -> None:
+def test_get_or_compute_computes_once(town: SimulatedCacheClients) -> None:
     here, there = pair(town)
     computed: list[int] = []
 
@@ -385,8 +386,8 @@ def test_a_value_is_computed_once(town: SimulatedCacheClients) -> None:
     assert town.locks.held == 0
 
 
-def test_whatever_a_function_raises_reaches_its_caller(town: SimulatedCacheClients) -> None:
-    """Also what ends an iteration: no coroutine lets that through."""
+def test_get_or_compute_propagates_stop_iteration(town: SimulatedCacheClients) -> None:
+    """A coroutine would turn `StopIteration` into `RuntimeError`."""
     with pytest.raises(StopIteration):
         town.client().cache().get_or_compute("a", lambda: next(iter(())))
 
@@ -397,7 +398,7 @@ def test_whatever_a_function_raises_reaches_its_caller(town: SimulatedCacheClien
         town.client().cache().get_or_compute("a", lambda: list(broken()))
 
 
-def test_when_computing_fails_the_next_one_computes(town: SimulatedCacheClients) -> None:
+def test_failed_computation_lets_next_caller_compute(town: SimulatedCacheClients) -> None:
     here, there = pair(town)
     with pytest.raises(ZeroDivisionError):
         here.get_or_compute("a", lambda: 1 // 0)
@@ -405,7 +406,7 @@ def test_when_computing_fails_the_next_one_computes(town: SimulatedCacheClients)
     assert there.get_or_compute("a", lambda: 7) == 7
 
 
-def test_who_gets_the_lock_looks_again_before_it_computes(town: SimulatedCacheClients) -> None:
+def test_get_or_compute_rechecks_cache_after_locking(town: SimulatedCacheClients) -> None:
     here, there = pair(town)
 
     def slow() -> int:
@@ -418,7 +419,7 @@ def test_who_gets_the_lock_looks_again_before_it_computes(town: SimulatedCacheCl
     lock = client.lock
 
     def late(*args: Any, **how: Any) -> Any:
-        there.put("b", "theirs")  # between the first look and the lock
+        there.put("b", "theirs")  # between the first read and the lock
         return lock(*args, **how)
 
     client.lock = late  # type: ignore[method-assign]
@@ -429,7 +430,7 @@ Change = Callable[[Cache, Cache], object]
 
 
 def succeed(cache: Cache) -> None:
-    """The shard has another leader, which knows of no copies; all sessions hear of it."""
+    """Simulate a failover to a leader that tracks no copies, and notify all sessions."""
     town = cast(CacheClient, cache.client).town
     town.house.succeed()
     for client in town.clients:
@@ -450,7 +451,7 @@ CHANGES: dict[str, Change] = {
 
 @both
 @pytest.mark.parametrize("change", list(CHANGES))
-def test_a_result_of_what_was_before_a_change_is_not_stored(
+def test_result_is_not_stored_if_key_changed_during_computation(
     town: SimulatedCacheClients, volatile: bool, change: str
 ) -> None:
     here, there = pair(town, volatile=volatile)
@@ -469,7 +470,9 @@ def test_a_result_of_what_was_before_a_change_is_not_stored(
 
 
 @both
-def test_nor_is_it_in_asyncio(town: SimulatedCacheClients, volatile: bool) -> None:
+def test_async_result_is_not_stored_if_key_changed(
+    town: SimulatedCacheClients, volatile: bool
+) -> None:
     here, there = pair(town, volatile=volatile)
 
     async def compute() -> str:
@@ -485,10 +488,10 @@ def test_nor_is_it_in_asyncio(town: SimulatedCacheClients, volatile: bool) -> No
 
 
 @both
-def test_a_result_is_stored_whoever_reads_meanwhile(
+def test_result_is_stored_despite_concurrent_reads(
     town: SimulatedCacheClients, volatile: bool
 ) -> None:
-    """The copy of nothing goes for want of room, and the lease runs out."""
+    """During the computation, the cached miss is evicted and the lease expires."""
     here, there = pair(town, volatile=volatile, capacity_bytes=1)
 
     def compute() -> str:
@@ -503,7 +506,7 @@ def test_a_result_is_stored_whoever_reads_meanwhile(
     assert there.get("a") is None
 
 
-def test_a_result_that_cannot_be_stored_is_an_error(town: SimulatedCacheClients) -> None:
+def test_get_or_compute_raises_if_result_is_rejected(town: SimulatedCacheClients) -> None:
     here, there = pair(town)
     done = town.house._done
 
@@ -518,7 +521,7 @@ def test_a_result_that_cannot_be_stored_is_an_error(town: SimulatedCacheClients)
     assert there.add("a", 1) and here.stats().lost == 0 == town.locks.held
 
 
-def test_a_function_runs_once_for_its_arguments(town: SimulatedCacheClients) -> None:
+def test_memoize_calls_function_once_per_arguments(town: SimulatedCacheClients) -> None:
     here, there = pair(town)
     runs: list[Any] = []
 
@@ -555,10 +558,10 @@ def test_a_function_runs_once_for_its_arguments(town: SimulatedCacheClients) -> 
     assert len(long.cache_key("x" * 5_000)) <= 512 and long.forget("x" * 5_000)
 
 
-def test_who_computes_is_waited_for_so_long(
+def test_wait_for_computation_times_out(
     town: SimulatedCacheClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or two that compute one another's keys would wait for ever."""
+    """Without a timeout, two callers that need each other's keys would deadlock."""
     client = town.client()
     cache = client.cache()
     for key in ("a", "f()"):
@@ -586,7 +589,7 @@ def test_who_computes_is_waited_for_so_long(
     assert last_wait(wait=None) is None
 
 
-def test_who_computes_is_waited_for_so_long_in_asyncio(town: SimulatedCacheClients) -> None:
+def test_async_wait_for_computation_times_out(town: SimulatedCacheClients) -> None:
     client = town.client()
     for key in ("a", "f()"):
         client.lock(owner=5, **lock_of("c", key)).acquire()
@@ -604,7 +607,7 @@ def test_who_computes_is_waited_for_so_long_in_asyncio(town: SimulatedCacheClien
     asyncio.run(asyncio.wait_for(read(), 20))
 
 
-def test_functions_that_may_share_a_name_are_given_one(town: SimulatedCacheClients) -> None:
+def test_memoize_requires_name_for_closures_and_lambdas(town: SimulatedCacheClients) -> None:
     here, _ = pair(town)
 
     def adder(by: int) -> Callable[[int], int]:
@@ -621,10 +624,10 @@ def test_functions_that_may_share_a_name_are_given_one(town: SimulatedCacheClien
     assert here.memoize(name="one")(lambda: 1).cache_key() == "one()"
 
 
-# --- no room, and looking ---------------------------------------------------------------------
+# --- eviction and statistics ------------------------------------------------------------------
 
 
-def test_the_size_of_copies_is_about_what_they_take(town: SimulatedCacheClients) -> None:
+def test_reported_size_approximates_memory_use(town: SimulatedCacheClients) -> None:
     cache = town.client().cache(capacity_bytes=64 << 20)
     cache.get("warm")
     tracemalloc.start()
@@ -642,7 +645,7 @@ def test_the_size_of_copies_is_about_what_they_take(town: SimulatedCacheClients)
 
 
 @pytest.mark.parametrize(("policy", "stays"), [("lru", False), ("lfu", True)])
-def test_what_is_read_often_outlives_a_scan_or_not(
+def test_hot_key_survives_scan_only_with_lfu(
     town: SimulatedCacheClients, policy: str, stays: bool
 ) -> None:
     cache = town.client().cache(capacity_bytes=20_000, policy=policy)
@@ -663,7 +666,7 @@ def test_what_is_read_often_outlives_a_scan_or_not(
     assert cache.stats().hits == hits, "what was popular once stays for ever"
 
 
-def test_stats_say_what_has_become_of_copies(town: SimulatedCacheClients) -> None:
+def test_stats_count_misses_and_invalidations(town: SimulatedCacheClients) -> None:
     here, there = pair(town)
     assert here.stats().keys == 0
     here.put("a", 1)
@@ -679,7 +682,7 @@ def test_stats_say_what_has_become_of_copies(town: SimulatedCacheClients) -> Non
     assert another.stats() == stats
 
 
-def test_threads_change_what_their_process_owns_one_after_the_other(
+def test_incr_of_owned_key_is_thread_safe(
     town: SimulatedCacheClients,
 ) -> None:
     cache = town.client().cache(volatile=True)

@@ -1,4 +1,4 @@
-"""What a session keeps of cached keys, answer by answer: nothing that was changed since."""
+"""Step-by-step tests that the client's coherence protocol never keeps a stale copy."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def volatile() -> CacheScene:
 # --- leases -----------------------------------------------------------------------------------
 
 
-def test_a_session_joins_and_renews_before_it_reads(scene: CacheScene) -> None:
+def test_session_joins_and_renews_before_first_read(scene: CacheScene) -> None:
     ask = scene.look("a")
     join = scene.one(JoinCache)
     assert (join.shard, join.ttl_ms) == (SHARD, TTL_MS)
@@ -65,10 +65,10 @@ def test_a_session_joins_and_renews_before_it_reads(scene: CacheScene) -> None:
     assert found(ask) == b"1" and scene.hit() == b"1"
 
 
-def test_a_lease_lives_from_when_its_renewal_was_sent_and_not_from_the_answer(
+def test_lease_is_measured_from_sending_of_renewal(
     scene: CacheScene,
 ) -> None:
-    """The leader may have answered long ago."""
+    """The reply may have been delayed after the leader sent it."""
     scene.shared()
     scene.hit()
     renewal = scene.of(RenewCache, BEAT_MS)
@@ -81,7 +81,7 @@ def test_a_lease_lives_from_when_its_renewal_was_sent_and_not_from_the_answer(
     assert scene.hit() == "miss"
 
 
-def test_a_renewal_that_comes_too_late_is_none(scene: CacheScene) -> None:
+def test_late_renewal_reply_does_not_validate_lease(scene: CacheScene) -> None:
     ask = scene.look("a")
     renewal = scene.join()
     scene.now_ms += LASTS_MS
@@ -91,7 +91,7 @@ def test_a_renewal_that_comes_too_late_is_none(scene: CacheScene) -> None:
     scene.one(ReadCache)
 
 
-def test_a_lease_is_renewed_while_its_copies_are_read_and_costs_nothing_then(
+def test_lease_is_renewed_only_while_copies_are_read(
     scene: CacheScene,
 ) -> None:
     scene.shared()
@@ -104,7 +104,7 @@ def test_a_lease_is_renewed_while_its_copies_are_read_and_costs_nothing_then(
     assert scene.hit() == "miss"
 
 
-def test_what_was_not_read_for_long_is_good_again_after_one_renewal(scene: CacheScene) -> None:
+def test_one_renewal_revalidates_idle_copies(scene: CacheScene) -> None:
     scene.shared("a", b"1")
     scene.shared("b", b"2")
     for _ in range(9):
@@ -117,7 +117,7 @@ def test_what_was_not_read_for_long_is_good_again_after_one_renewal(scene: Cache
     assert scene.part.leases.counts.lapses == 1
 
 
-def test_a_renewal_that_was_lost_is_made_up_for_by_the_next(scene: CacheScene) -> None:
+def test_next_renewal_compensates_for_lost_one(scene: CacheScene) -> None:
     scene.shared()
     scene.hit()
     lost = scene.of(RenewCache, BEAT_MS)
@@ -129,7 +129,7 @@ def test_a_renewal_that_was_lost_is_made_up_for_by_the_next(scene: CacheScene) -
     assert scene.hit() == b"1"
 
 
-def test_a_leader_that_cannot_say_is_asked_again_soon(scene: CacheScene) -> None:
+def test_inconclusive_renewal_is_retried_soon(scene: CacheScene) -> None:
     ask = scene.look("a")
     scene.answer(scene.join(), None)
     assert scene.said() == []
@@ -138,19 +138,19 @@ def test_a_leader_that_cannot_say_is_asked_again_soon(scene: CacheScene) -> None
     assert ask.done
 
 
-def test_who_waits_for_a_lease_hears_why_there_is_none(scene: CacheScene) -> None:
+def test_rejected_join_fails_waiting_read(scene: CacheScene) -> None:
     ask = scene.look("a")
     scene.refuse(scene.one(JoinCache), InvalidArgument("ttl_ms"))
     assert isinstance(ask.error, InvalidArgument)
     scene.look("a")
-    scene.one(JoinCache)  # the next one tries again
+    scene.one(JoinCache)  # the next read retries the join
 
 
-# --- another leader ---------------------------------------------------------------------------
+# --- leader changes ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("by", ["renewal", "resync", "invalidated", "read"])
-def test_another_leader_knows_of_no_copy_so_none_is_left(scene: CacheScene, by: str) -> None:
+def test_leader_change_invalidates_all_copies(scene: CacheScene, by: str) -> None:
     scene.shared("a")
     scene.shared("b")
     scene.term += 1
@@ -172,14 +172,14 @@ def test_another_leader_knows_of_no_copy_so_none_is_left(scene: CacheScene, by: 
     assert scene.hit("a") == "miss"
 
 
-def test_a_former_leader_is_passed_over(scene: CacheScene) -> None:
+def test_messages_from_former_leader_are_ignored(scene: CacheScene) -> None:
     scene.shared()
     scene.part.resynced(SHARD, TERM - 1)
     scene.part.invalidated(Invalidated(SHARD, TERM - 1, 9, 120, True, [], [], []))
     assert scene.hit() == b"1" and scene.said() == []
 
 
-def test_a_renewal_under_the_former_term_does_not_count(scene: CacheScene) -> None:
+def test_renewal_from_former_term_is_withdrawn(scene: CacheScene) -> None:
     scene.shared()
     scene.hit()
     old = scene.of(RenewCache, BEAT_MS)
@@ -190,7 +190,7 @@ def test_a_renewal_under_the_former_term_does_not_count(scene: CacheScene) -> No
 # --- reading ----------------------------------------------------------------------------------
 
 
-def test_many_who_miss_a_key_ask_once(scene: CacheScene) -> None:
+def test_concurrent_misses_share_one_request(scene: CacheScene) -> None:
     first, op = scene.reading("a")
     others = [scene.look("a") for _ in range(5)]
     assert scene.said() == []
@@ -198,8 +198,8 @@ def test_many_who_miss_a_key_ask_once(scene: CacheScene) -> None:
     assert [found(ask) for ask in (first, *others)] == [b"1"] * 6
 
 
-def test_a_read_counts_only_under_a_live_lease_of_its_term(scene: CacheScene) -> None:
-    """A leader answers from its memory, and may be deposed."""
+def test_read_reply_needs_valid_lease_of_same_term(scene: CacheScene) -> None:
+    """The leader answers reads from memory and may already have been deposed."""
     ask, op = scene.reading("a")
     scene.now_ms += LASTS_MS
     scene.read(op, b"old")
@@ -215,7 +215,7 @@ def test_a_read_counts_only_under_a_live_lease_of_its_term(scene: CacheScene) ->
     assert found(ask) == b"new"
 
 
-def test_a_deposed_leader_is_not_believed_under_the_lease_of_the_next(scene: CacheScene) -> None:
+def test_reply_of_deposed_leader_is_ignored_under_new_lease(scene: CacheScene) -> None:
     ask, op = scene.reading("a")
     scene.term += 1
     scene.part.resynced(SHARD, scene.term)
@@ -226,13 +226,13 @@ def test_a_deposed_leader_is_not_believed_under_the_lease_of_the_next(scene: Cac
     assert found(ask) == b"new"
 
 
-def test_a_leader_that_does_not_know_what_we_have_written_is_none(scene: CacheScene) -> None:
+def test_reply_older_than_own_write_is_ignored(scene: CacheScene) -> None:
     scene.shared()
     _, op = scene.write("a", b"new")
     ask, read = scene.reading("a")
     scene.written(op, 120)
     scene.read(read, b"old", as_of=119)
-    assert found(ask) == b"old"  # asked for before the write was answered
+    assert found(ask) == b"old"  # requested before the write was confirmed
     scene.table.step("a", CopyEvent.EVICT)
     ask, read = scene.reading("a")
     scene.read(read, b"old", as_of=119)
@@ -241,16 +241,16 @@ def test_a_leader_that_does_not_know_what_we_have_written_is_none(scene: CacheSc
     assert found(ask) == b"new"
 
 
-def test_what_may_not_be_kept_is_told_once(scene: CacheScene) -> None:
+def test_uncacheable_value_is_returned_but_not_kept(scene: CacheScene) -> None:
     ask, op = scene.reading("a")
     scene.read(op, b"1", keep=False)
     assert found(ask) == b"1" and scene.hit() == "miss"
 
 
-def test_what_was_changed_while_it_was_read_is_no_copy(scene: CacheScene) -> None:
-    """The message that it is void overtakes the answer that brings it."""
+def test_value_invalidated_during_read_is_not_cached(scene: CacheScene) -> None:
+    """The invalidation overtakes the reply that carries the value."""
     ask, op = scene.reading("a")
-    late = scene.look("a")  # perhaps after the change: the old value is not for it
+    late = scene.look("a")  # may follow the change, so it must not get the old value
     scene.invalidate(1, 100, keys=[("c", "a")])
     scene.read(op, b"old", as_of=100)
     assert found(ask) == b"old"
@@ -263,20 +263,22 @@ def test_what_was_changed_while_it_was_read_is_no_copy(scene: CacheScene) -> Non
 @pytest.mark.parametrize(
     "names", [{"prefixes": [("c", "")]}, {"prefixes": [("c", "a")]}, {"everything": True}]
 )
-def test_the_same_when_it_is_among_many(scene: CacheScene, names: dict[str, object]) -> None:
+def test_bulk_invalidation_during_read_prevents_caching(
+    scene: CacheScene, names: dict[str, object]
+) -> None:
     _, op = scene.reading("a")
     scene.invalidate(1, 100, **names)
     scene.read(op, b"old", as_of=100)
     assert scene.hit() == "miss"
 
 
-def test_nothing_is_a_copy_too(scene: CacheScene) -> None:
+def test_missing_key_is_cached(scene: CacheScene) -> None:
     scene.shared("a", None)
     assert scene.hit() is None
     assert scene.look("a").found["a"].data is None
 
 
-def test_a_copy_ends_before_its_key_does(scene: CacheScene) -> None:
+def test_copy_expires_before_its_key(scene: CacheScene) -> None:
     _, op = scene.reading("a")
     sent_ms = scene.now_ms
     scene.now_ms += 100
@@ -288,7 +290,7 @@ def test_a_copy_ends_before_its_key_does(scene: CacheScene) -> None:
     scene.reading("a")
 
 
-def test_keys_without_room_in_an_answer_are_asked_for_again(scene: CacheScene) -> None:
+def test_keys_omitted_from_full_reply_are_requested_again(scene: CacheScene) -> None:
     ask, op = scene.reading("a", "b")
     scene.answer(op, [scene.says(b"1"), 0])
     assert not ask.done
@@ -298,7 +300,7 @@ def test_keys_without_room_in_an_answer_are_asked_for_again(scene: CacheScene) -
     assert [found(ask, key) for key in "ab"] == [b"1", b"2"]
 
 
-def test_a_refused_read_is_the_error_of_all_who_wait_for_it(scene: CacheScene) -> None:
+def test_rejected_read_fails_all_waiters(scene: CacheScene) -> None:
     ask, op = scene.reading("a")
     late = scene.look("a")
     scene.refuse(op, InvalidArgument("key"))
@@ -306,7 +308,7 @@ def test_a_refused_read_is_the_error_of_all_who_wait_for_it(scene: CacheScene) -
     assert scene.table.under_way == {}
 
 
-def test_the_newest_value_needs_no_lease_and_leaves_no_copy(scene: CacheScene) -> None:
+def test_newest_read_needs_no_lease_and_leaves_no_copy(scene: CacheScene) -> None:
     ask = Look(scene.table, ("a", "b"), newest=True)
     scene.part.ask(ask)
     op = scene.one(ReadCache)
@@ -318,21 +320,21 @@ def test_the_newest_value_needs_no_lease_and_leaves_no_copy(scene: CacheScene) -
     assert found(ask) == b"1" and scene.hit() == "miss"
 
 
-# --- what others do ---------------------------------------------------------------------------
+# --- invalidations ----------------------------------------------------------------------------
 
 
-def test_a_copy_is_gone_before_the_directory_hears_that_it_is(scene: CacheScene) -> None:
+def test_copy_is_dropped_before_invalidation_is_acknowledged(scene: CacheScene) -> None:
     scene.shared()
     scene.invalidate(3, 120, keys=[("c", "a"), ("other", "a")])
     assert scene.hit() == "miss"
     see = scene.one(SeeInvalidated)
     assert (see.shard, see.term, see.number) == (SHARD, TERM, 3)
     scene.invalidate(3, 120, keys=[("c", "a")])
-    assert scene.one(SeeInvalidated).number == 3  # the answer was lost
+    assert scene.one(SeeInvalidated).number == 3  # the first acknowledgment was lost
     assert see.seq not in scene.open
 
 
-def test_only_keys_with_the_beginning_go(scene: CacheScene) -> None:
+def test_prefix_invalidation_drops_only_matching_keys(scene: CacheScene) -> None:
     for key in ("ab", "ac", "b"):
         scene.shared(key)
     scene.invalidate(1, 120, prefixes=[("c", "a")])
@@ -341,7 +343,7 @@ def test_only_keys_with_the_beginning_go(scene: CacheScene) -> None:
     assert list(scene.table.copies) == [] and scene.table.bytes == 0
 
 
-def test_a_new_link_or_a_lost_frame_is_made_up_for_by_a_renewal(scene: CacheScene) -> None:
+def test_reconnect_or_resync_triggers_renewal(scene: CacheScene) -> None:
     scene.shared()
     scene.part.resumed()
     scene.renewed(scene.one(RenewCache), 1, 120, keys=(("c", "a"),))
@@ -355,7 +357,7 @@ def test_a_new_link_or_a_lost_frame_is_made_up_for_by_a_renewal(scene: CacheScen
 # --- writing ----------------------------------------------------------------------------------
 
 
-def test_a_copy_is_unreadable_from_when_a_write_is_sent_until_it_is_answered(
+def test_copy_is_unreadable_while_write_is_pending(
     scene: CacheScene,
 ) -> None:
     scene.shared()
@@ -366,8 +368,8 @@ def test_a_copy_is_unreadable_from_when_a_write_is_sent_until_it_is_answered(
     assert scene.table.under_way == {}
 
 
-def test_a_write_is_repeated_though_nobody_waits_for_it(scene: CacheScene) -> None:
-    """It may still be done. The directory does not tell the writer, who keeps nothing."""
+def test_abandoned_write_is_still_retried(scene: CacheScene) -> None:
+    """The write may still be applied and the writer gets no invalidation, so it caches nothing."""
     scene.shared()
     ask, op = scene.write()
     scene.part.drop(ask)
@@ -379,7 +381,7 @@ def test_a_write_is_repeated_though_nobody_waits_for_it(scene: CacheScene) -> No
     assert scene.hit() == b"2"
 
 
-def test_a_read_from_before_a_write_does_not_replace_what_was_written(scene: CacheScene) -> None:
+def test_earlier_read_does_not_overwrite_written_copy(scene: CacheScene) -> None:
     _, read = scene.reading("a")
     _, op = scene.write("a", b"new")
     scene.written(op, 120)
@@ -387,8 +389,8 @@ def test_a_read_from_before_a_write_does_not_replace_what_was_written(scene: Cac
     assert scene.hit() == b"new"
 
 
-def test_a_read_from_before_a_write_is_no_copy_after_it_either(scene: CacheScene) -> None:
-    """Of a write that does not say what stands there: somebody asks anew, behind the old read."""
+def test_earlier_read_is_not_cached_after_touch(scene: CacheScene) -> None:
+    """The reply to a touch has no value, so a new read queues behind the outdated one."""
     _, read = scene.reading("a")
     scene.part.ask(WriteCall(scene.table, TouchCached(0, "c", "a", 5)))
     scene.written(scene.one(TouchCached), 120)
@@ -399,7 +401,7 @@ def test_a_read_from_before_a_write_is_no_copy_after_it_either(scene: CacheScene
     assert found(again) == scene.hit() == b"new"
 
 
-def test_a_write_that_others_have_overwritten_is_no_copy(scene: CacheScene) -> None:
+def test_overwritten_write_is_not_cached(scene: CacheScene) -> None:
     scene.shared()
     _, op = scene.write()
     scene.invalidate(1, 125, keys=[("c", "a")])
@@ -407,8 +409,8 @@ def test_a_write_that_others_have_overwritten_is_no_copy(scene: CacheScene) -> N
     assert scene.hit() == "miss"
 
 
-def test_a_write_under_another_leader_than_it_was_sent_to_is_no_copy(scene: CacheScene) -> None:
-    """It may be the former one that has noted the copy."""
+def test_write_spanning_leader_change_is_not_cached(scene: CacheScene) -> None:
+    """Only the former leader may have tracked the copy."""
     scene.shared()
     _, op = scene.write()
     scene.term += 1
@@ -418,15 +420,15 @@ def test_a_write_under_another_leader_than_it_was_sent_to_is_no_copy(scene: Cach
     assert scene.hit() == "miss"
 
 
-def test_a_write_from_before_the_session_had_joined_is_no_copy(scene: CacheScene) -> None:
+def test_write_sent_before_join_is_not_cached(scene: CacheScene) -> None:
     _, op = scene.write("a")
     scene.reading("b")
     scene.written(op, 120)
     assert scene.hit() == "miss"
 
 
-def test_a_write_sent_before_a_new_leader_knew_of_us_is_no_copy(scene: CacheScene) -> None:
-    """A leader notes only copies of those who have said its term."""
+def test_write_sent_before_renewal_with_new_leader_is_not_cached(scene: CacheScene) -> None:
+    """A leader tracks copies only for sessions that have renewed in its term."""
     scene.shared()
     scene.term += 1
     scene.part.resynced(SHARD, scene.term)
@@ -437,7 +439,7 @@ def test_a_write_sent_before_a_new_leader_knew_of_us_is_no_copy(scene: CacheScen
     assert ask.done and scene.hit() == "miss"
 
 
-def test_a_write_without_a_live_lease_is_no_copy(scene: CacheScene) -> None:
+def test_write_without_valid_lease_is_not_cached(scene: CacheScene) -> None:
     scene.shared()
     _, op = scene.write()
     scene.now_ms += LASTS_MS
@@ -445,17 +447,17 @@ def test_a_write_without_a_live_lease_is_no_copy(scene: CacheScene) -> None:
     assert scene.state() is Copy.INVALID
 
 
-def test_of_several_writes_the_last_one_in_the_log_counts(scene: CacheScene) -> None:
+def test_last_write_in_log_order_wins(scene: CacheScene) -> None:
     scene.shared()
     _, first = scene.write("a", b"first")
     _, second = scene.write("a", b"second")
-    scene.written(first, 130)  # it was repeated, and came in behind the second
+    scene.written(first, 130)  # it was retried and committed after the second
     assert scene.hit() == "miss"
     scene.written(second, 120)
     assert scene.hit() == b"first"
 
 
-def test_of_two_writes_in_one_entry_the_higher_version_counts(scene: CacheScene) -> None:
+def test_higher_version_wins_within_one_log_entry(scene: CacheScene) -> None:
     scene.shared()
     _, first = scene.write("a", b"first")
     _, second = scene.write("a", b"second")
@@ -464,7 +466,7 @@ def test_of_two_writes_in_one_entry_the_higher_version_counts(scene: CacheScene)
     assert scene.hit() == b"first"
 
 
-def test_a_put_and_a_delete_in_one_entry_leave_no_copy(scene: CacheScene) -> None:
+def test_put_and_delete_in_one_log_entry_leave_no_copy(scene: CacheScene) -> None:
     scene.shared()
     _, put = scene.write("a", b"put")
     scene.part.ask(WriteCall(scene.table, DeleteCached(0, "c", "a")))
@@ -474,7 +476,7 @@ def test_a_put_and_a_delete_in_one_entry_leave_no_copy(scene: CacheScene) -> Non
     assert scene.hit() == "miss"
 
 
-def test_what_was_not_done_or_does_not_say_what_stands_there_is_no_copy(scene: CacheScene) -> None:
+def test_failed_conditional_write_and_touch_leave_no_copy(scene: CacheScene) -> None:
     scene.shared()
     ask, op = scene.write("a", b"2", expected=9)
     scene.written(op, 120, 1, done=False)
@@ -485,7 +487,7 @@ def test_what_was_not_done_or_does_not_say_what_stands_there_is_no_copy(scene: C
     assert scene.hit() == "miss"
 
 
-def test_a_refused_write_has_changed_nothing(scene: CacheScene) -> None:
+def test_rejected_write_fails_and_leaves_no_copy(scene: CacheScene) -> None:
     scene.shared()
     ask, op = scene.write()
     scene.refuse(op, ResourceExhausted("full"))
@@ -493,7 +495,7 @@ def test_a_refused_write_has_changed_nothing(scene: CacheScene) -> None:
     assert scene.state() is Copy.INVALID and scene.table.under_way == {}
 
 
-def test_a_flush_is_told_to_who_asked_for_it_as_to_others(scene: CacheScene) -> None:
+def test_flushing_client_is_invalidated_like_others(scene: CacheScene) -> None:
     scene.shared("ab")
     ask = Flush(scene.table, "a")
     scene.part.ask(ask)
@@ -505,10 +507,10 @@ def test_a_flush_is_told_to_who_asked_for_it_as_to_others(scene: CacheScene) -> 
     assert ask.value == 1
 
 
-# --- no room ----------------------------------------------------------------------------------
+# --- eviction ---------------------------------------------------------------------------------
 
 
-def test_copies_that_have_no_room_go(scene: CacheScene) -> None:
+def test_copies_are_evicted_at_capacity(scene: CacheScene) -> None:
     scene.shared("a", b"x" * 100)
     small = CacheScene(capacity_bytes=2 * scene.table.bytes)
     for key in "abc":
@@ -518,10 +520,10 @@ def test_copies_that_have_no_room_go(scene: CacheScene) -> None:
     assert small.table.counts.gone == {CopyEvent.EVICT: 1}
 
 
-# --- rights -----------------------------------------------------------------------------------
+# --- ownership --------------------------------------------------------------------------------
 
 
-def test_what_is_owned_is_changed_in_memory_and_told_now_and_then(volatile: CacheScene) -> None:
+def test_owned_key_changes_locally_and_is_written_back_periodically(volatile: CacheScene) -> None:
     volatile.owned()
     assert volatile.incr().value == 2 and volatile.incr().value == 3
     assert volatile.hit() == 3
@@ -535,28 +537,28 @@ def test_what_is_owned_is_changed_in_memory_and_told_now_and_then(volatile: Cach
     assert not any(isinstance(op, ReturnCached) for op in volatile.said(5_000))
 
 
-def test_a_recalled_key_goes_back_with_what_was_changed(volatile: CacheScene) -> None:
+def test_recalled_key_is_returned_with_changes(volatile: CacheScene) -> None:
     volatile.owned()
     volatile.incr()
     volatile.invalidate(0, 120, recalled=[("c", "a")])
     back = volatile.of(ReturnCached)
     assert (back.change, back.value, back.keep) == (OwnedChange.VALUE, 2, False)
     assert volatile.hit() == "miss"
-    volatile.invalidate(0, 120, recalled=[("c", "a")])  # again, since nothing came yet
+    volatile.invalidate(0, 120, recalled=[("c", "a")])  # resent before the return arrived
     assert not any(isinstance(op, ReturnCached) for op in volatile.said())
     later = volatile.incr()
     assert not later.done and not any(isinstance(op, OwnCached) for op in volatile.said())
     volatile.written(back, 121)
     assert volatile.of(OwnCached).key == "a"
-    volatile.invalidate(0, 120, recalled=[("c", "a")])  # late: the directory has got it since
+    volatile.invalidate(0, 120, recalled=[("c", "a")])  # stale: the key was returned since
     assert not any(isinstance(op, ReturnCached) for op in volatile.said())
     volatile.invalidate(0, 122, recalled=[("c", "a")])
     assert volatile.of(ReturnCached).key == "a"
     assert volatile.table.counts.lost == 0
 
 
-def test_a_returned_key_is_not_read_before_the_directory_has_it(volatile: CacheScene) -> None:
-    """The directory would say what stood there before it was changed here."""
+def test_returned_key_is_not_read_until_return_is_confirmed(volatile: CacheScene) -> None:
+    """The directory would reply with the value from before the local change."""
     volatile.owned()
     volatile.invalidate(0, 120, recalled=[("c", "a")])
     back = volatile.of(ReturnCached)
@@ -567,7 +569,7 @@ def test_a_returned_key_is_not_read_before_the_directory_has_it(volatile: CacheS
     assert found(ask) == 1
 
 
-def test_a_read_from_before_a_key_was_owned_is_no_copy_after_it(volatile: CacheScene) -> None:
+def test_read_from_before_ownership_is_not_cached(volatile: CacheScene) -> None:
     ask, read = volatile.reading("a")
     volatile.owned("a", as_of=110)
     volatile.invalidate(0, 110, recalled=[("c", "a")])
@@ -579,8 +581,8 @@ def test_a_read_from_before_a_key_was_owned_is_no_copy_after_it(volatile: CacheS
     assert found(late) == volatile.hit() == 1
 
 
-def test_who_does_not_own_a_key_gives_it_back_all_the_same(volatile: CacheScene) -> None:
-    """The directory may be sure that it does: an answer was lost."""
+def test_recall_of_unowned_key_is_still_answered(volatile: CacheScene) -> None:
+    """The directory may have granted ownership in a reply that was lost."""
     volatile.shared("b")
     volatile.invalidate(0, 120, recalled=[("c", "a"), ("c", "b")])
     a, b = (op for op in volatile.said() if isinstance(op, ReturnCached))
@@ -589,7 +591,7 @@ def test_who_does_not_own_a_key_gives_it_back_all_the_same(volatile: CacheScene)
     assert volatile.table.counts.lost == 0 and volatile.hit("b") == b"1"
 
 
-def test_a_recall_that_overtakes_the_right_ends_it(volatile: CacheScene) -> None:
+def test_recall_that_overtakes_grant_cancels_it(volatile: CacheScene) -> None:
     volatile.shared("b")
     ask = volatile.incr("a")
     own = volatile.of(OwnCached)
@@ -602,10 +604,10 @@ def test_a_recall_that_overtakes_the_right_ends_it(volatile: CacheScene) -> None
     assert ask.value == 1
 
 
-def test_a_key_is_not_owned_again_while_an_earlier_return_may_still_be_done(
+def test_key_is_not_owned_again_while_write_back_is_pending(
     volatile: CacheScene,
 ) -> None:
-    """It would bring back an old value over what was changed since."""
+    """The pending write-back could overwrite newer changes with an old value."""
     volatile.owned()
     saved = volatile.of(ReturnCached, 1_000)
     volatile.invalidate(1, 120, prefixes=[("c", "")])
@@ -618,8 +620,8 @@ def test_a_key_is_not_owned_again_while_an_earlier_return_may_still_be_done(
     assert ask.value == 1
 
 
-def test_what_is_to_be_deleted_goes_back_since_it_may_never_be(volatile: CacheScene) -> None:
-    """The flush may be one that was done long ago, and is only asked for again."""
+def test_prefix_invalidation_writes_back_owned_value(volatile: CacheScene) -> None:
+    """The flush may be a duplicate of one that completed long ago and will delete nothing."""
     volatile.owned("ab")
     volatile.incr("ab")
     volatile.invalidate(1, 120, prefixes=[("c", "a")])
@@ -628,7 +630,7 @@ def test_what_is_to_be_deleted_goes_back_since_it_may_never_be(volatile: CacheSc
     assert (back.change, back.value, back.keep) == (OwnedChange.VALUE, 2, False)
 
 
-def test_the_newest_is_asked_for_when_the_directory_has_our_change(volatile: CacheScene) -> None:
+def test_newest_read_waits_for_write_back(volatile: CacheScene) -> None:
     volatile.owned()
     ask = Look(volatile.table, ("a",), newest=True)
     volatile.part.ask(ask)
@@ -638,10 +640,10 @@ def test_the_newest_is_asked_for_when_the_directory_has_our_change(volatile: Cac
     assert found(ask) == 1
 
 
-def test_nothing_is_changed_by_a_right_that_came_when_the_lease_was_over(
+def test_ownership_granted_after_lease_expiry_is_not_used(
     volatile: CacheScene,
 ) -> None:
-    """Others may own the key by now, and have changed it."""
+    """Another session may have owned and changed the key in the meantime."""
     ask = volatile.incr()
     volatile.renewed(volatile.join())
     own = volatile.one(OwnCached)
@@ -652,8 +654,8 @@ def test_nothing_is_changed_by_a_right_that_came_when_the_lease_was_over(
     assert (back.change, back.keep) == (OwnedChange.NONE, False)
 
 
-def test_a_read_from_before_a_fence_is_no_copy_after_it(volatile: CacheScene) -> None:
-    """Nobody has told us who changed the key, for we were to give it back."""
+def test_read_from_before_fencing_is_not_cached(volatile: CacheScene) -> None:
+    """The directory sends no invalidation for a key that it expected the session to return."""
     volatile.owned("b")
     _, read = volatile.reading("a")
     renewal = volatile.of(RenewCache, TTL_MS // 2)
@@ -664,17 +666,17 @@ def test_a_read_from_before_a_fence_is_no_copy_after_it(volatile: CacheScene) ->
     assert volatile.hit() == "miss"
 
 
-def test_a_number_is_added_to_in_the_moment_in_which_it_is_owned(volatile: CacheScene) -> None:
-    """Were it read first, it could be recalled before anything was added, again and again."""
+def test_incr_is_applied_as_soon_as_ownership_is_granted(volatile: CacheScene) -> None:
+    """If the value had to be read first, repeated recalls could starve the increment."""
     ask = volatile.incr("a", 5)
     volatile.renewed(volatile.join())
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120, 3))
     assert ask.value == 8
     told = volatile.of(ReturnCached, 1_000)
-    assert (told.value, told.ttl_ms) == (8, -1)  # the directory knows its time to live
+    assert (told.value, told.ttl_ms) == (8, -1)  # -1 keeps the TTL stored in the directory
 
 
-def test_bytes_are_replaced_without_being_read(volatile: CacheScene) -> None:
+def test_put_replaces_owned_value_without_reading_it(volatile: CacheScene) -> None:
     ask = volatile.put(b"new")
     volatile.renewed(volatile.join())
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120))
@@ -682,7 +684,7 @@ def test_bytes_are_replaced_without_being_read(volatile: CacheScene) -> None:
     assert volatile.of(ReturnCached, 1_000).ttl_ms == 0
 
 
-def test_what_was_not_replaced_and_never_read_goes_back(volatile: CacheScene) -> None:
+def test_unread_key_is_returned_after_failed_incr(volatile: CacheScene) -> None:
     ask = volatile.incr()
     volatile.renewed(volatile.join())
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120))
@@ -692,7 +694,7 @@ def test_what_was_not_replaced_and_never_read_goes_back(volatile: CacheScene) ->
     assert (back.change, back.keep) == (OwnedChange.NONE, False)
 
 
-def test_what_needs_the_bytes_has_them_read(volatile: CacheScene) -> None:
+def test_touch_reads_value_of_owned_key(volatile: CacheScene) -> None:
     ask = volatile.edit(_touch(5_000), blind=False)
     volatile.renewed(volatile.join())
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120))
@@ -702,14 +704,14 @@ def test_what_needs_the_bytes_has_them_read(volatile: CacheScene) -> None:
     assert (told.value, told.ttl_ms) == (b"x", 4_000)
 
 
-def test_a_copy_of_the_same_version_need_not_be_read_again(volatile: CacheScene) -> None:
+def test_copy_of_same_version_is_not_read_again(volatile: CacheScene) -> None:
     volatile.shared("a", 3, version=77)
     ask = volatile.incr()
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120, 3))
     assert ask.value == 4
 
 
-def test_a_right_from_before_a_flush_is_none(volatile: CacheScene) -> None:
+def test_ownership_granted_before_flush_is_ignored(volatile: CacheScene) -> None:
     volatile.shared("a", 3, version=77)
     ask = volatile.incr()
     own = volatile.one(OwnCached)
@@ -721,11 +723,11 @@ def test_a_right_from_before_a_flush_is_none(volatile: CacheScene) -> None:
 
 
 @pytest.mark.parametrize("lease", [CacheLease.FENCED, CacheLease.UNKNOWN])
-def test_who_was_fenced_has_lost_what_it_owned(volatile: CacheScene, lease: CacheLease) -> None:
+def test_fenced_session_loses_owned_keys(volatile: CacheScene, lease: CacheLease) -> None:
     volatile.shared("s")
     volatile.owned("a")
     volatile.written(volatile.of(ReturnCached, 1_000), 120)
-    volatile.owned("b")  # and the directory does not know what stands there
+    volatile.owned("b")  # changed locally, not written back
     volatile.now_ms += LASTS_MS
     assert volatile.hit("a") == "miss" and not volatile.incr("a").done
     volatile.epoch += 1
@@ -736,7 +738,7 @@ def test_who_was_fenced_has_lost_what_it_owned(volatile: CacheScene, lease: Cach
     assert (volatile.hit("s") == b"1") is (lease is CacheLease.FENCED)
 
 
-def test_a_right_of_a_former_epoch_is_none(volatile: CacheScene) -> None:
+def test_ownership_from_former_epoch_is_ignored(volatile: CacheScene) -> None:
     volatile.shared("s")
     ask = volatile.incr("a")
     own = volatile.of(OwnCached)
@@ -745,12 +747,12 @@ def test_a_right_of_a_former_epoch_is_none(volatile: CacheScene) -> None:
     volatile.epoch += 1
     volatile.say_lease(volatile.of(RenewCache), CacheLease.FENCED)
     volatile.renewed(volatile.join(volatile.of(JoinCache)))
-    volatile.answer(own, Written(True, 0, 120))  # done before, and fenced since
+    volatile.answer(own, Written(True, 0, 120))  # granted before the session was fenced
     assert not ask.done and volatile.table.owned == {}
     assert volatile.of(OwnCached).epoch == volatile.epoch
 
 
-def test_a_right_refused_for_its_epoch_is_asked_for_after_joining_again(
+def test_ownership_rejected_for_stale_epoch_is_retried_after_rejoin(
     volatile: CacheScene,
 ) -> None:
     volatile.shared("s")
@@ -763,7 +765,7 @@ def test_a_right_refused_for_its_epoch_is_asked_for_after_joining_again(
     assert ask.value == 1
 
 
-def test_when_the_directory_gives_no_more_rights_some_go_back(volatile: CacheScene) -> None:
+def test_ownership_limit_makes_client_return_keys(volatile: CacheScene) -> None:
     volatile.owned("a")
     volatile.owned("b")
     ask = volatile.incr("c")
@@ -775,8 +777,8 @@ def test_when_the_directory_gives_no_more_rights_some_go_back(volatile: CacheSce
     assert ask.value == 1
 
 
-def test_one_cache_gives_rights_back_for_another(volatile: CacheScene) -> None:
-    """The limit is one of the session."""
+def test_ownership_limit_returns_keys_of_other_cache(volatile: CacheScene) -> None:
+    """The limit applies per session, not per cache."""
     volatile.owned("a")
     options = volatile.table.options._replace(name="d")
     other = volatile.part.table(options, threading.RLock(), lambda: None)
@@ -790,7 +792,7 @@ def test_one_cache_gives_rights_back_for_another(volatile: CacheScene) -> None:
     assert ask.done and ask.error is None
 
 
-def test_a_right_survives_another_leader_and_is_used_under_its_lease(volatile: CacheScene) -> None:
+def test_ownership_survives_leader_change_but_needs_new_lease(volatile: CacheScene) -> None:
     volatile.owned()
     volatile.term += 1
     volatile.part.resynced(SHARD, volatile.term)
@@ -799,7 +801,7 @@ def test_a_right_survives_another_leader_and_is_used_under_its_lease(volatile: C
     assert volatile.hit() == 2
 
 
-def test_what_is_owned_since_is_not_void_by_what_comes_late(volatile: CacheScene) -> None:
+def test_stale_invalidation_does_not_affect_newer_ownership(volatile: CacheScene) -> None:
     volatile.owned(as_of=125)
     for names in ({"keys": [("c", "a")]}, {"prefixes": [("c", "")]}, {"everything": True}):
         volatile.invalidate(1, 124, **names)
@@ -809,14 +811,14 @@ def test_what_is_owned_since_is_not_void_by_what_comes_late(volatile: CacheScene
     assert volatile.hit() == "miss"
 
 
-def test_rights_are_given_back_when_there_is_too_much_to_name(volatile: CacheScene) -> None:
-    """They may be over: a flush may be among it."""
+def test_full_invalidation_returns_owned_keys(volatile: CacheScene) -> None:
+    """A full invalidation may stand for a flush that ended the ownership."""
     volatile.owned()
     volatile.invalidate(300, 120, everything=True)
     assert volatile.of(ReturnCached).value == 1 and volatile.hit() == "miss"
 
 
-def test_a_value_that_the_directory_refuses_is_lost_and_the_right_goes_back(
+def test_rejected_write_back_loses_value_and_returns_key(
     volatile: CacheScene,
 ) -> None:
     volatile.owned()
@@ -826,14 +828,14 @@ def test_a_value_that_the_directory_refuses_is_lost_and_the_right_goes_back(
     assert (back.change, back.keep) == (OwnedChange.NONE, False)
 
 
-def test_what_has_no_room_is_given_back_before_it_goes() -> None:
+def test_owned_key_is_written_back_before_eviction() -> None:
     small = CacheScene(volatile=True, capacity_bytes=1)
     small.owned()
     back = small.of(ReturnCached)
     assert (back.value, back.keep) == (1, False) and len(small.table.copies) == 0
 
 
-def test_a_value_past_its_time_is_nothing(volatile: CacheScene) -> None:
+def test_expired_owned_value_reads_as_missing(volatile: CacheScene) -> None:
     volatile.owned("x")
     ask = volatile.put(7, "a", ttl_ms=500)
     volatile.answer(volatile.of(OwnCached), Written(True, 0, 120))
@@ -843,12 +845,12 @@ def test_a_value_past_its_time_is_nothing(volatile: CacheScene) -> None:
     assert volatile.incr("a").value == 1
 
 
-# --- what was computed ------------------------------------------------------------------------
+# --- computed values --------------------------------------------------------------------------
 
 
 @pytest.fixture
 def deposit(scene: CacheScene) -> Iterator[Deposit]:
-    """Nothing stands under a key, and the right to it is asked for to store what was computed."""
+    """Provide a pending request to store a computed value under a missing key."""
     scene.shared("b")
     with scene.table.watched("a") as watch:
         _, read = scene.reading("a")
@@ -859,9 +861,11 @@ def deposit(scene: CacheScene) -> Iterator[Deposit]:
         yield ask
 
 
-def test_what_was_computed_goes_back_with_the_right(scene: CacheScene, deposit: Deposit) -> None:
+def test_computed_value_is_stored_by_returning_ownership(
+    scene: CacheScene, deposit: Deposit
+) -> None:
     scene.answer(scene.one(OwnCached), Written(True, 0, 120))
-    assert scene.hit() == "miss"  # the directory does not have it yet
+    assert scene.hit() == "miss"  # not stored in the directory yet
     back = scene.one(ReturnCached)
     assert (back.change, back.value, back.ttl_ms, back.keep) == (
         OwnedChange.VALUE,
@@ -874,8 +878,8 @@ def test_what_was_computed_goes_back_with_the_right(scene: CacheScene, deposit: 
     assert deposit.value is True and scene.state() is Copy.INVALID
 
 
-def test_the_directory_tells_of_what_was_read_beside_a_write_of_our_own(scene: CacheScene) -> None:
-    """There is no copy then; but the directory has noted one."""
+def test_watch_covers_read_concurrent_with_own_write(scene: CacheScene) -> None:
+    """The client keeps no copy in this case, but the directory tracks one."""
     scene.shared("a")
     _, delete = scene.write()
     with scene.table.watched("a") as watch:
@@ -891,7 +895,7 @@ def test_the_directory_tells_of_what_was_read_beside_a_write_of_our_own(scene: C
         assert watch.broken
 
 
-def test_it_does_not_when_somebody_changes_the_key_just_before(
+def test_computed_value_is_dropped_if_key_changes_before_grant(
     scene: CacheScene, deposit: Deposit
 ) -> None:
     own = scene.one(OwnCached)
@@ -901,9 +905,7 @@ def test_it_does_not_when_somebody_changes_the_key_just_before(
     assert scene.of(ReturnCached).change == OwnedChange.NONE
 
 
-def test_it_waits_for_a_lease_under_which_a_change_would_be_known(
-    scene: CacheScene, deposit: Deposit
-) -> None:
+def test_storing_computed_value_waits_for_valid_lease(scene: CacheScene, deposit: Deposit) -> None:
     own = scene.one(OwnCached)
     scene.now_ms += TTL_MS
     scene.answer(own, Written(True, 0, 120))
@@ -915,9 +917,7 @@ def test_it_waits_for_a_lease_under_which_a_change_would_be_known(
     assert deposit.value is False
 
 
-def test_a_read_elsewhere_takes_the_right_and_not_what_was_computed(
-    scene: CacheScene, deposit: Deposit
-) -> None:
+def test_recall_does_not_discard_computed_value(scene: CacheScene, deposit: Deposit) -> None:
     own = scene.one(OwnCached)
     scene.invalidate(1, 120, recalled=[("c", "a")])
     scene.answer(own, Written(True, 0, 120))
@@ -926,10 +926,10 @@ def test_a_read_elsewhere_takes_the_right_and_not_what_was_computed(
     assert scene.of(ReturnCached).change == OwnedChange.VALUE
 
 
-# --- ends -------------------------------------------------------------------------------------
+# --- shutdown ---------------------------------------------------------------------------------
 
 
-def test_a_closed_book_gives_all_back_and_says_that_no_copy_is_left(volatile: CacheScene) -> None:
+def test_close_returns_owned_keys_and_leaves_directory(volatile: CacheScene) -> None:
     volatile.owned()
     volatile.part.close()
     assert volatile.hit() == "miss"
@@ -940,14 +940,14 @@ def test_a_closed_book_gives_all_back_and_says_that_no_copy_is_left(volatile: Ca
     assert isinstance(ask.error, ClientClosed)
 
 
-def test_nobody_needs_to_hear_of_a_lease_that_has_run_out(scene: CacheScene) -> None:
+def test_close_sends_nothing_after_lease_expiry(scene: CacheScene) -> None:
     scene.shared()
     scene.now_ms += LASTS_MS
     scene.part.close()
     assert scene.said() == []
 
 
-def test_with_the_session_all_copies_end_and_all_who_wait_hear_it(volatile: CacheScene) -> None:
+def test_session_expiry_drops_copies_and_fails_waiters(volatile: CacheScene) -> None:
     volatile.owned()
     waiting = [volatile.look("x"), volatile.incr("y")]
     volatile.reading("z")
@@ -955,11 +955,11 @@ def test_with_the_session_all_copies_end_and_all_who_wait_hear_it(volatile: Cach
     volatile.part.fail(error)
     assert [ask.error for ask in waiting] == [error, error]
     assert volatile.hit() == "miss" and volatile.table.counts.lost == 1
-    volatile.sender.fail(error)  # as the session does with all that is not answered
+    volatile.sender.fail(error)  # the session fails all unanswered requests
     assert isinstance(volatile.look("a").error, RaftMQError)
 
 
-def test_a_child_process_has_nothing(scene: CacheScene) -> None:
+def test_forked_child_has_no_copies(scene: CacheScene) -> None:
     scene.shared()
     ask, _ = scene.reading("b")
     scene.part.forked(ClientClosed("the parent's"))
@@ -967,6 +967,6 @@ def test_a_child_process_has_nothing(scene: CacheScene) -> None:
     scene.sender.fail(ClientClosed("the parent's"))
 
 
-def test_errors_say_what_kind_they_are() -> None:
+def test_error_base_class_and_message_defaults() -> None:
     assert issubclass(CacheUnavailable, RaftMQError)
     assert Renewed(0, 1, 0, 0).recalled == () and PutCached(0, "c", "k", 1).expected == -1

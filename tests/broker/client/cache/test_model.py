@@ -1,5 +1,8 @@
-"""Sessions that cache the same keys, over a network that loses, delays and reorders, with leaders
-that change and go on talking: nobody ever reads what had been replaced when he began to read."""
+"""Randomized tests that no client reads a value that was replaced before its read started.
+
+Several sessions cache the same keys over a network that loses, delays and reorders messages.
+Leaders change, and deposed leaders keep answering.
+"""
 
 from __future__ import annotations
 
@@ -45,20 +48,20 @@ LEASE_MS = 500
 
 @dataclass(slots=True, eq=False)
 class Client:
-    """A session, and what its callers are doing."""
+    """A session and the calls in progress on it."""
 
     core: ClientCore
     table: CopyTable
     number: int
-    stands_until: int = 0  #: its process gets no time
-    cut_until: int = 0  #: nothing comes through
-    asks: list[tuple[CacheAsk, int]] = field(default_factory=list)  #: with when they began
+    stands_until: int = 0  #: the process is suspended until this time
+    cut_until: int = 0  #: the client is partitioned until this time
+    asks: list[tuple[CacheAsk, int]] = field(default_factory=list)  #: with their start times
     hand: tuple[LocalCopy, Any, int] | None = None
-    """A caller between taking out a copy and looking at the clock."""
+    """A read that has fetched a copy but not yet checked the clock."""
 
 
 class Deposed(NamedTuple):
-    """A leader that does not know that there is another one, and what it has."""
+    """The state of a leader that has not yet learned of its replacement."""
 
     term: int
     index: int
@@ -67,7 +70,7 @@ class Deposed(NamedTuple):
 
 
 class World:
-    """One house, some clients, and a clock."""
+    """A fake directory, its clients and a simulated clock."""
 
     def __init__(self, seed: int, *, clients: int = 3, volatile: bool = False) -> None:
         self.chance = random.Random(seed)
@@ -93,7 +96,7 @@ class World:
     # --- the network ----------------------------------------------------------------------
 
     def post(self, client: Client, deliver: Callable[[], None]) -> None:
-        """It comes some time, or never."""
+        """Schedule `deliver` after a random delay, or drop it."""
         if self.faults and (self.chance.random() < 0.05 or self.now_ms < client.cut_until):
             return
         slow = self.faults and self.chance.random() < 0.1
@@ -134,7 +137,7 @@ class World:
         if isinstance(op, ReadCache) and self.deposed and self.chance.random() < 0.5:
             keys = [(op.cache, key) for key in op.keys]
             if all(self.deposed.owners.get(key, client.number) == client.number for key in keys):
-                self._answer(client, self._said_by_the_deposed(op))  # else it waits for the owner
+                self._answer(client, self._said_by_the_deposed(op))  # otherwise it awaits the owner
         else:
             self.house.hear(client.number, op)
 
@@ -148,21 +151,21 @@ class World:
         return Replied(op.seq, reads)
 
     def succeed(self) -> None:
-        """Another leader; the former one does not know yet, and clients hear of it some time."""
+        """Replace the leader. The old one keeps answering, and clients learn of it later."""
         house = self.house
         self.deposed = Deposed(house.term, house.index, dict(house.keys), dict(house.owners))
         self.house.succeed()
         for client in self.clients:
             self._answer(client, Resync(1, self.house.term))
 
-    # --- what is true ---------------------------------------------------------------------
+    # --- expected values ------------------------------------------------------------------
 
     def _written(self, key: Key) -> None:
         value = self.house.keys.get(key, (0, None, -1))[1]
         self.history.setdefault(key, [(0, None)]).append((self.now_ms, value))
 
     def check_read(self, key: str, value: Any, began_ms: int) -> None:
-        """It must have stood there at some time from when the caller began."""
+        """Assert that `value` was current at some point since the read started."""
         past = self.history.get(("c", key), [(0, None)])
         ends = [at for at, _ in past[1:]] + [self.now_ms + 1]
         true = [stood for (_, stood), end in zip(past, ends, strict=True) if end >= began_ms]
@@ -176,7 +179,7 @@ class World:
         client.core.cache.ask(ask)
 
     def finish(self, client: Client) -> None:
-        """Look at what was answered."""
+        """Check the results of completed calls."""
         for ask, began_ms in [each for each in client.asks if each[0].done]:
             client.asks.remove((ask, began_ms))
             assert ask.error is None, ask.error
@@ -185,7 +188,7 @@ class World:
                     self.check_read(key, found.data, began_ms)
 
     def hit(self, client: Client) -> None:
-        """As `Cache.get` does it, but other things happen in between."""
+        """Read a local copy like `Cache.get`, but in two steps so that events can interleave."""
         if client.hand is None:
             kept = client.table.copies.get(self.chance.choice(KEYS))
             if kept is not None:
@@ -198,7 +201,7 @@ class World:
             self.check_read(kept.key, data, began_ms)
 
     def settle(self) -> None:
-        """Without faults everything is answered soon."""
+        """Stop injecting faults and assert that all calls complete soon."""
         self.faults, self.deposed = False, None
         ends_ms = self.now_ms + 10_000
         for client in self.clients:
@@ -214,7 +217,7 @@ SEEDS = [*range(10), *further(range(10, 100))]
 
 
 def act(world: World, count: int) -> None:
-    """Somebody does something."""
+    """Perform a random action on a random client."""
     chance = world.chance
     client = chance.choice(world.clients)
     if world.now_ms < client.stands_until:
@@ -242,7 +245,7 @@ def act(world: World, count: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nobody_reads_what_was_replaced_before(seed: int) -> None:
+def test_reads_never_return_stale_values(seed: int) -> None:
     world = World(seed)
     for count in range(2_500):
         act(world, count)
@@ -255,7 +258,7 @@ def test_nobody_reads_what_was_replaced_before(seed: int) -> None:
 
 
 class Counters:
-    """What everybody knows of numbers that only grow."""
+    """Tracks the highest observed value of each monotonic counter."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -265,11 +268,11 @@ class Counters:
 
     @property
     def is_true(self) -> bool:
-        """Until somebody's lease has run out, and changes with it."""
+        """Whether no session has been fenced, so that no local change can have been lost."""
         return all(guest.epoch == 1 for guest in self.world.house.guests.values())
 
     def look(self, client: Client, key: str) -> None:
-        """From memory, or not."""
+        """Read `key` from memory if possible, otherwise from the directory."""
         found = client.table.found(key)
         if found is None:
             ask = Look(client.table, (key,))
@@ -295,7 +298,7 @@ class Counters:
         self.known[key] = max(self.known[key], number)
 
     def finish(self) -> None:
-        """Look at what was answered."""
+        """Check the results of completed calls."""
         for ask, known in [each for each in self.asked if each[0].done]:
             self.asked.remove((ask, known))
             assert ask.error is None, ask.error
@@ -308,8 +311,8 @@ class Counters:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_numbers_that_are_changed_in_memory_only_grow(seed: int) -> None:
-    """And each is given once, unless a lease runs out."""
+def test_volatile_counters_are_monotonic(seed: int) -> None:
+    """Each value is also returned only once, unless a lease expires."""
     world = World(seed, volatile=True)
     counters, chance = Counters(world), world.chance
     for _ in range(1_000):
@@ -320,7 +323,7 @@ def test_numbers_that_are_changed_in_memory_only_grow(seed: int) -> None:
         elif dice < 0.97:
             counters.look(client, key)
         elif dice < 0.99 and key in client.table.owned:
-            client.core.cache._drop(client.table, key)  # as if there were no room
+            client.core.cache._drop(client.table, key)  # simulate an eviction
         elif dice > 0.997:
             world.succeed()
         world.faults = chance.random() < 0.2
@@ -345,19 +348,19 @@ def test_numbers_that_are_changed_in_memory_only_grow(seed: int) -> None:
 
 @dataclass(slots=True, eq=False)
 class Computation:
-    """Somebody makes something of what a key stands for, as `Cache.get_or_compute` does it."""
+    """A computation of a key's value in progress, as in `Cache.get_or_compute`."""
 
     client: Client
     key: str
     block: AbstractContextManager[ChangeWatch]
     watch: ChangeWatch
     look: Look
-    made: int | None = None  #: of the source as it was then
+    made: int | None = None  #: the source value at the time of the computation
     deposit: Deposit | None = None
 
 
 class Sources:
-    """Numbers that only grow, what is made of them, and what must not be read any more."""
+    """Monotonic source data, computations on it, and the oldest value that may be cached."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -368,7 +371,7 @@ class Sources:
         self.stored = 0
 
     def forget(self, client: Client, key: str) -> None:
-        """The source changes, and what was made of it is to go: alone, or with all others."""
+        """Change the source data and delete the derived key, or flush all keys."""
         is_all = self.world.chance.random() < 0.1
         keys = KEYS if is_all else (key,)
         for each in keys:
@@ -385,7 +388,7 @@ class Sources:
         self.under_way.append(Computation(client, key, block, watch, look))
 
     def go_on(self) -> None:
-        """See what was answered, and whether anything stands that was forgotten."""
+        """Advance the computations and assert that no outdated value is stored."""
         for each in [each for each in self.forgotten if each[0].done]:
             self.forgotten.remove(each)
             for key in each[1]:
@@ -414,7 +417,7 @@ class Sources:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nothing_comes_back_that_was_made_of_what_was_before(seed: int) -> None:
+def test_computation_never_stores_outdated_value(seed: int) -> None:
     world = World(seed)
     sources, chance = Sources(world), world.chance
     for _ in range(2_500):

@@ -1,4 +1,4 @@
-"""What a session tells of its copies adds up to what it has counted, and is told now and then."""
+"""Tests for the cache statistics that a session periodically reports to its node."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.broker.client.cache.cache_scene import CacheScene
 
 
 class Telling(CacheScene):
-    """A scene that tells, too."""
+    """A `CacheScene` that also reports statistics."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -25,7 +25,7 @@ class Telling(CacheScene):
         return [op.counts for op in self.sender.take(0) if isinstance(op, TellCopies)]
 
 
-def test_only_what_is_new_is_told_and_not_all_the_time() -> None:
+def test_reports_are_periodic_and_contain_only_deltas() -> None:
     scene = Telling()
     scene.shared()
     scene.table.counts.hits = 7
@@ -48,7 +48,7 @@ def test_only_what_is_new_is_told_and_not_all_the_time() -> None:
     assert set(total) <= set(TOLD)
 
 
-def test_who_closes_tells_the_rest_at_once() -> None:
+def test_close_reports_remaining_counts_immediately() -> None:
     scene = Telling()
     scene.shared()
     scene.part.close()

@@ -1,4 +1,4 @@
-"""A part of locks whose cluster is the test: what it says comes here, and is answered by hand."""
+"""A harness for `LockRequests` in which the test answers requests in place of the cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def granted(token: int = 100, count: int = 1) -> tuple[int, int, int, None]:
 
 
 class Ear:
-    """Hears what is lost."""
+    """A listener that records the reason for each lost lock."""
 
     def __init__(self) -> None:
         self.heard: list[str] = []
@@ -31,7 +31,7 @@ class Ear:
 
 
 class LockScene(PartScene):
-    """A part in service, a clock, and what the part has said and nobody has answered."""
+    """A connected `LockRequests` with a manual clock and its unanswered requests."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ class LockScene(PartScene):
         return ask
 
     def asked(self, name: str = "a", **how: Any) -> tuple[Acquire, AcquireLock]:
-        """An acquire that is on the wire; its lease is open."""
+        """Start an acquire, opening its lease if needed, and return the call and the request."""
         ask = self.ask(name, **how)
         (op,) = self.said()
         if type(op) is OpenLease:

@@ -1,6 +1,6 @@
-"""A client of one thread whose cluster is the real machine of a shard, without anything between.
+"""A single-threaded lock client connected directly to a real `LockMachine`.
 
-Whatever the books say is done, and answered, before `submit` returns; `busy` holds that up.
+Every request is applied and answered before `submit` returns, unless `busy` is set.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ SESSION = 7
 
 
 def command(op: Any, session: int) -> Any:
-    """As the node of the session makes it."""
+    """Translate a client operation into a command, as the session's node would."""
     match op:
         case OpenLease(seq, _, lease, ttl_ms):
             return LeaseOpen(session, seq, seq, lease, ttl_ms)
@@ -63,10 +63,10 @@ def command(op: Any, session: int) -> Any:
 
 
 class SimulatedLockClients:
-    """Client and io in one, as far as locks know them."""
+    """A stand-in for the client and its I/O thread, as used by locks."""
 
     timeout = 5.0
-    is_open = False  #: for questions
+    is_open = False  #: disables inspection requests
 
     def __init__(self) -> None:
         self.context = Context(1, 2, lambda vhost, name: 1, Limits())
@@ -78,7 +78,7 @@ class SimulatedLockClients:
         self.sender = Sender(lease_clock=lease_clock)
         self.requests = LockRequests(self.sender)
 
-    # --- as a client and an io ---------------------------------------------------------
+    # --- client and I/O thread interface -----------------------------------------------
 
     def io_thread(self, timeout: float | None = None) -> SimulatedLockClients:
         return self
@@ -92,7 +92,7 @@ class SimulatedLockClients:
         self.work()
 
     def wait(self, call: Call, timeout: float | None) -> Any:
-        """Nothing will come by itself."""
+        """Return the result without blocking, because no reply can arrive later."""
         if not call.done:
             raise DeadlineExceeded("no answer")
         if call.error is not None:
@@ -111,7 +111,7 @@ class SimulatedLockClients:
                     self.sender.answered(op.seq, 1 if isinstance(op, OpenLease) else answer)
 
     def perform(self, operation: Any) -> Any:
-        """What the machine answers; its news come to the requests."""
+        """Apply a command, forward its notifications to the client, and return the reply."""
         self.context.effects = []
         answer = self.machine.commands()[type(operation)](operation)
         for effect in self.context.effects:
@@ -121,10 +121,10 @@ class SimulatedLockClients:
                 self.requests.news(LockNews(1, *told))
         return answer
 
-    # --- somebody else --------------------------------------------------------------------
+    # --- other sessions -------------------------------------------------------------------
 
     def take(self, name: str, session: int = 1) -> int:
-        """Another session holds it; its token."""
+        """Acquire the lock `name` in another session and return the fencing token."""
         self._seq += 1
         self.perform(LeaseOpen(session, self._seq, self._seq, 1, 10_000))
         self._seq += 1

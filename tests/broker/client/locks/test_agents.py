@@ -1,4 +1,4 @@
-"""Who acquires: threads, tasks and greenlets are told apart, also from those that have ended."""
+"""Tests that threads, asyncio tasks and greenlets get unique lock owner IDs."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ def in_thread() -> int:
     return found[0]
 
 
-def test_threads_are_told_apart_from_all_before() -> None:
-    """The system gives a new thread the number of one that has ended."""
+def test_thread_owner_ids_are_never_reused() -> None:
+    """The operating system reuses the IDs of threads that have exited."""
     mine = current_agent()
     agents = [in_thread() for _ in range(20)]
     assert len({mine, *agents, new_agent()}) == 22
     assert min(agents) >= FIRST_GENERATED and current_agent() == mine
 
 
-def test_tasks_are_told_apart_and_from_their_thread() -> None:
+def test_asyncio_tasks_have_distinct_owner_ids() -> None:
     async def one() -> int:
         first = current_agent()
         await asyncio.sleep(0)
@@ -62,8 +62,8 @@ assert len({current_agent(), *(each.value for each in greenlets)}) == 6
 
 
 @pytest.mark.parametrize("early", [False, True])
-def test_greenlets_are_told_apart(early: bool) -> None:
-    """Also by a module that was imported before gevent had patched anything."""
+def test_greenlets_have_distinct_owner_ids(early: bool) -> None:
+    """This also holds if the module was imported before gevent's monkey patching."""
     pytest.importorskip("gevent")
     script = ("import broker.client.locks.base_lock\n" if early else "") + GREEN
     subprocess.run([sys.executable, "-c", script], env=python_environment(), timeout=60, check=True)

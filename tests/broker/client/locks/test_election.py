@@ -1,4 +1,4 @@
-"""Elections: a leadership speaks for itself alone, however its candidate goes on."""
+"""Tests that each `Leadership` is independent of later ones won by the same candidate."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def candidate(town: SimulatedLockClients, **how: object) -> Election:
     return Election(cast(Client, town), LockSpec("", "a", Mode.EXCLUSIVE, 0, 10_000), **how)  # type: ignore[arg-type]
 
 
-def test_one_that_has_resigned_neither_knows_nor_ends_the_next(town: SimulatedLockClients) -> None:
+def test_resigned_leadership_cannot_check_or_end_next_one(town: SimulatedLockClients) -> None:
     election = candidate(town)
     first = election.campaign()
     first.resign()
@@ -45,11 +45,11 @@ def test_one_that_has_resigned_neither_knows_nor_ends_the_next(town: SimulatedLo
     assert second.check() == second.token
 
 
-def test_a_lost_one_says_so_though_its_candidate_leads_again(town: SimulatedLockClients) -> None:
+def test_lost_leadership_stays_lost_after_reelection(town: SimulatedLockClients) -> None:
     election = candidate(town)
     with pytest.raises(LockLost) as caught, election.campaign() as first:  # noqa: PT012
         town.break_("a")
-        second = election.campaign()  # by another thread, say
+        second = election.campaign()  # for example, in another thread
         assert first.state is LockState.EXPIRED
         with pytest.raises(LockLost):
             first.check()
@@ -57,10 +57,10 @@ def test_a_lost_one_says_so_though_its_candidate_leads_again(town: SimulatedLock
     assert second.check() == second.token and town.held == 1
 
 
-def test_the_callback_gets_the_one_that_is_lost(
+def test_on_lost_callback_receives_lost_leadership(
     town: SimulatedLockClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its thread may come to run when the candidate leads again."""
+    """The callback's thread may run only after the candidate has been reelected."""
     again, done = threading.Event(), threading.Event()
     told: list[Leadership] = []
     for_others = BaseLock._without_owner
@@ -91,7 +91,7 @@ def test_the_callback_gets_the_one_that_is_lost(
     assert second.leads and town.held == 1
 
 
-def test_threads_of_one_candidate_share_a_leadership(town: SimulatedLockClients) -> None:
+def test_campaigns_of_one_candidate_share_leadership(town: SimulatedLockClients) -> None:
     election = candidate(town)
     first = election.campaign()
     second = election.campaign()

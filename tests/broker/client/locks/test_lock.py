@@ -1,4 +1,4 @@
-"""Lock objects: what they know of their holds, however they are interrupted."""
+"""Tests that `Lock` objects track their holds correctly, even when interrupted."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.broker.client.locks.simulated_lock_clients import SESSION, SimulatedL
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-"""An interrupt may come between a coroutine's making and its first step."""
+"""An interrupt may arrive between the creation of a coroutine and its first step."""
 
 LIBRARY = {
     module.__file__
@@ -51,13 +51,13 @@ def make(
 
 
 def in_thread(call: Callable[[], object]) -> object:
-    """What it returns, or raised."""
+    """Run `call` in a new thread and return its result or the exception that it raised."""
     found: list[object] = []
 
     def run() -> None:
         try:
             found.append(call())
-        except Exception as error:  # noqa: BLE001 - to be looked at
+        except Exception as error:  # noqa: BLE001 - returned to the caller
             found.append(error)
 
     thread = threading.Thread(target=run)
@@ -66,7 +66,7 @@ def in_thread(call: Callable[[], object]) -> object:
     return found[0]
 
 
-def test_each_thread_has_its_own_holds_in_one_object(town: SimulatedLockClients) -> None:
+def test_shared_lock_object_tracks_holds_per_thread(town: SimulatedLockClients) -> None:
     lock = make(town)
     token = lock.acquire()
     assert isinstance(in_thread(lambda: lock.acquire(wait=0)), LockTimeout)
@@ -79,10 +79,10 @@ def test_each_thread_has_its_own_holds_in_one_object(town: SimulatedLockClients)
     assert lock.state is LockState.FREE and town.held == 1
 
 
-def test_what_was_lost_outside_is_not_what_is_held_inside(town: SimulatedLockClients) -> None:
-    """An inner block acquires it anew; the outer one has lost it for good."""
+def test_inner_block_does_not_restore_lost_outer_hold(town: SimulatedLockClients) -> None:
+    """The inner block acquires the lock again, but the outer hold stays lost."""
     lock = make(town)
-    with pytest.raises(LockLost) as caught, lock:  # noqa: PT012 - the block is what is looked at
+    with pytest.raises(LockLost) as caught, lock:  # noqa: PT012 - the block is under test
         outer = lock.token
         town.break_("a")
         with lock:
@@ -94,7 +94,7 @@ def test_what_was_lost_outside_is_not_what_is_held_inside(town: SimulatedLockCli
     assert lock.state is LockState.FREE and town.held == 0
 
 
-def test_a_lost_lock_does_not_hide_the_error_of_its_block(town: SimulatedLockClients) -> None:
+def test_lock_loss_does_not_mask_exception_from_block(town: SimulatedLockClients) -> None:
     with pytest.raises(KeyError) as caught, make(town):  # noqa: PT012 - as above
         town.break_("a")
         raise KeyError("mine")
@@ -103,7 +103,7 @@ def test_a_lost_lock_does_not_hide_the_error_of_its_block(town: SimulatedLockCli
         assert "an operator released it" in note
 
 
-def test_two_objects_of_one_owner_hold_one_lock(town: SimulatedLockClients) -> None:
+def test_two_objects_of_one_owner_share_hold(town: SimulatedLockClients) -> None:
     first, second = make(town), make(town)
     assert first.acquire() == second.acquire()
     first.release()
@@ -112,7 +112,7 @@ def test_two_objects_of_one_owner_hold_one_lock(town: SimulatedLockClients) -> N
     assert town.held == 0
 
 
-def test_two_threads_of_one_owner_release_one_acquire_each(
+def test_threads_of_one_owner_each_release_one_acquire(
     town: SimulatedLockClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = make(town, owner=5)
@@ -132,7 +132,7 @@ def test_two_threads_of_one_owner_release_one_acquire_each(
     assert isinstance(in_thread(lock.release), NotHolder)
 
 
-def test_a_timeout_leaves_nothing(town: SimulatedLockClients) -> None:
+def test_timeout_leaves_no_waiter_or_hold(town: SimulatedLockClients) -> None:
     town.take("a")
     lock = make(town)
     with pytest.raises(LockTimeout, match="other clients hold it") as caught:
@@ -151,10 +151,10 @@ def test_a_timeout_leaves_nothing(town: SimulatedLockClients) -> None:
     assert len(town.requests) == 0 and town.held == 0, "the late grant is kept"
 
 
-def test_a_grant_that_is_past_its_deadline_is_given_back_and_sought_again(
+def test_grant_past_deadline_is_released_and_reacquired(
     town: SimulatedLockClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who asked stood still between the answer and the next step."""
+    """The caller was suspended between receiving the grant and using it."""
     late = [town.requests.now_ms() + 60_000]
     monkeypatch.setattr(
         broker.client.locks.base_lock,
@@ -168,7 +168,7 @@ def test_a_grant_that_is_past_its_deadline_is_given_back_and_sought_again(
     assert town.held == 0
 
 
-def test_past_the_deadline_check_raises_and_the_release_says_how_it_was(
+def test_check_raises_past_deadline_and_release_reports_outcome(
     town: SimulatedLockClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = make(town)
@@ -188,14 +188,12 @@ def test_past_the_deadline_check_raises_and_the_release_says_how_it_was(
                     lock.release()
             else:
                 lock.release()
-                assert town.held == 0  # the cluster has released it: it was held to the end
+                assert town.held == 0  # the release succeeded, so the lock was never lost
 
 
 @pytest.mark.parametrize("mode", [Mode.SHARED, Mode.EXCLUSIVE])
-def test_an_upgrade_does_not_return_while_a_downgrade_is_under_way(
-    town: SimulatedLockClients, mode: Mode
-) -> None:
-    """The downgrade has timed out itself, or it takes back an upgrade that has."""
+def test_upgrade_waits_for_pending_downgrade(town: SimulatedLockClients, mode: Mode) -> None:
+    """The downgrade either timed out itself or reverts an upgrade that timed out."""
     lock = make(town, mode=mode)
     with lock:
         town.busy = True
@@ -216,7 +214,7 @@ def test_an_upgrade_does_not_return_while_a_downgrade_is_under_way(
         assert lock.upgrade(wait=1) == token, "now it needs no answer"
 
 
-def test_who_held_it_to_the_end_waits_for_no_answer_unless_it_wants_to(
+def test_release_waits_for_reply_only_with_confirm(
     town: SimulatedLockClients,
 ) -> None:
     lock = make(town)
@@ -233,8 +231,8 @@ def test_who_held_it_to_the_end_waits_for_no_answer_unless_it_wants_to(
         confirmed.release()
 
 
-def test_leases_of_many_domains_make_room_for_one_another(town: SimulatedLockClients) -> None:
-    """A client may have 64 in a shard, and keeps idle ones for a while."""
+def test_idle_leases_are_closed_to_stay_within_limit(town: SimulatedLockClients) -> None:
+    """A client may have 64 leases per shard and keeps idle ones open for a while."""
 
     def lock(domain: int) -> Lock:
         return Lock(cast("Client", town), LockSpec(str(domain), "a", Mode.EXCLUSIVE, 0, 10_000))
@@ -252,11 +250,11 @@ def test_leases_of_many_domains_make_room_for_one_another(town: SimulatedLockCli
         each.release()
 
 
-# --- interrupts: at every single step ---------------------------------------------------------
+# --- interrupts at every instruction ----------------------------------------------------------
 
 
 class Interrupt:
-    """Raises KeyboardInterrupt before the n-th instruction of a lock object's code."""
+    """A tracer that raises `KeyboardInterrupt` before the nth instruction of the lock code."""
 
     def __init__(self, after: int) -> None:
         self.left = after
@@ -264,9 +262,9 @@ class Interrupt:
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if frame.f_code.co_filename not in LIBRARY or "__del__" in callers(frame):
-            return None  # in a finalizer Python only prints it
+            return None  # Python only prints exceptions raised in a finalizer
         frame.f_trace_opcodes = True
-        # Instructions of no line are the compiler's, to enter a handler: nothing comes between.
+        # Instructions without a line are generated to enter a handler and cannot be interrupted.
         if event == "opcode" and not self.hit and frame.f_lineno is not None:
             self.left -= 1
             if self.left < 0:
@@ -289,7 +287,7 @@ def callers(frame: FrameType) -> list[str]:
 
 
 def at_every_step(scene: Callable[[Interrupt], SimulatedLockClients]) -> int:
-    """How many steps there were."""
+    """Run `scene` with an interrupt at each instruction in turn, and return their count."""
     steps = 0
     while True:
         interrupt = Interrupt(steps)
@@ -300,13 +298,13 @@ def at_every_step(scene: Callable[[Interrupt], SimulatedLockClients]) -> int:
 
 
 def known(lock: Lock) -> int:
-    """Acquires that the object will release if it is told to."""
+    """Return the number of acquires that `lock` tracks and can release."""
     return len(lock._mine)
 
 
 @pytest.mark.parametrize("with_others", [False, True], ids=["free", "held"])
 @pytest.mark.parametrize("late", [False, True], ids=["answered", "unanswered"])
-def test_an_acquire_that_is_interrupted_leaves_nothing(late: bool, with_others: bool) -> None:
+def test_interrupted_acquire_leaks_nothing(late: bool, with_others: bool) -> None:
     def scene(interrupt: Interrupt) -> SimulatedLockClients:
         town = SimulatedLockClients()
         if with_others:
@@ -324,7 +322,7 @@ def test_an_acquire_that_is_interrupted_leaves_nothing(late: bool, with_others: 
         town.work()
         if with_others:
             town.let_go("a")
-        if known(lock):  # it was about to return
+        if known(lock):  # acquire() was about to return
             assert interrupt.hit.startswith("acquire:"), interrupt.hit
             lock.release()
         assert (town.held, town.machine.registry.waiters, len(town.requests)) == (0, 0, 0), (
@@ -335,8 +333,8 @@ def test_an_acquire_that_is_interrupted_leaves_nothing(late: bool, with_others: 
     assert at_every_step(scene) > 100
 
 
-def test_an_interrupted_block_leaves_nothing_that_nobody_knows() -> None:
-    """Before it is entered nothing stays. Later, what stays is known, and may be released."""
+def test_interrupted_block_leaves_no_untracked_hold() -> None:
+    """An interrupt before entry leaves no hold. After entry, any hold can still be released."""
     last_line = max(line for *_, line in Lock.__enter__.__code__.co_lines() if line)
 
     def scene(interrupt: Interrupt) -> SimulatedLockClients:
@@ -347,7 +345,7 @@ def test_an_interrupted_block_leaves_nothing_that_nobody_knows() -> None:
                 entered = True
         except KeyboardInterrupt:
             pass
-        # Between the last statement and the block Python looks at no signals.
+        # Python does not check for signals between the return of `__enter__` and the block.
         if not entered and interrupt.hit != f"__enter__:{last_line}":
             assert town.held == 0, interrupt.hit
         if known(lock):
@@ -358,8 +356,8 @@ def test_an_interrupted_block_leaves_nothing_that_nobody_knows() -> None:
     assert at_every_step(scene) > 150
 
 
-def test_an_interrupted_block_leaves_nothing_when_its_lock_is_gone() -> None:
-    """Between its last statement and the first of `__exit__`, say. `acquire` is no block."""
+def test_garbage_collection_releases_hold_of_interrupted_block() -> None:
+    """The interrupt may come just before `__exit__`. A hold from plain `acquire` is kept."""
 
     def scene(interrupt: Interrupt) -> SimulatedLockClients:
         town = SimulatedLockClients()
@@ -374,7 +372,7 @@ def test_an_interrupted_block_leaves_nothing_when_its_lock_is_gone() -> None:
     assert town.held == 1
 
 
-def test_who_wants_to_hear_of_a_loss_does_not_keep_the_lock(town: SimulatedLockClients) -> None:
+def test_on_lost_callback_does_not_keep_lock_object_alive(town: SimulatedLockClients) -> None:
     heard: list[int] = []
     lock = make(town, on_lost=lambda lock, _: heard.append(lock.token))
     lock.__enter__()
@@ -387,14 +385,14 @@ def test_who_wants_to_hear_of_a_loss_does_not_keep_the_lock(town: SimulatedLockC
     eventually(lambda: heard == [token], 60, "the callback")
 
 
-def test_owners_that_have_ended_leave_nothing_in_the_object(town: SimulatedLockClients) -> None:
+def test_finished_threads_leave_no_state_in_lock(town: SimulatedLockClients) -> None:
     lock = make(town)
     for _ in range(5):
         in_thread(lambda: lock.acquired().release())
     assert len(lock._mine) == 0
 
 
-def test_an_interrupt_in_an_inner_block_leaves_the_outer_one(town: SimulatedLockClients) -> None:
+def test_interrupt_in_inner_block_keeps_outer_hold(town: SimulatedLockClients) -> None:
     def scene(interrupt: Interrupt) -> SimulatedLockClients:
         town = SimulatedLockClients()
         lock = make(town)
@@ -411,7 +409,7 @@ def test_an_interrupt_in_an_inner_block_leaves_the_outer_one(town: SimulatedLock
     assert at_every_step(scene) > 150
 
 
-def test_an_interrupted_upgrade_leaves_it_shared_or_upgraded_as_it_says() -> None:
+def test_interrupted_upgrade_reports_actual_mode() -> None:
     def scene(interrupt: Interrupt) -> SimulatedLockClients:
         town = SimulatedLockClients()
         lock = make(town, mode=Mode.SHARED)

@@ -1,4 +1,4 @@
-"""Requests for locks, answer by answer: none is leaked, and no grant is trusted for too long."""
+"""Step-by-step tests that lock requests never leak and grants are not trusted for too long."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def failure(ask: Acquire | object) -> RaftMQError:
 # --- acquire ----------------------------------------------------------------------------------
 
 
-def test_a_lease_is_opened_before_the_first_acquire_and_used_by_the_next(scene: LockScene) -> None:
+def test_first_acquire_opens_lease_and_later_ones_reuse_it(scene: LockScene) -> None:
     first = scene.ask("a")
     lease = scene.one(OpenLease)
     assert (lease.domain, lease.ttl_ms) == ("", TTL_MS)
@@ -66,26 +66,26 @@ def test_a_lease_is_opened_before_the_first_acquire_and_used_by_the_next(scene: 
     assert other.lease.number != lease.lease
 
 
-def test_a_refused_lease_is_the_error_of_who_waits_for_it(scene: LockScene) -> None:
+def test_rejected_lease_fails_waiting_acquire(scene: LockScene) -> None:
     ask = scene.ask()
     scene.refuse(scene.one(OpenLease), ResourceExhausted("64 leases"))
     assert isinstance(failure(ask), ResourceExhausted)
     scene.ask()
-    scene.one(OpenLease)  # the next one tries again
+    scene.one(OpenLease)  # the next acquire retries
 
 
-def test_a_wait_is_granted_by_news_and_the_cluster_waits_longer_than_who_asks(
+def test_notification_grants_wait_and_cluster_timeout_is_longer(
     scene: LockScene,
 ) -> None:
     ask, op = scene.waiting(wait_ms=5_000)
     assert op.wait_ms > 5_000
     scene.news(op.seq, LockOutcome.GRANTED, 500)
     assert ask.value.token == 500
-    scene.news(op.seq, LockOutcome.GRANTED, 500)  # twice: nothing
+    scene.news(op.seq, LockOutcome.GRANTED, 500)  # a duplicate is ignored
     assert scene.open == {}
 
 
-def test_news_that_overtakes_the_answer_counts_and_the_answer_does_not(scene: LockScene) -> None:
+def test_notification_that_overtakes_reply_completes_acquire(scene: LockScene) -> None:
     ask, op = scene.asked()
     scene.news(op.seq, LockOutcome.GRANTED, 500)
     assert ask.value.token == 500
@@ -96,7 +96,7 @@ def test_news_that_overtakes_the_answer_counts_and_the_answer_does_not(scene: Lo
     ("outcome", "kind"),
     [(LockOutcome.BUSY, LockTimeout), (LockOutcome.TIMEOUT, LockTimeout)],
 )
-def test_what_was_not_granted_is_a_timeout_that_says_what_to_do(
+def test_ungranted_acquire_raises_timeout_with_hint(
     scene: LockScene, outcome: LockOutcome, kind: type[RaftMQError]
 ) -> None:
     ask, op = scene.asked(tries=outcome is LockOutcome.BUSY)
@@ -107,7 +107,7 @@ def test_what_was_not_granted_is_a_timeout_that_says_what_to_do(
     assert len(scene.part) == 0
 
 
-def test_a_deadlock_says_who_waits_for_whom(scene: LockScene) -> None:
+def test_deadlock_error_describes_cycle(scene: LockScene) -> None:
     ask, op = scene.waiting("b", agent=4)
     cycle = (CycleMember(7, 4, "", "b", 1, 41), CycleMember(6, 2, "", "a", 1, 40))
     scene.news(op.seq, LockOutcome.DEADLOCK, 0, cycle)
@@ -121,7 +121,7 @@ def test_a_deadlock_says_who_waits_for_whom(scene: LockScene) -> None:
     ) in str(error)
 
 
-def test_a_long_circle_is_told_in_part(scene: LockScene) -> None:
+def test_long_deadlock_cycle_is_truncated_in_message(scene: LockScene) -> None:
     ask, op = scene.waiting("b", agent=4)
     cycle = tuple(CycleMember(7 + n, 1, "", f"lock {n}", 1, 40 + n) for n in range(500))
     scene.news(op.seq, LockOutcome.DEADLOCK, 0, cycle)
@@ -130,14 +130,14 @@ def test_a_long_circle_is_told_in_part(scene: LockScene) -> None:
     assert len(str(error)) < 4_000 and "and so on, 500 members or more" in str(error)
 
 
-def test_a_refusal_is_told_as_it_is(scene: LockScene) -> None:
+def test_rejection_is_passed_to_caller(scene: LockScene) -> None:
     ask, op = scene.asked()
     scene.refuse(op, PreconditionFailed("you hold it shared: upgrade it"))
     assert isinstance(failure(ask), PreconditionFailed)
     assert len(scene.part) == 0
 
 
-def test_an_acquire_whose_lease_is_missing_is_asked_again_under_a_new_one(scene: LockScene) -> None:
+def test_acquire_with_missing_lease_is_retried_under_new_lease(scene: LockScene) -> None:
     ask, op = scene.asked()
     scene.refuse(op, NotFound("lease 1"))
     again = scene.one(OpenLease)
@@ -149,7 +149,7 @@ def test_an_acquire_whose_lease_is_missing_is_asked_again_under_a_new_one(scene:
     assert ask.value.token == 9
 
 
-def test_a_wait_whose_lease_ran_out_is_asked_again_while_there_is_time(scene: LockScene) -> None:
+def test_wait_with_expired_lease_is_retried_until_timeout(scene: LockScene) -> None:
     patient, op = scene.waiting("a", wait_ms=60_000)
     hasty, other = scene.waiting("b", agent=2, wait_ms=100)
     scene.now_ms += 200
@@ -162,8 +162,8 @@ def test_a_wait_whose_lease_ran_out_is_asked_again_while_there_is_time(scene: Lo
     assert again.name == "a" and again.seq not in (op.seq, other.seq)
 
 
-def test_one_ask_of_an_owner_at_a_lock_at_a_time(scene: LockScene) -> None:
-    """An owner's second acquire would be refused while its first one waits."""
+def test_requests_are_serialized_per_owner_and_lock(scene: LockScene) -> None:
+    """The cluster would reject an owner's second acquire while the first is waiting."""
     first, op = scene.waiting(agent=1)
     second = scene.ask(agent=1)
     third = scene.ask(agent=2)
@@ -177,9 +177,7 @@ def test_one_ask_of_an_owner_at_a_lock_at_a_time(scene: LockScene) -> None:
 
 
 @pytest.mark.parametrize("is_swapped", [False, True], ids=["in order", "swapped"])
-def test_the_same_acquire_follows_right_behind_a_release(
-    scene: LockScene, is_swapped: bool
-) -> None:
+def test_identical_acquire_is_pipelined_behind_release(scene: LockScene, is_swapped: bool) -> None:
     ask, hold = scene.held(token=5)
     released, again = scene.release(ask), scene.ask()
     first, second = scene.said()
@@ -194,7 +192,7 @@ def test_the_same_acquire_follows_right_behind_a_release(
     assert scene.one(ReleaseLock).token == 6
 
 
-def test_an_acquire_that_overtakes_the_release_has_the_hold_go_on(scene: LockScene) -> None:
+def test_acquire_that_overtakes_release_continues_hold(scene: LockScene) -> None:
     ask, hold = scene.held(token=5)
     released, again = scene.release(ask), scene.ask()
     first, second = scene.said()
@@ -207,8 +205,8 @@ def test_an_acquire_that_overtakes_the_release_has_the_hold_go_on(scene: LockSce
     assert hold.state(scene.now_ms) is LockState.FREE and len(scene.part) == 0
 
 
-def test_another_acquire_waits_for_the_answer_to_the_release(scene: LockScene) -> None:
-    """Before it, it might be refused: as an upgrade, or for its limit."""
+def test_different_acquire_waits_for_release_reply(scene: LockScene) -> None:
+    """If it arrived first, it could be rejected as an upgrade or for its limit."""
     ask, _ = scene.held(mode=Mode.SHARED)
     scene.release(ask)
     again = scene.ask(mode=Mode.EXCLUSIVE)
@@ -222,8 +220,8 @@ def test_another_acquire_waits_for_the_answer_to_the_release(scene: LockScene) -
     assert type(scene.one(ReleaseLock)) is ReleaseLock, "it is held shared now"
 
 
-def test_who_has_released_a_lock_waits_for_no_other_before_that_is_done(scene: LockScene) -> None:
-    """Else the cluster would see one who waits and holds: perhaps a deadlock."""
+def test_acquire_of_other_lock_waits_for_pending_releases(scene: LockScene) -> None:
+    """Otherwise the owner would appear to hold and wait, which could be taken for a deadlock."""
     outer, _ = scene.held("a")
     inner, op = scene.asked("a")
     scene.answer(op, granted(100, 2))
@@ -240,7 +238,7 @@ def test_who_has_released_a_lock_waits_for_no_other_before_that_is_done(scene: L
     assert (op.name, op.agent) == ("b", 1) and not elsewhere.done and not other.done
 
 
-def test_the_next_acquire_has_its_own_ttl(scene: LockScene) -> None:
+def test_acquire_after_release_uses_its_own_ttl(scene: LockScene) -> None:
     short, _ = scene.held()
     long, op = scene.asked(ttl_ms=10 * TTL_MS)
     scene.answer(op, granted(100, 2))
@@ -254,7 +252,7 @@ def test_the_next_acquire_has_its_own_ttl(scene: LockScene) -> None:
     assert again.value.lease.ttl_ms == 10 * TTL_MS
 
 
-def test_who_has_released_it_does_not_hear_of_a_loss(scene: LockScene) -> None:
+def test_loss_is_not_reported_after_release(scene: LockScene) -> None:
     ear = Ear()
     outer, _ = scene.held(ear=ear)
     inner, op = scene.asked(ear=ear)
@@ -266,7 +264,7 @@ def test_who_has_released_it_does_not_hear_of_a_loss(scene: LockScene) -> None:
     assert ear.heard == []
 
 
-def test_a_grant_that_nobody_wants_is_given_back_before_the_next_ask(scene: LockScene) -> None:
+def test_abandoned_grant_is_released_before_next_acquire(scene: LockScene) -> None:
     given_up, op = scene.asked(mode=Mode.SHARED)
     scene.part.drop(given_up)
     again = scene.ask()
@@ -276,7 +274,7 @@ def test_a_grant_that_nobody_wants_is_given_back_before_the_next_ask(scene: Lock
     assert again.value.mode is Mode.EXCLUSIVE
 
 
-def test_an_acquire_behind_a_release_may_wait_or_be_dropped(scene: LockScene) -> None:
+def test_pipelined_acquire_can_wait_and_be_abandoned(scene: LockScene) -> None:
     ask, _ = scene.held()
     scene.release(ask)
     again = scene.ask()
@@ -288,7 +286,7 @@ def test_an_acquire_behind_a_release_may_wait_or_be_dropped(scene: LockScene) ->
     assert len(scene.part) == 0
 
 
-def test_a_grant_under_a_lease_that_is_gone_is_none(scene: LockScene) -> None:
+def test_grant_under_expired_lease_is_retried(scene: LockScene) -> None:
     scene.held("b", agent=2)
     scene.said(BEAT_MS - 1)
     ask, op = scene.asked("a")
@@ -300,8 +298,8 @@ def test_a_grant_under_a_lease_that_is_gone_is_none(scene: LockScene) -> None:
     assert ask.value.token == 9
 
 
-def test_another_token_shows_that_the_hold_was_lost_meanwhile(scene: LockScene) -> None:
-    """Before there was news of it."""
+def test_new_token_reveals_lost_hold(scene: LockScene) -> None:
+    """The grant arrives before the notification of the loss."""
     ear = Ear()
     _, hold = scene.held(token=5, ear=ear)
     again, op = scene.asked()
@@ -311,10 +309,10 @@ def test_another_token_shows_that_the_hold_was_lost_meanwhile(scene: LockScene) 
     assert again.value.state(scene.now_ms) is LockState.VALID
 
 
-# --- who goes ---------------------------------------------------------------------------------
+# --- abandoned requests -----------------------------------------------------------------------
 
 
-def test_who_goes_before_anything_was_sent_leaves_nothing(scene: LockScene) -> None:
+def test_acquire_abandoned_before_sending_leaves_nothing(scene: LockScene) -> None:
     ask = scene.ask()
     lease = scene.one(OpenLease)
     scene.part.drop(ask)
@@ -323,7 +321,7 @@ def test_who_goes_before_anything_was_sent_leaves_nothing(scene: LockScene) -> N
     assert ask.done and len(scene.part) == 0
 
 
-def test_who_goes_before_the_answer_has_a_grant_given_back(scene: LockScene) -> None:
+def test_abandoned_acquire_releases_late_grant(scene: LockScene) -> None:
     ask, op = scene.asked()
     scene.part.drop(ask)
     assert scene.said() == [], "a cancel could overtake the acquire, and find nothing"
@@ -334,7 +332,7 @@ def test_who_goes_before_the_answer_has_a_grant_given_back(scene: LockScene) -> 
     assert len(scene.part) == 0
 
 
-def test_who_goes_before_the_answer_has_a_wait_cancelled(scene: LockScene) -> None:
+def test_abandoned_acquire_cancels_wait(scene: LockScene) -> None:
     ask, op = scene.asked()
     scene.part.drop(ask)
     scene.answer(op, WAITING)
@@ -345,9 +343,7 @@ def test_who_goes_before_the_answer_has_a_wait_cancelled(scene: LockScene) -> No
 
 
 @pytest.mark.parametrize("told_first", [True, False])
-def test_a_cancel_that_comes_too_late_has_the_grant_given_back(
-    scene: LockScene, told_first: bool
-) -> None:
+def test_late_cancel_releases_grant(scene: LockScene, told_first: bool) -> None:
     ask, op = scene.waiting()
     scene.part.drop(ask)
     cancel = scene.one(CancelLock)
@@ -362,8 +358,8 @@ def test_a_cancel_that_comes_too_late_has_the_grant_given_back(
     assert len(scene.part) == 0 and scene.open == {}
 
 
-def test_who_goes_after_the_grant_has_it_given_back_once(scene: LockScene) -> None:
-    """An interrupt between the grant and the caller's next line."""
+def test_acquire_abandoned_after_grant_releases_once(scene: LockScene) -> None:
+    """This happens if the caller is interrupted right after the grant."""
     ask, _ = scene.held(token=5)
     scene.part.drop(ask)
     scene.part.drop(ask)
@@ -371,14 +367,14 @@ def test_who_goes_after_the_grant_has_it_given_back_once(scene: LockScene) -> No
     assert scene.said() == [] and len(scene.part) == 0
 
 
-def test_who_goes_twice_cancels_once(scene: LockScene) -> None:
+def test_abandoning_twice_cancels_once(scene: LockScene) -> None:
     ask, _ = scene.waiting()
     scene.part.drop(ask)
     scene.part.drop(ask)
     scene.one(CancelLock)
 
 
-def test_who_goes_while_releasing_releases_once(scene: LockScene) -> None:
+def test_abandoning_during_release_releases_once(scene: LockScene) -> None:
     ask, _ = scene.held()
     scene.release(ask)
     scene.one(ReleaseLock)
@@ -386,7 +382,7 @@ def test_who_goes_while_releasing_releases_once(scene: LockScene) -> None:
     assert scene.said() == []
 
 
-def test_the_next_acquire_of_who_went_follows_after(scene: LockScene) -> None:
+def test_next_acquire_waits_for_cancel_of_abandoned_one(scene: LockScene) -> None:
     ask, _ = scene.waiting()
     scene.part.drop(ask)
     cancel = scene.one(CancelLock)
@@ -397,7 +393,7 @@ def test_the_next_acquire_of_who_went_follows_after(scene: LockScene) -> None:
     assert again.value.token == 6
 
 
-def test_of_two_acquires_who_goes_takes_one_along(scene: LockScene) -> None:
+def test_abandoned_reentrant_acquire_keeps_outer_hold(scene: LockScene) -> None:
     _, hold = scene.held(token=5)
     inner, op = scene.asked()
     assert op.lease == hold.lease.number
@@ -410,7 +406,7 @@ def test_of_two_acquires_who_goes_takes_one_along(scene: LockScene) -> None:
 # --- release and convert ----------------------------------------------------------------------
 
 
-def test_a_hold_is_over_with_its_last_release(scene: LockScene) -> None:
+def test_hold_ends_with_last_release(scene: LockScene) -> None:
     outer, hold = scene.held(token=5)
     inner, op = scene.asked(ttl_ms=3 * TTL_MS)
     assert op.lease == hold.lease.number, "a hold lives by the lease that it has"
@@ -423,7 +419,7 @@ def test_a_hold_is_over_with_its_last_release(scene: LockScene) -> None:
     assert hold.state(scene.now_ms) is LockState.FREE and len(scene.part) == 0
 
 
-def test_what_is_asked_of_a_lost_hold_is_refused_at_once(scene: LockScene) -> None:
+def test_requests_on_lost_hold_fail_immediately(scene: LockScene) -> None:
     first, hold = scene.held(mode=Mode.SHARED)
     seconds = []
     for count in (2, 3):
@@ -439,7 +435,7 @@ def test_what_is_asked_of_a_lost_hold_is_refused_at_once(scene: LockScene) -> No
     assert scene.said() == [] and len(scene.part) == 0
 
 
-def test_a_hold_that_is_over_is_forgotten(scene: LockScene) -> None:
+def test_released_hold_is_forgotten(scene: LockScene) -> None:
     ear = Ear()
     ask, hold = scene.held(ear=ear)
     scene.release(ask)
@@ -449,7 +445,7 @@ def test_a_hold_that_is_over_is_forgotten(scene: LockScene) -> None:
     assert scene.part._by_seq == {}
 
 
-def test_a_refused_release_tells_that_it_was_lost(scene: LockScene) -> None:
+def test_rejected_release_raises_lock_lost(scene: LockScene) -> None:
     ear, other = Ear(), Ear()
     first, hold = scene.held(ear=ear)
     _, op = scene.asked(ear=other)
@@ -462,7 +458,7 @@ def test_a_refused_release_tells_that_it_was_lost(scene: LockScene) -> None:
     assert (len(ear.heard), len(other.heard)) == (0, 1), "who releases hears it by the error"
 
 
-def test_an_upgrade_gives_a_new_token_and_a_new_name_to_the_cluster(scene: LockScene) -> None:
+def test_upgrade_changes_token_and_request_id_of_hold(scene: LockScene) -> None:
     ask, op = scene.asked(mode=Mode.SHARED)
     scene.answer(op, granted(5))
     hold = ask.value
@@ -481,7 +477,7 @@ def test_an_upgrade_gives_a_new_token_and_a_new_name_to_the_cluster(scene: LockS
     assert hold.state(scene.now_ms) is LockState.EXPIRED
 
 
-def test_an_upgrade_that_would_deadlock_leaves_it_shared(scene: LockScene) -> None:
+def test_deadlocked_upgrade_keeps_shared_hold(scene: LockScene) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     cycle = [(7, 1, "", "a", 1, 100), (8, 1, "", "a", 1, 99)]
@@ -498,7 +494,7 @@ def test_an_upgrade_that_would_deadlock_leaves_it_shared(scene: LockScene) -> No
         (Mode.EXCLUSIVE, Mode.SHARED, LockOutcome.TIMEOUT),
     ],
 )
-def test_what_is_not_converted_is_said_to_be_held_as_before(
+def test_failed_conversion_error_names_current_mode(
     scene: LockScene, mode: Mode, to: Mode, outcome: LockOutcome
 ) -> None:
     _, hold = scene.held(mode=mode)
@@ -518,14 +514,14 @@ def test_what_is_not_converted_is_said_to_be_held_as_before(
         (Mode.EXCLUSIVE, Mode.SHARED, "still held in mode exclusive, until the cluster hears"),
     ],
 )
-def test_a_conversion_without_an_answer_says_what_is_held(
+def test_unanswered_conversion_error_names_current_mode(
     scene: LockScene, mode: Mode, to: Mode, said: str
 ) -> None:
     _, hold = scene.held(mode=mode)
     assert said in str(timed_out(scene.convert(hold, to), 1.0, unanswered=True))
 
 
-def test_a_refused_upgrade_has_the_hold_asked_about(scene: LockScene) -> None:
+def test_rejected_upgrade_triggers_status_query(scene: LockScene) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     scene.refuse(scene.one(ConvertLock), PreconditionFailed("you do not hold it"))
@@ -534,7 +530,7 @@ def test_a_refused_upgrade_has_the_hold_asked_about(scene: LockScene) -> None:
     assert hold.state(scene.now_ms) is LockState.EXPIRED
 
 
-def test_a_release_waits_for_the_upgrade_under_way(scene: LockScene) -> None:
+def test_release_waits_for_pending_upgrade(scene: LockScene) -> None:
     """The upgrade gives the hold a new token, so the release must name that one."""
     ask, hold = scene.held(mode=Mode.SHARED, token=5)
     scene.convert(hold, Mode.EXCLUSIVE)
@@ -545,7 +541,7 @@ def test_a_release_waits_for_the_upgrade_under_way(scene: LockScene) -> None:
     assert scene.one(ReleaseLock).token == 8
 
 
-def test_a_release_goes_before_requests_that_have_not_begun(scene: LockScene) -> None:
+def test_release_precedes_unstarted_requests(scene: LockScene) -> None:
     outer, _ = scene.held()
     _, op = scene.asked()
     scene.ask()
@@ -555,7 +551,7 @@ def test_a_release_goes_before_requests_that_have_not_begun(scene: LockScene) ->
     assert [type(op) for op in scene.said()] == [ReleaseLock, AcquireLock]
 
 
-def test_an_upgrade_that_nobody_wants_any_more_is_taken_back(scene: LockScene) -> None:
+def test_abandoned_upgrade_is_reverted(scene: LockScene) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
@@ -567,7 +563,7 @@ def test_an_upgrade_that_nobody_wants_any_more_is_taken_back(scene: LockScene) -
     assert hold.mode is Mode.SHARED
 
 
-def test_a_release_is_sent_if_an_upgrade_is_granted_after_its_caller_gave_up(
+def test_release_is_sent_after_abandoned_upgrade_is_granted(
     scene: LockScene,
 ) -> None:
     ask, hold = scene.held(mode=Mode.SHARED)
@@ -583,7 +579,7 @@ def test_a_release_is_sent_if_an_upgrade_is_granted_after_its_caller_gave_up(
     assert scene.one(AcquireLock).name == "b" and len(scene.part) == 1
 
 
-def test_an_unwanted_upgrade_is_taken_back_after_a_release_that_is_not_the_last(
+def test_abandoned_upgrade_is_reverted_after_partial_release(
     scene: LockScene,
 ) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
@@ -599,10 +595,10 @@ def test_an_unwanted_upgrade_is_taken_back_after_a_release_that_is_not_the_last(
     assert hold.mode is Mode.SHARED and hold.state(scene.now_ms) is LockState.VALID
 
 
-def test_a_request_that_is_tried_again_does_not_wait_for_a_release_behind_it(
+def test_retried_request_does_not_wait_for_later_release(
     scene: LockScene,
 ) -> None:
-    """Two threads are one owner: one releases the lock while the other acquires it."""
+    """Two threads share an owner: one releases the lock while the other acquires it."""
     first, _ = scene.held()
     second, op = scene.asked(mode=Mode.SHARED)
     release = scene.release(first)
@@ -613,10 +609,10 @@ def test_a_request_that_is_tried_again_does_not_wait_for_a_release_behind_it(
     assert second.value.token == 101
 
 
-def test_an_upgrade_of_which_the_cluster_knows_nothing_any_more_is_sought_again(
+def test_upgrade_unknown_to_cluster_is_retried(
     scene: LockScene,
 ) -> None:
-    """The news of its end was lost, and much has ended since. What it holds is held still."""
+    """The notification was lost and the cluster has forgotten the outcome. The hold is intact."""
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
@@ -627,7 +623,7 @@ def test_an_upgrade_of_which_the_cluster_knows_nothing_any_more_is_sought_again(
     assert (hold.token, hold.mode) == (101, Mode.EXCLUSIVE)
 
 
-def test_an_upgrade_whose_hold_is_lost_meanwhile_says_so(scene: LockScene) -> None:
+def test_waiting_upgrade_fails_when_hold_is_lost(scene: LockScene) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
@@ -639,9 +635,7 @@ def test_an_upgrade_whose_hold_is_lost_meanwhile_says_so(scene: LockScene) -> No
 
 
 @pytest.mark.parametrize("after_ms", [0, TTL_MS])
-def test_an_upgrade_that_is_answered_after_the_loss_of_its_hold_says_so(
-    scene: LockScene, after_ms: int
-) -> None:
+def test_upgrade_granted_after_loss_of_hold_fails(scene: LockScene, after_ms: int) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
@@ -652,10 +646,10 @@ def test_an_upgrade_that_is_answered_after_the_loss_of_its_hold_says_so(
     assert AskLocks not in map(type, scene.said(60_000))
 
 
-# --- time -------------------------------------------------------------------------------------
+# --- lease renewal ----------------------------------------------------------------------------
 
 
-def test_a_lease_is_renewed_thrice_in_its_ttl_while_something_is_held_or_wanted(
+def test_lease_in_use_is_renewed_three_times_per_ttl(
     scene: LockScene,
 ) -> None:
     ask, hold = scene.held()
@@ -675,7 +669,7 @@ def test_a_lease_is_renewed_thrice_in_its_ttl_while_something_is_held_or_wanted(
     assert scene.said(10 * TTL_MS) == [] and scene.part.due_ms(True) is None
 
 
-def test_the_leases_of_a_domain_are_renewed_by_one_operation(scene: LockScene) -> None:
+def test_leases_of_one_domain_are_renewed_together(scene: LockScene) -> None:
     _, first = scene.held("a")
     _, second = scene.held("b", agent=2, ttl_ms=TTL_MS + 3)
     _, third = scene.held("c", agent=3, domain="other")
@@ -686,7 +680,7 @@ def test_the_leases_of_a_domain_are_renewed_by_one_operation(scene: LockScene) -
     ]
 
 
-def test_an_acquire_renews_its_lease(scene: LockScene) -> None:
+def test_acquire_renews_its_lease(scene: LockScene) -> None:
     _, hold = scene.held("a")
     scene.now_ms += 1_000
     sent = scene.now_ms
@@ -698,13 +692,13 @@ def test_an_acquire_renews_its_lease(scene: LockScene) -> None:
     scene.of(RenewLeases, 1)
 
 
-def test_a_long_lease_is_not_renewed_with_every_beat_of_a_short_one(scene: LockScene) -> None:
+def test_long_lease_is_not_renewed_with_short_one(scene: LockScene) -> None:
     _, short = scene.held("a", ttl_ms=900)
     scene.held("b", agent=2, ttl_ms=90_000)
     assert scene.one(RenewLeases, 300).leases == (short.lease.number,)
 
 
-def test_past_its_deadline_a_hold_is_in_jeopardy_until_a_renewal_is_answered_true(
+def test_hold_past_deadline_is_in_jeopardy_until_renewed(
     scene: LockScene,
 ) -> None:
     ear = Ear()
@@ -716,7 +710,7 @@ def test_past_its_deadline_a_hold_is_in_jeopardy_until_a_renewal_is_answered_tru
     assert hold.state(scene.now_ms) is LockState.JEOPARDY
     scene.said()
     assert len(ear.heard) == 1 and "was not renewed" in ear.heard[0]
-    # What others do under the lease does not count any more.
+    # Other operations under the lease no longer renew it.
     _, op = scene.asked("b", agent=2)
     scene.answer(op, WAITING)
     assert hold.state(scene.now_ms) is LockState.JEOPARDY
@@ -727,7 +721,7 @@ def test_past_its_deadline_a_hold_is_in_jeopardy_until_a_renewal_is_answered_tru
     assert len(ear.heard) == 1, "told twice"
 
 
-def test_only_true_renews_and_unsure_is_asked_again(scene: LockScene) -> None:
+def test_inconclusive_renewal_is_retried(scene: LockScene) -> None:
     _, hold = scene.held()
     before = hold.lease.deadline_ms
     scene.answer(scene.one(RenewLeases, BEAT_MS), [None])
@@ -737,7 +731,7 @@ def test_only_true_renews_and_unsure_is_asked_again(scene: LockScene) -> None:
     assert hold.lease.deadline_ms == scene.now_ms + LASTS_MS
 
 
-def test_a_lease_that_is_gone_takes_its_holds_along(scene: LockScene) -> None:
+def test_expired_lease_loses_its_holds(scene: LockScene) -> None:
     ear = Ear()
     first, hold = scene.held("a", ear=ear)
     _, op = scene.asked("a", ear=ear)
@@ -752,7 +746,7 @@ def test_a_lease_that_is_gone_takes_its_holds_along(scene: LockScene) -> None:
 
 
 @pytest.mark.parametrize("outcome", [LockOutcome.LOST, LockOutcome.BROKEN])
-def test_news_of_a_loss_is_for_good(scene: LockScene, outcome: LockOutcome) -> None:
+def test_loss_notification_is_final(scene: LockScene, outcome: LockOutcome) -> None:
     ear = Ear()
     _, hold = scene.held(ear=ear)
     renewal = scene.one(RenewLeases, BEAT_MS)
@@ -761,7 +755,7 @@ def test_news_of_a_loss_is_for_good(scene: LockScene, outcome: LockOutcome) -> N
     assert hold.state(scene.now_ms) is LockState.EXPIRED and len(ear.heard) == 1
 
 
-def test_a_grant_past_the_deadline_counts_when_the_lease_is_back(scene: LockScene) -> None:
+def test_grant_past_deadline_completes_after_renewal(scene: LockScene) -> None:
     ask, op = scene.waiting()
     renewal = scene.of(RenewLeases, BEAT_MS)
     scene.said(TTL_MS)
@@ -773,12 +767,12 @@ def test_a_grant_past_the_deadline_counts_when_the_lease_is_back(scene: LockScen
     assert ask.value.token == 9
 
 
-def test_a_grant_past_the_deadline_counts_if_a_renewal_is_answered_in_the_same_turn(
+def test_grant_past_deadline_completes_with_renewal_in_same_iteration(
     scene: LockScene,
 ) -> None:
     ask, op = scene.waiting()
     renewal = scene.of(RenewLeases, BEAT_MS)
-    scene.now_ms += LASTS_MS - BEAT_MS  # the process has stood still
+    scene.now_ms += LASTS_MS - BEAT_MS  # the process was suspended
     scene.news(op.seq, LockOutcome.GRANTED, 9)
     assert not ask.done
     scene.answer(renewal, [True])
@@ -786,9 +780,7 @@ def test_a_grant_past_the_deadline_counts_if_a_renewal_is_answered_in_the_same_t
 
 
 @pytest.mark.parametrize("goes", [True, False])
-def test_a_grant_past_the_deadline_whose_lease_is_gone_is_none(
-    scene: LockScene, goes: bool
-) -> None:
+def test_grant_past_deadline_is_discarded_if_lease_expired(scene: LockScene, goes: bool) -> None:
     ask, op = scene.waiting()
     scene.said(BEAT_MS)
     scene.said(TTL_MS)
@@ -805,7 +797,7 @@ def test_a_grant_past_the_deadline_whose_lease_is_gone_is_none(
     assert ask.value.token == 11
 
 
-def test_renewals_that_cannot_help_any_more_are_not_repeated(scene: LockScene) -> None:
+def test_obsolete_renewals_are_not_resent(scene: LockScene) -> None:
     scene.held()
     for _ in range(12):
         scene.said(BEAT_MS)
@@ -813,7 +805,7 @@ def test_renewals_that_cannot_help_any_more_are_not_repeated(scene: LockScene) -
     assert 1 <= len(renewals) <= 4
 
 
-def test_without_a_link_nothing_is_said_and_jeopardy_is_noticed(scene: LockScene) -> None:
+def test_disconnected_client_sends_nothing_and_detects_jeopardy(scene: LockScene) -> None:
     ear = Ear()
     _, hold = scene.held(ear=ear)
     scene.in_service = False
@@ -825,7 +817,7 @@ def test_without_a_link_nothing_is_said_and_jeopardy_is_noticed(scene: LockScene
     assert hold.state(scene.now_ms) is LockState.JEOPARDY
 
 
-def test_an_idle_lease_that_ran_out_is_not_used(scene: LockScene) -> None:
+def test_expired_idle_lease_is_not_reused(scene: LockScene) -> None:
     ask, hold = scene.held()
     scene.release(ask)
     scene.answer(scene.one(ReleaseLock), (0, 1))
@@ -836,10 +828,10 @@ def test_an_idle_lease_that_ran_out_is_not_used(scene: LockScene) -> None:
     assert scene.one(OpenLease).lease != hold.lease.number
 
 
-# --- what may be lost on its way --------------------------------------------------------------
+# --- lost notifications -----------------------------------------------------------------------
 
 
-def test_waits_are_asked_about_every_two_seconds_and_holds_with_them(scene: LockScene) -> None:
+def test_waits_and_holds_are_polled_together_every_two_seconds(scene: LockScene) -> None:
     _, hold = scene.held("a", ttl_ms=90_000)
     ask, op = scene.waiting("b", agent=2, ttl_ms=90_000)
     question = scene.one(AskLocks, 2_000)
@@ -850,7 +842,7 @@ def test_waits_are_asked_about_every_two_seconds_and_holds_with_them(scene: Lock
     assert ask.value.token == 300 and hold.state(scene.now_ms) is LockState.VALID
 
 
-def test_a_wait_is_asked_about_again_and_again(scene: LockScene) -> None:
+def test_wait_is_polled_repeatedly(scene: LockScene) -> None:
     _, op = scene.waiting(ttl_ms=90_000)
     for _ in range(3):
         question = scene.one(AskLocks, 2_000)
@@ -858,8 +850,8 @@ def test_a_wait_is_asked_about_again_and_again(scene: LockScene) -> None:
         scene.answer(question, [(LockOutcome.WAITING, 0, None)])
 
 
-def test_what_is_due_next_is_known(scene: LockScene) -> None:
-    """The thread of the session sleeps until then."""
+def test_due_ms_returns_next_deadline(scene: LockScene) -> None:
+    """The session's I/O thread sleeps until that deadline."""
     assert scene.part.due_ms(True) is None
     scene.held("a", ttl_ms=90_000)
     assert scene.part.due_ms(True) == scene.now_ms + 10_000, "a hold is asked about"
@@ -870,7 +862,7 @@ def test_what_is_due_next_is_known(scene: LockScene) -> None:
     assert scene.part.due_ms(True) == scene.now_ms - 2_000 + 30_000, "then it is renewed"
 
 
-def test_a_new_leader_or_link_has_everything_asked_at_once(scene: LockScene) -> None:
+def test_resync_triggers_immediate_renewal_and_poll(scene: LockScene) -> None:
     _, hold = scene.held("a")
     scene.held("b", agent=2, domain="other")
     scene.part.resynced(SHARD + 1, 1)
@@ -882,7 +874,7 @@ def test_a_new_leader_or_link_has_everything_asked_at_once(scene: LockScene) -> 
     assert hold.state(scene.now_ms) is LockState.EXPIRED
 
 
-def test_an_answer_about_a_hold_that_is_being_released_is_passed_over(scene: LockScene) -> None:
+def test_poll_reply_is_ignored_during_release(scene: LockScene) -> None:
     ear = Ear()
     ask, hold = scene.held(ear=ear)
     scene.part.resumed()
@@ -894,7 +886,7 @@ def test_an_answer_about_a_hold_that_is_being_released_is_passed_over(scene: Loc
     assert release.value == (0, 1)
 
 
-def test_an_unknown_hold_is_lost(scene: LockScene) -> None:
+def test_hold_unknown_to_cluster_is_lost(scene: LockScene) -> None:
     _, hold = scene.held()
     scene.part.resumed()
     question, _ = sorted(scene.said(1), key=lambda op: type(op).__name__)
@@ -902,10 +894,10 @@ def test_an_unknown_hold_is_lost(scene: LockScene) -> None:
     assert hold.state(scene.now_ms) is LockState.EXPIRED
 
 
-# --- ends -------------------------------------------------------------------------------------
+# --- shutdown ---------------------------------------------------------------------------------
 
 
-def test_closing_closes_the_leases_and_tells_nobody(scene: LockScene) -> None:
+def test_close_closes_leases_without_calling_listeners(scene: LockScene) -> None:
     ear = Ear()
     _, hold = scene.held("a", ear=ear)
     ask, _ = scene.waiting("b", agent=2)
@@ -917,7 +909,7 @@ def test_closing_closes_the_leases_and_tells_nobody(scene: LockScene) -> None:
     assert isinstance(failure(late), ClientClosed)
 
 
-def test_what_is_not_answered_when_it_closes_is_not_waited_for(scene: LockScene) -> None:
+def test_close_withdraws_unanswered_requests(scene: LockScene) -> None:
     scene.held("a")
     scene.of(RenewLeases, BEAT_MS)
     scene.asked("b", agent=2)
@@ -925,14 +917,14 @@ def test_what_is_not_answered_when_it_closes_is_not_waited_for(scene: LockScene)
     assert {type(op) for op in scene.open.values()} == {CloseLease}
 
 
-def test_a_client_that_is_dropped_tells_nobody(scene: LockScene) -> None:
+def test_dropped_client_does_not_call_listeners(scene: LockScene) -> None:
     ear = Ear()
     _, hold = scene.held(ear=ear)
     scene.part.fail(ClientClosed("the client was dropped"))
     assert hold.state(scene.now_ms) is LockState.EXPIRED and ear.heard == []
 
 
-def test_with_its_session_a_hold_is_lost(scene: LockScene) -> None:
+def test_session_expiry_loses_holds(scene: LockScene) -> None:
     ear = Ear()
     first, hold = scene.held("a", ear=ear)
     ask, _ = scene.waiting("b", agent=2)
@@ -945,7 +937,7 @@ def test_with_its_session_a_hold_is_lost(scene: LockScene) -> None:
     assert isinstance(failure(scene.release(first)), SessionExpired)
 
 
-def test_a_fork_has_nothing_of_its_parents(scene: LockScene) -> None:
+def test_forked_child_inherits_no_holds(scene: LockScene) -> None:
     ear = Ear()
     _, hold = scene.held(ear=ear)
     scene.part.forked(ClientClosed("this client belongs to the parent process"))
@@ -954,8 +946,8 @@ def test_a_fork_has_nothing_of_its_parents(scene: LockScene) -> None:
     assert scene.said(TTL_MS) == []
 
 
-def test_a_hold_is_named_by_one_request(scene: LockScene) -> None:
-    """However often its owner acquires it: news of the others does not concern it."""
+def test_reentrant_hold_is_tracked_by_one_request_id(scene: LockScene) -> None:
+    """Notifications about the owner's later acquires do not affect the hold."""
     _, hold = scene.held()
     for count in range(2, 50):
         inner, op = scene.asked()

@@ -1,10 +1,11 @@
-"""Random walks of two clients and the real machine of locks: in the end no call waits.
+"""Random walks of two clients against a real `LockMachine`; every call must complete.
 
     caller --> LockRequests --operations, in any order--> LockMachine
-                    ^------ answers in any order, several in a turn; news may be lost --+
+                    ^------ replies in any order, in batches; notifications may be lost --+
 
-As in a program, a caller goes on at once when it gives up or releases, and two callers may be one
-owner. After the walk the network is quick, nobody gives up, and each caller finishes.
+As in an application, a caller continues immediately after it gives up or releases, and two callers
+may share an owner. After the walk, the network becomes reliable, callers stop giving up, and each
+must finish.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ SHARD = 1
 STEPS = 150
 CALM_STEP_MS = 100
 CALM_STEPS = 150
-"""Longer than a client needs to ask about news that was lost."""
+"""Enough steps for a client to poll for lost notifications."""
 
 
 class Caller:
-    """A thread of a program."""
+    """A simulated application thread."""
 
     def __init__(self, part: LockRequests, agent: int, chance: Random) -> None:
         self._part, self._agent, self._chance = part, agent, chance
@@ -53,7 +54,7 @@ class Caller:
                 self._part.add(self.waits_for)
 
     def give_up(self) -> None:
-        """Also a request that is done: its answer and the time limit may meet."""
+        """Abandon the current request, even if it is done: a reply can race with a timeout."""
         if self.waits_for is not None:
             self._part.drop(self.waits_for)
 
@@ -79,7 +80,7 @@ class Caller:
 
 
 class Walk:
-    """The clients, the machine, and what is on its way between them."""
+    """The clients, the state machine and the messages in transit between them."""
 
     def __init__(self, seed: int) -> None:
         self._chance = chance = Random(seed)
@@ -95,7 +96,7 @@ class Walk:
         self._is_calm = False
 
     def step(self) -> None:
-        """One turn of the clients, in which anything may happen."""
+        """Run one client loop iteration with random actions and faults."""
         chance, on_the_way = self._chance, self._on_the_way
         self._now_ms += chance.choice([0, 0, 0, 0, 10, 10, 100, 700, 1_400])
         for caller in self.callers:
@@ -111,7 +112,7 @@ class Walk:
         self._finish_turn()
 
     def calm_down(self) -> None:
-        """Let the callers finish."""
+        """Stop injecting faults and let the callers finish."""
         self._is_calm = True
         for caller in self.callers:
             caller.is_last_round = True
@@ -163,7 +164,7 @@ class Walk:
 
 
 def walk(seed: int) -> None:
-    """Walk, calm down, and assert that nothing is left."""
+    """Run one walk to completion and assert that no request or hold remains."""
     scene = Walk(seed)
     for _ in range(1 + seed % STEPS):
         scene.step()
@@ -178,6 +179,6 @@ def walk(seed: int) -> None:
 
 @pytest.mark.parametrize("seeds", [1_000, pytest.param(20_000, marks=pytest.mark.long)])
 @pytest.mark.timeout(600)
-def test_each_caller_finishes_and_nothing_stays_held(seeds: int) -> None:
+def test_all_callers_finish_and_no_lock_stays_held(seeds: int) -> None:
     for seed in range(seeds):
         walk(seed)

@@ -1,4 +1,4 @@
-"""What a client declares, as its node gets it."""
+"""Tests for the queue declarations that a client sends to its node."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from broker.client import Client
 from tests.broker.client.loopback import Loopback
 
 
-def test_a_node_of_an_earlier_version_takes_queues_without_limits() -> None:
-    """It refuses the values with which queues of RabbitMQ turn limits off."""
+def test_arguments_that_disable_limits_are_not_sent() -> None:
+    """Nodes of earlier versions reject the values that RabbitMQ uses to disable a limit."""
     with Loopback() as node, Client(node.url) as client:
         client.declare_queue("a", arguments={"x-delivery-limit": -1, "x-queue-type": "quorum"})
         client.declare_queue("b", arguments={"x-max-priority": 0})

@@ -1,4 +1,4 @@
-"""The descriptor of a session's events: readable whenever an event waits."""
+"""Tests that a session's event file descriptor is readable whenever an event is pending."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.client.queues.events import Events
 
 
 class Interrupted:
-    """A wake signal. Whatever `between` does happens just before the signal is cleared."""
+    """A wake-up signal that calls `between` just before it is first cleared."""
 
     def __init__(self, signal, between) -> None:
         self.fd, self.set = signal.fd, signal.set
@@ -22,7 +22,7 @@ class Interrupted:
         self._signal.clear()
 
 
-def test_an_event_is_signalled_though_one_was_taken_and_announced_at_the_same_time() -> None:
+def test_event_is_signaled_after_take_races_with_announce() -> None:
     """The application takes an event that the session's thread is about to announce."""
     io = SimpleNamespace(error=None, check=lambda: None)
     events = Events()

@@ -1,8 +1,8 @@
-"""The channel window over shards that act late: never beyond the limit, never stuck.
+"""Tests that a channel's prefetch window never exceeds its limit or stalls, despite delays.
 
-The model: a shard per consumer with its own queue of ready messages. It knows the window it was
-told last, and delivers as long as it has room. Commands to the shards and what they send back
-travel in order but take as long as Hypothesis likes; shards are independent of each other.
+The model has one shard per consumer, each with its own ready messages. A shard delivers as long as
+the last window that it received allows. Commands and replies travel in order, with delays chosen by
+Hypothesis. Shards are independent of each other.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class World:
         self.shards.append(shard)
 
     def hear(self, number: int, *, whole: bool = True) -> None:
-        """The client reads what one shard sent."""
+        """Let the client process the messages from one shard."""
         shard = self.shards[number]
         released = 0
         for _ in range(len(shard.back) if whole else min(1, len(shard.back))):
@@ -96,7 +96,7 @@ class World:
             self.commands += 1
 
     def quiesce(self) -> None:
-        """Everything under way arrives, with nobody settling or publishing."""
+        """Deliver all messages in transit without settling or publishing anything."""
         for _ in range(10_000):
             busy = False
             for number, shard in enumerate(self.shards):
@@ -125,7 +125,7 @@ STEP = st.tuples(
 
 @settings(max_examples=300)
 @given(st.integers(1, 9), st.integers(1, 5), st.lists(STEP, max_size=80))
-def test_never_beyond_the_limit_and_never_stuck(
+def test_window_never_exceeds_limit_or_stalls(
     limit: int, consumers: int, steps: list[tuple[str, int, int]]
 ) -> None:
     world = World(limit, consumers)
@@ -164,7 +164,7 @@ def test_never_beyond_the_limit_and_never_stuck(
 
 
 def _run_loaded(limit: int, consumers: int, backlog: list[int], rounds: int) -> World:
-    """The application settles its oldest message again and again; a round trip after each."""
+    """Settle the oldest message `rounds` times, with a full round trip after each."""
     world = World(limit, consumers)
     for shard, ready in zip(world.shards, backlog, strict=True):
         shard.ready = ready
@@ -178,20 +178,20 @@ def _run_loaded(limit: int, consumers: int, backlog: list[int], rounds: int) -> 
     return world
 
 
-def test_one_consumer_is_never_steered() -> None:
+def test_single_consumer_needs_no_window_updates() -> None:
     world = _run_loaded(10, 1, [1000], 500)
     assert world.commands == 0
     assert world.window.bounces == 0
 
 
-def test_one_busy_queue_among_idle_ones_uses_everything_and_costs_nothing() -> None:
+def test_only_busy_queue_gets_whole_window_with_few_updates() -> None:
     world = _run_loaded(8, 4, [1000, 0, 0, 0], 500)
     assert world.shards[0].credit.held == 8
     assert world.commands <= 4
     assert world.window.bounces == 0
 
 
-def test_two_busy_queues_come_to_share_and_then_cost_nothing() -> None:
+def test_two_busy_queues_converge_to_equal_shares() -> None:
     world = _run_loaded(8, 2, [1000, 1000], 100)
     assert [shard.credit.held for shard in world.shards] == [4, 4]
     commands, bounces = world.commands, world.window.bounces
@@ -199,7 +199,7 @@ def test_two_busy_queues_come_to_share_and_then_cost_nothing() -> None:
     assert (world.commands, world.window.bounces) == (commands, bounces)
 
 
-def test_a_late_queue_gets_its_share_from_one_with_a_backlog() -> None:
+def test_newly_busy_queue_gets_share_from_backlogged_queue() -> None:
     world = _run_loaded(8, 2, [1000, 0], 50)
     assert world.shards[0].credit.held == 8
     late = world.shards[1]
@@ -212,30 +212,30 @@ def test_a_late_queue_gets_its_share_from_one_with_a_backlog() -> None:
     assert [shard.credit.held for shard in world.shards] == [4, 4]
 
 
-def test_prefetch_one_takes_turns() -> None:
+def test_prefetch_of_one_rotates_between_queues() -> None:
     world = _run_loaded(1, 3, [100, 100, 100], 60)
     left = [shard.ready for shard in world.shards]
     assert max(left) - min(left) <= 2, left
     assert world.commands <= 60 * 3
 
 
-def test_a_queue_that_runs_dry_gives_its_places_up() -> None:
+def test_drained_queue_gives_up_its_share() -> None:
     world = _run_loaded(8, 2, [1000, 4], 50)
     assert [shard.credit.held for shard in world.shards] == [8, 0]
 
 
-def test_a_long_task_in_a_small_share_does_not_shut_its_queue_out() -> None:
+def test_long_task_in_small_share_does_not_starve_its_queue() -> None:
     world = World(2, 2)
     for shard in world.shards:
         shard.ready = 10
     world.quiesce()
-    world.window.resize(3)  # as Celery does for a task that is to run later
+    world.window.resize(3)  # as Celery does for an ETA task
     world.steer()
     world.quiesce()
     assert world.window.unsettled == 3
 
 
-def test_what_a_cancelled_consumer_holds_counts_until_it_is_settled() -> None:
+def test_messages_of_canceled_consumer_count_until_settled() -> None:
     world = World(2, 1)
     world.shards[0].ready = 2
     world.quiesce()
@@ -253,7 +253,7 @@ def test_what_a_cancelled_consumer_holds_counts_until_it_is_settled() -> None:
     assert second.credit.held == 2
 
 
-def test_no_prefetch_means_a_large_one() -> None:
+def test_zero_prefetch_means_unlimited() -> None:
     window = ChannelWindow()
     assert window.resize(0) == []
     assert window.limit == UNLIMITED
@@ -265,6 +265,6 @@ def test_no_prefetch_means_a_large_one() -> None:
     assert credit.window == 7
 
 
-def test_a_full_channel_leaves_the_idle_no_more_than_their_share() -> None:
+def test_full_channel_limits_idle_consumers_to_their_share() -> None:
     world = _run_loaded(8, 4, [1000, 0, 0, 0], 1)
     assert [shard.window for shard in world.shards] == [8, 2, 2, 2]

@@ -1,4 +1,4 @@
-"""What a client keeps in advance for a fast consumer comes to the application, or returns."""
+"""Tests that messages read ahead for a fast consumer are either delivered or requeued."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def begun(shards: int = 1) -> Broker:
 
 
 def exchange(broker: Broker) -> None:
-    """All that is under way arrives, and the application settles a message."""
+    """Deliver all messages in transit and let the application acknowledge one."""
     broker.turn()
     for shard in broker.shards:
         shard.apply(1000)
@@ -50,7 +50,7 @@ def check_all_come(broker: Broker) -> None:
     assert len(broker.seen) == MESSAGES
 
 
-def test_what_was_kept_comes_though_the_application_wants_nothing_in_advance_any_more() -> None:
+def test_buffered_messages_arrive_after_read_ahead_is_disabled() -> None:
     broker = begun()
     broker.consume(0)
     read_ahead(broker)
@@ -59,7 +59,7 @@ def test_what_was_kept_comes_though_the_application_wants_nothing_in_advance_any
     check_all_come(broker)
 
 
-def test_a_consumer_without_settlements_on_the_same_channel_gets_nothing_in_advance() -> None:
+def test_no_ack_consumer_on_same_channel_gets_no_read_ahead() -> None:
     broker = begun(shards=2)
     other = Consumer(99, "q1", None, "", broker.window, no_ack=True)
     broker.core.consuming.consume(Call(), other)
@@ -68,8 +68,8 @@ def test_a_consumer_without_settlements_on_the_same_channel_gets_nothing_in_adva
     check_all_come(broker)
 
 
-def test_messages_stay_in_order_when_leaders_and_links_are_lost_and_the_pace_changes() -> None:
-    """They come in the queue's order, because nothing is requeued and the limit stays."""
+def test_order_survives_failovers_reconnects_and_pace_changes() -> None:
+    """Queue order holds because nothing is requeued and the prefetch limit is constant."""
     for seed in range(15):
         chance, broker, order = random.Random(seed), begun(), []
         for _ in range(2 * MESSAGES):
@@ -106,8 +106,8 @@ def test_messages_stay_in_order_when_leaders_and_links_are_lost_and_the_pace_cha
         assert order == list(range(len(order))), f"seed {seed}"
 
 
-def test_nothing_is_kept_for_a_consumer_that_ends() -> None:
-    """Its `Cancel` is lost, so its shard still sends messages while the next consumer is fast."""
+def test_nothing_is_buffered_for_canceled_consumer() -> None:
+    """The `Cancel` is lost, so the shard keeps delivering while the next consumer reads ahead."""
     broker = begun(shards=2)
     broker.consume(1)
     exchange(broker)
@@ -124,8 +124,8 @@ def test_nothing_is_kept_for_a_consumer_that_ends() -> None:
     check_all_come(broker)
 
 
-def test_a_queue_of_large_messages_sends_none_in_advance(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They would only come and return, again and again."""
+def test_large_messages_are_not_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would be delivered and requeued repeatedly."""
     monkeypatch.setattr(consuming, "AHEAD_BYTES_MAX", 0)
     broker = begun()
     broker.consume(0)

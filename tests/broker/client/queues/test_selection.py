@@ -1,4 +1,4 @@
-"""Something is done about every chosen message once, so many at a time and as fast as allowed."""
+"""Tests for bulk actions on selected messages: paging, limits, rates and dry runs."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def message(id: int, state: str = "ready", **fields: object) -> MessageView:
 
 
 class FakeQueue:
-    """Stands in for a client of a cluster whose queue has these messages."""
+    """A fake client whose queue contains the given messages."""
 
     def __init__(self, messages: list[MessageView], *, looks: int = 1000) -> None:
         self.messages = {each.id: each for each in messages}
-        self.looks = looks  #: messages that a page looks at; every second one passes the filter
+        self.looks = looks  #: maximum number of messages scanned per page
         self.moved: list[tuple[str, str | None, list[int]]] = []
         self.woken: list[int] = []
 
@@ -99,11 +99,11 @@ CHOSEN = selection.Selection("q")
 
 
 def count(messages: list[MessageView]) -> selection.ActionResult:
-    """Nothing is done about them."""
+    """Count the messages without changing them."""
     return selection.ActionResult(matched=len(messages))
 
 
-def test_all_pages_are_gone_through_while_what_is_on_them_goes() -> None:
+def test_removal_visits_all_pages() -> None:
     fake = FakeQueue([message(id) for id in range(2500)])
     outcome = selection.act(fake.client, CHOSEN, selection.remove(fake.client, "q"))
     assert (outcome.matched, outcome.done, outcome.skipped) == (2500, 2500, {})
@@ -111,7 +111,7 @@ def test_all_pages_are_gone_through_while_what_is_on_them_goes() -> None:
     assert fake.messages == {}
 
 
-def test_a_limit_ends_it_and_says_where_to_go_on() -> None:
+def test_limit_stops_action_and_returns_cursor() -> None:
     fake = FakeQueue([message(id) for id in range(30)])
     first = selection.act(fake.client, CHOSEN, count, limit=12)
     assert (first.matched, first.next) == (12, (0, 11))
@@ -121,20 +121,20 @@ def test_a_limit_ends_it_and_says_where_to_go_on() -> None:
     assert (third.matched, third.next) == (6, None)
 
 
-def test_looks_end_it_as_well() -> None:
+def test_page_budget_stops_action_and_returns_cursor() -> None:
     fake = FakeQueue([message(id, task="other") for id in range(100)], looks=10)
     outcome = selection.act(fake.client, CHOSEN._replace(task="mine"), count, looks=3)
     assert (outcome.matched, outcome.next) == (0, (0, 29))
 
 
-def test_empty_pages_are_not_the_end() -> None:
+def test_empty_pages_do_not_stop_action() -> None:
     fake = FakeQueue([*(message(id, task="other") for id in range(50)), message(99, task="mine")])
     fake.looks = 10
     outcome = selection.act(fake.client, CHOSEN._replace(task="mine"), count)
     assert (outcome.matched, outcome.next) == (1, None)
 
 
-def test_messages_that_come_back_at_once_are_not_gone_through_for_ever() -> None:
+def test_immediately_requeued_messages_do_not_loop_forever() -> None:
     fake = FakeQueue([message(id) for id in range(2500)])
     moved = 0
 
@@ -154,7 +154,7 @@ def test_messages_that_come_back_at_once_are_not_gone_through_for_ever() -> None
     assert selection.standing(fake.client, CHOSEN._replace(ids=(1, 2))) is None
 
 
-def test_more_numbers_than_fit_on_a_page_are_all_taken() -> None:
+def test_id_list_larger_than_page_is_fully_processed() -> None:
     fake = FakeQueue([message(id) for id in range(3000)])
     chosen = CHOSEN._replace(ids=tuple(range(500, 3500)))
     outcome = selection.act(fake.client, chosen, selection.remove(fake.client, "q"))
@@ -163,7 +163,7 @@ def test_more_numbers_than_fit_on_a_page_are_all_taken() -> None:
 
 
 @pytest.mark.timing
-def test_a_rate_is_kept() -> None:
+def test_rate_limit_is_respected() -> None:
     fake = FakeQueue([message(id) for id in range(40)])
     steps: list[int] = []
     remove = selection.remove(fake.client, "q")
@@ -180,14 +180,14 @@ def test_a_rate_is_kept() -> None:
     assert outcome.done == 40
 
 
-def test_a_dry_run_tells_what_a_revocation_would_do() -> None:
+def test_dry_run_predicts_revocation() -> None:
     states = ("ready", "scheduled", "parked", "checked_out", "checked_out", "departing")
     fake = FakeQueue([message(id, state, task_id="t") for id, state in enumerate(states)])
     fake.messages[9] = message(9, task_id="other")
     assert selection.would_revoke(fake.client, ["t", "unknown"]) == (3, 2)
 
 
-def test_what_went_meanwhile_is_told() -> None:
+def test_concurrently_removed_message_is_reported_as_skipped() -> None:
     fake = FakeQueue([message(id) for id in range(5)])
 
     def late(messages: list[MessageView]) -> selection.ActionResult:
@@ -209,13 +209,13 @@ def test_what_went_meanwhile_is_told() -> None:
         ([{"queue": 7}, {}], ""),
     ],
 )
-def test_a_dead_letter_belongs_where_it_died_last(
+def test_dead_letter_origin_is_latest_other_queue(
     deaths: list[dict[str, object]], origin: str
 ) -> None:
     assert selection.origin_of(message(1, deaths=deaths)) == origin
 
 
-def test_dead_letters_go_to_their_queues_and_the_others_stay() -> None:
+def test_redrive_returns_dead_letters_and_skips_other_messages() -> None:
     fake = FakeQueue(
         [
             message(1, deaths=[{"queue": "a"}]),
@@ -238,7 +238,7 @@ def test_dead_letters_go_to_their_queues_and_the_others_stay() -> None:
     assert dry.skipped == outcome.skipped
 
 
-def test_messages_whose_own_key_leads_nowhere_stay_and_are_told() -> None:
+def test_move_skips_and_reports_unroutable_messages() -> None:
     keys = ("here", "gone", "here", "gone", "there")
     fake = FakeQueue([])
     for id, key in enumerate(keys):
@@ -258,7 +258,7 @@ def test_messages_whose_own_key_leads_nowhere_stay_and_are_told() -> None:
         (partial(selection.move, exchange="", routing_key="other"), 3),
     ],
 )
-def test_a_dry_run_leaves_alone_what_the_real_one_does(
+def test_dry_run_skips_same_messages_as_real_run(
     make: Callable[..., selection.Action], count: int
 ) -> None:
     states = ("ready", "scheduled", "parked", "checked_out", "departing")
@@ -271,7 +271,7 @@ def test_a_dry_run_leaves_alone_what_the_real_one_does(
     assert dry.skipped == real.skipped
 
 
-def test_a_dry_run_knows_that_there_is_no_target() -> None:
+def test_dry_run_detects_missing_target() -> None:
     fake = FakeQueue([message(1)])
     with pytest.raises(NotFound):
         selection.act(

@@ -1,4 +1,4 @@
-"""A call that no node could read is its caller's mistake, and nobody else's."""
+"""Tests that a call with unencodable arguments fails alone, without affecting the session."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HUGE = 1 << 70
 
 
 def nested() -> list[Any]:
-    """A list in a list, and so on, 5,000 levels deep."""
+    """Return a list nested 5,000 levels deep."""
     inner: list[Any] = []
     for _ in range(5000):
         inner = [inner]
@@ -67,7 +67,7 @@ MISTAKES: dict[str, Callable[[Client, Any], Any]] = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_it_is_refused_by_name_and_the_client_lives(client: Client, mistake: str) -> None:
+def test_invalid_argument_is_named_and_client_stays_usable(client: Client, mistake: str) -> None:
     client.declare_queue("q")
     channel = client.channel()
     with pytest.raises(InvalidArgument, match=mistake.partition(":")[0]):
@@ -76,7 +76,7 @@ def test_it_is_refused_by_name_and_the_client_lives(client: Client, mistake: str
     assert channel.get("q") is not None
 
 
-def test_a_call_that_takes_the_arguments_of_another_shows_them_and_what_it_returns() -> None:
+def test_nowait_variant_has_same_parameters_and_own_return_type() -> None:
     waits, asks = inspect.signature(Results.put), inspect.signature(Results.put_nowait)
     assert list(asks.parameters)[:3] == ["self", "key", "value"]
     assert asks.parameters == waits.parameters

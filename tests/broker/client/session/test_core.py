@@ -1,4 +1,4 @@
-"""What a session core says on the wire, step by step."""
+"""Step-by-step tests of the operations that `ClientCore` sends."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from broker.wire.tasks import RecordRun
 
 
 class Scene:
-    """A core in service at node a, and what it says."""
+    """A harness for a `ClientCore` that is connected to node a."""
 
     def __init__(self) -> None:
         self.core = ClientCore(token=b"t")
@@ -74,7 +74,7 @@ class Scene:
         return found
 
     def got(self) -> list[int]:
-        """The messages that the application gets, in that order."""
+        """Return the IDs of the messages delivered to the application, in order."""
         return [delivery.message.id for delivery in self.hand()]
 
 
@@ -83,7 +83,7 @@ def scene() -> Scene:
     return Scene()
 
 
-def test_the_floor_is_the_lowest_that_is_not_answered(scene: Scene) -> None:
+def test_floor_is_lowest_unanswered_sequence_number(scene: Scene) -> None:
     calls = [scene.publish() for _ in range(3)]
     assert [op.seq for op in scene.said() if isinstance(op, Publish)] == [1, 2, 3]
     scene.said(Confirmed((2,)))
@@ -92,7 +92,7 @@ def test_the_floor_is_the_lowest_that_is_not_answered(scene: Scene) -> None:
     assert scene.core.floor == 4
 
 
-def test_an_operation_is_repeated_after_two_seconds_until_it_is_answered(scene: Scene) -> None:
+def test_operation_is_resent_every_two_seconds_until_answered(scene: Scene) -> None:
     scene.publish()
     first = scene.said()
     scene.now_ms = 1_999
@@ -106,7 +106,7 @@ def test_an_operation_is_repeated_after_two_seconds_until_it_is_answered(scene: 
     assert scene.said() == []
 
 
-def test_a_new_link_repeats_everything_in_order_then_names_what_is_held(scene: Scene) -> None:
+def test_reconnect_resends_in_order_then_reports_held_messages(scene: Scene) -> None:
     scene.consumer()
     scene.said(scene.deliver(50))
     scene.publish()
@@ -121,7 +121,7 @@ def test_a_new_link_repeats_everything_in_order_then_names_what_is_held(scene: S
     assert publishes[-1] == Held(4, 3, ((9, 50),), (1,))
 
 
-def test_deliveries_of_a_former_term_are_void(scene: Scene) -> None:
+def test_deliveries_from_former_term_are_ignored(scene: Scene) -> None:
     scene.consumer()
     assert scene.said(Resync(3, 5)) == [Held(2, 3, (), (1,))]
     scene.said(scene.deliver(50, term=4))
@@ -131,7 +131,7 @@ def test_deliveries_of_a_former_term_are_void(scene: Scene) -> None:
     assert scene.said(Resync(3, 4)) == []
 
 
-def test_a_leader_that_was_replaced_has_nothing_sent_again(scene: Scene) -> None:
+def test_resync_from_former_leader_resends_nothing(scene: Scene) -> None:
     scene.publish()
     first = scene.said()
     assert scene.said(Resync(3, 5)) == first
@@ -139,13 +139,13 @@ def test_a_leader_that_was_replaced_has_nothing_sent_again(scene: Scene) -> None
     assert scene.said(Resync(3, 5)) == first
 
 
-def test_what_a_former_leader_delivered_in_vain_comes_before_what_the_new_one_delivers(
+def test_deliveries_lost_in_failover_precede_new_ones(
     scene: Scene,
 ) -> None:
     scene.consumer()
     scene.said(scene.deliver(50))
     scene.core.consuming.settle(scene.hand(), Outcome.ACK)
-    # 51 and 52 are lost; the settlement makes room, so 53 is there before anybody misses them.
+    # 51 and 52 are lost. The settlement frees a slot, so 53 arrives before they are resent.
     assert [type(op) for op in scene.said(Resync(3, 2))] == [SettleMessages, Held]
     assert scene.said(scene.deliver(53, term=2), Confirmed((2,))) == []
     assert scene.got() == []
@@ -154,7 +154,7 @@ def test_what_a_former_leader_delivered_in_vain_comes_before_what_the_new_one_de
     assert scene.got() == [51, 52, 53, 54]
 
 
-def test_what_was_lost_with_a_link_comes_before_what_the_new_node_brings(scene: Scene) -> None:
+def test_deliveries_lost_in_reconnect_precede_new_ones(scene: Scene) -> None:
     scene.consumer()
     scene.core.link_lost()
     scene.core.hello()
@@ -166,7 +166,7 @@ def test_what_was_lost_with_a_link_comes_before_what_the_new_node_brings(scene: 
     assert scene.got() == [51, 52, 53]
 
 
-def test_a_gap_that_follows_another_is_asked_about_by_itself(scene: Scene) -> None:
+def test_second_gap_gets_its_own_query(scene: Scene) -> None:
     scene.consumer()
     assert scene.said(Resync(3, 2)) == [Held(2, 3, (), (1,))]
     said = scene.said(scene.deliver(52, term=2), Resync(3, 2), Confirmed((2,)))
@@ -176,7 +176,7 @@ def test_a_gap_that_follows_another_is_asked_about_by_itself(scene: Scene) -> No
     assert scene.got() == [51, 52]
 
 
-def test_a_new_term_shows_a_gap_before_anybody_tells_of_it(scene: Scene) -> None:
+def test_delivery_in_new_term_reveals_gap_before_resync(scene: Scene) -> None:
     scene.consumer()
     scene.said(scene.deliver(50))
     assert scene.said(scene.deliver(52, term=2)) == [Held(2, 3, ((9, 50), (9, 52)), (1,))]
@@ -184,7 +184,7 @@ def test_a_new_term_shows_a_gap_before_anybody_tells_of_it(scene: Scene) -> None
     assert scene.got() == [50, 51, 52]
 
 
-def test_a_delivery_without_the_reply_to_its_consume_shows_a_gap(scene: Scene) -> None:
+def test_delivery_before_consume_reply_reveals_gap(scene: Scene) -> None:
     scene.core.consuming.consume(Call(), Consumer(1, "q", None, "", scene.window))
     scene.said()
     assert scene.said(scene.deliver(52)) == [Held(2, 3, ((9, 52),))]
@@ -192,8 +192,8 @@ def test_a_delivery_without_the_reply_to_its_consume_shows_a_gap(scene: Scene) -
     assert scene.got() == [51, 52]
 
 
-def test_what_waits_behind_a_gap_goes_back_when_its_consumer_ends(scene: Scene) -> None:
-    """What is missing before it goes back too, and both come in order to whoever is next."""
+def test_deliveries_behind_gap_are_released_on_cancel(scene: Scene) -> None:
+    """The missing message is released too, so the next consumer receives both in order."""
     consumer = scene.consumer()
     scene.said(Resync(3, 2))
     scene.said(scene.deliver(52, term=2))
@@ -208,7 +208,7 @@ def test_what_waits_behind_a_gap_goes_back_when_its_consumer_ends(scene: Scene) 
     assert (scene.window.unsettled, scene.core.unanswered) == (0, 0)
 
 
-def test_what_is_in_hand_or_settled_is_not_delivered_again(scene: Scene) -> None:
+def test_held_or_settled_message_is_not_delivered_twice(scene: Scene) -> None:
     scene.consumer()
     scene.said(scene.deliver(50), scene.deliver(50))
     (delivery,) = scene.hand()
@@ -217,7 +217,7 @@ def test_what_is_in_hand_or_settled_is_not_delivered_again(scene: Scene) -> None
     assert scene.hand() == []
 
 
-def test_a_requeued_message_comes_again_before_its_confirm(scene: Scene) -> None:
+def test_requeued_message_can_be_redelivered_before_confirm(scene: Scene) -> None:
     scene.consumer()
     scene.said(scene.deliver(50))
     scene.core.consuming.settle(scene.hand(), Outcome.REQUEUE)
@@ -226,7 +226,7 @@ def test_a_requeued_message_comes_again_before_its_confirm(scene: Scene) -> None
     assert [delivery.count for delivery in scene.hand()] == [2]
 
 
-def test_a_released_message_that_comes_again_is_asked_about(scene: Scene) -> None:
+def test_redelivery_of_released_message_triggers_query(scene: Scene) -> None:
     scene.consumer()
     scene.core.consuming.set_prefetch(scene.window, 1)
     scene.said()
@@ -238,7 +238,7 @@ def test_a_released_message_that_comes_again_is_asked_about(scene: Scene) -> Non
     assert scene.got() == [50]
     scene.core.consuming.set_prefetch(scene.window, 3)
     scene.said()
-    # 51 may be ours again. What follows it waits until that is known.
+    # 51 may be assigned to this session again. Later messages wait until that is clear.
     assert scene.said(scene.deliver(51, token=60), scene.deliver(52, token=60)) == []
     said = scene.said(Confirmed((release.seq,)))
     (held,) = [op for op in said if isinstance(op, Held)]
@@ -248,11 +248,11 @@ def test_a_released_message_that_comes_again_is_asked_about(scene: Scene) -> Non
     assert scene.got() == [51, 52]
 
 
-def test_a_message_for_nobody_goes_back(scene: Scene) -> None:
+def test_message_without_consumer_is_released(scene: Scene) -> None:
     assert scene.said(scene.deliver(50)) == [SettleMessages(1, 3, 9, Outcome.RELEASE, (50,))]
 
 
-def test_settlements_of_a_turn_go_together_by_outcome(scene: Scene) -> None:
+def test_settlements_are_batched_by_outcome(scene: Scene) -> None:
     scene.consumer()
     scene.said(*(scene.deliver(id) for id in (1, 2, 3, 4)))
     one, two, three, four = scene.hand()
@@ -266,7 +266,7 @@ def test_settlements_of_a_turn_go_together_by_outcome(scene: Scene) -> None:
     assert four.checkouts.held == {4: four}
 
 
-def test_a_newer_window_replaces_an_older_one(scene: Scene) -> None:
+def test_newer_window_update_replaces_older_one(scene: Scene) -> None:
     scene.consumer()
     scene.core.consuming.set_prefetch(scene.window, 5)
     assert scene.said() == [SetWindow(2, 3, 1, 5)]
@@ -277,7 +277,7 @@ def test_a_newer_window_replaces_an_older_one(scene: Scene) -> None:
     assert scene.core.floor == 3
 
 
-def test_a_cancel_waits_for_the_consume(scene: Scene) -> None:
+def test_cancel_waits_for_consume_reply(scene: Scene) -> None:
     consumer = Consumer(1, "q", None, "", scene.window)
     scene.core.consuming.consume(Call(), consumer)
     cancelled = Call()
@@ -289,7 +289,7 @@ def test_a_cancel_waits_for_the_consume(scene: Scene) -> None:
     assert scene.core.consuming.consumers == {}
 
 
-def test_another_node_has_none_of_the_memory_queues_content(scene: Scene) -> None:
+def test_memory_queue_deliveries_do_not_carry_over_to_other_node(scene: Scene) -> None:
     consumer = scene.consumer(shard=MEMORY_SHARD)
     scene.said(scene.deliver(50, term=99, shard=MEMORY_SHARD))
     (delivery,) = scene.hand()
@@ -310,8 +310,8 @@ def test_another_node_has_none_of_the_memory_queues_content(scene: Scene) -> Non
     assert scene.window.unsettled == 0
 
 
-def test_what_waits_behind_a_gap_is_not_lost_with_its_memory_queue(scene: Scene) -> None:
-    """There is no other copy of it."""
+def test_deliveries_behind_gap_survive_loss_of_memory_queue(scene: Scene) -> None:
+    """The client holds the only remaining copy of these messages."""
     scene.consumer(shard=MEMORY_SHARD)
     scene.said(Resync(MEMORY_SHARD, 1))
     scene.said(scene.deliver(50, shard=MEMORY_SHARD))
@@ -322,7 +322,7 @@ def test_what_waits_behind_a_gap_is_not_lost_with_its_memory_queue(scene: Scene)
     assert scene.got() == [50]
 
 
-def test_a_memory_queue_that_is_gone_cancels_its_consumer(scene: Scene) -> None:
+def test_missing_memory_queue_cancels_its_consumer(scene: Scene) -> None:
     consumer = scene.consumer(shard=MEMORY_SHARD)
     scene.core.link_lost()
     scene.welcome("a", boot=2)
@@ -332,14 +332,14 @@ def test_a_memory_queue_that_is_gone_cancels_its_consumer(scene: Scene) -> None:
     assert list(scene.core.consuming.events.queue) == [ConsumerCancelled(consumer)]
 
 
-def test_the_same_node_still_has_them(scene: Scene) -> None:
+def test_memory_queue_consumer_survives_reconnect_to_same_node(scene: Scene) -> None:
     scene.consumer(shard=MEMORY_SHARD)
     scene.core.link_lost()
     scene.welcome()
     assert scene.said() == [Held(2, MEMORY_SHARD, (), (1,))]
 
 
-def test_a_withdrawn_publish_is_not_repeated_and_holds_up_nothing(scene: Scene) -> None:
+def test_withdrawn_publish_is_not_resent_and_frees_its_slot(scene: Scene) -> None:
     group = PublishGroup()
     call = scene.publish(group=group)
     scene.said()
@@ -349,7 +349,7 @@ def test_a_withdrawn_publish_is_not_repeated_and_holds_up_nothing(scene: Scene) 
     assert (scene.core.floor, group.under_way, group.bytes_under_way) == (2, 0, 0)
 
 
-def test_closing_a_channel_cancels_and_requeues(scene: Scene) -> None:
+def test_closing_channel_cancels_consumers_and_requeues(scene: Scene) -> None:
     scene.consumer()
     scene.said(scene.deliver(50))
     scene.core.consuming.close_channel(Call(), scene.window)
@@ -357,7 +357,7 @@ def test_closing_a_channel_cancels_and_requeues(scene: Scene) -> None:
     assert scene.said(scene.deliver(51)) == [SettleMessages(4, 3, 9, Outcome.RELEASE, (51,))]
 
 
-def test_a_refusal_is_the_calls_own(scene: Scene) -> None:
+def test_rejection_fails_only_its_call(scene: Scene) -> None:
     call = scene.publish()
     scene.said()
     scene.said(RefusedAnswer(1, 404, "no such exchange"))
@@ -366,20 +366,20 @@ def test_a_refusal_is_the_calls_own(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize(("code", "kind"), [(320, SessionExpired), (403, AccessRefused)])
-def test_a_denial_fails_everything(scene: Scene, code: int, kind: type[Exception]) -> None:
+def test_denied_session_fails_all_calls(scene: Scene, code: int, kind: type[Exception]) -> None:
     call = scene.publish()
     scene.said(Denied(code, "no"))
     assert isinstance(scene.core.error, kind)
     assert isinstance(call.error, kind)
 
 
-def test_a_denial_of_the_link_only_asks_for_another(scene: Scene) -> None:
+def test_denied_link_does_not_fail_session(scene: Scene) -> None:
     scene.said(Denied(503, "say Hello first"))
     assert scene.core.error is None
     assert scene.core.denied is not None
 
 
-def test_large_payloads_have_frames_of_their_own(scene: Scene) -> None:
+def test_large_payloads_get_separate_frames(scene: Scene) -> None:
     for _ in range(3):
         scene.publish(bytes(600_000))
     scene.core.finish_turn()
@@ -389,7 +389,7 @@ def test_large_payloads_have_frames_of_their_own(scene: Scene) -> None:
     assert frames == [1, 1, 1]
 
 
-def test_operation_fails_if_the_session_moves_to_a_node_that_cannot_decode_it() -> None:
+def test_operation_fails_after_move_to_node_that_cannot_decode_it() -> None:
     scene, call = Scene(), Call()
 
     def welcome(node: str, feature: int) -> Welcome:

@@ -1,4 +1,4 @@
-"""What a client has sent reaches its node, though the client's process is killed in that moment."""
+"""Tests that sent operations reach the node even if the client is killed immediately."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ for number in range(int(sys.argv[2])):
 """
 
 
-def test_a_killed_client_has_sent_its_operations() -> None:
+def test_sent_operations_arrive_after_client_is_killed() -> None:
     with Loopback() as node:
         subprocess.run(
             [sys.executable, "-c", PROGRAM, node.url, str(KILLED)],

@@ -1,4 +1,4 @@
-"""What a client says of nodes that it does not get through to."""
+"""Tests for the errors that a client reports when it cannot connect to a node."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ def give_up_after(monkeypatch: pytest.MonkeyPatch, step: str, ms: int) -> None:
     monkeypatch.setattr(io_thread, "WELCOME_MS", 60_000)
 
 
-def test_a_port_that_is_not_for_clients_is_not_called_unreachable(
+def test_wrong_port_is_not_reported_as_unreachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A node's HTTP port, say, which answers the handshake with an error and hangs up."""
+    """An HTTP port, for example, answers the handshake with an error and disconnects."""
     give_up_after(monkeypatch, "_lose", 500)
     with socket.create_server(("127.0.0.1", 0)) as server:
 
@@ -64,7 +64,7 @@ def test_a_port_that_is_not_for_clients_is_not_called_unreachable(
 
 @pytest.mark.parametrize("url", ["raftmq://127.0.0.1:{}//", "raftmqs://127.0.0.1:{}//"])
 @pytest.mark.parametrize("first", [b"", opening(b"ROUTER")], ids=["at once", "after its greeting"])
-def test_a_node_that_closes_connections_may_only_be_busy(
+def test_closed_connection_suggests_busy_node_or_missing_tls(
     url: str, first: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     give_up_after(monkeypatch, "_lose", 500)
@@ -87,14 +87,14 @@ def test_a_node_that_closes_connections_may_only_be_busy(
 
 
 class Denying(Loopback):
-    """It says why to the first client, and nothing to all others."""
+    """A node that denies the first connection with a reason and ignores all later ones."""
 
     def _operate(self, op: Any, identity: bytes, answers: list[AnyAnswer]) -> None:
         answers.append(Denied(503, "try again in 8 s"))
         self.mute = True
 
 
-def test_a_last_try_without_time_does_not_hide_why_the_others_failed(
+def test_timed_out_last_attempt_does_not_mask_earlier_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     give_up_after(monkeypatch, "_lose", 700)
@@ -104,13 +104,13 @@ def test_a_last_try_without_time_does_not_hide_why_the_others_failed(
         assert node.mute
 
 
-def test_a_call_whose_node_is_gone_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(io_thread, "CONNECT_MS", 60_000)  # a timeout would be another reason
+def test_deadline_error_names_unreachable_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(io_thread, "CONNECT_MS", 60_000)  # a timeout would change the message
     with Loopback() as node:
         client = Client(node.url, reconnect=5.0)
         client.open(5.0)
     eventually(lambda: not client.is_linked, WAIT_S, "the client to notice the loss")
-    gone = (  # the error names the rounded time that was left when the call began to wait
+    gone = (  # the error contains the rounded time that remained when the call started waiting
         r"no answer within 0(\.\d{1,3})? s; the operation may have been done or not "
         r"\(127\.0\.0\.1:\d+ is "
     )
@@ -119,7 +119,7 @@ def test_a_call_whose_node_is_gone_says_so(monkeypatch: pytest.MonkeyPatch) -> N
     client.close(0.0)
 
 
-def test_a_client_whose_thread_gets_no_time_fails_to_connect(
+def test_starved_io_thread_reports_busy_machine(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     goes_on = threading.Event()
@@ -131,8 +131,8 @@ def test_a_client_whose_thread_gets_no_time_fails_to_connect(
         goes_on.set()
 
 
-def test_a_link_without_tls_does_not_wait_long_for_a_node_that_stands_still() -> None:
-    """The kernel accepts connections for such a node."""
+def test_plaintext_link_skips_stalled_node() -> None:
+    """The kernel still accepts connections for a stalled node."""
     with socket.create_server(("127.0.0.1", 0)) as still, Loopback() as node:
         url = node.url.replace("//", f"//127.0.0.1:{still.getsockname()[1]},", 1)
         client = Client(url)
@@ -141,7 +141,7 @@ def test_a_link_without_tls_does_not_wait_long_for_a_node_that_stands_still() ->
             assert client.is_open
 
 
-def test_with_tls_a_node_that_stands_still_leaves_time_for_the_next(tmp_path: Path) -> None:
+def test_stalled_tls_node_leaves_time_for_next_node(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "ca").issue("here", "127.0.0.1").ca
     with (
         socket.create_server(("127.0.0.1", 0)) as first,
@@ -151,14 +151,14 @@ def test_with_tls_a_node_that_stands_still_leaves_time_for_the_next(tmp_path: Pa
         with pytest.raises(ConnectFailed, match="did not answer the handshake"):
             Client(f"raftmqs://{nodes}//?ca={ca}", connect_timeout=3).open()
         second.setblocking(False)
-        second.accept()[0].close()  # raises if the client has not come
+        second.accept()[0].close()  # raises if the client never connected
 
 
 @pytest.mark.slow
-def test_with_tls_a_busy_node_may_still_answer_while_the_next_is_tried(
+def test_busy_tls_node_can_answer_while_next_is_tried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In a crowd all nodes are busy, and the first one has had the most time."""
+    """In a reconnect storm all nodes are busy, and the first has had the most time to answer."""
     monkeypatch.setattr("broker.client.session.tls_link.HANDSHAKE_S", 60.0)
     trust = Authority(tmp_path / "ca").issue("here", "127.0.0.1")
     with (

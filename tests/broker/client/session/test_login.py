@@ -1,4 +1,4 @@
-"""What a client says when it logs in: from the URL, from files and from the environment."""
+"""Tests for client credentials from the URL, from files and from the environment."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def said(url: str) -> tuple[str, bytes]:
     return user, credentials.get("password", b"")
 
 
-def test_the_environment_has_what_the_url_has_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_supplies_credentials_missing_from_url(monkeypatch: pytest.MonkeyPatch) -> None:
     assert said("raftmq://h") == ("guest", b"")
     monkeypatch.setenv("RAFTMQ_USER", "shop")
     monkeypatch.setenv("RAFTMQ_PASSWORD", "of the shop")
@@ -40,7 +40,7 @@ def test_the_environment_has_what_the_url_has_not(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("end", ["", "\n", "\r\n"])
-def test_the_end_of_a_files_line_does_not_count(
+def test_trailing_newline_in_password_file_is_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     file = tmp_path / "password"
@@ -50,7 +50,7 @@ def test_the_end_of_a_files_line_does_not_count(
     assert said("raftmq://shop@h") == ("shop", b" with spaces ")
 
 
-def test_a_file_is_read_again_at_each_login(tmp_path: Path) -> None:
+def test_password_file_is_reread_at_each_login(tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text("first")
     login = Login(parse_url(f"raftmq://shop@h/?password_file={file}"))
@@ -69,7 +69,7 @@ def test_a_file_is_read_again_at_each_login(tmp_path: Path) -> None:
         ("secret" * 200, "has more than 1024 bytes"),
     ],
 )
-def test_a_file_without_a_password_is_named_and_not_shown(
+def test_invalid_password_file_is_named_without_its_content(
     tmp_path: Path, text: str, fault: str
 ) -> None:
     file = tmp_path / "file"
@@ -81,7 +81,7 @@ def test_a_file_without_a_password_is_named_and_not_shown(
     assert "secret" not in str(caught.value)
 
 
-def test_two_passwords_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_password_and_password_file_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTMQ_PASSWORD", "one")
     monkeypatch.setenv("RAFTMQ_PASSWORD_FILE", "/another")
     with pytest.raises(ConfigError, match="are both set"):
@@ -89,7 +89,7 @@ def test_two_passwords_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Listening(Loopback):
-    """A node that notes what clients say when they log in."""
+    """A node that records the client's `Hello`."""
 
     said: Hello
 
@@ -100,7 +100,7 @@ class Listening(Loopback):
 
 
 @pytest.mark.parametrize("is_private", [True, False])
-def test_a_password_goes_in_clear_text_to_this_machine_alone(
+def test_plaintext_password_is_sent_only_to_local_host(
     monkeypatch: pytest.MonkeyPatch, is_private: bool
 ) -> None:
     if not is_private:
@@ -111,9 +111,9 @@ def test_a_password_goes_in_clear_text_to_this_machine_alone(
 
 
 class Checking(Listening):
-    """A node that takes some time to check a password, and says so.
+    """A node that sends heartbeats while it slowly checks a password.
 
-    It advances the client's clock, each time after the client has received a heartbeat.
+    It advances the client's clock after each heartbeat that the client has received.
     """
 
     logins = 0
@@ -134,7 +134,7 @@ class Checking(Listening):
         super()._operate(op, identity, answers)
 
 
-def test_a_client_waits_while_a_node_checks_its_password(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_waits_during_slow_password_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(io_thread, "WELCOME_MS", 400)
     with Checking() as node:
         node.now_ms = io_thread._now_ms()

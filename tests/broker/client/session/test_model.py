@@ -1,9 +1,9 @@
-"""A session core against real machines, over a network that loses what it can.
+"""Randomized tests of `ClientCore` against real state machines over a lossy network.
 
-Whatever happens, a message comes into the application's hands once (again only after it was
-requeued), in the order in which it was handed to its consumer, never more than the prefetch is in
-its hands, and in the end everything has come.
-Long runs from seeds: what goes wrong needs dozens of round trips to go wrong.
+The application must receive every message exactly once, unless it was requeued, and in the order in
+which it was assigned to its consumer. It must never hold more than the prefetch limit.
+
+The runs are long and seeded because failures take dozens of round trips to appear.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ FAST = (
     | dict.fromkeys(("turn", "apply", "hear", "events", "ack"), 80)
     | {"publish": 1, "time": 0, "moment": 2, "pause": 1}
 )
-"""A consumer that is fast most of the time."""
+"""Step weights for a consumer that is fast most of the time."""
 
 
 def step(broker: Broker, what: str, chance: random.Random) -> None:
@@ -85,19 +85,19 @@ def step(broker: Broker, what: str, chance: random.Random) -> None:
 
 
 @pytest.mark.parametrize("block", range(6))
-def test_every_message_comes_once(block: int) -> None:
+def test_every_message_is_delivered_once(block: int) -> None:
     for seed in range(block * 25, block * 25 + 25):
         run(seed)
 
 
-def test_a_fast_consumer_holds_no_more_than_its_limit_either() -> None:
-    """The client keeps further messages for it, and returns them when it is slow."""
+def test_read_ahead_respects_prefetch_limit() -> None:
+    """The client buffers extra messages for a fast consumer and requeues them if it slows."""
     kept = [run(seed, fast=True) for seed in range(30)]
     assert sum(map(bool, kept)) > 15
 
 
 def run(seed: int, *, fast: bool = False) -> int:
-    """Return how many messages the client has kept for the application at most."""
+    """Run one seed and return the peak number of messages buffered by read-ahead."""
     chance = random.Random(seed)
     shards = 1 if fast else chance.randrange(1, 4)
     broker = Broker(shards, prefetch=chance.randrange(1, 6))

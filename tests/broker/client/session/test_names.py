@@ -1,4 +1,4 @@
-"""Nodes by name: name servers that do not answer, and names with several addresses."""
+"""Tests for host name resolution: unresponsive DNS servers and names with several addresses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SECONDS = 5.0
 
 
 class Servers:
-    """Name servers: those of `known` are answered, and every other name when `end` is called."""
+    """A fake resolver that answers `known` names immediately and others after `end`."""
 
     def __init__(self, **known: Sequence[str]) -> None:
         self.asked: list[str] = []
@@ -58,7 +58,7 @@ def io_thread(hosts: str, names: Names) -> IoThread:
 
 
 @pytest.mark.timing
-def test_a_name_without_an_answer_costs_little_before_the_next_node(node: Loopback) -> None:
+def test_unresolved_name_barely_delays_next_node(node: Loopback) -> None:
     servers = Servers()
     names = Names(servers)
     for _ in range(2):
@@ -67,12 +67,12 @@ def test_a_name_without_an_answer_costs_little_before_the_next_node(node: Loopba
         it.wait(it.opened, SECONDS)
         assert time.monotonic() - began < 1
         it.close(SECONDS)
-    assert servers.asked == ["gone.example"]  # the second client found the question under way
+    assert servers.asked == ["gone.example"]  # the second client joined the pending lookup
     servers.end()
 
 
 @pytest.mark.timing
-def test_a_link_is_down_at_once_when_an_answer_is_late_already() -> None:
+def test_link_is_down_immediately_if_lookup_is_overdue() -> None:
     servers = Servers()
     names = Names(servers, patience_s=0)
     began = time.monotonic()
@@ -85,7 +85,7 @@ def test_a_link_is_down_at_once_when_an_answer_is_late_already() -> None:
 
 
 @pytest.mark.parametrize("node", ["", "a", "a:", "a:b", "127.0.0.1:99999"])
-def test_what_a_node_says_wrongly_of_another_is_an_address_that_fails(node: str) -> None:
+def test_malformed_node_address_fails_link(node: str) -> None:
     with zmq.Context() as context:
         link = Link(context, node, WakeSignal(), Names(lambda _: ["127.0.0.1"], patience_s=SECONDS))
         ends = time.monotonic() + SECONDS
@@ -96,7 +96,7 @@ def test_what_a_node_says_wrongly_of_another_is_an_address_that_fails(node: str)
         link.close()
 
 
-def test_a_late_answer_is_used(node: Loopback) -> None:
+def test_late_dns_answer_is_used(node: Loopback) -> None:
     servers = Servers()
     it = io_thread(f"slow.example:{node.port}", Names(servers, patience_s=0.01))
     threading.Timer(0.2, servers.end).start()
@@ -104,7 +104,7 @@ def test_a_late_answer_is_used(node: Loopback) -> None:
     it.close(SECONDS)
 
 
-def test_a_client_says_that_no_name_server_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dns_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     give_up_after(monkeypatch, "_lose", 200)
     servers = Servers()
     it = io_thread("gone.example:1", Names(servers, patience_s=0.01))
@@ -115,17 +115,17 @@ def test_a_client_says_that_no_name_server_answers(monkeypatch: pytest.MonkeyPat
     servers.end()
 
 
-def test_a_name_with_several_addresses_leads_to_the_one_that_is_served(node: Loopback) -> None:
+def test_client_finds_working_address_among_several(node: Loopback) -> None:
     names = Names(Servers(both=["::1", "127.0.0.2", "127.0.0.1"]))
     it = io_thread(f"both:{node.port}", names)
     it.wait(it.opened, SECONDS)
     assert it.core.in_service
-    assert names.addresses("both", node.port)[0] == "127.0.0.1"  # the next client begins there
+    assert names.addresses("both", node.port)[0] == "127.0.0.1"  # the next client tries it first
     it.close(SECONDS)
 
 
 @pytest.mark.parametrize("host", ["v6only", "::1", "[::1]"])
-def test_an_address_of_ipv6_is_enough(host: str) -> None:
+def test_ipv6_only_host_connects(host: str) -> None:
     if not socket.has_dualstack_ipv6():
         pytest.skip("this system has no IPv6")
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
@@ -142,7 +142,7 @@ def test_an_address_of_ipv6_is_enough(host: str) -> None:
         link.close()
 
 
-def test_numbers_are_not_looked_up() -> None:
+def test_ip_addresses_are_not_resolved() -> None:
     servers = Servers()
     names = Names(servers)
     for host, address in (("127.0.0.1", "127.0.0.1"), ("2001:db8::1", "2001:db8::1")):
@@ -152,7 +152,7 @@ def test_numbers_are_not_looked_up() -> None:
     assert not numeric("node.example") and "127.0.0.1" in find_addresses("localhost")
 
 
-def test_an_error_leaves_what_was_known() -> None:
+def test_failed_lookup_keeps_known_addresses() -> None:
     answers: list[Sequence[str] | OSError] = [["192.0.2.1"], OSError(1, "a fault"), [], ["::1"]]
 
     def find(_: str) -> Sequence[str]:

@@ -2,7 +2,7 @@ from broker import protocol as p
 from broker.client.session.sender import Sender
 
 
-def test_large_operation_is_repeated_later_without_delaying_others():
+def test_large_operation_is_resent_later_without_delaying_others():
     sender = Sender()
     for now_ms, payload in ((0, bytes(16 << 20)), (100, b"small")):
         sender.send(lambda seq, data=payload: p.Publish(seq, "", "q", False, 0, None, data))

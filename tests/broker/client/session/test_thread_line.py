@@ -1,4 +1,4 @@
-"""Many I/O threads of one process take their turns a few at a time."""
+"""Tests that only a few of a process's many I/O threads run at a time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def places(line: ThreadLine, count: int) -> Iterator[list[Place]]:
         yield made
 
 
-def test_a_few_threads_never_wait() -> None:
+def test_small_number_of_threads_never_waits() -> None:
     line = ThreadLine()
     with places(line, FEW) as few:
         for place in few:
@@ -32,7 +32,7 @@ def test_a_few_threads_never_wait() -> None:
         assert not line.running
 
 
-def test_many_threads_get_their_turns_in_order_as_others_end_theirs() -> None:
+def test_waiting_threads_run_in_fifo_order() -> None:
     line = ThreadLine(stuck_s=WAIT_S)
     with places(line, FEW + 1) as many:
         for place in many[:AT_ONCE]:
@@ -48,19 +48,19 @@ def test_many_threads_get_their_turns_in_order_as_others_end_theirs() -> None:
     assert not (line.running or line.waiting or line.places)
 
 
-def test_threads_that_hang_in_their_turns_do_not_stop_the_others() -> None:
+def test_hung_threads_do_not_block_others() -> None:
     line = ThreadLine(stuck_s=WAIT_S)
     with places(line, FEW + 1) as many:
         for place in many[:AT_ONCE]:
             place.begin_turn()
-        line._stuck_s = 0.01  # only now, so that all turns above still count
+        line._stuck_s = 0.01  # set late so that the threads above are not considered hung
         thread = threading.Thread(target=many[-1].begin_turn, daemon=True)
         thread.start()
         thread.join(WAIT_S)
         assert line.running == {many[-1]}
 
 
-def test_many_clients_of_a_process_use_the_line_and_leave_it() -> None:
+def test_many_clients_use_thread_queue_and_deregister() -> None:
     line = io_thread._line
     with Loopback() as node, ExitStack() as stack:
         clients = [stack.enter_context(Client(node.url)) for _ in range(FEW + 4)]
@@ -69,6 +69,6 @@ def test_many_clients_of_a_process_use_the_line_and_leave_it() -> None:
         for io in threads:
             io.submit(lambda place: had_turn.append(place in line.running), io._place)
         eventually(lambda: len(had_turn) == len(threads), WAIT_S, "each has had a turn")
-        assert sum(had_turn) >= len(threads) - AT_ONCE  # a busy machine may look like a hang
+        assert sum(had_turn) >= len(threads) - AT_ONCE  # load can be mistaken for a hang
         eventually(lambda: not line.running, WAIT_S, "threads that sleep have no turn")
     eventually(lambda: line.places.isdisjoint(io._place for io in threads), WAIT_S, "all have left")

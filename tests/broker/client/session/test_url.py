@@ -1,4 +1,4 @@
-"""URLs: what they mean, and that a bad one names the part that is wrong."""
+"""Tests for URL parsing and for errors that name the invalid part."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from broker.errors import ConfigError, InvalidArgument
         ),
     ],
 )
-def test_a_url_is_read(url: str, address: Address) -> None:
+def test_valid_url_is_parsed(url: str, address: Address) -> None:
     assert parse_url(url) == address
 
 
@@ -59,15 +59,15 @@ def test_a_url_is_read(url: str, address: Address) -> None:
         ("", "host"),
     ],
 )
-def test_a_bad_url_names_the_part(url: str, part: str) -> None:
+def test_error_names_invalid_url_part(url: str, part: str) -> None:
     with pytest.raises(ConfigError, match=part):
         parse_url(url)
 
 
 @pytest.mark.parametrize("place", range(3))
 @pytest.mark.parametrize("sign", "/@#?")
-def test_a_password_that_is_not_escaped_is_refused_and_not_shown(sign: str, place: int) -> None:
-    # With digits before the sign, user and password look like host and port.
+def test_unescaped_password_is_rejected_and_not_shown(sign: str, place: int) -> None:
+    # With digits before the special character, user and password look like host and port.
     password = ["2024{}tail", "K7x{}tail", "K7x{}tail@last"][place].format(sign)
     with pytest.raises(ConfigError, match=f"write .*'{re.escape(sign)}' as %") as caught:
         parse_url(f"raftmq://app:{password}@h//")
@@ -75,19 +75,19 @@ def test_a_password_that_is_not_escaped_is_refused_and_not_shown(sign: str, plac
 
 
 @pytest.mark.parametrize("url", ["raftmq://u:secret@h:x//", "raftmq://u:secret", "u:s://secret@h"])
-def test_a_message_shows_nothing_of_the_url(url: str) -> None:
+def test_url_error_does_not_leak_password(url: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_url(url)
     assert "secret" not in str(caught.value)
 
 
-def test_an_address_does_not_show_its_password() -> None:
+def test_address_formatting_hides_password() -> None:
     address = parse_url("raftmq://u:secret@h/a%2Fb%40c%2F")
     assert "secret" not in address.as_url() + repr(address) + f"{address}"
     assert parse_url(address.as_url()).vhost == "a/b@c/"
 
 
-def test_names_are_bounded_in_bytes() -> None:
+def test_name_length_is_limited_in_bytes() -> None:
     check_name("queue", "x" * 255)
     with pytest.raises(InvalidArgument, match="queue"):
         check_name("queue", "x" * 256)

@@ -1,4 +1,4 @@
-"""Waiting for the I/O thread in processes of other kinds."""
+"""Tests for waking and waiting for the I/O thread, including under gevent and eventlet."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.broker.client.loopback import Loopback
 from tests.support.cluster import eventually, python_environment
 
 
-def test_who_calls_just_before_the_thread_sleeps_is_not_overheard() -> None:
-    """Otherwise somebody who waits for room to publish could wait for a second."""
+def test_wakeup_just_before_sleep_is_not_lost() -> None:
+    """A lost wake-up could delay a publisher that is blocked on its window by a second."""
     seen = []
     with Loopback() as node, Client(node.url) as client:
         io = client.io_thread()
@@ -33,7 +33,7 @@ def test_who_calls_just_before_the_thread_sleeps_is_not_overheard() -> None:
         def observe() -> None:
             io._link.wait, io._due = sleep, last_moment
 
-        io.submit(observe)  # in the I/O thread, so at a known point of its turn
+        io.submit(observe)  # runs at a known point of the I/O thread's loop
         eventually(lambda: "sleep" in seen, 5, "the thread to sleep")
         assert seen[:3] == ["last moment", "last moment", "sleep"]
 
@@ -51,7 +51,7 @@ print("fine")
 """
 
 
-def test_a_greenlet_that_is_alone_waits_as_long_as_it_takes() -> None:
+def test_only_greenlet_can_wait_without_timeout() -> None:
     pytest.importorskip("gevent")
     done = subprocess.run(
         [sys.executable, "-c", ALONE],
@@ -82,8 +82,8 @@ print("fine")
     ],
     ids=["gevent", "eventlet"],
 )
-def test_a_program_may_have_all_patched_but_its_threads(library: str, patch: str) -> None:
-    if find_spec(library) is None:  # not imported here: it would watch over this process's forks
+def test_client_works_when_patching_excludes_threads(library: str, patch: str) -> None:
+    if find_spec(library) is None:  # an import would install fork hooks in this process
         pytest.skip(f"{library} is not installed")
     with Loopback() as node:
         done = subprocess.run(

@@ -1,4 +1,4 @@
-"""The status of a task, from its messages, its stored result and its runs."""
+"""Tests for deriving a task's status from its messages, stored result and runs."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("evidence", "expected"), CASES.values(), ids=CASES)
-def test_status_follows_from_the_evidence_in_any_order(evidence, expected):
+def test_status_is_independent_of_evidence_order(evidence, expected):
     assert {decide(order).status for order in permutations(evidence)} == {expected}
 
 
@@ -101,15 +101,15 @@ def test_status_follows_from_the_evidence_in_any_order(evidence, expected):
         (Status.MERGED, "SUCCESS", "SUCCESS"),
     ],
 )
-def test_celery_style_agrees_with_a_matching_result(found, stored, spelling):
+def test_celery_style_status_agrees_with_matching_result(found, stored, spelling):
     assert in_celery_style(found, stored) == spelling
 
 
-def test_history_and_timeline_spell_exactly_the_statuses():
+def test_history_and_timeline_states_match_status_enum():
     spelled = {*STATE_NAMES, CRASHED, *views.IN_QUEUES, views.UNKNOWN}
     assert spelled == {each.value for each in Status}
 
 
 @pytest.mark.parametrize("date_done", ["1970-01-02T00:00:00Z", "1970-01-02T01:00:00+01:00"])
-def test_result_of_another_backend_is_dated_by_its_time(date_done):
+def test_result_from_other_backend_is_dated_by_date_done(date_done):
     assert of_result({"status": "SUCCESS", "date_done": date_done}).sent_ms == 86_400_000
