@@ -1,1 +1,1 @@
-"""How fast the cluster is on this machine: `make bench`. Measures, and never fails for a time."""
+"""Benchmarks (`make bench`). They report measurements and never fail for being slow."""

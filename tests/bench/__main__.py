@@ -1,15 +1,15 @@
-"""`make bench`: three real nodes and the workloads, several rounds, and a table of medians.
+"""`make bench`: runs the workloads against three real nodes and prints a table of medians.
 
-    python -m tests.bench                       everything, a minute or two
-    python -m tests.bench --only publish1,both  some of it (see --help for the names)
-    python -m tests.bench --profile             and where the nodes' time goes
+    python -m tests.bench                       all workloads; takes a minute or two
+    python -m tests.bench --only publish1,both  selected workloads (see --help for the names)
+    python -m tests.bench --profile             also profile the nodes
     python -m tests.bench --beside RabbitMQ=amqp://guest:guest@127.0.0.1// --beside Redis=redis://
 
-The last one has brokers that run already do the same in every round. Queues of RabbitMQ are quorum
-queues, on as many of its nodes as there are; Redis has `appendfsync always` if you gave it that.
+`--beside` runs the same workloads against brokers that are already running. RabbitMQ uses quorum
+queues on the nodes it has; Redis uses whichever `appendfsync` setting you gave it.
 
-Kombu's in-memory transport is measured in every round: when its rate differs between two
-runs, the machine does, and so will everything else. Nothing here fails for being slow.
+Every round also measures Kombu's in-memory transport as a baseline. If its rate differs between two
+runs, the machine's speed has changed and the other results are not comparable.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ NAMES = (*WORKLOADS, "failover", "rolling", "idle", "fairness")
 
 
 def main() -> None:
-    """Run what the command line asks for."""
+    """Run the selected workloads and print the report."""
     given = _arguments()
     names = given.only.split(",") if given.only else list(NAMES)
     samples: list[Sample] = []
@@ -45,7 +45,7 @@ def main() -> None:
     try:
         _measure(given, names, samples, notes)
     finally:
-        # What was measured before something failed is still worth its minutes.
+        # Print the partial results even if a workload failed.
         print()
         if samples:
             print(report.table(samples))
@@ -103,7 +103,7 @@ def _arguments() -> argparse.Namespace:
 
 
 def _others(given: argparse.Namespace) -> dict[str, Target]:
-    """By name. Of their processes nothing is known."""
+    """Return the `--beside` brokers by name. Their process IDs are unknown."""
     others = {}
     for beside in given.beside:
         name, _, url = beside.partition("=")
@@ -137,7 +137,7 @@ def _round(target: Target, others: dict[str, Target], names: list[str]) -> Itera
         yield WORKLOADS[name](target)
         for other, where in others.items():
             measured = WORKLOADS[name](where)
-            # Its own processes are among the "others".
+            # This broker's own processes would be counted as unrelated load.
             yield replace(measured, workload=f"  {other}: {measured.workload}", other_cores=nan)
         if name in IN_MEMORY:
             measured = WORKLOADS[name](memory)

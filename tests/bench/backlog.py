@@ -1,7 +1,7 @@
-"""Does the disk use of a store return to normal after a backlog? Through the real store.
+"""Measures whether the real store's disk usage returns to normal after a backlog.
 
-`python -m tests.bench.backlog DIRECTORY [--mib 256]` writes entries, takes a checkpoint, drops
-them all, does the same twice more, and then compacts the file of the closed store.
+`python -m tests.bench.backlog DIRECTORY [--mib 256]` writes entries, takes a checkpoint and drops
+the entries, three times over. It then closes the store and compacts its file.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""`make bench-backup`: a backup of a million messages under load, restored and compared.
+"""`make bench-backup`: backs up a million messages under load, then restores and verifies them.
 
-    fill --> load alone --> load and `raftmq backup` --> `raftmq restore` --> look at each message
+    fill --> load only --> load and `raftmq backup` --> `raftmq restore` --> check each message
 
-The load is a program that publishes one message after the other and measures each confirm, and one
-that publishes many at once.
+The load consists of one client that publishes sequentially and times each confirm, and one that
+publishes in batches.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from tests.support.cluster import ROOT, Cluster, python_environment
 QUEUES = 8
 PAGE = 1000
 DIGITS = 9
-"""More than a number has."""
+"""Preview length, longer than any message number."""
 ALONE_S = 15.0
 
 
 def main() -> None:
-    """Run it, and print what was measured."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.backup", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--messages", type=int, default=1_000_000)
@@ -68,7 +68,7 @@ def main() -> None:
 
 
 def described(confirms_s: list[float]) -> str:
-    """The median and the slowest."""
+    """Format the count, median, p99 and maximum of the confirm latencies."""
     ordered = sorted(confirms_s)
     return (
         f"{len(ordered):,}, median {1000 * ordered[len(ordered) // 2]:.1f} ms, 99 % within "
@@ -77,7 +77,7 @@ def described(confirms_s: list[float]) -> str:
 
 
 class Load:
-    """Publishes numbers, 0, 1, 2 and so on in each queue."""
+    """Load generator that publishes consecutively numbered messages to each queue."""
 
     def __init__(self, url: str, size: int) -> None:
         self._url, self._size = url, size
@@ -90,18 +90,18 @@ class Load:
                 client.declare_queue(name)
 
     def confirmed(self) -> dict[str, int]:
-        """Queue -> how many of its messages are confirmed."""
+        """Return the number of confirmed messages per queue."""
         return dict(self._confirmed)
 
     def fill(self, count: int) -> None:
-        """Publish so many messages."""
+        """Publish `count` messages in batches."""
         with Client(self._url, timeout=60.0) as client:
             for _ in range(20):
                 self._many(client, count // 20)
 
     @contextmanager
     def running(self, rate: int) -> Iterator[None]:
-        """Publish one after the other, and so many beside."""
+        """Run the sequential publisher, plus a background load of `rate` messages per second."""
         threads = [
             threading.Thread(target=self._one_by_one),
             threading.Thread(target=self._beside, args=(rate,)),
@@ -138,7 +138,7 @@ class Load:
 
 
 def listed(url: str, queues: Iterable[str]) -> dict[str, set[int]]:
-    """Look at all messages of some queues: queue -> numbers. None is there twice."""
+    """Return the message numbers in each queue, asserting that none is duplicated."""
     found: dict[str, set[int]] = {}
     with Client(url, timeout=60.0) as client:
         for name in queues:
@@ -154,14 +154,14 @@ def listed(url: str, queues: Iterable[str]) -> dict[str, set[int]]:
 
 
 def timed(act: Callable[[], object]) -> float:
-    """Return how many seconds something takes."""
+    """Call `act` and return the elapsed seconds."""
     began = time.monotonic()
     act()
     return time.monotonic() - began
 
 
 def raftmq(*words: str) -> None:
-    """Run a command, and show what it prints."""
+    """Run a `raftmq` command without capturing its output."""
     command = [sys.executable, "-m", "broker.cli", *words]
     subprocess.run(command, cwd=ROOT, env=python_environment(), check=True)
 

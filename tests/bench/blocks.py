@@ -17,7 +17,7 @@ CHART_PREFIX = "../performance"
 
 
 class NoBlock(Exception):
-    """A page lacks the markers of a block."""
+    """The page lacks the markers of a block."""
 
 
 def markers(name: str) -> tuple[str, str]:

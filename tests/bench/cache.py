@@ -1,18 +1,18 @@
-"""`make bench-cache`: the cache on three real nodes, beside Redis where there is one.
+"""`make bench-cache`: measures the cache on three real nodes, and Redis if it is installed.
 
     python -m tests.bench.cache [--only hits,calls,told,counter,...] [--rounds 3]
 
-hits      reading what is in the process: beside redis-py's client-side cache, and a dict
-calls     what must be asked for, and a write: beside GET and SET of a Redis that syncs
-told      from the call of a write until another process reads the new value
-counter   threads of several processes add to one number at the same time
-sharers   a write of a key that 20 sessions have a copy of
-silent    a write of a key whose reader stands still
-trace     how often a key is there, for requests of a Zipf distribution, beside a plain LRU
-keys      a million keys: what they take of a node's memory
+    hits      local cache hits, compared with redis-py's client-side cache and a dict
+    calls     cache misses and writes, compared with GET and SET on Redis with fsync
+    told      time from the start of a write until another process reads the new value
+    counter   concurrent increments of one counter from several processes and threads
+    sharers   writes to a key that 20 sessions have cached
+    silent    writes to a key whose reader is suspended
+    trace     hit rate for Zipf-distributed requests, compared with a plain LRU
+    keys      node memory used by a million keys
 
-Redis (`redis-server` on the path and the package `redis`) runs with `appendfsync always`: one
-server that syncs, beside three nodes of which a majority does. Rounds alternate.
+Redis needs `redis-server` on the PATH and the `redis` package. It runs as one server with
+`appendfsync always`, while RaftMQ fsyncs on a majority of three nodes. Rounds alternate.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ AT_ONCE = 2_000
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.cache", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--only", default=",".join(PARTS))
@@ -81,7 +81,7 @@ def main() -> None:
         print(f"load of the machine: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
 
 
-# --- in the process -----------------------------------------------------------------------
+# --- local hits ---------------------------------------------------------------------------
 
 
 def _hits(client: Client, redis_url: str | None, rounds: int) -> None:
@@ -91,7 +91,8 @@ def _hits(client: Client, redis_url: str | None, rounds: int) -> None:
     with ExitStack() as stack:
         readers: dict[str, Callable[[str], Any]] = {"RaftMQ": cache.get, "a dict": there.get}
         if redis_url is not None:
-            # It asks for a newer server than distributions have. What it does here is older.
+            # redis-py requires a newer server than distributions ship, but the features used here
+            # are older.
             connections = importlib.import_module("redis.connection")
             connections.CacheProxyConnection.MIN_ALLOWED_VERSION = "6.0.0"
             config = importlib.import_module("redis.cache").CacheConfig()
@@ -116,7 +117,7 @@ def _hit_ns(get: Callable[[str], Any]) -> int:
     return time.perf_counter_ns() - start
 
 
-# --- at the directory ---------------------------------------------------------------------
+# --- misses and writes --------------------------------------------------------------------
 
 
 def _calls(client: Client, redis_url: str | None, rounds: int, calls: int) -> None:
@@ -139,11 +140,11 @@ def _calls(client: Client, redis_url: str | None, rounds: int, calls: int) -> No
             show(figures)
 
 
-# --- copies elsewhere ---------------------------------------------------------------------
+# --- invalidation and contention ----------------------------------------------------------
 
 
 def reader(url: str, writes: int, ready: Any, seen: Any) -> None:
-    """A process that reads a number again and again; when it first saw each."""
+    """Poll a cached number in a child process and report when each value was first seen."""
     with Client(url, timeout=WAIT_S) as client:
         cache = client.cache("told")
         cache.get("key")
@@ -154,7 +155,7 @@ def reader(url: str, writes: int, ready: Any, seen: Any) -> None:
             if number != last:
                 last = times[number] = time.monotonic()
                 last = number
-            time.sleep(0.0002)  # it has other things to do, too
+            time.sleep(0.0002)  # simulate other work
         seen.put(times)
 
 
@@ -180,7 +181,7 @@ def _told(client: Client, url: str, writes: int) -> None:
 
 
 def adder(url: str, ready: Any, begins: Any, counted: Any) -> None:
-    """A process that adds to one number, from several threads."""
+    """Increment a shared counter from several threads of a child process."""
     with ExitStack() as stack:
         if url.startswith("redis"):
             redis = stack.enter_context(redis_client(url))
@@ -249,7 +250,7 @@ def _sharers(client: Client, url: str, writes: int) -> None:
 
 
 def still(url: str, ready: Any) -> None:
-    """A process with a copy, which is then stopped."""
+    """Keep reading a cached key in a child process, which the parent then suspends."""
     with Client(url, timeout=WAIT_S) as client:
         cache = client.cache("silent")
         while True:
@@ -277,11 +278,11 @@ def _silent(client: Client, url: str, rounds: int) -> None:
     show({"RaftMQ, 3 nodes": taken})
 
 
-# --- what there is room for ---------------------------------------------------------------
+# --- capacity -----------------------------------------------------------------------------
 
 
 def _trace(client: Client, url: str, keys: int = 5_000, requests: int = 60_000) -> None:
-    """Room for about a tenth of the keys; the reference has as many as the cache has in the end."""
+    """Measure hit rates with capacity for about 10% of the keys, against an equal-sized LRU."""
     weights = list(accumulate(1 / rank for rank in range(1, keys + 1)))
     asked = random.Random(1).choices(range(keys), cum_weights=weights, k=requests)
     client.cache("filled").put_many({f"k{number}": VALUE for number in range(keys)})

@@ -1,8 +1,8 @@
-"""The client of one version in `versions.py`: run as a file, so that `broker` is that version's.
+"""Client process for `versions.py`, run as a script so that it imports that version's `broker`.
 
-caller.py URL         a line in: work and how often
-                      a line out, as JSON: the seconds of each call, and the CPU seconds of all
-caller.py URL worker  the Celery worker for the tasks of the first
+caller.py URL         reads lines of "WORKLOAD COUNT" and prints, for each, a JSON line
+                      with the seconds per call and the total CPU seconds
+caller.py URL worker  runs the Celery worker for the task workloads
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ PR_SET_PDEATHSIG = 1
 
 
 class Tasks:
-    """A Celery application, and from the first task on its worker."""
+    """Celery application that starts its worker on first use."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -41,7 +41,7 @@ class Tasks:
 
     @cached_property
     def worker(self) -> subprocess.Popen[bytes]:
-        """One process that runs a task after the other."""
+        """Worker process that runs one task at a time."""
         return subprocess.Popen(
             [sys.executable, __file__, self.url, "worker"],
             stdout=sys.stderr,
@@ -49,26 +49,26 @@ class Tasks:
         )
 
     def run(self) -> None:
-        """Wait for the result of one task."""
+        """Send one task and wait for its result."""
         assert self.worker.poll() is None
         assert self.add.delay(2, 3).get(timeout=WAIT_S) == 5
 
     def run_many(self, count: int) -> None:
-        """Send so many tasks, then wait for the results of all."""
+        """Send `count` tasks, then wait for all results."""
         assert self.worker.poll() is None
         results = [self.add.delay(number, 1) for number in range(count)]
         assert [each.get(timeout=WAIT_S) for each in results] == list(range(1, count + 1))
 
 
 class Threads:
-    """Threads with a client each."""
+    """Thread pool with one client per thread."""
 
     def __init__(self, url: str) -> None:
         self.clients = [Client(url) for _ in range(THREADS)]
         self.pool = ThreadPoolExecutor(THREADS)
 
     def publish(self, count: int) -> None:
-        """Publish so many messages in all. Each thread waits for each confirm."""
+        """Publish `count` messages in total, with each thread waiting for every confirm."""
 
         def share(number: int) -> None:
             for _ in range(number, count, THREADS):
@@ -78,7 +78,7 @@ class Threads:
 
 
 def main(url: str) -> None:
-    """Do what standard input says until it ends."""
+    """Run the workloads requested on standard input until it is closed."""
     with Client(url) as client:
         client.declare_queue(QUEUE)
         lock = client.lock(QUEUE, ttl=30.0)
@@ -130,7 +130,7 @@ def _pipeline(client: Client, count: int) -> None:
 
 
 def _consume(client: Client, count: int) -> None:
-    """Take and acknowledge so many messages, which are there."""
+    """Consume and acknowledge `count` messages that are already in the queue."""
     channel = client.channel()
     channel.set_prefetch(100)
     channel.consume(QUEUE)

@@ -1,8 +1,8 @@
-"""How a node that was away for a deep backlog catches up, and what that costs those at work.
+"""Measures how a node catches up on a large backlog, and the effect on publish latency.
 
-`python -m tests.bench.catch_up [--messages 300000]`: three nodes on this machine with default
-settings; one is killed, the backlog is published (1 KiB each, one queue), the node is started
-again. A client publishes to the same queue, one message at a time, before and meanwhile.
+`python -m tests.bench.catch_up [--messages 300000]` starts three local nodes with default settings,
+kills one, publishes the backlog (1 KiB messages, one queue) and restarts the node. A client
+publishes sequentially to the same queue before, during and after the catch-up.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LIMIT_S = 900.0
 
 @dataclass
 class Prober:
-    """One client that publishes and waits for each confirm."""
+    """Client that publishes sequentially and times each confirm."""
 
     url: str
     seconds: list[float] = field(default_factory=list)
@@ -43,7 +43,7 @@ class Prober:
                 self.seconds.append(time.perf_counter() - start)
 
     def take(self) -> str:
-        """What was measured since the last time, in words."""
+        """Summarize the latencies since the previous call, and reset them."""
         seconds, self.seconds = self.seconds, []
         cuts = statistics.quantiles(seconds, n=100, method="inclusive")
         return (
@@ -53,7 +53,7 @@ class Prober:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--messages", type=int, default=300_000)
     options = parser.parse_args()
@@ -118,7 +118,7 @@ def _catch_up(cluster: Cluster, absent: ClusterNode, number: int, prober: Prober
 
 
 def _own_mb(pid: int) -> float:
-    """Without the pages of the data file, which the kernel takes back when it likes."""
+    """Return a process's anonymous memory in MiB, which excludes reclaimable file pages."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon")) / 1024
 

@@ -1,21 +1,21 @@
 """`make bench-report`: runs the benchmarks and updates docs/reference/benchmarks.md.
 
     python -m tests.bench.comparison                      all parts
-    python -m tests.bench.comparison --skip memory        without the hour
-    python -m tests.bench.comparison --only slow-disk     the other blocks stay as they are
-    python -m tests.bench.comparison --beside NAME=URL    with a broker that runs already
-    python -m tests.bench.comparison --again              comparison and curves of the last run
+    python -m tests.bench.comparison --skip memory        skip the hour-long memory test
+    python -m tests.bench.comparison --only slow-disk     update only this block
+    python -m tests.bench.comparison --beside NAME=URL    include an already running broker
+    python -m tests.bench.comparison --again              re-render the last comparison and curves
 
     comparison   RaftMQ against Redis and RabbitMQ; also updates the README and prints the goals
-    curves       the same brokers with more and more publishers, messages and queues
-    slow-disk    one disk of three takes 300 ms for a sync
-    crowd        1,000 clients whose node dies
+    curves       the same brokers with increasing numbers of publishers, messages and queues
+    slow-disk    one of three disks takes 300 ms per fsync
+    crowd        1,000 clients reconnect after their node is killed
     memory       an hour of steady load
 
-The first two start RaftMQ with three nodes and with one, Redis, and three nodes of RabbitMQ on this
-machine, and measure them in turns: in each round every broker does the same work. Redis needs
-`redis-server` on the path and the package `redis`, RabbitMQ `rabbitmq-server` and `epmd`. What is
-not there is left out.
+The first two parts start RaftMQ (with three nodes and with one), Redis and a three-node RabbitMQ
+cluster on this machine. Every broker runs the same workloads in each round. Redis needs
+`redis-server` on the PATH and the `redis` package; RabbitMQ needs `rabbitmq-server` and `epmd`.
+Brokers that are not installed are skipped.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ LOCK = "acquire and release a lock, ms"
 
 
 def main() -> None:
-    """Measure, print, and write the page."""
+    """Run the selected parts, print the results and update the page."""
     given, parts = arguments(sys.argv[1:])
     if given.again:
         _write(msgspec.json.decode(given.figures.read_bytes(), type=Comparison), parts, given.page)
@@ -76,7 +76,7 @@ def main() -> None:
 
 
 def arguments(words: list[str]) -> tuple[argparse.Namespace, list[str]]:
-    """The options, and the parts to measure. Exits if they are wrong, before any time is spent."""
+    """Return the options and the parts to run, exiting immediately if they are invalid."""
     parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--only", type=_parts, default=PARTS, metavar="PART,...")
@@ -121,7 +121,7 @@ def _count(text: str) -> int:
 
 
 def command_of(words: list[str]) -> str:
-    """The command that repeats a measurement. Which other parts ran does not matter for that."""
+    """Return the command that reproduces a measurement, without options that do not affect it."""
     parser = argparse.ArgumentParser()
     for option in ("--only", "--skip", "--figures", "--page"):
         parser.add_argument(option)
@@ -154,7 +154,7 @@ def _memory(given: argparse.Namespace, command: str, machine: str) -> str:
 
 
 ALONE = {"slow-disk": _slow_disk, "crowd": _crowd, "memory": _memory}
-"""The parts that need no other broker. Each returns its block; "": the block stays as it is."""
+"""Parts that need no other broker. Each returns its block, or "" to leave it unchanged."""
 PARTS = (page.BLOCK, page.CURVES_BLOCK, *ALONE)
 
 
@@ -164,7 +164,7 @@ def _compare(seen: Comparison, parts: list[str], given: argparse.Namespace) -> C
         with peers.running(Path(name), beside, given.seconds, given.messages) as brokers:
             given.figures.parent.mkdir(parents=True, exist_ok=True)
             for _ in _measure(seen, parts, brokers, given, Path(name)):
-                # What was measured before something failed is still worth its minutes.
+                # Save after each round, so that a later failure does not lose the results.
                 given.figures.write_bytes(msgspec.json.encode(seen))
     return seen
 
@@ -186,7 +186,7 @@ def _write(seen: Comparison, parts: list[str], to: Path) -> None:
 def _measure(
     seen: Comparison, parts: list[str], brokers: list[Peer], given: argparse.Namespace, folder: Path
 ) -> Iterator[None]:
-    """Note all figures; a step whenever a round is complete."""
+    """Record the measurements in `seen`, yielding after each round."""
     if page.BLOCK in parts:
         yield from _rounds(seen, brokers, given.rounds)
         yield from _celery(seen, brokers, given.rounds, given.tasks, folder)
@@ -219,7 +219,7 @@ def _note(seen: Comparison, row: str, broker: Peer, figure: float) -> None:
 
 
 def _idle(seen: Comparison, brokers: list[Peer]) -> list[float]:
-    """The share of a core that each uses while all do nothing. Notes what other programs use."""
+    """Return each broker's idle CPU usage in cores, and record that of other programs."""
 
     def spent() -> list[float]:
         return [sum(map(process_cpu_s, broker.target.pids)) for broker in brokers]
@@ -232,7 +232,7 @@ def _idle(seen: Comparison, brokers: list[Peer]) -> list[float]:
 
 
 def _lock(broker: Peer) -> Iterator[float]:
-    """Median seconds, of brokers that have locks."""
+    """Yield the median seconds to acquire and release a lock, if the broker has locks."""
     with ExitStack() as stack:
         if broker.target.url.startswith("raftmq"):
             pair = raftmq_pair(stack.enter_context(Client(broker.target.url)), "pair")

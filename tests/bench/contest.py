@@ -1,4 +1,4 @@
-"""Two ways of doing the same, timed in turns, so that the machine's mood falls on both alike."""
+"""Helpers that time competing implementations alternately, so that noise affects them equally."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.cluster import Cluster
 def alternating(
     work: dict[str, Callable[[], None]], rounds: int, calls: int
 ) -> dict[str, Latencies]:
-    """How long each piece of work takes, in rounds that alternate; the first is to warm up."""
+    """Time each function in alternating rounds, after one warm-up round."""
     figures = {who: Latencies() for who in work}
     for number in range(rounds + 1):
         for who, each in work.items():
@@ -29,14 +29,14 @@ def alternating(
 
 
 def timed(work: Callable[[], None]) -> float:
-    """Seconds."""
+    """Call `work` and return the elapsed seconds."""
     start = time.perf_counter()
     work()
     return time.perf_counter() - start
 
 
 def show(figures: dict[str, Latencies]) -> None:
-    """A line for each."""
+    """Print one line of latency percentiles per contestant."""
     for who, seen in figures.items():
         cells = "  ".join(
             f"p{percent} {seen.percentile_ms(percent):8.2f} ms" for percent in (50, 99)
@@ -46,9 +46,10 @@ def show(figures: dict[str, Latencies]) -> None:
 
 @contextmanager
 def beside_redis(name: str) -> Iterator[tuple[Cluster, str | None]]:
-    """Three nodes, ready, and the URL of a Redis that syncs each write; None where there is none.
+    """Start a three-node cluster and a Redis server that fsyncs every write.
 
-    name: of what is measured, for the temporary folder.
+    Yields the cluster and the Redis URL, which is None if Redis is not installed. `name` is used in
+    the name of the temporary directory.
     """
     with tempfile.TemporaryDirectory(prefix=f"raftmq-{name}-") as place, ExitStack() as stack:
         folder = Path(place)
@@ -64,11 +65,11 @@ def beside_redis(name: str) -> Iterator[tuple[Cluster, str | None]]:
 
 @contextmanager
 def redis_client(url: str | None, **options: Any) -> Iterator[Any]:
-    """None when there is no server. options: as redis-py has them."""
+    """Yield a redis-py client created with `options`, or None if `url` is None."""
     if url is None:
         yield None
         return
-    # By name: there may be no such package, and nobody needs its types.
+    # Imported dynamically because the package is optional and its types are not needed.
     client = importlib.import_module("redis").Redis.from_url(url, **options)
     try:
         yield client

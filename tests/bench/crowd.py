@@ -1,10 +1,10 @@
-"""`make bench-crowd`: many clients at one node of three, and that node dies.
+"""`make bench-crowd`: measures the reconnect storm after a node with many clients is killed.
 
-    all clients connect --> each holds a message --> kill -9 --> all are served again
+    all clients connect --> each receives a message --> kill -9 --> all reconnect
 
-The node leads shard 0, so the others must also elect a leader. The clients are real ones with the
-default times, in a few processes. With `--tls` the cluster has security on, and each client logs in
-with a user and a password.
+The killed node leads shard 0, so the other two must also elect a leader. The clients are real, use
+the default timeouts and run in a few processes. With `--tls`, security is enabled and each client
+logs in with a user name and password.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ from tests.support.cluster import Cluster, ClusterError, ClusterNode, die_with_p
 
 PROCESSES = 4
 CONNECTING = 25
-"""So many clients of each process connect at a time. After the kill all of them come at once."""
+"""Concurrent initial connections per process. After the kill, all clients reconnect at once."""
 QUEUE = "crowd"
 USER = "worker"
 STEP_S = 180.0
-"""Time limit for all clients to connect, and again for all to come over."""
+"""Time limit for all clients to connect, and again for all of them to reconnect."""
 POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class Crowd:
-    """One measurement. CPU is in ms for one client: of all running nodes, or of the client."""
+    """Result of one run. CPU times are in ms per client, for all nodes or for the client itself."""
 
     clients: int
     tls: bool
-    connect_s: float  #: until each client had a session and a message
-    connects_failed: int  #: how often a client gave up after `connect_timeout`, and began again
+    connect_s: float  #: time until every client had a session and a message
+    connects_failed: int  #: attempts that reached `connect_timeout` and were retried
     connect_node_ms: float
     connect_client_ms: float
-    served_s: float  #: from the kill until each client was served again, or had failed
+    served_s: float  #: time from the kill until every client had recovered or failed
     sessions_lost: int
-    returned: int  #: messages that went back to the queue
-    node_ms: float  #: from the kill on
+    returned: int  #: messages that were requeued
+    node_ms: float  #: measured from the kill
     client_ms: float
 
     def __str__(self) -> str:
@@ -68,7 +68,7 @@ class Crowd:
 
 
 def measure(clients: int, tls: bool = False) -> Crowd:
-    """Start a cluster, connect so many clients to one node, and kill that node."""
+    """Start a cluster, connect `clients` clients to one node, and kill that node."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-crowd-")))
         trust = Authority(folder / "ca").issue("nodes", "127.0.0.1") if tls else None
@@ -113,7 +113,7 @@ def measure(clients: int, tls: bool = False) -> Crowd:
 
 @contextlib.contextmanager
 def _processes(url: str, clients: int) -> Iterator[tuple[list[int], list[Connection]]]:
-    """Start the processes of the clients. Yield their ids, and a pipe to each."""
+    """Start the client processes and yield their process IDs and control pipes."""
     context, pipes, started = multiprocessing.get_context("spawn"), [], []
     try:
         for number in range(min(PROCESSES, clients)):
@@ -124,7 +124,7 @@ def _processes(url: str, clients: int) -> Iterator[tuple[list[int], list[Connect
             far.close()
             started.append(process)
             pipes.append(near)
-        _ask_all(pipes)  # so that imports do not count
+        _ask_all(pipes)  # wait for startup, so that imports are not timed
         yield [process.pid for process in started if process.pid], pipes
     finally:
         for process in started:
@@ -133,7 +133,7 @@ def _processes(url: str, clients: int) -> Iterator[tuple[list[int], list[Connect
 
 
 def _ask_all(pipes: list[Connection]) -> int:
-    """Let each process take its next step. Return the sum of what they have counted."""
+    """Tell each process to run its next step, and return the sum of their counts."""
     for pipe in pipes:
         pipe.send(None)
     ends = time.monotonic() + STEP_S
@@ -143,7 +143,7 @@ def _ask_all(pipes: list[Connection]) -> int:
 
 
 def _run_clients(url: str, count: int, pipe: Connection) -> None:
-    """The life of one process: a step for each word from the pipe."""
+    """Run the clients of one process, advancing one step per message on the pipe."""
     die_with_parent()
     raise_limit()
     clients = [Client(url) for _ in range(count)]
@@ -159,11 +159,11 @@ def _run_clients(url: str, count: int, pipe: Connection) -> None:
         while not _has_come_over(client, node):
             time.sleep(POLL_S)
     pipe.send(sum(client.error is not None for client in clients))
-    pipe.recv()  # the clients keep their messages until the process is killed
+    pipe.recv()  # keep the messages in flight until the process is killed
 
 
 def _take_message(client: Client) -> int:
-    """Connect, and wait for a message. Return how often connecting failed."""
+    """Connect and wait for a message. Return the number of failed connection attempts."""
     failed = 0
     while not client.is_open:
         try:
@@ -178,14 +178,14 @@ def _take_message(client: Client) -> int:
 
 
 def _has_come_over(client: Client, first_node: str) -> bool:
-    """Whether another node serves the client and its queue has answered, or the client failed."""
+    """Return whether the client has fully recovered on another node, or has failed."""
     if client.error is not None:
         return True
     return client.node != first_node and client.is_linked and not client.io_thread().core.unanswered
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description="Many clients at one node, and that node dies.")
     parser.add_argument("--clients", type=int, default=1000, help="how many (default: 1000)")
     parser.add_argument("--tls", action="store_true", help="with TLS, users and passwords")

@@ -18,7 +18,7 @@ ROWS: dict[str, Callable[[Crowd], str]] = {
 
 
 def block(crowds: Sequence[Crowd], command: str, machine: str) -> str:
-    """The method and the figures, in Markdown: a column for each measurement."""
+    """Return the method and results as Markdown, with one column per run."""
     lines = [
         ["Measurement", *("TLS and passwords" if seen.tls else "Plaintext" for seen in crowds)]
     ]

@@ -1,6 +1,6 @@
-"""How a broker does as something grows: publishers, messages in a queue, queues.
+"""Scaling curves: performance by number of publishers, queue depth and number of queues.
 
-Each takes a `Target` and gives (how many, figure) for one size after the other.
+Each curve takes a `Target` and yields (size, measurement) pairs.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ PUBLISHERS = (1, 2, 4, 8, 16, 32)
 DEPTHS = (100, 1_000, 10_000, 100_000)
 QUEUES = (1, 10, 100)
 TAKEN = 2_000
-"""Messages whose cost is measured."""
+"""Number of messages over which the CPU cost is measured."""
 
 Curve = Callable[[Target], Iterator[tuple[int, float]]]
 
 
 def latency_by_publishers(target: Target) -> Iterator[tuple[int, float]]:
-    """Median time until a publish is confirmed, in ms."""
+    """Yield the median confirm latency in ms for each number of publishers."""
     for publishers in PUBLISHERS:
         seen = publish_threads(target, f"{publishers} publishers", threads=publishers)
         yield publishers, seen.p50_ms
 
 
 def cost_by_depth(target: Target) -> Iterator[tuple[int, float]]:
-    """CPU of all nodes for each message that goes through a queue with so many in it, in us."""
+    """Yield the nodes' total CPU time per message, in µs, for each queue depth."""
     held = 0
     with new_queue(target) as queue, target.connect(confirm=False) as connection:
         for depth in DEPTHS:
@@ -46,13 +46,13 @@ def cost_by_depth(target: Target) -> Iterator[tuple[int, float]]:
             fill(connection, [queue], depth - held)
             held = depth
             yield depth, _cost(target, [queue])
-            # The next step is ten times as long.
+            # The next step takes ten times as long.
             if 10 * (time.monotonic() - began) > SETTLE_S:
                 break
 
 
 def cost_by_queues(target: Target) -> Iterator[tuple[int, float]]:
-    """The same of messages that are spread over so many queues."""
+    """Yield the nodes' total CPU time per message, in µs, for each number of queues."""
     for count in QUEUES:
         with new_queues(target, count) as queues:
             yield count, _cost(target, queues)
@@ -74,4 +74,4 @@ CURVES: dict[str, Curve] = {
     SPREAD: cost_by_queues,
     DEPTH: cost_by_depth,
 }
-"""By what grows."""
+"""Curves by the name of their independent variable."""

@@ -1,11 +1,11 @@
-"""`make bench-depth`: a million messages in one queue, on three real nodes.
+"""`make bench-depth`: measures a queue of a million messages on three real nodes.
 
-    empty --publish--> deep --kill -9 and start the leader--> deep --drain--> empty --publish--> ...
+    empty --publish--> deep --kill and restart the leader--> deep --drain--> empty --publish--> ...
 
-Prints, at each step, the rate and the nodes' CPU for a message, their memory and their disk.
-CPU tells more than the rate where other programs run on the machine. Memory is told apart:
-RssAnon is the process's own; RssFile are pages of files, nearly all of the store's, which the
-kernel takes back when somebody needs the room, and the node beyond `mapped_bytes_max`.
+Each step prints the rate, the nodes' CPU time per message, and their memory and disk usage. On a
+busy machine, CPU time is more reliable than the rate. RssAnon is a process's private memory.
+RssFile consists almost entirely of the store's mapped pages, which the kernel reclaims under memory
+pressure and the node releases beyond `mapped_bytes_max`.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ SETTLE_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """MiB of the node that uses most."""
+    """Highest memory usage of any node, in MiB."""
 
     anonymous: float
     file: float
 
 
 def memory(nodes: list[ClusterNode]) -> Memory:
-    """Of the node that uses most, each."""
+    """Return the highest anonymous and file-backed memory usage among the nodes."""
     return Memory(
         max(_status_mb(node, "RssAnon") for node in nodes),
         max(_status_mb(node, "RssFile") for node in nodes),
@@ -51,14 +51,14 @@ def _status_mb(node: ClusterNode, field: str) -> float:
 
 
 def disk_mb(cluster: Cluster) -> float:
-    """Of the node that uses most, on the disk."""
+    """Return the largest disk usage of any node's data file, in MiB."""
     files = [node.data_dir / "data.mdb" for node in cluster.nodes]
     return max(file.stat().st_blocks * 512 for file in files) / (1 << 20)
 
 
 @dataclass(slots=True)
 class Steps:
-    """Prints a line for each part of a long piece of work; remembers them."""
+    """Prints and records the progress of a long workload."""
 
     cluster: Cluster
     what: str
@@ -68,11 +68,11 @@ class Steps:
     _cpu: float = 0.0
 
     def begin(self) -> None:
-        """The work begins."""
+        """Start timing."""
         self._at, self._cpu = time.monotonic(), self._cpu_s()
 
     def step(self, done: int, total: int) -> None:
-        """So many more are done, so many in all."""
+        """Record and print a step of `done` messages, with `total` completed so far."""
         now, cpu = time.monotonic(), self._cpu_s()
         self.rates.append(done / (now - self._at))
         self.cpu_us.append(1e6 * (cpu - self._cpu) / done)
@@ -91,7 +91,7 @@ class Steps:
 
 
 def main() -> None:
-    """Run it, and print the summary."""
+    """Run the benchmark and print a summary."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.depth", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--messages", type=int, default=1_000_000)
@@ -169,10 +169,10 @@ def _drain(cluster: Cluster, messages: int) -> Steps:
 
 
 def _restart(cluster: Cluster) -> float:
-    """kill -9 of the queue's leader; seconds from its start until it serves clients."""
+    """Kill and restart the queue's leader. Return the seconds from restart to readiness."""
     leader = cluster.leader_of_queue(QUEUE)
     cluster.kill(leader)
-    cluster.leader_of_queue(QUEUE)  # another one
+    cluster.leader_of_queue(QUEUE)  # wait for a new leader
     began = time.monotonic()
     cluster.restart(leader)
     cluster.wait_ready(60.0, [leader])
@@ -185,7 +185,7 @@ def _restart(cluster: Cluster) -> float:
 
 
 def _wait_swept(cluster: Cluster) -> None:
-    """Until the nodes have removed what they removed."""
+    """Wait until the nodes have finished sweeping the consumed messages."""
 
     def quiet() -> bool:
         before = sum(node.metric("raftmq_commits_total") for node in cluster.running)

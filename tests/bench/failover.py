@@ -1,9 +1,8 @@
-"""How long confirmed publishing stands still when a node that leads is killed, or told to stop.
+"""Measures how long confirmed publishing stalls when a leader is killed or stopped gracefully.
 
-a publisher on a queue of each shard, all at work
-kill -9 of the leader of one queue (which leads other shards too, and serves publishers)
-    |<--- pause, of each shard --->| the next confirm
-it comes back, and the next one is killed
+Each shard has one active publisher. A round kills the leader of one shard, which may also lead
+other shards and serve publishers, and records each shard's longest gap between confirms. The node
+is restarted before the next round.
 """
 
 from __future__ import annotations
@@ -22,29 +21,29 @@ import kombu_transport  # noqa: F401  makes raftmq:// known to Kombu
 from tests.support.cluster import Cluster, ClusterNode, eventually
 
 STEADY = 10
-"""Confirms of each publisher before a kill, and after it, that make a round."""
+"""Number of confirms that each publisher must receive before and after each kill."""
 ROUND_S = 30.0
 THINK_S = 0.01
-"""Between two publishes of one publisher."""
+"""Delay between a publisher's messages."""
 BUCKETS_MS = (100, 150, 200, 250, 300, 400, 500, 750, 1000, 1500)
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """One kill or stop: the longest time without a confirm after it, by shard."""
+    """Longest time without a confirm after one kill or stop, by shard."""
 
-    led: dict[int, float]  #: seconds, of the shards that the node led
-    others: dict[int, float]  #: and of those that others led
+    led: dict[int, float]  #: seconds, for the shards that the node led
+    others: dict[int, float]  #: seconds, for the shards that other nodes led
 
     @property
     def slowest(self) -> float:
-        """Of the shards that lost their leader."""
+        """Longest pause among the shards that lost their leader."""
         return max(self.led.values())
 
 
 @dataclass(slots=True)
 class _Publisher:
-    """Publishes until told to stop; the times of all confirms."""
+    """Publisher that runs until stopped and records the time of each confirm."""
 
     url: str
     queue: Queue
@@ -67,13 +66,13 @@ class _Publisher:
 
 @dataclass(slots=True)
 class Load:
-    """Publishers on a queue of every shard that holds queues."""
+    """Running publishers, one for each shard that stores queues."""
 
     cluster: Cluster
     publishers: list[_Publisher]
 
     def wait_more(self, count: int) -> None:
-        """Until each has so many more confirms."""
+        """Wait until each publisher has received `count` more confirms."""
         goals = [len(publisher.confirmed_at) + count for publisher in self.publishers]
 
         def reached() -> bool:
@@ -86,7 +85,7 @@ class Load:
         eventually(reached, ROUND_S, f"{count} more confirms of each publisher")
 
     def led_by(self, node: ClusterNode) -> set[int]:
-        """The shards among those of the publishers that a node leads."""
+        """Return the publishers' shards that `node` leads."""
         shards = self.cluster.status(node).shards
         return {s.shard for s in shards if s.role == "leader"} & self.shards
 
@@ -95,7 +94,7 @@ class Load:
         return {publisher.shard for publisher in self.publishers}
 
     def pause(self, led: set[int], began: float) -> Pause:
-        """What the publishers have seen since then."""
+        """Return the longest pause of each publisher since `began`."""
         pauses = {p.shard: longest_pause(p.confirmed_at, began) for p in self.publishers}
         return Pause(
             {shard: pause for shard, pause in pauses.items() if shard in led},
@@ -105,7 +104,7 @@ class Load:
 
 @contextmanager
 def load(cluster: Cluster) -> Iterator[Load]:
-    """A publisher at work on each shard but shard 0, which holds no queues."""
+    """Run a publisher on every shard except shard 0, which stores no queues."""
     queues = _queue_of_each_shard(cluster)
     publishers = [_Publisher(cluster.url, queue, shard) for shard, queue in queues.items()]
     stop = threading.Event()
@@ -134,7 +133,7 @@ def _queue_of_each_shard(cluster: Cluster) -> dict[int, Queue]:
 
 
 def failover(cluster: Cluster, rounds: int) -> list[Pause]:
-    """Kill the leader of one shard after the other; it comes back before the next time."""
+    """Kill the leader of a different shard in each round, restarting it before the next."""
     with load(cluster) as at_work:
         turns = itertools.islice(itertools.cycle(sorted(at_work.shards)), rounds)
         return [_round(cluster, at_work, shard) for shard in turns]
@@ -163,7 +162,7 @@ def _bring_back(cluster: Cluster, node: ClusterNode) -> None:
 
 
 def _applied(cluster: Cluster, node: ClusterNode) -> list[int]:
-    """How far a node is ahead of the others, shard by shard; behind: below 0."""
+    """Return how many entries `node` is ahead of each replica; negative if it is behind."""
     own = {view.shard: view.applied for view in cluster.status(node).shards}
     return [
         own[view.shard] - view.applied
@@ -173,7 +172,7 @@ def _applied(cluster: Cluster, node: ClusterNode) -> list[int]:
 
 
 def rolling(cluster: Cluster) -> list[Pause]:
-    """Tell each node in turn to stop, and start it again: what that costs each shard."""
+    """Gracefully restart each node in sequence and return the resulting pauses."""
     pauses = []
     with load(cluster) as at_work:
         for node in cluster.nodes:
@@ -189,20 +188,23 @@ def rolling(cluster: Cluster) -> list[Pause]:
 
 
 def longest_pause(confirmed_at: Sequence[float], began: float) -> float:
-    """From then on; a confirm that was on its way at that moment does not end the pause."""
+    """Return the longest gap between confirms after `began`.
+
+    The first gap is not enough, because a confirm may already have been in transit at `began`.
+    """
     after = [began, *(at for at in confirmed_at if at > began)]
     return max(later - earlier for earlier, later in itertools.pairwise(after))
 
 
 def summary(seconds: Sequence[float]) -> str:
-    """Median, 90th percentile and worst, in ms."""
+    """Format the median, p90 and maximum in ms."""
     ms = sorted(1000 * each for each in seconds)
     p90 = ms[min(len(ms) - 1, int(0.9 * len(ms)))]
     return f"median {statistics.median(ms):.0f} ms, p90 {p90:.0f} ms, worst {ms[-1]:.0f} ms"
 
 
 def histogram(seconds: Sequence[float]) -> str:
-    """A line for each bucket, up to the worst."""
+    """Format a histogram with one line per bucket, up to the last nonempty one."""
     ms = [1000 * each for each in seconds]
     lines, low = [], 0
     for high in (*BUCKETS_MS, 1_000_000):

@@ -1,9 +1,8 @@
-"""How long a calm client waits for its confirms while another floods the same queue.
+"""Measures a light client's confirm latency while another client floods the same queue.
 
-    flooding   frames of publishes, one after the other, as fast as the link takes them
-    calm       one publish at a time, each waiting for its confirm
-
-Both speak the protocol by hand: the product's client would not flood, it has a window.
+The flooding client sends frames of publishes as fast as the link accepts them. The light client
+waits for each confirm. Both use the raw protocol, because the real client's window would prevent
+flooding.
 """
 
 from __future__ import annotations
@@ -23,22 +22,22 @@ QUEUE = "bench-fairness"
 BODY = b"x" * 1024
 PUBLISHES_PER_FRAME = 200
 CALM_S = 0.02
-"""Between two publishes of the calm client."""
+"""Delay between the light client's publishes."""
 FLOOD_BEFORE_S = 2.0
 ANSWER_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Calm:
-    """What the calm client saw."""
+    """Confirm latencies of the light client."""
 
     alone: Latencies
-    beside: Latencies  #: a flood
+    beside: Latencies  #: during the flood
     flooded: int  #: messages that the flooding client sent
 
 
 def fairness(cluster: Cluster, seconds: float) -> Calm:
-    """Both connected to the leader of the queue, where all that waits is in one place."""
+    """Run both clients against the queue's leader, so that all backlog is on one node."""
     with RawClient(cluster.nodes[0].port) as first:
         first.greet()
         first.ask(protocol.DeclareQueue(first.next_seq(), QUEUE))
@@ -73,7 +72,7 @@ def _publish_calmly(client: RawClient, seconds: float) -> Latencies:
 
 
 def _confirms(client: RawClient, publish: protocol.Publish) -> bool:
-    """Whether the next frame does; a publish that may have got lost is said again."""
+    """Return whether the next frame confirms the publish, resending it after a resync."""
     for answer in client.answers():
         if isinstance(answer, protocol.Confirmed) and publish.seq in answer.seqs:
             return True
@@ -95,7 +94,7 @@ def _flood(port: int, stop: threading.Event, sent: list[int]) -> None:
             try:
                 client.say(*publishes, floor=max(1, first - 100_000))
             except zmq.Again:
-                client.seq = first - 1  # the node made it wait for seconds
+                client.seq = first - 1  # the node applied backpressure for several seconds
                 continue
             sent[0] += PUBLISHES_PER_FRAME
             while client.answers(timeout_ms=0):

@@ -1,4 +1,4 @@
-"""What a comparison of brokers has measured."""
+"""Data model for the results of a broker comparison."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import statistics
 from dataclasses import dataclass, field
 
 BUSY_CORES = 0.3
-"""When other programs used more than that, only ratios say something."""
+"""CPU usage of other programs, in cores, above which only ratios are meaningful."""
 
 Rounds = list[float]
 
 
 @dataclass(slots=True)
 class Comparison:
-    """All that was measured: of each broker one figure a round."""
+    """Results of a comparison, with one value per workload, broker and round."""
 
     command: str
     machine: str
-    others: Rounds = field(default_factory=list)  #: cores that other programs used
+    others: Rounds = field(default_factory=list)  #: cores used by other programs
     rows: dict[str, dict[str, Rounds]] = field(default_factory=dict)
     curves: dict[str, dict[str, dict[int, Rounds]]] = field(default_factory=dict)
 
@@ -27,18 +27,18 @@ class Comparison:
 
     @property
     def brokers(self) -> list[str]:
-        """The first is the one that others are compared with."""
+        """Names of the measured brokers. The first is the baseline for ratios."""
         measured = (*self.rows.values(), *self.curves.values())
         return list(dict.fromkeys(name for seen in measured for name in seen))
 
 
 def less_is_better(row: str) -> bool:
-    """Rates have no unit in their names."""
+    """Return whether lower is better for a row, which is the case if its name has a unit."""
     return ", ms" in row or ", %" in row
 
 
 def times_as_good(row: str, one: Rounds, other: Rounds) -> Rounds:
-    """Of `one`, in each round: what slowed a round down slowed both."""
+    """Return how many times better `one` is than `other` in each round, which cancels noise."""
     if less_is_better(row):
         one, other = other, one
     return [a / b for a, b in zip(one, other, strict=False)]

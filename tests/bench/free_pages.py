@@ -1,7 +1,7 @@
-"""What a large backlog costs LMDB once it is deleted: are its pages used again, and how fast?
+"""Measures whether, and how fast, LMDB reuses the pages of a large deleted backlog.
 
-`python -m tests.bench.free_pages DIRECTORY [--entry-kib 64] [--mib 1024] [--portion 64]` fills
-a store with entries, deletes them in portions, and goes on writing entries and chunks.
+`python -m tests.bench.free_pages DIRECTORY [--entry-kib 64] [--mib 1024] [--portion 64]` fills a
+store with entries, deletes them in batches, and then writes more entries and chunks.
 """
 
 from __future__ import annotations

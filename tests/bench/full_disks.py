@@ -50,7 +50,7 @@ def cache_values(client: Client) -> None:
 
 
 def dead_letters(client: Client) -> None:
-    """They are confirmed messages, which only an operator may delete. So they leave some space."""
+    """Fill only 60% of the disk, because only an operator may delete dead letters."""
     client.declare_queue("dead")
     to_dead = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
     client.declare_queue("rejected", arguments=to_dead)
@@ -92,7 +92,7 @@ def run_case(folder: Path, filler: str, nodes: int, restarts: bool) -> str:
             return False
 
         def is_rejected_for_good() -> bool:
-            """Old results and history may still make way."""
+            """Return whether publishing still fails after old results and history are evicted."""
             while send():
                 pass
             time.sleep(3)

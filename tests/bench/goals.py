@@ -1,4 +1,4 @@
-"""What RaftMQ with three nodes should reach, and how far one comparison has come."""
+"""Performance goals for a three-node cluster, and their evaluation against a comparison."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ OURS = "RaftMQ, 3 nodes"
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """A row of the comparison should be so many times as good as a peer's, or reach a figure."""
+    """Target for one comparison row: a ratio to `peer` if given, or else an absolute value."""
 
     row: str
     figure: float
-    peer: str = ""  #: its name without its version
+    peer: str = ""  #: broker name without the version
 
 
 GOALS = (
@@ -34,13 +34,13 @@ GOALS = (
 
 
 def named(comparison: Comparison, kind: str) -> str | None:
-    """The first broker of this kind, whatever its version is."""
+    """Return the first broker whose name starts with `kind`, ignoring its version."""
     plain = {name: re.sub(r" \d+\.[\d.]+", "", name) for name in comparison.brokers}
     return next((name for name in plain if plain[name].startswith(kind)), None)
 
 
 def table(comparison: Comparison) -> str:
-    """A line for each goal, in Markdown."""
+    """Return a Markdown table with one row per goal."""
     lines = [["", "goal", "this run", "worst and best round", "reached"]]
     return markdown([*lines, *(_line(comparison, goal) for goal in GOALS)])
 

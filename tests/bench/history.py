@@ -1,9 +1,9 @@
-"""`make bench-history`: five million ended tasks on three real nodes, and searches among them.
+"""`make bench-history`: measures searches in a history of five million tasks on three real nodes.
 
-    fill --> 1,000 tasks a second go on --> searches --> publishes, beside a cluster without history
+    fill --> steady 1,000 tasks/s --> searches --> publish latency with and without a history
 
-A client plays the workers: it settles each message with a record as theirs. The tasks have 20
-names and 30 workers, and one in 200 fails, with a traceback and its message.
+A client acts as the workers by settling each message with a task record. There are 20 task names
+and 30 workers. One task in 200 fails, and its record includes a traceback and the message.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ TRACEBACK = "".join(
 
 
 class TimedCluster(Cluster):
-    """Its nodes note their long turns."""
+    """Cluster whose nodes record their slow loop iterations."""
 
     def arguments(self, node: ClusterNode) -> list[str]:
         words = super().arguments(node)
         return ["tests.bench.timed_node" if word == "broker.cli" else word for word in words]
 
     def long_turns(self, since: float) -> list[float]:
-        """CPU time in ms of the turns of all nodes that were noted, the longest first."""
+        """Return the CPU times in ms of all slow loop iterations after `since`, longest first."""
         files = [node.directory / "turns" for node in self.nodes]
         lines = [line for file in files if file.exists() for line in file.read_text().splitlines()]
         return sorted((float(b) for a, b in map(str.split, lines) if float(a) >= since))[::-1]
@@ -64,7 +64,7 @@ def record(number: int, id: str, sent_ms: int) -> bytes:
 
 
 def work(url: str, first: int, count: int, rate: int = 0, recorded: bool = True) -> None:
-    """Publish, take and end so many tasks; rate: so many a second, 0: as quickly as possible."""
+    """Publish, consume and finalize `count` tasks at `rate` per second (0 for unlimited)."""
     with Client(url, timeout=60.0) as client:
         client.declare_queue(QUEUE)
         channel, batch, began = client.channel(), rate // 100 or BATCH, time.monotonic()
@@ -96,7 +96,7 @@ def running(cluster: Cluster) -> Iterator[Cluster]:
 
 @contextmanager
 def steady(url: str, first: int, *, recorded: bool = True) -> Iterator[None]:
-    """`RATE` tasks a second end meanwhile."""
+    """Finalize `RATE` tasks per second in a background process."""
     process = multiprocessing.get_context("spawn").Process(
         target=work, args=(url, first, 3600 * RATE, RATE, recorded)
     )
@@ -137,7 +137,7 @@ def search(client: Client) -> None:
 
 
 def publishing(urls: list[str]) -> float:
-    """How long a confirmed publish takes in the first cluster, by that in the second one."""
+    """Return the ratio of the first cluster's confirmed publish latency to the second's."""
     with ExitStack() as stack:
         clients = [stack.enter_context(Client(url)) for url in urls]
         for client in clients:
@@ -159,7 +159,7 @@ def turns(cluster: TimedCluster, what: str, since: float) -> None:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     run_optimized()
     parser = argparse.ArgumentParser(prog="python -m tests.bench.history", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
@@ -181,7 +181,7 @@ def main() -> None:
         )
         with steady(cluster.url, given.tasks):
             began = time.time()
-            time.sleep(65.0)  # with an audit and a checkpoint
+            time.sleep(65.0)  # long enough for a consistency audit and a checkpoint
             turns(cluster, "without searches", began)
             began = time.time()
             search(client)

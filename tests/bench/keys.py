@@ -1,9 +1,10 @@
-"""CPU time of a shard's machine for one message, from its publish to its end, by number of keys.
+"""Measures the state machine's CPU time per message for different numbers of fairness keys.
 
     python -m tests.bench.keys [--before DIRECTORY]
 
-200,000 messages wait. In each round 50 more come, and a worker begins and ends 50. With --before,
-the tree of an earlier version takes turns with this one for a queue without keys.
+The queue has a backlog of 200,000 messages. Each round publishes 50 more, and a worker starts and
+finishes 50. With --before, a queue without keys is measured alternately in this source tree and in
+that of an earlier version.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ QUEUE, PUBLISHER, WORKER = 1, 7, 8
 
 
 class Traffic:
-    """A queue with a backlog. keys: 0 for none."""
+    """Queue with a backlog spread over `keys` fairness keys; 0 disables keys."""
 
     def __init__(self, keys: int, limits: dict[str, Any] | None = None) -> None:
         self.shard = ShardMachine(MACHINES, shard=1, shards=2, limits=Limits(), place=lambda *_: 1)
         self.keys, self._seqs, self._numbers, self._out = keys, count(1), count(), []
         settings = QueueSettings()
         if limits:
-            from broker.wire.key_limits import limits_of  # an earlier version lacks it
+            from broker.wire.key_limits import limits_of  # missing in earlier versions
 
             settings = QueueSettings(limits=limits_of(None, limits))
         self._apply([c.QueueCreate(QUEUE, 0, None, settings)])
@@ -76,7 +77,7 @@ class Traffic:
         return spent / (ROUNDS * AT_A_TIME) * 1e6
 
     def best(self) -> float:
-        """The least of several runs: others on the machine can only add to it."""
+        """Return the minimum of several runs, because other load can only add time."""
         gc.freeze()
         return min(self.micros() for _ in range(REPEATS))
 

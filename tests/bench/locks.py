@@ -1,14 +1,14 @@
-"""`make bench-locks`: locks on three real nodes, beside redis-py's lock where there is Redis.
+"""`make bench-locks`: measures locks on three real nodes, and redis-py's if Redis is installed.
 
     python -m tests.bench.locks [--only pairs,handover,crowd,deadlock] [--rounds 3]
 
-pairs      one client acquires and releases a lock that nobody else wants
-handover   eight processes want one lock: from the call that releases it until the next one has it
-crowd      the same as pairs beside 100,000 held locks and 10,000 waits, and what these take
-deadlock   sessions that wait in a circle: from the call that closes it until one is refused
+    pairs      one client acquires and releases an uncontended lock
+    handover   time from a release to the next acquisition, with eight competing processes
+    crowd      like pairs, with 100,000 held locks and 10,000 waiters; also shows their cost
+    deadlock   time from the call that completes a cycle until a waiter is rejected
 
-Redis (`redis-server` on the path and the package `redis`) runs with `appendfsync always`: one
-server that syncs, beside three nodes of which a majority does. Rounds alternate.
+Redis needs `redis-server` on the PATH and the `redis` package. It runs as one server with
+`appendfsync always`, while RaftMQ fsyncs on a majority of three nodes. Rounds alternate.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from tests.support.cluster import Cluster
 PARTS = ("pairs", "handover", "crowd", "deadlock")
 CONTENDERS = 8
 HELD_S = 0.002
-"""How long a contender works with the lock."""
+"""Time for which a contender holds the lock."""
 LEASE = 1 << 40
 LEASE_MS = 3_600_000
 AT_ONCE = 2_000
 WAIT_S = 120.0
 POLL_S = 0.001
-"""How often a second lock of redis-py looks, beside its usual 0.1 s."""
+"""Short polling interval for redis-py's lock, measured in addition to its default of 0.1 s."""
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.locks", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--only", default=",".join(PARTS))
@@ -93,7 +93,7 @@ def _pairs(cluster: Cluster, redis_url: str | None, rounds: int, calls: int) -> 
 def raftmq_pair(
     client: Client, name: str, domain: str = "", *, confirm: bool = False
 ) -> Callable[[], None]:
-    """Acquires a lock and releases it."""
+    """Return a function that acquires and releases a RaftMQ lock."""
     lock = client.lock(name, ttl=30.0, domain=domain, confirm=confirm)
 
     def pair() -> None:
@@ -104,7 +104,7 @@ def raftmq_pair(
 
 
 def redis_pair(redis: Any) -> Callable[[], None]:
-    """The same with redis-py's."""
+    """Return a function that acquires and releases a redis-py lock."""
     lock = redis.lock("pair", timeout=30.0)
 
     def pair() -> None:
@@ -143,7 +143,7 @@ def _handover(cluster: Cluster, redis_url: str | None, rounds: int, seconds: flo
 
 
 def _contend(url: str, poll_s: float, seconds: float) -> list[tuple[float, float, int]]:
-    """(acquired, release called, who) of each turn, on the clock of the machine."""
+    """Run the contenders and return (acquire time, release time, contender) for each hold."""
     context = multiprocessing.get_context("spawn")
     results: Any = context.Queue()
     ready: Any = context.Barrier(CONTENDERS)
@@ -162,7 +162,7 @@ def _contend(url: str, poll_s: float, seconds: float) -> list[tuple[float, float
 def contender(
     url: str, poll_s: float, seconds: float, number: int, ready: Any, results: Any
 ) -> None:
-    """One process that wants the lock again and again."""
+    """Repeatedly acquire and release the contended lock in a child process."""
     turns: list[tuple[float, float, int]] = []
     with ExitStack() as stack:
         lock: Any
@@ -172,7 +172,7 @@ def contender(
             lock = redis.lock("contended", timeout=30.0, sleep=poll_s)
         else:
             lock = stack.enter_context(Client(url)).lock("contended", ttl=30.0)
-        lock.acquire()  # links are made, and the lease is open
+        lock.acquire()  # warm up: connect and open the lease
         lock.release()
         ready.wait(WAIT_S)
         ends = time.monotonic() + seconds
@@ -193,7 +193,7 @@ def _crowd(cluster: Cluster, held: int, waiting: int, rounds: int, calls: int) -
     nodes = cluster.running
     pids = [node.process.pid for node in nodes if node.process is not None]
     with Client(cluster.url) as client, Client(cluster.url, timeout=WAIT_S) as crowd:
-        # The machine's mood changes meanwhile: an empty shard is measured beside, turn by turn.
+        # Machine load varies during the run, so an empty shard is measured as a control.
         pairs = {
             "in the shard of the crowd": raftmq_pair(client, "beside"),
             "in another shard": raftmq_pair(client, "beside", _elsewhere(cluster.shards)),
@@ -206,7 +206,7 @@ def _crowd(cluster: Cluster, held: int, waiting: int, rounds: int, calls: int) -
         print(f"\n{held:,} locks: {held / took_s:,.0f} a second, {cpu_us:.0f} us of all nodes each")
         print(f"  memory of a node (RssAnon): {before:.0f} -> {after_held:.0f} MiB, ", end="")
         print(f"{(after_held - before) * 2**20 / held:,.0f} bytes a lock")
-        # Ten waits for each of some of them, each of an agent of its own.
+        # Queue ten waiters, each with its own agent, on some of the held locks.
         took_s, cpu_us = _acquired(
             crowd, pids, waiting, lambda n: (f"held-{n // 10:07}", 2 + n), done=False
         )
@@ -227,7 +227,7 @@ def _crowd(cluster: Cluster, held: int, waiting: int, rounds: int, calls: int) -
 
 
 def _elsewhere(shards: int) -> str:
-    """A domain that is not on the shard of the usual one."""
+    """Return a lock domain on a different shard than the default domain."""
     config = Config(shards=shards)
     usual = lock_shard("/", "", config)
     names = (f"elsewhere-{number}" for number in range(1000))
@@ -242,7 +242,10 @@ def _acquired(
     *,
     done: bool = True,
 ) -> tuple[float, float]:
-    """Acquire so many locks; (seconds, CPU us of all nodes for each). done: they are granted."""
+    """Request `count` locks and return (elapsed seconds, node CPU µs per request).
+
+    If `done` is true, every request must be granted; otherwise, every request must be queued.
+    """
     cpu_s, began = sum(map(process_cpu_s, pids)), time.monotonic()
     for start in range(0, count, AT_ONCE):
         wishes = [_wish(*place(n)) for n in range(start, min(count, start + AT_ONCE))]
@@ -257,7 +260,7 @@ def _wish(name: str, agent: int) -> Callable[[int], AnyOperation]:
 
 
 def _all(client: Client, builds: list[Callable[[int], AnyOperation]]) -> list[Any]:
-    """The answers to operations that are sent without waiting in between."""
+    """Send the operations without waiting between them, and return their responses."""
     engine = client.io_thread()
     calls = []
     for build in builds:
@@ -267,7 +270,7 @@ def _all(client: Client, builds: list[Callable[[int], AnyOperation]]) -> list[An
     return [engine.wait(call, WAIT_S) for call in calls]
 
 
-# --- circles ------------------------------------------------------------------------------
+# --- deadlocks ----------------------------------------------------------------------------
 
 
 def _deadlocks(cluster: Cluster, rounds: int, circles: int) -> None:
@@ -292,7 +295,7 @@ def _circle(clients: list[Client], number: int) -> float:
         lock.acquire()
 
     def want(at: int) -> None:
-        # Once the victim has given up, and let go of what it has, all others get what they want.
+        # Once the victim releases its lock, all other owners acquire theirs.
         other = clients[at].lock(f"circle-{(at + 1) % size}", owner=1)
         try:
             other.acquire()

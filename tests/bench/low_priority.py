@@ -1,13 +1,13 @@
-"""What it saves that acknowledgements have low priority, and wait for other commands.
+"""Measures the savings from deferring acknowledgements so that they share entries with commands.
 
     python -m tests.bench.low_priority [--rate 200] [--seconds 3] [--results]
 
-Two clusters of three real engines with real stores do the same in virtual time. In one of them
-acknowledgements never wait. So the load of the machine does not change what shares a log entry.
-The clusters take turns of 20 virtual milliseconds, so that the CPU times compare too.
+Two clusters of three real engines with real stores run the same workload, but only one defers
+acknowledgements. They run in virtual time, so machine load does not affect batching, and alternate
+every 20 virtual milliseconds, so their CPU times are comparable.
 
-With 200 tasks a second, never waiting costs about 25 % more CPU time, and 10 % with results. With
-50 tasks a second it is 7 % and 5 %. Real nodes on an overloaded machine need 3 % more.
+At 200 tasks per second, not deferring costs about 25% more CPU time, or 10% with results. At 50
+tasks per second, it costs 7% and 5%. Real nodes on an overloaded machine need 3% more.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ BODY_BYTES = 700
 
 
 class Costs:
-    """What all nodes of a cluster have done."""
+    """Resource usage of all nodes of a cluster."""
 
     def __init__(self) -> None:
         self.cpu_ns = self.writes = self.frames = self.tasks = 0
-        self.runs = False  #: a node's turn is under way
+        self.runs = False  #: a measurement is in progress
         self.wire = socket.socketpair()
 
 
 class Node(SimNode):
-    """Measures its CPU time, with a system call to send and one to receive each peer frame."""
+    """Node that measures its CPU time, including a send and a receive syscall per peer frame."""
 
     costs: Costs
 
@@ -85,7 +85,7 @@ class Node(SimNode):
 
 
 class Program(SimClient):
-    """Publishes tasks, or acknowledges each one when it begins, as Celery does."""
+    """Client that publishes tasks, or acknowledges each one as it starts, like Celery."""
 
     costs: Costs
     results = False
@@ -115,7 +115,7 @@ class Program(SimClient):
 
 
 def cluster(folder: Path, given: argparse.Namespace, *, low_priority: bool) -> tuple[World, Costs]:
-    """Three nodes that have served their clients for a while."""
+    """Start and warm up a simulated three-node cluster with its clients."""
     world, costs, nodes = World(seed=5), Costs(), {}
     network = Network(world)
     peers = tuple(Peer(f"n{number}", "sim", number) for number in (1, 2, 3))
@@ -156,7 +156,7 @@ def cluster(folder: Path, given: argparse.Namespace, *, low_priority: bool) -> t
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.low_priority", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--rate", type=float, default=200, help="tasks per second")

@@ -1,12 +1,12 @@
-"""`make bench-memory`: the memory of three nodes in an hour of steady load.
+"""`make bench-memory`: measures the memory usage of three nodes during an hour of steady load.
 
-    python -m tests.bench.memory                  prints a line a minute, and a table at the end
-    python -m tests.bench.memory --minutes 10     for a shorter time
-    python -m tests.bench.memory --folder DIR     keeps the nodes' logs and readings there
+    python -m tests.bench.memory                  print a line per minute and a final table
+    python -m tests.bench.memory --minutes 10     run for a shorter time
+    python -m tests.bench.memory --folder DIR     keep the nodes' logs and readings in DIR
 
-A reading tells apart what can grow: the cache of log entries, Python's objects, memory that the C
-library keeps for later, and mapped pages of files. To see which line of code has made the objects,
-set PYTHONTRACEMALLOC=1 and compare two of the files `traces-N` in a node's folder.
+Each reading separates the log entry cache, Python objects, free memory retained by the C library,
+and mapped file pages. To find the code that allocates objects, set PYTHONTRACEMALLOC=1 and compare
+two `traces-N` files in a node's directory.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ from tests.support.cluster import Cluster, ClusterNode, eventually
 
 MINUTES = 60
 ROWS = 6
-"""Of the table, beside that of the start."""
+"""Number of table rows after the initial reading."""
 ANSWER_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Course:
-    """How the memory went."""
+    """Memory usage over the course of a run."""
 
-    readings: list[list[Reading]]  #: of each node; at the start, and then after each minute
+    readings: list[list[Reading]]  #: one per node, at the start and after each minute
     tasks: int
-    cores: float  #: that the nodes have used, all together
+    cores: float  #: mean CPU usage of all nodes together
 
 
 class ProbedCluster(Cluster):
-    """Its nodes say what they have in memory."""
+    """Cluster whose nodes report their memory usage on request."""
 
     def __init__(self, directory: Path, nodes: int = 3, *, shards: int) -> None:
-        """It has security on: a connection with TLS takes many times the memory of another."""
+        """Enable security, because a TLS connection uses many times more memory."""
         self._trust = Authority(directory / "ca").issue("nodes", "127.0.0.1")
         super().__init__(directory, nodes, shards=shards, settings=secured_by(self._trust))
 
@@ -68,7 +68,7 @@ class ProbedCluster(Cluster):
         return [probed_node.__name__ if word == "broker.cli" else word for word in words]
 
     def reading(self, node: ClusterNode) -> Reading:
-        """Of now."""
+        """Return the node's current memory usage."""
         return msgspec.json.decode(self._ask(node, signal.SIGUSR1), type=Reading)
 
     def garbage(self, node: ClusterNode) -> dict[str, int]:
@@ -85,7 +85,7 @@ class ProbedCluster(Cluster):
 
 
 def measure(minutes: int, folder: Path | None = None) -> Course:
-    """Start a cluster and load it. folder: for the nodes; None: a temporary one."""
+    """Run a cluster under steady load in `folder`, or in a temporary directory if None."""
     with contextlib.ExitStack() as stack:
         if folder is None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-memory-")))
@@ -107,7 +107,7 @@ def measure(minutes: int, folder: Path | None = None) -> Course:
 
 
 def block(course: Course, command: str, machine: str) -> str:
-    """The method and the figures, in Markdown."""
+    """Return the method and results as Markdown."""
     readings, minutes = course.readings, len(course.readings) - 1
     most = max(range(len(readings[-1])), key=lambda node: readings[-1][node].anonymous)
     lines = [["Minute", "Private memory", "Of which log cache", "Of which other", "Mapped files"]]
@@ -129,7 +129,7 @@ def block(course: Course, command: str, machine: str) -> str:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.memory", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--minutes", type=int, default=MINUTES)

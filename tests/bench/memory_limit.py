@@ -30,7 +30,7 @@ QUEUES = [f"q{number}" for number in range(16)]
 
 
 class LimitedCluster(Cluster):
-    """Each node runs in a control group of its own, below that of this process."""
+    """Cluster whose nodes each run in their own cgroup, nested in that of this process."""
 
     def group_of(self, node: ClusterNode) -> Path:
         parent = next(each for each in cgroup_folders("memory") if (each / "memory.stat").exists())
@@ -59,7 +59,7 @@ class LimitedCluster(Cluster):
 
 
 def large_messages(cluster: Cluster, client: Client) -> None:
-    """24 clients send at once. The consumer later has all 72 messages in its prefetch window."""
+    """Publish 72 large messages from 24 concurrent clients; all fit in one prefetch window."""
 
     def send(number: int) -> None:
         with Client(cluster.url_of(cluster.nodes[0]), timeout=120) as own:

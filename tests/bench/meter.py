@@ -1,4 +1,4 @@
-"""What a piece of work cost: wall clock, CPU of this process, of the nodes, of everybody else."""
+"""Measures wall time and the CPU time of the clients, the nodes and all other processes."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def process_cpu_s(pid: int) -> float:
-    """CPU seconds a process has used, user and system; 0 when it is gone."""
+    """Return a process's user and system CPU seconds, or 0 if it has exited."""
     try:
-        # Linux's id of the process's CPU clock. /proc counts in steps of 10 ms, which are much of
-        # what an idle node uses in some seconds.
+        # This is Linux's ID for the process's CPU clock. The 10 ms resolution of /proc is too
+        # coarse for an idle node.
         return time.clock_gettime((~pid << 3) | 2)
     except OSError:
         return 0.0
 
 
 def resident_mb(pid: int) -> float:
-    """Memory of a process that is in RAM, in MiB; 0 when it is gone."""
+    """Return a process's resident memory in MiB, or 0 if it has exited."""
     try:
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     except (FileNotFoundError, ProcessLookupError):
@@ -32,7 +32,7 @@ def resident_mb(pid: int) -> float:
 
 
 def machine_cpu_s() -> float:
-    """CPU seconds that all processes together have used since the machine's start."""
+    """Return the CPU seconds used by all processes since boot."""
     user, nice, system, _idle, _wait, irq, soft, steal = (
         int(word) for word in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]
     )
@@ -41,7 +41,7 @@ def machine_cpu_s() -> float:
 
 @dataclass(slots=True)
 class Meter:
-    """Measures a `with` block. `more_client_cpu_s` is what child processes report of themselves."""
+    """Measures a `with` block. Set `more_client_cpu_s` to include client child processes."""
 
     pids: list[int]
     seconds: float = 0.0
@@ -80,13 +80,13 @@ class Sample:
     workload: str
     messages: int
     seconds: float
-    client_us: float = 0.0  #: CPU of the clients per message
-    server_us: float = 0.0  #: CPU of all nodes per message
-    other_cores: float = 0.0  #: CPU that others used meanwhile, in cores
-    p50_ms: float = 0.0  #: of a call, or of a message's way; 0: not measured
+    client_us: float = 0.0  #: client CPU time per message
+    server_us: float = 0.0  #: CPU time of all nodes per message
+    other_cores: float = 0.0  #: CPU usage of unrelated processes, in cores
+    p50_ms: float = 0.0  #: call or end-to-end latency; 0 if not measured
     p99_ms: float = 0.0
     server_mb: float = 0.0
-    sent: int = 0  #: where producers and consumers run at once: what the producers published
+    sent: int = 0  #: messages published, if producers and consumers run concurrently
 
     @property
     def rate(self) -> float:
@@ -107,7 +107,7 @@ class Latencies:
 
 
 def sample(workload: str, messages: int, meter: Meter, latencies: Latencies) -> Sample:
-    """What a meter and the latencies of calls say of `messages` messages."""
+    """Build a `Sample` from a meter and the call latencies for `messages` messages."""
     each = 1e6 / max(messages, 1)
     return Sample(
         workload=workload,

@@ -1,8 +1,7 @@
-"""Measures with an optimized Python, though the environment was made with another one.
+"""Switches a benchmark to an optimized Python build if the current one is not optimized.
 
-this process --exec--> the same command, by a Python of the same version with the same packages
-
-Nodes and workers are started with `sys.executable`, so they run that Python too.
+The process re-executes its command with another interpreter of the same version and the same
+packages. Nodes and workers are started with `sys.executable`, so they use that interpreter too.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from tests.support.cluster import ROOT
 
 FOLDER = ROOT / "build" / "optimized-python"
 ADDED = ROOT / "build" / "optimized-python-packages"
-"""What only that Python needs. It is kept, so pip runs once."""
+"""Directory for packages that only the other interpreter needs; kept so that pip runs once."""
 PLACES = os.pathsep.join(("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin"))
 _IS_SLOW = f"""
 import sysconfig
@@ -33,7 +32,7 @@ raise SystemExit(is_slow_here())
 
 
 def find_optimized() -> str | None:
-    """An optimized Python of this version, whose compiled packages fit."""
+    """Find an optimized Python of the same version, so that compiled packages still work."""
     found = shutil.which(f"python{sys.version_info[0]}.{sys.version_info[1]}", path=PLACES)
     if found is None or subprocess.run([found, "-c", _IS_SLOW], check=False).returncode:
         return None
@@ -41,9 +40,9 @@ def find_optimized() -> str | None:
 
 
 def lacking(version: str, places: list[str]) -> list[str]:
-    """What the packages in these places need with another patch release of Python, and lack.
+    """Return the missing requirements of the packages in `places` under Python `version`.
 
-    For example, `redis` needs `async-timeout` up to Python 3.11.2, which Debian 12 has.
+    For example, `redis` needs `async-timeout` up to Python 3.11.2, which Debian 12 ships.
     """
     packages = list(metadata.distributions(path=places))
     there = {canonicalize_name(package.name) for package in packages}
@@ -70,7 +69,7 @@ def _borrowed() -> list[str]:
 
 
 def environment_of(python: str, folder: Path) -> str:
-    """The Python of a new environment there, which borrows the packages of this process."""
+    """Create a virtual environment that shares this one's packages, and return its Python."""
     shutil.rmtree(folder, ignore_errors=True)
     subprocess.run([python, "-m", "venv", "--without-pip", str(folder)], check=True)
     (packages,) = folder.glob("lib/python*/site-packages")
@@ -81,7 +80,7 @@ def environment_of(python: str, folder: Path) -> str:
 
 
 def run_optimized() -> None:
-    """Go on with an optimized Python, if this one is not and there is one."""
+    """Re-execute this process with an optimized Python, if necessary and available."""
     if not python_build.is_slow_here():
         return
     python = find_optimized()
@@ -94,7 +93,7 @@ def run_optimized() -> None:
 
 
 def check_same_python(pids: Iterable[int]) -> None:
-    """Fail unless these processes run the Python of this one, which `described` names."""
+    """Assert that the given processes run the same Python executable as this one."""
     own = Path("/proc/self/exe").resolve()
     for pid in pids:
         other = Path(f"/proc/{pid}/exe").resolve()
@@ -102,6 +101,6 @@ def check_same_python(pids: Iterable[int]) -> None:
 
 
 def described() -> str:
-    """The version, and what else makes it faster or slower."""
+    """Describe the Python version and whether the build is optimized."""
     version = ".".join(map(str, sys.version_info[:3]))
     return f"Python {version} {'without' if python_build.is_slow_here() else 'with'} optimization"

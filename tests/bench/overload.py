@@ -1,13 +1,13 @@
-"""`make bench-overload`: a node with very many results or chords, and beside other clients.
+"""`make bench-overload`: measures nodes with very many results or chords, or noisy neighbors.
 
-    python -m tests.bench.overload results [--counts 2000000,20000000]
-    python -m tests.bench.overload stalls [--window 200]
-    python -m tests.bench.overload large|flood
+python -m tests.bench.overload results [--counts 2000000,20000000]
+python -m tests.bench.overload stalls [--window 200]
+python -m tests.bench.overload large|flood
 
 results   memory, disk, restart time and read latency of one node with default settings
-stalls    the longest loop iteration with 250,000 open chords or a million results in one shard
-large     another application's publish latency on three nodes, beside a stream of 10 MiB messages
-flood     the same beside a client that publishes small messages as fast as it can
+stalls    longest loop iteration with 250,000 open chords or a million results in one shard
+large     publish latency on three nodes while another client streams 10 MiB messages
+flood     publish latency while another client publishes small messages as fast as it can
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ def measure_results(folder: Path, counts: list[int]) -> None:
 
 def measure_stalls(folder: Path, window: int) -> None:
     def chords(client: Client) -> None:
-        """They expire as if 500 were opened each second."""
+        """Open chords whose expiry times are spread as if 500 were opened per second."""
         add, numbers = client.results.chord_part_nowait, range(250_000)
         parts = (add(task_id(n), "part", b"1", size=2, ttl=DAY_S + n / 500) for n in numbers)
         pipeline(parts, window)
@@ -160,7 +160,7 @@ def measure_neighbor(folder: Path, program: str) -> None:
                 client.declare_queue(name)
 
             def latencies() -> list[float]:
-                """Publish 20 times a second, and count from when each publish was due."""
+                """Publish 20 times per second, measuring latency from when each publish was due."""
                 start, times = time.perf_counter(), []
                 for due in (start + number / 20 for number in range(300)):
                     time.sleep(max(0, due - time.perf_counter()))

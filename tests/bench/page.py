@@ -37,7 +37,7 @@ def table(comparison: Comparison, *, ratios: bool) -> str:
             theirs = seen.get(broker)
             if theirs is None:
                 cells.append("")
-            elif ratios and ", %" not in row:  # a share of a core is a ratio, and may be 0
+            elif ratios and ", %" not in row:  # a percentage is already a ratio, and may be 0
                 cells.append(f"{plots.number(_times_as_good(row, theirs, seen[brokers[0]]))}x")
             else:
                 cells.append(plots.number(statistics.median(theirs)))

@@ -1,4 +1,4 @@
-"""The brokers of a comparison: started for it on this machine, or named by who runs it."""
+"""Starts the brokers of a comparison locally and adds those named on the command line."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from tests.support.cluster import Cluster
 SHARDS = 8
 
 WARM_S = 2.0
-"""For each second that is timed. A node names a better one with its heartbeat, once a second."""
+"""Warm-up per timed second, so that clients move to their leader after a 1 s heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """One column. The processes of a broker that ran already are not known."""
+    """One broker in a comparison. The process IDs of an external broker are unknown."""
 
     name: str
     target: Target
-    results: str = ""  #: URL of the result backend that Celery uses with it; empty: none
+    results: str = ""  #: URL of Celery's result backend; empty if there is none
 
 
 @contextmanager
 def running(
     folder: Path, beside: dict[str, str], seconds: float, messages: int
 ) -> Iterator[list[Peer]]:
-    """All that there are, RaftMQ with three nodes first. beside: URLs of others, by name."""
+    """Run all available brokers, three-node RaftMQ first. `beside` maps names to external URLs."""
     peers: list[Peer] = []
 
     def add(name: str, url: str, pids: list[int], results: str) -> None:

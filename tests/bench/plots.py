@@ -1,4 +1,4 @@
-"""Small plots as SVG: text stays text, and the colours follow the reader's light or dark theme."""
+"""Small SVG charts with selectable text and colors that follow the light or dark theme."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from math import log
 
 WIDTH, MARGIN, LINE = 800, 16, 17
 NAMES = 170
-"""Room for the names of brokers."""
+"""Width reserved for broker names."""
 LIGHT = ("#0550ae", "#2f8fd8", "#c2410c", "#b45f9b", "#4d7c0f", "#6b7280")
 DARK = ("#79b8ff", "#3d8fd1", "#ff9b5e", "#e08cc8", "#a3d14f", "#9ca3af")
 
@@ -16,12 +16,12 @@ Lines = dict[str, dict[int, float]]
 
 
 def number(value: float) -> str:
-    """With two digits that count, or all before the point."""
+    """Format a number with two significant digits, or as an integer if it is larger."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.2g}" if value < 10 else f"{value:.0f}"
 
 
 def bars(title: str, panels: dict[str, dict[str, float]], brokers: list[str], unit: str) -> str:
-    """Two columns of panels, each with its own scale from zero and a bar for each broker."""
+    """Draw two columns of bar charts, each with its own zero-based scale and a bar per broker."""
     column, drawn, top = WIDTH // 2, [], 46
     height = (len(brokers) + 2) * LINE
     for slot, (name, values) in enumerate(panels.items()):
@@ -38,7 +38,7 @@ def bars(title: str, panels: dict[str, dict[str, float]], brokers: list[str], un
 
 
 def lines(title: str, panels: dict[str, Lines], brokers: list[str]) -> str:
-    """Panels side by side with one logarithmic scale, each line with its name at its end."""
+    """Draw line charts side by side on a shared logarithmic scale, labeling each line's end."""
     top, bottom = 52, 300
     values = [y for panel in panels.values() for line in panel.values() for y in line.values()]
     least, most = min(values) / 1.15, max(values) * 1.15
@@ -71,7 +71,7 @@ def lines(title: str, panels: dict[str, Lines], brokers: list[str]) -> str:
 
 
 def _ticks(least: float, most: float) -> list[float]:
-    """1, 2, 5, 10, 20 ... as far as they lie between the two."""
+    """Return the values of the series 1, 2, 5, 10, 20, ... from `least` to `most`."""
     steps = (digit * 10.0**power for power in count(-3) for digit in (1, 2, 5))
     return [tick for tick in takewhile(lambda tick: tick <= most, steps) if tick >= least]
 

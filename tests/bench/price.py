@@ -1,4 +1,4 @@
-"""What one confirmed publish costs: its time, and the CPU of the client and of each node.
+"""Measures the latency of a confirmed publish and its CPU cost on the client and each node.
 
 python -m tests.bench.price [--rounds 5] [--calls 1500]
 """
@@ -20,11 +20,11 @@ from tests.bench.workloads import BATCH, Target, body, new_queue
 from tests.support.cluster import Cluster
 
 SETTLE_S = 12.0
-"""After so long the client has moved to the node that leads the queue's shard."""
+"""Time for the client to move to the node that leads the queue's shard."""
 
 
 def main() -> None:
-    """Measure, and print the medians of the rounds."""
+    """Run the benchmark and print the medians over all rounds."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.price", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--rounds", type=int, default=5)
@@ -80,7 +80,7 @@ def _publish_batches(producer: Producer, calls: int) -> None:
 
 
 def _spent(before: list[float], after: list[float], calls: int) -> list[float]:
-    """CPU for one message: of the client, the leader and the followers, the busier one first."""
+    """Return the CPU µs per message of the client, the leader and the followers, busiest first."""
     client, leader, *followers = [1e6 * (b - a) / calls for a, b in zip(before, after, strict=True)]
     return [client, leader, *sorted(followers, reverse=True)]
 

@@ -1,7 +1,7 @@
-"""`raftmq node`, which answers two signals with a line of JSON in the file `memory`.
+"""Variant of `raftmq node` that appends a JSON line to the file `memory` on two signals.
 
-SIGUSR1   a `Reading`. With PYTHONTRACEMALLOC=1 also the file `traces-N`, a snapshot
-SIGUSR2   collects garbage, and says how many objects of each class only that has freed
+SIGUSR1   writes a `Reading` and, with PYTHONTRACEMALLOC=1, a snapshot file `traces-N`
+SIGUSR2   collects garbage and writes the number of cyclic objects freed, by class
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ MIB = 1 << 20
 
 
 class Reading(msgspec.Struct, frozen=True):
-    """The memory of one node at one moment. Sizes are in MiB."""
+    """Memory usage of a node at one point in time. Sizes are in MiB."""
 
-    anonymous: float  #: resident, and of no file: what the node really needs
-    mapped: float  #: resident pages of files: the data file, Python and its libraries
-    cached: float  #: what the caches of log entries count
-    entries: int  #: in these caches
-    blocks: int  #: that Python has allocated: about one for each object
-    free: float  #: that the C library keeps for later; 0 where it does not say
+    anonymous: float  #: resident and not file-backed: the memory that the node really needs
+    mapped: float  #: resident file pages: the data file, Python and its libraries
+    cached: float  #: size of the log entry caches, by their own accounting
+    entries: int  #: number of entries in those caches
+    blocks: int  #: blocks allocated by Python, about one per object
+    free: float  #: free memory retained by the C library; 0 if unknown
 
 
 class _MallocInfo(ctypes.Structure):
@@ -58,7 +58,7 @@ def _free_bytes() -> int:
 
 
 def read(node: Node) -> Reading:
-    """Of this process."""
+    """Return the memory usage of the node in this process."""
     kib = dict(re.findall(r"(Rss\w+):\s*(\d+)", Path("/proc/self/status").read_text()))
     caches = node._store.tail, node._store.reads
     return Reading(
@@ -72,7 +72,7 @@ def read(node: Node) -> Reading:
 
 
 def garbage() -> Counter[str]:
-    """Objects in reference cycles that nothing else refers to, by class. They are freed."""
+    """Free the unreachable objects in reference cycles and return their counts by class."""
     gc.set_debug(gc.DEBUG_SAVEALL)
     gc.collect()
     gc.set_debug(0)

@@ -1,7 +1,7 @@
-"""Where the nodes' time goes: the cluster with each node under a profiler.
+"""Profiles the nodes of a benchmark cluster.
 
-With py-spy on the PATH the nodes run as always and are sampled; without it they run under
-cProfile, which makes small functions look dearer than they are: read its shares, not its sums.
+If py-spy is on the PATH, it samples the unmodified nodes. Otherwise they run under cProfile, which
+exaggerates the cost of small functions, so compare percentages rather than totals.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ STOP_S = 10.0
 
 
 class ProfiledCluster(Cluster):
-    """Nodes that leave a profile beside their data when they end."""
+    """Cluster whose nodes run under cProfile and write a profile to their directory on exit."""
 
     def arguments(self, node: ClusterNode) -> list[str]:
         interpreter, *words = super().arguments(node)
@@ -30,7 +30,7 @@ class ProfiledCluster(Cluster):
 
 
 class Sampler:
-    """py-spy on every node of a running cluster, from construction to `stop`."""
+    """Samples every node of a running cluster with py-spy, from construction until `stop`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._raw = {node.id: node.directory / "stacks" for node in cluster.nodes}
@@ -47,7 +47,7 @@ class Sampler:
         ]  # fmt: skip
 
     def stop(self) -> str:
-        """The functions that were running most often, of all nodes together."""
+        """Stop sampling and return a report of the hottest functions across all nodes."""
         for process in self._processes:
             process.send_signal(2)
         for process in self._processes:
@@ -60,12 +60,12 @@ class Sampler:
 
 
 def can_sample() -> bool:
-    """Whether py-spy is there."""
+    """Return whether py-spy is installed."""
     return shutil.which("py-spy") is not None
 
 
 def describe_stacks(texts: collections.abc.Iterable[str]) -> str:
-    """Shares by the innermost frame, and by every frame on the stack."""
+    """Format each frame's percentage of the samples, excluding and including its callees."""
     inner: collections.Counter[str] = collections.Counter()
     anywhere: collections.Counter[str] = collections.Counter()
     for text in texts:
@@ -84,7 +84,7 @@ def describe_stacks(texts: collections.abc.Iterable[str]) -> str:
 
 
 def describe_profiles(directory: Path) -> str:
-    """The dearest functions by their own time, of all nodes below `directory` together."""
+    """Report the functions with the most self time across the profiles in `directory`."""
     profiles = sorted(str(path) for path in directory.glob("*/profile"))
     if not profiles:
         return f"no node left a profile below {directory}"

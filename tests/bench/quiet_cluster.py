@@ -1,4 +1,4 @@
-"""A cluster for a measurement: the nodes' logs are printed only if something has failed."""
+"""Runs a benchmark cluster and prints the nodes' logs only on failure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ AnyCluster = TypeVar("AnyCluster", bound=Cluster)
 
 @contextmanager
 def quietly_running(cluster: AnyCluster) -> Iterator[AnyCluster]:
-    """Started, and ready."""
+    """Start the cluster, wait until it is ready, and stop it on exit."""
     try:
         cluster.start()
         cluster.wait_ready()
@@ -27,5 +27,5 @@ def quietly_running(cluster: AnyCluster) -> Iterator[AnyCluster]:
 
 
 def pids_of(cluster: Cluster) -> list[int]:
-    """Of the nodes that run."""
+    """Return the process IDs of the running nodes."""
     return [node.process.pid for node in cluster.running if node.process is not None]

@@ -1,4 +1,4 @@
-"""A RabbitMQ cluster of this run, to be compared with, where there is one to run."""
+"""Runs a temporary RabbitMQ cluster for comparison, if RabbitMQ is installed."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ LOOPBACK = "-kernel inet_dist_use_interface {127,0,0,1}"
 
 
 def rabbitmq_is_here() -> bool:
-    """Whether there is `rabbitmq-server` on the path, and Erlang's `epmd`."""
+    """Return whether `rabbitmq-server` and Erlang's `epmd` are on the PATH."""
     return bool(shutil.which("rabbitmq-server") and shutil.which("epmd"))
 
 
 @contextmanager
 def rabbitmq_server(folder: Path, nodes: int = 3) -> Iterator[tuple[str, list[int]]]:
-    """The URL of the first node, and the process ids of all."""
+    """Run a RabbitMQ cluster and yield the first node's URL and all process IDs."""
     folder.mkdir()
     (folder / ".erlang.cookie").write_text("bench")
     (folder / ".erlang.cookie").chmod(0o400)
@@ -43,14 +43,14 @@ def rabbitmq_server(folder: Path, nodes: int = 3) -> Iterator[tuple[str, list[in
             config = Path(environment["RABBITMQ_CONFIG_FILE"])
             config.write_text(_config(port, names))
             stack.enter_context(_running([_program()], config.with_name("log"), environment))
-        for port in ports:  # a node listens when it has joined the others
+        for port in ports:  # a node listens only after it has joined the cluster
             eventually(partial(listens, port), START_S, f"RabbitMQ, see {folder}")
         pids = [int(file.read_text()) for file in folder.glob("*/pid")]
         yield f"amqp://guest:guest@127.0.0.1:{ports[0]}//", pids
 
 
 def _program() -> str:
-    """Debian's command of this name is for root alone, and becomes another user."""
+    """Return the server script, avoiding Debian's wrapper, which needs root and switches user."""
     own = sorted(Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*/sbin/rabbitmq-server"))
     return str(own[-1]) if own else "rabbitmq-server"
 
@@ -83,7 +83,7 @@ def _config(port: int, names: list[str]) -> str:
 
 @contextmanager
 def _running(command: list[str], log: Path, environment: dict[str, str]) -> Iterator[None]:
-    """A session of its own, ended as a whole: the command starts more processes."""
+    """Run a command in its own process group, so that its children are killed with it."""
     with log.open("wb") as file:
         process = subprocess.Popen(
             command,
@@ -96,5 +96,5 @@ def _running(command: list[str], log: Path, environment: dict[str, str]) -> Iter
     try:
         yield
     finally:
-        os.killpg(process.pid, signal.SIGKILL)  # its data goes too
+        os.killpg(process.pid, signal.SIGKILL)  # its data is discarded anyway
         process.wait(10)

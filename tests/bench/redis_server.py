@@ -1,4 +1,4 @@
-"""A Redis server of this run, to be compared with, where there is one to run."""
+"""Runs a temporary Redis server for comparison, if Redis is installed."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.cluster import eventually, free_port
 
 
 def redis_is_here() -> bool:
-    """Whether there is `redis-server` on the path, and the package `redis`."""
+    """Return whether `redis-server` is on the PATH and the `redis` package is installed."""
     return bool(shutil.which("redis-server") and importlib.util.find_spec("redis"))
 
 
 @contextmanager
 def redis_server(folder: Path, *, durable: bool) -> Iterator[str]:
-    """Its URL. durable: it fsyncs every write before it answers; else it writes nothing."""
+    """Run Redis and yield its URL. It fsyncs every write if `durable`, or else persists nothing."""
     folder.mkdir()
     port, appends = free_port(), "yes" if durable else "no"
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
@@ -36,6 +36,6 @@ def redis_server(folder: Path, *, durable: bool) -> Iterator[str]:
 
 
 def listens(port: int) -> bool:
-    """Whether somebody does on this port of this machine."""
+    """Return whether a local process is listening on `port`."""
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0

@@ -1,4 +1,4 @@
-"""The table at the end of a run, and a line of JSON for each measurement."""
+"""Benchmark output: the summary table and one JSON line per measurement."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from pathlib import Path
 from tests.bench.meter import Sample
 
 NOISY_CORES = 0.15
-"""When others used more than that, figures are not to be compared with another run's."""
+"""CPU usage of other programs, in cores, above which runs are not comparable."""
 
 COLUMNS = ("", "per s", "low", "high", "p50 ms", "p99 ms", "client us", "nodes us", "others")
 
 
 def append_json(path: Path, sample: Sample) -> None:
-    """Add one measurement to the file."""
+    """Append one measurement to the file as a JSON line."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("a") as file:
         file.write(json.dumps({**asdict(sample), "rate": round(sample.rate, 1)}) + "\n")
 
 
 def table(samples: Iterable[Sample]) -> str:
-    """Medians over the rounds of each workload, in the order in which they first came."""
+    """Format each workload's medians over all rounds, in the order of first measurement."""
     by_workload: dict[str, list[Sample]] = {}
     for one in samples:
         by_workload.setdefault(one.workload, []).append(one)

@@ -1,11 +1,11 @@
-"""`make bench-results`: Celery's round trips with RaftMQ and with Redis, in one run.
+"""`make bench-results`: compares Celery's round-trip latency on RaftMQ and Redis.
 
     python -m tests.bench.results [--rounds 3]
 
-Three RaftMQ nodes as broker and result backend, then one Redis server as both (its defaults:
-nothing is fsynced; and again with `appendfsync always`), each with one worker of one process.
-Redis needs `redis-server` on the path and the package `redis`; without them only RaftMQ is
-measured. The rounds alternate, so that the machine's other work falls on all alike.
+Each system acts as both broker and result backend for a single-process worker. RaftMQ runs on three
+nodes; Redis runs once without fsync and once with `appendfsync always`. Redis is skipped unless
+`redis-server` is on the PATH and the `redis` package is installed. Rounds alternate, so that other
+load on the machine affects all systems equally.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WAIT_S = 120.0
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.results", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--rounds", type=int, default=3)

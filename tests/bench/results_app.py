@@ -10,18 +10,18 @@ from celery import Celery
 
 URL = "RAFTMQ_BENCH_URL"
 RESULTS = "RAFTMQ_BENCH_RESULTS"
-"""Where results go; empty: to the broker."""
+"""Environment variable with the result backend's URL; if empty, the broker is used."""
 LATE = "RAFTMQ_BENCH_ACKS_LATE"
-"""Whether tasks are acknowledged late; empty: no."""
+"""Environment variable that enables late acknowledgement unless it is empty."""
 CONFIRM = "RAFTMQ_BENCH_CONFIRM_RESULTS"
-"""Whether a worker waits until each result is stored; empty: no."""
+"""Environment variable that, if not empty, makes the worker wait for each result to be stored."""
 KEPT = "RAFTMQ_BENCH_RESULTS_KEPT_S"
-"""After how many seconds a result expires."""
+"""Environment variable with the result expiry in seconds."""
 DAY_S = 86_400
 
 
 def application(url: str, results: str = "", kept_s: int = DAY_S) -> Celery:
-    """One with this URL as broker, and as result backend if there is no other."""
+    """Create the application with `url` as its broker and, by default, its result backend."""
     app = Celery("results", broker=url, backend=results or url, set_as_current=False)
     if url.startswith("amqp"):
         app.conf.update(task_default_queue_type="quorum", task_create_missing_queue_type="quorum")
@@ -39,7 +39,7 @@ def application(url: str, results: str = "", kept_s: int = DAY_S) -> Celery:
 
     @app.task(name="results.hold", shared=False)
     def hold(gate: str) -> None:
-        """Keep a process of the worker busy until the file is there."""
+        """Keep a worker process busy until the file `gate` exists."""
         while not Path(gate).exists():
             time.sleep(0.002)
 

@@ -1,12 +1,11 @@
-"""What a node of a large cluster has to do at rest, in virtual time and one process.
+"""Measures the idle overhead of a node in a large cluster, simulated in one process.
 
     python -m tests.bench.scale [--nodes 30] [--shards 1000] [--sessions 100000]
 
-The engines are those of real nodes; frames and disks are in memory. The clients open their sessions
-and then send nothing. All figures are of one node and its share of the shards and the clients: the
-CPU time that it needs for a second, its longest tick, its largest frame, and what it shows of
-itself. Sockets, disks and garbage collection come on top. Above 100 % of a core a node falls
-behind.
+The engines are real, time is virtual, and the network and disks are in memory. Clients open their
+sessions and then stay idle. All results are for one node with its share of the shards and clients:
+CPU time per second, longest tick, largest frame, and the cost of its status reports. Sockets, disks
+and garbage collection are not included. A node that needs more than 100% of a core falls behind.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ from broker.wire.status import encode_cluster, encode_status
 from tests.broker.three_nodes import ThreeNodes
 
 TICKS_PER_S = 20
-AT_ONCE = 200  #: clients that each node lets in at the same time
+AT_ONCE = 200  #: clients that connect to each node per tick
 LOOKS = 100
 
 
 class Crowd(ThreeNodes):
-    """A cluster of many nodes that counts what each of them does."""
+    """Large in-memory cluster that tracks each node's CPU time and traffic."""
 
     def __init__(self, nodes: int, shards: int, sessions: int) -> None:
         self.busy_s: Counter[str] = Counter()
@@ -45,7 +44,7 @@ class Crowd(ThreeNodes):
         self.on_frame = self._weigh
 
     def forget(self) -> None:
-        """Count from here on."""
+        """Reset the statistics."""
         self.busy_s.clear()
         self.frame_bytes.clear()
         self.longest_tick_s, self.largest_frame = 0.0, 0
@@ -74,7 +73,7 @@ class Crowd(ThreeNodes):
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.scale", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--nodes", type=int, default=30)
@@ -103,7 +102,7 @@ def main() -> None:
 
 
 def memory_mib() -> float:
-    """The most memory that all nodes together have had."""
+    """Return the peak memory usage of all nodes together, in MiB."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 
@@ -123,7 +122,7 @@ def _let_in(crowd: Crowd, sessions: int) -> None:
 def _measure(crowd: Crowd, seconds: int, *, profile: bool) -> None:
     crowd.forget()
     gc.collect()
-    gc.disable()  # one node would pay for a search through the memory of all
+    gc.disable()  # one node would be charged for scanning the memory of all nodes
     profiler = cProfile.Profile()
     if profile:
         profiler.enable()

@@ -1,11 +1,11 @@
-"""`make bench-schedule`: how punctual scheduled messages are, and what a million of them cost.
+"""`make bench-schedule`: measures the punctuality and memory cost of scheduled messages.
 
     python -m tests.bench.schedule [--per-second 1000] [--seconds 20] [--waiting 1000000]
 
-Three nodes on this machine. First `--waiting` messages that are ready and as many that are due
-in a month are put into a queue, and the nodes' memory is shown. Then messages come due in another
-queue, `--per-second` of them, and a consumer writes down how late each arrived: its clock minus
-the time it was scheduled for. At last idle consumers are added, to see what they cost.
+On three local nodes, `--per-second` messages become due each second, and a consumer records how
+long after its scheduled time each one arrives. The benchmark then measures the cost of idle
+consumers. Finally, it fills another queue with `--waiting` ready messages and as many that are due
+in a month, prints the nodes' memory usage, and measures punctuality again.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ IDLE_CHANNELS = 8
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.schedule", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--per-second", type=int, default=1000)

@@ -1,10 +1,10 @@
-"""`make bench-slow-disk`: confirmed publishes while one disk of three takes 300 ms for a sync.
+"""`make bench-slow-disk`: measures publish latency while one of three disks takes 300 ms per fsync.
 
-    all disks are quick --> one is slow: the first 5 s --> the next 10 s
+    all disks are fast --> one is slow: the first 5 s --> the next 10 s
 
-Each queue has a client of its own, which begins at the node that leads the queue. One more client
-stays at the slow node, and publishes to a queue that another node leads. Needs a C compiler, for
-the slow disk.
+Each queue has its own client, initially connected to the queue's leader. One more client stays on
+the slow node and publishes to a queue that another node leads. Simulating the slow disk requires a
+C compiler.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ WAIT_S = 30.0
 
 
 class Times(NamedTuple):
-    """How many ms each call took."""
+    """Call latencies in ms, for each phase."""
 
     healthy: list[float]
     first: list[float]
@@ -48,16 +48,16 @@ class Times(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SlowDisk:
-    """One measurement."""
+    """Results of one slow-disk run."""
 
-    led_there: list[Times]  #: of each queue that the slow node has led
+    led_there: list[Times]  #: for each queue that the slow node led initially
     led_elsewhere: list[Times]
-    through: Times  #: of the client that stays at the slow node
+    through: Times  #: for the client that stays on the slow node
     health: Times
 
 
 def can_run() -> bool:
-    """Whether there is a C compiler."""
+    """Return whether a C compiler is available."""
     return c_compiler() is not None
 
 
@@ -82,7 +82,7 @@ def measure() -> SlowDisk:
             stack.enter_context(Client(cluster.url_of(node), timeout=WAIT_S))
             for node in (*leaders, slow)
         )
-        # A client does not move while its exclusive queue has a message.
+        # A client does not switch nodes while its exclusive queue has a message.
         staying.publish(b"stay", routing_key=staying.declare_queue(exclusive=True).name)
         far = next(queue for queue, node in zip(queues, leaders, strict=True) if node is not slow)
         calls = [partial(_publish, *each) for each in zip(clients, queues, strict=True)]
@@ -122,7 +122,7 @@ def _ask_health(node: ClusterNode) -> None:
 
 
 def block(seen: SlowDisk, command: str, machine: str) -> str:
-    """The method and the figures, in Markdown."""
+    """Return the method and results as Markdown."""
     lines = [
         [
             "Latency in ms (median, maximum)",
@@ -148,7 +148,7 @@ def block(seen: SlowDisk, command: str, machine: str) -> str:
 
 
 def _line(what: str, several: Sequence[Times]) -> list[str]:
-    """Of several queues the worst counts: all together, the quick ones would outnumber it."""
+    """Format a row for the worst queue, since fast queues would dominate pooled samples."""
     return [what] + [
         f"{plots.number(max(map(statistics.median, phase)))}, {plots.number(max(map(max, phase)))}"
         for phase in zip(*several, strict=True)
@@ -156,7 +156,7 @@ def _line(what: str, several: Sequence[Times]) -> list[str]:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     if not can_run():
         raise SystemExit("the slow disk needs a C compiler: install cc or gcc")
     run_optimized()

@@ -1,7 +1,7 @@
-"""A light load that uses every service, and that leaves nothing behind for longer than a minute.
+"""Light load that uses every service and whose data expires within a minute.
 
-Every task, result, lock, cached key, client and queue of a visitor has a name of its own, so that
-whatever a node keeps by mistake adds up. Only the history of tasks grows, as it should.
+Every task, result, lock, cache key, temporary client and temporary queue has a unique name, so any
+leak accumulates. Only the task history is expected to grow.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from tests.support.cluster import ROOT, Cluster, ClusterNode
 
 KEPT_S = 60
 TASKS = 8
-"""In a step."""
+"""Number of tasks per step."""
 VISIT_EACH = 2
-"""Steps, as for all that follows."""
+"""Interval in steps, as are the following `*_EACH` constants."""
 FAILS_EACH = 10
 METRICS_EACH = 15
 PAGE_EACH = 60
@@ -35,7 +35,7 @@ DESCRIBED = (
 
 
 class SteadyLoad:
-    """Call `step` once a second."""
+    """Load generator whose `step` method must be called once per second."""
 
     def __init__(self, cluster: Cluster, client: Client, tasks: Version) -> None:
         self._cluster, self._client, self._tasks = cluster, client, tasks
@@ -43,7 +43,7 @@ class SteadyLoad:
         self.steps = 0
 
     def step(self) -> None:
-        """Do the work of one second, and wait for all of it."""
+        """Run one second's worth of work and wait for it to finish."""
         self.steps += 1
         nodes = self._cluster.nodes
         self._run_tasks()
@@ -69,7 +69,7 @@ class SteadyLoad:
 
 
 def visit(url: str) -> None:
-    """Connect, send a message through a durable queue and through an exclusive one, and go."""
+    """Connect, pass a message through a durable and an exclusive queue, and disconnect."""
     with Client(url, timeout=WAIT_S) as visitor:
         channel = visitor.channel()
         durable, replies = _name("work"), _name("replies")
@@ -99,7 +99,7 @@ def _get(node: ClusterNode, path: str) -> None:
 
 @contextmanager
 def steady_load(cluster: Cluster, folder: Path) -> Iterator[SteadyLoad]:
-    """With a worker that runs in this folder."""
+    """Start a worker in `folder` and yield a load generator that uses it."""
     shutil.copy(APPLICATION, folder)
     with (
         application(cluster.url, kept_s=KEPT_S) as app,

@@ -1,9 +1,9 @@
-"""What it costs to make a node's turn durable, with the journal and straight in LMDB.
+"""Measures the cost of a durable write, through the journal and directly to LMDB.
 
-`python -m tests.bench.store` (`make bench-store`): a turn has one entry in one of 8 groups. Both
-ways take turns, a few hundred writes each, so that the machine's mood is the same for both; the
-figures of all rounds are taken together. With `--writers 3` as many processes write at the same
-time, each in a directory of its own, as three nodes on one machine do.
+`python -m tests.bench.store` (`make bench-store`) writes one entry at a time to one of 8 groups.
+The two methods alternate every few hundred writes, so that machine noise affects both equally, and
+the samples of all rounds are pooled. `--writers 3` runs three concurrent processes with separate
+directories, like three nodes on one machine.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ GROUPS = 8
 MAP_BYTES = 8 << 30
 CACHE_BYTES = 64 << 20
 ROUND_BYTES_MAX = 8 << 20
-"""Large turns are written fewer times."""
+"""Maximum bytes per round, which reduces the number of writes for large entries."""
 
 
 class Round(NamedTuple):
-    """What one writer measured of some writes one after the other."""
+    """One writer's measurements for a series of consecutive writes."""
 
-    seconds: list[float]  #: each write
-    cpu_seconds: float  #: all of them
+    seconds: list[float]  #: duration of each write
+    cpu_seconds: float  #: total for all writes
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     given = _arguments()
     print(
         f"{given.writers} writer(s), a journal of {given.journal_bytes >> 10} KiB, "
@@ -58,7 +58,7 @@ def main() -> None:
 
 
 def _measure(given: argparse.Namespace, size: int) -> tuple[list[Round], list[Round]]:
-    """The rounds of LMDB alone, and those with the journal."""
+    """Return the rounds measured without and with the journal."""
     count = max(10, min(given.writes, ROUND_BYTES_MAX // size))
     measured: tuple[list[Round], list[Round]] = ([], [])
     with tempfile.TemporaryDirectory(dir=given.directory, prefix="raftmq-bench-") as folder:
@@ -81,7 +81,7 @@ def _measure(given: argparse.Namespace, size: int) -> tuple[list[Round], list[Ro
 
 
 def _write(pipe: Connection, path: Path, size: int, journal_bytes: int) -> None:
-    """A writer: does the rounds that it is told to, until it is told None."""
+    """Run the rounds requested over the pipe until it sends None."""
     stores = [_open(path / "straight", 0), _open(path / "journal", journal_bytes)]
     last = [[0] * GROUPS, [0] * GROUPS]
     data = os.urandom(size)

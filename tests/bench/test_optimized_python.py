@@ -1,4 +1,4 @@
-"""Another Python for measurements has the packages of this environment."""
+"""Tests for running benchmarks with another Python that shares this environment's packages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.bench.optimized_python import check_same_python, environment_of, lack
 from tests.support.cluster import ROOT
 
 
-def test_it_borrows_the_packages(tmp_path: Path) -> None:
+def test_new_environment_shares_installed_packages(tmp_path: Path) -> None:
     python = environment_of(sys.executable, tmp_path / "other")
     program = "import sys, celery, lmdb, zmq, tests.bench.optimized_python as m; print(sys.prefix)"
     done = subprocess.run(
@@ -22,7 +22,7 @@ def test_it_borrows_the_packages(tmp_path: Path) -> None:
     assert done.stdout.strip() == str(tmp_path / "other"), done.stderr
 
 
-def test_what_only_an_earlier_patch_release_needs_is_found(tmp_path: Path) -> None:
+def test_lacking_finds_requirements_of_older_patch_release(tmp_path: Path) -> None:
     def install(name: str, *needs: str) -> None:
         (folder := tmp_path / f"{name}-1.dist-info").mkdir()
         lines = [f"Name: {name}", "Version: 1", *(f"Requires-Dist: {each}" for each in needs)]
@@ -36,7 +36,7 @@ def test_what_only_an_earlier_patch_release_needs_is_found(tmp_path: Path) -> No
     assert lacking("3.11.2", [str(tmp_path)]) == []
 
 
-def test_a_process_that_runs_another_program_is_noticed() -> None:
+def test_check_same_python_rejects_other_executable() -> None:
     check_same_python([os.getpid()])
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other, pytest.raises(AssertionError):
         check_same_python([other.pid])

@@ -1,4 +1,4 @@
-"""What `make bench-report` writes, from figures that are easy to reckon with."""
+"""Tests for the output of `make bench-report`, using simple synthetic measurements."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def page_with(folder: Path, *names: str) -> Path:
     return page
 
 
-def test_the_page_gets_a_table_and_pictures_between_its_markers(tmp_path: Path) -> None:
+def test_table_and_charts_are_written_between_markers(tmp_path: Path) -> None:
     ours, theirs = OURS, "Redis <7>"
     seen = Comparison(
         "make bench-report",
@@ -50,7 +50,7 @@ def test_the_page_gets_a_table_and_pictures_between_its_markers(tmp_path: Path) 
     assert "| publish | 200 | 50 |\n| get, ms | 4 | 2 |\n| lock, ms | 1 | |\n" in text
     assert "older" not in text and "busy" not in text and "goal" not in text
 
-    # A slow round slows both down. Of times, half of ours is twice as good.
+    # A slow round affects both brokers. For durations, half the time is twice as good.
     seen.others = [1.5, 1.5, 1.5]
     write(seen, page)
     text = page.read_text()
@@ -74,7 +74,7 @@ def test_benchmarks_page_links_to_charts_outside_its_folder(
     assert (tmp_path / "performance-throughput.svg").exists()
 
 
-def test_a_block_is_written_and_the_others_stay(tmp_path: Path) -> None:
+def test_writing_block_leaves_other_blocks_unchanged(tmp_path: Path) -> None:
     page = page_with(tmp_path, "one", "two", "three")
     before = page.read_text()
     blocks.write(page, "two", r"new \1")
@@ -83,7 +83,7 @@ def test_a_block_is_written_and_the_others_stay(tmp_path: Path) -> None:
     assert page.read_text() == before
 
 
-def test_each_goal_is_judged_by_its_own_peer_and_in_its_own_direction() -> None:
+def test_each_goal_uses_its_own_peer_and_direction() -> None:
     rows = {
         "confirmed publish, 1 thread": {OURS: [140.0, 10.0, 300.0], RABBITMQ: [100.0, 10.0, 200.0]},
         "confirmed publish, 8 threads": {OURS: [150.0], REDIS: [1.0]},
@@ -103,7 +103,7 @@ def test_each_goal_is_judged_by_its_own_peer_and_in_its_own_direction() -> None:
     ]
 
 
-def test_the_readme_gets_only_whole_figures_of_a_quiet_machine(tmp_path: Path) -> None:
+def test_readme_update_requires_complete_results_from_idle_machine(tmp_path: Path) -> None:
     readme = Path(shutil.copy(README, tmp_path))
     figures = {OURS: [1000.0], QUICK_REDIS: [4.0], REDIS: [3.0], RABBITMQ: [2.0]}
     seen = Comparison("", "", [1.5], {row: dict(figures) for row in README_ROWS})
@@ -134,7 +134,7 @@ def test_readme_repeats_the_figures_of_the_benchmarks_page(tmp_path: Path) -> No
     assert readme.read_text() == README.read_text()
 
 
-def test_the_worst_queue_decides_about_a_slow_disk() -> None:
+def test_slow_disk_report_shows_worst_queue() -> None:
     quick = slow_disk.Times([1.0, 2.0, 3.0], [2.0] * 50, [2.0] * 50)
     slow = slow_disk.Times([2.0], [500.0, 600.0, 900.0], [8.0])
     text = slow_disk.block(slow_disk.SlowDisk([quick, slow], [quick], slow, quick), "", "")
@@ -144,7 +144,7 @@ def test_the_worst_queue_decides_about_a_slow_disk() -> None:
     assert "at most 1.00 times" in text
 
 
-def test_memory_shows_the_largest_node_and_the_growth_of_all_in_the_second_half() -> None:
+def test_memory_report_shows_largest_node_and_second_half_growth() -> None:
     readings = [
         [Reading(50.0 + node * minute, 20.0, 10.0, 0, 1000 + node * minute, 0.0) for node in (0, 1)]
         for minute in range(61)
@@ -162,7 +162,7 @@ def test_memory_shows_the_largest_node_and_the_growth_of_all_in_the_second_half(
         (["--only", "Crowd, slow_disk"], ["slow-disk", "crowd"]),
     ],
 )
-def test_parts_are_chosen_and_the_manual_has_their_blocks(
+def test_only_and_skip_select_parts_with_blocks_in_manual(
     words: list[str], parts: list[str]
 ) -> None:
     assert arguments(words)[1] == parts
@@ -178,7 +178,7 @@ def test_parts_are_chosen_and_the_manual_has_their_blocks(
         (["--again", "--figures", "nowhere.json"], "no figures"),
     ],
 )
-def test_wrong_options_are_refused_before_anything_is_measured(
+def test_invalid_options_are_rejected_before_measuring(
     words: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
@@ -186,6 +186,6 @@ def test_wrong_options_are_refused_before_anything_is_measured(
     assert said in capsys.readouterr().err
 
 
-def test_a_block_names_the_options_that_change_its_figures() -> None:
+def test_reported_command_keeps_only_options_that_affect_results() -> None:
     assert command_of(["--skip", "memory", "--page=x.md"]) == "make bench-report"
     assert command_of(["--only", "crowd", "--clients", "9"]).endswith("comparison --clients 9")

@@ -1,6 +1,6 @@
-"""`raftmq node`, with a line in the file `turns` for each turn of its loop that computes for long.
+"""Variant of `raftmq node` that appends each slow loop iteration to the file `turns`.
 
-The time is CPU time of the loop's thread: neither the disk nor other programs count.
+It measures the CPU time of the loop's thread, so disk waits and other programs do not count.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""Two versions of the code beside one another: a cluster and a client of each, in short turns.
+"""Compares two versions of the code, each with its own cluster and client.
 
     python -m tests.bench.versions OTHER [--here DIRECTORY] [--rounds 40] [--calls 50]
     python -m tests.bench.versions . --tls --only pipeline,consume --calls 1000
     python -m tests.bench.versions OTHER --only task,tasks --calls 200
 
-OTHER is a directory with other `broker` and `raftlog` packages: another checkout, or a compiled
-copy of this one. With --tls its nodes and clients use TLS. Turns of some tenths of a second
-alternate, so whatever else the machine does meets both alike, and what is compared is each turn
-with the one beside it.
+OTHER is a directory with different `broker` and `raftlog` packages, such as another checkout or a
+compiled copy of this one. With --tls, its nodes and clients use TLS. The versions alternate in
+rounds of a few tenths of a second and are compared round by round, so that other load on the
+machine affects both equally.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ CALLER = Path(__file__).with_name("caller.py")
 
 @dataclass(slots=True)
 class Turn:
-    """What a turn's calls cost, each."""
+    """Cost per call in one round."""
 
     p50_ms: float
-    nodes_us: float  #: CPU of all nodes
+    nodes_us: float  #: CPU time of all nodes
     client_us: float
-    switches: float  #: of the nodes, from one thread to another
+    switches: float  #: context switches of the nodes
 
 
 @dataclass(slots=True)
@@ -59,12 +59,12 @@ class Version:
     turns: dict[str, list[Turn]] = field(default_factory=dict)
 
     def prepare(self, work: str, calls: int) -> None:
-        """Have messages there for a turn that takes them."""
+        """Publish the messages that a `consume` round needs."""
         if work == "consume":
             self.take("pipeline", calls)
 
     def take(self, work: str, calls: int) -> Turn:
-        """So many calls, one after the other."""
+        """Run `calls` operations of a workload and return their cost."""
         assert self.caller.stdin is not None and self.caller.stdout is not None
         before = self._spent()
         print(work, calls, file=self.caller.stdin, flush=True)
@@ -78,7 +78,7 @@ class Version:
         )
 
     def _spent(self) -> tuple[int, int]:
-        """(CPU in ns, switches) of all threads of the nodes so far."""
+        """Return the total (CPU ns, context switches) of all node threads so far."""
         cpu_ns = switches = 0
         for node in self.cluster.nodes:
             assert node.process is not None
@@ -91,7 +91,7 @@ class Version:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.versions", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("other", type=Path)
@@ -109,9 +109,9 @@ def main() -> None:
         for work in given.only.split(","):
             for version in versions:
                 version.prepare(work, 4 * given.calls)
-                version.take(work, 4 * given.calls)  # to warm up
+                version.take(work, 4 * given.calls)  # warm-up
             for number in range(given.rounds):
-                # Who is first changes too: the second finds the disk as the first left it.
+                # Alternate the order, because the first version's writes affect the second.
                 for version in versions[:: 1 if number % 2 else -1]:
                     version.prepare(work, given.calls)
                     version.turns.setdefault(work, []).append(version.take(work, given.calls))
@@ -133,7 +133,7 @@ def _running(folder: Path, code: Path, *, tls: bool) -> Iterator[Version]:
         cluster.wait_ready()
         with subprocess.Popen(
             [sys.executable, str(CALLER), url],
-            # Python must not take modules from the caller's folder: it has a `profile.py`.
+            # Keep the script's directory off `sys.path`, because it contains `profile.py`.
             env=python_environment(PYTHONPATH=str(code), PYTHONSAFEPATH="1", **more),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

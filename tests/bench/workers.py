@@ -1,12 +1,11 @@
-"""Two Celery workers beside one another: tasks per second with results.
+"""Compares the task throughput of two Celery workers that store results.
 
     python -m tests.bench.workers [OTHER] [--rounds 5] [--tasks 2000] [--pools "solo,prefork 2"]
 
-OTHER is a directory with another `kombu_transport` and `broker`, for example another checkout.
-Without it, the other worker runs the same code and waits for each result (`confirm_results`). The
-three nodes and the sending program run the code of this one. A round has a turn of each version, so
-that the machine's other work meets both alike, and the ratios are those of turns beside one
-another.
+OTHER is a directory with different `kombu_transport` and `broker` packages, such as another
+checkout. Without it, the second worker runs this code with `confirm_results`, so it waits for each
+result to be stored. The three nodes and the publisher always run this code. The workers alternate
+and are compared round by round, so that other load on the machine affects both equally.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ from tests.support.cluster import ROOT, Cluster, die_with_parent, eventually, py
 
 WAIT_S = 120.0
 START_S = 120.0
-"""With RabbitMQ's quorum queues a worker first declares 28 queues for delays."""
+"""Worker startup timeout. With RabbitMQ's quorum queues, it first declares 28 delay queues."""
 CHORD = 200
 APPLICATION = Path(results_app.__file__)
-"""The worker gets a copy, because each version has `tests` of its own."""
+"""Application module. It is copied for the worker because each version has its own `tests`."""
 
 
 @dataclass(slots=True)
@@ -50,7 +49,7 @@ class Version:
     figures: dict[str, list[float]] = field(default_factory=dict)
 
     def take(self, tasks: int, calls: int) -> None:
-        """One turn."""
+        """Run one round of all workloads and record the results."""
         for what, figure in (
             ("tasks per second", self._drained(tasks)),
             ("tasks per second, results ignored", self._drained(tasks, ignored=True)),
@@ -60,9 +59,9 @@ class Version:
             self.figures.setdefault(what, []).append(figure)
 
     def _drained(self, tasks: int, *, ignored: bool = False) -> float:
-        """Tasks per second from a full queue, until the last result is there.
+        """Return the tasks per second for draining a full queue, up to the last result.
 
-        ignored: the last tasks alone have results.
+        With `ignored`, only the last tasks store their results.
         """
         gate = self.folder / f"gate-{time.monotonic_ns()}"
         held = [self._sign("hold", str(gate)).delay() for _ in range(self.processes)]
@@ -98,7 +97,7 @@ class Version:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.workers", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("other", type=Path, nargs="?")
@@ -120,7 +119,7 @@ def main() -> None:
                     for code in (ROOT, given.other)
                 )
                 for version in (here, other):
-                    version.take(100, 20)  # to warm up
+                    version.take(100, 20)  # warm-up
                     version.figures.clear()
                 for number in range(given.rounds):
                     for version in (here, other)[:: 1 if number % 2 else -1]:
@@ -131,7 +130,7 @@ def main() -> None:
 
 @contextmanager
 def worker(app: Celery, folder: Path, code: Path, pool: str, *, late: bool) -> Iterator[Version]:
-    """One with the code in that directory; None: with this code, and it waits for each result."""
+    """Run a worker from the directory `code`, or this code with `confirm_results` if None."""
     kind, _, processes = pool.partition(" ")
     name = f"{kind}-{time.monotonic_ns()}"
     log = folder / f"{name}.log"

@@ -1,8 +1,8 @@
-"""The workloads, through Kombu's public API alone: JSON bodies of 1 KiB, durable queues.
+"""Benchmark workloads that use only Kombu's public API, with 1 KiB JSON bodies and durable queues.
 
-Each takes a `Target`, has a queue of its own, ends at a number of messages or of seconds,
-whichever is first, and gives a `Sample`. A workload with several threads or processes lets
-all of them connect before the clock starts.
+Each workload takes a `Target`, uses its own queue, stops at a message count or a time limit,
+whichever comes first, and returns a `Sample`. All threads and processes connect before timing
+starts.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ BATCH = 100
 DRAIN_S = 0.2
 READY_S = 30.0
 SETTLE_S = 60.0
-"""How long after its last message a workload may take to get all its confirms or messages."""
+"""Time allowed for outstanding confirms or deliveries after a workload's last publish."""
 
 _queue_numbers = itertools.count(1)
 _spawn = multiprocessing.get_context("spawn")
@@ -37,17 +37,19 @@ _spawn = multiprocessing.get_context("spawn")
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A broker: where it is, its processes, and how long each workload may take of it."""
+    """Broker under test: its URL, its process IDs and the limits for each workload."""
 
     url: str
     pids: list[int]
     seconds: float
     messages: int
-    warm_s: float = 0.0  #: a client that waits for each answer works so long before it is timed
+    warm_s: float = 0.0  #: untimed warm-up for clients that wait for each response
 
     def warm_up(self, call: Callable[[], object]) -> None:
-        """Call at least once. Meanwhile a client of RaftMQ moves to its leader, where that of a
-        quorum queue is from the start."""
+        """Repeat `call` for `warm_s` seconds, and at least once.
+
+        This lets a RaftMQ client move to its leader, where a quorum queue's client already starts.
+        """
         ends = time.monotonic() + self.warm_s
         call()
         while time.monotonic() < ends:
@@ -57,7 +59,7 @@ class Target:
         return Connection(self.url, transport_options={"confirm_publish": confirm})
 
     def queue(self, name: str) -> Queue:
-        """A durable one, on several nodes where there are some."""
+        """Return a durable queue, which is replicated if the broker supports it."""
         arguments = {"x-queue-type": "quorum"} if self.url.startswith("amqp") else None
         exchange = Exchange(name, type="direct")
         return Queue(name, exchange, routing_key=name, queue_arguments=arguments)
@@ -68,13 +70,13 @@ class Target:
 
 
 def body(**fields: Any) -> dict[str, Any]:
-    """A body of about `BODY_BYTES` as JSON."""
+    """Return a message body of about `BODY_BYTES` when encoded as JSON."""
     return {**fields, "padding": "x" * (BODY_BYTES - 40)}
 
 
 @contextlib.contextmanager
 def new_queues(target: Target, count: int) -> Iterator[list[Queue]]:
-    """Declared queues, each with an exchange of the same name, deleted at the end."""
+    """Declare `count` queues, each with an exchange of the same name, and delete them on exit."""
     names = [f"bench-{os.getpid()}-{next(_queue_numbers)}" for _ in range(count)]
     queues = [target.queue(name) for name in names]
     with target.connect() as connection:
@@ -83,7 +85,7 @@ def new_queues(target: Target, count: int) -> Iterator[list[Queue]]:
     try:
         yield queues
     finally:
-        # All through one connection: where the broker is gone, it is waited for once.
+        # Use one connection, so that a failed broker causes only one timeout.
         with target.connect() as connection:
             for queue in queues:
                 queue(connection.default_channel).delete()
@@ -92,7 +94,7 @@ def new_queues(target: Target, count: int) -> Iterator[list[Queue]]:
 
 @contextlib.contextmanager
 def new_queue(target: Target) -> Iterator[Queue]:
-    """One of them."""
+    """Declare one temporary queue."""
     with new_queues(target, 1) as (queue,):
         yield queue
 
@@ -109,7 +111,7 @@ def publish_eight_threads(target: Target) -> Sample:
 
 
 def publish_threads(target: Target, workload: str, *, threads: int) -> Sample:
-    """Each thread with a connection of its own; every call waits for its confirm."""
+    """Publish from several threads with separate connections, waiting for each confirm."""
     latencies: list[list[float]] = [[] for _ in range(threads)]
     failed: list[BaseException] = []
     ready = threading.Barrier(threads + 1)
@@ -158,7 +160,7 @@ def _publish_loop(
 
 
 def publish_batches(target: Target) -> Sample:
-    """`Producer.batch`: a hundred messages confirmed together."""
+    """Publish with `Producer.batch`, confirming 100 messages at a time."""
     latencies = Latencies()
     with new_queue(target) as queue, target.connect() as connection:
         producer = Producer(connection.channel(), queue.exchange, queue.name)
@@ -177,7 +179,7 @@ def publish_batches(target: Target) -> Sample:
 
 
 def publish_pipelined(target: Target) -> Sample:
-    """Publishing runs ahead of the confirms; the clock stops when all have come."""
+    """Publish without waiting for confirms, and stop timing once all have arrived."""
     latencies = Latencies()
     with new_queue(target) as queue, target.connect(confirm=False) as connection:
         channel = connection.channel()
@@ -197,7 +199,7 @@ def publish_pipelined(target: Target) -> Sample:
 
 
 def declare(target: Target) -> Sample:
-    """New queues, each with an exchange and a binding."""
+    """Declare new queues, each with an exchange and a binding."""
     latencies = Latencies()
     with target.connect() as connection:
         channel = connection.channel()
@@ -220,9 +222,9 @@ def declare(target: Target) -> Sample:
 
 
 def fill(connection: Connection, queues: list[Queue], messages: int) -> None:
-    """Spread that many messages over queues; confirmed, if the transport has batches.
+    """Distribute `messages` messages over the queues, with confirms if the transport has batches.
 
-    Without confirms RabbitMQ may lose the last ones when the connection ends soon.
+    Without confirms, RabbitMQ may lose the last messages if the connection closes soon after.
     """
     producer, message = Producer(connection.channel()), body(n=1)
     with producer.batch(max_size=BATCH):
@@ -231,7 +233,7 @@ def fill(connection: Connection, queues: list[Queue], messages: int) -> None:
 
 
 def consume(target: Target) -> Sample:
-    """Take out of a filled queue: decode, acknowledge each, a hundred in hand at most."""
+    """Drain a filled queue with a prefetch of 100, decoding and acknowledging each message."""
     messages = 4 * target.messages
     with new_queue(target) as queue, target.connect(confirm=False) as connection:
         fill(connection, [queue], messages)
@@ -247,7 +249,7 @@ def consume_loop(
     seconds: float,
     on_body: Callable[[dict[str, Any]], None] = lambda _: None,
 ) -> int:
-    """Take and acknowledge until they are enough, or the time is over; how many it took."""
+    """Consume until `enough(count)` is true or `seconds` have passed, and return the count."""
     count = 0
 
     def on_message(content: dict[str, Any], message: Any) -> None:
@@ -264,15 +266,15 @@ def consume_loop(
     while not enough(count) and time.monotonic() < deadline:
         with contextlib.suppress(TimeoutError):
             connection.drain_events(timeout=DRAIN_S)
-    # The consumer ends with its connection: what is still on its way then was not timed.
+    # The consumer closes with its connection. Messages still in transit were not timed.
     return count
 
 
-# --- both at once, two processes -----------------------------------------------------------------
+# --- producer and consumer in separate processes -------------------------------------------------
 
 
 def one_to_one(target: Target) -> Sample:
-    """A producer and a consumer, each a process; the rate is what the consumer got."""
+    """Run a producer and a consumer in separate processes and measure the consumer's rate."""
     with new_queue(target) as queue:
         pipes, processes = [], []
         for work in (_producing, _consuming):
@@ -339,7 +341,7 @@ def _consuming(pipe: Pipe, target: Target, name: str) -> None:
 
 
 def _wait_closed(pipe: Pipe) -> None:
-    """Until the other side has its figures: a process that ends uses CPU that is not the work's."""
+    """Stay alive until the parent has measured, so that exit CPU time is not counted."""
     with contextlib.suppress(EOFError):
         if pipe.poll(SETTLE_S):
             pipe.recv()
@@ -354,7 +356,7 @@ WORKLOADS: dict[str, Callable[[Target], Sample]] = {
     "both": one_to_one,
     "declare": declare,
 }
-"""By the names that `--only` takes."""
+"""Workloads by the names that `--only` accepts."""
 
 IN_MEMORY = ("publish1", "consume")
-"""The workloads that Kombu's in-memory transport can do: one process, no confirms."""
+"""Workloads that Kombu's in-memory transport supports: single process, no confirms."""

@@ -1,7 +1,7 @@
-"""What it costs and gives that a thread waits for the disk: `python -m tests.bench.write_thread`.
+"""Measures the cost and benefit of the background write thread.
 
-Two clusters take turns: in one the loop waits for each write, in the other a thread. All their
-disks are slowed down alike. Needs a C compiler, for the slow disks.
+`python -m tests.bench.write_thread` alternates between two clusters with equally slowed disks. One
+writes in the event loop and the other in a thread. Simulating slow disks requires a C compiler.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TURN_S = 0.2
 
 
 def publish(client: Client, queue: str) -> float:
-    """Confirmed publishes a second, one after the other."""
+    """Publish sequentially for `TURN_S` and return the confirms per second."""
     count, began = 0, time.monotonic()
     while (taken_s := time.monotonic() - began) < TURN_S:
         client.publish(bytes(1024), routing_key=queue)
@@ -35,7 +35,7 @@ def publish(client: Client, queue: str) -> float:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     run_optimized()
     queues = [f"queue{number}" for number in range(CLIENTS)]
     with ExitStack() as stack:
