@@ -1,7 +1,7 @@
-"""Locks of a real cluster under kill -9 and SIGSTOP, of its nodes and of those who take locks.
+"""Chaos tests: kill -9 and SIGSTOP the nodes and lock clients of a real cluster.
 
-__main__.py    nodes, lockers, faults (faults.py), and the report at the end (report.py)
-locker.py      a process with some clients; what their links carry is written down (log.py)
-resource.py    the register that the locks protect, which refuses older tokens
-judge.py       from the logs and the register to a history, and what there is to say against it
+__main__.py    runs nodes, lockers and faults (faults.py), then prints a report (report.py)
+locker.py      a process with several clients whose traffic is logged (log.py)
+resource.py    the register that the locks protect; it rejects stale fencing tokens
+judge.py       builds a history for the checker from the logs and the register
 """

@@ -1,4 +1,4 @@
-"""`python -m tests.chaos locks|cache|tasks --seconds 600`: under faults; 1 for a violation."""
+"""Run a chaos test of locks, caches or tasks. Exit with code 1 if it finds a violation."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.chaos.tasks.run import TaskReport
 from tests.chaos.tasks.run import run as run_tasks
 
 THREADS = 2
-"""Of a process that uses caches."""
+"""Number of threads in each cache client process."""
 
 
 def main() -> int:
-    """Run it, print the report."""
+    """Run the selected chaos test and print its report."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
     parser.add_argument("what", choices=["locks", "cache", "tasks"])
     parser.add_argument("--seconds", type=float, default=600.0, help="of faults")

@@ -1,10 +1,10 @@
-"""What happens to processes: killed, or stopped and continued.
+"""Fault injection: kills processes, or suspends and resumes them.
 
-kill a client       another one takes its place         stop some        for up to 3 leases
-kill a node, or the leader of a shard that they use; it is started again
-stop a node, or such a leader                       kill all nodes at once
+- Clients: kill one, which is then replaced, or suspend several for up to three leases.
+- Nodes: kill and restart, or suspend, a random node or the leader of a shard in use; or kill all
+  nodes together.
 
-One thing happens to clients, then one to nodes: so clients stand still while leaders change.
+Client and node faults alternate, so that clients are suspended while leaders change.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ EVERY_S = (0.5, 3.0)
 NODE_DOWN_S = (0.2, 4.0)
 CLIENT_STOP_S = (0.5, 6.0)
 STOPPED = (1, 1, 3, 5)
-"""Clients at once."""
+"""Possible numbers of clients to suspend together."""
 READY_S = 20.0
 POLL_S = 0.1
 
@@ -35,9 +35,10 @@ Fault: TypeAlias = Callable[[], None]
 
 
 class Faults:
-    """Strikes until it is time to end; then all is mended.
+    """Injects faults until a deadline and leaves all nodes and clients running.
 
-    In the thread that begins processes: the kernel ends them with that one (`die_with_parent`).
+    Use it from the thread that starts the processes, because the kernel kills them when that thread
+    exits (`die_with_parent`).
     """
 
     def __init__(
@@ -49,18 +50,24 @@ class Faults:
         random: Random,
         meanwhile: Callable[[], None],
     ) -> None:
-        """shards: that are used. who: what the clients are called; clients: those that run.
-        meanwhile: called all the time."""
+        """Initialize the fault injector.
+
+        Args:
+            shards: The shards that the workload uses.
+            who: The name for the clients in the report.
+            clients: Returns the running client processes.
+            meanwhile: Called repeatedly while waiting.
+        """
         self.counts: Counter[str] = Counter()
         self._cluster, self._shards = cluster, shards
         self._who, self._clients = who, clients
         self._random, self._meanwhile = random, meanwhile
         self._end_ms = 0.0
         self._asleep: list[tuple[float, int]] = []
-        """Clients that are stopped: until when, and their process ids."""
+        """The suspended clients, as (time to resume, process ID)."""
 
     def run(self, end_ms: float) -> None:
-        """Until then, by the clock of leases."""
+        """Inject faults until `end_ms` on the lease clock."""
         self._end_ms = end_ms
         of_clients = self._drawn([self._kill_client, self._stop_clients, self._stop_clients])
         of_nodes = self._drawn(self._of_nodes())
@@ -72,22 +79,22 @@ class Faults:
         self._wake(inf)
 
     def _of_nodes(self) -> list[Fault]:
-        """What can happen to them; twice in the list: twice as often."""
+        """Return the node faults. A fault that is listed twice occurs twice as often."""
         often = [self._kill_node, self._kill_leader, self._stop_node, self._stop_leader]
         return [*often, *often, self._kill_all]
 
     def _drawn(self, faults: list[Fault]) -> Iterator[Fault]:
-        """In any order, but all of them before one comes again."""
+        """Yield the faults in random order, reshuffling after each full pass."""
         while True:
             yield from self._random.sample(faults, len(faults))
 
     def rest(self, seconds: float) -> None:
-        """Let so much time pass without any fault."""
+        """Wait for `seconds` without injecting faults."""
         self._end_ms = now_ms() + seconds * 1000
         self._pass((seconds, seconds))
 
     def _pass(self, between_s: tuple[float, float]) -> None:
-        """Let some time pass, unless it is time to end."""
+        """Wait for a random time within `between_s`, but not past the end of the run."""
         until_ms = min(self._end_ms, now_ms() + 1000 * self._random.uniform(*between_s))
         while now_ms() < until_ms:
             self._poll()
@@ -98,7 +105,7 @@ class Faults:
         time.sleep(POLL_S)
 
     def _wake(self, now: float) -> None:
-        """Those clients whose time has come."""
+        """Resume the clients whose suspension has ended."""
         for _, pid in [each for each in self._asleep if each[0] <= now]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
@@ -147,7 +154,7 @@ class Faults:
         self._await_ready()
 
     def _kill_all(self) -> None:
-        """All that is known of locks is what was on disk."""
+        """Kill and restart all nodes, so that only the lock state on disk survives."""
         for node in self._cluster.nodes:
             self._cluster.kill(node)
         self.counts["all nodes killed"] += 1
@@ -156,7 +163,7 @@ class Faults:
         self._await_ready()
 
     def _await_ready(self) -> None:
-        """Two that are down would be another trial: nobody gets any lock meanwhile."""
+        """Wait for all nodes, because a second failed node would prevent any lock grants."""
         deadline = time.monotonic() + READY_S
         while time.monotonic() < deadline:
             if all(node.http("/ready")[0] == 200 for node in self._cluster.nodes):

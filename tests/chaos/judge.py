@@ -1,4 +1,4 @@
-"""From what the processes wrote down and what the register saw to a history of all."""
+"""Builds one lock history from the process logs and the register's writes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.histories.recorder import Recorder
 
 
 def history_of(logs: Iterable[Path], writes: list[Write]) -> tuple[History, list[Recorder]]:
-    """Replay all of it in its order: so a write is known to be its writer's right at that time."""
+    """Replay all records in time order, to determine if each writer held its lock."""
     recorders: dict[tuple[Path, int], Recorder] = {}
     judged: list[Write] = []
     later = iter([*writes, None])
@@ -53,7 +53,7 @@ def _replay(recorder: Recorder, record: Record) -> None:
 
 
 def _judged(write: Write, recorders: Iterable[Recorder]) -> Write:
-    """With who it was, and whether that one was right to think that it holds the lock."""
+    """Return the write with its owner and whether that owner still held the lock."""
     for recorder in recorders:
         found = recorder.holder_of(write.lock, write.token)
         if found is not None:

@@ -1,8 +1,9 @@
-"""A process that takes locks: `python -m tests.chaos.locker FILE`, which has its `Orders`.
+"""A lock client process: `python -m tests.chaos.locker FILE` (`Orders` as JSON).
 
-Each of its clients is driven by a thread: it takes a lock or two in any order, reads the register,
-thinks, writes one more under its token without looking again, and releases. At the end it takes
-nothing more, waits for what it has asked for, and ends with 0.
+Each client runs in its own thread. It acquires a few locks in random order, reads the register,
+pauses, writes the incremented value under its fencing token without checking the lock again, and
+releases. At the end of the run it waits for its pending requests, and the process exits with code
+0.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ OTHERS_S = 0.2
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """What a locker is told."""
+    """The configuration of a locker process."""
 
     name: str
     url: str
@@ -40,7 +41,7 @@ class Orders(msgspec.Struct, frozen=True):
     semaphores: list[tuple[str, str]]
     ttl_s: float
     think_s: float
-    end_ms: float  #: by the clock of leases
+    end_ms: float  #: on the lease clock
 
 
 class _Taken(NamedTuple):
@@ -49,7 +50,7 @@ class _Taken(NamedTuple):
 
 
 class _Driver:
-    """One client and its thread."""
+    """The workload of one client, run in its own thread."""
 
     def __init__(self, orders: Orders, number: int) -> None:
         self._orders = orders
@@ -65,7 +66,7 @@ class _Driver:
             try:
                 self._some()
             except RaftMQError:
-                pass  # the history says what became of it
+                pass  # the history records the outcome
             finally:
                 self._release()
         self.client.close()
@@ -121,7 +122,7 @@ class _Driver:
             try:
                 self._taken.pop().lock.release()
             except LockError:
-                pass  # lost meanwhile
+                pass  # the lock was already lost
             except RaftMQError:
                 time.sleep(OTHERS_S)
 

@@ -1,9 +1,9 @@
-"""What a process writes down for its judge, as all that its links carry, before it is sent.
+"""Logs all traffic of a process for the history checker, before it is sent.
 
-    a record: length (4 bytes), msgpack of a tuple; of links: (ms of the clock of leases, session,
-    sent?, frame)
+A record is a 4-byte length followed by a msgpack tuple. For traffic, the tuple is (time on the
+lease clock in ms, session, whether it was sent, frame).
 
-A process that is killed leaves what it wrote; a record that is not whole at the end is passed over.
+The log survives if the process is killed. An incomplete final record is ignored.
 """
 
 from __future__ import annotations
@@ -34,41 +34,41 @@ T = TypeVar("T")
 
 
 class Record(NamedTuple):
-    """A frame of a session, in either direction."""
+    """A frame that a session sent or received."""
 
     at_ms: float
-    session: int  #: counted by the process
+    session: int  #: numbered per process
     sent: bool
     frame: bytes
 
     def operations(self) -> list[AnyOperation]:
-        """What was sent."""
+        """Decode the operations of a sent frame."""
         return list(decode_operations(self.frame).operations)
 
     def answers(self) -> list[AnyAnswer]:
-        """What was heard."""
+        """Decode the responses of a received frame."""
         return decode_answers(self.frame)
 
 
 def now_ms() -> float:
-    """By the clock of leases, which all processes of this machine share."""
+    """Return the time on the lease clock, which all processes on this machine share."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) / 1e6
 
 
 class Log:
-    """A file for records; of any thread."""
+    """A thread-safe, append-only file of records."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
     def write(self, record: object) -> None:
-        """It is with the kernel when this returns."""
+        """Append a record without buffering, so that it survives if the process is killed."""
         data = msgspec.msgpack.encode(record)
         os.write(self._file, len(data).to_bytes(4, "big") + data)
 
 
 def write_to(path: Path) -> None:
-    """From now on have all sessions of this process written down."""
+    """Log the traffic of all sessions in this process to `path` from now on."""
     log, numbers, lock = Log(path), itertools.count(1), threading.Lock()
     known: dict[int, tuple[int, SessionCore]] = {}
     take, receive = SessionCore.take, SessionCore.receive
@@ -76,7 +76,7 @@ def write_to(path: Path) -> None:
     def write(core: SessionCore, sent: bool, frame: bytes) -> None:
         with lock:
             if id(core) not in known:
-                known[id(core)] = (next(numbers), core)  # kept, so that no other gets its id
+                known[id(core)] = (next(numbers), core)  # the reference prevents reuse of its id
             log.write(Record(now_ms(), known[id(core)][0], sent, frame))
 
     def took(self: SessionCore, now_ms: int) -> list[AnyOperation]:
@@ -95,7 +95,7 @@ def write_to(path: Path) -> None:
 
 
 def read_from(path: Path, type: type[T]) -> Iterator[T]:
-    """All whole records."""
+    """Yield all complete records of a log file."""
     data, place = path.read_bytes(), 0
     while place + 4 <= len(data):
         end = place + 4 + int.from_bytes(data[place : place + 4], "big")

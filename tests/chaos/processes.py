@@ -1,4 +1,4 @@
-"""Processes of clients, which have their orders in a file; who is killed gets a successor."""
+"""Starts client processes from configuration files and replaces killed ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ AnyProcess: TypeAlias = "Process | subprocess.Popen[bytes]"
 
 
 class Processes:
-    """They run `python -m MODULE FILE`, and end with 0 after their time."""
+    """A pool of `python -m MODULE FILE` processes that exit with code 0 after the run."""
 
     def __init__(
         self,
@@ -32,21 +32,26 @@ class Processes:
         count: int,
         end_ms: float,
     ) -> None:
-        """orders: for one of this name that writes to this log. end_ms: nobody begins then."""
+        """Start `count` processes.
+
+        Args:
+            orders: Returns the configuration for a process name and a log path.
+            end_ms: The time after which no replacements are started.
+        """
         self.logs: list[Path] = []
         self._kind = module.rpartition(".")[2]
         self._directory, self._module, self._orders = directory, module, orders
         self._end_ms = end_ms
         self._born = 0
-        self._names: dict[int, str] = {}  #: by process id
+        self._names: dict[int, str] = {}  #: by process ID
         self._living = [self._spawn() for _ in range(count)]
 
     def living(self) -> list[AnyProcess]:
-        """Those that run."""
+        """Return the running processes."""
         return [each for each in self._living if each.poll() is None]
 
     def replace_dead(self) -> list[str]:
-        """Begin others for those that were killed; what is wrong with those that ended."""
+        """Replace exited processes. Return a violation for each one that was not killed."""
         wrong = []
         for place, process in enumerate(self._living):
             code = process.poll()
@@ -58,9 +63,10 @@ class Processes:
         return wrong
 
     def await_end(self, timeout_s: float, seen: Callable[[], list[str]]) -> list[str]:
-        """What is wrong with how they end; those that do not are described, and killed.
+        """Wait for the processes to exit, and return any violations.
 
-        seen: returns what the cluster says of the things that they use.
+        A process that misses the timeout is described and then killed. `seen` returns the cluster's
+        view of the resources that the processes use.
         """
         deadline, wrong, late = time.monotonic() + timeout_s, [], []
         for process in self._living:
@@ -71,7 +77,7 @@ class Processes:
             else:
                 if code not in (0, -9):
                     wrong.append(f"a {self._kind} ended with code {code}; see {self._directory}")
-        said = _said(seen) if late else []  # first: a signal may let a process go on
+        said = _said(seen) if late else []  # query first, because a signal may resume a process
         for process in late:
             name = self._names[process.pid]
             lines = [*stacks.ask(process, self._directory / f"{name}.out"), *said]

@@ -1,4 +1,4 @@
-"""What a run was like, for people; and whether all was well."""
+"""The human-readable report of a lock chaos run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.histories.history import NEVER, End, History, Kind
 
 @dataclass
 class Report:
-    """Of one run. All is well when `violations` is empty."""
+    """The results of one run. The run passed if `violations` is empty."""
 
     seconds: float
     processes: int
@@ -53,10 +53,10 @@ class Report:
 
 
 def longest_stop_s(times_ms: Iterable[float]) -> float:
-    """Between two of these."""
+    """Return the longest gap between consecutive times, in seconds."""
     return max((b - a for a, b in pairwise(sorted(times_ms))), default=0.0) / 1000
 
 
 def counts(counts: Counter[str]) -> str:
-    """As text."""
+    """Format a counter as a comma-separated list."""
     return ", ".join(f"{what} {count}" for what, count in sorted(counts.items())) or "none"

@@ -1,4 +1,4 @@
-"""The register that locks protect, served to the lockers over a Unix socket, a line a question.
+"""The register that the locks protect, served over a Unix socket, one request per line.
 
 read LOCK TOKEN            -> the number
 write LOCK TOKEN NUMBER    -> taken | refused
@@ -18,7 +18,7 @@ TIMEOUT_S = 30.0
 
 
 class Resource:
-    """Serves a register from threads of this process, until it is closed."""
+    """Serves a register from threads of this process until closed."""
 
     def __init__(self, path: Path) -> None:
         self.register = FencedRegister()
@@ -37,7 +37,7 @@ class Resource:
 
         class Server(socketserver.ThreadingUnixStreamServer):
             daemon_threads = True
-            request_queue_size = 256  # all clients of a locker connect at once
+            request_queue_size = 256  # all clients of a locker connect together
 
         self._server = Server(str(path), Asked)
         self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
@@ -61,7 +61,7 @@ def _answer(register: FencedRegister, words: list[str]) -> object:
 
 
 class RemoteRegister:
-    """A locker's end; for one thread."""
+    """A locker's connection to the register. Not thread-safe."""
 
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX)

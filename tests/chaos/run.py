@@ -1,4 +1,4 @@
-"""One run: a cluster, lockers, faults; then quiet, and what there is to say against it."""
+"""Runs a cluster and lock clients under faults, then checks the recorded history."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ LOCKS_PER_DOMAIN = 4
 SHARDS = 4
 TTL_S = 2.0
 GRACE_S = 60.0
-"""After the end: whatever somebody waits for must have been got by then."""
+"""Time after the end of the run within which all pending acquires must complete."""
 LEFT_S = 30.0
-"""Then leases of the dead have run out."""
+"""Time after which the leases of killed processes must have expired."""
 
 
 def run(
@@ -40,7 +40,7 @@ def run(
     seed: int,
     think_s: float = 0.3,
 ) -> Report:
-    """clients: of all processes together. `directory` keeps the logs."""
+    """Run the lock chaos test with `clients` in total, writing logs to `directory`."""
     directory.mkdir(parents=True, exist_ok=True)
     resource = Resource(directory / "resource")
     with Cluster(directory, shards=SHARDS) as cluster:
@@ -95,7 +95,7 @@ def _shards(cluster: Cluster) -> list[int]:
 
 
 def holders_and_waiters(cluster: Cluster) -> list[str]:
-    """A line for each holder and each waiter of a lock."""
+    """Describe each lock holder and waiter, one per line."""
     with Client(cluster.url) as client:
         views = list(client.locks.all())
     lines = []
@@ -112,7 +112,7 @@ def holders_and_waiters(cluster: Cluster) -> list[str]:
 
 
 def _left(cluster: Cluster) -> list[str]:
-    """Locks that are held or waited for though everybody has gone."""
+    """Return a violation if locks are still held or awaited after all clients exited."""
     cluster.wait_ready(60.0)
     with Client(cluster.url) as client:
 

@@ -1,4 +1,4 @@
-"""Shows where a process is that does not end: its state, the stacks of its threads, its calls."""
+"""Diagnoses a hung process: its state, thread stacks and pending calls."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 SIGNAL = signal.SIGUSR1
 ANSWER_S = 5.0
 LOOK_S = 0.2
-"""A signal that another thread takes does not wake the main thread, which runs the handler."""
+"""Polling interval. A signal delivered to another thread does not wake the main thread."""
 LAST_LINE = "end of the clients"
 LINES_MAX = 400
 
 
 def run_threads(threads: list[Thread], clients: list[Client]) -> None:
-    """Run these threads to their end. Print the stacks and these clients at each `SIGNAL`.
+    """Run the threads to completion, printing stacks and client state on each `SIGNAL`.
 
-    The stacks need no Python code to run, so they also come if the main thread hangs in C.
+    Dumping the stacks runs no Python code, so it works even if the main thread hangs in C.
     """
 
     def tell(*_: object) -> None:
@@ -60,7 +60,7 @@ def _lines_of(client: Client) -> list[str]:
 
 
 def ask(process: AnyProcess, output: Path) -> list[str]:
-    """The state of a process, and the end of its output after `SIGNAL`. It is continued."""
+    """Signal and resume a process. Return its state and the tail of its output."""
     lines = [f"process {process.pid}, state {_state(process.pid)}"]
     process.send_signal(SIGNAL)
     process.send_signal(signal.SIGCONT)
@@ -74,7 +74,7 @@ def ask(process: AnyProcess, output: Path) -> list[str]:
 
 
 def _state(pid: int) -> str:
-    """As the kernel names it, such as "T (stopped)"."""
+    """Return the kernel's name for the state of a process, such as "T (stopped)"."""
     with suppress(OSError):
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
             if line.startswith("State:"):

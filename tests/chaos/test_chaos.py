@@ -1,4 +1,4 @@
-"""Half a minute of it: `make chaos-locks` and `make chaos-tasks` do ten, with more processes."""
+"""Short chaos runs. `make chaos-locks` and `make chaos-tasks` run longer, larger ones."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.chaos.tasks.run import run as run_tasks
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_locks_hold_while_nodes_and_holders_are_killed_and_stopped(tmp_path: Path) -> None:
+def test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped(tmp_path: Path) -> None:
     operations = faults = 0
     for seed in count(3):  # a slow machine needs more than one round
         folder = tmp_path / str(seed)
@@ -29,7 +29,7 @@ def test_locks_hold_while_nodes_and_holders_are_killed_and_stopped(tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_each_task_has_an_end_while_workers_and_nodes_are_killed(tmp_path: Path) -> None:
+def test_every_task_is_finalized_while_workers_and_nodes_are_killed(tmp_path: Path) -> None:
     finished = killed = 0
     for seed in count(3):  # a slow machine needs more than one round
         report = run_tasks(tmp_path / str(seed), seconds=30, per_s=8, seed=seed)

@@ -1,4 +1,4 @@
-"""The violation for a process that does not end says where the process is, and why."""
+"""Tests that the violation for a hung process shows where and why it hangs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_locker_that_waits_for_a_lock(cluster: Cluster, tmp_path: Path) -> None:
+def test_hang_report_shows_stacks_and_holder_for_blocked_locker(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     resource, end_ms = Resource(tmp_path / "resource"), now_ms() + HOUR_MS
     locks = [("", "kept")], [("", "permits")]
 
@@ -59,7 +61,9 @@ def test_a_locker_that_waits_for_a_lock(cluster: Cluster, tmp_path: Path) -> Non
     assert not lockers.living()
 
 
-def test_a_caller_that_was_left_stopped(cluster: Cluster, tmp_path: Path) -> None:
+def test_hang_report_shows_state_of_suspended_cache_client(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     end_ms = now_ms() + HOUR_MS
 
     def orders(name: str, log: str) -> caller.Orders:

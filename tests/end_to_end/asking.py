@@ -1,4 +1,4 @@
-"""What operators ask a cluster: on the command line, over HTTP, of its metrics."""
+"""Helpers that query a cluster through the CLI, the HTTP API and its metrics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LIMIT_S = 20.0
 def raftmq(
     cluster: Cluster, *words: object, code: int = 0, text: bool = False, vhost: str = "/"
 ) -> Any:
-    """What a command says: JSON, or text with what it says on stderr."""
+    """Run a command. Return its JSON output or, with `text`, its stdout and stderr."""
     url = cluster.url.removesuffix("/") + quote(vhost, safe="")
     result = test_cli.raftmq(
         *words,
@@ -31,7 +31,7 @@ def raftmq(
 
 
 def http(node: ClusterNode, path: str, method: str = "GET") -> tuple[int, str, str]:
-    """(status, content type, text)."""
+    """Send a request and return (status, content type, body)."""
     request = urllib.request.Request(node.http_url + path, method=method)
     try:
         with urllib.request.urlopen(request, timeout=LIMIT_S) as answer:
@@ -41,14 +41,14 @@ def http(node: ClusterNode, path: str, method: str = "GET") -> tuple[int, str, s
 
 
 def read(node: ClusterNode, path: str, method: str = "GET", status: int = 200) -> Any:
-    """The JSON of a page."""
+    """Send a request, check its status and return the decoded JSON response."""
     code, kind, text = http(node, path, method)
     assert (code, kind) == (status, "application/json"), text
     return json.loads(text)
 
 
 def total(cluster: Cluster, series: str, **labels: str) -> float:
-    """Of all nodes."""
+    """Return the sum of a metric over all responsive nodes."""
     found = 0.0
     wanted = {f'{key}="{value}"' for key, value in labels.items()}
     for node in cluster.answering:

@@ -1,4 +1,4 @@
-"""Clusters for the tests of this folder: a test's own to break, or a module's to share."""
+"""Cluster fixtures: one per test for destructive tests, or one shared per module."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.cluster import Cluster
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Three nodes of the test's own, in service."""
+    """A ready three-node cluster for a single test."""
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         yield cluster
@@ -20,7 +20,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def calm_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes in service, for all tests of a module that leave them as they were."""
+    """A ready three-node cluster shared by a module's tests, which must not disrupt it."""
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.wait_ready()
         yield cluster

@@ -1,10 +1,10 @@
-"""Sends a task and an HTTP request in clear text to a secured node, which sees them come from
-another machine.
+"""Sends a task and an HTTP request without TLS to a secured node, as a remote client.
 
     python -m tests.end_to_end.from_afar FOLDER
 
-It runs in a network namespace of its own, whose loopback interface has another address, too. It
-prints the program's traceback, the answer by HTTP and the node's log.
+It runs in its own network namespace, where the loopback interface has a second address, so that
+connections appear to come from another machine. It prints the client's traceback, the HTTP response
+and the node's log.
 """
 
 from __future__ import annotations

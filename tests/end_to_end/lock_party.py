@@ -1,11 +1,11 @@
-"""A process that locks as it is told, line by line, so that a test may stop, kill and outwait it.
+"""A remote-controlled lock client process that a test can suspend or kill.
 
     with Party(cluster.url) as party:
         token = party.do("acquire", "stock", ttl=1.0)
-        party.begin("acquire", "other")     does not wait for the answer
-        party.answer()                      does
+        party.begin("acquire", "other")     # does not wait for the result
+        party.answer()                      # waits for the result
 
-An answer is what the call returned; an error of it is raised here, by its type's name.
+If a call raises an exception in the process, the test gets `Failed` with the name of its type.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ANSWER_S = 40.0
 
 
 class Failed(AssertionError):
-    """The party's call raised this. `kind` is the name of its type."""
+    """A call raised an exception in the client process. `kind` is its type's name."""
 
     def __init__(self, kind: str, text: str) -> None:
         super().__init__(f"{kind}: {text}")
@@ -35,7 +35,7 @@ class Failed(AssertionError):
 
 
 class Party:
-    """The process, from outside."""
+    """The test's handle on the client process."""
 
     def __init__(self, url: str) -> None:
         (given, say), (hear, said) = os.pipe(), os.pipe()
@@ -70,7 +70,7 @@ class Party:
         self._say.flush()
 
     def answer(self, timeout_s: float = ANSWER_S) -> Any:
-        """What the call that was begun first, of those not answered, returned."""
+        """Return the result of the oldest outstanding call."""
         try:
             kind, value = json.loads(self._answers.get(timeout=timeout_s))
         except queue.Empty:
@@ -87,20 +87,20 @@ class Party:
         return self.answer()
 
     def stop(self) -> None:
-        """SIGSTOP."""
+        """Suspend the process with SIGSTOP."""
         self.process.send_signal(signal.SIGSTOP)
 
     def go_on(self) -> None:
         self.process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """kill -9."""
+        """Kill the process with SIGKILL."""
         self.process.kill()
         self.process.wait(10)
 
 
 class _Inside:
-    """The process, from inside."""
+    """The commands that the client process executes."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
@@ -110,7 +110,7 @@ class _Inside:
     def acquire(
         self, name: str, mode: str = "exclusive", wait: float | None = None, **how: Any
     ) -> int:
-        """A second one of the same name is of another object."""
+        """Acquire a lock through a new `Lock` object, even if the name is already held."""
         lock = self.client.lock(
             name, mode, on_lost=lambda lock, reason: self.lost.append(reason), **how
         )

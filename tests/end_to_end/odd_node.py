@@ -1,6 +1,7 @@
-"""`raftmq node` with a machine that goes wrong: from the message b"odd" on it forgets one message.
+"""`raftmq node` with a faulty state machine that drops messages containing b"odd".
 
-Stands for whatever may make a replica differ: memory that lies, a bug that shows on one node.
+It stands in for anything that can make a replica diverge, such as corrupted memory or a bug that
+affects only one node.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from broker.wire.effects import Effect
 
 
 class OddMachine(ShardMachine):
-    """Takes no notice of enqueuing a body that contains b"odd"."""
+    """A state machine that ignores enqueues whose body contains b"odd"."""
 
     def apply(self, index: int, now_ms: int, commands: list[AnyCommand]) -> list[Effect]:
         heard = [c for c in commands if not (isinstance(c, Enqueue) and b"odd" in c.payload)]

@@ -1,6 +1,6 @@
-"""The protocol spoken by hand over one ZeroMQ socket: one operation, one answer.
+"""A minimal protocol client on one ZeroMQ socket, one operation at a time.
 
-Nothing of the product's client is in it: what this sees is what the node says.
+It shares no code with the real client, so tests see exactly what the node sends.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ WAIT_MS = 5000
 
 
 def hello(**changes: object) -> protocol.Hello:
-    """The opening of a session that hardly outlives its link."""
+    """Return a `Hello` for a session with a grace period of 1 ms."""
     fields: dict[str, object] = {
         "version": protocol.VERSION,
         "session": 0,
@@ -32,10 +32,10 @@ def hello(**changes: object) -> protocol.Hello:
 
 
 class RawClient:
-    """A DEALER to one port of a node; `greet` opens a session."""
+    """A DEALER socket connected to one port of a node. `greet` opens a session."""
 
     def __init__(self, port: int, *, unread_frames_max: int = 1000, name: bytes = b"") -> None:
-        """unread_frames_max: then its socket takes no more from the link. name: its identity."""
+        """`unread_frames_max` is the receive high-water mark; `name` is the routing ID."""
         self._context = zmq.Context()
         self._socket = self._context.socket(zmq.DEALER)
         self._socket.linger = WAIT_MS
@@ -58,15 +58,15 @@ class RawClient:
         self._context.destroy(linger=WAIT_MS)
 
     def send(self, *parts: bytes) -> None:
-        """One ZeroMQ message."""
+        """Send one multipart ZeroMQ message."""
         self._socket.send_multipart(parts)
 
     def say(self, *operations: protocol.AnyOperation, floor: int = 0) -> None:
-        """One frame; waits for nothing."""
+        """Send operations in one frame without waiting for a response."""
         self.send(protocol.encode_operations(floor, list(operations)))
 
     def answers(self, timeout_ms: int = WAIT_MS) -> list[protocol.AnyAnswer]:
-        """The next frame; none when nothing comes in time."""
+        """Return the responses in the next frame, or an empty list on timeout."""
         if not self._socket.poll(timeout_ms):
             return []
         return protocol.decode_answers(self._socket.recv())
@@ -83,7 +83,7 @@ class RawClient:
         raise AssertionError("no Welcome")
 
     def ask(self, operation: protocol.AnyOperation) -> protocol.AnyAnswer:
-        """Send one operation and wait for the answer to its seq; say it again after a `Resync`."""
+        """Send an operation and return its response, resending it after a `Resync`."""
         self.say(operation)
         seq = getattr(operation, "seq", None)
         others: list[protocol.AnyAnswer] = []
@@ -105,7 +105,7 @@ class RawClient:
 
 
 def round_trip(port: int, queue: str, payload: bytes) -> bytes:
-    """Declare a queue, publish, get and acknowledge; the payload that came back."""
+    """Declare a queue, then publish, get and acknowledge a message. Return its payload."""
     with RawClient(port) as client:
         client.greet()
         client.ask(protocol.DeclareQueue(client.next_seq(), queue))

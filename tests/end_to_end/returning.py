@@ -1,10 +1,10 @@
-"""Many clients of one user, which come to other nodes together when theirs dies.
+"""Many clients of one user that all reconnect together when their node is killed.
 
-python -m tests.end_to_end.returning URL COUNT
+    python -m tests.end_to_end.returning URL COUNT
 
-It prints a line when all clients are in. Then it reads the name of a node that has died, and prints
-after how many seconds all clients are at others. One thread drives them all: as many real clients
-would take the processor from the nodes on the same machine.
+The program prints a line once all clients are connected. It then reads the name of a killed node
+from stdin and prints the seconds until all clients have moved to other nodes. One thread drives all
+clients, because that many real ones would starve the nodes of CPU.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LOOK_S = 0.02
 
 
 class Visitor:
-    """A client's session, with as much of its thread as it needs to stay and to come back."""
+    """A client session with just enough I/O logic to stay connected and to reconnect."""
 
     def __init__(self, url: str, wake: WakeSignal) -> None:
         address = parse_url(url)
@@ -56,7 +56,7 @@ class Visitor:
 
 
 def gather(visitors: list[Visitor], dead: str = "") -> float:
-    """Wait until all are at living nodes; return the seconds."""
+    """Wait until all clients are connected to live nodes. Return the elapsed seconds."""
     begun = time.monotonic()
     while not all(each.core.in_service and each.core.node != dead for each in visitors):
         assert time.monotonic() - begun < PATIENCE_S

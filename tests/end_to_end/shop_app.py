@@ -1,6 +1,6 @@
-"""A shop whose payments fail while a file says that the deploy is broken.
+"""A sample Celery app in which a payment fails while its order has a marker file.
 
-Each task writes what it did into a tally, which tests compare with what the cluster says.
+Tasks record their work in a tally file, which tests compare with what the cluster reports.
 """
 
 from __future__ import annotations

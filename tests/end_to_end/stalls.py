@@ -1,4 +1,4 @@
-"""Nodes whose disk stalls when a test says so: the process lives, its commit does not return."""
+"""Nodes whose disk stalls on demand: the process stays alive, but its commits block."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ SOURCE = Path(__file__).with_name("stalling_disk.c")
 
 
 def c_compiler() -> str | None:
-    """The path of one, if this machine has any."""
+    """Return the path of a C compiler, or None if there is none."""
     return shutil.which("cc") or shutil.which("gcc")
 
 
 def stalling_cluster(directory: Path, nodes: int = 3, /, **settings: str) -> Cluster:
-    """Nodes with such disks. Skips the test where there is no C compiler.
+    """Return a cluster whose disks can stall. Skip the test if there is no C compiler.
 
-    settings: more RAFTMQ_ environment variables for every node.
+    `settings` are additional RAFTMQ_ environment variables for every node.
     """
     compiler = c_compiler()
     if compiler is None:
@@ -33,15 +33,15 @@ def stalling_cluster(directory: Path, nodes: int = 3, /, **settings: str) -> Clu
 
 
 def stall(node: ClusterNode) -> None:
-    """From now on no write or sync of the node returns."""
+    """Block all further writes and fsyncs of a node."""
     (node.directory / "stalled").touch()
 
 
 def unstall(node: ClusterNode) -> None:
-    """All that waited goes on."""
+    """Let a node's blocked writes and fsyncs continue."""
     (node.directory / "stalled").unlink()
 
 
 def slow_down(node: ClusterNode, ms: int) -> None:
-    """From now on each sync of the node takes so much longer."""
+    """Add `ms` milliseconds to each further fsync of a node."""
     (node.directory / "slow").write_text(str(ms))

@@ -1,4 +1,4 @@
-"""A program at a terminal, and somebody who types."""
+"""Runs a program in a pseudoterminal and types into it."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.support.cluster import die_with_parent
 
 LIMIT_S = 20.0
 CLEAR = "\x15"
-"""Ctrl-U: what was typed is gone."""
+"""Ctrl-U, which erases the current input line."""
 
 
 class Terminal:
-    """Ends the program with the block."""
+    """A program in a pseudoterminal. Leaving the `with` block kills it."""
 
     def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:
         self._keyboard, terminal = os.openpty()
@@ -46,7 +46,7 @@ class Terminal:
         os.close(self._keyboard)
 
     def type(self, text: str, wanted: str, limit_s: float = LIMIT_S) -> str:
-        """Type, and return what is shown up to the text that is wanted, or until the time ends."""
+        """Type `text`, and return the output once it contains `wanted` or the time is up."""
         os.write(self._keyboard, text.encode())
         shown, ends = "", time.monotonic() + limit_s
         while wanted not in shown and (left := ends - time.monotonic()) > 0:

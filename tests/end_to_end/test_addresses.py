@@ -1,4 +1,4 @@
-"""Any command takes any address of a running cluster."""
+"""Tests that every command accepts any address of a running cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.cluster import Cluster
 pytestmark = pytest.mark.slow
 
 
-def test_each_port_leads_to_the_other(calm_cluster: Cluster) -> None:
+def test_client_and_http_ports_resolve_to_each_other(calm_cluster: Cluster) -> None:
     for node in calm_cluster.nodes:
         assert http_url_of(node.address) == node.http_url
         for url in (node.http_url, f"raftmq://{node.address}//", f"http://{node.address}"):
@@ -27,7 +27,7 @@ def test_each_port_leads_to_the_other(calm_cluster: Cluster) -> None:
             assert len(client.inspect("status")["peers"]) == 2
 
 
-def test_the_port_of_peers_is_neither(calm_cluster: Cluster) -> None:
+def test_peer_port_is_rejected_as_node_address(calm_cluster: Cluster) -> None:
     port = calm_cluster.nodes[0].peer_port
     with pytest.raises(
         NotReachable, match="neither a node's port for clients nor its port for HTTP"
@@ -35,7 +35,7 @@ def test_the_port_of_peers_is_neither(calm_cluster: Cluster) -> None:
         http_url_of(f"127.0.0.1:{port}")
 
 
-def test_one_variable_is_enough_for_all_commands(calm_cluster: Cluster) -> None:
+def test_either_url_variable_works_for_all_commands(calm_cluster: Cluster) -> None:
     node, where = calm_cluster.nodes[0], calm_cluster.directory
     shown = raftmq("status", "--json", cwd=where, RAFTMQ_URL=calm_cluster.url)
     assert json.loads(shown.stdout)["ready"], shown.stderr
@@ -43,8 +43,8 @@ def test_one_variable_is_enough_for_all_commands(calm_cluster: Cluster) -> None:
     assert json.loads(listed.stdout) == [], listed.stderr
 
 
-def test_any_port_of_a_node_will_do_with_any_scheme_and_without(calm_cluster: Cluster) -> None:
-    wait_settled(calm_cluster)  # until then, `check-stop` says no
+def test_commands_accept_either_port_with_any_scheme_or_none(calm_cluster: Cluster) -> None:
+    wait_settled(calm_cluster)  # `check-stop` fails until the cluster has settled
     node = calm_cluster.nodes[0]
     for port in (node.port, node.http_port):
         for scheme in ("raftmq://", "http://", ""):

@@ -1,4 +1,4 @@
-"""A real node whose state is not that of the others stops by itself, and the others go on."""
+"""Tests that a node whose state has diverged stops while the other nodes continue."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ pytestmark = pytest.mark.slow
 
 
 class OddCluster(Cluster):
-    """One node of three has a machine that goes wrong (odd_node.py)."""
+    """A three-node cluster in which one node has a faulty state machine (odd_node.py)."""
 
-    odd = "n3"  #: "" from when it is well again
+    odd = "n3"  #: the faulty node; set to "" to start it without the fault
 
     def arguments(self, node: ClusterNode) -> list[str]:
         words = super().arguments(node)
@@ -25,7 +25,7 @@ class OddCluster(Cluster):
         return words
 
 
-def test_equal_replicas_are_compared_and_go_on(tmp_path: Path) -> None:
+def test_consistent_replicas_pass_audit_and_keep_running(tmp_path: Path) -> None:
     with Cluster(tmp_path, settings={"RAFTMQ_AUDIT_MS": "300"}) as cluster:
         cluster.wait_ready()
         publish(cluster.url, "work", range(50))
@@ -39,7 +39,7 @@ def test_equal_replicas_are_compared_and_go_on(tmp_path: Path) -> None:
         assert len(cluster.running) == 3
 
 
-def test_a_replica_that_differs_stops_alone_and_says_what_to_do(tmp_path: Path) -> None:
+def test_diverged_replica_stops_and_logs_recovery_steps(tmp_path: Path) -> None:
     with OddCluster(tmp_path, settings={"RAFTMQ_AUDIT_MS": "300"}) as cluster:
         cluster.wait_ready()
         odd = cluster.node(cluster.odd)
@@ -57,7 +57,7 @@ def test_a_replica_that_differs_stops_alone_and_says_what_to_do(tmp_path: Path) 
         assert "keep its directory" in last_words and "under a new name" in last_words
         assert [node.id for node in cluster.running] == ["n1", "n2"]
 
-        # Whoever starts it again, and however often: what is on its disk is not to be trusted.
+        # The node must never start again, because its data cannot be trusted.
         cluster.odd = ""
         cluster.restart(odd)
         eventually(lambda: not odd.running, 15, "the odd node to refuse to start")

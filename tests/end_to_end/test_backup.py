@@ -1,4 +1,4 @@
-"""A backup under traffic and `kill -9`, restored; and what is left of a lost majority."""
+"""Tests for backup under load and `kill -9`, restore, and recovery from a lost quorum."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def filled(cluster: Cluster) -> None:
 
 
 def orders(url: str) -> list[tuple[int, str]]:
-    """Number and body of each message."""
+    """Return the ID and body of each message in the queue "orders"."""
     found: list[tuple[int, str]] = []
     with Client(url, timeout=30.0) as client:
         after = None
@@ -47,7 +47,7 @@ def orders(url: str) -> list[tuple[int, str]]:
 
 
 def restored(file: Path, directory: Path, nodes: int) -> Cluster:
-    """A new cluster with the data of a file, not started yet."""
+    """Return a new cluster restored from a backup file, not yet started."""
     cluster = Cluster(directory, nodes, shards=4)
     more: list[str] = []
     for node in cluster.nodes:
@@ -64,17 +64,17 @@ def assert_same(cluster: Cluster, before: list[tuple[int, str]]) -> None:
     assert orders(cluster.url) == before
     with Client(cluster.url, timeout=30.0) as client:
         assert client.cache("prices").get("tea") == 4
-        client.lock("stock", ttl=10.0).acquire(20.0)  # free once the holder's `ttl` has ended
+        client.lock("stock", ttl=10.0).acquire(20.0)  # free once the holder's `ttl` has expired
     with Celery(broker=cluster.url, backend=cluster.url) as app:
         assert app.AsyncResult("task-7").get(timeout=20.0) == {"paid": True}
 
 
 def decisions(node: ClusterNode) -> dict[str, dict[str, Any]]:
-    """What the audit log of a node says, by what was done."""
+    """Return the records of a node's audit log, by action."""
     return {record["did"]: record for record in json.loads(node.http("/audit", 20.0)[1])}
 
 
-def test_a_cluster_goes_on_from_a_backup_and_from_the_last_disk(tmp_path: Path) -> None:
+def test_cluster_is_restored_from_backup_and_from_last_surviving_disk(tmp_path: Path) -> None:
     file, left = tmp_path / "shop.backup", tmp_path / "left.backup"
     with Cluster(tmp_path / "old") as old:
         old.wait_ready()
@@ -87,7 +87,7 @@ def test_a_cluster_goes_on_from_a_backup_and_from_the_last_disk(tmp_path: Path) 
             sure = publisher.confirmed
             words = [sys.executable, "-m", "broker.cli", "backup", str(file), "--url", old.url]
             taking = subprocess.Popen(words, env=python_environment(), stderr=subprocess.PIPE)
-            # Its temporary file may already have become the finished one.
+            # The temporary file may already have been renamed to its final name.
             eventually(lambda: [*tmp_path.glob("*shop.backup*")], 60.0, "the backup to start")
             assert "back up cluster" in decisions(old.node("n1"))
             old.kill("n1")

@@ -1,4 +1,4 @@
-"""What an operator does by hand: publish, take, send a task, and look who is connected."""
+"""Tests for manual CLI operations: publish, get, send a task and manage sessions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from tests.support.cluster import Cluster, eventually, python_environment
 pytestmark = pytest.mark.slow
 
 
-def test_messages_go_through_an_exchange_by_hand(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_cli_publishes_through_exchange_and_gets_message(
+    calm_cluster: Cluster, tmp_path: Path
+) -> None:
     def ask(*words: str) -> str:
         done = raftmq(*words, cwd=tmp_path, RAFTMQ_URL=calm_cluster.url)
         assert done.returncode == 0, done.stderr
@@ -38,7 +40,9 @@ def test_messages_go_through_an_exchange_by_hand(calm_cluster: Cluster, tmp_path
     assert (empty.returncode, empty.stdout) == (1, "")
 
 
-def test_a_worker_runs_a_task_that_was_sent_by_hand(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_cli_sent_task_runs_and_is_redelivered_when_session_is_ended(
+    calm_cluster: Cluster, tmp_path: Path
+) -> None:
     url, lines, until = calm_cluster.url, tmp_path / "lines", tmp_path / "until"
 
     def ask(*words: object) -> subprocess.CompletedProcess[str]:

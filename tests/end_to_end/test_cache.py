@@ -1,4 +1,4 @@
-"""Caches of real nodes, in real processes: killed, stopped, forked, cut off."""
+"""Tests for caches on real nodes, with clients that are killed, suspended or forked."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def other(calm_cluster: Cluster) -> Iterator[Client]:
 
 
 def run(cluster: Cluster, program: str, *arguments: str) -> subprocess.Popen[str]:
-    """A process of its own, given the cluster's URL first."""
+    """Run Python code in a new process, with the cluster URL as its first argument."""
     return subprocess.Popen(
         [sys.executable, "-c", program, cluster.url, *arguments],
         env=python_environment(),
@@ -47,11 +47,11 @@ def run(cluster: Cluster, program: str, *arguments: str) -> subprocess.Popen[str
     )
 
 
-# --- processes that live ----------------------------------------------------------------------
+# --- running processes ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("volatile", [False, True])
-def test_what_one_changes_no_other_reads_any_more(
+def test_write_is_immediately_visible_to_other_client(
     client: Client, other: Client, volatile: bool
 ) -> None:
     name = f"fresh {volatile}"
@@ -64,7 +64,7 @@ def test_what_one_changes_no_other_reads_any_more(
     assert here.stats().lost == there.stats().lost == 0
 
 
-def test_many_keys_and_large_values(client: Client, other: Client) -> None:
+def test_cache_handles_many_keys_and_large_values(client: Client, other: Client) -> None:
     here, there = client.cache("many"), other.cache("many")
     values = {f"key/{number}": "x" * number for number in range(2_500)}
     here.put_many(values)
@@ -79,7 +79,7 @@ def test_many_keys_and_large_values(client: Client, other: Client) -> None:
     assert len(here.get_many(values)) == 2_500 - 1_111
 
 
-def test_threads_of_two_processes_count_together(client: Client, other: Client) -> None:
+def test_concurrent_increments_from_two_clients_are_atomic(client: Client, other: Client) -> None:
     for volatile in (False, True):
         caches = [each.cache(f"race {volatile}", volatile=volatile) for each in (client, other)]
 
@@ -92,7 +92,7 @@ def test_threads_of_two_processes_count_together(client: Client, other: Client) 
         assert [cache.get("n") for cache in caches] == [800, 800]
 
 
-def test_a_forked_child_has_copies_of_its_own(client: Client, other: Client) -> None:
+def test_forked_child_has_its_own_cached_copies(client: Client, other: Client) -> None:
     cache, volatile = client.cache("fork"), client.cache("fork volatile", volatile=True)
     cache.put("a", 1)
     volatile.incr("n")
@@ -101,7 +101,7 @@ def test_a_forked_child_has_copies_of_its_own(client: Client, other: Client) -> 
         code = 1
         try:
             assert cache.stats().keys == 0
-            other.cache("fork")  # is the parent's, and not used here
+            other.cache("fork")  # belongs to the parent and is not used here
             assert cache.get("a") == 1 and cache.put("a", 2)
             assert volatile.incr("n") == 2
             client.close()
@@ -113,7 +113,7 @@ def test_a_forked_child_has_copies_of_its_own(client: Client, other: Client) -> 
     assert volatile.stats().lost == 0
 
 
-def test_in_asyncio_copies_are_read_in_the_loop(client: Client, other: Client) -> None:
+def test_async_cache_supports_all_operations(client: Client, other: Client) -> None:
     cache, there = AsyncCache(client.cache("loop")), other.cache("loop")
     computed = []
 
@@ -181,13 +181,13 @@ print("fine")
 """
 
 
-def test_under_gevent(calm_cluster: Cluster) -> None:
+def test_cache_works_under_gevent(calm_cluster: Cluster) -> None:
     pytest.importorskip("gevent")
     done = run(calm_cluster, GREEN)
     assert done.communicate(timeout=100)[0] == "fine\n"
 
 
-# --- processes that die -----------------------------------------------------------------------
+# --- killed and suspended processes -----------------------------------------------------------
 
 
 COMPUTER = """
@@ -201,7 +201,7 @@ cache.get_or_compute("a", compute)
 """
 
 
-def test_when_who_computes_is_killed_the_next_one_does(
+def test_waiter_takes_over_when_computing_process_is_killed(
     calm_cluster: Cluster, client: Client
 ) -> None:
     process = run(calm_cluster, COMPUTER)
@@ -232,7 +232,7 @@ time.sleep(60)
 
 
 @pytest.mark.timing
-def test_what_a_killed_process_owned_is_free_after_its_lease(
+def test_keys_of_killed_owner_are_released_after_its_lease(
     calm_cluster: Cluster, client: Client
 ) -> None:
     process = run(calm_cluster, OWNER, "")
@@ -261,7 +261,7 @@ while True:
 
 
 @pytest.mark.timing
-def test_a_stopped_process_delays_a_write_by_its_lease_and_reads_nothing_old_then(
+def test_suspended_reader_delays_write_by_its_lease_and_reads_no_stale_value(
     calm_cluster: Cluster, client: Client
 ) -> None:
     cache = client.cache("stop")
@@ -278,8 +278,8 @@ def test_a_stopped_process_delays_a_write_by_its_lease_and_reads_nothing_old_the
     assert process.wait(SOON_S) == 0
 
 
-def test_copies_stay_true_while_leaders_are_killed(cluster: Cluster) -> None:
-    """A writer counts up; whoever has read a number never reads a lower one."""
+def test_cached_copies_stay_consistent_across_leader_failover(cluster: Cluster) -> None:
+    """A read never returns less than the value of the last completed increment."""
     with Client(cluster.url, timeout=30) as client, Client(cluster.url, timeout=30) as other:
         writer, reader = client.cache("leaders"), other.cache("leaders")
         writer.put("n", 0)
@@ -291,7 +291,7 @@ def test_copies_stay_true_while_leaders_are_killed(cluster: Cluster) -> None:
                 value = reader.get("n")
                 if value < before:
                     wrong.append((before, value))
-                time.sleep(0.001)  # several times for each number that is written
+                time.sleep(0.001)  # read several times per write
 
         with ThreadPoolExecutor(2) as pool:
             readers = [pool.submit(read) for _ in range(2)]

@@ -1,4 +1,4 @@
-"""Looking at caches, flushing and counting them: on the command line, over HTTP, in metrics."""
+"""Tests for inspecting, flushing and monitoring caches by CLI, HTTP and metrics."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support.cluster import Cluster, eventually
 pytestmark = pytest.mark.slow
 
 LEASE_S = 60.0
-"""Longer than a test takes on a busy machine."""
+"""A lease that outlasts any test, even on a busy machine."""
 
 
 @pytest.fixture
 def clients(calm_cluster: Cluster) -> Iterator[list[Client]]:
-    """Two sessions."""
+    """Two connected clients."""
     eventually(lambda: is_settled(calm_cluster), LIMIT_S, "the leaders to be where they stay")
     clients = [Client(calm_cluster.url).open() for _ in range(2)]
     yield clients
@@ -35,7 +35,7 @@ def clients(calm_cluster: Cluster) -> Iterator[list[Client]]:
 
 @pytest.fixture
 def name() -> str:
-    """A cache of the test's own, with signs that mean something to somebody."""
+    """A unique cache name with characters that need escaping."""
     return f'prices/{uuid.uuid4().hex[:8]} "\\N%2F'
 
 
@@ -47,7 +47,7 @@ def page_of(cache: str, key: str = "", **query: str) -> str:
     return f"{path}?{words}" if words else path
 
 
-def test_a_key_is_shown_with_its_copies_on_every_way(
+def test_cli_and_http_show_key_with_its_cached_copies(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     writer, reader = clients
@@ -74,16 +74,16 @@ def test_a_key_is_shown_with_its_copies_on_every_way(
     missing = raftmq(calm_cluster, "cache", "show", "none", "--cache", name, code=1, text=True)
     assert "raftmq cache stats" in missing
     assert raftmq(calm_cluster, "cache", "show", "none", "--cache", name, code=1) is None
-    # In another virtual host there is no such key.
+    # The key does not exist in another virtual host.
     args = ("cache", "show", key, "--cache", name)
     assert raftmq(calm_cluster, *args, code=1, vhost="other") is None
     assert "none" in read(calm_cluster.nodes[0], page_of(name, "none"), status=404)["error"]
 
 
-def test_a_write_that_waits_for_a_silent_reader_is_seen(
+def test_cache_show_reports_write_waiting_for_unresponsive_reader(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
-    """The reader is stopped, so to say: its thread that would heed what it is told is busy."""
+    """Blocking the reader's I/O thread keeps it from handling the invalidation."""
     writer, reader = clients
     writer.cache(name).put("k", 1)
     copies = reader.cache(name, lease=LEASE_S)
@@ -112,7 +112,7 @@ def test_a_write_that_waits_for_a_silent_reader_is_seen(
     assert copies.get("k") == 2
 
 
-def test_one_key_is_deleted_and_nobody_reads_it_any_more(
+def test_cache_delete_removes_one_key_and_invalidates_copies(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     writer, reader = (client.cache(name, lease=LEASE_S) for client in clients)
@@ -128,7 +128,7 @@ def test_one_key_is_deleted_and_nobody_reads_it_any_more(
     assert "key 'tea'" in again and "has no value" in again
 
 
-def test_flush_asks_counts_and_nobody_reads_it_any_more(
+def test_cache_flush_confirms_counts_and_invalidates_copies(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     writer, reader = clients
@@ -163,7 +163,10 @@ def test_flush_asks_counts_and_nobody_reads_it_any_more(
 
 
 def is_settled(cluster: Cluster) -> bool:
-    """Whether all shards are led by those that are to: a new leader knows of no copies."""
+    """Return whether all shards are on their preferred leaders.
+
+    Tests wait for this because a new leader has no record of existing cached copies.
+    """
     names = [node.id for node in cluster.nodes]
     shards = cluster.status(cluster.nodes[0]).shards
     return all(
@@ -171,7 +174,7 @@ def is_settled(cluster: Cluster) -> bool:
     )
 
 
-def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
+def test_cache_metrics_of_nodes_add_up_to_cluster_totals(cluster: Cluster) -> None:
     eventually(lambda: is_settled(cluster), LIMIT_S, "the leaders to be where they stay")
     with Client(cluster.url) as one, Client(cluster.url) as two:
         keys = {f"k{at}": at for at in range(30)}
@@ -208,7 +211,7 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
         assert "30 known now, of 1 sessions" in text
         for _ in range(7):
             assert caches[0].get("k0") == 0
-    # With its end a client tells the last of what only it has seen.
+    # A client reports its remaining local statistics when it closes.
     assert total(cluster, "raftmq_cache_hits_total") >= 7
     assert total(cluster, "raftmq_cache_misses_total") == 60
     assert total(cluster, "raftmq_cache_gone_total", why="invalidate") == 30

@@ -1,4 +1,4 @@
-"""Real nodes with small limits: checkpoints, shorter logs and sweeps on real disks."""
+"""Tests for checkpoints, log truncation and sweeps on real nodes with small limits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def body(number: int) -> bytes:
 
 
 def take(url: str, count: int) -> list[int]:
-    """So many messages, each acknowledged."""
+    """Consume and acknowledge `count` messages, and return their numbers."""
     taken = []
     with Client(url, timeout=30.0) as client:
         channel = client.channel()
@@ -39,7 +39,7 @@ def take(url: str, count: int) -> list[int]:
 
 
 @pytest.mark.slow
-def test_all_nodes_start_from_checkpoints_and_a_drain_leaves_nothing(tmp_path: Path) -> None:
+def test_nodes_restart_from_checkpoints_and_drained_queue_leaves_no_data(tmp_path: Path) -> None:
     limits = {"RAFTMQ_REPLAY_COMMANDS_MAX": "900", "RAFTMQ_LOG_BYTES_MAX": "200000"}
     with Cluster(tmp_path, nodes=3, shards=3, settings=limits) as cluster:
         cluster.wait_ready()
@@ -70,7 +70,7 @@ def test_all_nodes_start_from_checkpoints_and_a_drain_leaves_nothing(tmp_path: P
 
 
 def _is_quiet(cluster: Cluster) -> bool:
-    """Whether next to nothing is written any more (audits and heartbeats' hints aside)."""
+    """Return whether the nodes commit almost nothing besides audits and heartbeat hints."""
     before = sum(node.metric("raftmq_commits_total") for node in cluster.running)
     time.sleep(2.0)
     return sum(node.metric("raftmq_commits_total") for node in cluster.running) - before < 12

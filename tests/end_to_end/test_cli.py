@@ -1,4 +1,4 @@
-"""The command line with real processes: wrong settings, a development cluster, looking at one."""
+"""Tests for the CLI with real processes: invalid settings, `raftmq dev` and status."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.slow
 def raftmq(
     *words: object, cwd: Path, timeout_s: float = LIMIT_S, **environment: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run `raftmq` to its end."""
+    """Run `raftmq` and wait for it to exit."""
     return NODES.run(
         [sys.executable, "-m", "broker.cli", *map(str, words)],
         cwd=cwd,
@@ -47,7 +47,7 @@ def raftmq(
 
 
 def assert_refused(result: subprocess.CompletedProcess[str], *words: str) -> None:
-    """Exit code 2, and one sentence on stderr that has all the words."""
+    """Assert exit code 2 and a single line on stderr that contains all of `words`."""
     assert result.returncode == 2, result.stderr
     lines = result.stderr.strip().splitlines()
     assert len(lines) == 1, result.stderr
@@ -57,7 +57,7 @@ def assert_refused(result: subprocess.CompletedProcess[str], *words: str) -> Non
 
 
 def node_words(directory: Path, **changes: object) -> list[object]:
-    """The words of `raftmq node` for a cluster of one, some options changed."""
+    """Return the `raftmq node` arguments for a single node, with some options overridden."""
     peer_port = free_port()
     options: dict[str, object] = {
         "node-id": "n1",
@@ -79,7 +79,7 @@ def node_words(directory: Path, **changes: object) -> list[object]:
 
 @pytest.fixture
 def taken_port() -> Iterator[int]:
-    """A port on which somebody else listens."""
+    """A port that is already in use."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -99,7 +99,7 @@ def taken_port() -> Iterator[int]:
         ({"log_level": "loud"}, "loud"),
     ],
 )
-def test_a_wrong_setting_is_named_and_touches_nothing(
+def test_invalid_setting_is_reported_without_creating_files(
     tmp_path: Path, changes: dict[str, object], word: str
 ) -> None:
     assert_refused(raftmq(*node_words(tmp_path, **changes), cwd=tmp_path), word)
@@ -107,7 +107,7 @@ def test_a_wrong_setting_is_named_and_touches_nothing(
 
 
 @pytest.mark.parametrize("option", ["port", "peer_port", "http_port"])
-def test_a_port_in_use_is_named_and_touches_nothing(
+def test_port_in_use_is_reported_without_creating_files(
     tmp_path: Path, taken_port: int, option: str
 ) -> None:
     result = raftmq(*node_words(tmp_path, **{option: taken_port}), cwd=tmp_path)
@@ -115,7 +115,7 @@ def test_a_port_in_use_is_named_and_touches_nothing(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_is_no_address_of_a_peer_is_named_and_touches_nothing(tmp_path: Path) -> None:
+def test_invalid_peer_address_is_reported_without_creating_files(tmp_path: Path) -> None:
     words = node_words(tmp_path)
     nodes = words.index("--cluster-nodes") + 1
     words[nodes] = f"{words[nodes]},n2:no_such!host:7651"
@@ -123,7 +123,7 @@ def test_what_is_no_address_of_a_peer_is_named_and_touches_nothing(tmp_path: Pat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_data_of_another_cluster_or_node_are_left_alone(tmp_path: Path) -> None:
+def test_data_of_other_cluster_or_node_is_rejected_and_unchanged(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=2) as cluster:
         cluster.wait_ready()
         publish(cluster.url, "work", range(3))
@@ -141,7 +141,7 @@ def test_the_data_of_another_cluster_or_node_are_left_alone(tmp_path: Path) -> N
     assert {path.name: path.read_bytes() for path in first.data_dir.glob("data*")} == before
 
 
-def test_data_of_a_later_version_are_left_alone(
+def test_data_of_newer_format_is_rejected_and_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     words = node_words(tmp_path)
@@ -158,7 +158,7 @@ def test_data_of_a_later_version_are_left_alone(
     assert (tmp_path / "data" / "data.mdb").read_bytes() == before
 
 
-def test_two_nodes_do_not_share_a_data_directory(tmp_path: Path) -> None:
+def test_two_nodes_cannot_share_data_directory(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1) as cluster:
         cluster.wait_ready()
         result = raftmq(*node_words(cluster.nodes[0].directory), cwd=tmp_path)
@@ -167,7 +167,7 @@ def test_two_nodes_do_not_share_a_data_directory(tmp_path: Path) -> None:
         assert_each_once(receive(cluster.url, "work", 3), 3)
 
 
-def test_a_node_that_reaches_nobody_says_so_and_keeps_trying(tmp_path: Path) -> None:
+def test_node_logs_unreachable_peers_and_keeps_retrying(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=3) as cluster:
         for node in cluster.nodes[1:]:
             cluster.kill(node)
@@ -182,25 +182,25 @@ def test_a_node_that_reaches_nobody_says_so_and_keeps_trying(tmp_path: Path) -> 
         cluster.wait_ready()
 
 
-def test_version_and_help(tmp_path: Path) -> None:
+def test_cli_prints_version_and_help(tmp_path: Path) -> None:
     assert re.fullmatch(r"raftmq, version \S+\n", raftmq("--version", cwd=tmp_path).stdout)
     usage = raftmq("--help", cwd=tmp_path).stdout
     for command in ("node", "dev", "status", "queue", "demo"):
         assert re.search(rf"^  {command}\b", usage, re.MULTILINE)
 
 
-def test_status_when_nobody_answers(tmp_path: Path) -> None:
+def test_status_fails_when_no_node_responds(tmp_path: Path) -> None:
     result = raftmq("status", "--url", f"http://127.0.0.1:{free_port()}", cwd=tmp_path)
     assert_refused(result, "no node answers")
 
 
-def test_a_wrong_url_is_named(tmp_path: Path) -> None:
+def test_invalid_url_error_lists_supported_schemes(tmp_path: Path) -> None:
     for command in (("queue", "list"), ("status",), ("cluster", "members")):
         result = raftmq(*command, "--url", "redis://127.0.0.1:7650", cwd=tmp_path)
         assert_refused(result, "raftmq://", "http://")
 
 
-def test_status_and_queue_list(tmp_path: Path) -> None:
+def test_status_and_queue_list_report_cluster_state(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         publish(cluster.url, "backlog", range(7))
@@ -212,7 +212,7 @@ def test_status_and_queue_list(tmp_path: Path) -> None:
         assert "LEADER" in shown.stdout
         as_json = json.loads(raftmq("status", "--json", *urls, cwd=tmp_path).stdout)
         assert len(as_json["shards"]) == cluster.shards
-        for node in cluster.nodes:  # the same truth from each of them
+        for node in cluster.nodes:  # every node must report the same result
             url = ("--url", cluster.url_of(node))
             listed = json.loads(raftmq("queue", "list", "--json", *url, cwd=tmp_path).stdout)
             assert [(q["name"], q["ready"]) for q in listed] == [("backlog", 7)]
@@ -221,7 +221,7 @@ def test_status_and_queue_list(tmp_path: Path) -> None:
         _assert_makes_no_other_ready(cluster.nodes[0], tmp_path)
 
 
-def test_limits_are_changed_through_any_node_and_outlive_settings(tmp_path: Path) -> None:
+def test_limits_set_through_any_node_override_settings_after_restart(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         url = ("--url", ",".join(cluster.http_urls))
@@ -250,7 +250,7 @@ def test_limits_are_changed_through_any_node_and_outlive_settings(tmp_path: Path
         assert json.loads(shown.stdout)["queues_max"] == 3
 
 
-def test_dev_serves_until_it_is_told_to_stop(tmp_path: Path) -> None:
+def test_dev_cluster_serves_until_interrupted(tmp_path: Path) -> None:
     port = free_ports(3)
     with (tmp_path / "dev.err").open("w+") as errors:
         dev = subprocess.Popen(
@@ -282,7 +282,7 @@ def test_dev_serves_until_it_is_told_to_stop(tmp_path: Path) -> None:
 
 
 def _kill_and_start_again(dev: subprocess.Popen[str], errors: Path, url: str) -> None:
-    """The first node, in the way that `raftmq dev` names when it has ended."""
+    """Kill the first node and restart it the way that `raftmq dev` suggests."""
     first = status_of(url)
     assert first is not None and first.pid > 0
     os.kill(first.pid, signal.SIGKILL)
@@ -298,7 +298,7 @@ def _kill_and_start_again(dev: subprocess.Popen[str], errors: Path, url: str) ->
 
 
 def _assert_makes_no_other_ready(node: ClusterNode, directory: Path) -> None:
-    """What a node answers is not taken for the answer of one that was to have its port."""
+    """Assert that a local cluster does not mistake another node on its port for its own."""
     other = LocalCluster(
         directory, 1, port=free_port(), http_port=node.http_port, on_line=lambda *_: None
     )
@@ -311,7 +311,7 @@ def _assert_makes_no_other_ready(node: ClusterNode, directory: Path) -> None:
         process.kill()
 
 
-def test_a_stopped_node_is_compacted_and_serves_again(tmp_path: Path) -> None:
+def test_stopped_node_is_compacted_and_serves_again(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1) as cluster:
         cluster.wait_ready()
         publish(cluster.url, "work", range(3))

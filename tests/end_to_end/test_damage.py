@@ -1,4 +1,4 @@
-"""A bit of a real data file flips: the node says where and stops, and nobody is served by it."""
+"""Tests that a node detects a corrupted data file, reports it and never serves the data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 COUNT = 60
 BODY_BYTES = 20_000
-DAMAGED = 5  # old enough to be in nobody's memory
+DAMAGED = 5  # old enough not to be in any node's memory
 
 
 def body(number: int) -> str:
@@ -30,7 +30,7 @@ def body(number: int) -> str:
 
 
 def flip_a_bit(node: ClusterNode, needle: bytes) -> None:
-    """In the node's data file, where these bytes stand: also under a running node."""
+    """Flip a bit wherever `needle` occurs in a node's data file, even if it is running."""
     with (node.data_dir / "data.mdb").open("r+b") as file:
         data = file.read()
         places = [found.start() for found in re.finditer(re.escape(needle), data)]
@@ -49,8 +49,8 @@ def publish_all(cluster: Cluster) -> None:
             )
 
 
-def test_a_damaged_entry_is_never_served_and_stops_its_node_alone(tmp_path: Path) -> None:
-    # Without a cache to speak of each body is read from the disk.
+def test_corrupt_entry_is_never_served_and_stops_only_its_node(tmp_path: Path) -> None:
+    # With a minimal cache, every body is read from disk.
     settings = {"RAFTMQ_CACHE_BYTES_MAX": "1", "RAFTMQ_SCRUB_BYTES_PER_S": "0"}
     with Cluster(tmp_path, settings=settings) as cluster:
         cluster.wait_ready()
@@ -72,7 +72,7 @@ def test_a_damaged_entry_is_never_served_and_stops_its_node_alone(tmp_path: Path
         assert len(cluster.running) == 2
 
 
-def test_damage_is_found_before_it_is_needed_and_stops_nobody(tmp_path: Path) -> None:
+def test_scrub_finds_corruption_without_stopping_node(tmp_path: Path) -> None:
     settings = {"RAFTMQ_SCRUB_PASS_MS": "100", "RAFTMQ_CACHE_BYTES_MAX": "1"}
     with Cluster(tmp_path, settings=settings) as cluster:
         cluster.wait_ready()
@@ -92,7 +92,7 @@ def test_damage_is_found_before_it_is_needed_and_stops_nobody(tmp_path: Path) ->
 
 
 def node_command(*words: str) -> subprocess.CompletedProcess[str]:
-    """`raftmq node ...`, run to its end."""
+    """Run `raftmq node ...` and wait for it to exit."""
     return NODES.run(
         [sys.executable, "-m", "broker.cli", "node", *words],
         cwd=ROOT,
@@ -102,12 +102,12 @@ def node_command(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def verify(node: ClusterNode) -> tuple[int, dict[str, Any]]:
-    """(exit code, what it says as JSON)."""
+    """Run `raftmq node verify` and return its exit code and JSON output."""
     done = node_command("verify", "--data-dir", str(node.data_dir), "--json")
     return done.returncode, json.loads(done.stdout) if done.stdout else {}
 
 
-def test_verify_names_the_damaged_entry_of_a_stopped_node(tmp_path: Path) -> None:
+def test_verify_reports_corrupt_entry_of_stopped_node(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
@@ -134,13 +134,13 @@ def test_verify_names_the_damaged_entry_of_a_stopped_node(tmp_path: Path) -> Non
 
 
 def repair(cluster: Cluster, node: ClusterNode) -> subprocess.CompletedProcess[str]:
-    """`raftmq node repair` with the options of the node."""
+    """Run `raftmq node repair` with the node's options."""
     words = cluster.arguments(node)
     return node_command("repair", *words[words.index("node") + 1 :])
 
 
 def lead(cluster: Cluster, node: ClusterNode, queue: str) -> None:
-    """Until this node leads the queue's shard, one other node after the other is started again."""
+    """Restart the current leader repeatedly until `node` leads the queue's shard."""
     for _ in range(10):
         leader = cluster.leader_of_queue(queue)
         if leader is node:
@@ -156,7 +156,7 @@ def lead(cluster: Cluster, node: ClusterNode, queue: str) -> None:
     raise AssertionError(f"{node.id} did not come to lead {queue}")
 
 
-def test_a_damaged_node_is_healed_from_its_peers_and_serves_again(tmp_path: Path) -> None:
+def test_corrupt_node_is_repaired_from_peers_and_serves_again(tmp_path: Path) -> None:
     with Cluster(tmp_path, settings={"RAFTMQ_CACHE_BYTES_MAX": "1"}) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
@@ -169,14 +169,14 @@ def test_a_damaged_node_is_healed_from_its_peers_and_serves_again(tmp_path: Path
         cluster.terminate(node)
         healthy = repair(cluster, node)
         assert (healthy.returncode, "none of them damaged" in healthy.stdout) == (0, True)
-        # Two neighbours, of which neither can prove the other, and one that stands alone.
+        # Corrupt two adjacent entries, so that neither can verify the other, and an isolated one.
         for number in (DAMAGED, DAMAGED + 1, DAMAGED + 20):
             flip_a_bit(node, body(number)[:7].encode())
         code, report = verify(node)
         indices = [damage["number"] for damage in report["damages"]]
         assert code == 1 and len(indices) == 3
 
-        # Nobody answers: nothing changes, and the tool says what to do.
+        # If no peer responds, the command changes nothing and explains what to do.
         others = [other for other in cluster.nodes if other is not node]
         for other in others:
             cluster.pause(other)
@@ -203,8 +203,8 @@ def test_a_damaged_node_is_healed_from_its_peers_and_serves_again(tmp_path: Path
         assert node.running
 
 
-def test_what_cannot_be_proved_is_left_alone_and_said(tmp_path: Path) -> None:
-    """The state of a group has nothing beside it that could prove a copy."""
+def test_repair_reports_unverifiable_record_and_leaves_it_unchanged(tmp_path: Path) -> None:
+    """No neighboring record can verify a peer's copy of a group's state."""
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
@@ -233,7 +233,7 @@ def test_what_cannot_be_proved_is_left_alone_and_said(tmp_path: Path) -> None:
 
 
 def damage_the_state(node: ClusterNode, group: int) -> None:
-    """A flipped bit, written as LMDB would read it back."""
+    """Flip a bit in a group's state record by writing it through LMDB."""
     with lmdb.open(str(node.data_dir), max_dbs=8, map_size=1 << 30) as env:
         states = env.open_db(b"state")
         with env.begin(write=True) as txn:

@@ -1,4 +1,4 @@
-"""Dead letters, schedules and queues that expire, on real nodes that are killed meanwhile."""
+"""Tests for dead letters, scheduled messages and queue expiry while nodes are killed."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ pytestmark = pytest.mark.slow
 
 SOURCES = 3
 EACH = 300
-TTL_MS = 12_000  # the longest
+TTL_MS = 12_000  # the longest TTL
 KILLS = 5
 REJECT_S = 0.03
-"""For each message that is rejected: they last for as long as the others."""
+"""Pause after each rejection, so that rejecting takes about as long as expiring."""
 
 
 def dead_letters(key: str, **arguments: object) -> dict[str, object]:
-    """Arguments of a queue whose dead letters go to a queue of this name."""
+    """Return the arguments for a queue that dead-letters to the queue named `key`."""
     return {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": key, **arguments}
 
 
 def named(client: Client, stem: str, cluster: Cluster, apart: str, **arguments: object) -> str:
-    """A new queue on another shard than an older one."""
+    """Declare a queue on a different shard than the queue `apart`, and return its name."""
     shard = cluster.queue(apart).shard
     for number in range(100):
         name = f"{stem}{number}"
@@ -43,7 +43,7 @@ def named(client: Client, stem: str, cluster: Cluster, apart: str, **arguments: 
 
 
 def drain(client: Client, name: str, count: int, timeout_s: float = 60.0) -> list[Delivery]:
-    """All that comes from a queue: `count` and what comes within a second after."""
+    """Consume at least `count` messages, continuing until none arrives for a second."""
     channel, found = client.channel(), []
     channel.set_prefetch(500)
     channel.consume(name)
@@ -59,8 +59,7 @@ def drain(client: Client, name: str, count: int, timeout_s: float = 60.0) -> lis
     return found
 
 
-def test_each_dead_letter_arrives_once_while_leaders_are_killed(cluster: Cluster) -> None:
-    """Many expire, and many are rejected, on shards whose leaders die."""
+def test_dead_letters_arrive_exactly_once_while_leaders_are_killed(cluster: Cluster) -> None:
     client = Client(cluster.url, reconnect=60.0, grace=60.0, timeout=60.0).open()
     target = "dead"
     client.declare_queue(target)
@@ -112,12 +111,12 @@ def test_each_dead_letter_arrives_once_while_leaders_are_killed(cluster: Cluster
     assert reasons == {"expired": SOURCES * EACH, "rejected": EACH}
 
     def sources_are_empty() -> bool:
-        """A source learns of an arrival later than the consumer of the target may."""
+        """The source queue may get its confirmation after the consumer gets the message."""
         sources = map(cluster.queue, (*expiring, rejecting))
         return all((each.ready, each.departing, each.parked) == (0, 0, 0) for each in sources)
 
     eventually(sources_are_empty, 30, "empty source queues")
-    # Nodes count since their start: those that counted the others may all have been killed.
+    # Counters reset on restart, and all nodes that counted dead letters may have been killed.
     client.publish_nowait(Content({}, {}, b"late"), "", expiring[0], options={"ttl_ms": 1})
     client.flush()
     eventually(
@@ -131,7 +130,7 @@ def test_each_dead_letter_arrives_once_while_leaders_are_killed(cluster: Cluster
 
 
 @pytest.mark.timing
-def test_schedules_and_lifetimes_go_on_over_a_restart_of_all_nodes(cluster: Cluster) -> None:
+def test_etas_and_ttls_survive_full_cluster_restart(cluster: Cluster) -> None:
     with Client(cluster.url, timeout=30.0) as client:
         client.declare_queue("later")
         client.declare_queue("dead")
@@ -144,7 +143,7 @@ def test_schedules_and_lifetimes_go_on_over_a_restart_of_all_nodes(cluster: Clus
         client.flush()
     for node in cluster.nodes:
         cluster.kill(node)
-    time.sleep(4)  # the time goes on without them
+    time.sleep(4)  # TTLs keep running while the nodes are down
     for node in cluster.nodes:
         cluster.restart(node)
     cluster.wait_ready()
@@ -167,7 +166,7 @@ def test_schedules_and_lifetimes_go_on_over_a_restart_of_all_nodes(cluster: Clus
 
 
 @pytest.mark.timing
-def test_a_queue_that_expires_is_gone_and_one_that_is_used_is_not(calm_cluster: Cluster) -> None:
+def test_unused_queue_expires_and_used_queue_does_not(calm_cluster: Cluster) -> None:
     cluster = calm_cluster
     with Client(cluster.url, timeout=30.0) as client:
         for name in ("left", "renewed", "consumed"):
@@ -189,7 +188,7 @@ def test_a_queue_that_expires_is_gone_and_one_that_is_used_is_not(calm_cluster: 
         eventually(is_gone, 10, "the queue that is not renewed any more to be removed")
 
 
-def test_an_exclusive_queue_drops_what_expires_and_sends_it_on(calm_cluster: Cluster) -> None:
+def test_exclusive_queue_dead_letters_expired_messages(calm_cluster: Cluster) -> None:
     with Client(calm_cluster.url, timeout=30.0) as client:
         client.declare_queue("from.memory")
         arguments = dead_letters("from.memory", **{"x-message-ttl": 500})
@@ -203,7 +202,7 @@ def test_an_exclusive_queue_drops_what_expires_and_sends_it_on(calm_cluster: Clu
         client.delete_queue("from.memory")
 
 
-def test_a_token_grows_with_each_delivery(calm_cluster: Cluster) -> None:
+def test_delivery_token_increases_with_each_delivery(calm_cluster: Cluster) -> None:
     with Client(calm_cluster.url, timeout=30.0) as client:
         client.declare_queue("fenced")
         client.publish(b"x", "", "fenced")

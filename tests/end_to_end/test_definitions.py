@@ -1,4 +1,4 @@
-"""Definitions of RabbitMQ go into a cluster, out of it, and in again."""
+"""Tests for importing, exporting and reimporting RabbitMQ definitions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 RABBITMQ = ROOT / "tests/broker/definitions/definitions-rabbitmq.json"
 
 
-def test_definitions_of_rabbitmq_work_and_are_exported(
+def test_rabbitmq_definitions_are_imported_and_exported(
     calm_cluster: Cluster, tmp_path: Path
 ) -> None:
     url = calm_cluster.url
@@ -47,10 +47,10 @@ def test_definitions_of_rabbitmq_work_and_are_exported(
     assert "exchange 'events' in '/shop' exists with other settings" in wrong.stdout
 
 
-def test_long_deep_and_binary_arguments_come_back_whole(
+def test_long_nested_and_binary_arguments_survive_export_and_import(
     calm_cluster: Cluster, tmp_path: Path
 ) -> None:
-    """Otherwise programs could not declare their queues again."""
+    """If the arguments changed, applications could not redeclare their queues."""
     url = calm_cluster.url.removesuffix("/") + "whole"
     odd = {"note": "n" * 3000, "deep": {"a": {"b": {"c": {"d": {"e": [1, 2]}}}}}, "key": b"\0\xff"}
     keys = {"x-match": "all", "long": "a" * 300}, {"x-match": "all", "long": "a" * 299 + "b"}

@@ -1,4 +1,4 @@
-"""`raftmq demo` shows what it says, and its exit code is worth something."""
+"""Tests that the output and exit code of `raftmq demo` are accurate."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TASKS = 300
 pytestmark = pytest.mark.slow
 
 
-def test_nothing_is_lost_and_nothing_runs_twice(tmp_path: Path) -> None:
+def test_demo_loses_no_task_and_runs_none_twice(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "broker.cli", "demo", "--tasks", str(TASKS)],
         cwd=tmp_path,
@@ -37,11 +37,11 @@ def test_nothing_is_lost_and_nothing_runs_twice(tmp_path: Path) -> None:
     assert "kill -9" in done.stdout
 
 
-def test_the_longest_pause_is_between_two_confirms() -> None:
+def test_longest_pause_is_measured_between_confirms() -> None:
     pauses = Pauses()
     for now_s in (10.0, 10.5, 13.5, 13.6):
         pauses.confirmed(now_s)
     assert (pauses.count, pauses.longest_s) == (4, 3.0)
-    pauses.begin(20.0)  # the first task of a worker was waited for
+    pauses.begin(20.0)  # waiting for a worker's first task does not count as a pause
     pauses.confirmed(20.5)
     assert (pauses.count, pauses.longest_s) == (5, 3.0)

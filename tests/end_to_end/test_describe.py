@@ -1,4 +1,4 @@
-"""What a client says of itself is seen through every node, for as long as its session is there."""
+"""Tests that a client's session info is visible on every node until the session ends."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ pytestmark = pytest.mark.slow
 
 
 def info_of(client: Client, session: int) -> dict[str, Any] | None:
-    """As the whole cluster shows it through this client's node; None: no such session."""
+    """Return a session's info as seen through `client`, or None if it does not exist."""
     return next((s["info"] for s in client.inspect("sessions") if s["id"] == session), None)
 
 
-def test_what_a_client_says_of_itself_is_seen_through_another_node(cluster: Cluster) -> None:
+def test_session_info_is_visible_through_another_node(cluster: Cluster) -> None:
     first, second = cluster.nodes[0], cluster.nodes[1]
     with Client(cluster.url_of(second)) as asking:
         with Client(cluster.url_of(first)) as client:

@@ -1,8 +1,8 @@
-"""One write or sync that the disk refuses ends the process, before anything hangs on it.
+"""Tests that a node exits after one failed write or fsync, without confirming it.
 
-The disk is real; a library loaded before libc (failing_disk.c) makes one call on the data file or
-the journal fail with EIO, and then never again. A node that tried once more would get away with
-it, and with having lost what the failed call was about: so it must not try.
+The disk is real. A preloaded library (failing_disk.c) makes a single call on the data file or the
+journal fail with EIO. A retry would succeed and hide the loss of the data from the failed call, so
+the node must not retry.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The failing disk, compiled."""
+    """The path of the compiled failing_disk.c library."""
     compiler = c_compiler()
     if compiler is None:
         pytest.skip("no C compiler to build the failing disk with")
@@ -34,7 +34,7 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class FailingDisk:
-    """The files by which a node's disk is made to fail, and tells of it."""
+    """The files that trigger a node's disk failure and record the calls that follow."""
 
     def __init__(self, directory: Path, library: Path, call: str) -> None:
         self.when, self.log = directory / "fail_now", directory / "calls_after"
@@ -50,12 +50,12 @@ class FailingDisk:
 
     @property
     def calls(self) -> list[str]:
-        """The call that failed, and all on both files since."""
+        """The failed call and all later calls on the data file and the journal."""
         return self.log.read_text().split() if self.log.exists() else []
 
 
 def start_with(cluster: Cluster, node: ClusterNode, disk: FailingDisk | None) -> None:
-    """Start a node that is down, on this disk."""
+    """Start a stopped node with a failing disk, or a healthy one if `disk` is None."""
     before = dict(cluster.settings)
     cluster.settings.update(disk.environment if disk is not None else {})
     cluster.restart(node)
@@ -70,7 +70,7 @@ def assert_ended_by(disk: FailingDisk, node: ClusterNode, call: str) -> None:
     last_words = node.log()[-3000:]
     assert "check the disk" in last_words and "Input/output error" in last_words, last_words
     assert disk.calls[0] == call
-    # LMDB itself puts an old meta page back after it could not write a new one.
+    # LMDB itself restores the old meta page after failing to write a new one.
     assert disk.calls[1:] in ([], ["meta"]), "it has tried again"
 
 
@@ -84,10 +84,10 @@ IN_THREAD = {"RAFTMQ_WRITE_THREAD_US": "0"}
         *((call, IN_THREAD) for call in ("sync", "journal")),
     ],
 )
-def test_a_failed_call_ends_the_process_and_nothing_was_confirmed_by_it(
+def test_disk_error_stops_node_without_confirming_failed_write(
     tmp_path: Path, library: Path, call: str, settings: dict[str, str]
 ) -> None:
-    """A node alone: each confirm hangs on this disk, so a wrong one is a lost message."""
+    """With a single node, any premature confirm shows up as a lost message."""
     cluster = Cluster(tmp_path, nodes=1, settings=settings)
     (node,) = cluster.nodes
     disk = FailingDisk(tmp_path, library, call)
@@ -107,7 +107,7 @@ def test_a_failed_call_ends_the_process_and_nothing_was_confirmed_by_it(
 
 
 @pytest.mark.parametrize("call", ["sync", "journal"])
-def test_the_other_nodes_go_on_and_the_node_comes_back(
+def test_cluster_survives_disk_error_and_node_rejoins(
     tmp_path: Path, library: Path, call: str
 ) -> None:
     with Cluster(tmp_path) as cluster:

@@ -53,7 +53,7 @@ def disk_of_one(tmp_path: Path) -> Iterator[Path]:
 
 
 def small(disk: Path, size: int) -> Iterator[Path]:
-    """A directory on a file system of its own."""
+    """Mount a tmpfs of `size` bytes at `disk` and yield its path."""
     if os.geteuid() != 0:
         pytest.skip("mounting a small file system needs root")
     disk.mkdir(parents=True)
@@ -69,7 +69,7 @@ def small(disk: Path, size: int) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("kept", [10, 300])
-def test_compaction_needs_space_only_for_what_is_in_use(disk_of_one: Path, kept: int) -> None:
+def test_compaction_needs_space_only_for_live_data(disk_of_one: Path, kept: int) -> None:
     ids, identity = range(1, 321), Identity("cluster", "n1")
     with LmdbStore.open(
         disk_of_one, identity, {1: (1,)}, map_bytes=1 << 30, cache_bytes=1
@@ -87,7 +87,7 @@ def test_compaction_needs_space_only_for_what_is_in_use(disk_of_one: Path, kept:
             compact_directory(disk_of_one)
 
 
-def test_full_disk_without_a_reserve_stops_only_its_node(tmp_path: Path, small_disk: Path) -> None:
+def test_full_disk_without_reserve_stops_only_its_node(tmp_path: Path, small_disk: Path) -> None:
     with Cluster(tmp_path, settings={"RAFTMQ_SPARE_BYTES": "0"}) as cluster:
         cluster.wait_ready()
         full = cluster.node("n3")
@@ -108,7 +108,7 @@ def test_full_disk_without_a_reserve_stops_only_its_node(tmp_path: Path, small_d
 
 
 def fill_disk(disk: Path, left: int = 0) -> Path:
-    """Let another program's file take the disk's free space."""
+    """Fill the disk with an unrelated file, leaving `left` bytes free."""
     with (path := disk / "other").open("ab") as file:
         free = os.statvfs(disk)
         os.posix_fallocate(file.fileno(), file.tell(), free.f_bavail * free.f_frsize - left)
@@ -122,9 +122,7 @@ def accepts_messages(client: Client) -> bool:
     return False
 
 
-def test_node_starts_on_a_disk_without_free_space_and_a_purge_frees_it(
-    tmp_path: Path, disk_of_one: Path
-) -> None:
+def test_node_starts_on_full_disk_and_purge_frees_space(tmp_path: Path, disk_of_one: Path) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
         (node,) = cluster.nodes
@@ -153,14 +151,14 @@ def three_disks(tmp_path: Path) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("three_disks")
-def test_full_cluster_survives_a_restart_and_a_worker_drains_it(tmp_path: Path) -> None:
+def test_full_cluster_survives_restart_and_worker_drains_it(tmp_path: Path) -> None:
     text, results = "x" * BODY_BYTES, []
     with Cluster(tmp_path, shards=2) as cluster, found_in_this_process(tmp_path / "installed"):
         cluster.wait_ready()
         with at(cluster.url) as app:
 
             def send() -> bool:
-                """A chain whose second step and result are as large as its first message."""
+                """Send a chain whose second step and result are as large as its first message."""
                 with suppress(OperationalError):
                     results.append(chain(tasks.add.s("a", "b"), tasks.add.s(text))())
                     return True
@@ -193,12 +191,12 @@ def small_stores(directory: Path, nodes: int) -> Cluster:
 
 
 def on_the_page(cluster: Cluster) -> list[str]:
-    """The names of the findings about room."""
+    """Return the names of the dashboard's warnings about free space."""
     found = json.loads(cluster.nodes[0].http("/overview", 20.0)[1])["findings"]
     return [each["name"] for each in found if each["name"] in ("RaftMQNoRoom", "RaftMQStoreFills")]
 
 
-def test_operators_see_that_the_only_node_refuses_messages_and_why(tmp_path: Path) -> None:
+def test_full_single_node_reports_why_it_rejects_messages(tmp_path: Path) -> None:
     with small_stores(tmp_path, 1) as cluster:
         cluster.wait_ready()
         (node,) = cluster.nodes
@@ -210,7 +208,7 @@ def test_operators_see_that_the_only_node_refuses_messages_and_why(tmp_path: Pat
                     client.publish(bytes(BODY_BYTES), "", "work")
 
             def stays_full() -> bool:
-                """Commands that wait for a write count too, so the first refusal may not last."""
+                """Unwritten commands also count as used space, so a rejection may be brief."""
                 with pytest.raises(ResourceExhausted, match=why):
                     fill()
                 return "are rejected" in raftmq("status", "--url", cluster.url, cwd=tmp_path).stdout
@@ -241,8 +239,8 @@ def test_operators_see_that_the_only_node_refuses_messages_and_why(tmp_path: Pat
             assert "room" not in raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
 
 
-def test_consumed_messages_do_not_fill_the_data_files_of_a_cluster(tmp_path: Path) -> None:
-    """All of them fit into one shard's log before its usual checkpoint."""
+def test_consumed_messages_do_not_fill_data_files(tmp_path: Path) -> None:
+    """All the messages fit into one shard's log before its regular checkpoint."""
     with small_stores(tmp_path, 3) as cluster:
         cluster.wait_ready()
 
@@ -254,14 +252,14 @@ def test_consumed_messages_do_not_fill_the_data_files_of_a_cluster(tmp_path: Pat
             for _ in range(4):
                 for _ in range(STORE_BYTES // 3 // BODY_BYTES):
                     client.publish(bytes(BODY_BYTES), "", "work")
-                # Nodes measure once a second: the value from before this round must not count.
+                # Nodes measure once per second, so wait for a value from this round.
                 eventually(lambda: max(free()) < 0.7, 20.0, "the backlog to be measured")
                 client.purge_queue("work")
                 eventually(lambda: min(free()) > 0.7, 20.0, "the logs to be shortened")
         assert len(cluster.running) == 3
 
 
-def test_a_cluster_warns_before_its_data_files_are_full(tmp_path: Path) -> None:
+def test_cluster_warns_before_data_files_are_full(tmp_path: Path) -> None:
     with small_stores(tmp_path, 3) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:
@@ -274,7 +272,7 @@ def test_a_cluster_warns_before_its_data_files_are_full(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_node_goes_on_while_it_cannot_measure_its_disk(tmp_path: Path, nodes: int) -> None:
+def test_node_keeps_running_when_free_space_cannot_be_measured(tmp_path: Path, nodes: int) -> None:
     with Cluster(tmp_path, nodes=nodes, shards=2) as cluster:
         cluster.wait_ready()
         node = cluster.nodes[0]
@@ -291,7 +289,7 @@ def test_a_node_goes_on_while_it_cannot_measure_its_disk(tmp_path: Path, nodes: 
 
 
 @pytest.mark.parametrize("limit", ["sessions_max", "results_per_shard_max"])
-def test_doctor_names_a_limit_that_refuses_its_own_writes(tmp_path: Path, limit: str) -> None:
+def test_doctor_reports_limit_that_rejects_its_own_writes(tmp_path: Path, limit: str) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:

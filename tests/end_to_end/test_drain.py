@@ -1,4 +1,4 @@
-"""`raftmq cluster drain`: the clients of the node go on elsewhere, with their exclusive queues."""
+"""Tests that `raftmq cluster drain` moves clients and their exclusive queues."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster, eventually
 pytestmark = pytest.mark.slow
 
 
-def test_clients_of_a_drained_node_go_on_at_another(cluster: Cluster, tmp_path: Path) -> None:
+def test_clients_of_drained_node_move_to_another_node(cluster: Cluster, tmp_path: Path) -> None:
     own, other = cluster.nodes[:2]
     with Client(f"raftmq://{own.address}//") as client:
         assert client.open().node == own.id
@@ -26,11 +26,11 @@ def test_clients_of_a_drained_node_go_on_at_another(cluster: Cluster, tmp_path: 
 
         client.publish(b"early", routing_key="mine")
         assert "nothing was changed" in ask("drain", own.id, "--dry-run").stdout
-        assert ask("drain", own.id).returncode == 2  # nobody can be asked
+        assert ask("drain", own.id).returncode == 2  # no terminal to ask for confirmation
         assert client.node == own.id
         done = ask("drain", own.id, "--yes")
         assert (done.returncode, done.stderr) == (0, "")
-        time.sleep(3)  # more than two heartbeats, with which the node sends clients away
+        time.sleep(3)  # more than two heartbeats, which is how the node redirects clients
         assert client.node == own.id, "it would lose its message"
         client.purge_queue("mine")
         eventually(lambda: client.node != own.id, 20, "the client has moved")

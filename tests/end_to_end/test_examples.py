@@ -1,4 +1,4 @@
-"""Every example runs, on a real cluster, as its own text says."""
+"""Runs every example on a real cluster, following the example's own instructions."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 
 def run(cluster: Cluster, *words: str, **more: str) -> str:
-    """What an example prints; it must end well. `more` goes into its environment."""
+    """Run an example with `more` added to its environment, and return its output."""
     done = WORKERS.run(
         [sys.executable, *words],
         cwd=ROOT,
@@ -42,7 +42,7 @@ def run(cluster: Cluster, *words: str, **more: str) -> str:
 def worker_of(
     cluster: Cluster, directory: Path, example: str, *, queue: str = "celery", **more: str
 ) -> Iterator[Worker]:
-    """An example's worker, ready; `more` goes into its environment."""
+    """Start an example's worker with `more` added to its environment, and wait for it."""
     with Worker(
         cluster.url,
         directory,
@@ -54,7 +54,7 @@ def worker_of(
         yield worker
 
 
-def test_celery_app(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_celery_app_example_runs_and_retries_tasks(calm_cluster: Cluster, tmp_path: Path) -> None:
     with worker_of(calm_cluster, tmp_path, "celery_app") as worker:
         assert "11 tasks are on disk" in run(calm_cluster, "-m", "examples.celery_app.send", "10")
         eventually(lambda: "done after 2 retries" in worker.log(), 20, "the fragile task")
@@ -63,25 +63,27 @@ def test_celery_app(calm_cluster: Cluster, tmp_path: Path) -> None:
         )
 
 
-def test_kombu_plain(calm_cluster: Cluster) -> None:
+def test_kombu_example_publishes_and_consumes(calm_cluster: Cluster) -> None:
     assert "published 5 orders" in run(calm_cluster, "examples/kombu_plain/producer.py", "5")
     consumed = run(calm_cluster, "examples/kombu_plain/consumer.py")
     assert consumed.splitlines() == [*(f"order {n}" for n in range(5)), "no more orders"]
 
 
-def test_client_api(calm_cluster: Cluster) -> None:
+def test_client_api_example_handles_all_orders(calm_cluster: Cluster) -> None:
     printed = run(calm_cluster, "examples/client_api/orders.py")
     assert "refused: " in printed
     assert "handled them all; 0 are left" in printed
 
 
-def test_locks(calm_cluster: Cluster) -> None:
+def test_lock_example_rejects_stale_fencing_token(calm_cluster: Cluster) -> None:
     printed = run(calm_cluster, "examples/locks/fenced.py").splitlines()
     assert printed[0] == "counted to 40, by 4 threads in turns"
     assert "told: lock 'stock/17' with token" in printed[1] and printed[2:] == ["refused"]
 
 
-def test_an_election(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_election_example_fails_over_to_second_candidate(
+    calm_cluster: Cluster, tmp_path: Path
+) -> None:
     first = subprocess.Popen(
         [sys.executable, "examples/locks/leader.py", "one"],
         cwd=ROOT,
@@ -100,7 +102,7 @@ def test_an_election(calm_cluster: Cluster, tmp_path: Path) -> None:
                 env=python_environment(RAFTMQ_URL=calm_cluster.url),
                 output=file,
             )
-        # Kill the leader only now: its lease may end before another process has started.
+        # Don't kill the leader earlier, or its lease may expire before the candidate starts.
         eventually(lambda: "two waits" in log.read_text(), LIMIT_S, "the second candidate")
     finally:
         first.kill()
@@ -112,7 +114,7 @@ def test_an_election(calm_cluster: Cluster, tmp_path: Path) -> None:
     assert int(second[2].split()[-1]) > int(printed[2].split()[-1])
 
 
-def test_a_cache(calm_cluster: Cluster) -> None:
+def test_cache_example_invalidates_and_memoizes(calm_cluster: Cluster) -> None:
     printed = run(calm_cluster, "examples/cache/prices.py").splitlines()
     assert printed.pop(2).startswith("10000 reads took ")
     assert printed == [
@@ -124,12 +126,14 @@ def test_a_cache(calm_cluster: Cluster) -> None:
     ]
 
 
-def test_a_cache_of_dogpile(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_dogpile_example_shares_value_across_processes(
+    calm_cluster: Cluster, tmp_path: Path
+) -> None:
     printed = run(calm_cluster, "examples/cache/regions.py", **python_path(tmp_path))
     assert printed.splitlines() == ["4 processes have 1 report", "and a new one"]
 
 
-def test_a_cache_of_tasks(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_task_cache_example_computes_value_once(calm_cluster: Cluster, tmp_path: Path) -> None:
     with worker_of(calm_cluster, tmp_path, "cache") as worker:
         assert "8 orders" in run(calm_cluster, "-m", "examples.cache.send")
 
@@ -140,7 +144,7 @@ def test_a_cache_of_tasks(calm_cluster: Cluster, tmp_path: Path) -> None:
         assert worker.log().count("looks up tea") == 1
 
 
-def test_eta(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_eta_example_schedules_and_revokes_tasks(calm_cluster: Cluster, tmp_path: Path) -> None:
     with worker_of(calm_cluster, tmp_path, "eta") as worker:
         printed = run(calm_cluster, "-m", "examples.eta.schedule")
         assert "is scheduled in queue celery" in printed
@@ -149,7 +153,9 @@ def test_eta(calm_cluster: Cluster, tmp_path: Path) -> None:
         assert "Grace" not in worker.log()
 
 
-def test_priorities(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_priorities_example_runs_tasks_in_priority_order(
+    calm_cluster: Cluster, tmp_path: Path
+) -> None:
     assert "9 tasks are waiting" in run(calm_cluster, "-m", "examples.priorities.send")
     with worker_of(calm_cluster, tmp_path, "priorities", queue="by_priority") as worker:
 
@@ -160,7 +166,7 @@ def test_priorities(calm_cluster: Cluster, tmp_path: Path) -> None:
         assert done() == [(p, n) for p in "950" for n in "012"]
 
 
-def test_dead_letters(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_dead_letter_example_redrives_failed_tasks(calm_cluster: Cluster, tmp_path: Path) -> None:
     supplier = tmp_path / "supplier"
     more = {"SUPPLIER_FILE": str(supplier)}
     with worker_of(calm_cluster, tmp_path, "dead_letters", queue="supply", **more) as worker:
@@ -178,13 +184,13 @@ def _ready(cluster: Cluster, queue: str) -> int:
         return client.declare_queue(queue, passive=True).messages
 
 
-def test_chord(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_chord_example_sums_results(calm_cluster: Cluster, tmp_path: Path) -> None:
     with worker_of(calm_cluster, tmp_path, "chord"):
         printed = run(calm_cluster, "-m", "examples.chord.run", "20")
         assert "the sum of 20 squares is 2470" in printed
 
 
-def test_singleton(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_singleton_example_completes_all_tasks(calm_cluster: Cluster, tmp_path: Path) -> None:
     with worker_of(calm_cluster, tmp_path, "singleton") as worker:
         assert "6 bookings" in run(calm_cluster, "-m", "examples.singleton.send")
 
@@ -195,8 +201,9 @@ def test_singleton(calm_cluster: Cluster, tmp_path: Path) -> None:
         eventually(lambda: "'the report is made'" in worker.log(), 20, "the report")
 
 
-def test_beat(calm_cluster: Cluster, tmp_path: Path) -> None:
-    """Of two schedulers the active one is killed, and the other goes on where it was."""
+def test_beat_example_fails_over_without_missed_or_duplicate_runs(
+    calm_cluster: Cluster, tmp_path: Path
+) -> None:
     words = ("-m", "celery", "-A", "examples.beat.tasks", "beat", "--loglevel", "INFO")
     environment = python_environment(RAFTMQ_URL=calm_cluster.url, **python_path(tmp_path / "info"))
     beats: list[Process | subprocess.Popen[bytes]] = []
@@ -231,7 +238,7 @@ def test_beat(calm_cluster: Cluster, tmp_path: Path) -> None:
             print("\n".join(log.read_text() for log in logs if log.exists()))
 
 
-def test_web_producer(calm_cluster: Cluster) -> None:
+def test_web_producer_example_publishes_orders(calm_cluster: Cluster) -> None:
     with subprocess.Popen(
         [sys.executable, "-m", "examples.web_producer.app", "0"],
         cwd=ROOT,
@@ -258,7 +265,9 @@ def _post(url: str, body: bytes) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
-def test_django_tenants(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_django_tenants_example_schedules_tenants_fairly(
+    calm_cluster: Cluster, tmp_path: Path
+) -> None:
     with worker_of(calm_cluster, tmp_path, "django_tenants", queue="tenants") as worker:
         assert "globex: the mail is" in run(calm_cluster, "-m", "examples.django_tenants.visit")
         eventually(lambda: "globex wrote to Ada" in worker.log(), 20, "the mail of Globex")
@@ -268,7 +277,7 @@ def test_django_tenants(calm_cluster: Cluster, tmp_path: Path) -> None:
         client.delete_queue("tenants")
 
 
-def test_api_limits(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_api_limits_example_stays_within_rate_limit(calm_cluster: Cluster, tmp_path: Path) -> None:
     with Client(calm_cluster.url) as client:
         client.set_policy("bank", "^bank$", {"rate-per-key": "5/s", "rate-margin": 10_000})
         with worker_of(calm_cluster, tmp_path, "api_limits", queue="bank"):

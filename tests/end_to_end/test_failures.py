@@ -1,4 +1,4 @@
-"""What applications live through while nodes die, stop and come back."""
+"""Tests for what applications observe while nodes crash, stop and restart."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from tests.support.celery_worker import Worker, lines_of, send
 from tests.support.cluster import Cluster, eventually
 
 LEAVE_S = 20.0
-"""How long a node may take for handing over: so much that nothing else takes as long."""
+"""Leadership handover timeout, set far above the duration of anything else in a test."""
 ELECTION_S = 2.0
-"""The shortest time after which a follower stands for a leader it does not hear."""
-GRACE_S = 5.0  # what a client wishes for that is not told otherwise
+"""Minimum time without contact with the leader before a follower starts an election."""
+GRACE_S = 5.0  # the client's default grace period
 STEADY = {"RAFTMQ_LEAVE_MS": str(int(LEAVE_S * 1000)), "RAFTMQ_ELECTION_TICKS": "40"}
-"""Settings with which waiting for the wrong thing takes longer than a busy machine does."""
+"""Settings that make an unwanted timeout clearly longer than delays on a busy machine."""
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_killed_node_costs_a_pause_and_nothing_else(cluster: Cluster, role: str) -> None:
+def test_killed_node_causes_no_loss_or_duplicates(cluster: Cluster, role: str) -> None:
     with Publisher(cluster.url, "work") as publisher:
         publisher.wait_more(100)
         leader = cluster.leader_of_queue("work")
@@ -42,7 +42,7 @@ def test_a_killed_node_costs_a_pause_and_nothing_else(cluster: Cluster, role: st
     assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)
 
 
-def test_a_new_connection_goes_on_when_the_node_in_its_url_is_gone(cluster: Cluster) -> None:
+def test_new_connection_fails_over_when_node_in_url_is_down(cluster: Cluster) -> None:
     url = cluster.url_of("n1")
     with Client(url) as client:
         client.declare_queue("work")
@@ -53,7 +53,9 @@ def test_a_new_connection_goes_on_when_the_node_in_its_url_is_gone(cluster: Clus
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-def test_a_backlog_survives_the_end_of_all_nodes(cluster: Cluster, how: signal.Signals) -> None:
+def test_backlog_survives_shutdown_or_crash_of_all_nodes(
+    cluster: Cluster, how: signal.Signals
+) -> None:
     publish(cluster.url, "work", range(200))
     for node in cluster.nodes:
         assert node.process is not None
@@ -67,7 +69,7 @@ def test_a_backlog_survives_the_end_of_all_nodes(cluster: Cluster, how: signal.S
     assert_each_once(receive(cluster.url, "work", 200), 200)
 
 
-def test_a_node_without_its_majority_lives_and_says_why_it_does_not_serve(
+def test_node_without_quorum_stays_up_and_reports_why_it_is_not_ready(
     cluster: Cluster,
 ) -> None:
     lone, *others = cluster.nodes
@@ -82,9 +84,7 @@ def test_a_node_without_its_majority_lives_and_says_why_it_does_not_serve(
     publish(cluster.url, "work", range(3))
 
 
-def test_the_task_of_a_killed_worker_comes_back_as_redelivered(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_task_of_killed_worker_is_redelivered(cluster: Cluster, tmp_path: Path) -> None:
     seen = tmp_path / "seen"
     with Worker(cluster.url, tmp_path, name="w1") as doomed:
         doomed.wait_ready()
@@ -98,8 +98,8 @@ def test_the_task_of_a_killed_worker_comes_back_as_redelivered(
     assert lines_of(seen) == [["1", "first"], ["1", "again"]]
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])  # with Celery's event loop, and without
-def test_a_worker_that_lost_its_session_consumes_again(
+@pytest.mark.parametrize("pool", ["prefork", "threads"])  # with and without Celery's event loop
+def test_worker_resumes_consuming_after_losing_its_session(
     cluster: Cluster, tmp_path: Path, pool: str
 ) -> None:
     seen = tmp_path / "seen"
@@ -111,8 +111,8 @@ def test_a_worker_that_lost_its_session_consumes_again(
         before = {session.id for session in cluster.status("n1").sessions}
         for node in cluster.nodes:
             cluster.kill(node)
-        # The worker does not always say that it is cut off: Celery's heartbeat may meet it first,
-        # which then blocks its loop, silently, until it can publish again.
+        # The worker does not always log the lost connection. Celery's heartbeat may hit it first
+        # and silently block the loop until it can publish again.
         ends = time.monotonic() + 2 * options["reconnect_timeout"]
         eventually(lambda: time.monotonic() > ends, 10, "the client to have given up")
         for node in cluster.nodes:
@@ -128,7 +128,7 @@ def test_a_worker_that_lost_its_session_consumes_again(
     assert lines_of(seen) == [["7", "w1@test"]]
 
 
-def test_a_worker_may_start_before_its_cluster(tmp_path: Path) -> None:
+def test_worker_can_start_before_cluster(tmp_path: Path) -> None:
     seen = tmp_path / "seen"
     cluster = Cluster(tmp_path)
     with Worker(cluster.url, tmp_path) as worker:
@@ -148,7 +148,7 @@ def steady(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.mark.timing
-def test_a_rolling_restart_costs_no_election_timeout_and_no_message(steady: Cluster) -> None:
+def test_rolling_restart_avoids_election_timeout_and_loses_no_message(steady: Cluster) -> None:
     cluster = steady
     with Publisher(cluster.url, "work") as publisher:
         publisher.wait_more(100)
@@ -164,7 +164,7 @@ def test_a_rolling_restart_costs_no_election_timeout_and_no_message(steady: Clus
     assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)
 
 
-def test_nodes_that_are_all_told_to_stop_do_not_wait_for_one_another(steady: Cluster) -> None:
+def test_simultaneous_shutdown_does_not_wait_for_leadership_handover(steady: Cluster) -> None:
     cluster = steady
     began = time.monotonic()
     for node in cluster.nodes:

@@ -1,7 +1,7 @@
-"""Clients that generators make of a node's description of its API: they compile, and work.
+"""Tests that clients generated from a node's OpenAPI description compile and work.
 
-The generators are fetched with pip and npm. The programs that use the clients, and are compiled
-with them, are in `generated/`.
+The generators are installed with pip and npm. The programs that use the generated clients are in
+`generated/`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ COMPILER = "--strict --target es2022 --lib es2022,dom --types node --module node
 
 
 def run(*words: object, cwd: Path) -> str:
-    """Run a program to its end, which must be a good one."""
+    """Run a program, assert that it succeeds and return its output."""
     done = subprocess.run(
         [*map(str, words)],
         cwd=cwd,
@@ -57,7 +57,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the folder with the programs of the Python packages."""
+    """Install the Python tools and return the directory of their executables."""
     folder = tmp_path_factory.mktemp("tools")
     run(sys.executable, "-m", "venv", folder, cwd=folder)
     run(folder / "bin" / "pip", "install", "--quiet", *PYTHON, cwd=folder)
@@ -66,18 +66,20 @@ def tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def description(url: str, tmp_path: Path) -> Path:
-    """Return the file with what the node says of its API."""
+    """Download the node's OpenAPI description and return the file's path."""
     path = tmp_path / "openapi.json"
     with urllib.request.urlopen(f"{url}/openapi.json") as answer:
         path.write_bytes(answer.read())
     return path
 
 
-def test_it_is_a_good_description(tools: Path, description: Path) -> None:
+def test_openapi_description_passes_validator(tools: Path, description: Path) -> None:
     run(tools / "openapi-spec-validator", description, cwd=description.parent)
 
 
-def test_a_typed_client_in_python(tools: Path, description: Path, url: str) -> None:
+def test_generated_python_client_type_checks_and_works(
+    tools: Path, description: Path, url: str
+) -> None:
     client = description.parent / "client"
     path = f"PATH={tools}:{os.environ['PATH']}"  # the generator calls ruff
     make = ("env", path, "openapi-python-client", "generate", "--fail-on-warning")
@@ -88,7 +90,9 @@ def test_a_typed_client_in_python(tools: Path, description: Path, url: str) -> N
 
 
 @pytest.mark.skipif(not (shutil.which("java") and shutil.which("npm")), reason="needs Java and npm")
-def test_a_client_in_typescript(tools: Path, description: Path, url: str) -> None:
+def test_generated_typescript_client_compiles_and_works(
+    tools: Path, description: Path, url: str
+) -> None:
     folder = description.parent / "typescript"
     make = (tools / "openapi-generator-cli", "generate", "-g", "typescript-fetch", "-o")
     options = ("-i", description, "--additional-properties=importFileExtension=.js")

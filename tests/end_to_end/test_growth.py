@@ -1,4 +1,4 @@
-"""The first nodes of a cluster, and how one node becomes three: real processes."""
+"""Tests for bootstrapping a cluster and growing it from one node to three."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster, eventually
 pytestmark = pytest.mark.slow
 
 
-def test_a_program_of_the_first_node_goes_on_when_that_node_stops(tmp_path: Path) -> None:
+def test_client_of_first_node_fails_over_to_added_nodes(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
         first = cluster.node("n1")
@@ -29,8 +29,8 @@ def test_a_program_of_the_first_node_goes_on_when_that_node_stops(tmp_path: Path
             assert client.node in ("n2", "n3")
 
 
-def test_one_node_grows_to_three_and_back_under_traffic(tmp_path: Path) -> None:
-    """As docs/one-server.md says. Nothing is lost, and nobody waits for long."""
+def test_cluster_grows_from_one_node_to_three_and_back_under_load(tmp_path: Path) -> None:
+    """Follow the steps in docs/one-server.md and check that no message is lost."""
     with Cluster(tmp_path, nodes=1, shards=3) as cluster:
         cluster.wait_ready()
         with Publisher(cluster.url, "growing") as traffic:
@@ -48,7 +48,7 @@ def test_one_node_grows_to_three_and_back_under_traffic(tmp_path: Path) -> None:
         assert_each_once(receive(cluster.url, "growing", confirmed), confirmed)
 
 
-def test_a_node_that_only_the_list_of_settings_names_joins_the_cluster_that_exists(
+def test_node_added_only_to_node_list_joins_existing_cluster(
     tmp_path: Path,
 ) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
@@ -59,7 +59,7 @@ def test_a_node_that_only_the_list_of_settings_names_joins_the_cluster_that_exis
         eventually(lambda: "cluster add n2" in node.log(), 10.0, "to be told what is missing")
         assert not node.data_dir.exists()
         cluster.terminate("n1")
-        cluster.restart("n1")  # its list names n2 too now
+        cluster.restart("n1")  # its node list now includes n2
         cluster.wait_ready(nodes=[cluster.node("n1")])
         assert cluster.node("n1").log().count("data, which is a new directory") == 1
         done(cluster, "add", "n2", f"127.0.0.1:{node.peer_port}")
@@ -67,8 +67,8 @@ def test_a_node_that_only_the_list_of_settings_names_joins_the_cluster_that_exis
         assert state_of(cluster, "n2") == "joining"
 
 
-def test_a_node_does_not_go_on_beside_a_cluster_that_took_its_name(tmp_path: Path) -> None:
-    """The new nodes of a longer list were started first, while the old one was stopped."""
+def test_node_exits_when_another_cluster_has_taken_its_name(tmp_path: Path) -> None:
+    """The new nodes of an extended node list start while the old node is stopped."""
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
         old = cluster.node("n1")
@@ -91,7 +91,7 @@ def test_a_node_does_not_go_on_beside_a_cluster_that_took_its_name(tmp_path: Pat
         cluster.wait_ready(nodes=new[:1])
 
 
-def test_nodes_that_decide_together_go_on_beside_a_cluster_that_took_their_names(
+def test_nodes_with_quorum_keep_running_when_another_cluster_lists_them(
     tmp_path: Path,
 ) -> None:
     with Cluster(tmp_path, nodes=2, shards=2) as cluster:
@@ -111,7 +111,7 @@ def test_nodes_that_decide_together_go_on_beside_a_cluster_that_took_their_names
         cluster.wait_ready(nodes=old)
 
 
-def test_new_nodes_that_start_together_with_the_old_one_found_no_second_cluster(
+def test_new_nodes_started_with_old_node_do_not_form_second_cluster(
     tmp_path: Path,
 ) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
@@ -126,7 +126,7 @@ def test_new_nodes_that_start_together_with_the_old_one_found_no_second_cluster(
         cluster.wait_ready(nodes=[cluster.node("n1")])
 
 
-def test_a_node_goes_on_when_another_cluster_answers_at_an_old_address(tmp_path: Path) -> None:
+def test_node_keeps_running_when_another_cluster_uses_old_peer_address(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "shop", nodes=1, shards=2) as shop,
         Cluster(tmp_path / "staging", nodes=2, shards=2) as staging,
@@ -143,7 +143,7 @@ def test_a_node_goes_on_when_another_cluster_answers_at_an_old_address(tmp_path:
         shop.wait_ready(nodes=[n1])
 
 
-def test_a_first_node_with_another_number_of_shards_is_not_lost(tmp_path: Path) -> None:
+def test_initial_node_with_wrong_shard_count_exits_and_can_join_later(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, nodes=3, shards=2)
     try:
         odd = cluster.node("n3")

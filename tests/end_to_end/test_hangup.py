@@ -1,4 +1,4 @@
-"""SIGHUP does not end a node, unless its terminal has closed."""
+"""Tests that SIGHUP stops a node only if its terminal has closed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WAIT_S = 30.0
 def process(
     folder: Path, *words: str, terminal: int | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """A node that writes into `log`. terminal: what controls its process."""
+    """Run a node that logs to `folder/log`, optionally with a controlling `terminal`."""
 
     def begin() -> None:
         die_with_parent()
@@ -58,7 +58,7 @@ def said(folder: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize("is_new", [False, True], ids=["serves", "waits to join"])
-def test_a_node_without_a_certificate_goes_on(tmp_path: Path, is_new: bool) -> None:
+def test_node_without_certificate_ignores_sighup(tmp_path: Path, is_new: bool) -> None:
     words = ("--join", f"127.0.0.1:{free_port()}", "--node-id", "n4") if is_new else ()
     with process(tmp_path, *words) as node:
         said(tmp_path, "cannot join yet" if is_new else "serves clients")
@@ -69,13 +69,13 @@ def test_a_node_without_a_certificate_goes_on(tmp_path: Path, is_new: bool) -> N
         assert node.wait(WAIT_S) == 0
 
 
-def test_a_node_whose_terminal_closes_stops_in_order(tmp_path: Path) -> None:
+def test_node_shuts_down_cleanly_when_its_terminal_closes(tmp_path: Path) -> None:
     keyboard, terminal = os.openpty()
     with process(tmp_path, terminal=terminal) as node:
         os.close(terminal)
         said(tmp_path, "serves clients")
         node.send_signal(signal.SIGHUP)
-        said(tmp_path, "SIGHUP has no effect")  # the terminal is still there
+        said(tmp_path, "SIGHUP has no effect")  # the terminal is still open
         with suppress(OSError):
             os.close(keyboard)
         assert node.wait(WAIT_S) == 0

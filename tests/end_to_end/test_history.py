@@ -1,4 +1,4 @@
-"""The history of tasks by command and over HTTP, with three nodes and real workers."""
+"""Tests for the task history through the CLI and HTTP, with three nodes and workers."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Shop:
             mark.unlink()
 
     def failed(self, key: str, count: int = 1, **options: Any) -> dict[str, int]:
-        """Let payments with this key fail. Return task id -> order."""
+        """Send failing payments with this fairness key. Return their orders by task ID."""
         orders = [self.broken_order() for _ in range(count)]
         headers = {"x-key": key, **options.pop("headers", {})}
         sent = {self.app.send_task(PAY, (o,), headers=headers, **options).id: o for o in orders}
@@ -77,7 +77,7 @@ class Shop:
         return eventually(runs, LIMIT_S, f"{count} runs of {wanted}")
 
     def times(self, did: str, order: object) -> int:
-        """How often a task did this, after all that was sent so far has run."""
+        """Wait for all sent tasks, then count the tally entries for an action and order."""
         self.ended(task_id=self.app.send_task(SHIP, ("mark",)).id)
         return lines_of(self.folder / "tally").count([did, str(order)])
 
@@ -107,10 +107,10 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
                 yield shop
 
 
-# --- looking ------------------------------------------------------------------------------
+# --- queries ------------------------------------------------------------------------------
 
 
-def test_what_fails_since_the_deploy(shop: Shop) -> None:
+def test_failures_are_filtered_by_deploy_marker(shop: Shop) -> None:
     assert "raftmq deploy mark" in shop.says("task", "failures", "--since", "deploy", code=1)
     shop.failed("deploy")
     first = shop.http("POST", "/deploys", {"name": "3f2a1c", "note": "new prices"})
@@ -133,7 +133,7 @@ def test_what_fails_since_the_deploy(shop: Shop) -> None:
     assert "means the last one" in shop.says("task", "again", "--since", "deploy", "--dry-run")
 
 
-def test_what_became_of_an_order(shop: Shop) -> None:
+def test_history_search_finds_task_by_argument(shop: Shop) -> None:
     ((id, order),) = shop.failed("order").items()
     said = shop.says("task", "history", order, "--tracebacks")
     assert id in said and "KeyError: 'currency'" in said and 'raise KeyError("currency")' in said
@@ -143,7 +143,7 @@ def test_what_became_of_an_order(shop: Shop) -> None:
     assert shop.http("GET", f"/history?text={order}&vhost=other")["runs"] == []
 
 
-def test_a_search_that_finds_nothing_says_what_to_try(shop: Shop) -> None:
+def test_search_without_results_suggests_alternatives(shop: Shop) -> None:
     (order,) = shop.failed("hints").values()
     assert "so try fewer" in shop.says("task", "history", "order", order)
     assert f"did you mean --task {PAY}?" in shop.says("task", "failures", "--task", "pays")
@@ -151,7 +151,7 @@ def test_a_search_that_finds_nothing_says_what_to_try(shop: Shop) -> None:
     assert f"`raftmq task history {order}`" in shop.says("task", "show", order, code=1)
 
 
-def test_the_body_of_a_chord_shows_what_it_waits_for(shop: Shop) -> None:
+def test_task_show_reports_what_chord_body_is_waiting_for(shop: Shop) -> None:
     parts = [shop.app.signature(SHIP, (1,), queue=queue) for queue in ("celery", "nobody")]
     body = chord(parts, app=shop.app)(shop.app.signature(SHIP))
     shop.ended(task_id=body.parent.results[0].id)
@@ -159,7 +159,7 @@ def test_the_body_of_a_chord_shows_what_it_waits_for(shop: Shop) -> None:
     assert "queue nobody, which has no consumer" in said and f"task story {body.id}" in said
 
 
-def test_pages_follow_one_another(shop: Shop) -> None:
+def test_history_pages_continue_from_cursor(shop: Shop) -> None:
     newest_first = list(shop.failed("pages", 5))[::-1]
     page = shop.http("GET", "/history?key=pages&limit=2")
     after = ",".join(map(str, page["next"]))
@@ -170,7 +170,7 @@ def test_pages_follow_one_another(shop: Shop) -> None:
     assert older["runs"] == rest["runs"]
 
 
-def test_a_task_shows_its_runs_without_a_result(shop: Shop) -> None:
+def test_task_show_lists_runs_without_stored_result(shop: Shop) -> None:
     id = shop.app.send_task("shop.bank.ask", (17,), ignore_result=True).id
     shop.ended(2, task_id=id)
     shop.client.results.delete(f"celery-task-meta-{id}")
@@ -183,7 +183,7 @@ def test_a_task_shows_its_runs_without_a_result(shop: Shop) -> None:
     assert "it ended as FAILURE at" in shop.says("task", "find", id, code=1)
 
 
-def test_what_is_slow(shop: Shop) -> None:
+def test_task_stats_sorts_by_duration(shop: Shop) -> None:
     shop.failed("slow", 2)
     shop.ended(task_id=shop.app.send_task("shop.reports.make", (0.5,)).id)
     lines = shop.says("task", "numbers", "--sort", "slow").splitlines()
@@ -212,15 +212,17 @@ def test_what_is_slow(shop: Shop) -> None:
         ("/history/numbers?step=1m&since=1d", 400, "multiple of 5m"),
     ],
 )
-def test_bad_input_gets_a_clear_error(shop: Shop, path: str, status: int, word: str) -> None:
+def test_invalid_history_query_returns_clear_error(
+    shop: Shop, path: str, status: int, word: str
+) -> None:
     code, answer = call(shop.cluster.nodes[0], "GET", path)
     assert code == status and word in answer["error"]
 
 
-# --- running again ------------------------------------------------------------------------
+# --- retries ------------------------------------------------------------------------------
 
 
-def test_many_callers_run_each_failed_task_again_once(shop: Shop) -> None:
+def test_concurrent_retries_run_each_failed_task_once(shop: Shop) -> None:
     failed = shop.failed("many", 6)
     shop.mend()
     choice = ("task", "again", "--key", "many", "--error", "KeyError")
@@ -245,7 +247,7 @@ def test_many_callers_run_each_failed_task_again_once(shop: Shop) -> None:
 
 
 @pytest.mark.timing
-def test_one_task_runs_again_once_unless_it_is_forced(shop: Shop) -> None:
+def test_task_is_retried_once_unless_forced(shop: Shop) -> None:
     options = {"headers": {"x-deduplication-id": "pay-1"}, "expires": 3}
     ((id, order),) = shop.failed("one", **options).items()
     shop.mend()
@@ -260,7 +262,7 @@ def test_one_task_runs_again_once_unless_it_is_forced(shop: Shop) -> None:
     assert {"vhost": "/", "chosen": {"task_id": id}, "tasks": 1} in [r["what"] for r in records]
 
 
-def test_a_caller_that_died_before_its_note_makes_no_second_task(shop: Shop) -> None:
+def test_retry_interrupted_before_it_is_recorded_creates_no_duplicate(shop: Shop) -> None:
     ((_, order),) = shop.failed("died").items()
     shop.mend()
     stale = again.choose(shop.client, TaskFilter(key="died"))
@@ -273,7 +275,7 @@ def test_a_caller_that_died_before_its_note_makes_no_second_task(shop: Shop) -> 
 
 
 @pytest.mark.parametrize("by", ["name", "id"])
-def test_a_task_that_has_succeeded_since_does_not_run_again(
+def test_task_that_has_since_succeeded_is_not_retried(
     shop: Shop, by: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key = f"since-{by}"
@@ -289,7 +291,7 @@ def test_a_task_that_has_succeeded_since_does_not_run_again(
     assert shop.times("paid", order) == 1
 
 
-def test_rerun_continues_the_chain_and_repairs_the_chord(shop: Shop) -> None:
+def test_retry_continues_chain_and_repairs_chord(shop: Shop) -> None:
     app, first, second = shop.app, shop.broken_order(), shop.broken_order()
     pay = lambda order: app.signature(PAY, (order,), headers={"x-key": "flow"})  # noqa: E731
     header = [pay(first) | app.signature(SHIP), pay(second), app.signature(SHIP, ("other",))]
@@ -304,11 +306,11 @@ def test_rerun_continues_the_chain_and_repairs_the_chord(shop: Shop) -> None:
     assert (shop.times("paid", second), shop.times("shipped", "body")) == (1, 1)
 
 
-def test_a_dry_run_that_finds_nothing_allows_no_later_failure(shop: Shop) -> None:
+def test_dry_run_without_matches_still_returns_time_limit(shop: Shop) -> None:
     assert shop.http("POST", "/history/again", {"key": "nobody", "dry_run": True})["until_ms"] > 0
 
 
-def test_the_dry_run_names_what_cannot_run(shop: Shop) -> None:
+def test_dry_run_reports_tasks_that_cannot_be_retried(shop: Shop) -> None:
     big = shop.app.send_task(PAY, (shop.broken_order(), "x" * 70_000), headers={"x-key": "not"})
     with shop.worker("w2", "gone") as worker:
         worker.wait_ready()
@@ -329,7 +331,7 @@ def test_the_dry_run_names_what_cannot_run(shop: Shop) -> None:
     assert call(shop.cluster.nodes[0], "POST", "/history/again", {"state": "success"})[0] == 400
 
 
-def test_a_dead_letter_goes_when_its_task_runs_again(shop: Shop) -> None:
+def test_retry_removes_dead_letter_of_task(shop: Shop) -> None:
     waiting, dead = shop.failed("dead", 2)
     shop.app.send_task(PAY, (0,), task_id=dead, queue=FAILED_TASKS, headers=DEATH)
     shop.app.send_task(PAY, (0,), task_id=waiting, queue="unserved")
@@ -339,7 +341,7 @@ def test_a_dead_letter_goes_when_its_task_runs_again(shop: Shop) -> None:
     assert "is in a queue again" in shop.says("task", "again", waiting, code=1)
 
 
-def test_a_dead_letter_that_goes_back_after_the_choice_is_the_only_new_run(shop: Shop) -> None:
+def test_dead_letter_redriven_after_selection_is_not_retried_twice(shop: Shop) -> None:
     ((id, order),) = shop.failed("back").items()
     shop.mend()
     shop.app.send_task(PAY, (order,), task_id=id, queue=FAILED_TASKS, headers=DEATH)
@@ -353,7 +355,9 @@ def test_a_dead_letter_that_goes_back_after_the_choice_is_the_only_new_run(shop:
 
 
 @pytest.mark.parametrize("goes_on", [True, False])
-def test_a_dead_letter_that_goes_on_by_itself_is_left_alone(shop: Shop, goes_on: bool) -> None:
+def test_retry_skips_dead_letter_that_is_redelivered_automatically(
+    shop: Shop, goes_on: bool
+) -> None:
     name, arguments = f"later-{goes_on}", {"x-message-ttl": 3_600_000}
     if goes_on:
         arguments |= {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "celery"}
@@ -364,7 +368,7 @@ def test_a_dead_letter_that_goes_on_by_itself_is_left_alone(shop: Shop, goes_on:
     assert (counts["already"], counts["sent"]) == (goes_on, not goes_on)
 
 
-def test_a_full_queue_takes_the_rest_later(shop: Shop) -> None:
+def test_retry_into_full_queue_sends_remaining_tasks_later(shop: Shop) -> None:
     with shop.worker("w5", "small") as worker:
         worker.wait_ready()
         shop.failed("full", 3, queue="small")
@@ -380,11 +384,11 @@ def test_a_full_queue_takes_the_rest_later(shop: Shop) -> None:
 # --- workers and limits -------------------------------------------------------------------
 
 
-def test_a_running_task_shows_its_worker_and_its_revocation(shop: Shop) -> None:
+def test_task_show_reports_worker_and_revocation_of_running_task(shop: Shop) -> None:
     id = shop.app.send_task("shop.stock.scan").id
     eventually(lambda: shop.http("GET", f"/tasks/{id}")["worker"] == "w1@test", LIMIT_S, "a start")
     try:
-        # The worker is shown from the delivery on, before the task runs.
+        # The worker is shown as soon as the task is delivered, before it runs.
         held = lambda: shop.client.browse("celery", state="checked_out").messages  # noqa: E731
         eventually(lambda: any(each.running for each in held()), LIMIT_S, "a running task")
         assert shop.json("task", "show", id)["worker"] == "w1@test"
@@ -394,7 +398,7 @@ def test_a_running_task_shows_its_worker_and_its_revocation(shop: Shop) -> None:
     assert "FAILURE: it was revoked while it ran" in shop.says("task", "show", id)
 
 
-def test_which_worker_died_and_with_what(shop: Shop) -> None:
+def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:
     with shop.worker("w3", "doomed") as worker:
         worker.wait_ready()
         id = shop.app.send_task("shop.reports.make", (60,), queue="doomed").id
@@ -416,7 +420,7 @@ def test_which_worker_died_and_with_what(shop: Shop) -> None:
     assert "1 lost with a worker" in shop.says("task", "again", "--queue", "doomed", "--dry-run")
 
 
-def test_the_limits_are_set_and_a_loss_needs_a_yes(shop: Shop) -> None:
+def test_history_limits_are_set_and_deletion_needs_confirmation(shop: Shop) -> None:
     shop.failed("limits")
     limits = ("task", "history-limits")
     assert "for 30 days, up to 2 GiB" in shop.says(*limits, "--keep", "30d", "--size", "2GiB")

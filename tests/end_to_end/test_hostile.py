@@ -1,5 +1,4 @@
-"""Malformed frames on a node's ports: it is counted, it hurts nobody else, and the node lives
-on."""
+"""Tests that a node counts malformed frames and keeps serving other clients."""
 
 from __future__ import annotations
 
@@ -43,7 +42,7 @@ HELLO = hello()
 
 @pytest.fixture(autouse=True)
 def _others_are_served(calm_cluster: Cluster) -> Iterator[None]:
-    """After each test all nodes still run the process they ran before, and serve."""
+    """Check after each test that no node has restarted and that all still serve clients."""
     before = [node.process for node in calm_cluster.nodes]
     yield
     calm_cluster.wait_ready()
@@ -53,14 +52,14 @@ def _others_are_served(calm_cluster: Cluster) -> Iterator[None]:
 
 
 def rubbish() -> list[bytes]:
-    """Frames that no version of the protocol knows."""
+    """Return frames that are invalid in every protocol version."""
     chance = random.Random(SEED)
     hello = protocol.encode_operations(1, [HELLO])
     frames = [b"", b"\x00", b"\x01", b"\xff" * 64, b"\x02" + hello[1:], hello + b"\x00"]
     frames += [chance.randbytes(chance.randrange(1, 400)) for _ in range(100)]
     frames += [b"\x01" + chance.randbytes(chance.randrange(1, 400)) for _ in range(100)]
     frames += [hello[:length] for length in range(1, len(hello))]
-    # Deep nesting, as much as who has not said who he is may send, and promises of gigabytes.
+    # Deep nesting up to the size limit for unauthenticated clients, and huge length prefixes.
     frames += [b"\x01" + opening * 20_000 for opening in (b"\x91", b"\x81\xa1a", b"\x92\x01")]
     frames += [b"\x01\xdd\xff\xff\xff\xff", b"\x01\x92\x01\xdd\xff\xff\xff\xff"]
     frames += [b"\x01\x92\x01\x91\x93\x03\xc6\xff\xff\xff\xff", b"\x01" + b"\xc1" * 50]
@@ -82,19 +81,19 @@ def wait_counted(node: ClusterNode, before: float, count: int) -> None:
 
 
 @pytest.mark.parametrize("port", ["port", "peer_port"])
-def test_rubbish_frames_are_counted(calm_cluster: Cluster, port: str) -> None:
+def test_malformed_frames_are_counted(calm_cluster: Cluster, port: str) -> None:
     node = calm_cluster.nodes[0]
     before = node.metric(MALFORMED)
     frames = rubbish()
     with RawClient(getattr(node, port)) as link:
         for frame in frames:
             link.send(frame)
-        # Who closes with answers unread has the kernel drop what it has not sent yet.
+        # Closing a socket with unread responses makes the kernel drop unsent data.
         wait_counted(node, before, len(frames))
 
 
 @pytest.mark.parametrize("port", ["port", "peer_port"])
-def test_messages_of_one_and_of_many_parts(calm_cluster: Cluster, port: str) -> None:
+def test_multipart_messages_are_counted_as_malformed(calm_cluster: Cluster, port: str) -> None:
     node = calm_cluster.nodes[0]
     before = node.metric(MALFORMED)
     with RawClient(getattr(node, port)) as link:
@@ -104,7 +103,7 @@ def test_messages_of_one_and_of_many_parts(calm_cluster: Cluster, port: str) -> 
 
 
 @pytest.mark.parametrize("port", ["port", "peer_port"])
-def test_what_is_no_zeromq_at_all(calm_cluster: Cluster, port: str) -> None:
+def test_node_survives_non_zeromq_traffic(calm_cluster: Cluster, port: str) -> None:
     chance = random.Random(SEED)
     zmtp_greeting = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL" + bytes(48)
     openings = [
@@ -122,7 +121,7 @@ def test_what_is_no_zeromq_at_all(calm_cluster: Cluster, port: str) -> None:
 
 
 def strange_peer_frames(cluster: Cluster) -> list[bytes]:
-    """Well-formed frames of nodes that do not belong here."""
+    """Return well-formed peer frames from nodes of other clusters."""
     address = "127.0.0.1:1"
     leads = [Leads([(shard, STRANGE_TERM) for shard in range(100)])]
     return [
@@ -133,7 +132,7 @@ def strange_peer_frames(cluster: Cluster) -> list[bytes]:
     ]
 
 
-def test_a_node_of_another_cluster_is_not_listened_to(calm_cluster: Cluster) -> None:
+def test_frames_from_other_cluster_are_ignored(calm_cluster: Cluster) -> None:
     node = calm_cluster.nodes[0]
     send_all(node.peer_port, strange_peer_frames(calm_cluster))
     round_trip(node.port, "well", b"good")
@@ -142,7 +141,7 @@ def test_a_node_of_another_cluster_is_not_listened_to(calm_cluster: Cluster) -> 
 
 
 def operations() -> list[protocol.AnyOperation]:
-    """Well-formed operations that ask for nonsense."""
+    """Return well-formed operations with invalid arguments."""
     big = 2**63
     p = protocol
     return [
@@ -193,7 +192,7 @@ def operations() -> list[protocol.AnyOperation]:
     ]
 
 
-def test_nonsense_in_good_form(calm_cluster: Cluster) -> None:
+def test_node_survives_operations_with_invalid_arguments(calm_cluster: Cluster) -> None:
     for node in calm_cluster.nodes:
         with RawClient(node.port) as link:  # before any Hello
             for operation in operations():
@@ -203,15 +202,17 @@ def test_nonsense_in_good_form(calm_cluster: Cluster) -> None:
             link.greet()
             for operation in operations():
                 link.say(operation)
-        with RawClient(node.port) as link:  # in a session, all at once, with an odd floor
+        with RawClient(node.port) as link:  # in a session, in one frame, with an invalid floor
             link.greet()
             link.say(*operations(), floor=2**63)
             link.say(*operations(), floor=-1)
 
 
 @pytest.mark.parametrize("operation", operations(), ids=lambda o: type(o).__name__)
-def test_nonsense_is_answered(calm_cluster: Cluster, operation: protocol.AnyOperation) -> None:
-    """Whatever has a seq gets an answer, or its sender would repeat it for ever."""
+def test_invalid_operation_gets_response(
+    calm_cluster: Cluster, operation: protocol.AnyOperation
+) -> None:
+    """Without a response, the client would resend the operation forever."""
     if not hasattr(operation, "seq") or isinstance(operation, protocol.Hello):
         return
     with RawClient(calm_cluster.nodes[0].port) as link:
@@ -220,8 +221,8 @@ def test_nonsense_is_answered(calm_cluster: Cluster, operation: protocol.AnyOper
 
 
 @pytest.mark.parametrize("what", ["arguments", "options"])
-def test_plain_data_nested_as_deep_as_a_decoder_bears(calm_cluster: Cluster, what: str) -> None:
-    """What one stage decodes the next ones must too: they stand deeper in the stack."""
+def test_node_survives_data_nested_to_decoder_limit(calm_cluster: Cluster, what: str) -> None:
+    """Later stages run deeper in the stack, but must decode whatever the first accepts."""
     pack = msgspec.msgpack.encode
     with RawClient(calm_cluster.nodes[0].port) as link:
         link.greet()
@@ -250,8 +251,10 @@ def test_plain_data_nested_as_deep_as_a_decoder_bears(calm_cluster: Cluster, wha
     ],
     ids=lambda operation: type(operation).__name__,
 )
-def test_one_seq_for_two_operations(calm_cluster: Cluster, first: protocol.AnyOperation) -> None:
-    """The shards repeat what they answered to the first, which means nothing to the second."""
+def test_node_survives_seq_reused_for_different_operation(
+    calm_cluster: Cluster, first: protocol.AnyOperation
+) -> None:
+    """Shards replay the response to the first operation, which does not fit the second."""
     with RawClient(calm_cluster.nodes[0].port) as link:
         link.greet()
         link.ask(protocol.DeclareQueue(1, "twice"))
@@ -263,8 +266,8 @@ def test_one_seq_for_two_operations(calm_cluster: Cluster, first: protocol.AnyOp
         assert isinstance(answer, protocol.Replied), answer
 
 
-def test_keys_nested_as_deep_as_a_decoder_bears(calm_cluster: Cluster) -> None:
-    """A key of a map may be an array of arrays: it counts like any other nesting."""
+def test_deeply_nested_map_keys_are_rejected(calm_cluster: Cluster) -> None:
+    """A map key can be a nested array, which counts toward the nesting limit."""
     pack = msgspec.msgpack.encode
     head = b"\x01\x92\x01\x91\x98\x03"
     with RawClient(calm_cluster.nodes[0].port) as link:
@@ -279,8 +282,8 @@ def test_keys_nested_as_deep_as_a_decoder_bears(calm_cluster: Cluster) -> None:
         assert answer.value[1] == 0, "nothing of it went into the queue"
 
 
-def test_a_client_with_the_name_of_another_gets_nothing_of_it(calm_cluster: Cluster) -> None:
-    """Names like this one are usual with ZeroMQ. Its session belongs to the link that opened it."""
+def test_duplicate_routing_id_cannot_use_other_clients_session(calm_cluster: Cluster) -> None:
+    """Fixed routing IDs are common with ZeroMQ, so a session is tied to its connection."""
     port = calm_cluster.nodes[0].port
     with RawClient(port, name=b"till-7") as first, RawClient(port, name=b"till-7") as second:
         first.greet()
@@ -296,7 +299,7 @@ def test_a_client_with_the_name_of_another_gets_nothing_of_it(calm_cluster: Clus
 
 
 @pytest.mark.parametrize("size", [0, 15, 65, 60_000])
-def test_a_token_that_is_no_secret(calm_cluster: Cluster, size: int) -> None:
+def test_session_token_of_invalid_length_is_denied(calm_cluster: Cluster, size: int) -> None:
     with RawClient(calm_cluster.nodes[0].port) as link:
         link.say(hello(token=b"t" * size))
         (denied,) = link.answers()
@@ -311,12 +314,14 @@ def test_a_token_that_is_no_secret(calm_cluster: Cluster, size: int) -> None:
     ],
     ids=lambda operation: type(operation).__name__,
 )
-def test_lists_beyond_their_limit(calm_cluster: Cluster, operation: protocol.AnyOperation) -> None:
+def test_oversized_id_lists_are_rejected(
+    calm_cluster: Cluster, operation: protocol.AnyOperation
+) -> None:
     with RawClient(calm_cluster.nodes[0].port) as link:
         link.greet()
         link.say(operation)
         answers: list[protocol.AnyAnswer] = []
-        while not answers:  # a frame of its own may carry a beat
+        while not answers:  # a frame may contain only a heartbeat
             frame = link.answers()
             assert frame, "no answer"
             answers = [
@@ -327,8 +332,7 @@ def test_lists_beyond_their_limit(calm_cluster: Cluster, operation: protocol.Any
         assert refused.code == 501
 
 
-def test_a_flood_of_operations_starves_nobody(calm_cluster: Cluster) -> None:
-    """Whatever one client heaps up, the node hears the others, and stays what it is."""
+def test_flood_of_operations_does_not_starve_other_clients(calm_cluster: Cluster) -> None:
     node = calm_cluster.nodes[0]
     cancel = msgspec.msgpack.encode(protocol.Cancel(1, 9999, 1))
     count = protocol.OPERATIONS_MAX
@@ -336,14 +340,14 @@ def test_a_flood_of_operations_starves_nobody(calm_cluster: Cluster) -> None:
     with RawClient(node.port) as flood, RawClient(node.port) as other:
         flood.greet()
         other.greet()
-        for _ in range(6):  # some seconds of work
+        for _ in range(6):  # several seconds of work
             flood.send(frame)
         for seq in range(1, 20):
             other.say(protocol.DeclareQueue(seq, "well"))
         wanted = set(range(1, 20))
         deadline = time.monotonic() + 60
         while wanted and time.monotonic() < deadline:
-            answers = other.answers(2000)  # as long as a client waits before it repeats
+            answers = other.answers(2000)  # as long as a client waits before it resends
             wanted -= {a.seq for a in answers if isinstance(a, protocol.Replied)}
             if any(isinstance(each, protocol.Denied) for each in answers):
                 other.greet()  # on a busy machine, other nodes may have taken over meanwhile
@@ -353,8 +357,8 @@ def test_a_flood_of_operations_starves_nobody(calm_cluster: Cluster) -> None:
         assert not wanted
 
 
-def test_somebody_under_a_nodes_name_takes_it_down_for_no_one(calm_cluster: Cluster) -> None:
-    """A second process of that name, with a disk of its own: it is refused, not the real one."""
+def test_duplicate_node_id_does_not_displace_real_node(calm_cluster: Cluster) -> None:
+    """Frames with a known node ID but a different disk ID are rejected."""
     names = ",".join(sorted(node.id for node in calm_cluster.nodes))
     cluster = blake2b(f"test/{names}".encode(), digest_size=8).digest()
     for node in calm_cluster.nodes:
@@ -370,7 +374,7 @@ def test_somebody_under_a_nodes_name_takes_it_down_for_no_one(calm_cluster: Clus
 
 
 def disk_of(node: ClusterNode) -> bytes:
-    """The id of a running node's disk, without which no frame under its name is listened to."""
+    """Return a running node's disk ID, which peers require in frames from that node."""
     with lmdb.open(str(node.data_dir), readonly=True, lock=False, max_dbs=8) as environment:
         meta = environment.open_db(b"meta", create=False)
         with environment.begin(db=meta) as transaction:
@@ -379,9 +383,12 @@ def disk_of(node: ClusterNode) -> bytes:
     return unseal(b"disk", record)
 
 
-def test_a_peer_whose_records_mean_nothing(calm_cluster: Cluster) -> None:
-    """What a peer of another version may send. (One that lies can do anything: the peer port
-    is for peers alone.) Above all, what machines cannot apply must not get into a log."""
+def test_node_survives_invalid_peer_records(calm_cluster: Cluster) -> None:
+    """Commands that the state machines cannot apply must never enter a log.
+
+    A peer of another version could send such records. Malicious peers are out of scope, because the
+    peer port is only for trusted nodes.
+    """
     names = ",".join(sorted(node.id for node in calm_cluster.nodes))
     cluster = blake2b(f"test/{names}".encode(), digest_size=8).digest()
     alien = encode(QueueRemove(0, 0, 0, 1))
@@ -407,4 +414,4 @@ def test_a_peer_whose_records_mean_nothing(calm_cluster: Cluster) -> None:
             for number, record in enumerate(records, start=1):
                 frame = PeerFrame(cluster, sender.id, 1, number, 0, "h:1", [record], disk=disk)
                 link.send(encode_peer_frame(frame))
-            wait_counted(node, before, 2)  # the last two Raft records at least
+            wait_counted(node, before, 2)  # at least the last two Raft records

@@ -1,4 +1,4 @@
-"""Programs that are not in Python use queues, tasks, locks and caches over HTTP."""
+"""Tests for non-Python clients that use queues, tasks, locks and caches over HTTP."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LIMIT_S = 30.0
 
 
 def call(node: ClusterNode, method: str, path: str, body: object = None) -> tuple[int, Any]:
-    """(status, JSON) of a request, as a program makes it."""
+    """Send a JSON request and return the status and the decoded response."""
     data = None if body is None else json.dumps(body).encode()
     headers = {} if body is None else {"Content-Type": "application/json"}
     request = urllib.request.Request(node.http_url + path, data, headers, method=method)
@@ -48,7 +48,7 @@ def done(node: ClusterNode, method: str, path: str, body: object = None) -> Any:
 
 @pytest.fixture
 def queue(calm_cluster: Cluster) -> Iterator[str]:
-    """The path of a queue of the test's own."""
+    """The URL path of a new queue for this test."""
     path = f"/queues/%2F/{quote(f'orders/{uuid.uuid4().hex[:8]}', safe='')}"
     done(calm_cluster.nodes[0], "PUT", path, {})
     yield path
@@ -58,9 +58,7 @@ def queue(calm_cluster: Cluster) -> Iterator[str]:
 # --- messages -----------------------------------------------------------------------------
 
 
-def test_a_message_is_taken_with_a_receipt_and_acknowledged(
-    calm_cluster: Cluster, queue: str
-) -> None:
+def test_message_is_taken_and_acknowledged_by_receipt(calm_cluster: Cluster, queue: str) -> None:
     one, other, *_ = calm_cluster.nodes
     raw = bytes(range(256))
     done(other, "POST", f"{queue}/publish", {"body": "tea", "headers": {"a": [1]}, "priority": 1})
@@ -100,7 +98,7 @@ def test_several_messages_are_acknowledged_in_one_request(
 
 
 @pytest.mark.timing
-def test_a_message_comes_back_when_its_time_is_over_unless_it_is_kept(
+def test_taken_message_is_redelivered_after_timeout_unless_extended(
     calm_cluster: Cluster, queue: str
 ) -> None:
     node = calm_cluster.nodes[0]
@@ -115,7 +113,7 @@ def test_a_message_comes_back_when_its_time_is_over_unless_it_is_kept(
 
 
 @pytest.mark.timing
-def test_who_goes_away_while_he_waits_gets_nothing(calm_cluster: Cluster, queue: str) -> None:
+def test_disconnected_waiter_gets_no_message_or_lock(calm_cluster: Cluster, queue: str) -> None:
     node = calm_cluster.nodes[0]
     lock = f"/locks/%2F/{uuid.uuid4().hex}"
     held = done(node, "POST", f"{lock}/acquire", {})
@@ -133,7 +131,7 @@ def test_who_goes_away_while_he_waits_gets_nothing(calm_cluster: Cluster, queue:
     done(node, "POST", f"{lock}/acquire", {})
 
 
-def test_what_was_taken_comes_back_when_the_node_dies(cluster: Cluster) -> None:
+def test_taken_message_and_lock_are_released_when_node_is_killed(cluster: Cluster) -> None:
     one, other, *_ = cluster.nodes
     path = "/queues/%2F/orders"
     done(one, "PUT", path, {})
@@ -158,7 +156,7 @@ def test_what_was_taken_comes_back_when_the_node_dies(cluster: Cluster) -> None:
     assert time.monotonic() - began > lock["valid"]
 
 
-def test_a_wrong_request_changes_nothing_and_says_what_is_wrong(
+def test_invalid_request_changes_nothing_and_names_the_field(
     calm_cluster: Cluster, queue: str
 ) -> None:
     node = calm_cluster.nodes[0]
@@ -181,9 +179,7 @@ def test_a_wrong_request_changes_nothing_and_says_what_is_wrong(
 # --- tasks --------------------------------------------------------------------------------
 
 
-def test_a_celery_worker_runs_tasks_and_their_results_are_told(
-    calm_cluster: Cluster, tmp_path: Path
-) -> None:
+def test_tasks_sent_over_http_run_and_return_results(calm_cluster: Cluster, tmp_path: Path) -> None:
     node, queue = calm_cluster.nodes[0], f"web-{uuid.uuid4().hex[:8]}"
     status, answer = call(node, "POST", "/tasks", {"task": "a", "queue": queue})
     assert (status, "no queue takes" in answer["error"]) == (404, True)
@@ -204,7 +200,8 @@ def test_a_celery_worker_runs_tasks_and_their_results_are_told(
         def ended(id: str) -> Any:
             def look() -> Any:
                 seen = done(calm_cluster.nodes[1], "GET", f"/tasks/{id}")
-                # The result is stored first. Until the message is gone, `worker` may be a pid.
+                # The result is stored before the message is removed. Until then, `worker` may be a
+                # PID.
                 is_over = seen["state"] in ("SUCCESS", "FAILURE") and not seen["found"]
                 return seen if is_over else None
 
@@ -229,7 +226,7 @@ def test_a_celery_worker_runs_tasks_and_their_results_are_told(
         assert ended(again)["result"]["result"] == 5
         status, answer = call(node, "POST", f"/tasks/{far}/again", {})
         assert status == 404
-        with Client(calm_cluster.url) as client:  # by an exchange with patterns
+        with Client(calm_cluster.url) as client:  # route through a topic exchange
             client.declare_exchange("feeds", "topic")
             client.bind_queue(queue, "feeds", "feed.#")
             task = NewTask(f"{application}.add", [4, 4], queue="feed.import", priority=3)
@@ -275,7 +272,7 @@ def test_dead_letters_of_all_queues_are_counted(calm_cluster: Cluster, queue: st
 
 
 @pytest.mark.timing
-def test_a_lock_is_held_as_long_as_it_is_renewed(calm_cluster: Cluster) -> None:
+def test_http_lock_is_held_while_it_is_renewed(calm_cluster: Cluster) -> None:
     one, other, *_ = calm_cluster.nodes
     path = f"/locks/%2F/{uuid.uuid4().hex}"
     held = done(one, "POST", f"{path}/acquire", {"ttl": 1.5, "note": "order 7"})
@@ -299,7 +296,7 @@ def test_a_lock_is_held_as_long_as_it_is_renewed(calm_cluster: Cluster) -> None:
     done(one, "POST", f"{path}/acquire", {"ttl": 1})
 
 
-def test_cached_values_are_those_of_python_programs(calm_cluster: Cluster) -> None:
+def test_http_and_python_clients_share_cached_values(calm_cluster: Cluster) -> None:
     one, other, *_ = calm_cluster.nodes
     path = "/caches/%2F/prices/values/green%2Ftea"
     with Client(calm_cluster.url) as client:
@@ -316,7 +313,7 @@ def test_cached_values_are_those_of_python_programs(calm_cluster: Cluster) -> No
         assert call(one, "GET", path)[0] == 404
 
 
-def test_policies_and_sessions_are_changed(calm_cluster: Cluster) -> None:
+def test_http_sets_policies_and_ends_sessions(calm_cluster: Cluster) -> None:
     node = calm_cluster.nodes[0]
     policy = {"pattern": "^old", "settings": {"message-ttl": 60_000}}
     done(node, "PUT", "/policies/%2F/short", policy)

@@ -1,4 +1,4 @@
-"""Keys as operators see and change them: on the command line, over HTTP, in the metrics."""
+"""Tests for inspecting and configuring fairness keys by CLI, HTTP and metrics."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def fill(client: Client, queue: str, counts: dict[Any, int]) -> None:
                 pipeline.publish(Content({}, {"x-key": key}, b""), routing_key=queue)
 
 
-def test_commands_show_and_change_keys(calm_cluster: Cluster) -> None:
+def test_cli_shows_and_configures_fairness_keys(calm_cluster: Cluster) -> None:
     def say(*words: object, code: int = 0) -> str:
         return str(raftmq(calm_cluster, *words, text=True, code=code))
 
@@ -71,7 +71,7 @@ def test_commands_show_and_change_keys(calm_cluster: Cluster) -> None:
         assert "no queue 'post'" in say("queue", "keys", "post", code=1)
 
 
-def test_http_and_metrics_show_the_largest_keys(calm_cluster: Cluster) -> None:
+def test_http_and_metrics_show_largest_fairness_keys(calm_cluster: Cluster) -> None:
     node, path = calm_cluster.nodes[0], "/queues/%2F/many/keys"
     with Client(calm_cluster.url) as client:
         fill(client, "many", {ODD: 40, **{n: n for n in range(1, 30)}})
@@ -93,7 +93,7 @@ def test_http_and_metrics_show_the_largest_keys(calm_cluster: Cluster) -> None:
     assert len(ready) == 20 and ready[-1].startswith('raftmq_key_messages{key="11",')
 
 
-def test_a_consumer_without_celery_starts_and_holds(calm_cluster: Cluster) -> None:
+def test_plain_consumer_reports_start_and_puts_key_on_hold(calm_cluster: Cluster) -> None:
     with Client(calm_cluster.url) as client:
         client.declare_queue("plain", arguments={"x-rate-per-key": "1/200ms"})
         for key in "aab":

@@ -1,4 +1,4 @@
-"""Messages whose consumers are killed (`SIGKILL`), until a rule of their queue has its say."""
+"""Tests for how queue settings apply to messages whose consumers are killed."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def client(calm_cluster: Cluster) -> Iterator[Client]:
 
 
 def dies_with_a_message(cluster: Cluster, queue: str) -> str:
-    """Whether the message that a consumer has when it is killed is marked as redelivered."""
+    """Kill a consumer after one delivery. Return its `redelivered` flag as a string."""
     command = [sys.executable, "-c", CONSUMER, cluster.url, queue, str(GRACE_S)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=python_environment())
     assert process.stdout is not None
@@ -49,10 +49,9 @@ def dies_with_a_message(cluster: Cluster, queue: str) -> str:
         process.stdout.close()
 
 
-def test_a_message_that_kills_its_consumers_is_parked(
+def test_poison_message_is_parked_by_delivery_limit_policy(
     calm_cluster: Cluster, client: Client
 ) -> None:
-    """By a policy from outside, and for everybody to see."""
     name = f"poison-{uuid.uuid4().hex[:8]}"
     client.declare_queue(name)
     policy = f"limit-{name}"
@@ -67,10 +66,9 @@ def test_a_message_that_kills_its_consumers_is_parked(
     assert (parked["reason"], parked["deliveries"]) == ("delivery_limit", 2)
 
 
-def test_a_message_that_kills_its_consumer_becomes_a_dead_letter(
+def test_poison_message_is_dead_lettered_with_priority_and_reason(
     calm_cluster: Cluster, client: Client
 ) -> None:
-    """With its priority, and with what it died of."""
     name = f"poison-{uuid.uuid4().hex[:8]}"
     client.declare_queue(f"dead-{name}")
     arguments = {"x-delivery-limit": 0, "x-dead-letter-exchange": ""}
@@ -86,7 +84,7 @@ def test_a_message_that_kills_its_consumer_becomes_a_dead_letter(
     ]
 
 
-def test_the_single_active_consumer_is_another_after_the_grace_of_one_that_was_killed(
+def test_single_active_consumer_fails_over_after_grace_period(
     calm_cluster: Cluster, client: Client
 ) -> None:
     name = f"single-{uuid.uuid4().hex[:8]}"

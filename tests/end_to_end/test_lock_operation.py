@@ -1,4 +1,4 @@
-"""Looking at locks, breaking them and counting them: on the command line, over HTTP, in metrics."""
+"""Tests for inspecting, breaking and monitoring locks by CLI, HTTP and metrics."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LEASE_MS = 600_000
 
 @pytest.fixture
 def clients(calm_cluster: Cluster) -> Iterator[list[Client]]:
-    """Three sessions, the oldest first."""
+    """Three connected clients, oldest first."""
     clients = [Client(calm_cluster.url).open() for _ in range(3)]
     yield clients
     for client in clients:
@@ -38,7 +38,7 @@ def clients(calm_cluster: Cluster) -> Iterator[list[Client]]:
 
 @pytest.fixture
 def name() -> str:
-    """A lock of the test's own, with signs that mean something to somebody."""
+    """A unique lock name with characters that need escaping."""
     return f'stock/{uuid.uuid4().hex[:8]} "\\N%2F'
 
 
@@ -48,7 +48,7 @@ def path_of(name: str, **query: str) -> str:
 
 
 class Waiter(threading.Thread):
-    """Acquires in a thread of its own, and keeps what came of it."""
+    """A thread that acquires a lock and stores the token or the error."""
 
     def __init__(self, client: Client, name: str, domain: str = "", wait: float = LIMIT_S) -> None:
         super().__init__(daemon=True)
@@ -68,7 +68,7 @@ class Waiter(threading.Thread):
 
 
 def waiting(client: Client, name: str, count: int, domain: str = "") -> None:
-    """Go on once so many wait."""
+    """Block until the lock has exactly `count` waiters."""
 
     def enough() -> bool:
         seen = client.locks.show(name, domain)
@@ -78,7 +78,7 @@ def waiting(client: Client, name: str, count: int, domain: str = "") -> None:
 
 
 def pipelined(client: Client, builds: list[Callable[[int], AnyOperation]]) -> list[Any]:
-    """The answers to many operations, without waiting in between."""
+    """Submit all operations without waiting in between, and return their responses."""
     engine, calls = client.io_thread(), []
     for build in builds:
         call = Call()
@@ -87,10 +87,10 @@ def pipelined(client: Client, builds: list[Callable[[int], AnyOperation]]) -> li
     return [engine.wait(call, LIMIT_S) for call in calls]
 
 
-# --- looking ------------------------------------------------------------------------------
+# --- inspection ---------------------------------------------------------------------------
 
 
-def test_show_and_list_name_holders_and_waiters_in_their_order(
+def test_lock_show_and_list_report_holders_and_waiters_in_order(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     holder, *others = clients
@@ -114,7 +114,7 @@ def test_show_and_list_name_holders_and_waiters_in_their_order(
     for each in seen["waiters"]:
         assert (each["mode"], each["upgrades"]) == ("exclusive", False)
         assert 0 <= each["waited_ms"] <= held["held_ms"]
-        # Its client ends the wait; should that die, the shard does it a moment later.
+        # The client times out the wait. If the client dies, the shard does so shortly after.
         assert -1000 < each["deadline_ms"] - each["since_ms"] - LIMIT_S * 1000 < 5000
     text = raftmq(calm_cluster, "lock", "show", name, text=True)
     for word in (str(token), f"session {holder.session}, agent 1", str(os.getpid()), "for a test"):
@@ -125,7 +125,7 @@ def test_show_and_list_name_holders_and_waiters_in_their_order(
     assert listed["holders"] == [{**held, "held_ms": listed["holders"][0]["held_ms"]}]
     assert (listed["waiting"], len(listed["waiters"])) == (2, 2)
     assert name in raftmq(calm_cluster, "lock", "list", text=True)
-    # In another virtual host there is no such lock.
+    # The lock does not exist in another virtual host.
     assert raftmq(calm_cluster, "lock", "list", vhost="other") == []
     lock.release()
     for waiter in waiters:
@@ -139,7 +139,9 @@ def test_show_and_list_name_holders_and_waiters_in_their_order(
     assert "raftmq lock list" in missing
 
 
-def test_readers_upgrades_and_permits_are_told_apart(clients: list[Client], name: str) -> None:
+def test_lock_view_distinguishes_readers_upgrades_and_permits(
+    clients: list[Client], name: str
+) -> None:
     looker, *readers = clients
     # Without `confirm`, the request for the permit could overtake the last release.
     shared = [client.lock(name, "shared", owner=1, confirm=True) for client in readers]
@@ -165,7 +167,7 @@ def test_readers_upgrades_and_permits_are_told_apart(clients: list[Client], name
     permit.release()
 
 
-def test_list_pages_through_all_of_them(calm_cluster: Cluster, clients: list[Client]) -> None:
+def test_lock_list_pages_through_all_locks(calm_cluster: Cluster, clients: list[Client]) -> None:
     mark = uuid.uuid4().hex[:8]
     keys = [(f"d{number % 5}-{mark}", f"{mark}-{number:04}") for number in range(1500)]
     keys += [("", f"{mark}-{number:04}") for number in range(1300)]
@@ -207,7 +209,7 @@ def test_list_pages_through_all_of_them(calm_cluster: Cluster, clients: list[Cli
     assert over_http == sorted(keys)
 
 
-def test_graph_and_deadlocks_tell_who_waited_for_whom(
+def test_lock_graph_and_deadlocks_report_waiters_and_blockers(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     old, young, third = clients
@@ -262,11 +264,11 @@ def test_graph_and_deadlocks_tell_who_waited_for_whom(
             other.lock.release()
 
 
-def test_a_circle_through_two_domains_is_named(
+def test_lock_graph_reports_cycle_across_two_domains(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     one, two, _ = clients
-    # On one shard they would be seen together.
+    # Use different shards, because one shard would detect the deadlock itself.
     config = Config(shards=calm_cluster.shards)
     names = [f"{number} {uuid.uuid4().hex[:6]}" for number in range(30)]
     by_shard = {lock_shard("/", domain, config): domain for domain in names}
@@ -280,7 +282,7 @@ def test_a_circle_through_two_domains_is_named(
     text = raftmq(calm_cluster, "lock", "graph", text=True)
     assert f"a circle through the domains '{domains[0]}', '{domains[1]}'" in text
     assert raftmq(calm_cluster, "lock", "graph", "--dot", text=True).count("color=red") == 2
-    # What it says helps: one of them is broken, and the other goes on.
+    # As the output suggests, breaking one lock lets the other waiter continue.
     raftmq(calm_cluster, "lock", "break", name, "--domain", domains[0], "--yes")
     waits[1].join(LIMIT_S)
     assert waits[1].token
@@ -294,7 +296,7 @@ def test_a_circle_through_two_domains_is_named(
 # --- breaking -----------------------------------------------------------------------------
 
 
-def test_break_asks_names_whom_it_takes_it_from_and_the_next_one_has_it(
+def test_lock_break_confirms_names_holder_and_grants_to_next_waiter(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     holder, waiter, _ = clients
@@ -327,7 +329,9 @@ def test_break_asks_names_whom_it_takes_it_from_and_the_next_one_has_it(
     assert "nobody holds lock" in free
 
 
-def test_who_got_it_since_it_was_looked_at_keeps_it(clients: list[Client], name: str) -> None:
+def test_break_spares_holder_that_acquired_after_inspection(
+    clients: list[Client], name: str
+) -> None:
     before, after, looker = clients
     lock = before.lock(name, owner=1)
     lock.acquire()
@@ -344,7 +348,7 @@ def test_who_got_it_since_it_was_looked_at_keeps_it(clients: list[Client], name:
 # --- over HTTP ----------------------------------------------------------------------------
 
 
-def test_http_shows_breaks_and_draws(
+def test_http_shows_graphs_and_breaks_locks(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     holder, waiter, looker = clients
@@ -395,9 +399,9 @@ def test_http_shows_breaks_and_draws(
 # --- metrics ------------------------------------------------------------------------------
 
 
-def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
+def test_lock_metrics_of_nodes_add_up_to_cluster_totals(cluster: Cluster) -> None:
     with Client(cluster.url) as one, Client(cluster.url) as two:
-        # A domain on each of the shards, and none of them led by one node alone.
+        # Use enough domains to cover all shards, so that several nodes lead some of them.
         domains = [f"d{number}" for number in range(12)]
         locks = [one.lock("held", domain=domain, owner=1) for domain in domains]
         for lock in locks:
@@ -429,7 +433,7 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
             "lock_broken_total": 0,
             "lock_deadlocks_total": 0,
         }
-        # A leader updates its counters at its next tick, after it has answered.
+        # A leader updates its counters on the next tick, after it has responded.
         eventually(lambda: sums() == expected, LIMIT_S, f"the sums {expected}")
         assert total(cluster, "raftmq_lock_leases") >= 4
         assert one.locks.break_("held", "d0") == 1
@@ -441,7 +445,7 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
         before = {
             "locks": 12,
             "lock_waiters": 1,
-            # Two handed over; two that share it, of which one got it alone after it had waited.
+            # Two handovers, two shared grants and one upgrade that had to wait.
             "lock_grants_total": 12 + 2 + 3,
             "lock_wait_seconds_count": 2 + 1,
             "lock_broken_total": 1,
@@ -451,7 +455,7 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
         buckets = total(cluster, "raftmq_lock_wait_seconds_bucket", le="+Inf")
         assert buckets == before["lock_wait_seconds_count"]
         assert total(cluster, "raftmq_lock_wait_seconds_sum") > 0
-        # Replicas have applied all of that too, and a new leader counts nothing of it again.
+        # Followers applied the same entries, but a new leader must not count them again.
         gone = cluster.answering[0]
         counted = {
             name: gone.metric(f"raftmq_{name}") for name in before if name.endswith("_total")
@@ -473,7 +477,7 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
 
 
 def _upgrade_twice(one: Client, two: Client) -> None:
-    """The second of two upgrades is refused; the first gets what it wants."""
+    """Upgrade two shared holders. The first succeeds and the second raises `Deadlock`."""
     locks = [client.lock("both", "shared", domain="d5", owner=1) for client in (one, two)]
     for lock in locks:
         lock.acquire()

@@ -1,4 +1,4 @@
-"""Locks of real nodes, held by real processes: killed, stopped, forked, interrupted, cut off."""
+"""Tests for locks on real nodes, with holders that are killed, suspended or forked."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.warm_start import Process
 
 pytestmark = pytest.mark.slow
 
-SHORT_S = 1.0  #: the ttl of a lock whose lease is to run out
+SHORT_S = 1.0  #: the ttl for locks whose lease should expire
 SOON_S = 20.0
 
 
@@ -64,7 +64,7 @@ def wait_until_free(client: Client, name: str) -> None:
 
 
 @pytest.mark.timing
-def test_a_block_holds_the_lock_and_leaves_it(client: Client, other: Client) -> None:
+def test_with_block_acquires_and_releases_lock(client: Client, other: Client) -> None:
     lock = client.lock("block", note="reindexing")
     assert (lock.state, lock.held, lock.token, lock.mode) == (
         LockState.FREE,
@@ -90,12 +90,12 @@ def test_a_block_holds_the_lock_and_leaves_it(client: Client, other: Client) -> 
             other.lock("block", wait=0.3).acquire()
         assert 0.25 < time.monotonic() - began < 5
     assert lock.state is LockState.FREE
-    wait_until_free(client, "block")  # the one who gave up is not there, either
+    wait_until_free(client, "block")  # the waiter that timed out is gone too
     with other.lock("block") as after:
         assert after.token > first
 
 
-def test_the_same_owner_acquires_again(client: Client, other: Client) -> None:
+def test_lock_is_reentrant_for_same_owner(client: Client, other: Client) -> None:
     outer, inner = client.lock("again"), client.lock("again", ttl=30.0)
     with outer:
         with inner, outer:
@@ -104,11 +104,11 @@ def test_the_same_owner_acquires_again(client: Client, other: Client) -> None:
         with pytest.raises(LockTimeout):
             other.lock("again").acquire(wait=0)
         with pytest.raises(LockTimeout), ThreadPoolExecutor(1) as pool:
-            pool.submit(outer.acquire, 0).result()  # another thread is another owner
+            pool.submit(outer.acquire, 0).result()  # each thread is a separate owner
     wait_until_free(client, "again")
 
 
-def test_owners_that_are_one(client: Client) -> None:
+def test_explicit_owner_shares_lock_across_threads(client: Client) -> None:
     lock = client.lock("as one", owner=5)
     token = lock.acquire()
     with ThreadPoolExecutor(1) as pool:
@@ -117,7 +117,7 @@ def test_owners_that_are_one(client: Client) -> None:
     assert lock.state is LockState.FREE
 
 
-def test_many_read_or_one_writes_and_a_writer_is_not_overtaken(
+def test_rwlock_allows_many_readers_and_does_not_starve_writer(
     client: Client, other: Client
 ) -> None:
     mine, theirs = client.rwlock("both"), other.rwlock("both")
@@ -138,9 +138,7 @@ def test_many_read_or_one_writes_and_a_writer_is_not_overtaken(
         reader.check()
 
 
-def test_an_upgrade_goes_first_and_a_downgrade_lets_others_in(
-    client: Client, other: Client
-) -> None:
+def test_upgrade_precedes_waiters_and_downgrade_keeps_token(client: Client, other: Client) -> None:
     lock, reader = client.lock("turn", "shared"), other.lock("turn", "shared")
     shared = lock.acquire()
     reader.acquire()
@@ -161,7 +159,7 @@ def test_an_upgrade_goes_first_and_a_downgrade_lets_others_in(
         assert waits.result(SOON_S) > token
 
 
-def test_so_many_permits_and_no_more(client: Client, other: Client) -> None:
+def test_semaphore_grants_at_most_its_limit(client: Client, other: Client) -> None:
     semaphores = [
         each.semaphore("permits", 2, owner=owner) for owner in (1, 2) for each in (client, other)
     ]
@@ -180,7 +178,7 @@ def test_so_many_permits_and_no_more(client: Client, other: Client) -> None:
     wait_until_free(client, "permits")
 
 
-def test_what_cannot_be_is_named(client: Client) -> None:
+def test_invalid_lock_arguments_are_named_in_error(client: Client) -> None:
     for make, field in (
         (lambda: client.lock("x", "both"), "mode"),
         (lambda: client.lock("x", ttl=0), "ttl 0 .*0.5 to 3600"),
@@ -200,7 +198,7 @@ def test_what_cannot_be_is_named(client: Client) -> None:
             make()
 
 
-def test_who_does_not_hold_it_hears_who_does(client: Client, other: Client) -> None:
+def test_not_holder_error_names_actual_holder(client: Client, other: Client) -> None:
     lock, reader = other.lock("theirs", "shared"), client.lock("theirs", "shared")
     awaited = AsyncLocks(client).lock("theirs", "shared")
     with lock:
@@ -213,7 +211,7 @@ def test_who_does_not_hold_it_hears_who_does(client: Client, other: Client) -> N
                 asyncio.run(waits())  # type: ignore[arg-type]
 
 
-def test_a_broken_lock_is_lost_and_said_to_be(client: Client, other: Client) -> None:
+def test_broken_lock_calls_on_lost_and_raises_lock_lost(client: Client, other: Client) -> None:
     heard: list[tuple[Lock, LockState, str]] = []
     told = threading.Event()
 
@@ -239,7 +237,9 @@ def test_a_broken_lock_is_lost_and_said_to_be(client: Client, other: Client) -> 
 
 
 @pytest.mark.timing
-def test_a_callback_that_blocks_holds_up_nobody(client: Client, other: Client) -> None:
+def test_blocking_on_lost_callback_does_not_stop_lease_renewal(
+    client: Client, other: Client
+) -> None:
     blocked, go_on = threading.Event(), threading.Event()
 
     def block(lock: Lock, reason: str) -> None:
@@ -264,7 +264,7 @@ def test_a_callback_that_blocks_holds_up_nobody(client: Client, other: Client) -
         kept.check()
 
 
-def test_an_interrupted_wait_leaves_nothing(client: Client, other: Client) -> None:
+def test_interrupted_acquire_leaves_no_waiter(client: Client, other: Client) -> None:
     with other.lock("interrupted"):
         me = threading.get_ident()
 
@@ -283,7 +283,9 @@ def test_an_interrupted_wait_leaves_nothing(client: Client, other: Client) -> No
     eventually(lambda: len(requests) == 0, SOON_S, "the cancellation is confirmed")
 
 
-def test_closing_a_client_releases_everything(calm_cluster: Cluster, other: Client) -> None:
+def test_closing_client_releases_locks_and_cancels_waits(
+    calm_cluster: Cluster, other: Client
+) -> None:
     client = Client(calm_cluster.url, timeout=20, connect_timeout=20).open()
     lock, again = client.lock("closed", ttl=60.0), client.lock("closed")
     lock.acquire()
@@ -300,7 +302,7 @@ def test_closing_a_client_releases_everything(calm_cluster: Cluster, other: Clie
         lock.check()
 
 
-def test_a_lease_is_closed_when_nobody_needs_it(client: Client) -> None:
+def test_unused_lease_is_closed(client: Client) -> None:
     with client.lock("idle", ttl=SHORT_S):
         leases = client.io_thread().core.locks.leases
         assert len(leases) == 1
@@ -309,11 +311,11 @@ def test_a_lease_is_closed_when_nobody_needs_it(client: Client) -> None:
         lock.check()
 
 
-# --- many -------------------------------------------------------------------------------------
+# --- contention -------------------------------------------------------------------------------
 
 
 class Register:
-    """What a lock protects: it takes no token below one that it has seen."""
+    """A resource that requires an increasing fencing token for each write."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -324,15 +326,15 @@ class Register:
         self.token, self.value = token, value
 
 
-def test_threads_take_turns(client: Client) -> None:
-    """With one object among them: each thread is an owner of its own."""
+def test_lock_provides_mutual_exclusion_between_threads(client: Client) -> None:
+    """Each thread is a separate owner, even though they share one `Lock` object."""
     register, lock = Register(), client.lock("threads")
 
     def work() -> None:
         for _ in range(15):
             with lock:
                 seen = register.value
-                time.sleep(0)  # let another thread have its chance to be wrong
+                time.sleep(0)  # yield, so that a race would show
                 register.write(seen + 1, lock.check())
 
     with ThreadPoolExecutor(6) as pool:
@@ -365,7 +367,7 @@ print(rounds)
 
 
 class Workers:
-    """Processes that count together, in a register that takes no token below one it has seen."""
+    """Processes that increment a shared counter, protected by a lock and fencing tokens."""
 
     def __init__(self, url: str, path: Path, name: str, count: int) -> None:
         self._path = path / "register"
@@ -382,23 +384,25 @@ class Workers:
         return int(self._path.read_text().split()[0])
 
     def wait_for_each(self) -> None:
-        """Until each of them has had a turn."""
+        """Wait until every process has held the lock at least once."""
         eventually(lambda: all(log.read_text() for log in self._logs), 60, "each has had a turn")
 
     def wait_for(self, more: int) -> None:
-        """Until they have counted so much further."""
+        """Wait until the counter has increased by `more`."""
         begin = self.counted()
         eventually(lambda: self.counted() >= begin + more, 60, f"they count to {begin} + {more}")
 
     def stop(self) -> None:
-        """Each count is there, and none twice."""
+        """Stop the processes and assert that no increment was lost or duplicated."""
         self._path.with_suffix(".stop").touch()
         assert [worker.wait(60) for worker in self._workers] == [0] * len(self._workers)
         rounds = [int(log.read_text().split()[-1]) for log in self._logs]
         assert min(rounds) > 0 and sum(rounds) == self.counted()
 
 
-def test_processes_take_turns(calm_cluster: Cluster, client: Client, tmp_path: Path) -> None:
+def test_lock_provides_mutual_exclusion_between_processes(
+    calm_cluster: Cluster, client: Client, tmp_path: Path
+) -> None:
     workers = Workers(calm_cluster.url, tmp_path, "processes", 4)
     workers.wait_for_each()
     workers.wait_for(60)
@@ -406,7 +410,7 @@ def test_processes_take_turns(calm_cluster: Cluster, client: Client, tmp_path: P
     wait_until_free(client, "processes")
 
 
-def test_a_deadlock_of_two_processes_is_found_and_spelled_out(calm_cluster: Cluster) -> None:
+def test_deadlock_between_processes_is_detected_and_described(calm_cluster: Cluster) -> None:
     with (
         Party(calm_cluster.url) as old,
         Party(calm_cluster.url) as young,
@@ -436,7 +440,9 @@ def test_a_deadlock_of_two_processes_is_found_and_spelled_out(calm_cluster: Clus
         assert old.answer() > b
 
 
-def test_of_two_upgrades_the_second_is_a_deadlock_at_once(client: Client, other: Client) -> None:
+def test_second_concurrent_upgrade_raises_deadlock_immediately(
+    client: Client, other: Client
+) -> None:
     first, second = client.lock("up", "shared"), other.lock("up", "shared")
     second.acquire()
     with ThreadPoolExecutor(1) as pool:
@@ -452,10 +458,10 @@ def test_of_two_upgrades_the_second_is_a_deadlock_at_once(client: Client, other:
         pool.submit(first.release).result()
 
 
-# --- holders that go --------------------------------------------------------------------------
+# --- holder failures --------------------------------------------------------------------------
 
 
-def test_after_kill_9_of_the_holder_the_next_one_has_it_with_a_higher_token(
+def test_lock_of_killed_holder_is_granted_with_higher_token(
     calm_cluster: Cluster, client: Client
 ) -> None:
     with Party(calm_cluster.url) as party:
@@ -466,7 +472,7 @@ def test_after_kill_9_of_the_holder_the_next_one_has_it_with_a_higher_token(
         assert client.lock("killed").acquire(wait=SOON_S) > token
 
 
-def test_a_delay_after_a_loss_is_kept(calm_cluster: Cluster, client: Client) -> None:
+def test_lock_delay_is_enforced_after_lease_expires(calm_cluster: Cluster, client: Client) -> None:
     with Party(calm_cluster.url) as party:
         party.do("acquire", "delayed", ttl=SHORT_S, delay=3.0)
         party.kill()
@@ -481,7 +487,7 @@ def test_a_delay_after_a_loss_is_kept(calm_cluster: Cluster, client: Client) -> 
         assert token >> 10 >= at_ms, "a token tells the time of its grant, in 1,024ths of a ms"
 
 
-def test_a_holder_that_slept_past_its_lease_stops(calm_cluster: Cluster, client: Client) -> None:
+def test_holder_suspended_past_its_lease_loses_lock(calm_cluster: Cluster, client: Client) -> None:
     with Party(calm_cluster.url) as party:
         token = party.do("acquire", "slept", ttl=SHORT_S)
         party.stop()
@@ -503,10 +509,10 @@ def test_a_holder_that_slept_past_its_lease_stops(calm_cluster: Cluster, client:
         assert party.do("acquire", "slept", wait=SOON_S) > after
 
 
-def test_with_its_session_a_holder_loses_its_lock_and_nobody_has_it_early(
+def test_session_expiry_does_not_free_lock_before_lease_expires(
     calm_cluster: Cluster, client: Client
 ) -> None:
-    """Its lease lasts longer than the grace of its session."""
+    """The lease is longer than the session's grace period."""
     with Party(calm_cluster.url) as party:
         party.do("acquire", "outlived", ttl=60.0)
         party.stop()
@@ -528,9 +534,7 @@ def test_with_its_session_a_holder_loses_its_lock_and_nobody_has_it_early(
         assert client.locks.break_("outlived") == 1
 
 
-def test_a_waiter_that_slept_past_its_lease_waits_anew(
-    calm_cluster: Cluster, client: Client
-) -> None:
+def test_waiter_suspended_past_its_lease_waits_again(calm_cluster: Cluster, client: Client) -> None:
     lock = client.lock("overslept")
     token = lock.acquire()
     with Party(calm_cluster.url) as party:
@@ -547,7 +551,7 @@ def test_a_waiter_that_slept_past_its_lease_waits_anew(
         assert party.do("check", "overslept") > token
 
 
-# --- nodes that go ----------------------------------------------------------------------------
+# --- node failures ----------------------------------------------------------------------------
 
 
 def leader(cluster: Cluster, client: Client, name: str) -> str:
@@ -556,8 +560,7 @@ def leader(cluster: Cluster, client: Client, name: str) -> str:
     return cluster.leader_of(view.shard).id
 
 
-def test_a_killed_leader_takes_no_lock_along(cluster: Cluster) -> None:
-    """While it is held, while somebody waits, and while it is acquired and released."""
+def test_holders_and_waiters_survive_leader_failover(cluster: Cluster) -> None:
     with (
         Client(cluster.url, timeout=30, connect_timeout=30, reconnect=60) as client,
         Client(cluster.url, timeout=30, connect_timeout=30, reconnect=60) as other,
@@ -569,7 +572,7 @@ def test_a_killed_leader_takes_no_lock_along(cluster: Cluster) -> None:
             wait_for_waiters(client, "kept")
             killed = leader(cluster, client, "kept")
             cluster.kill(killed)
-            assert lock.acquire() == token  # the same owner again, by the next leader
+            assert lock.acquire() == token  # reentrant acquire through the new leader
             lock.release()
             assert lock.check() == token and not waits.done()
             lock.release()
@@ -579,7 +582,7 @@ def test_a_killed_leader_takes_no_lock_along(cluster: Cluster) -> None:
             cluster.wait_ready()
 
 
-def test_turns_are_kept_while_nodes_are_killed(cluster: Cluster, tmp_path: Path) -> None:
+def test_mutual_exclusion_holds_while_leaders_are_killed(cluster: Cluster, tmp_path: Path) -> None:
     workers = Workers(cluster.url, tmp_path, "processes", 3)
     with Client(cluster.url, timeout=30, connect_timeout=30, reconnect=60) as client:
         view = eventually(lambda: client.locks.show("processes"), 30, "somebody has it")
@@ -597,7 +600,7 @@ def test_turns_are_kept_while_nodes_are_killed(cluster: Cluster, tmp_path: Path)
 
 
 @pytest.mark.timing
-def test_without_a_majority_a_holder_is_told_in_time_and_gets_it_back(cluster: Cluster) -> None:
+def test_holder_is_notified_in_time_when_quorum_is_lost(cluster: Cluster) -> None:
     told = threading.Event()
     with Client(cluster.url, timeout=30, connect_timeout=30, reconnect=120) as client:
         lock = client.lock("cut off", ttl=3.0, on_lost=lambda lock, reason: told.set())
@@ -614,12 +617,12 @@ def test_without_a_majority_a_holder_is_told_in_time_and_gets_it_back(cluster: C
             client.lock("other", wait=0.5).acquire()
         for node in paused:
             cluster.resume(node)
-        # No node was there to let the lease run out: each new leader begins it anew.
+        # The lease could not expire without a leader, and each new leader restarts it.
         eventually(lambda: lock.state is not LockState.JEOPARDY, SOON_S, "it is known again")
         wait_until_free(client, "other")
 
 
-# --- other kinds of processes -----------------------------------------------------------------
+# --- fork, gevent and process exit ------------------------------------------------------------
 
 FORKED = """
 import os, sys
@@ -737,7 +740,9 @@ print("fine")
 @pytest.mark.parametrize(
     "script", [FORKED, GREEN, ENDED, LEFT], ids=["fork", "gevent", "ended", "exit"]
 )
-def test_in_processes_of_another_kind(calm_cluster: Cluster, client: Client, script: str) -> None:
+def test_locks_work_with_fork_gevent_and_process_exit(
+    calm_cluster: Cluster, client: Client, script: str
+) -> None:
     if script is GREEN:
         pytest.importorskip("gevent")
     done = subprocess.run(
@@ -755,7 +760,7 @@ def test_in_processes_of_another_kind(calm_cluster: Cluster, client: Client, scr
 # --- asyncio ----------------------------------------------------------------------------------
 
 
-def test_tasks_take_turns_and_the_loop_goes_on(client: Client) -> None:
+def test_async_lock_excludes_tasks_without_blocking_event_loop(client: Client) -> None:
     async def main() -> None:
         locks, inside, ticks = AsyncLocks(client), [0, 0], 0
         lock = locks.lock("tasks")
@@ -795,7 +800,7 @@ def test_tasks_take_turns_and_the_loop_goes_on(client: Client) -> None:
     wait_until_free(client, "tasks")
 
 
-def test_a_cancelled_task_waits_no_more(client: Client, other: Client) -> None:
+def test_cancelled_async_acquire_leaves_no_waiter(client: Client, other: Client) -> None:
     heard: list[str] = []
     told = asyncio.Event()
 
@@ -841,9 +846,7 @@ with Client(sys.argv[1], timeout=20, connect_timeout=20) as client:
 """
 
 
-def test_when_the_leader_is_killed_the_other_candidate_leads(
-    calm_cluster: Cluster, client: Client
-) -> None:
+def test_election_fails_over_when_leader_is_killed(calm_cluster: Cluster, client: Client) -> None:
     first = subprocess.Popen(
         [sys.executable, "-c", CANDIDATE, calm_cluster.url, "first"],
         env=python_environment(),
@@ -862,7 +865,7 @@ def test_when_the_leader_is_killed_the_other_candidate_leads(
     assert leadership.check() == leadership.token > token and leadership.leads
     assert election.leader() == "second"
     assert election.campaign().token == leadership.token
-    with ThreadPoolExecutor(1) as pool:  # whichever thread asks
+    with ThreadPoolExecutor(1) as pool:  # leadership is not tied to a thread
         assert pool.submit(leadership.check).result() == leadership.token
     election.resign()
     election.resign()
@@ -873,7 +876,7 @@ def test_when_the_leader_is_killed_the_other_candidate_leads(
         assert again.token > leadership.token
 
 
-def test_an_election_in_asyncio(client: Client, other: Client) -> None:
+def test_async_election_hands_over_on_resign(client: Client, other: Client) -> None:
     async def main() -> None:
         mine = AsyncLocks(client).election("async leader", note="mine")
         theirs = AsyncLocks(other).election("async leader", note="theirs")

@@ -1,4 +1,4 @@
-"""Failed tasks whose ids are too long for the history can be retried like any other."""
+"""Tests that failed tasks can be retried even if their IDs are too long for the history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LONG_IDS = {"300 bytes": "x" * 300, "400 bytes in 200 characters": "é" * 200, "
 
 
 @pytest.mark.parametrize("name", LONG_IDS)
-def test_selection_with_long_ids_runs_again(shop: Shop, name: str) -> None:  # noqa: F811
+def test_tasks_with_long_ids_are_retried_by_filter(shop: Shop, name: str) -> None:  # noqa: F811
     orders = {}
     for id in (f"{LONG_IDS[name]}-a", f"{LONG_IDS[name]}-b", f"short {name}"):
         orders |= shop.failed(name, task_id=id, ignore_result=True)
@@ -26,7 +26,7 @@ def test_selection_with_long_ids_runs_again(shop: Shop, name: str) -> None:  # n
     assert run_again(shop.client, TaskFilter(key=name))["already"] == 3
 
 
-def test_long_id_that_is_queued_again_is_not_resent(shop: Shop) -> None:  # noqa: F811
+def test_queued_task_with_long_id_is_not_retried(shop: Shop) -> None:  # noqa: F811
     id = "y" * 300
     shop.failed("queued", task_id=id)
     shop.app.send_task(PAY, (1,), task_id=id, countdown=3600)

@@ -1,4 +1,4 @@
-"""A worker in the middle of a long task keeps it, whatever happens between it and the leader."""
+"""Tests that a worker keeps a long-running task through network and node failures."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.support.celery_worker import Worker, lines_of, send
 from tests.support.cluster import Cluster, ClusterNode, eventually
 from tests.support.link import Link
 
-GRACE_S = 5.0  # what the transport wishes for that is not told otherwise
+GRACE_S = 5.0  # the transport's default grace period
 APPLICATION = "tests.kombu_transport.application"
 
 pytestmark = pytest.mark.slow
 
 
 def sessions_of(cluster: Cluster, worker: Worker) -> dict[int, SessionStatus]:
-    """The sessions of a worker's main process, as all nodes know them."""
+    """Return the sessions of a worker's main process, by ID."""
     assert worker.process is not None
     pid = str(worker.process.pid)
     everywhere = cluster.status(cluster.answering[0]).sessions
@@ -29,9 +29,9 @@ def sessions_of(cluster: Cluster, worker: Worker) -> dict[int, SessionStatus]:
 
 
 class Long:
-    """A worker that is in the middle of a task which ends when it is told to.
+    """A worker running a task that blocks until the test releases it.
 
-    A second worker waits for the queue, and would run the task at once, should it come back.
+    A second worker consumes from the same queue and would run the task if it were redelivered.
     """
 
     def __init__(self, cluster: Cluster, url: str, directory: Path, pool: str) -> None:
@@ -41,7 +41,7 @@ class Long:
         self.other = Worker(cluster.url, directory, name="other", application=APPLICATION)
 
     def begin(self) -> dict[int, SessionStatus]:
-        """The worker's sessions once it is in the middle of the task."""
+        """Start the workers and the task, and return the first worker's sessions."""
         self.worker.start()
         self.worker.wait_ready()
         send(self.cluster.url, hold, str(self.path), 1, str(self.gate))
@@ -51,8 +51,8 @@ class Long:
         return sessions_of(self.cluster, self.worker)
 
     def end(self, before: dict[int, SessionStatus]) -> None:
-        """The task ends; it was run once, acknowledged, and by the sessions that began it."""
-        ends = time.monotonic() + GRACE_S + 2  # long enough for a session to have been given up
+        """Release the task. Assert that it ran once and that its sessions survived."""
+        ends = time.monotonic() + GRACE_S + 2  # long enough for a lost session to expire
         eventually(lambda: time.monotonic() > ends, 30, "the grace to be over")
         assert len(lines_of(self.path)) == 1, "nobody else has got it"
         send(self.cluster.url, note, str(self.path), 2)
@@ -64,7 +64,7 @@ class Long:
         assert before.keys() <= sessions_of(self.cluster, self.worker).keys(), "the same sessions"
         for word in ("Traceback", "Connection to broker lost", "redelivered"):
             assert word not in self.worker.log()
-        # The worker goes on: its window has room again.
+        # The worker continues, because the ack freed its prefetch slot.
         assert self.other.stop() == 0
         send(self.cluster.url, note, str(self.path), 3)
         eventually(lambda: len(lines_of(self.path)) == 4, 20, "the next task")
@@ -82,8 +82,10 @@ class Long:
         self.other.end()
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])  # with Celery's event loop, and without
-def test_its_tcp_link_is_cut(cluster: Cluster, tmp_path: Path, pool: str) -> None:
+@pytest.mark.parametrize("pool", ["prefork", "threads"])  # with and without Celery's event loop
+def test_long_task_survives_tcp_connection_reset(
+    cluster: Cluster, tmp_path: Path, pool: str
+) -> None:
     own = cluster.nodes[0]
     with (
         Link(own.address) as link,
@@ -93,7 +95,7 @@ def test_its_tcp_link_is_cut(cluster: Cluster, tmp_path: Path, pool: str) -> Non
         assert {session.node for session in before.values()} == {own.id}
         assert link.opened >= len(before)
         link.cut()
-        # The broker has told the client the addresses of all nodes: it needs the link no more.
+        # The client has learned all node addresses from the broker, so it bypasses the proxy.
         eventually(lambda: _resumed(cluster, long, before), 15, "the sessions to be resumed")
         long.end(before)
 
@@ -106,8 +108,9 @@ def _resumed(cluster: Cluster, long: Long, before: dict[int, SessionStatus]) -> 
 
 
 @pytest.mark.parametrize("how", ["restarted", "killed"])
-def test_its_own_node_goes(cluster: Cluster, tmp_path: Path, how: str) -> None:
-    """Restarted at once as in a rolling restart, or gone for good."""
+def test_long_task_survives_restart_or_loss_of_workers_node(
+    cluster: Cluster, tmp_path: Path, how: str
+) -> None:
     own = cluster.nodes[0]
     with Long(cluster, cluster.url_of(own), tmp_path, "prefork") as long:
         before = long.begin()
@@ -121,8 +124,7 @@ def test_its_own_node_goes(cluster: Cluster, tmp_path: Path, how: str) -> None:
         long.end(before)
 
 
-def test_the_leader_of_its_queue_is_killed(cluster: Cluster, tmp_path: Path) -> None:
-    """Twice, each time another one; only the second time with the worker's own node."""
+def test_long_task_survives_repeated_leader_failover(cluster: Cluster, tmp_path: Path) -> None:
     with Long(cluster, cluster.url, tmp_path, "threads") as long:
         before = long.begin()
         killed: list[ClusterNode] = []
@@ -137,10 +139,9 @@ def test_the_leader_of_its_queue_is_killed(cluster: Cluster, tmp_path: Path) -> 
         long.end(before)
 
 
-def test_a_killed_workers_task_comes_back_with_a_higher_token(
+def test_task_of_killed_worker_is_redelivered_with_higher_token(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """After the grace, marked as redelivered; and the last token is the highest."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
     for attempt in range(3):
         with Worker(cluster.url, tmp_path, name=f"w{attempt}", application=APPLICATION) as worker:

@@ -1,4 +1,4 @@
-"""Looking into queues, and deciding about messages, from the command line and over HTTP."""
+"""Tests for browsing queues and managing their messages through the CLI and HTTP."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def client(calm_cluster: Cluster) -> Iterator[Client]:
 
 @pytest.fixture
 def queue(client: Client) -> Iterator[str]:
-    """A queue of the test's own, with a slash and a space in its name."""
+    """A new queue for this test, with a slash and a space in its name."""
     name = f"look/{uuid.uuid4().hex[:8]} at"
     client.declare_queue(name)
     yield name
@@ -47,7 +47,7 @@ def queue(client: Client) -> Iterator[str]:
 def publish(
     client: Client, queue: str, count: int = 1, *, task: str = TASK, **options: Any
 ) -> list[str]:
-    """Celery-like messages; the ids of their tasks."""
+    """Publish Celery-style messages and return their task IDs."""
     ids = [uuid.uuid4().hex for _ in range(count)]
     for number, id in enumerate(ids):
         content = Content(
@@ -61,7 +61,7 @@ def publish(
 
 
 def raftmq(cluster: Cluster, *words: object, code: int = 0, text: bool = False) -> Any:
-    """What a command says: JSON, or text with what it says on stderr."""
+    """Run a command. Return its JSON output or, with `text`, its stdout and stderr."""
     result = test_cli.raftmq(
         *words,
         *([] if text else ["--json"]),
@@ -81,7 +81,7 @@ def path_of(queue: str, vhost: str = "/") -> str:
 def http(
     node: ClusterNode, path: str, body: object = None, kind: str = "application/json"
 ) -> tuple[int, Any]:
-    """(status, JSON) of a GET, or of a POST of `body`."""
+    """Send a GET, or a POST if `body` is given. Return the status and decoded JSON."""
     data = None if body is None else json.dumps(body).encode()
     headers = {} if body is None else {"Content-Type": kind}
     request = urllib.request.Request(node.http_url + path, data, headers)
@@ -93,7 +93,7 @@ def http(
 
 
 def dead_letters(client: Client, count: int) -> tuple[str, str]:
-    """(queue in which messages died, queue where they are now)"""
+    """Create dead letters. Return the names of their source and dead-letter queues."""
     origin, dead = f"origin-{uuid.uuid4().hex[:8]}", f"dead-{uuid.uuid4().hex[:8]}"
     client.declare_queue(dead)
     arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead}
@@ -111,7 +111,7 @@ def dead_letters(client: Client, count: int) -> tuple[str, str]:
 # --- the command line ---------------------------------------------------------------------
 
 
-def test_list_and_show_tell_how_a_queue_is(
+def test_queue_list_and_show_report_message_counts(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
     publish(client, queue, 3)
@@ -129,13 +129,11 @@ def test_list_and_show_tell_how_a_queue_is(
     assert "raftmq queue list" in missing
 
 
-def test_top_shows_the_queues_that_have_most(
-    calm_cluster: Cluster, client: Client, queue: str
-) -> None:
+def test_top_lists_largest_queues_first(calm_cluster: Cluster, client: Client, queue: str) -> None:
     publish(client, queue, 3)
 
     def top_with_all_leaders() -> Any:
-        """The sum is different for a moment while the leadership of a shard moves."""
+        """The total is briefly off while a shard's leadership moves."""
         seen = raftmq(calm_cluster, "top", "--sort", "ready")
         return sum(node["leads"] for node in seen["nodes"]) == calm_cluster.shards and seen
 
@@ -145,7 +143,9 @@ def test_top_shows_the_queues_that_have_most(
 
 
 @pytest.mark.timing
-def test_bench_measures_and_leaves_nothing(calm_cluster: Cluster, client: Client) -> None:
+def test_bench_reports_results_and_deletes_its_queues(
+    calm_cluster: Cluster, client: Client
+) -> None:
     words = ("--seconds", 0.5, "--clients", 2, "--size", 100, "--batch", 3)
     seen = raftmq(calm_cluster, "bench", *words)
     for figures in (seen["published"], seen["delivered"]):
@@ -158,9 +158,8 @@ def test_bench_measures_and_leaves_nothing(calm_cluster: Cluster, client: Client
 def test_bash_completes_queues_nodes_and_contexts(
     calm_cluster: Cluster, client: Client, tmp_path: Path
 ) -> None:
-    """For somebody at a terminal who types a part of a line and then the tabulator."""
     client.declare_queue("shop:pay")
-    client.declare_queue("shop:$(date)")  # bash would run it
+    client.declare_queue("shop:$(date)")  # bash would execute this name
     program = tmp_path / "raftmq"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m broker.cli "$@"\n')
     program.chmod(0o700)
@@ -183,7 +182,7 @@ def test_bash_completes_queues_nodes_and_contexts(
         ):
 
             def completed(typed: str = typed, wanted: str = wanted) -> bool:
-                """The cluster may take too long for somebody who has pressed a key."""
+                """Try once. Completion gives up if the cluster responds too slowly."""
                 return wanted in terminal.type(f"{CLEAR}{typed}\t", wanted, 4.0)
 
             eventually(completed, LIMIT_S, f"{wanted!r} after {typed!r}")
@@ -191,7 +190,9 @@ def test_bash_completes_queues_nodes_and_contexts(
         client.delete_queue(queue)
 
 
-def test_peek_and_browse_consume_nothing(calm_cluster: Cluster, client: Client, queue: str) -> None:
+def test_peek_and_browse_do_not_consume_messages(
+    calm_cluster: Cluster, client: Client, queue: str
+) -> None:
     ids = publish(client, queue, 25)
     publish(client, queue, 5, task="other")
     peeked = raftmq(calm_cluster, "queue", "peek", queue, "-n", 3)
@@ -217,7 +218,7 @@ def test_peek_and_browse_consume_nothing(calm_cluster: Cluster, client: Client, 
     assert client.declare_queue(queue, passive=True).messages == 30
 
 
-def test_a_message_is_shown_with_what_happened_to_it(
+def test_message_show_reports_timeline_and_holder(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
     (task_id,) = publish(client, queue)
@@ -238,7 +239,7 @@ def test_a_message_is_shown_with_what_happened_to_it(
     assert "it may have been settled" in gone
 
 
-def test_purge_takes_the_chosen_ones_and_only_when_told(
+def test_purge_removes_only_selected_messages_after_confirmation(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
     publish(client, queue, 5, task="old.task")
@@ -257,7 +258,7 @@ def test_purge_takes_the_chosen_ones_and_only_when_told(
     assert "nothing to remove" in raftmq(calm_cluster, *purge, "--yes", text=True)
 
 
-def test_purge_leaves_what_is_scheduled_unless_told(
+def test_purge_keeps_scheduled_messages_by_default(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
     publish(client, queue, 2)
@@ -277,7 +278,9 @@ def test_purge_leaves_what_is_scheduled_unless_told(
     assert client.browse(queue, "scheduled").messages == []
 
 
-def test_messages_move_and_go_one_by_one(calm_cluster: Cluster, client: Client, queue: str) -> None:
+def test_messages_are_moved_and_deleted_individually(
+    calm_cluster: Cluster, client: Client, queue: str
+) -> None:
     publish(client, queue, 4)
     other = f"other-{uuid.uuid4().hex[:8]}"
     client.declare_queue(other)
@@ -305,7 +308,7 @@ def test_messages_move_and_go_one_by_one(calm_cluster: Cluster, client: Client, 
     assert raftmq(calm_cluster, "queue", "delete", other, "--yes")["messages"] == 3
 
 
-def test_a_dry_run_promises_only_what_would_be_done(
+def test_dry_run_reports_same_outcome_as_real_run(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
     publish(client, queue, 3)
@@ -327,7 +330,7 @@ def test_a_dry_run_promises_only_what_would_be_done(
         assert (said["matched"], said["done"], list(said["skipped"].values())) == (2, 0, [2])
 
 
-def test_scheduled_messages_are_ready_at_once_when_somebody_says_so(
+def test_requeue_makes_scheduled_messages_ready_immediately(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
     publish(client, queue, 3, not_before_ms=int(time.time() * 1000) + 600_000)
@@ -339,7 +342,7 @@ def test_scheduled_messages_are_ready_at_once_when_somebody_says_so(
     assert len(client.browse(queue).messages) == 3
 
 
-def test_dead_letters_go_back_to_where_they_died_at_a_rate(
+def test_redrive_returns_dead_letters_to_source_queue_at_given_rate(
     calm_cluster: Cluster, client: Client
 ) -> None:
     origin, dead = dead_letters(client, 12)
@@ -360,7 +363,7 @@ def test_dead_letters_go_back_to_where_they_died_at_a_rate(
     assert done["done"] == 1
 
 
-def test_parked_messages_say_why_and_are_made_ready_again(
+def test_parked_messages_show_reason_and_can_be_requeued(
     calm_cluster: Cluster, client: Client
 ) -> None:
     name = f"parked-{uuid.uuid4().hex[:8]}"
@@ -379,7 +382,7 @@ def test_parked_messages_say_why_and_are_made_ready_again(
     assert len(client.browse(name).messages) == 2
 
 
-def test_what_is_said_of_dead_and_ready_messages_is_so(
+def test_cli_explains_unroutable_dead_letters_and_skipped_messages(
     calm_cluster: Cluster, client: Client
 ) -> None:
     name = f"nowhere-{uuid.uuid4().hex[:8]}"
@@ -421,7 +424,7 @@ def test_tasks_are_found_and_revoked(calm_cluster: Cluster, client: Client, queu
     assert "nothing to revoke" in again, "nobody is asked for what is not there"
 
 
-def test_the_result_of_a_task_is_forgotten(calm_cluster: Cluster, client: Client) -> None:
+def test_task_forget_deletes_result(calm_cluster: Cluster, client: Client) -> None:
     first, second = str(uuid.uuid4()), str(uuid.uuid4())
     for id in (first, second):
         client.results.put(f"celery-task-meta-{id}", b'{"status": "SUCCESS"}', ttl=60, final=True)
@@ -438,7 +441,9 @@ def test_the_result_of_a_task_is_forgotten(calm_cluster: Cluster, client: Client
     assert raftmq(calm_cluster, "task", "show", second, code=1)["state"] == "UNKNOWN"
 
 
-def test_a_task_that_failed_runs_again(calm_cluster: Cluster, client: Client, queue: str) -> None:
+def test_failed_task_is_retried_from_its_result(
+    calm_cluster: Cluster, client: Client, queue: str
+) -> None:
     failed = str(uuid.uuid4())
     result = {"status": "FAILURE", "name": TASK, "args": [17], "kwargs": {"a": 1}, "queue": queue}
     result["traceback"] = "Traceback (most recent call last):\n  ...\nKeyError: 'currency'\n"
@@ -460,7 +465,7 @@ def test_a_task_that_failed_runs_again(calm_cluster: Cluster, client: Client, qu
     assert "no readable result of task 'no-such-task'" in said
 
 
-def test_a_part_of_a_tasks_name_brings_the_whole_one(
+def test_partial_task_name_suggests_full_name(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
     publish(client, queue, 1)
@@ -470,9 +475,7 @@ def test_a_part_of_a_tasks_name_brings_the_whole_one(
         assert f"--task needs the full name; the queue has {TASK}" in said
 
 
-def test_a_slow_command_says_how_far_it_is(
-    calm_cluster: Cluster, client: Client, queue: str
-) -> None:
+def test_slow_command_shows_progress(calm_cluster: Cluster, client: Client, queue: str) -> None:
     publish(client, queue, 6)
     client.declare_queue(f"{queue}-slow")
     move = ("queue", "move", queue, "--to", f"{queue}-slow", "--rate", "2/s", "--yes")
@@ -494,7 +497,9 @@ def test_a_slow_command_says_how_far_it_is(
         (("message", "delete", "q", "abc", "--yes"), "NUMBER"),
     ],
 )
-def test_a_wrong_word_is_named(calm_cluster: Cluster, words: tuple[str, ...], named: str) -> None:
+def test_invalid_cli_argument_is_named_in_error(
+    calm_cluster: Cluster, words: tuple[str, ...], named: str
+) -> None:
     said = raftmq(calm_cluster, *words, code=2, text=True)
     assert named in said
     assert len(said.strip().splitlines()) == 1
@@ -535,7 +540,9 @@ def test_http_shows_queues_and_their_messages(
     assert http(calm_cluster.nodes[0], f"{path_of(queue)}/messages/1")[0] == 404
 
 
-def test_http_decides_about_messages(calm_cluster: Cluster, client: Client, queue: str) -> None:
+def test_http_deletes_moves_revokes_and_purges_messages(
+    calm_cluster: Cluster, client: Client, queue: str
+) -> None:
     node = calm_cluster.nodes[1]
     publish(client, queue, 10, task="old")
     ids = publish(client, queue, 4)
@@ -567,7 +574,7 @@ def test_http_redrives_dead_letters(calm_cluster: Cluster, client: Client) -> No
     status, told = http(node, f"{path_of(dead)}/redrive", {"dry_run": True})
     assert (status, told["matched"]) == (200, 7)
     status, told = http(node, f"{path_of(dead)}/redrive", {"rate": 1})
-    assert told["done"] == 5  # as many as fit into the time that a request may take
+    assert told["done"] == 5  # as many as fit within the request's time limit
     status, told = http(node, f"{path_of(dead)}/redrive", {"after": told["next"]})
     assert (told["done"], told["next"]) == (2, None)
     eventually(lambda: len(client.browse(origin).messages) == 7, LIMIT_S, "all of them back")
@@ -597,7 +604,7 @@ def test_http_redrives_dead_letters(calm_cluster: Cluster, client: Client) -> No
         ("/eat", {}, 404, "eat"),
     ],
 )
-def test_http_names_the_field_that_is_wrong(
+def test_http_error_names_invalid_field(
     calm_cluster: Cluster, queue: str, path: str, body: object, status: int, named: str
 ) -> None:
     code, said = http(calm_cluster.nodes[0], path_of(queue) + path, body)
@@ -605,17 +612,16 @@ def test_http_names_the_field_that_is_wrong(
     assert named in said["error"]
 
 
-def test_what_a_web_page_could_post_is_refused(calm_cluster: Cluster, queue: str) -> None:
+def test_http_rejects_content_type_of_cross_site_forms(calm_cluster: Cluster, queue: str) -> None:
     path = path_of(queue) + "/purge"
     assert http(calm_cluster.nodes[0], path, {}, kind="text/plain")[0] == 415
     assert http(calm_cluster.nodes[0], "/tasks/revoke", {}, kind="text/plain")[0] == 415
 
 
-# --- while the cluster changes ------------------------------------------------------------
+# --- during failover and shutdown ---------------------------------------------------------
 
 
-def test_paging_goes_on_when_the_leader_dies(cluster: Cluster) -> None:
-    """By client and over HTTP: each message once, whoever leads."""
+def test_browsing_returns_each_message_once_across_leader_failover(cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("long")
         ids = publish(client, "long", 1500)
@@ -639,8 +645,7 @@ def test_paging_goes_on_when_the_leader_dies(cluster: Cluster) -> None:
         assert seen == shown == ids
 
 
-def test_a_node_whose_queues_were_looked_at_stops_as_ever(cluster: Cluster) -> None:
-    """The session by which HTTP asks is no reason to wait, and nothing of it stays."""
+def test_http_session_does_not_delay_or_outlive_node_shutdown(cluster: Cluster) -> None:
     asked, other = cluster.nodes[0], cluster.nodes[1]
     assert http(asked, "/locks")[0] == 200
     eventually(
@@ -656,10 +661,10 @@ def test_a_node_whose_queues_were_looked_at_stops_as_ever(cluster: Cluster) -> N
 
 
 @pytest.mark.timing
-def test_looking_through_a_long_queue_holds_nobody_up(
+def test_scanning_long_queue_does_not_delay_other_clients(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
-    """A filter that never fits reads the whole queue, a bounded part at a time."""
+    """A filter without matches scans the whole queue, one bounded page at a time."""
     with Client(calm_cluster.url) as worker:
         for _ in range(10):
             publish(client, queue, 3000)
@@ -687,9 +692,9 @@ def test_looking_through_a_long_queue_holds_nobody_up(
         worker.delete_queue("quick")
 
 
-def test_nodes_log_more_until_they_are_told_otherwise(calm_cluster: Cluster) -> None:
+def test_log_level_is_changed_at_runtime(calm_cluster: Cluster) -> None:
     def details() -> list[int]:
-        """How many details each node has logged after another client came."""
+        """Connect a client to each node and return each node's count of DEBUG lines."""
         for node in calm_cluster.nodes:
             with Client(calm_cluster.url_of(node)) as client:
                 client.open()

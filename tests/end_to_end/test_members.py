@@ -1,4 +1,4 @@
-"""Nodes come and go in a running cluster: real processes, real disks, traffic all the while."""
+"""Tests for adding and removing nodes of a running cluster under load."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ QUEUE = "moving"
 
 
 def raftmq(cluster: Cluster, *words: str) -> subprocess.CompletedProcess[str]:
-    """`raftmq cluster ...`, asked of the nodes that answer."""
+    """Run `raftmq cluster ...` against the responsive nodes."""
     urls = ",".join(node.http_url for node in cluster.answering)
     return NODES.run(
         [sys.executable, "-m", "broker.cli", "cluster", *words, "--url", urls],
@@ -42,7 +42,7 @@ def raftmq(cluster: Cluster, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 def done(cluster: Cluster, *words: str) -> None:
-    """The same, until it is done: shards may still be on their way."""
+    """Retry `raftmq cluster ...` until it succeeds, since shards may still be moving."""
 
     def once() -> bool:
         ran = raftmq(cluster, *words)
@@ -53,7 +53,7 @@ def done(cluster: Cluster, *words: str) -> None:
 
 
 def members(cluster: Cluster) -> ClusterStatus:
-    """What `raftmq cluster members` asks for, without a process for each look."""
+    """Return the data of `raftmq cluster members` without starting a process."""
     return decode_cluster(ask(cluster.answering[0].http_url, "/cluster/members"))
 
 
@@ -73,7 +73,7 @@ def wait_ended(node: ClusterNode) -> int:
 
 
 def add(cluster: Cluster, name: str) -> ClusterNode:
-    """A new node, from nothing to a member."""
+    """Add, start and promote a new node, and wait for the cluster to settle."""
     node = cluster.join(name)
     done(cluster, "add", name, f"127.0.0.1:{node.peer_port}")
     cluster.restart(node)
@@ -82,7 +82,7 @@ def add(cluster: Cluster, name: str) -> ClusterNode:
     return node
 
 
-def test_three_nodes_become_five_and_the_leader_goes(tmp_path: Path) -> None:
+def test_cluster_grows_to_five_nodes_and_removes_its_leader(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=3, shards=5) as cluster:
         cluster.wait_ready()
         with Publisher(cluster.url, QUEUE) as traffic:
@@ -109,7 +109,7 @@ def test_three_nodes_become_five_and_the_leader_goes(tmp_path: Path) -> None:
         assert_each_once(receive(cluster.url, QUEUE, confirmed), confirmed)
 
 
-def test_a_node_that_joined_starts_again_by_itself(tmp_path: Path) -> None:
+def test_joined_node_restarts_without_join_option(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=3, shards=4) as cluster:
         cluster.wait_ready()
         node = add(cluster, "n4")
@@ -120,7 +120,7 @@ def test_a_node_that_joined_starts_again_by_itself(tmp_path: Path) -> None:
         eventually(lambda: all(n.connected for n in members(cluster).nodes), 10.0, "all connected")
 
 
-def test_a_node_with_other_settings_than_the_cluster_neither_joins_nor_starts(
+def test_node_with_mismatched_settings_neither_joins_nor_starts(
     tmp_path: Path,
 ) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
@@ -145,7 +145,7 @@ def test_a_node_with_other_settings_than_the_cluster_neither_joins_nor_starts(
         cluster.wait_ready(nodes=[node])
 
 
-def test_a_node_that_is_not_listed_waits_and_says_what_for(tmp_path: Path) -> None:
+def test_unlisted_node_waits_and_logs_how_to_add_it(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=3, shards=2) as cluster:
         cluster.wait_ready()
         node = cluster.join("n4")
@@ -157,7 +157,7 @@ def test_a_node_that_is_not_listed_waits_and_says_what_for(tmp_path: Path) -> No
         assert state_of(cluster, "n4") == "joining"
 
 
-def test_a_lost_disk_is_replaced_under_a_new_name_alone(tmp_path: Path) -> None:
+def test_node_with_lost_disk_can_only_return_under_new_name(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=3, shards=4) as cluster:
         cluster.wait_ready()
         wait_settled(cluster)
@@ -185,7 +185,7 @@ def test_a_lost_disk_is_replaced_under_a_new_name_alone(tmp_path: Path) -> None:
         assert "cannot be used again" in refused.stderr
 
 
-def test_what_would_lose_the_majority_is_refused(tmp_path: Path) -> None:
+def test_removal_that_would_lose_quorum_is_rejected(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=3, shards=2) as cluster:
         cluster.wait_ready()
         wait_settled(cluster)
@@ -193,7 +193,7 @@ def test_what_would_lose_the_majority_is_refused(tmp_path: Path) -> None:
         assert safe.returncode == 0 and "yes, n2 can stop" in safe.stdout, safe.stderr
         context = click.Context(cli)
         context.params["url"] = cluster.url
-        # Completion returns nothing if the cluster does not answer within its short timeout.
+        # Completion returns nothing if the cluster does not respond within its short timeout.
         names = eventually(
             lambda: node_names(context, click.Argument(["name"]), "n"), MOVED_S, "completions"
         )
@@ -218,6 +218,6 @@ def test_what_would_lose_the_majority_is_refused(tmp_path: Path) -> None:
         assert "majority" in refused.stderr
         assert "n3" in refused.stderr
         assert state_of(cluster, "n2") == "member"
-        done(cluster, "remove", "n3", "--yes")  # the dead one may go
+        done(cluster, "remove", "n3", "--yes")  # removing the dead node is allowed
         wait_settled(cluster)
         assert state_of(cluster, "n3") == "removed"

@@ -1,6 +1,6 @@
-"""What comes and goes leaves nothing in a node's memory.
+"""Tests that short-lived activity leaves nothing behind in a node's memory.
 
-A node seldom collects garbage, so there must be no reference cycles either.
+A node rarely runs the garbage collector, so it must not create reference cycles either.
 """
 
 from __future__ import annotations
@@ -69,23 +69,23 @@ def password_is_wrong(cluster: ProbedCluster) -> None:
         password_is_wrong,
     ],
 )
-def test_no_garbage_is_left_when(
+def test_activity_leaves_no_reference_cycles(
     cluster: ProbedCluster, happens: Callable[[ProbedCluster], None]
 ) -> None:
     (node,) = cluster.nodes
 
     def left() -> dict[str, int]:
         happens(cluster)
-        assert node.http("/health", 30.0)[0] == 200  # by then it has seen the connection's end
+        assert node.http("/health", 30.0)[0] == 200  # by now the node has seen the disconnect
         return cluster.garbage(node)
 
-    left()  # the first time, modules are imported
+    left()  # the first run imports modules
     assert left() == {}
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is glibc that would keep it")
-def test_the_memory_of_password_checks_goes_back_to_the_system(tmp_path: Path) -> None:
+def test_memory_of_password_hashing_is_returned_to_os(tmp_path: Path) -> None:
     users = [f"user{number}" for number in range(4)]
 
     def log_in(user: str) -> None:

@@ -1,4 +1,4 @@
-"""A client that waits for its answers moves to its queue's leader, with what it holds."""
+"""Tests that a synchronous client moves to its queue's leader and keeps its deliveries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 HELD = 10
 
 
-def test_a_client_moves_to_the_leader_and_back_when_that_is_killed(cluster: Cluster) -> None:
+def test_client_moves_to_leader_and_fails_over_when_leader_is_killed(cluster: Cluster) -> None:
     with Client(cluster.url) as first:
         first.declare_queue("work")
         first.declare_queue("held")
@@ -39,7 +39,7 @@ def test_a_client_moves_to_the_leader_and_back_when_that_is_killed(cluster: Clus
 
         def is_at_leader() -> bool:
             nonlocal leader
-            leader = cluster.leader_of_queue("work")  # it may move to the preferred node
+            leader = cluster.leader_of_queue("work")  # leadership may move to the preferred node
             return publish_until_at(leader.id)
 
         eventually(is_at_leader, 30, "the client is at the leader")
@@ -52,6 +52,6 @@ def test_a_client_moves_to_the_leader_and_back_when_that_is_killed(cluster: Clus
         for delivery in deliveries:
             delivery.ack()
         client.declare_queue("held", passive=True)
-        assert client.next_event(0.5) is None  # nothing came twice
+        assert client.next_event(0.5) is None  # nothing was redelivered
         assert client.declare_queue("held", passive=True).messages == 0
         assert client.declare_queue("work", passive=True).messages == sent

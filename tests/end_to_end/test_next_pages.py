@@ -1,4 +1,4 @@
-"""Whatever a path of the HTTP API lists, `next` sent back as `after` shows the rest of it."""
+"""Tests for HTTP pagination: passing `next` as `after` returns the following page."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ORDERS = "/queues/%2F/orders"
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterNode]:
-    """One with three of each."""
+    """A node with three ready messages, three scheduled messages and three locks."""
     with Cluster(tmp_path_factory.mktemp("node"), nodes=1) as cluster:
         cluster.wait_ready()
         (node,) = cluster.nodes
@@ -40,7 +40,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterNode]:
         ("/locks?", "locks"),
     ],
 )
-def test_each_page_begins_behind_the_one_before(node: ClusterNode, path: str, listed: str) -> None:
+def test_pages_cover_all_items_without_overlap(node: ClusterNode, path: str, listed: str) -> None:
     seen: list[Any] = []
     after: dict[str, Any] = {}
     for _ in range(4):
@@ -53,13 +53,13 @@ def test_each_page_begins_behind_the_one_before(node: ClusterNode, path: str, li
     assert len(set(seen)) == len(seen) == 3
 
 
-def test_a_change_goes_on_behind_the_one_before(node: ClusterNode) -> None:
+def test_bulk_action_continues_from_cursor(node: ClusterNode) -> None:
     first = done(node, "POST", f"{ORDERS}/purge", {"limit": 2, "dry_run": True})
     body = {"limit": 2, "dry_run": True, "after": first["next"]}
     assert (first["matched"], done(node, "POST", f"{ORDERS}/purge", body)["matched"]) == (2, 1)
 
 
-def test_dead_letters_go_to_the_exchange_that_is_named(node: ClusterNode) -> None:
+def test_redrive_sends_messages_to_given_exchange(node: ClusterNode) -> None:
     done(node, "PUT", "/queues/%2F/other", {})
     body = {"exchange": "", "routing_key": "other"}
     assert done(node, "POST", f"{ORDERS}/redrive", body)["done"] == 3

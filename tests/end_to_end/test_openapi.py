@@ -1,7 +1,7 @@
-"""What a node says of its API is so: schemathesis makes requests of the description.
+"""Tests that a node conforms to its OpenAPI description, using schemathesis.
 
-Some are right by the description and some are wrong. A node has to answer each as it says, refuse
-the wrong ones, and never fail.
+It generates both valid and invalid requests. The node must respond to each as described, reject the
+invalid ones and never return a server error.
 """
 
 from __future__ import annotations
@@ -20,18 +20,19 @@ schemathesis = pytest.importorskip("schemathesis", reason="it is for development
 
 pytestmark = pytest.mark.long
 
-REQUESTS = 3  #: of each kind, for each path
+REQUESTS = 3  #: per generation mode and operation
 THERE = {"vhost": "/", "name": "orders", "cache": "prices", "key": "tea"}
-"""What the node has, so that not all requests end with 404."""
+"""Path parameters that name existing objects, so that not every request gets a 404."""
 
 OTHERS = ("/cluster/", "/security")
-"""Not asked to change these: a new node's address would be looked for, and all would have to log
-in."""
+"""Read-only paths for this test. Adding a node would make the cluster contact a generated address,
+and enabling security would require logins.
+"""
 
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """Of one node with a queue, messages, a lock and a cached value."""
+    """The HTTP URL of a node with a queue, messages, a lock and a cached value."""
     with Cluster(tmp_path_factory.mktemp("openapi"), nodes=1) as cluster:
         cluster.wait_ready()
         (node,) = cluster.nodes
@@ -47,7 +48,7 @@ def answered(case: Any, checks: Any) -> None:
     if isinstance(case.body, dict) and isinstance(case.body.get("wait"), float | int):
         case.body["wait"] = 0
     if "NoFields" in str(case.operation.definition.raw.get("requestBody")):
-        # Such a route also accepts `null` and no body at all, which the schema does not say.
+        # These routes also accept `null` or no body, which the schema does not express.
         checks = [*checks, schemathesis.checks.negative_data_rejection]
     response = case.call(timeout=60)
     if len(response.request.url) < 8000:  # longer ones do not reach the application
@@ -55,11 +56,11 @@ def answered(case: Any, checks: Any) -> None:
 
 
 @pytest.mark.parametrize("mode", list(schemathesis.GenerationMode), ids=str)
-def test_requests_are_answered_as_the_description_says(url: str, mode: Any) -> None:
+def test_responses_conform_to_openapi_description(url: str, mode: Any) -> None:
     schema = schemathesis.openapi.from_url(f"{url}/openapi.json")
     checks = schemathesis.checks
-    # What two fields allow together is more than a schema can say; and without security no login
-    # is missing.
+    # A schema cannot express constraints between fields, and with security off no request needs
+    # authentication.
     excluded = [checks.positive_data_acceptance, checks.ignored_auth]
     asked = 0
     for result in schema.get_all_operations():
@@ -80,7 +81,7 @@ def test_requests_are_answered_as_the_description_says(url: str, mode: Any) -> N
         def ask(case: Any) -> None:
             answered(case, excluded)
 
-        with suppress(Unsatisfiable):  # a request without fields cannot be wrong
+        with suppress(Unsatisfiable):  # a request without fields has no invalid form
             ask()
             asked += 1
     assert asked > 25

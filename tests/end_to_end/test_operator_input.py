@@ -1,4 +1,4 @@
-"""Input of operators against a real node: it applies, and the audit log records the change."""
+"""Tests that operator input takes effect on a real node and is recorded in the audit log."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def audit_log(cluster: Cluster) -> list[dict]:
     return done(cluster.nodes[0], "GET", "/audit")
 
 
-def test_every_changing_action_is_audited_from_the_command_line(cluster: Cluster) -> None:
+def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
     with Client(cluster.url) as client, Client(cluster.url) as other:
         client.declare_queue("of-application")
         client.results.put("celery-task-meta-of-application", b"{}")
@@ -94,7 +94,7 @@ def test_every_changing_action_is_audited_from_the_command_line(cluster: Cluster
     assert forgotten["what"] == {"vhost": "/", "id": "paid"}
 
 
-def test_rerun_of_a_successful_task_is_audited(cluster: Cluster) -> None:
+def test_retry_of_successful_task_is_audited(cluster: Cluster) -> None:
     result = {"status": "SUCCESS", "name": "pay", "args": [], "kwargs": {}, "queue": "reruns"}
     with Client(cluster.url) as client:
         client.declare_queue("reruns")
@@ -118,7 +118,7 @@ def test_rate_spellings_apply_to_policies_queues_and_keys(cluster: Cluster) -> N
     assert status == 400 and "must allow 1 to 1000000 starts" in answer["error"]
 
 
-def test_state_restricts_messages_that_are_selected_by_id(cluster: Cluster) -> None:
+def test_state_filter_applies_to_messages_selected_by_id(cluster: Cluster) -> None:
     node, queue = cluster.nodes[0], "/queues/%2F/mixed"
     done(node, "PUT", queue, {})
     done(node, "POST", f"{queue}/publish", {"body": "later", "delay": 3600})
@@ -149,7 +149,7 @@ def test_field_without_effect_is_rejected(
     assert status == 400 and field in answer["error"]
 
 
-def test_printed_command_targets_the_same_cluster(cluster: Cluster) -> None:
+def test_suggested_command_targets_same_cluster(cluster: Cluster) -> None:
     run(cluster, "queue create 'a b'")
     assert f"`raftmq queue resume 'a b' --url {cluster.url}`" in run(cluster, "queue pause 'a b'")
     url = cluster.url.replace("://", "://ann:s3cret@")
@@ -187,7 +187,7 @@ def record_failures(cluster: Cluster, queue: str, failures: list[tuple[str, str]
         ("control", "pay", "old.pay", "bad\trow \x1b[m"),
     ],
 )
-def test_printed_retry_command_selects_exactly_its_cause(
+def test_suggested_retry_command_selects_only_its_failure_cause(
     cluster: Cluster, queue: str, task: str, similar_task: str, message: str
 ) -> None:
     others = [(similar_task, message), (task, "another cause")]

@@ -1,4 +1,4 @@
-"""Policies, headers and alternates on a real cluster, set by the command line or a client."""
+"""Tests for policies, headers exchanges and alternate exchanges on a real cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.cluster import Cluster, eventually
 pytestmark = pytest.mark.slow
 
 
-def test_a_policy_from_outside_holds_for_a_queue_that_an_application_declared(
+def test_policy_applies_to_queue_declared_by_application(
     calm_cluster: Cluster, tmp_path: Path
 ) -> None:
     first, second = calm_cluster.nodes[0], calm_cluster.nodes[1]
@@ -41,7 +41,7 @@ def test_a_policy_from_outside_holds_for_a_queue_that_an_application_declared(
         eventually(refused, 10, "the limit holds")
         for _ in range(10):
             client.publish(b"x", routing_key="other")
-        client.declare_queue("tasks.b")  # the next one has it from the start
+        client.declare_queue("tasks.b")  # a new queue gets the policy immediately
         for _ in range(2):
             client.publish(b"x", routing_key="tasks.b")
         with pytest.raises(ResourceExhausted):
@@ -68,7 +68,7 @@ def test_a_policy_from_outside_holds_for_a_queue_that_an_application_declared(
             client.delete_policy("short")
 
 
-def test_a_time_to_live_from_outside_begins_to_hold(calm_cluster: Cluster) -> None:
+def test_ttl_policy_takes_effect_on_existing_queue(calm_cluster: Cluster) -> None:
     with Client(calm_cluster.url) as client:
         client.declare_queue("brief")
         client.declare_queue("dead")
@@ -88,7 +88,7 @@ def test_a_time_to_live_from_outside_begins_to_hold(calm_cluster: Cluster) -> No
         client.delete_policy("ttl")
 
 
-def test_messages_find_queues_by_headers_and_alternates(calm_cluster: Cluster) -> None:
+def test_messages_are_routed_by_headers_and_alternate_exchange(calm_cluster: Cluster) -> None:
     with Client(calm_cluster.url) as client:
         for name in ("pdf", "rest"):
             client.declare_queue(name)
@@ -121,7 +121,9 @@ def test_messages_find_queues_by_headers_and_alternates(calm_cluster: Cluster) -
         assert client.publish(b"", routing_key="pdf") is None, "the client lives"
 
 
-def test_the_command_line_lists_and_explains(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_cli_lists_exchanges_bindings_and_policies_and_explains_errors(
+    calm_cluster: Cluster, tmp_path: Path
+) -> None:
     with Client(calm_cluster.url) as client:
         client.declare_queue("q")
         client.declare_exchange("e", "topic", arguments={"alternate-exchange": "f"})
@@ -193,7 +195,7 @@ def test_the_command_line_lists_and_explains(calm_cluster: Cluster, tmp_path: Pa
     ]
 
 
-def test_a_pause_survives_the_death_of_all_nodes(cluster: Cluster, tmp_path: Path) -> None:
+def test_queue_pause_survives_full_cluster_restart(cluster: Cluster, tmp_path: Path) -> None:
     def ask(*words: str) -> subprocess.CompletedProcess[str]:
         return raftmq("queue", *words, cwd=tmp_path, RAFTMQ_URL=cluster.url)
 
@@ -206,7 +208,7 @@ def test_a_pause_survives_the_death_of_all_nodes(cluster: Cluster, tmp_path: Pat
     with Client(cluster.url) as client:
 
         def withholds() -> bool:
-            """The shard of the queue applies the pause after shard 0 has confirmed it."""
+            """The queue's shard applies the pause only after shard 0 has confirmed it."""
             client.publish(b"probe", routing_key="held back")
             if delivery := client.channel().get("held back"):
                 delivery.ack()

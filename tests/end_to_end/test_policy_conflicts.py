@@ -1,4 +1,4 @@
-"""Every way to set a policy reports where it is shadowed, and `doctor` finds it afterwards."""
+"""Tests that shadowed policies are reported when they are set and by `raftmq doctor`."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_http_put_returns_conflicts(node: Cluster) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("--dry-run",), ("--json",)])
-def test_import_names_shadowed_queues_of_the_file(
+def test_import_names_shadowed_queues_from_file(
     node: Cluster, client: Client, tmp_path: Path, options: tuple[str, ...]
 ) -> None:
     client.delete_queue("ups")

@@ -1,5 +1,8 @@
-"""The result store of real nodes: nothing stored is lost, chords are claimed by one at a time, and
-watchers hear of everything, while leaders and clients' nodes are killed."""
+"""Tests for the result store on real nodes.
+
+While nodes are killed, no result may be lost, each chord must have one claimant at a time, and
+watchers must receive every update.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +30,13 @@ pytestmark = pytest.mark.slow
 FINAL = 200  # values per writer
 WRITERS = 3
 PACE_S = 0.01
-"""Between two values of a writer: all of them last for several kills."""
+"""Pause between a writer's values, so that the run spans several kills."""
 
 
 def kill_in_turns(cluster: Cluster, done: Callable[[], bool], seed: int) -> None:
-    """One node after the other, each back before the next goes.
+    """Kill and restart random nodes, one at a time, until `done()` returns true.
 
-    By the test's own thread: nodes end with the thread that has started them.
+    Call this from the test's own thread, because nodes exit with the thread that started them.
     """
     chance = random.Random(seed)
     while not done():
@@ -46,7 +49,7 @@ def kill_in_turns(cluster: Cluster, done: Callable[[], bool], seed: int) -> None
 
 
 def until_answered(call: Callable[[], _T]) -> _T:
-    """Repeat a call until it is answered: at its deadline it may be done or not."""
+    """Retry a call until it gets a response. A call that timed out may have succeeded."""
     ends = time.monotonic() + 60
     while True:
         try:
@@ -56,14 +59,14 @@ def until_answered(call: Callable[[], _T]) -> _T:
                 raise
 
 
-def test_what_is_final_stays_and_is_told_while_nodes_are_killed(cluster: Cluster) -> None:
+def test_final_results_persist_and_reach_watchers_while_nodes_are_killed(cluster: Cluster) -> None:
     keys = [f"task {writer} {n}" for writer in range(WRITERS) for n in range(FINAL)]
     kept: dict[str, bytes] = {}
     told: dict[str, bytes] = {}
     done = threading.Event()
 
     def write(number: int) -> None:
-        """Each key is stored by two writers; what one is told is stored, the other is not."""
+        """Two writers store each key, and only the one whose put succeeds may win."""
         with Client(cluster.url, connect_timeout=30, reconnect=60, timeout=20) as client:
             for of in (number, (number + 1) % WRITERS):
                 for n in range(FINAL):
@@ -103,7 +106,7 @@ def test_what_is_final_stays_and_is_told_while_nodes_are_killed(cluster: Cluster
     assert told == values
 
 
-def test_a_chord_is_claimed_by_one_at_a_time_and_by_another_when_that_one_dies(
+def test_chord_has_one_claimant_and_is_reclaimed_when_it_crashes(
     cluster: Cluster,
 ) -> None:
     parts = 40
@@ -113,7 +116,7 @@ def test_a_chord_is_claimed_by_one_at_a_time_and_by_another_when_that_one_dies(
     lock, ended = threading.Lock(), threading.Event()
 
     def work(number: int) -> None:
-        """Brings all parts, as often as it takes: as tasks that are redelivered do."""
+        """Report all parts repeatedly, as redelivered tasks would."""
         with Client(cluster.url, connect_timeout=30, reconnect=60, timeout=20, grace=3.0) as client:
             order = list(range(parts))
             random.Random(number).shuffle(order)
@@ -130,7 +133,7 @@ def test_a_chord_is_claimed_by_one_at_a_time_and_by_another_when_that_one_dies(
                             claims.append(number)
                             first = len(claims) == 1
                         if first:
-                            client.collect()  # it dies with the claim
+                            client.collect()  # crash while holding the claim
                             return
                         assert until_answered(lambda: client.results.chord_values("g")) == [
                             b"%d" % n for n in range(parts)
@@ -163,7 +166,7 @@ def results(client: Client) -> Results:
     return client.results
 
 
-def test_each_call_does_what_it_says(results: Results) -> None:
+def test_result_store_supports_basic_operations(results: Results) -> None:
     assert results.get("calls") is None
     assert results.put("calls", b"1", ttl=3600.0)
     assert results.get_many(["none", "calls"]) == [None, b"1"]
@@ -177,7 +180,7 @@ def test_each_call_does_what_it_says(results: Results) -> None:
     assert results.delete("count") and not results.delete("count")
 
 
-def test_what_is_stored_shows_in_the_metrics(calm_cluster: Cluster, results: Results) -> None:
+def test_stored_results_are_counted_in_metrics(calm_cluster: Cluster, results: Results) -> None:
     def stored() -> float:
         node = calm_cluster.nodes[0]
         return sum(node.metric("raftmq_results", shard=str(n)) for n in range(calm_cluster.shards))
@@ -189,7 +192,7 @@ def test_what_is_stored_shows_in_the_metrics(calm_cluster: Cluster, results: Res
     eventually(lambda: stored() == before + 20, 20, "twenty more")
 
 
-def test_large_values_and_many_keys(results: Results) -> None:
+def test_result_store_handles_large_values_and_many_keys(results: Results) -> None:
     large = os.urandom(3 << 20)
     keys = [f"large {n}" for n in range(6)]
     for key in keys:
@@ -200,7 +203,7 @@ def test_large_values_and_many_keys(results: Results) -> None:
     assert [n for n, value in enumerate(results.get_many(many)) if value] == [2000]
 
 
-def test_many_are_stored_without_waiting_for_each(results: Results) -> None:
+def test_results_and_chord_parts_can_be_pipelined(results: Results) -> None:
     asked = [results.put_nowait(f"nowait {n % 1500}", b"%d" % n) for n in range(3 * ASKED_MAX)]
     assert all(each.wait(20) is True for each in asked)
     keys = [f"nowait {n}" for n in range(1500)]
@@ -215,7 +218,7 @@ def test_many_are_stored_without_waiting_for_each(results: Results) -> None:
         )
 
 
-def test_a_chord_grows_while_it_runs_and_may_run_again(results: Results) -> None:
+def test_chord_can_grow_while_running_and_can_be_restarted(results: Results) -> None:
     assert results.chord_grow("grows", "more") == (0, None, False, False)
     assert results.chord_start("grows", 1) == (0, 2, False, False)
     assert results.chord_part("grows", "a", b"1") == (1, 2, False, False)
@@ -231,7 +234,7 @@ def test_a_chord_grows_while_it_runs_and_may_run_again(results: Results) -> None
     results.chord_end("grows")
 
 
-def test_bad_input_is_named(results: Results) -> None:
+def test_invalid_argument_is_named_in_error(results: Results) -> None:
     for call, field in (
         (lambda: results.put("", b""), "key"),
         (lambda: results.put("k" * 600, b""), "key"),
@@ -251,7 +254,7 @@ def test_bad_input_is_named(results: Results) -> None:
             call()  # type: ignore[no-untyped-call]
 
 
-def test_a_watcher_serves_many_threads_and_ends_with_its_client(calm_cluster: Cluster) -> None:
+def test_watcher_serves_many_threads_and_closes_with_its_client(calm_cluster: Cluster) -> None:
     client = Client(calm_cluster.url).open()
     watcher = client.results.watcher()
     keys = [f"threads {n}" for n in range(100)]
@@ -282,7 +285,7 @@ def test_a_watcher_serves_many_threads_and_ends_with_its_client(calm_cluster: Cl
     watcher.close()
 
 
-def test_a_watcher_nobody_has_any_more_watches_nothing(client: Client) -> None:
+def test_garbage_collected_watcher_drops_its_watches(client: Client) -> None:
     watcher = client.results.watcher()
     watcher.add(["dropped"])
     client.results.put("dropped", b"1")
@@ -345,7 +348,7 @@ print("fine")
 
 
 @pytest.mark.parametrize("script", [GREEN, FORKED], ids=["gevent", "fork"])
-def test_in_processes_of_another_kind(calm_cluster: Cluster, script: str) -> None:
+def test_watcher_works_with_gevent_and_fork(calm_cluster: Cluster, script: str) -> None:
     if script is GREEN:
         pytest.importorskip("gevent")
     done = subprocess.run(

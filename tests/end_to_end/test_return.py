@@ -1,4 +1,4 @@
-"""Five hundred clients with TLS and a password lose their node, and come to the others at once."""
+"""Tests a reconnect storm of 500 authenticated TLS clients after their node is killed."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ CLIENTS = 500
 
 
 def terms(cluster: Cluster) -> dict[int, tuple[int, str]]:
-    """Of each shard: the term, and who leads in it."""
+    """Return the term and leader of each shard."""
     shards = cluster.status("n2").shards
     return {seen.shard: (seen.term, seen.leader) for seen in shards}
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_they_cause_no_election(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_reconnect_storm_causes_no_extra_election(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     trust = Authority(tmp_path / "ca").issue("node", "127.0.0.1")
     with Cluster(tmp_path / "cluster", shards=6, settings=secured_by(trust)) as cluster:
         cluster.wait_ready()
-        nodes = ",".join(node.address for node in cluster.nodes)  # all begin at n1
+        nodes = ",".join(node.address for node in cluster.nodes)  # all clients start on n1
         url = f"raftmqs://admin:{PASSWORD}@{nodes}//?ca={trust.ca}"
         with subprocess.Popen(
             [sys.executable, "-m", "tests.end_to_end.returning", url, str(CLIENTS)],
@@ -47,5 +49,5 @@ def test_they_cause_no_election(tmp_path: Path, capsys: pytest.CaptureFixture[st
         with capsys.disabled():
             print(f"\n{CLIENTS} clients came in {came_s:.1f} s, and back in {back_s:.1f} s")
         for shard, (term, leader) in before.items():
-            # Those that n1 led needed a new leader, once.
+            # Only the shards that n1 led needed an election, and only one each.
             assert after[shard][0] == term + (leader == "n1"), (before, after)

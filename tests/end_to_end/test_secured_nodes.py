@@ -1,4 +1,4 @@
-"""Nodes of a cluster with security: they know one another, and strangers cost them nothing."""
+"""Tests that secured nodes authenticate each other and withstand unauthenticated peers."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ FIRST, SECOND = "the-first-secret-of-nodes", "the-second-secret-of-nodes"
 FILE = "cluster.secret"
 WAIT_S = 30.0
 READ_S = 1.5
-"""A node looks at its files every second."""
+"""Time for a node to reload its secret file, which it checks every second."""
 
 HELD = 300
-"""More than a port for nodes has places."""
+"""More connections than the peer port has slots for."""
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ def trust(tmp_path_factory: pytest.TempPathFactory) -> Trust:
 def settings(trust: Trust) -> dict[str, str]:
     return {
         **settings_of(trust),
-        "RAFTMQ_CLUSTER_SECRET_FILE": FILE,  # in each node's own folder
+        "RAFTMQ_CLUSTER_SECRET_FILE": FILE,  # relative to each node's directory
         "RAFTMQ_ADMIN_PASSWORD": PASSWORD,
     }
 
@@ -73,8 +73,8 @@ def refusals(node: ClusterNode) -> list[str]:
 
 
 @pytest.mark.timing
-def test_the_secret_is_replaced_under_traffic(cluster: Cluster, trust: Trust) -> None:
-    """One node after the other, in three steps, and no link is refused."""
+def test_cluster_secret_is_rotated_under_load(cluster: Cluster, trust: Trust) -> None:
+    """A three-step rotation, one node at a time, causes no rejected connections."""
     ended, sent = threading.Event(), [0]
 
     def publish() -> None:
@@ -106,7 +106,7 @@ def test_the_secret_is_replaced_under_traffic(cluster: Cluster, trust: Trust) ->
     assert FIRST not in "".join(node.log() for node in cluster.nodes)
 
 
-def test_a_node_with_another_secret_stays_out(cluster: Cluster, trust: Trust) -> None:
+def test_node_with_wrong_secret_is_rejected(cluster: Cluster, trust: Trust) -> None:
     n1, n2, n3 = cluster.nodes
     cluster.terminate(n3)
     write(n3, "a-secret-of-somebody-else")
@@ -125,8 +125,8 @@ def test_a_node_with_another_secret_stays_out(cluster: Cluster, trust: Trust) ->
     cluster.wait_ready()
 
 
-def test_nobody_gets_in_while_a_node_starts(cluster: Cluster, trust: Trust) -> None:
-    """Before it has read the state of the cluster, it must not take security for off."""
+def test_starting_node_admits_no_unauthenticated_client(cluster: Cluster, trust: Trust) -> None:
+    """A node must not assume that security is off before it has loaded the cluster state."""
     node = cluster.nodes[0]
     cluster.kill(node)
     cluster.restart(node)
@@ -139,14 +139,14 @@ def test_nobody_gets_in_while_a_node_starts(cluster: Cluster, trust: Trust) -> N
             Client(url, connect_timeout=0.5).open()
         except AccessRefused:
             refused += 1
-        except Exception:  # noqa: BLE001  # it does not listen yet, or has no leader
+        except Exception:  # noqa: BLE001  # not listening yet, or no leader
             time.sleep(0.01)
         else:
             pytest.fail("a client without a password was let in")
     cluster.wait_ready()
 
 
-def test_a_new_node_needs_the_secret(cluster: Cluster, trust: Trust) -> None:
+def test_new_node_needs_cluster_secret_to_join(cluster: Cluster, trust: Trust) -> None:
     def raftmq(*words: str) -> subprocess.CompletedProcess[str]:
         return NODES.run(
             [sys.executable, "-m", "broker.cli", "cluster", *words, "--url", cluster.http_urls[0]],
@@ -171,7 +171,7 @@ def test_a_new_node_needs_the_secret(cluster: Cluster, trust: Trust) -> None:
 
 
 class Flood:
-    """Strangers that take every place of a port that they can get, again and again."""
+    """Unauthenticated connections that keep occupying all slots of a port."""
 
     def __init__(self, port: int, trust: Trust) -> None:
         self._port, self._ended = port, threading.Event()
@@ -207,7 +207,9 @@ class Flood:
         self._thread.join()
 
 
-def test_nodes_get_in_while_strangers_hold_all_places(cluster: Cluster, trust: Trust) -> None:
+def test_peers_connect_during_flood_of_unauthenticated_connections(
+    cluster: Cluster, trust: Trust
+) -> None:
     n1, n2, n3 = cluster.nodes
     with Flood(n1.peer_port, trust) as flood, Flood(n1.http_port, trust):
         eventually(lambda: flood.count > 500, WAIT_S, "a flood")
@@ -224,10 +226,10 @@ def test_nodes_get_in_while_strangers_hold_all_places(cluster: Cluster, trust: T
     assert len(lines) < 60
 
 
-def test_a_proof_does_not_confuse_nodes_of_the_earlier_version(
+def test_peer_authentication_is_compatible_with_previous_release(
     trust: Trust, tmp_path: Path
 ) -> None:
-    """Security cannot be on beside them, so this cluster is not founded with it."""
+    """The cluster starts with security off, because older nodes do not support it."""
     from tests.upgrade.earlier import NoHistory, Versions, check_out
 
     try:

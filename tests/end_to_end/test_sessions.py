@@ -1,4 +1,4 @@
-"""What a client holds stays its own while nodes go, and only then comes back."""
+"""Tests that in-flight messages survive node failures and are requeued at session end."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pause(cluster: Cluster, node: ClusterNode) -> None:
 
 
 def take(client: Client, count: int, timeout_s: float = 15.0) -> list[Delivery]:
-    """The next deliveries, unsettled."""
+    """Return up to `count` deliveries without acknowledging them."""
     taken: list[Delivery] = []
     ends = time.monotonic() + timeout_s
     while len(taken) < count and time.monotonic() < ends:
@@ -36,7 +36,7 @@ def take(client: Client, count: int, timeout_s: float = 15.0) -> list[Delivery]:
 
 
 @pytest.mark.parametrize("lose", [kill, pause])
-def test_deliveries_in_hand_outlive_the_node_of_the_client(
+def test_in_flight_deliveries_survive_loss_of_clients_node(
     cluster: Cluster, lose: Callable[[Cluster, ClusterNode], None]
 ) -> None:
     with Client(cluster.url) as client:
@@ -72,8 +72,8 @@ def test_deliveries_in_hand_outlive_the_node_of_the_client(
         channel.close()
 
 
-def test_a_node_that_wakes_up_leaves_the_queues_of_those_who_moved(cluster: Cluster) -> None:
-    """A reply queue goes with its session to the new node; the old one only forgets its copy."""
+def test_resumed_node_does_not_delete_queue_of_client_that_moved(cluster: Cluster) -> None:
+    """A reply queue moves with its session. The old node drops only its own copy."""
     with Client(cluster.url) as client:
         client.declare_queue("replies", exclusive=True, auto_delete=True)
         client.channel().consume("replies")
@@ -84,7 +84,7 @@ def test_a_node_that_wakes_up_leaves_the_queues_of_those_who_moved(cluster: Clus
         cluster.resume(own)
         cluster.wait_ready()
         cluster.wait_level()
-        ends = time.monotonic() + 2.5  # longer than the broker's rounds of upkeep
+        ends = time.monotonic() + 2.5  # longer than the broker's maintenance interval
         seen = []
         while time.monotonic() < ends:
             event = client.next_event(0.1)
@@ -95,7 +95,7 @@ def test_a_node_that_wakes_up_leaves_the_queues_of_those_who_moved(cluster: Clus
         assert [getattr(event, "payload", event) for event in seen] == [b"1", b"2"]
 
 
-def test_a_clean_end_returns_messages_at_once_and_a_lost_client_after_its_grace(
+def test_messages_are_requeued_on_close_or_after_grace_period(
     calm_cluster: Cluster,
 ) -> None:
     url = calm_cluster.url
@@ -108,7 +108,7 @@ def test_a_clean_end_returns_messages_at_once_and_a_lost_client_after_its_grace(
         first = polite.channel().get("handed")
         assert first is not None
         polite.close()
-        again = wait_get(channel, "handed")  # long before its grace is over
+        again = wait_get(channel, "handed")  # long before the grace period ends
         assert (again.payload, again.redelivered) == (b"0", True)
 
         again.ack()
@@ -118,14 +118,14 @@ def test_a_clean_end_returns_messages_at_once_and_a_lost_client_after_its_grace(
         second = rude.channel().get("handed")
         assert second is not None
         began = time.monotonic()
-        rude.collect()  # not a word to the broker
+        rude.collect()  # drop the client without notifying the broker
         again = wait_get(channel, "handed")
         assert 1.0 < time.monotonic() - began < 12.0
         assert (again.payload, again.redelivered) == (b"1", True)
 
 
 def wait_get(channel: Channel, queue: str, timeout_s: float = 15.0) -> Delivery:
-    """Fetch until there is something."""
+    """Poll a queue until it returns a message."""
     delivery = eventually(lambda: channel.get(queue), timeout_s, f"a message in {queue!r}")
     assert delivery is not None
     return delivery

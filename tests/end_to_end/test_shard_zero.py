@@ -1,7 +1,7 @@
-"""A node that got shard 0 as a snapshot is at once what it would be, had it applied the log.
+"""Tests that installing a snapshot of shard 0 is equivalent to applying its log.
 
-Sessions, memory queues, bindings and limits are looked up in shard 0, and nobody told this
-node of what happened to them while it was away: it serves all clients here.
+Sessions, in-memory queues, bindings and limits are stored in shard 0. The node under test misses
+the changes to them while it is down, and then has to serve all clients.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Logs that keep next to nothing."""
+    """A cluster whose logs are compacted almost immediately."""
     settings = {
         "RAFTMQ_REPLAY_COMMANDS_MAX": "30",
         "RAFTMQ_LOG_BYTES_MAX": "2000",
@@ -39,13 +39,13 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def ends_of_zero(cluster: Cluster, node: ClusterNode) -> tuple[int, int]:
-    """(first, last) of shard 0 on a node."""
+    """Return the first and last log index of shard 0 on a node."""
     zero = next(shard for shard in cluster.status(node).shards if shard.shard == 0)
     return zero.first, zero.last
 
 
 def session_of_a_killed_client(url: str) -> int:
-    """A session whose client never comes back."""
+    """Open a session from a process that then exits abruptly, and return its ID."""
     program = (
         "import os\n"
         "from broker.client import Client\n"
@@ -80,11 +80,11 @@ def set_limit(cluster: Cluster, change: str) -> None:
 
 
 def move_to(cluster: Cluster, clients: list[Client], to: ClusterNode) -> None:
-    """Make a node the only one there is for a while, until it serves the clients."""
+    """Kill and restart the other nodes until all clients are connected to `to`."""
     for _ in range(8):
         if all(client.node == to.id for client in clients):
             return
-        for client in clients:  # they know no other one until they are welcome there
+        for client in clients:  # hide the other nodes until the clients have connected
             client.io_thread()._dialer.nodes = [to.address]
         for other in cluster.nodes:
             if other is not to:
@@ -97,7 +97,7 @@ def move_to(cluster: Cluster, clients: list[Client], to: ClusterNode) -> None:
 
 
 def churn(cluster: Cluster, absent: ClusterNode, end: int) -> None:
-    """Until the log of shard 0 begins behind what the absent node has."""
+    """Make changes until the log of shard 0 is compacted past index `end`."""
     for number in range(100):
         with Client(cluster.url) as client:
             for part in range(10):
@@ -109,7 +109,7 @@ def churn(cluster: Cluster, absent: ClusterNode, end: int) -> None:
     raise AssertionError("shard 0 is not compacted")
 
 
-def test_clients_are_served_by_a_node_that_got_shard_zero_as_a_snapshot(
+def test_node_serves_clients_after_installing_snapshot_of_shard_zero(
     cluster: Cluster,
 ) -> None:
     absent = cluster.nodes[2]
@@ -147,7 +147,7 @@ def test_clients_are_served_by_a_node_that_got_shard_zero_as_a_snapshot(
         late.declare_queue("late", exclusive=True)
         late.bind_queue("late", "all")
         late.channel().consume("late")
-        for other in others:  # what they still have in memory would do without a snapshot
+        for other in others:  # otherwise their cached entries would make a snapshot unnecessary
             cluster.kill(other)
         cluster.start()
         cluster.wait_ready(40.0)
@@ -156,7 +156,7 @@ def test_clients_are_served_by_a_node_that_got_shard_zero_as_a_snapshot(
 
         move_to(cluster, [worker, asker, late], absent)
         assert (worker.session, asker.session) == sessions
-        for other in others:  # so that the one that was away leads, too
+        for other in others:  # make the restored node a leader too
             cluster.kill(other)
             eventually(lambda: absent.http("/ready")[0] == 200, 20.0, "to serve")
             asker.publish(b"to all", exchange="all", timeout=20)

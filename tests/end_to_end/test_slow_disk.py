@@ -1,4 +1,4 @@
-"""A node whose disk is slow, and not dead, is found by `raftmq doctor`, and others do its work."""
+"""Tests that a slow disk is reported and that other nodes take over its node's work."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BODY = bytes(128 << 10)
 
 
 @pytest.mark.slow
-def test_doctor_names_the_slow_disk_and_no_wrong_cause(tmp_path: Path) -> None:
+def test_doctor_reports_slow_disk_and_no_other_cause(tmp_path: Path) -> None:
     with stalling_cluster(tmp_path) as cluster:
         cluster.wait_ready()
         slow = cluster.node("n2")
@@ -41,7 +41,7 @@ def test_doctor_names_the_slow_disk_and_no_wrong_cause(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_status_and_metrics_show_the_slow_and_then_stalled_disk_of_a_node(tmp_path: Path) -> None:
+def test_status_and_metrics_report_slow_and_stalled_disk(tmp_path: Path) -> None:
     with stalling_cluster(tmp_path) as cluster:
         cluster.wait_ready()
         asked, slow = cluster.node("n1"), cluster.node("n2")
@@ -70,7 +70,7 @@ def test_status_and_metrics_show_the_slow_and_then_stalled_disk_of_a_node(tmp_pa
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.timing
-def test_doctor_accepts_the_disk_of_a_laptop_but_no_slow_one(tmp_path: Path, nodes: int) -> None:
+def test_doctor_accepts_laptop_disk_latency_but_warns_above_it(tmp_path: Path, nodes: int) -> None:
     with stalling_cluster(tmp_path, nodes) as cluster:
         cluster.wait_ready()
         for sync_ms, is_slow in ((55, False), (130, True)):
@@ -85,7 +85,7 @@ def test_doctor_accepts_the_disk_of_a_laptop_but_no_slow_one(tmp_path: Path, nod
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_client_of_the_slow_node_stops_waiting_for_its_disk(tmp_path: Path) -> None:
+def test_clients_and_leadership_move_away_from_slow_node(tmp_path: Path) -> None:
     with stalling_cluster(tmp_path) as cluster:
         cluster.wait_ready()
         with Publisher(cluster.url, "work") as traffic:
@@ -102,7 +102,7 @@ def test_a_client_of_the_slow_node_stops_waiting_for_its_disk(tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_a_client_gets_in_although_all_disks_take_seconds(tmp_path: Path) -> None:
+def test_client_connects_when_all_disks_take_seconds_per_write(tmp_path: Path) -> None:
     with stalling_cluster(tmp_path, RAFTMQ_WRITE_THREAD_US="0") as cluster:
         cluster.wait_ready()
         with Client(cluster.url, timeout=30.0) as first:
@@ -122,7 +122,7 @@ def test_a_client_gets_in_although_all_disks_take_seconds(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_a_node_answers_while_its_disk_hangs_and_ends_cleanly_afterwards(tmp_path: Path) -> None:
+def test_node_responds_during_disk_stall_and_then_exits_cleanly(tmp_path: Path) -> None:
     with stalling_cluster(tmp_path) as cluster:
         cluster.wait_ready()
         with Publisher(cluster.url, "work") as traffic:
@@ -130,7 +130,7 @@ def test_a_node_answers_while_its_disk_hangs_and_ends_cleanly_afterwards(tmp_pat
             hanging = cluster.leader_of_queue("work")
             before = hanging.metric("raftmq_thread_commits_total")
             slow_down(hanging, SYNC_MS)
-            eventually(  # confirms do not show this, because the other nodes are a majority
+            eventually(  # confirms do not show this, because the other nodes form a quorum
                 lambda: hanging.metric("raftmq_thread_commits_total") > before,
                 20.0,
                 "a thread to wait for the writes",
@@ -156,7 +156,7 @@ def test_a_node_answers_while_its_disk_hangs_and_ends_cleanly_afterwards(tmp_pat
 
 
 @pytest.mark.slow
-def test_a_node_ends_at_sigterm_although_its_write_does_not(tmp_path: Path) -> None:
+def test_node_exits_on_sigterm_while_write_hangs(tmp_path: Path) -> None:
     with stalling_cluster(tmp_path, 1, RAFTMQ_WRITE_THREAD_US="0") as cluster:
         cluster.wait_ready()
         (node,) = cluster.nodes
@@ -181,7 +181,7 @@ def test_a_node_ends_at_sigterm_although_its_write_does_not(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_the_only_node_takes_no_more_during_a_write_than_it_has_room_for(tmp_path: Path) -> None:
+def test_single_node_does_not_exceed_capacity_during_stalled_write(tmp_path: Path) -> None:
     settings = {"RAFTMQ_STORE_BYTES_MAX": str(STORE_BYTES), "RAFTMQ_WRITE_THREAD_US": "0"}
     with stalling_cluster(tmp_path, 1, **settings) as cluster:
         cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""A client that stops reading while it is delivered to: a burden on nobody but itself."""
+"""Tests that a consumer that stops reading does not affect other clients."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.support.cluster import Cluster, ClusterNode, eventually
 
 BODY = b"x" * (32 << 10)
 COUNT = 6000
-"""Messages: 188 MiB, far more than what may be unread."""
+"""Number of messages: 188 MiB in total, far above the limit on unread data."""
 UNREAD_MB = 8
 MEMORY_MB = 100
-"""What the node may need more for all of it: unread frames, a turn's work, the allocator."""
+"""Allowed memory growth, for unread frames, one loop iteration and the allocator."""
 
 pytestmark = pytest.mark.slow
 
@@ -36,14 +36,14 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def _mb(node: ClusterNode) -> float:
-    """Memory of its leader: what is mapped of the data file is the page cache's."""
+    """Return a node's anonymous memory in MiB, which excludes the mapped data file."""
     assert node.process is not None
     status = Path(f"/proc/{node.process.pid}/status").read_text()
     return int(status.partition("RssAnon:")[2].split()[0]) / 1024
 
 
 @pytest.mark.timing
-def test_a_client_that_does_not_read_costs_little_and_gives_back_what_it_holds(
+def test_stalled_consumer_uses_bounded_memory_and_its_messages_are_requeued(
     cluster: Cluster,
 ) -> None:
     with Client(cluster.url) as client:

@@ -1,4 +1,4 @@
-"""Real nodes that were away for so long that the others have compacted what they lack."""
+"""Tests for nodes that catch up by snapshot because the log was compacted meanwhile."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ BODY_BYTES = 3000
 BACKLOG = 3000
 REPLAY_COMMANDS_MAX = 400
 COVERED = BACKLOG - REPLAY_COMMANDS_MAX
-"""So many of the backlog come by snapshot, however entries and checkpoints fell: see `lag`."""
+"""Minimum number of backlog messages that arrive by snapshot. See `lag`."""
 
 BYTES_PER_S = 2_000_000
 SLOW_BYTES_PER_S = 1_000_000
-"""A third has come after 3 s, and it goes on for 5 s: time to do something meanwhile."""
+"""At this rate a third arrives in 3 s, which leaves 5 s to interrupt the transfer."""
 
 CALM_ELECTION_TICKS = 60
-"""3 s: so long no leader is silent because others use the machine too."""
+"""An election timeout of 3 s, longer than any pause caused by a busy machine."""
 
 QUEUE = "backlog"
 
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 @pytest.fixture
 def settings() -> dict[str, str]:
-    """Logs that keep little, and snapshots that take some seconds."""
+    """Settings for short logs and for snapshots that take several seconds."""
     return {
         "RAFTMQ_REPLAY_COMMANDS_MAX": str(REPLAY_COMMANDS_MAX),
         "RAFTMQ_LOG_BYTES_MAX": "100000",
@@ -54,7 +54,7 @@ def cluster(tmp_path: Path, settings: dict[str, str]) -> Iterator[Cluster]:
 
 @pytest.fixture
 def calm_cluster(tmp_path: Path, settings: dict[str, str]) -> Iterator[Cluster]:
-    """One in which a leader must stand still for seconds before there is an election."""
+    """A cluster with an election timeout of several seconds."""
     settings["RAFTMQ_ELECTION_TICKS"] = str(CALM_ELECTION_TICKS)
     with Cluster(tmp_path, settings=settings) as cluster:
         cluster.wait_ready()
@@ -62,15 +62,15 @@ def calm_cluster(tmp_path: Path, settings: dict[str, str]) -> Iterator[Cluster]:
 
 
 class Away(NamedTuple):
-    """A node that is not started yet, and what it lacks."""
+    """A stopped node and the part of the log that it is missing."""
 
     node: ClusterNode
     shard: int
-    covered: int  #: no other has an entry of this shard up to this index
+    covered: int  #: all other nodes have compacted the shard's log through this index
 
 
 def fill(cluster: Cluster, numbers: range) -> None:
-    """Numbered messages, all confirmed."""
+    """Publish numbered messages and wait for all confirms."""
     with Client(cluster.url) as client:
         client.declare_queue(QUEUE)
         for number in numbers:
@@ -79,7 +79,7 @@ def fill(cluster: Cluster, numbers: range) -> None:
 
 
 def drain(cluster: Cluster, count: int) -> None:
-    """Take them all: each comes once, in order."""
+    """Consume all messages and assert that each arrives once and in order."""
     numbers = []
     with Client(cluster.url) as client:
         channel = client.channel()
@@ -99,15 +99,13 @@ def shard_of(cluster: Cluster, node: ClusterNode, number: int):  # type: ignore[
 
 
 def lag(cluster: Cluster) -> Away:
-    """A node that was away while most of the backlog came; it is not started yet.
+    """Kill the preferred leader of the queue's shard and publish a backlog without it.
 
-    It is the one to which the shard's leadership goes back in the end.
-
-    The others' logs begin after the first `COVERED` messages, so all of these come by snapshot.
-    That a log begins after what the node has would not do: the leader spares what a member lacks
-    until it has been silent for some seconds, and then its log may begin with just that. Once
-    `REPLAY_COMMANDS_MAX` more commands are applied a checkpoint is made that covers what was
-    there before them.
+    On return, the other nodes' logs start after the first `COVERED` messages, so all of these must
+    arrive by snapshot. It would not be enough to wait until the logs start after the node's last
+    entry. The leader retains the entries that a member is missing until the member has been silent
+    for several seconds, so its log may start right there. Applying `REPLAY_COMMANDS_MAX` more
+    commands forces a checkpoint that covers everything before them.
     """
     fill(cluster, range(100))
     number = cluster.queue(QUEUE).shard
@@ -134,18 +132,18 @@ def wait_received(node: ClusterNode, size: float) -> None:
 
 
 def wait_installed(cluster: Cluster, away: Away) -> None:
-    """Until the node's own log begins after what it lacked."""
+    """Wait until the node's log starts after the entries that it was missing."""
 
     def installed() -> bool:
         if away.node.http("/ready")[0] == 0:
-            return False  # it does not answer yet
+            return False  # not responding yet
         return shard_of(cluster, away.node, away.shard).first > away.covered
 
     eventually(installed, 60, f"the snapshot to be installed on {away.node.id}")
 
 
 def wait_balanced(cluster: Cluster) -> None:
-    """Until each shard whose preferred leader runs is led by it."""
+    """Wait until every shard is on its preferred leader, if that node is running."""
     ids = [node.id for node in cluster.nodes]
 
     def balanced() -> bool:
@@ -164,20 +162,20 @@ def elections(cluster: Cluster) -> dict[str, float]:
 
 
 def wait_equal(cluster: Cluster, node: ClusterNode) -> None:
-    """Until the node has found its state equal to that of the others, after this."""
+    """Wait until new consistency audits find the node's state equal to its peers'."""
     before = node.metric("raftmq_audits_equal_total")
-    fill(cluster, range(BACKLOG, BACKLOG + 10))  # something to be applied everywhere
+    fill(cluster, range(BACKLOG, BACKLOG + 10))  # give all replicas something to apply
     eventually(lambda: node.metric("raftmq_audits_equal_total") >= before + 2, 20, "equal states")
     assert all(each.metric("raftmq_audits_different_total") == 0 for each in cluster.running)
 
 
-def test_a_node_that_was_long_away_catches_up_while_traffic_flows(calm_cluster: Cluster) -> None:
+def test_lagging_node_catches_up_by_snapshot_under_load(calm_cluster: Cluster) -> None:
     cluster = calm_cluster
     with Publisher(cluster.url, "work") as publisher:
         publisher.wait_more(20)
         away = lag(cluster)
         absent = away.node
-        wait_balanced(cluster)  # or a shard that is handed over counts as elected
+        wait_balanced(cluster)  # otherwise a leadership transfer would count as an election
         before = elections(cluster)
         cluster.restart(absent)
         wait_received(absent, 1_000_000)
@@ -187,7 +185,7 @@ def test_a_node_that_was_long_away_catches_up_while_traffic_flows(calm_cluster: 
         after = elections(cluster)
         assert {id: after[id] for id in before} == before, "heartbeats did not wait for the parts"
         wait_equal(cluster, absent)
-        # Each of the others dies in turn: the one that was away has all that is needed.
+        # Kill each other node in turn, to prove that the restored node has all the data.
         for other in [node for node in cluster.nodes if node is not absent]:
             cluster.wait_ready(60)
             cluster.wait_level(60)
@@ -201,10 +199,10 @@ def test_a_node_that_was_long_away_catches_up_while_traffic_flows(calm_cluster: 
         30,
         "the shard to go back to where it belongs",
     )
-    drain(cluster, BACKLOG + 10)  # bodies that it read from its snapshot
+    drain(cluster, BACKLOG + 10)  # these bodies came from the snapshot
 
 
-def test_a_receiver_that_is_killed_goes_on_where_it_was(cluster: Cluster) -> None:
+def test_snapshot_transfer_resumes_after_receiver_is_killed(cluster: Cluster) -> None:
     away = lag(cluster)
     absent, total = away.node, BACKLOG * BODY_BYTES
     cluster.settings["RAFTMQ_SNAPSHOT_BYTES_PER_S"] = str(SLOW_BYTES_PER_S)
@@ -224,8 +222,10 @@ def test_a_receiver_that_is_killed_goes_on_where_it_was(cluster: Cluster) -> Non
     drain(cluster, BACKLOG + 10)
 
 
-def test_when_the_giver_dies_the_transfer_goes_on_with_the_next_leader(cluster: Cluster) -> None:
-    """Of three nodes two are left, and what they agree on has to wait for this snapshot."""
+def test_snapshot_transfer_continues_from_new_leader_when_sender_is_killed(
+    cluster: Cluster,
+) -> None:
+    """With two of three nodes left, nothing commits until this snapshot is installed."""
     away = lag(cluster)
     absent, total = away.node, BACKLOG * BODY_BYTES
     cluster.settings["RAFTMQ_SNAPSHOT_BYTES_PER_S"] = str(SLOW_BYTES_PER_S)
@@ -242,8 +242,8 @@ def test_when_the_giver_dies_the_transfer_goes_on_with_the_next_leader(cluster: 
     drain(cluster, BACKLOG + 10)
 
 
-def test_a_lost_disk_is_replaced_by_a_node_that_gets_it_all_by_snapshots(cluster: Cluster) -> None:
-    """Under a new name, while traffic flows: shard 0 and the backlog's come whole."""
+def test_replacement_node_receives_all_data_by_snapshot(cluster: Cluster) -> None:
+    """A node with a new name receives shard 0 and the backlog's shard under load."""
     with Publisher(cluster.url, "work") as publisher:
         publisher.wait_more(20)
         absent = lag(cluster).node
@@ -256,7 +256,7 @@ def test_a_lost_disk_is_replaced_by_a_node_that_gets_it_all_by_snapshots(cluster
         publisher.wait_more(20)
         wait_equal(cluster, node)
         cluster.wait_level(60)
-        # What it has is needed now: each of the others dies in turn.
+        # Kill each other node in turn, so that the new node's data is needed.
         for other in [each for each in cluster.running if each is not node]:
             cluster.wait_ready(60)
             cluster.wait_level(60)

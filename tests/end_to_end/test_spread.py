@@ -1,4 +1,4 @@
-"""Copies of shards go where an operator and the zones want them: real processes, with traffic."""
+"""Tests for replica placement under load, by rebalancing and across zones."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ pytestmark = pytest.mark.slow
 
 
 def copies(cluster: Cluster) -> list[int]:
-    """How many each node has, without shard 0."""
+    """Return the sorted replica counts of the nodes, excluding shard 0."""
     return sorted(len(node.votes) - 1 for node in members(cluster).nodes)
 
 
 def is_complete(node: ClusterNode) -> bool:
-    """Whether all nodes are in its list with their disks."""
+    """Return whether the node's member list is settled and has every node's disk ID."""
     code, body = node.http("/cluster/members")
     seen = decode_cluster(body) if code == 200 else None
     return seen is not None and seen.settled and all(each.known for each in seen.nodes)
 
 
-def test_copies_of_an_earlier_version_are_spread_on_demand_although_a_node_is_killed(
+def test_rebalance_after_upgrade_completes_despite_killed_node(
     tmp_path: Path,
 ) -> None:
     try:
@@ -48,13 +48,13 @@ def test_copies_of_an_earlier_version_are_spread_on_demand_although_a_node_is_ki
             assert copies(cluster) == [2, 2, 3, 4, 4]
 
             done(cluster, "rebalance", "--yes")
-            leader = cluster.leader_of(4)  # one of those that move
+            leader = cluster.leader_of(4)  # one of the shards that move
             cluster.kill(leader)
             traffic.wait_more(50)
             cluster.restart(leader)
             cluster.wait_ready()
             wait_settled(cluster)
-            # A node that has just started may not have heard of all copies yet.
+            # A node that has just started may not have learned of all replicas yet.
             eventually(lambda: copies(cluster) == [3, 3, 3, 3, 3], MOVED_S, "as many on each")
             assert "no copies move" in raftmq(cluster, "rebalance", "--dry-run").stdout
             traffic.wait_more(50)
@@ -62,7 +62,7 @@ def test_copies_of_an_earlier_version_are_spread_on_demand_although_a_node_is_ki
         assert_each_once(receive(cluster.url, QUEUE, confirmed), confirmed)
 
 
-def test_queues_go_on_and_lose_nothing_when_a_zone_dies(tmp_path: Path) -> None:
+def test_queues_survive_loss_of_zone(tmp_path: Path) -> None:
     queues = ["a", "b", "c"]
     with Cluster(tmp_path, nodes=5, shards=4, zones=3) as cluster:
         cluster.wait_ready()
@@ -79,7 +79,7 @@ def test_queues_go_on_and_lose_nothing_when_a_zone_dies(tmp_path: Path) -> None:
             traffic.wait_more(50)
             dying = [node for node in cluster.nodes if cluster.zone_of(node) == "z1"]
             assert len(dying) == 2
-            eventually(  # the first election may have gone to others
+            eventually(  # nodes in other zones may have won the first elections
                 lambda: any(node.leads for node in members(cluster).nodes if node.zone == "z1"),
                 30,
                 "a leader in the zone",

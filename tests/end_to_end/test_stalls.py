@@ -1,7 +1,7 @@
-"""A leader that stands still for ten seconds, by SIGSTOP or by its disk, and wakes.
+"""Tests for a leader that stalls for ten seconds, through SIGSTOP or its disk.
 
-stands still --- election timeout ---> others lead, confirms go on, its clients move
-             --- wakes --------------> follows: confirms and tells nothing that is stale
+stalls --- election timeout ---> a new leader takes over, confirms resume, clients move
+       --- resumes ------------> becomes a follower; sends no stale confirm or response
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from tests.support.cluster import Cluster, ClusterNode, eventually
 
 STILL_S = 10.0
 ELECTED_S = 5.0
-"""The longest election timeout twice, for both may stand at once, and a second on top."""
+"""Twice the maximum election timeout, to allow for a split vote, plus one second."""
 ELECTION_TICKS = 40
 NOTICED_S = 2.0
-"""The shortest time in which a follower with such ticks makes an election; a stall is longer."""
+"""Minimum election timeout with `ELECTION_TICKS`. A stall lasts longer than this."""
 MOVED_S = 8.0
-"""Until a client has noticed the silence of its node (3.5 s), resumed and been answered."""
+"""Time for a client to detect a silent node (3.5 s), resume and get a response."""
 
 pytestmark = pytest.mark.slow
 
@@ -51,14 +51,14 @@ def _stall(cluster: Cluster, node: ClusterNode) -> Callable[[], None]:
 
 
 def _leader_seen_by(cluster: Cluster, nodes: list[ClusterNode], shard: int) -> str:
-    """Whom all of these nodes take for the leader; "" when they do not agree."""
+    """Return the leader that all of these nodes report, or "" if they disagree."""
     seen = {v.leader for node in nodes for v in cluster.status(node).shards if v.shard == shard}
     return seen.pop() if len(seen) == 1 else ""
 
 
 @pytest.mark.parametrize("stop", [_pause, _stall])
 @pytest.mark.timing
-def test_a_leader_that_stands_still_is_replaced_and_wakes_harmlessly(
+def test_stalled_leader_is_replaced_and_serves_nothing_stale(
     cluster: Cluster, stop: Callable[[Cluster, ClusterNode], Callable[[], None]]
 ) -> None:
     with Publisher(cluster.url, "work") as publisher, Client(cluster.url) as client:
@@ -94,7 +94,7 @@ def test_a_leader_that_stands_still_is_replaced_and_wakes_harmlessly(
     assert not told, "it told of a queue that was deleted while it slept"
     assert set(refused.values()) <= {404}
     assert f"no longer leads shard {shard}" in before.log()
-    if stop is _stall:  # a thread has waited for the write, or the loop
+    if stop is _stall:  # either the write thread or the event loop was blocked
         assert "has not finished a write" in before.log() or "a write to its disk" in before.log()
     cluster.wait_level()
     assert before.running
@@ -105,8 +105,8 @@ def test_a_leader_that_stands_still_is_replaced_and_wakes_harmlessly(
     assert_each_once([item for item in received if item not in from_sleep], publisher.confirmed)
 
 
-def test_what_a_killed_client_has_sent_during_a_write_is_done(tmp_path: Path) -> None:
-    """After the write the node cannot answer, and has not read the last frame yet."""
+def test_operations_sent_by_killed_client_during_write_are_applied(tmp_path: Path) -> None:
+    """After the write, the node can no longer respond but still has a frame to read."""
     with stalling_cluster(tmp_path, 1, RAFTMQ_WRITE_THREAD_US="60000000") as cluster:
         cluster.wait_ready()
         (node,) = cluster.nodes
@@ -130,12 +130,12 @@ def test_what_a_killed_client_has_sent_during_a_write_is_done(tmp_path: Path) ->
             killed.sendall(publish(1))
             eventually(lambda: node.http("/health", 0.5)[0] == 0, 10.0, "the write")
             killed.sendall(publish(2))
-        unstall(node)  # the kernel has reset the connection, because its answers were not read
+        unstall(node)  # closing with unread responses has reset the connection
         eventually(lambda: cluster.queue("work").ready == 3, 10.0, "both messages")
 
 
 def _all_answers(client: RawClient) -> list[protocol.AnyAnswer]:
-    """Until nothing but signs of life has come for three seconds."""
+    """Collect responses until only heartbeats have arrived for three seconds."""
     answers: list[protocol.AnyAnswer] = []
     last = time.monotonic()
     while time.monotonic() - last < 3:
@@ -154,7 +154,7 @@ def steady(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.mark.timing
-def test_a_follower_with_a_stalled_disk_is_not_noticed(steady: Cluster) -> None:
+def test_stalled_follower_disk_does_not_delay_confirms(steady: Cluster) -> None:
     cluster = steady
     with Client(cluster.url) as client:
         client.declare_queue("work")

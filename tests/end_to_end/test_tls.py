@@ -1,4 +1,4 @@
-"""Programs, workers and commands with TLS on a cluster that has it, beside others without."""
+"""Tests for clients, workers and commands that use TLS alongside plaintext clients."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="module")
 def used(authority: Authority) -> Trust:
-    """The certificate of all nodes; a test replaces the files."""
+    """The certificate that all nodes use. One test replaces its files."""
     return authority.issue("used", "127.0.0.1", "localhost")
 
 
@@ -50,7 +50,7 @@ def url_of(cluster: Cluster, trust: Trust, ca: str | None = None) -> str:
     return f"raftmqs://{nodes}//?ca={ca or trust.ca}"
 
 
-def test_kombu_takes_what_was_said_for_rabbitmq_and_redis(cluster: Cluster, used: Trust) -> None:
+def test_kombu_accepts_rabbitmq_and_redis_ssl_options(cluster: Cluster, used: Trust) -> None:
     for ssl_options in (
         {"ca_certs": used.ca, "cert_reqs": ssl.CERT_REQUIRED},
         {"ssl_ca_certs": used.ca, "ssl_cert_reqs": "required", "ssl_keyfile": None},
@@ -65,7 +65,7 @@ def test_kombu_takes_what_was_said_for_rabbitmq_and_redis(cluster: Cluster, used
             queue.close()
 
 
-def test_locks_and_caches_have_it_too(cluster: Cluster, used: Trust) -> None:
+def test_locks_and_caches_work_over_tls(cluster: Cluster, used: Trust) -> None:
     url = url_of(cluster, used)
     with Client(url) as client:
         with client.lock("door", ttl=5.0):
@@ -76,7 +76,7 @@ def test_locks_and_caches_have_it_too(cluster: Cluster, used: Trust) -> None:
     assert region.get_or_create("b", lambda: 2) == 2
 
 
-def test_a_worker_goes_on_when_its_node_is_killed(
+def test_tls_worker_continues_when_node_is_killed(
     cluster: Cluster, used: Trust, tmp_path: Path
 ) -> None:
     url = url_of(cluster, used)
@@ -105,15 +105,15 @@ def test_a_worker_goes_on_when_its_node_is_killed(
 
 
 def shown_by(cluster: Cluster) -> list[str]:
-    """The certificates that new connections see, on the ports for clients and for HTTP."""
+    """Return the certificates that new connections get on the client and HTTP ports."""
     places = [(node.port, node.http_port) for node in cluster.nodes]
     return [ssl.get_server_certificate(("127.0.0.1", port)) for pair in places for port in pair]
 
 
-def test_certificates_are_replaced_under_traffic(
+def test_certificates_are_rotated_under_load(
     cluster: Cluster, used: Trust, authority: Authority
 ) -> None:
-    """Clients with TLS and without go on, and lose nothing."""
+    """Clients with and without TLS continue and lose no messages."""
     ended = threading.Event()
     sent: list[int] = []
     flowing: set[str] = set()
@@ -154,7 +154,7 @@ def test_certificates_are_replaced_under_traffic(
     assert all("new connections use the new certificate" in node.log() for node in cluster.nodes)
 
 
-def test_commands_and_metrics(cluster: Cluster, used: Trust) -> None:
+def test_cli_uses_tls_and_metrics_report_certificate_expiry(cluster: Cluster, used: Trust) -> None:
     def run(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [sys.executable, "-m", "broker.cli", *words],
@@ -177,10 +177,10 @@ def test_commands_and_metrics(cluster: Cluster, used: Trust) -> None:
     assert cluster.status("n1").tls
 
 
-def test_nodes_and_clients_of_the_earlier_version_stay_in_the_cluster(
+def test_tls_cluster_works_with_nodes_and_clients_of_previous_release(
     used: Trust, tmp_path: Path
 ) -> None:
-    """One node has no TLS yet: the others speak clear text with it, and TLS with one another."""
+    """Nodes use TLS with each other and plaintext with the node that lacks TLS support."""
     try:
         code = check_out(tmp_path / "earlier")
     except NoHistory as why:
@@ -189,7 +189,7 @@ def test_nodes_and_clients_of_the_earlier_version_stay_in_the_cluster(
     mixed.earlier = {"n1"}
     with mixed:
         mixed.wait_ready()
-        with Client(url_of(mixed, used)) as client:  # n1 is passed over
+        with Client(url_of(mixed, used)) as client:  # n1 is skipped
             client.declare_queue("both")
             for number in range(10):
                 client.publish(b"%d" % number, "", "both")

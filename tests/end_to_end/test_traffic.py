@@ -1,4 +1,4 @@
-"""What works on a cluster that is well."""
+"""Tests for normal traffic on a healthy cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BODY_BYTES = 5 << 20
 pytestmark = pytest.mark.slow
 
 
-def test_a_client_of_a_node_that_leads_nothing_of_it(calm_cluster: Cluster) -> None:
+def test_client_publishes_and_consumes_through_follower(calm_cluster: Cluster) -> None:
     publish(calm_cluster.url, "aside", range(1))
     leader = calm_cluster.leader_of_queue("aside")
     for node in calm_cluster.nodes:
@@ -28,7 +28,7 @@ def test_a_client_of_a_node_that_leads_nothing_of_it(calm_cluster: Cluster) -> N
             publish(calm_cluster.url_of(node), "aside", range(1))
 
 
-def test_the_metrics_count_what_happened(calm_cluster: Cluster) -> None:
+def test_metrics_count_message_operations(calm_cluster: Cluster) -> None:
     def total(name: str) -> float:
         return sum(node.metric(f"raftmq_{name}_total") for node in calm_cluster.nodes)
 
@@ -61,11 +61,11 @@ def test_the_metrics_count_what_happened(calm_cluster: Cluster) -> None:
     def leaders() -> list[float]:
         return sorted(n.metric("raftmq_raft_is_leader", shard="0") for n in calm_cluster.nodes)
 
-    # The nodes are asked one after the other, and leadership may move meanwhile.
+    # The nodes are queried one at a time, and leadership may move in between.
     eventually(lambda: leaders() == [0, 0, 1], 20, "one leader of shard 0")
 
 
-def test_two_workers_share_a_queue(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_two_workers_share_one_queue(calm_cluster: Cluster, tmp_path: Path) -> None:
     seen = tmp_path / "seen"
     url = calm_cluster.url
     with (
@@ -84,7 +84,7 @@ def test_two_workers_share_a_queue(calm_cluster: Cluster, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("pool", ["solo", "threads", "prefork", "gevent"])
-def test_large_tasks_in_every_pool(calm_cluster: Cluster, tmp_path: Path, pool: str) -> None:
+def test_large_tasks_run_in_every_pool(calm_cluster: Cluster, tmp_path: Path, pool: str) -> None:
     seen = tmp_path / "seen"
     queue = f"large-{pool}"
     with Worker(calm_cluster.url, tmp_path, pool=pool, queue=queue, concurrency=2) as worker:

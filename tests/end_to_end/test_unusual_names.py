@@ -1,4 +1,4 @@
-"""Names that a terminal or an HTTP client would interpret stay text."""
+"""Tests that names are escaped so that terminals and HTTP clients do not interpret them."""
 
 from __future__ import annotations
 

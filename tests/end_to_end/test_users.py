@@ -1,4 +1,4 @@
-"""People and programs log in: the commands, and what everybody is told who may not go on."""
+"""Tests for logins: the user commands and the errors that rejected clients get."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def cluster(trust: Trust, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 @pytest.fixture
 def url(cluster: Cluster, trust: Trust) -> Urls:
-    """A function: login and virtual host -> URL."""
+    """A function that builds a URL from a login and a virtual host."""
     nodes = ",".join(node.address for node in cluster.nodes)
 
     def make(login: str, vhost: str = "shop") -> str:
@@ -71,7 +71,7 @@ def admin(url: Urls) -> Iterator[Client]:
 
 @pytest.fixture
 def shop(admin: Client) -> Iterator[str]:
-    """A user for the virtual host shop: `name:password`."""
+    """The login, as `name:password`, of a user for the virtual host "shop"."""
     yield f"shop:{admin.add_user('shop', {'shop': 'app'})}"
     if any(user.name == "shop" for user in admin.users()):
         admin.delete_user("shop")
@@ -79,7 +79,7 @@ def shop(admin: Client) -> Iterator[str]:
 
 @pytest.fixture
 def raftmq(url: Urls, tmp_path: Path) -> Callable[..., Result]:
-    """Runs the command as admin, whose password is in a file."""
+    """A function that runs a command as the admin, with the password in a file."""
     file = tmp_path / "password"
     file.write_text(f"{PASSWORD}\n")
     environment = {
@@ -96,7 +96,7 @@ def raftmq(url: Urls, tmp_path: Path) -> Callable[..., Result]:
     return run
 
 
-def test_users_are_kept_with_commands(raftmq: Callable[..., Result], url: Urls) -> None:
+def test_cli_manages_users_passwords_and_roles(raftmq: Callable[..., Result], url: Urls) -> None:
     added = raftmq("user", "add", "till", "--vhost", "shop")
     first = added.stdout.strip()
     assert "user 'till' is added: app in shop" in added.stderr
@@ -111,7 +111,7 @@ def test_users_are_kept_with_commands(raftmq: Callable[..., Result], url: Urls) 
         Client(url("till:of%20my%20own")).open().close()
         with pytest.raises(AccessRefused, match="the password is wrong"):
             Client(url(f"till:{first}")).open()
-        till.declare_queue("bills")  # who is in stays
+        till.declare_queue("bills")  # an open session stays valid
     raftmq("user", "grant", "till", "--role", "monitor", "--vhost", "shop")
     with Client(url("till:of%20my%20own")) as till:
         with pytest.raises(AccessRefused, match=r"needs the role app .*'till' has monitor"):
@@ -132,7 +132,7 @@ def test_users_are_kept_with_commands(raftmq: Callable[..., Result], url: Urls) 
     assert "there is no user 'till'" in raftmq("user", "delete", "till", code=1).output
 
 
-def test_an_operator_ends_the_session_of_another(admin: Client, shop: str, url: Urls) -> None:
+def test_admin_ends_session_of_another_user(admin: Client, shop: str, url: Urls) -> None:
     with Client(url(shop)) as other:
         other.declare_queue("bills")
         admin.end_session(other.session)
@@ -142,16 +142,16 @@ def test_an_operator_ends_the_session_of_another(admin: Client, shop: str, url: 
         admin.end_session(1)
 
 
-def test_other_commands_log_in_over_http(raftmq: Callable[..., Result]) -> None:
+def test_http_based_commands_authenticate(raftmq: Callable[..., Result]) -> None:
     assert "ready" in raftmq("status").stdout
     assert "queues_max" in raftmq("cluster", "limits").stdout
     assert "security is on" in raftmq("security", "status").stdout
 
 
 def sent(url: str, timeout_s: float = 1.5) -> str:
-    """The traceback of a program that sends a task.
+    """Send a task, expecting a failure, and return the traceback.
 
-    timeout_s: a fault of TLS is retried for so long, whereas a refused login ends the attempt.
+    TLS errors are retried for `timeout_s`, whereas a rejected login fails immediately.
     """
     app = Celery("tests", broker=url, set_as_current=False)
     app.conf.update(task_publish_retry=False, broker_connection_timeout=timeout_s)
@@ -160,10 +160,10 @@ def sent(url: str, timeout_s: float = 1.5) -> str:
     return "".join(traceback.format_exception(caught.value))
 
 
-def test_each_fault_has_its_sentence_in_the_program_and_in_the_log(
+def test_login_and_tls_errors_are_explained_in_client_and_log(
     cluster: Cluster, admin: Client, shop: str, url: Urls, authority: Authority
 ) -> None:
-    """Those of certificates have more in tests/broker/server/test_tls.py."""
+    """tests/broker/server/test_tls.py covers more certificate errors."""
     named = url(shop).replace("127.0.0.1", "localhost")
     stranger = Authority(authority.folder / "stranger")
     admin.add_user("looks", {"shop": "monitor"}, "of who looks")
@@ -189,11 +189,11 @@ def test_each_fault_has_its_sentence_in_the_program_and_in_the_log(
         wait_logged(logged or sentence)
 
 
-def test_who_comes_after_many_wrong_passwords_is_told_to_wait_and_gets_in(
+def test_throttled_login_reports_delay_and_then_succeeds(
     cluster: Cluster, trust: Trust, shop: str
 ) -> None:
     def open_at_one_node(login: str, limit_s: float) -> str:
-        """Return why the client got no session; "" if it has one."""
+        """Return the error that prevented a session, or "" on success."""
         url = f"raftmqs://{login}@{cluster.nodes[0].address}/shop?ca={trust.ca}"
         try:
             with Client(url, connect_timeout=limit_s) as client:
@@ -214,10 +214,10 @@ def test_who_comes_after_many_wrong_passwords_is_told_to_wait_and_gets_in(
     assert open_at_one_node(shop, 60) == ""
 
 
-def test_an_expired_certificate_is_named(
+def test_expired_certificate_is_reported(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """No node starts with one, so this is a port alone."""
+    """A node does not start with an expired certificate, so this uses a bare TLS port."""
     old = authority.issue("old", "127.0.0.1", days=-1)
     with Echo(server_context(old, NAMES)) as port:
         told = sent(f"raftmqs://127.0.0.1:{port.number}//?ca={authority.ca}")
@@ -225,7 +225,7 @@ def test_an_expired_certificate_is_named(
     assert "finds this node's certificate expired: replace the files" in caplog.text
 
 
-def test_tls_to_a_cluster_without_it(tmp_path: Path) -> None:
+def test_tls_connection_to_plaintext_cluster_is_explained(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1) as plain:
         plain.wait_ready()
         told = sent(plain.url.replace("raftmq://", "raftmqs://"))
@@ -233,7 +233,7 @@ def test_tls_to_a_cluster_without_it(tmp_path: Path) -> None:
         assert "asks for TLS, and this node has no certificate: set" in plain.nodes[0].log()
 
 
-def test_clear_text_from_another_machine(tmp_path: Path) -> None:
+def test_plaintext_from_remote_machine_is_rejected(tmp_path: Path) -> None:
     if subprocess.run([*ALONE, "ip", "link"], capture_output=True, check=False).returncode:
         pytest.skip("this machine allows no network namespaces")
     program = (sys.executable, "-m", "tests.end_to_end.from_afar", str(tmp_path))
@@ -254,7 +254,7 @@ def test_clear_text_from_another_machine(tmp_path: Path) -> None:
     assert PASSWORD not in done.stdout + done.stderr
 
 
-def test_who_is_removed_is_told_why_in_the_program(
+def test_deleted_user_gets_authentication_error(
     cluster: Cluster, admin: Client, shop: str, url: Urls
 ) -> None:
     app = Celery("tests", broker=url(shop), backend=url(shop), set_as_current=False)
@@ -268,7 +268,7 @@ def test_who_is_removed_is_told_why_in_the_program(
             call()
 
 
-def test_a_worker_ends_when_it_may_not_log_in(url: Urls, tmp_path: Path) -> None:
+def test_worker_exits_when_login_is_rejected(url: Urls, tmp_path: Path) -> None:
     with Worker(url("shop:wrong"), tmp_path, pool="solo") as worker:
         assert worker.process is not None
         assert worker.process.wait(WAIT_S) != 0
@@ -276,7 +276,7 @@ def test_a_worker_ends_when_it_may_not_log_in(url: Urls, tmp_path: Path) -> None
         assert "wrong@" not in worker.log()
 
 
-def test_beat_ends_when_it_may_not_log_in(url: Urls, tmp_path: Path) -> None:
+def test_beat_exits_when_login_is_rejected(url: Urls, tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "celery", "-A", "tests.support.celery_app", "beat", "-S", "raftmq"],
         capture_output=True,
@@ -292,7 +292,7 @@ def test_beat_ends_when_it_may_not_log_in(url: Urls, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("pool", ["solo", "prefork"])
-def test_a_worker_ends_when_its_user_is_removed(
+def test_worker_exits_when_its_user_is_deleted(
     admin: Client, shop: str, url: Urls, tmp_path: Path, pool: str
 ) -> None:
     with Worker(url(shop), tmp_path, pool=pool) as worker:
@@ -303,10 +303,10 @@ def test_a_worker_ends_when_its_user_is_removed(
         assert "AccessRefused: user 'shop' " in worker.log()
 
 
-def test_a_worker_goes_on_after_its_password_was_changed(
+def test_worker_continues_after_password_rotation(
     cluster: Cluster, admin: Client, shop: str, url: Urls, tmp_path: Path
 ) -> None:
-    """The password is in a file, which is replaced while the old one counts."""
+    """The password file is replaced while the old password is still valid."""
     file, lines = tmp_path / "password", tmp_path / "lines"
     file.write_text(shop.partition(":")[2])
     place = f"{url('shop')}&password_file={file}"
@@ -315,7 +315,7 @@ def test_a_worker_goes_on_after_its_password_was_changed(
         worker.wait_ready()
         admin.set_user("shop", password="another one", keep_old=60.0)
         file.write_text("another one")
-        admin.set_user("shop", password="another one")  # the old one is over
+        admin.set_user("shop", password="another one")  # revokes the old password
         own = next(each["node"] for each in admin.inspect("sessions") if each["user"] == "shop")
         cluster.kill(own)
         app.send_task("tests.support.celery_app.record", (str(lines), 1))

@@ -1,4 +1,4 @@
-"""Messages and locks that programs hold over HTTP, while admins change users."""
+"""Tests for messages and locks held over HTTP while an admin changes users."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def done(node: ClusterNode, path: str, body: Any, user: str = "shop", method: st
     return answer
 
 
-def test_a_changed_user_keeps_what_his_programs_hold(node: ClusterNode) -> None:
-    """Another password with the old one still valid, and another role elsewhere."""
+def test_user_change_keeps_held_messages_and_locks(node: ClusterNode) -> None:
+    """The changes are a password rotation and a new role in another virtual host."""
     done(node, JOBS, {}, method="PUT")
     for body in ("first", "second"):
         done(node, f"{JOBS}/publish", {"body": body})
@@ -50,16 +50,16 @@ def test_a_changed_user_keeps_what_his_programs_hold(node: ClusterNode) -> None:
     assert done(node, f"{JOBS}/take", {})["messages"] == []
 
 
-def test_a_user_who_lost_his_role_and_got_it_back_can_go_on(node: ClusterNode) -> None:
-    """The node has ended his session meanwhile."""
+def test_user_regains_access_when_role_is_restored(node: ClusterNode) -> None:
+    """The node ends the user's session in between, so it has to open a new one."""
     assert ask(node, "/locks/shop/none", basic("other"))[0] == 404
     for role, status in ((None, 403), ("app", 404)):
         assert ask(node, "/users/other", ADMIN, "PUT", {"grants": {"shop": role}})[0] == 200
         assert ask(node, "/locks/shop/none", basic("other"))[0] == status
 
 
-def test_a_lock_is_its_users_alone(node: ClusterNode) -> None:
-    """Everybody who may look at locks sees the tokens."""
+def test_other_user_cannot_release_or_renew_lock(node: ClusterNode) -> None:
+    """The token is no protection, because any user who can inspect locks sees it."""
     token = done(node, f"{LOCK}/acquire", {"ttl": 60})["token"]
     seen = ask(node, LOCK, basic("other"))[1]["holders"][0]["token"]
     assert seen == token
@@ -69,8 +69,8 @@ def test_a_lock_is_its_users_alone(node: ClusterNode) -> None:
     done(node, f"{LOCK}/release", {"token": token})
 
 
-def test_what_programs_hold_stays_when_security_is_switched_on(node: ClusterNode) -> None:
-    """They have sent their login before, and nobody has looked at it."""
+def test_enabling_security_keeps_held_messages_and_locks(node: ClusterNode) -> None:
+    """The client sent its credentials all along, but they were not checked until then."""
 
     def switch(on: bool) -> None:
         change = {"on": on, "force": True}

@@ -1,4 +1,4 @@
-"""Users on the HTTP ports of a cluster with security: what the nodes let each role see and do."""
+"""Tests for what each role may see and do through the HTTP API of a secured cluster."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def client_of(cluster: Cluster, vhost: str = "") -> Client:
 def ask(
     node: ClusterNode, path: str, headers: dict[str, str], method: str = "GET", body: Any = None
 ) -> tuple[int, Any, str]:
-    """(status, answer, cookie)."""
+    """Send a request and return (status, decoded body, cookie)."""
     data = None if method == "GET" else json.dumps(body or {}).encode()
     headers = headers | {"Content-Type": "application/json"}
     request = urllib.request.Request(node.http_url + path, data, headers, method=method)
@@ -128,7 +128,10 @@ PATHS = {
     "DELETE /caches/shop/prices": "shop keeper",
     "DELETE /locks/shop/door": "keeper",
 }
-"""Path -> who may, beside the admin. "" for what is asked with GET: all users. nobody: he alone."""
+"""The users besides the admin that may use each path.
+
+"" means all users for a GET and only the admin otherwise. "nobody" means only the admin.
+"""
 
 BODIES = {
     "POST /deploys": {"vhost": "shop", "name": "v1"},
@@ -142,7 +145,7 @@ BODIES = {
 }
 
 
-def test_who_only_looks_sees_no_results_of_tasks(cluster: Cluster) -> None:
+def test_monitor_role_cannot_see_task_results(cluster: Cluster) -> None:
     with client_of(cluster, "shop") as client:
         client.results.put("celery-task-meta-7", b'{"status": "SUCCESS", "result": 5}')
     seen = {name: ask(cluster.nodes[0], "/tasks/7?vhost=shop", basic(name))[1] for name in USERS}
@@ -150,7 +153,7 @@ def test_who_only_looks_sees_no_results_of_tasks(cluster: Cluster) -> None:
     assert (seen["looker"]["state"], seen["looker"]["result"]) == ("UNKNOWN", None)
 
 
-def test_a_monitor_sees_no_arguments_of_tasks(cluster: Cluster) -> None:
+def test_monitor_role_cannot_see_task_arguments(cluster: Cluster) -> None:
     with client_of(cluster, "shop") as client:
         client.declare_queue("fails")
         for id in ("failed", "waiting"):
@@ -172,7 +175,7 @@ def test_a_monitor_sees_no_arguments_of_tasks(cluster: Cluster) -> None:
         client.delete_queue("fails")
 
 
-def test_who_only_looks_sees_numbers_of_messages_and_no_arguments(cluster: Cluster) -> None:
+def test_monitor_role_sees_message_counts_but_no_arguments(cluster: Cluster) -> None:
     node = cluster.nodes[2]
     with client_of(cluster, "shop") as client:
         client.declare_queue("later")
@@ -190,8 +193,8 @@ def test_who_only_looks_sees_numbers_of_messages_and_no_arguments(cluster: Clust
         client.delete_queue("later")
 
 
-def test_the_nodes_let_each_role_do_what_its_paths_promise(cluster: Cluster) -> None:
-    """No path lets a user through whom the engine refuses then."""
+def test_each_role_can_use_exactly_its_permitted_paths(cluster: Cluster) -> None:
+    """The engine must not reject a user that the HTTP route admits."""
     node = cluster.nodes[1]
     for words, allowed in PATHS.items():
         method, _, path = words.rpartition(" ")
@@ -199,7 +202,7 @@ def test_the_nodes_let_each_role_do_what_its_paths_promise(cluster: Cluster) -> 
         names = set(allowed.split()) or (set(USERS) if method == "GET" else set())
         for name in USERS:
             if words == "DELETE /queues/shop/more" and name == "shop":
-                continue  # he may, and then it is gone
+                continue  # allowed, but it would delete the queue too early
             status, said, _ = ask(node, path, basic(name), method, BODIES.get(words))
             expected = 200 if name in names else 403
             assert status == expected, (name, words, said)
@@ -209,7 +212,7 @@ def test_the_nodes_let_each_role_do_what_its_paths_promise(cluster: Cluster) -> 
             assert ask(node, path, ADMIN)[0] in (200, 404), words
 
 
-def test_lists_have_what_the_user_may_see(cluster: Cluster) -> None:
+def test_queue_list_is_filtered_by_user_permissions(cluster: Cluster) -> None:
     def queues(name: str) -> set[str]:
         status, listed, _ = ask(cluster.nodes[0], "/queues", basic(name))
         assert status == 200
@@ -219,7 +222,7 @@ def test_lists_have_what_the_user_may_see(cluster: Cluster) -> None:
     assert queues("prometheus") >= {"pay", "private"}
 
 
-def test_a_cookie_of_one_node_counts_at_all_until_the_password_changes(cluster: Cluster) -> None:
+def test_login_cookie_works_on_all_nodes_until_password_changes(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.nodes
     status, said, cookie = ask(n1, "/login", {}, "POST", {"user": "shop", "password": "right"})
     assert (status, said["roles"]) == (200, {"shop": "app"})
@@ -234,8 +237,8 @@ def test_a_cookie_of_one_node_counts_at_all_until_the_password_changes(cluster: 
     assert ask(n3, "/me", basic("shop"))[0] == 401
 
 
-def test_a_nodes_machine_needs_no_user_to_ask_whether_it_may_stop(cluster: Cluster) -> None:
-    """As the hook before a stop does, whatever the password of the admin is by now."""
+def test_check_stop_accepts_cluster_secret_instead_of_login(cluster: Cluster) -> None:
+    """A pre-stop hook relies on this, because the admin password may have changed."""
     url = f"raftmq://{cluster.nodes[0].address}"
     words = ["cluster", "check-stop", "n1", "--wait", "30s", "--url", url]
     secret = secured_by(Trust("", "", ""))["RAFTMQ_CLUSTER_SECRET"]
@@ -246,7 +249,7 @@ def test_a_nodes_machine_needs_no_user_to_ask_whether_it_may_stop(cluster: Clust
         assert result.exit_code == code, result.output
 
 
-def test_an_admin_changes_users_and_no_password_is_told(cluster: Cluster) -> None:
+def test_admin_manages_users_without_leaking_passwords(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     told = []
 

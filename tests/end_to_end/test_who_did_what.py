@@ -1,4 +1,4 @@
-"""The audit log of a real node: who has changed what, also over HTTP and after a restart."""
+"""Tests that a node's audit log records changes, including over HTTP, across restarts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LOGIN = b64encode(f"admin:{PASSWORD}".encode()).decode()
 
 
 def ask(node: ClusterNode, method: str, path: str, body: Any = None) -> Any:
-    """Ask from another address than the node's own."""
+    """Send a request from a different source address than the node's own."""
     link = http.client.HTTPConnection(
         "127.0.0.1", node.http_port, timeout=30, source_address=(FAR, 0)
     )
@@ -36,7 +36,7 @@ def told(node: ClusterNode) -> list[tuple[str, str, str]]:
     return [(each["did"], each["address"], each["outcome"]) for each in reversed(records)]
 
 
-def test_each_decision_is_one_record_with_its_address(tmp_path: Path) -> None:
+def test_each_action_has_one_audit_record_with_client_address(tmp_path: Path) -> None:
     trust = Authority(tmp_path / "ca").issue("node", "127.0.0.1")
     with Cluster(tmp_path, nodes=1, settings=secured_by(trust)) as cluster:
         cluster.wait_ready()

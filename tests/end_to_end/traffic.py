@@ -1,4 +1,4 @@
-"""Numbered messages through Kombu: published one by one as they are confirmed, and received."""
+"""Publishes and receives numbered messages through Kombu, to detect loss or duplicates."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from tests.support.cluster import ClusterError, eventually
 
 SOCKET_TIMEOUT_S = 0.5
 BUSY_S = 0.5
-"""A test breaks something right after it has waited: so long one message follows the other."""
+"""Time to stay at full speed after a wait, which is when tests inject their faults."""
 PACE_S = 0.02
-"""Between two messages in calmer times, which take most of the time and would take all cores."""
+"""Pause between messages at all other times, so that publishing does not hog the CPU."""
 
 
 def queue_named(name: str) -> Queue:
-    """A durable queue on a direct exchange of the same name, as Celery makes them."""
+    """Return a durable queue bound to a direct exchange of the same name, as in Celery."""
     return Queue(name, Exchange(name, type="direct"), routing_key=name)
 
 
 def publish(url: str, name: str, numbers: range) -> None:
-    """Publish numbers to a queue; returns when all are confirmed."""
+    """Publish numbers to a queue and return when all are confirmed."""
     queue = queue_named(name)
     with Connection(url) as connection, connection.Producer() as producer:
         for number in numbers:
@@ -34,9 +34,9 @@ def publish(url: str, name: str, numbers: range) -> None:
 
 
 class Publisher:
-    """Publishes 0, 1, 2, ... from a thread until it is stopped; a failure fails the test.
+    """Publishes 0, 1, 2, ... from a thread until stopped. An error fails the test.
 
-    One after the other as fast as it can while a test waits for more, and slower later on.
+    It publishes at full speed while a test is in `wait_more`, and slows down afterwards.
     """
 
     def __init__(self, url: str, name: str) -> None:
@@ -46,7 +46,7 @@ class Publisher:
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._error: Exception | None = None
         self._busy_until = math.inf
-        self.confirmed = 0  #: every number below it is confirmed
+        self.confirmed = 0  #: all numbers below this are confirmed
         self.longest_pause_s = 0.0
 
     def __enter__(self) -> Publisher:
@@ -66,7 +66,7 @@ class Publisher:
             raise ClusterError(f"publishing failed: {self._error!r}") from self._error
 
     def wait_more(self, count: int, timeout_s: float = 20.0) -> None:
-        """Until `count` more messages are confirmed than now."""
+        """Wait until `count` more messages are confirmed."""
         goal = self.confirmed + count
         self._busy_until = math.inf
         eventually(
@@ -102,9 +102,9 @@ class Publisher:
 
 
 def receive(url: str, name: str, count: int, timeout_s: float = 30.0) -> list[tuple[int, bool]]:
-    """`count` messages of a queue in the order they came, acknowledged: (number, redelivered).
+    """Consume `count` messages and return them in order as (number, redelivered).
 
-    Waits a moment longer, so that a message too many is seen too.
+    It waits briefly after the last one, so that surplus messages are returned too.
     """
     received: list[tuple[int, bool]] = []
 
@@ -127,7 +127,7 @@ def receive(url: str, name: str, count: int, timeout_s: float = 30.0) -> list[tu
 
 
 def assert_each_once(received: list[tuple[int, bool]], count: int) -> None:
-    """All numbers below `count`, each once, in the order in which they were published."""
+    """Assert that each number below `count` was received exactly once and in order."""
     numbers = [number for number, _ in received]
     missing = sorted(set(range(count)) - set(numbers))
     repeated = sorted({number for number in numbers if numbers.count(number) > 1})

@@ -1,7 +1,9 @@
-"""Histories of locks, and whether any correct lock could have given them.
+"""Linearizability checkers for recorded histories of lock and cache operations.
 
-clients and a fenced register write down what they saw (history.py, register.py)
-  -> rules.py    what intervals and tokens alone show, with the operations that show it
-  -> search.py   an order of all operations of a lock in which each one's answer is right,
-                 by the lock of model.py, which knows none of the product's code
+Clients and a fenced register record what they observe (history.py, register.py). A lock history is
+then checked in two ways:
+
+- rules.py finds the violations that time intervals and tokens alone reveal.
+- search.py searches for a valid order of each lock's operations, using the model in model.py, which
+  shares no code with the product.
 """

@@ -1,13 +1,13 @@
-"""Looks for an order of all calls of a key in which each answer is right.
+"""Checks that the calls on each cache key are linearizable.
 
-The order must keep what ended before something else began (Wing & Gong 1993). What changes nothing
-and is right now is taken at once: it may always come first. So there is a choice between changes
-alone, and versions, which grow with the shard's log, leave little of that:
+The order must respect real time (Wing & Gong 1993). A call that changes nothing and is valid in the
+current state is linearized immediately, since it can always go first. The search therefore branches
+only on writes, and versions, which increase with the shard's log, leave few choices:
 
-    v1 --> v2 --(a delete, nobody knows its version)--> nothing --> v4 --> ...
+    v1 --> v2 --(a delete, version unknown)--> no value --> v4 --> ...
 
-What never ended may come in at any place since it began. A place is not tried again with fewer of
-these left than when it led nowhere (Lowe 2017).
+An incomplete call may take effect at any point after it started. A position that failed is not
+retried with fewer incomplete calls available (Lowe 2017).
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from tests.histories.rules import Objection
 from tests.histories.search import Found
 
 PLACES_MAX = 200_000
-"""A history that is right takes as many as it has changes, and some more."""
+"""Search limit. A valid history needs slightly more positions than it has writes."""
 UNSEEN = "a value that nobody has seen"
 
 
 class Verdict(NamedTuple):
-    """What was found, and how much was looked at."""
+    """The violations found and the amount of work done."""
 
     objections: list[Objection]
     calls: int
@@ -36,7 +36,7 @@ class Verdict(NamedTuple):
 
 
 def check_calls(calls: Iterable[Call], places_max: int = PLACES_MAX) -> Verdict:
-    """Of any number of keys: an order for each by itself is enough (Herlihy & Wing 1990)."""
+    """Check the calls of each key separately, which suffices (Herlihy & Wing 1990)."""
     by_key: defaultdict[str, list[Call]] = defaultdict(list)
     for call in calls:
         by_key[call.key].append(call)
@@ -54,7 +54,10 @@ def check_calls(calls: Iterable[Call], places_max: int = PLACES_MAX) -> Verdict:
 
 
 def from_nowhere(calls: Iterable[Call]) -> Iterator[Objection]:
-    """Texts that were read before anybody wrote them: of keys of which no more is promised."""
+    """Yield a violation for each string that was read before any call wrote it.
+
+    This is the only check for keys that have no stronger guarantee.
+    """
     began = {(c.key, c.value): c.began for c in calls if c.did is not Did.READ}
     for call in calls:
         known = call.did is not Did.READ or not isinstance(call.value, str)
@@ -63,7 +66,7 @@ def from_nowhere(calls: Iterable[Call]) -> Iterator[Objection]:
 
 
 def _strange(calls: list[Call]) -> Iterator[Objection]:
-    """A value has one version, and a version one value."""
+    """Check that values and versions map one to one and that versions never regress."""
     versions: dict[Value, int] = {}
     values: dict[int, Value] = {}
     for call in calls:
@@ -86,25 +89,25 @@ def _strange(calls: list[Call]) -> Iterator[Objection]:
 
 
 def _version(call: Call, versions: dict[Value, int]) -> int:
-    """Of what stood there at some time during the call; 0 when nobody knows."""
+    """Return the version that the key had during a call, or 0 if it is unknown."""
     return versions.get(call.value, 0) if call.done else 0
 
 
 class _Place(NamedTuple):
-    """Some calls are in order, and this stands there then."""
+    """A search position: the calls linearized so far and the resulting value."""
 
-    ahead: int  #: the first call that begins after something open has ended
-    open: tuple[int, ...]  #: have begun, and are not in order
-    turn: int  #: how many changes with known versions are in order
-    used: frozenset[int]  #: of those without an end
+    ahead: int  #: the first call that starts after an open call has ended
+    open: tuple[int, ...]  #: calls that have started but are not linearized
+    turn: int  #: number of linearized writes with known versions
+    used: frozenset[int]  #: linearized incomplete calls
     state: Value
 
 
 class CallSearch:
-    """Of one key."""
+    """The linearizability search for one key."""
 
     def __init__(self, calls: Iterable[Call]) -> None:
-        """calls: all of it."""
+        """Prepare the search from all calls on the key."""
         known = list(calls)
         seen = {call.value for call in known if call.did is Did.READ}
         seen |= {call.over for call in known if call.did is Did.REPLACE}
@@ -129,7 +132,7 @@ class CallSearch:
         self._turns = sorted({each.version for each in (*changes, *self._late) if each.version})
 
     def run(self, places_max: int = PLACES_MAX) -> Found:
-        """Search, over at most so many places."""
+        """Run the search, visiting at most `places_max` positions."""
         first = self._settled(_Place(0, (), 0, frozenset(), None))
         path, ways = [first], [self._next(first)]
         failed: defaultdict[tuple[int, tuple[int, ...], int, Value], list[frozenset[int]]]
@@ -156,7 +159,7 @@ class CallSearch:
         return Found(steps, True, self._tell(furthest))
 
     def _next(self, place: _Place) -> Iterator[_Place]:
-        """What has an answer first, then what may have been done."""
+        """Yield the successor positions, trying completed calls before incomplete ones."""
         calls, due = self._calls, self._due(place)
         for index in sorted(place.open, key=lambda index: calls[index].ended):
             call = calls[index]
@@ -176,7 +179,7 @@ class CallSearch:
             if index in place.used or (call.version and call.version != due):
                 continue
             if call.value is not None and self._wanted.get(call.value, 0.0) > changed:
-                continue  # it would be gone again before anybody reads it
+                continue  # it would be overwritten before any call reads it
             what = (call.did, call.value, call.over)
             if what in alike:
                 continue
@@ -187,11 +190,11 @@ class CallSearch:
                 yield self._settled(place._replace(used=used, turn=turn, state=state))
 
     def _due(self, place: _Place) -> int:
-        """The version that comes next, of those that are known."""
+        """Return the next known version to linearize, or 0 if none is left."""
         return self._turns[place.turn] if place.turn < len(self._turns) else 0
 
     def _settled(self, place: _Place) -> _Place:
-        """With all in order that changes nothing and is right here."""
+        """Linearize all open calls that change nothing and are valid at this position."""
         calls, state = self._calls, place.state
         ahead, open_ = place.ahead, list(place.open)
         while True:

@@ -1,8 +1,8 @@
-"""What callers of a cache saw: calls with when they began and ended; and what they make of a key.
+"""The recorded calls of cache clients, and the sequential model of a key.
 
-Times are ms of one clock for all of a history. A change whose answer never came has ended `NEVER`:
-it may have been done at any time since, or not at all. Every text that is written is unique, and
-numbers only grow: so each value stands under its key once, in one piece.
+Times are in ms on one clock for the whole history. A write that got no response ends at `NEVER`: it
+may have taken effect at any later time, or not at all. Written strings are unique and counters only
+increase, so a key holds each value for a single contiguous interval.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import Final, NamedTuple, TypeAlias
 from tests.histories.history import NEVER
 
 Value: TypeAlias = str | int | None
-"""What stands under a key; None: nothing."""
+"""The value of a key, or None if it has none."""
 WRONG: Final = "no such state"
 
 
 class Did(IntEnum):
-    """What was called."""
+    """The type of a cache operation."""
 
     READ = 0
     PUT = 1
@@ -29,17 +29,17 @@ class Did(IntEnum):
 
 
 class Call(NamedTuple):
-    """One call, seen from its caller."""
+    """One call, as observed by its caller."""
 
     did: Did
     key: str
     who: str
     began: float
     ended: float = NEVER
-    done: bool = False  #: as its caller was told
-    value: Value = None  #: what was read or written, or the sum
-    over: Value = None  #: what REPLACE wants to stand there
-    version: int = 0  #: of the value; 0 where the caller was not told
+    done: bool = False  #: whether the caller was told that it succeeded
+    value: Value = None  #: the value read or written, or the new count
+    over: Value = None  #: the value that REPLACE expects
+    version: int = 0  #: the value's version, or 0 if the caller did not get it
 
     def __str__(self) -> str:
         what = f"{self.who} {self.did.name.lower()} {self.value!r}"
@@ -50,12 +50,12 @@ class Call(NamedTuple):
 
 
 def step(state: Value, call: Call) -> Value:
-    """What stands there after it; `WRONG` when its answer cannot be right there."""
+    """Return the value after a call, or `WRONG` if its response is invalid in `state`."""
     match call.did:
         case Did.READ:
             right = state == call.value
         case Did.PUT:
-            return call.value if call.done else state  # refused
+            return call.value if call.done else state  # a rejected put changes nothing
         case Did.ADD:
             right = call.done == (state is None)
         case Did.REPLACE:
@@ -70,7 +70,7 @@ def step(state: Value, call: Call) -> Value:
 
 
 def unanswered(state: Value, call: Call) -> Value:
-    """The same of one whose answer nobody knows, if it was done then."""
+    """Like `step`, for a call without a response that is assumed to take effect now."""
     done = call._replace(done=True)
     return step(state, done._replace(value=_next(state)) if call.did is Did.COUNT else done)
 

@@ -1,4 +1,4 @@
-"""All that there is to say against a history."""
+"""Runs all checks on a lock history."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ ORDER = "some order explains all answers"
 
 
 class Verdict(NamedTuple):
-    """What was found, and how much was looked at."""
+    """The violations found and the amount of work done."""
 
     objections: list[Objection]
     locks: int
     operations: int
     steps: int
-    undecided: list[str]  #: locks whose search was given up, with how far it came
+    undecided: list[str]  #: locks whose search hit the step limit, with its progress
 
 
 def check(history: History, steps_max: int = STEPS_MAX) -> Verdict:
-    """Rules first; then an order for each lock by itself, which is enough: a history of many
-    objects is linearizable when that of each is (Herlihy & Wing 1990)."""
+    """Apply the rules, then check each lock for linearizability.
+
+    A history of several objects is linearizable if that of each object is (Herlihy & Wing 1990).
+    """
     objections = list(object_to(history))
     by_lock: defaultdict[tuple[str, str], list[Operation]] = defaultdict(list)
     for operation in history.operations:

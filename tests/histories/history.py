@@ -1,7 +1,7 @@
-"""What clients saw of locks: operations with when they began and ended, leases, and writes.
+"""The data model of a lock history: operations, leases and register writes.
 
-Times are ms of one clock for all of a history. An operation whose answer never came, because its
-client died or its session ended, has ended `NEVER` and may have been done at any time since.
+Times are in ms on one clock for the whole history. An operation that got no response, because its
+client crashed or its session ended, ends at `NEVER` and may have taken effect at any later time.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ NEVER = inf
 
 
 class Mode(IntEnum):
-    """How a lock is held."""
+    """The mode in which a lock is held."""
 
     SHARED = 0
     EXCLUSIVE = 1
@@ -22,7 +22,7 @@ class Mode(IntEnum):
 
 
 class Kind(IntEnum):
-    """What was asked."""
+    """The type of a lock operation."""
 
     ACQUIRE = 0
     CONVERT = 1  #: upgrade or downgrade
@@ -30,7 +30,7 @@ class Kind(IntEnum):
 
 
 class End(IntEnum):
-    """What became of it, as its client was told."""
+    """The outcome of an operation, as reported to its client."""
 
     DONE = 0  #: granted, converted, released
     BUSY = 1
@@ -43,8 +43,11 @@ class End(IntEnum):
 
 
 class Step(NamedTuple):
-    """An edge of a cycle: `owner` waits for `mode` of `lock`; `token` is what it holds that the
-    step before it waits for, 0 when it only waits there too."""
+    """An edge of a deadlock cycle: `owner` waits for `lock` in `mode`.
+
+    `token` identifies the owner's hold that the previous step waits for. It is 0 if the owner is
+    only an earlier waiter for that lock.
+    """
 
     owner: str
     lock: str
@@ -53,28 +56,28 @@ class Step(NamedTuple):
 
 
 class Operation(NamedTuple):
-    """One call of a client, seen from there."""
+    """One lock operation, as observed by its client."""
 
     kind: Kind
     lock: str
     owner: str
-    lease: str  #: under which the owner acquires; of others what it held under
+    lease: str  #: the lease used to acquire, or the one under which the lock was held
     began: float
     ended: float = NEVER
     end: End = End.UNKNOWN
     mode: Mode = Mode.EXCLUSIVE
     limit: int = 0
-    token: int = 0  #: given, or of what was released; 0 when nobody knows
-    count: int = 0  # type: ignore[assignment]  # hides tuple.count; how often it is held then
-    waits: bool = True  #: a try does not
-    queued: float = NEVER  #: when the client knew that it waits
+    token: int = 0  #: the token granted or released, or 0 if unknown
+    count: int = 0  # type: ignore[assignment]  # shadows tuple.count; the new hold count
+    waits: bool = True  #: False for a non-blocking acquire
+    queued: float = NEVER  #: when the client learned that it was queued
     cycle: tuple[Step, ...] = ()
-    delay: bool = False  #: after the end of its lease nobody gets the lock for a while
-    domain: str = ""  #: of those in one a later grant has a higher token
+    delay: bool = False  #: the lock stays unavailable for a while after the lease expires
+    domain: str = ""  #: tokens increase within a domain
 
     @property
     def granted(self) -> bool:
-        """Whether it is known to have given a lock."""
+        """Whether the operation is known to have granted a lock."""
         return self.end is End.DONE and self.kind is not Kind.RELEASE
 
     def __str__(self) -> str:
@@ -85,39 +88,40 @@ class Operation(NamedTuple):
 
 
 class Lease(NamedTuple):
-    """What a client knows of a lease."""
+    """A lease as its client sees it."""
 
     name: str
-    until: float  #: its own deadline, by the last renewal that was confirmed to it
-    gone: float = NEVER  #: when it was told that it is over
+    until: float  #: the client's deadline, based on the last confirmed renewal
+    gone: float = NEVER  #: when the client learned that the lease had expired
 
     def __str__(self) -> str:
         return f"lease {self.name} until {self.until:.1f}"
 
 
 class Write(NamedTuple):
-    """An attempt to write the register that a lock protects."""
+    """An attempt to write to the register that a lock protects."""
 
     lock: str
     owner: str
     token: int
-    at: float  #: when the register decided, by the register's own order of events
+    at: float  #: when the register accepted or rejected the write
     accepted: bool
-    valid: bool  #: whether the writer's own deadline was ahead when it was decided
+    valid: bool  #: whether the writer's lease deadline had not yet passed
     mode: Mode = Mode.EXCLUSIVE
 
 
 class History(NamedTuple):
-    """All of it. Operations of one owner do not overlap on one lock."""
+    """A complete history. One owner's operations on the same lock never overlap."""
 
     operations: list[Operation]
     leases: dict[str, Lease]
     writes: list[Write]
     broken: frozenset[str] = frozenset()
-    """Locks that an operator took from their holders, who hear of it late: of these only tokens,
-    order and circles are judged."""
+    """Locks that an operator broke. Their holders are notified late, so only tokens, grant order
+    and deadlock cycles are checked.
+    """
 
     def until(self, operation: Operation) -> float:
-        """Until when what it gave is the client's own, without a release."""
+        """Return the time until which the client may rely on a grant it has not released."""
         lease = self.leases.get(operation.lease)
         return NEVER if lease is None else lease.until

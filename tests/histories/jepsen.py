@@ -1,15 +1,15 @@
-"""Histories of a cache's key in the format of Jepsen, which Knossos and others read.
+"""Exports the history of a cache key in Jepsen's format, which Knossos can check.
 
-    {:process 3, :type :invoke, :f :cas, :value [4 7]}      it begins
-    {:process 3, :type :ok, :f :cas, :value [4 7]}          it was done; :fail: it was not
-                                                            :info: nobody knows
+    {:process 3, :type :invoke, :f :cas, :value [4 7]}      the call starts
+    {:process 3, :type :ok, :f :cas, :value [4 7]}          it succeeded; :fail: it did not
+                                                            :info: the outcome is unknown
 
-A key becomes a register with compare-and-set (Knossos' model `cas-register`). Each text that was
-written has a number, and 0 stands for nothing: a history begins with a write of 0.
+A key is modeled as a compare-and-set register (Knossos' `cas-register`). Each written string gets a
+number, and 0 means no value, so every history starts with a write of 0.
 
     read, put, add, compare_and_set      read, write, cas from 0, cas
-    delete that found something          write of 0
-    delete that found nothing            read of 0
+    delete that found a value            write of 0
+    delete that found no value           read of 0
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ NOTHING: Final = 0
 
 
 class Event(NamedTuple):
-    """The beginning or the end of an operation."""
+    """The invocation or completion of an operation."""
 
     process: int
     type: str
@@ -39,12 +39,12 @@ class Event(NamedTuple):
 
 
 def written(calls: Iterable[Call]) -> str:
-    """The text of a file: an event a line. calls: all of one key, whose values are texts."""
+    """Format the calls on one string-valued key as a file with one event per line."""
     return "".join(f"{event}\n" for event in events(calls))
 
 
 def events(calls: Iterable[Call]) -> Iterator[Event]:
-    """All beginnings and ends in the order of their times."""
+    """Yield all invocations and completions in time order."""
     processes, numbers = count(), _Numbers()
     first = next(processes)
     yield Event(first, "invoke", "write", NOTHING)
@@ -57,13 +57,13 @@ def events(calls: Iterable[Call]) -> Iterator[Event]:
         begins, ends = _pair(of_callers[call.who], call, numbers)
         timed += [(call.began, begins), (call.ended, ends)]
         if ends.type == "info":
-            del of_callers[call.who]  # the format lets it do nothing more under this number
+            del of_callers[call.who]  # the format forbids reusing a process after :info
     for _, event in sorted(timed, key=lambda each: each[0]):
         yield event
 
 
 class _Numbers:
-    """Of texts, in the order in which they are met."""
+    """Assigns numbers to strings in order of first use."""
 
     def __init__(self) -> None:
         self._known: dict[Value, int] = {None: NOTHING}

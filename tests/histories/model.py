@@ -1,11 +1,11 @@
-"""The lock that histories are compared with: who holds it, and what each answer says of that.
+"""The sequential model of a lock against which histories are checked.
 
-    State = holders in the order of their owners, and the last token
-    step(state, operation) -> the state after it, or None when its answer would be wrong
+    State = the holders, sorted by owner, and the last token
+    step(state, operation) -> the next state, or None if the response is invalid
 
-A wait is not part of the state: its grant is what counts. That a lock was not to be had, BUSY and
-TIMEOUT, is right when another holds it incompatibly, or may be waiting for it; `search.py` knows
-who may. An acquire of which nothing came is no step.
+Waiters are not part of the state; only grants are. BUSY and TIMEOUT are valid if another owner
+holds the lock in a conflicting mode or may be waiting for it, which `search.py` determines. A
+failed acquire does not change the state.
 """
 
 from __future__ import annotations
@@ -16,39 +16,39 @@ from tests.histories.history import End, Kind, Mode, Operation
 
 
 class Hold(NamedTuple):
-    """What an owner has. `token` is 0 as long as nobody has told."""
+    """One owner's hold on a lock. `token` is 0 while it is unknown."""
 
     owner: str
     mode: Mode
-    count: int  # type: ignore[assignment]  # hides tuple.count
+    count: int  # type: ignore[assignment]  # shadows tuple.count
     token: int
     lease: str
 
 
 class State(NamedTuple):
-    """Of one lock."""
+    """The state of one lock."""
 
     holds: tuple[Hold, ...] = ()
-    token: int = 0  #: the last that was given and is known
+    token: int = 0  #: the last known token granted
 
     def of(self, owner: str) -> Hold | None:
-        """What an owner holds."""
+        """Return an owner's hold, or None."""
         return next((hold for hold in self.holds if hold.owner == owner), None)
 
     def having(self, hold: Hold, token: int = 0) -> State:
-        """With this in place of what its owner held."""
+        """Return the state with `hold` replacing its owner's previous hold."""
         rest = [other for other in self.holds if other.owner != hold.owner]
         if hold.count:
             rest.append(hold)
         return State(tuple(sorted(rest)), token or self.token)
 
     def without(self, lease: str) -> State:
-        """After the end of a lease."""
+        """Return the state after a lease has expired."""
         return State(tuple(hold for hold in self.holds if hold.lease != lease), self.token)
 
 
 def is_free_for(state: State, operation: Operation) -> bool:
-    """Whether those who hold the lock let its owner have it too."""
+    """Return whether the current holders are compatible with the requested mode."""
     others = [hold for hold in state.holds if hold.owner != operation.owner]
     match operation.mode:
         case Mode.EXCLUSIVE:
@@ -60,7 +60,7 @@ def is_free_for(state: State, operation: Operation) -> bool:
 
 
 def step(state: State, operation: Operation) -> State | None:
-    """After an operation that was done, or is taken to have been."""
+    """Return the state after an operation takes effect, or None if that is invalid."""
     match operation.kind:
         case Kind.ACQUIRE:
             return _acquire(state, operation)
@@ -84,7 +84,7 @@ def _acquire(state: State, operation: Operation) -> State | None:
 
 
 def _again(own: Hold, operation: Operation) -> Hold | None:
-    """An owner takes once more what it has; its token stays."""
+    """Return the hold after a reentrant acquire, which must keep its token."""
     if own.mode is not operation.mode and own.mode is not Mode.EXCLUSIVE:
         return None
     if own.token and operation.token not in (0, own.token):

@@ -1,10 +1,10 @@
-"""Writes the history of one session from the operations and answers that its link carries.
+"""Builds the lock history of one session from the traffic on its connection.
 
-    sent(operation), heard(answer)  -> operations with their ends, leases with their deadlines
+    sent(operation), heard(answer)  -> operations with outcomes, leases with deadlines
 
-It sits between a client and its sockets, and believes neither the client's books nor its clock's
-arithmetic: a lease counts from when the first copy of what renewed it was sent. What is repeated
-must have the answer that it had before.
+The recorder sits between a client and its sockets, and does not trust the client's own bookkeeping
+or deadlines. A lease counts from the time its renewal was first sent. A resent operation must get
+the same response as before.
 """
 
 from __future__ import annotations
@@ -68,35 +68,35 @@ OnLocks: TypeAlias = (
 
 
 def lock_name(domain: str, name: str) -> str:
-    """How a history names a lock."""
+    """Return the name of a lock in a history."""
     return f"{domain}/{name}"
 
 
 class Recorder:
-    """Of one session of a client. Times in ms; of leases by the client's own clock."""
+    """Records one client session. Times are in ms; leases run on the client's clock."""
 
     def __init__(self, client: str, world_of: Callable[[float], float] = lambda own: own) -> None:
-        """world_of: when by the history's clock the client's own one shows that."""
+        """`world_of` converts a time on the client's clock to the history's clock."""
         self.client = client
         self.session = 0
-        self.faults: list[tuple[str, str]] = []  #: a rule and what breaks it
-        self.until: dict[int, float] = {}  #: by lease: the deadline by the history's clock
+        self.faults: list[tuple[str, str]] = []  #: (rule, description of the violation)
+        self.until: dict[int, float] = {}  #: lease deadlines on the history's clock
         self.gone: dict[int, float] = {}
-        self.own_until: dict[int, float] = {}  #: the same by the client's own clock
+        self.own_until: dict[int, float] = {}  #: lease deadlines on the client's clock
         self._world_of = world_of
-        self._asked: dict[int, tuple[OnLocks, float]] = {}  #: what was sent, and its first copy
+        self._asked: dict[int, tuple[OnLocks, float]] = {}  #: operation and first send time
         self._ttl: dict[int, int] = {}
         self._operations: dict[int, Operation] = {}
         self._leases: dict[tuple[str, str, int], int] = {}  #: (domain, name, agent) -> lease
         self._closed: set[int] = set()
         self._holds: dict[tuple[str, str, int], tuple[int, int, int]] = {}
-        """(domain, name, agent) -> token, how often, lease: what it has not asked to release"""
+        """(domain, name, agent) -> (token, count, lease), for holds not yet being released."""
         self._given: dict[tuple[str, int], tuple[str, tuple[str, str, int]]] = {}
 
-    # --- what the link carries ------------------------------------------------------------
+    # --- traffic --------------------------------------------------------------------------
 
     def sent(self, operation: AnyOperation, now: float, own: float) -> None:
-        """A copy of an operation leaves; own: by the client's clock."""
+        """Record that an operation was sent or resent. `own` is the client's time."""
         if not isinstance(operation, _OnLocks) or operation.seq in self._asked:
             return
         self._asked[operation.seq] = (operation, own)
@@ -120,7 +120,7 @@ class Recorder:
                 pass
 
     def heard(self, answer: AnyAnswer, now: float) -> None:
-        """An answer has come."""
+        """Record a received response."""
         match answer:
             case Welcome(session=session):
                 self.session = session
@@ -134,23 +134,23 @@ class Recorder:
                 pass
 
     def is_held(self, domain: str, name: str, agent: int, token: int, now: float) -> bool:
-        """Whether the client is right to count on what it got under this token."""
+        """Return whether the client may still rely on the grant with this token."""
         held, _, lease = self._holds.get((domain, name, agent), (0, 0, 0))
         return held == token and lease not in self.gone and now < self.until.get(lease, 0.0)
 
     def cut_short(self, lease: int, now: float) -> None:
-        """From now on nothing is promised of this lease, whatever answers still come."""
+        """End a lease's guarantee now, regardless of any responses that arrive later."""
         self._closed.add(lease)
         self.until[lease] = now
 
     def holder_of(self, lock: str, token: int) -> tuple[str, tuple[str, str, int]] | None:
-        """The owner that got this token for a lock, and (domain, name, agent)."""
+        """Return the owner that was granted a token, and its (domain, name, agent)."""
         return self._given.get((lock, token))
 
     # --- the history ----------------------------------------------------------------------
 
     def operations(self) -> list[Operation]:
-        """All of them. A grant of which nobody could make use in time may have been one."""
+        """Return all operations. A grant received after its deadline counts as unknown."""
         return [self._in_time(operation) for operation in self._operations.values()]
 
     def leases(self) -> list[Lease]:
@@ -165,7 +165,7 @@ class Recorder:
             return operation._replace(ended=NEVER, end=End.UNKNOWN, count=0)
         return operation
 
-    # --- its own --------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------
 
     def _name(self, lease: int) -> str:
         return f"{self.session}:{lease}"
@@ -218,9 +218,9 @@ class Recorder:
                 pass
 
     def _renew(self, lease: int, own: float) -> None:
-        """It lives for its ttl from when this was sent first, whatever became of it."""
+        """Extend a lease to one ttl after the request was first sent, whatever its outcome."""
         if lease in self.gone or lease in self._closed:
-            return  # an answer that was overtaken
+            return  # a stale response
         deadline = own + self._ttl[lease] * DRIFT_SHARE - MARGIN_MS
         until = self._world_of(deadline)
         self.until[lease] = max(until, self.until.get(lease, until))
@@ -239,7 +239,7 @@ class Recorder:
     def _told(
         self, request: int, outcome: int, token: int, count: int, cycle: Any, now: float
     ) -> None:
-        """How a request stands, or what became of what it gave."""
+        """Record a status update for a request or for the lock that it granted."""
         operation = self._operations.get(request)
         if operation is None or outcome == LockOutcome.UNKNOWN:
             return
@@ -249,7 +249,7 @@ class Recorder:
         elif outcome == LockOutcome.GRANTED:
             self._end(request, now, End.DONE, token, count, ())
         elif outcome in _TAKEN and token and operation.end is End.UNKNOWN:
-            # It was granted, and is lost: nobody could make use of it.
+            # The lock was granted and lost before the client could use it.
             self._operations[request] = operation._replace(token=token)
             if outcome == LockOutcome.LOST:
                 self._is_gone(_number(operation.lease), now)

@@ -1,9 +1,9 @@
-"""A small lock service in virtual time, correct unless it is told to have a bug, and its clients.
+"""A small simulated lock service with optional bugs, and its clients.
 
-    client --delay--> Server --delay--> client      replies get lost with the client that dies
-    a client renews its lease, or stands still for longer than that lasts
+    client --delay--> Server --delay--> client      responses to a crashed client are lost
+    a client renews its lease, or stalls until the lease has expired
 
-It makes the histories by which the judge is judged; none of the product's code is in it.
+It generates the histories that test the checker, and shares no code with the product.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ TTL_MS = 100.0
 CALLS = 12
 END_MS = 10_000.0
 Reply = Callable[[End, int, int], None]
-"""What became of it, the token, and how often it is held."""
+"""A callback that receives the outcome, the token and the hold count."""
 
 BUGS = {
     "barges": "who is compatible with the holders does not wait behind those who are not",
@@ -61,7 +61,7 @@ class _Lock:
 
 
 class Server:
-    """Grants in the order of asking, unless it has a bug."""
+    """A lock server that grants in request order, unless it has a bug."""
 
     def __init__(self, bug: str, random: Random) -> None:
         self.bug, self._random = bug, random
@@ -70,7 +70,7 @@ class Server:
         self._token = 10
 
     def renew(self, lease: str, now: float) -> bool:
-        """Whether it lives, for another ttl."""
+        """Extend a lease by one ttl. Return False if it has already expired."""
         factor = 0.66 if self.bug == "expires early" else 1.01
         if (
             lease in self._expiry
@@ -82,7 +82,7 @@ class Server:
         return True
 
     def pass_time(self, now: float) -> None:
-        """Free what belongs to leases that are over."""
+        """Release the holds and cancel the waits of expired leases."""
         over = [lease for lease, expiry in self._expiry.items() if expiry <= now]
         for lock in self._locks.values():
             for owner in [owner for owner, hold in lock.holds.items() if hold.lease in over]:
@@ -163,7 +163,7 @@ class Server:
 
 
 class Run:
-    """Some clients of one seed, until each has made its calls or died."""
+    """A seeded simulation that runs until all clients have finished or crashed."""
 
     def __init__(self, seed: int, bug: str = "", clients: int = 5, locks: int = 2) -> None:
         assert not bug or bug in BUGS
@@ -174,7 +174,7 @@ class Run:
         self.leases: dict[str, Lease] = {}
         self.register = FencedRegister()
         self.locks = {f"l{i}": self.random.choice([0, 0, 2]) for i in range(locks)}
-        """Name -> permits; 0: it is shared or exclusive."""
+        """Permits by lock name; 0 for a shared/exclusive lock."""
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
         for number in range(clients):
@@ -185,7 +185,7 @@ class Run:
         heapq.heappush(self._events, (self.now + delay, self._count, act))
 
     def history(self) -> History:
-        """Let all of it happen."""
+        """Run the simulation to completion and return its history."""
         while self._events and self.now < END_MS:
             self.now, _, act = heapq.heappop(self._events)
             self.server.pass_time(self.now)
@@ -194,7 +194,7 @@ class Run:
 
 
 class _Client:
-    """Takes and gives back one lock at a time; its lease may run out, and then it has another."""
+    """A client that holds one lock at a time and replaces its lease when it expires."""
 
     def __init__(self, run: Run, name: str) -> None:
         self._run, self._name, self._lives = run, name, 0
@@ -243,7 +243,7 @@ class _Client:
         self._left -= 1
         lock, token, count, mode = self._held
         if count and run.now >= self._until:
-            self._held = ("", 0, 0, mode)  # its own deadline has passed
+            self._held = ("", 0, 0, mode)  # the client's deadline has passed
             run.after(TTL_MS, lambda: self._act(lease))
         elif count and mode is Mode.SHARED and random.random() < 0.3:
             self._send(Kind.CONVERT, lock, Mode.EXCLUSIVE, tries=False)
@@ -265,7 +265,7 @@ class _Client:
         asked = Operation(
             kind,
             lock,
-            lease,  # also the owner's name: another life is another owner
+            lease,  # also the owner's name: a restarted client is a new owner
             lease,
             run.now,
             mode=mode,
@@ -291,7 +291,7 @@ class _Client:
             if lease != self._lease:
                 return
             if end is End.DONE and run.now >= self._until:
-                self._open()  # too late to count on it
+                self._open()  # the grant arrived too late to rely on
                 return
             run.operations[place] = run.operations[place]._replace(
                 ended=run.now, end=end, token=token or asked.token, count=count
@@ -301,7 +301,7 @@ class _Client:
             elif end is End.REFUSED and kind is Kind.RELEASE:
                 self._held = ("", 0, 0, mode)
             if run.random.random() < 0.03:
-                self._open()  # another process in its place
+                self._open()  # simulate a crash and restart
             else:
                 run.after(run.random.uniform(0, 60), lambda: self._act(lease))
 
@@ -311,7 +311,7 @@ class _Client:
             run.after(6.0, lambda: self._queued(place))
 
     def _queued(self, place: int) -> None:
-        """By now the service has said that it waits."""
+        """Mark an operation as queued if it is still waiting."""
         operation = self._run.operations[place]
         if operation.ended == NEVER and operation.lease == self._lease:
             self._run.operations[place] = operation._replace(queued=self._run.now)

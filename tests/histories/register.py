@@ -1,11 +1,11 @@
-"""The resource that locks protect: numbers that refuse whoever comes with an older token.
+"""The resource that locks protect: counters that reject stale fencing tokens.
 
-    read(lock, token)                  the number; token remembered
-    write(lock, owner, token, number) --token not older--> number taken, token remembered
-                                      --older------------> refused
+    read(lock, token)                  returns the number and records the token
+    write(lock, owner, token, number) --current token--> stores the number and the token
+                                      --stale token----> rejected
 
-A holder reads, thinks, and writes one more than it read. So a number tells at the end how many
-writes were taken: one that was lost between two holders shows, whatever tokens say.
+A holder reads the counter, pauses and writes it back incremented. The counter must therefore equal
+the number of accepted writes, which reveals a lost update regardless of the tokens.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.histories.rules import Objection
 
 @dataclass(slots=True)
 class FencedRegister:
-    """A number and the highest token seen of each lock; and all attempts, in order."""
+    """A counter and the highest token seen for each lock, and a log of all writes."""
 
     numbers: dict[str, int] = field(default_factory=dict)
     tokens: dict[str, int] = field(default_factory=dict)
@@ -26,15 +26,17 @@ class FencedRegister:
     lost: list[Objection] = field(default_factory=list)
 
     def read(self, lock: str, token: int = 0) -> int:
-        """The number that this lock protects. Who reads with a token has all older ones refused:
-        else what was read could be overwritten by a holder that is late."""
+        """Return the counter that a lock protects, and fence off all older tokens.
+
+        Otherwise a late write from a previous holder could overwrite the value just read.
+        """
         self.tokens[lock] = max(token, self.tokens.get(lock, 0))
         return self.numbers.get(lock, 0)
 
     def write(
         self, lock: str, owner: str, token: int, number: int, *, at: float, valid: bool
     ) -> bool:
-        """Whether it was taken. valid: the writer's own deadline is still ahead."""
+        """Return whether the write is accepted. `valid`: the writer's lease is unexpired."""
         accepted = token >= self.tokens.get(lock, 0)
         self.writes.append(Write(lock, owner, token, at, accepted, valid, Mode.EXCLUSIVE))
         if not accepted:

@@ -1,7 +1,7 @@
-"""What intervals and tokens alone show to be wrong: each rule with its own name.
+"""Named rules for the violations that time intervals and tokens alone reveal.
 
-believed    |-- granted and told --------- asked to release, or own deadline --|
-            nobody else may hold it incompatibly in between
+believed    |-- grant received ----------- release requested, or client deadline --|
+            no other owner may hold the lock in a conflicting mode during this time
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from tests.histories.history import End, History, Kind, Mode, Operation, Write
 
 
 class Objection(NamedTuple):
-    """A rule that does not hold, and what shows it."""
+    """A violated rule and the evidence for it."""
 
     rule: str
     text: str
 
 
 def object_to(history: History) -> Iterator[Objection]:
-    """All objections of all rules."""
+    """Yield the violations of all rules."""
     yield from two_holders(history)
     yield from tokens(history.operations)
     yield from overtaken(history.operations)
@@ -36,7 +36,7 @@ def object_to(history: History) -> Iterator[Objection]:
 
 
 class Belief(NamedTuple):
-    """A client is right to think that it holds a lock: from being told until then."""
+    """An interval during which a client may rely on holding a lock."""
 
     start: float
     end: float
@@ -47,7 +47,7 @@ class Belief(NamedTuple):
 
 
 def beliefs(history: History) -> Iterator[tuple[tuple[str, str], list[Belief]]]:
-    """Of each lock, as (domain, name), by when they begin."""
+    """Yield each lock, as (domain, name), with its intervals sorted by start time."""
     found: defaultdict[tuple[str, str], list[Belief]] = defaultdict(list)
     by_owner: defaultdict[tuple[str, str, str], list[Operation]] = defaultdict(list)
     for operation in history.operations:
@@ -59,7 +59,7 @@ def beliefs(history: History) -> Iterator[tuple[tuple[str, str], list[Belief]]]:
 
 
 def _of_owner(history: History, operations: list[Operation]) -> Iterator[Belief]:
-    held: Belief | None = None  # its end is the deadline
+    held: Belief | None = None  # ends at the lease deadline by default
     for operation in operations:
         if operation.granted and (held is None or operation.kind is Kind.CONVERT):
             if held is not None and operation.mode is Mode.SHARED:
@@ -83,14 +83,14 @@ def _of_owner(history: History, operations: list[Operation]) -> Iterator[Belief]
 
 
 def _may_end(operation: Operation) -> bool:
-    """Whether its owner may not count on the hold any more once it has asked for this."""
+    """Return whether sending this operation ends the owner's right to rely on its hold."""
     if operation.kind is Kind.RELEASE:
         return operation.end is not End.DONE or not operation.count
     return operation.kind is Kind.CONVERT and operation.end is End.UNKNOWN
 
 
 def two_holders(history: History) -> Iterator[Objection]:
-    """Nobody has what another one is right to think its own; no more permits than there are."""
+    """Check that no conflicting holds overlap and that no semaphore exceeds its limit."""
     for (_, lock), each in beliefs(history):
         if lock in history.broken:
             continue
@@ -114,7 +114,7 @@ def two_holders(history: History) -> Iterator[Objection]:
 
 
 def new_tokens(operations: Iterable[Operation]) -> list[Operation]:
-    """What gave a token that is new, not one more of what its owner had."""
+    """Return the grants that issued a new token, which excludes reentrant acquires."""
     return [
         operation
         for operation in operations
@@ -129,7 +129,7 @@ def new_tokens(operations: Iterable[Operation]) -> list[Operation]:
 
 
 def tokens(operations: Iterable[Operation]) -> Iterator[Objection]:
-    """In a domain every grant has a token of its own, and a later grant a higher one."""
+    """Check that tokens are unique and increasing within each domain."""
     for domain, grants in _by_domain(new_tokens(operations)):
         given: dict[int, Operation] = {}
         for grant in sorted(grants, key=attrgetter("began")):
@@ -144,7 +144,7 @@ def _by_domain(grants: list[Operation]) -> Iterator[tuple[str, Iterable[Operatio
 
 
 def _is_no_upgrade(first: Operation, then: Operation) -> bool:
-    """Whether somebody asked to have exclusively what it has like that."""
+    """Return whether `then` upgrades a lock that its owner already holds exclusively."""
     same = (first.owner, first.lock) == (then.owner, then.lock)
     return same and then.kind is Kind.CONVERT and first.mode is Mode.EXCLUSIVE
 
@@ -164,7 +164,7 @@ def _backwards(grants: list[Operation]) -> Iterator[Objection]:
 
 
 def overtaken(operations: Iterable[Operation]) -> Iterator[Objection]:
-    """Who was known to wait gets the lock before those who ask for it later."""
+    """Check that a queued request is granted before any request that starts later."""
     by_lock: defaultdict[tuple[str, str], list[Operation]] = defaultdict(list)
     for operation in new_tokens(operations):
         by_lock[operation.domain, operation.lock].append(operation)
@@ -185,7 +185,7 @@ def overtaken(operations: Iterable[Operation]) -> Iterator[Objection]:
 
 
 def expired(history: History) -> Iterator[Objection]:
-    """What is over gets nothing, and is not over before its client's own deadline."""
+    """Check that expired leases get no grants and that no lease expires early."""
     for operation in history.operations:
         lease = history.leases.get(operation.lease)
         if lease is None or not operation.granted:
@@ -203,7 +203,7 @@ def expired(history: History) -> Iterator[Objection]:
 
 
 def victims(operations: list[Operation]) -> Iterator[Objection]:
-    """A victim is in the cycle it is told, and each step of that could be seen."""
+    """Check that each deadlock victim is in its reported cycle and that the cycle is real."""
     by_owner: defaultdict[tuple[str, str], list[Operation]] = defaultdict(list)
     for operation in operations:
         by_owner[operation.owner, operation.lock].append(operation)
@@ -239,7 +239,7 @@ def _waited(operation: Operation, mode: Mode, victim: Operation) -> bool:
 
 
 def _gave_back(operations: list[Operation], token: int, wait: Operation) -> bool:
-    """Whether the owner had given up all of this hold when it asked for what it waits for."""
+    """Return whether the owner had fully released this hold before it started waiting."""
     return any(
         each.kind is Kind.RELEASE
         and token == each.token != 0
@@ -256,7 +256,7 @@ def _may_hold(operations: list[Operation], token: int, victim: Operation) -> boo
         if operation.began > victim.ended:
             continue
         if operation.end is End.UNKNOWN:
-            return True  # its token was never told
+            return True  # its token is unknown
         given |= operation.granted and operation.token == token
         if (
             operation.kind is Kind.RELEASE
@@ -273,7 +273,7 @@ def _may_hold(operations: list[Operation], token: int, victim: Operation) -> boo
 
 
 def resource(writes: list[Write]) -> Iterator[Objection]:
-    """In the register's order: tokens never go back, and who is right to write may."""
+    """Check that accepted tokens never decrease and that valid holders are not rejected."""
     last: dict[str, Write] = {}
     for write in writes:
         before = last.get(write.lock)

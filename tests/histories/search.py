@@ -1,12 +1,12 @@
-"""A search for an order of a lock's operations in which every answer is right (Wing & Gong 1993).
+"""Checks that the operations on one lock are linearizable (Wing & Gong 1993).
 
-    what could be next      it began before the end of all that is left
-    must be in the order    what has ended; grants by their tokens, which tell their order
-    may be in it, once      what never ended, since it may have been done
-                            the end of a lease, after its client's own deadline
+    can be next           an operation that started before all remaining ones ended
+    must be linearized    completed operations; grants in the order of their tokens
+    may be, at most once  incomplete operations, since they may have taken effect
+                          a lease expiry, after its client's deadline
 
-Where two ways lead to the same rest and the same state, one is tried (Lowe 2017). The search is
-bounded: what is not decided within so many steps is said to be that, and is no objection.
+Paths that reach the same remaining operations and state are explored once (Lowe 2017). The search
+is bounded. Hitting the step limit is reported as undecided, not as a violation.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ from tests.histories.rules import new_tokens
 STEPS_MAX = 300_000
 
 _BLOCKED = (End.BUSY, End.TIMEOUT)
-"""Right only while the lock is not to be had."""
+"""Outcomes that are valid only while the lock is unavailable."""
 _OVER = (End.DEADLOCK, End.CANCELLED, End.LOST)
-"""Waits that ended for another reason; until then others may have waited behind them."""
+"""Outcomes of waits that ended otherwise. Until then they may have blocked others."""
 
 
 class Found(NamedTuple):
-    """How a search ended."""
+    """The result of a search."""
 
     steps: int
     decided: bool
-    stuck: str = ""  #: how far the longest order came, when there is none
+    stuck: str = ""  #: if no valid order was found, how far the longest one got
 
 
 class _Place(NamedTuple):
-    """Some operations are in order, and this is what the lock is like then."""
+    """A search position: the operations linearized so far and the resulting state."""
 
-    first: int  #: all that must be in order and stands before this is
-    done: int  #: a bit for each behind that, from `first` on
-    used: frozenset[int]  #: of what may be in order
-    ended: frozenset[str]  #: leases
-    grant: int  #: how many tokens were given
+    first: int  #: all required operations before this index are linearized
+    done: int  #: bit mask of linearized operations, starting at `first`
+    used: frozenset[int]  #: linearized optional operations
+    ended: frozenset[str]  #: expired leases
+    grant: int  #: number of tokens granted
     state: State
 
 
 class Search:
-    """Of one lock."""
+    """The linearizability search for one lock."""
 
     def __init__(self, history: History, operations: list[Operation]) -> None:
-        """operations: all of them are of this lock."""
+        """Prepare the search from all operations on the lock."""
         must = [operation for operation in operations if _must(operation)]
         self._must = sorted(must, key=lambda operation: (operation.began, operation.ended))
         self._may = [each for each in operations if each.end is End.UNKNOWN]
@@ -69,7 +69,7 @@ class Search:
         }
 
     def run(self, steps_max: int = STEPS_MAX) -> Found:
-        """Search, in at most so many steps."""
+        """Run the search for at most `steps_max` steps."""
         stack = [iter([_Place(0, 0, frozenset(), frozenset(), 0, State())])]
         seen: set[_Place] = set()
         furthest: _Place | None = None
@@ -92,7 +92,7 @@ class Search:
         return Found(len(seen), True, self._tell(furthest))
 
     def _next(self, place: _Place) -> Iterator[_Place]:
-        """What must be done first, then what may have been."""
+        """Yield the successor positions, trying required operations before optional ones."""
         open_, bound = self._open(place)
         for index in sorted(open_, key=lambda index: self._must[index].ended):
             operation = self._must[index]
@@ -113,7 +113,7 @@ class Search:
                 yield place._replace(used=place.used | {number}, state=after)
 
     def _open(self, place: _Place) -> tuple[list[int], float]:
-        """What has begun and is not in order, and the earliest end among it."""
+        """Return the started but not linearized operations, and their earliest end time."""
         must, done, bound = self._must, place.done, inf
         found: list[int] = []
         for index in range(place.first, len(must)):
@@ -141,7 +141,7 @@ class Search:
         return step(state, operation)
 
     def _has_rival(self, operation: Operation, open_: list[int]) -> bool:
-        """Whether somebody else may be waiting before it now."""
+        """Return whether another owner may currently be queued ahead of this operation."""
         others = (self._must[index] for index in open_)
         return any(each.owner != operation.owner and _may_wait(each) for each in others)
 
@@ -159,7 +159,7 @@ class Search:
 
 
 def _must(operation: Operation) -> bool:
-    """Whether it has an answer that says something of the lock."""
+    """Return whether the operation's response constrains the state of the lock."""
     if operation.end is End.REFUSED:
         return operation.kind is Kind.RELEASE
     return operation.end is not End.UNKNOWN
@@ -170,7 +170,7 @@ def _may_wait(operation: Operation) -> bool:
 
 
 def _may_have_waited_behind(operation: Operation, operations: list[Operation]) -> bool:
-    """Whether one that never heard what became of it may have stood before this one."""
+    """Return whether a request with an unknown outcome may have been queued ahead."""
     return any(
         each.end is End.UNKNOWN
         and each.owner != operation.owner

@@ -1,4 +1,4 @@
-"""The judge of caches, judged by histories that are known to be right or wrong."""
+"""Tests the cache history checker with histories known to be valid or invalid."""
 
 from __future__ import annotations
 
@@ -93,31 +93,31 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_what_is_right_is_accepted(name: str) -> None:
+def test_valid_cache_history_is_accepted(name: str) -> None:
     verdict = check_calls(GOOD[name])
     assert not verdict.objections
     assert not list(from_nowhere(GOOD[name]))
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_is_wrong_is_named(name: str) -> None:
+def test_invalid_cache_history_is_rejected(name: str) -> None:
     assert check_calls(BAD[name]).objections
 
 
-def test_a_value_from_nowhere_is_named_where_no_more_is_promised() -> None:
+def test_weak_check_reports_only_values_read_before_being_written() -> None:
     assert list(from_nowhere(BAD["before its put"]))
     assert list(from_nowhere(BAD["never written"]))
     assert not list(from_nowhere(BAD["resurrected"]))
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_long_history_takes_as_many_steps_as_changes(seed: int) -> None:
+def test_long_history_is_checked_in_linear_number_of_steps(seed: int) -> None:
     calls = _long(Random(seed), 4_000)
     found = CallSearch(calls).run()
     assert found.decided
     assert not found.stuck
     assert found.steps < 2 * len(calls)
-    # One read, late in it, of what stood there a moment before.
+    # Add one stale read late in the history.
     place = next(i for i in range(3_000, 4_000) if calls[i].did is Did.READ and calls[i].value)
     late = calls[place]._replace(began=calls[place].ended + 500, ended=calls[place].ended + 501)
     rules = [rule for rule, _ in check_calls([*calls, late], 3_000).objections]
@@ -126,7 +126,7 @@ def test_a_long_history_takes_as_many_steps_as_changes(seed: int) -> None:
 
 
 def _long(random: Random, length: int) -> list[Call]:
-    """What a true register gives to 40 callers, some of whom never hear of it."""
+    """Return a valid history of concurrent calls in which a few get no response."""
     calls: list[Call] = []
     state, version, now = None, 0, 0.0
     for number in range(length):

@@ -1,4 +1,4 @@
-"""The judge of histories, judged: good ones pass, each bad one is rejected for its own reason."""
+"""Tests the lock history checker with histories known to be valid or invalid."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NEVER = float("inf")
 
 
 def acquire(owner: str, began: float, ended: float, token: int = 0, **more: Any) -> Operation:
-    """Granted, when there is a token; by a lease of the owner's name."""
+    """Return an acquire under a lease named after its owner, granted if `token` is set."""
     end = End.DONE if token else End.UNKNOWN
     fields = {"lock": "l", "lease": owner, "end": end, "token": token, "count": int(token > 0)}
     return Operation(Kind.ACQUIRE, owner=owner, began=began, ended=ended, **{**fields, **more})
@@ -41,7 +41,7 @@ def convert(owner: str, began: float, ended: float, token: int, **more: Any) -> 
 
 
 def history(*operations: Operation, writes: tuple[Write, ...] = (), **leases: float) -> History:
-    """leases: until when; the others last for ever."""
+    """Build a history. `leases` gives deadlines by name; other leases never expire."""
     return History(
         list(operations), {name: Lease(name, until) for name, until in leases.items()}, [*writes]
     )
@@ -120,7 +120,7 @@ GOOD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_what_a_correct_lock_can_have_done_is_accepted(name: str) -> None:
+def test_valid_lock_history_is_accepted(name: str) -> None:
     verdict = check(GOOD[name])
     assert not verdict.objections, verdict.objections
     assert not verdict.undecided
@@ -149,7 +149,7 @@ BAD = {
         history(*(acquire("abc"[i], i, i + 1, 10 + i, mode=P, limit=2) for i in range(3))),
     ),
     "a lease that ends early": (
-        ORDER,  # the first holder has heard nothing of it, and was not told before its release
+        ORDER,  # the first holder was never notified before it released the lock
         history(acquire("a", 0, 1, 10), acquire("b", 2, 21, 11), release("a", 22, 23, 10), a=40),
     ),
     "a token that goes back": (
@@ -285,32 +285,33 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_no_correct_lock_can_have_done_is_rejected_for_its_reason(name: str) -> None:
+def test_invalid_lock_history_is_rejected_by_expected_rule(name: str) -> None:
     rule, given = BAD[name]
     verdict = check(given)
     assert rule in [objection.rule for objection in verdict.objections], verdict
 
 
 @pytest.mark.parametrize("name", [name for name, (rule, _) in BAD.items() if rule != ORDER])
-def test_a_rule_objects_to_nothing_else(name: str) -> None:
-    """What an interval shows, and an order of all answers shows again, but no other rule."""
+def test_invalid_history_triggers_no_unrelated_rule(name: str) -> None:
+    """Only the linearizability search may report the same violation again."""
     rule, given = BAD[name]
     found = {objection.rule for objection in check(given).objections}
     assert found <= {rule, ORDER}
 
 
-def test_a_search_that_is_given_up_is_no_objection() -> None:
+def test_search_that_hits_step_limit_is_undecided_not_violation() -> None:
     verdict = check(GOOD["a deadlock"], steps_max=2)
     assert not verdict.objections
     assert verdict.undecided
 
 
-def test_a_register_refuses_older_tokens_and_notices_lost_writes() -> None:
+def test_register_rejects_stale_tokens_and_detects_lost_writes() -> None:
     register = FencedRegister()
     assert register.write("l", "a", 10, 1, at=1, valid=True)
     assert register.write("l", "b", 11, 2, at=2, valid=True)
     assert not register.write("l", "a", 10, 2, at=3, valid=False)
     assert not register.lost
-    assert register.write("l", "b", 11, 2, at=4, valid=True)  # over what it has not read
+    # overwrites a value that it has not read
+    assert register.write("l", "b", 11, 2, at=4, valid=True)
     assert [objection.rule for objection in register.lost] == ["no write is lost"]
     assert register.read("l") == 2

@@ -1,4 +1,4 @@
-"""What is written in the format of Jepsen can be read as that, and judged from the file alone."""
+"""Tests that histories exported in Jepsen's format can be parsed and checked."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ PUBLISHED = sorted((ROOT / "docs" / "evidence").glob("*.edn"))
 
 
 def read(text: str) -> list[Call]:
-    """The calls of such a file, by the rules of the format and of Knossos' `cas-register`.
+    """Parse a history by the rules of the format and of Knossos' `cas-register` model.
 
-    A process does one thing at a time, and nothing more after an `:info`.
+    A process runs one operation at a time, and none after an `:info`.
     """
     calls: list[Call] = []
     open_: dict[int, tuple[int, str]] = {}
@@ -39,7 +39,7 @@ def read(text: str) -> list[Call]:
             gone.add(process)
         elif kind.name != "ok":
             assert kind.name == "fail", event
-            continue  # it did not take place
+            continue  # the operation had no effect
         ended = time if kind.name == "ok" else NEVER
         calls.append(_call(name, value)._replace(who=str(process), began=began, ended=ended))
     assert not open_
@@ -64,7 +64,7 @@ def _stands(number: int) -> str | None:
 
 
 def is_right(text: str) -> bool:
-    """Whether a register can have given these answers."""
+    """Return whether the history in `text` is linearizable."""
     found = CallSearch(read(text)).run()
     assert found.decided
     return not found.stuck
@@ -83,7 +83,7 @@ HISTORY = [
 ]
 
 
-def test_each_call_has_its_lines() -> None:
+def test_each_call_is_exported_as_invocation_and_completion() -> None:
     assert written(HISTORY[:3]) == (
         "{:process 0, :type :invoke, :f :write, :value 0}\n"
         "{:process 0, :type :ok, :f :write, :value 0}\n"
@@ -96,7 +96,7 @@ def test_each_call_has_its_lines() -> None:
     )
 
 
-def test_a_right_history_is_right_in_the_file() -> None:
+def test_valid_history_stays_valid_after_export() -> None:
     assert is_right(written(HISTORY))
 
 
@@ -111,12 +111,12 @@ def test_a_right_history_is_right_in_the_file() -> None:
     ],
     ids=lambda call: call.did.name,
 )
-def test_a_wrong_answer_is_wrong_in_the_file(wrong: Call) -> None:
+def test_invalid_history_stays_invalid_after_export(wrong: Call) -> None:
     assert not is_right(written([*HISTORY, wrong]))
 
 
 @pytest.mark.parametrize("path", PUBLISHED, ids=lambda path: path.name)
-def test_the_published_history_is_right(path: Path) -> None:
+def test_published_history_is_linearizable(path: Path) -> None:
     text = path.read_text()
     assert len(read(text)) > 100
     assert is_right(text)

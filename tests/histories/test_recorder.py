@@ -1,4 +1,4 @@
-"""What the recorder makes of what a link carries."""
+"""Tests for how the recorder turns a session's traffic into a history."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HELD = (LockOutcome.GRANTED, 50, 1, None)
 
 
 def recorder() -> Recorder:
-    """A session with lease 1, opened at 0 and told at 5."""
+    """Return a recorder whose lease 1 was requested at time 0 and confirmed at time 5."""
     found = Recorder("c")
     found.heard(Welcome(7, b"", 1, "n1", 1, 0, 0, [], 0), 0)
     found.sent(OpenLease(1, "d", 1, TTL_MS), 0, 0)
@@ -33,7 +33,7 @@ def acquire(seq: int, wait_ms: int = -1) -> AcquireLock:
     return AcquireLock(seq, "d", 1, "l", 1, 0, 0, wait_ms)
 
 
-def test_a_lease_counts_from_the_first_copy_of_what_renewed_it() -> None:
+def test_lease_counts_from_first_send_of_its_renewal() -> None:
     found = recorder()
     assert found.until[1] == 980
     found.sent(RenewLeases(2, "d", (1,)), 300, 300)
@@ -42,7 +42,7 @@ def test_a_lease_counts_from_the_first_copy_of_what_renewed_it() -> None:
     assert found.until[1] == 300 + 980
 
 
-def test_an_answer_that_is_not_sure_renews_nothing_and_ends_nothing() -> None:
+def test_inconclusive_renewal_neither_extends_nor_ends_lease() -> None:
     found = recorder()
     found.sent(RenewLeases(2, "d", (1,)), 300, 300)
     found.heard(Replied(2, [None]), 310)
@@ -50,7 +50,7 @@ def test_an_answer_that_is_not_sure_renews_nothing_and_ends_nothing() -> None:
     assert not found.gone
 
 
-def test_a_wait_is_known_from_its_answer_on_and_ends_with_the_news() -> None:
+def test_wait_is_recorded_from_queued_response_until_grant() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
     found.heard(Replied(2, (LockOutcome.WAITING, 0, 0, None)), 15)
@@ -62,7 +62,7 @@ def test_a_wait_is_known_from_its_answer_on_and_ends_with_the_news() -> None:
     assert not found.is_held("d", "l", 0, 50, 990)
 
 
-def test_who_asks_to_release_does_not_hold_any_more() -> None:
+def test_hold_ends_when_release_is_sent() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
     found.heard(Replied(2, HELD), 15)
@@ -70,7 +70,7 @@ def test_who_asks_to_release_does_not_hold_any_more() -> None:
     assert not found.is_held("d", "l", 0, 50, 21)
 
 
-def test_a_grant_that_was_lost_before_it_was_told_was_of_no_use() -> None:
+def test_grant_lost_before_delivery_has_unknown_outcome() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
     found.heard(LockNews(3, 2, LockOutcome.LOST, 50, None), 2000)
@@ -80,7 +80,7 @@ def test_a_grant_that_was_lost_before_it_was_told_was_of_no_use() -> None:
     assert not found.faults
 
 
-def test_another_answer_to_a_repeat_is_a_fault() -> None:
+def test_different_response_to_resent_operation_is_violation() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
     found.heard(Replied(2, HELD), 15)
@@ -90,7 +90,7 @@ def test_another_answer_to_a_repeat_is_a_fault() -> None:
     assert [rule for rule, _ in found.faults] == ["a repeat has the same answer"]
 
 
-def test_a_lease_that_is_closed_promises_nothing_more() -> None:
+def test_closed_lease_is_not_extended_by_late_renewal() -> None:
     found = recorder()
     found.sent(RenewLeases(2, "d", (1,)), 300, 300)
     found.sent(CloseLease(3, "d", 1), 310, 310)

@@ -1,4 +1,4 @@
-"""Histories of a correct lock are accepted, those of each bug rejected by one of a few seeds."""
+"""Tests that the checker accepts a correct simulated lock and detects each injected bug."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.histories.rules import new_tokens
 
 @given(seed=st.integers(0, 1 << 32), clients=st.integers(1, 7), locks=st.integers(1, 3))
 @settings(deadline=None, max_examples=150)
-def test_what_a_correct_lock_does_is_accepted(seed: int, clients: int, locks: int) -> None:
+def test_histories_of_correct_lock_are_accepted(seed: int, clients: int, locks: int) -> None:
     verdict = check(Run(seed, clients=clients, locks=locks).history())
     assert not verdict.objections, verdict.objections
     assert not verdict.undecided
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_a_bug_shows_in_one_of_a_few_histories(bug: str) -> None:
+def test_injected_bug_is_detected_within_few_seeds(bug: str) -> None:
     for seed in range(60):
         run = Run(seed, bug)
         if check(run.history()).objections or run.register.lost:
@@ -31,7 +31,7 @@ def test_a_bug_shows_in_one_of_a_few_histories(bug: str) -> None:
     pytest.fail(f"nobody noticed a lock that {bug}")
 
 
-def test_the_runs_have_what_makes_histories_hard() -> None:
+def test_simulation_covers_failures_reentrancy_and_upgrades() -> None:
     histories = [Run(seed).history() for seed in range(40)]
     ends = {operation.end for each in histories for operation in each.operations}
     assert ends >= {End.DONE, End.BUSY, End.LOST, End.REFUSED, End.UNKNOWN}
@@ -41,12 +41,12 @@ def test_the_runs_have_what_makes_histories_hard() -> None:
     assert any(o.kind is Kind.CONVERT and o.granted for each in histories for o in each.operations)
 
 
-# --- one change to a history that was right -----------------------------------------------
+# --- mutations of valid histories ---------------------------------------------------------
 
 
 @given(seed=st.integers(0, 1 << 32), pick=st.randoms(use_true_random=False))
 @settings(deadline=None, max_examples=60)
-def test_a_stranger_in_the_middle_of_a_hold_is_rejected(seed: int, pick: Random) -> None:
+def test_second_grant_during_exclusive_hold_is_rejected(seed: int, pick: Random) -> None:
     history = Run(seed).history()
     held = [o for o in history.operations if o.granted and o.mode is Mode.EXCLUSIVE]
     held = [o for o in held if _released_later(history, o)]
@@ -79,7 +79,7 @@ def _released_later(history: History, hold: object) -> bool:
 
 @given(seed=st.integers(0, 1 << 32))
 @settings(deadline=None, max_examples=60)
-def test_two_tokens_that_are_exchanged_are_rejected(seed: int) -> None:
+def test_swapped_tokens_are_rejected(seed: int) -> None:
     history = Run(seed).history()
     grants = sorted(new_tokens(history.operations), key=lambda o: o.token)
     pairs = [(a, b) for a in grants for b in grants if a.ended < b.began and a.token < b.token]
@@ -99,7 +99,7 @@ def test_two_tokens_that_are_exchanged_are_rejected(seed: int) -> None:
 
 @given(seed=st.integers(0, 1 << 32))
 @settings(deadline=None, max_examples=60)
-def test_a_count_that_is_one_too_many_is_rejected(seed: int) -> None:
+def test_wrong_hold_count_is_rejected(seed: int) -> None:
     history = Run(seed).history()
     for place, operation in enumerate(history.operations):
         if operation.kind is Kind.RELEASE and operation.end is End.DONE:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def open_archive(path: Path | str) -> tarfile.TarFile:
-    """Open an archive with the `data` extraction filter, which exists since Python 3.11.4."""
+    """Open an archive with the `data` extraction filter, if available (Python 3.11.4+)."""
     archive = tarfile.open(path)  # noqa: SIM115
     archive.extraction_filter = getattr(tarfile, "data_filter", None)
     return archive

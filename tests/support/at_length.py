@@ -1,4 +1,4 @@
-"""Tests of chance on many more walks than each run of the tests takes: for `make test-long`."""
+"""Longer variants of randomized tests, for `make test-long`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import pytest
 from hypothesis import settings
 
 TIMES = 20
-"""So many walks of Hypothesis for each one of the short form."""
+"""Factor by which the long variant multiplies the number of Hypothesis examples."""
 
 MARKS = (pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600))
 
 
 def at_length(short: type[TestCase]) -> type[TestCase]:
-    """The same machine of Hypothesis, on more walks."""
+    """Return a variant of a Hypothesis state machine test that runs more examples."""
     usual: settings = short.settings  # type: ignore[attr-defined]
     walks = settings(usual, max_examples=TIMES * usual.max_examples)
     test = type(short.__name__, (short,), {"settings": walks})
@@ -26,5 +26,5 @@ def at_length(short: type[TestCase]) -> type[TestCase]:
 
 
 def further(cases: Iterable[Any]) -> list[Any]:
-    """More cases for `parametrize`, beside those of each run."""
+    """Return extra `parametrize` cases that run only in the long suite."""
     return [pytest.param(case, marks=MARKS) for case in cases]

@@ -1,7 +1,7 @@
-"""The Celery application of the tests: tasks that write down what happened to them.
+"""The Celery app for tests, with tasks that record their executions in a file.
 
-Each task appends one line to a file in one write, so that lines of several processes do not
-tear and every execution, also a second one of the same task, leaves its own line.
+Each line is appended in a single write, so lines from different processes do not interleave and
+every execution, including a duplicate, leaves its own line.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
 
 
 def append(path: str, *words: object) -> None:
-    """One line, in one write."""
+    """Append one line to a file in a single write."""
     file = os.open(path, os.O_APPEND | os.O_CREAT | os.O_WRONLY, 0o644)
     try:
         os.write(file, (" ".join(map(str, words)) + "\n").encode())
@@ -39,19 +39,19 @@ def append(path: str, *words: object) -> None:
 
 @app.task  # type: ignore[untyped-decorator]
 def record(path: str, number: int) -> None:
-    """A line: number, worker's name."""
+    """Record the number and the worker's name."""
     append(path, number, record.request.hostname)
 
 
 @app.task  # type: ignore[untyped-decorator]
 def record_size(path: str, body: str) -> None:
-    """A line: the length of the body."""
+    """Record the length of the body."""
     append(path, len(body))
 
 
 @app.task  # type: ignore[untyped-decorator]
 def hang_once(path: str, number: int) -> None:
-    """The first delivery never ends by itself; a redelivery ends at once. A line each."""
+    """Record the delivery, then hang unless it is a redelivery."""
     redelivered = bool(delivery_info(hang_once).get("redelivered"))
     append(path, number, "again" if redelivered else "first")
     if not redelivered:
@@ -60,7 +60,7 @@ def hang_once(path: str, number: int) -> None:
 
 @app.task  # type: ignore[untyped-decorator]
 def hold(path: str, number: int, until: str, seconds: float = 60.0) -> int:
-    """Run until the file `until` is there. Lines: number, "begins", and then "ends"."""
+    """Run until the file `until` exists, recording "begins" and "ends" with the number."""
     append(path, number, "begins")
     give_up = time.monotonic() + seconds
     while not os.path.exists(until) and time.monotonic() < give_up:
@@ -71,7 +71,7 @@ def hold(path: str, number: int, until: str, seconds: float = 60.0) -> int:
 
 @app.task(ignore_result=False)  # type: ignore[untyped-decorator]
 def add(x: int, y: int) -> int:
-    """The sum, as a result."""
+    """Return the sum and store it as a result."""
     return x + y
 
 
@@ -82,6 +82,6 @@ def fail(text: str) -> None:
 
 
 def delivery_info(task: Any) -> dict[str, Any]:
-    """What Celery knows of how the running task came."""
+    """Return Celery's delivery info for the running task."""
     info: dict[str, Any] | None = task.request.delivery_info
     return info or {}

@@ -1,4 +1,4 @@
-"""A Celery worker process under test.
+"""Runs a Celery worker process for a test.
 
 with Worker(cluster.url, tmp_path, pool="prefork") as worker:
     worker.wait_ready()
@@ -33,7 +33,7 @@ COLD = Starter()
 
 
 class Worker:
-    """`celery worker` on the tasks of `tests.support.celery_app`, or on another application."""
+    """A `celery worker` process, by default for `tests.support.celery_app`."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Worker:
         arguments: tuple[str, ...] = (),
         environment: dict[str, str] | None = None,
     ) -> None:
-        """configuration: Celery settings (plain values); arguments: more of the command line."""
+        """`configuration` holds JSON-serializable Celery settings, `arguments` extra options."""
         self.name = name
         self.log_path = directory / f"worker-{name}.log"
         self._environment = python_environment(
@@ -76,7 +76,7 @@ class Worker:
         self.end()
 
     def start(self) -> None:
-        """Start the process; does not wait."""
+        """Start the process without waiting for it to become ready."""
         with self.log_path.open("ab") as log:
             self.process = self._starter.start(
                 self._command,
@@ -87,7 +87,7 @@ class Worker:
             )
 
     def wait_ready(self, timeout_s: float = READY_S) -> None:
-        """Until the worker says that it is ready."""
+        """Wait until the worker logs that it is ready."""
         eventually(self._is_ready, timeout_s, f"worker {self.name} to be ready:\n{self.log()}")
 
     def _is_ready(self) -> bool:
@@ -100,20 +100,20 @@ class Worker:
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def kill(self) -> None:
-        """kill -9 of the worker and the processes of its pool."""
+        """Send SIGKILL to the worker and its pool processes."""
         assert self.process is not None
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(10)
 
     def stop(self, timeout_s: float = 15.0) -> int:
-        """A warm shutdown (SIGTERM); the exit code."""
+        """Perform a warm shutdown with SIGTERM and return the exit code."""
         assert self.process is not None
         self.process.terminate()
         return self.process.wait(timeout_s)
 
     def end(self) -> None:
-        """Whatever it does, it ends; its log is printed for a test that failed."""
+        """Stop the worker, by force if necessary, and print the end of its log."""
         if self.process is None:
             return
         if self.process.poll() is None:
@@ -125,11 +125,11 @@ class Worker:
 
 
 def send(url: str, task: Any, *arguments: object, queue: str = "celery") -> None:
-    """Send one task of `tests.support.celery_app` to this cluster, over a connection of its own."""
+    """Send a task of `tests.support.celery_app` to `url` over a new connection."""
     with app.connection_for_write(url) as connection:
         task.apply_async(arguments, queue=queue, connection=connection)
 
 
 def lines_of(path: Path) -> list[list[str]]:
-    """The words of each line that tasks have written so far."""
+    """Return the lines that tasks have recorded so far, split into words."""
     return [line.split() for line in path.read_text().splitlines()] if path.exists() else []

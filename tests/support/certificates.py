@@ -1,4 +1,4 @@
-"""Certificates for tests, made with `openssl` as docs/security.md says.
+"""Creates test certificates with `openssl`, as described in docs/security.md.
 
 authority = Authority(folder)
 authority.issue("n1", "127.0.0.1", "localhost") --> Trust(ca, cert, key)
@@ -16,13 +16,17 @@ _NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
 
 
 class Authority:
-    """A CA with its files in a folder, which is made."""
+    """A certificate authority that keeps its files in a new directory."""
 
     def __init__(
         self, folder: Path, root: Authority | None = None, *, names_usage: bool = True
     ) -> None:
-        """root: the CA that signs this one's certificate. names_usage: whether it says what its key
-        is for, as strict programs want."""
+        """Create the CA's key and certificate.
+
+        Args:
+            root: The CA that signs this CA's certificate. By default it is self-signed.
+            names_usage: Whether to add the keyUsage extension, which strict clients require.
+        """
         folder.mkdir(parents=True)
         self.folder = folder
         self.ca = str(folder / "ca.crt")
@@ -37,7 +41,7 @@ class Authority:
         )
 
     def issue(self, name: str, *hosts: str, days: int = 30) -> Trust:
-        """A certificate for these names and addresses. days: may be below 0."""
+        """Issue a certificate for these hosts. With negative `days` it is already expired."""
         request, cert, key = (str(self.folder / f"{name}.{end}") for end in ("csr", "crt", "key"))
         names = ",".join(f"{'IP' if _is_address(host) else 'DNS'}:{host}" for host in hosts)
         self._run(
@@ -64,7 +68,7 @@ def _is_address(host: str) -> bool:
 
 
 def settings_of(trust: Trust) -> dict[str, str]:
-    """A node's environment variables for this certificate."""
+    """Return the environment variables that make a node use this certificate."""
     return {
         "RAFTMQ_TLS_CERT": trust.cert,
         "RAFTMQ_TLS_KEY": trust.key,
@@ -76,7 +80,7 @@ PASSWORD = "password-of-admin"
 
 
 def secured_by(trust: Trust) -> dict[str, str]:
-    """The same for a cluster that begins with security on, with the user admin and `PASSWORD`."""
+    """Return the settings for a cluster with TLS, security on and admin `PASSWORD`."""
     return {
         **settings_of(trust),
         "RAFTMQ_CLUSTER_SECRET": "a-secret-of-the-nodes",

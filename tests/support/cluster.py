@@ -1,13 +1,13 @@
-"""A cluster of real node processes on free ports, for tests that need the real thing.
+"""Runs a cluster of real node processes on free ports.
 
     with Cluster(tmp_path, nodes=3) as cluster:
         cluster.wait_ready()
         ... Client(cluster.url) ...
         cluster.kill(cluster.leader_of_queue("celery"))
 
-Every wait is bounded and polls what the nodes say of themselves over HTTP. On `stop` the end
-of each node's log is printed, which pytest shows for a test that failed. Nodes are ended by
-their process ids, and by the kernel should this process die first.
+Every wait has a timeout and polls the nodes over HTTP. `stop` prints the end of each node's log,
+which pytest shows if the test fails. Nodes are stopped by process ID, or by the kernel if this
+process dies first.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ ROOT = Path(__file__).resolve().parents[2]
 LOG_LINES_SHOWN = 60
 POLL_S = 0.05
 POLL_S_MAX = 0.25
-"""A look may ask all nodes: what has taken long is looked for less often."""
+"""Maximum polling interval. Long waits back off, because a poll may query all nodes."""
 READY_S = 60.0
-"""A node starts in a second, and in twenty where ten others want the same two cores."""
+"""Startup timeout. A node starts in 1 s, or 20 s if ten others share the same two cores."""
 NODES = Starter("broker.cli", "broker.server.node", "broker.http.app", "uvloop")
 _T = TypeVar("_T")
 
-# Whatever proxy the environment names, what tests ask is on this machine.
+# Ignore any proxy in the environment, because tests only contact this machine.
 urllib.request.install_opener(urllib.request.build_opener(urllib.request.ProxyHandler({})))
 
 
 class ClusterError(AssertionError):
-    """The cluster did not do what a test waited for."""
+    """The cluster did not reach the state that a test waited for."""
 
 
 def eventually(condition: Callable[[], _T], timeout_s: float, what: str) -> _T:
-    """The first truthy value of `condition`, polled; `ClusterError` after `timeout_s`."""
+    """Poll `condition` and return its first truthy value, or raise `ClusterError`."""
     began = time.monotonic()
     deadline = began + timeout_s
     while True:
@@ -64,13 +64,13 @@ def eventually(condition: Callable[[], _T], timeout_s: float, what: str) -> _T:
 
 
 def python_environment(**more: str) -> dict[str, str]:
-    """This process's environment without its RAFTMQ_ settings, and with this checkout.
+    """Return an environment for a child process that imports this checkout.
 
-    Nor is it said how wide the terminal is: tables have all their columns.
+    RAFTMQ_ settings are removed. So is COLUMNS, so that tables show all their columns.
     """
     environment = {k: v for k, v in os.environ.items() if not k.startswith("RAFTMQ_")}
     environment.pop("COLUMNS", None)
-    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or each start compiles all that it imports
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or every start recompiles its imports
     environment["PYTHONPATH"] = str(ROOT)
     environment["PYTHONUNBUFFERED"] = "1"
     environment.update(more)
@@ -78,10 +78,10 @@ def python_environment(**more: str) -> dict[str, str]:
 
 
 class ClusterNode:
-    """One node: its addresses, its folder and, while it runs, its process."""
+    """A node's addresses, its directory and, once started, its process."""
 
     def __init__(self, id: str, directory: Path, settings: Mapping[str, str]) -> None:
-        """settings: those of the cluster, which may change."""
+        """`settings` is the cluster's own mapping, so later changes to it apply here too."""
         self.id = id
         self._settings = settings
         self.directory = directory
@@ -104,11 +104,11 @@ class ClusterNode:
         return self.process is not None and self.process.poll() is None
 
     def log(self) -> str:
-        """All it has printed, over all its starts."""
+        """Return the node's output across all restarts."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def http(self, path: str, timeout_s: float = 2.0) -> tuple[int, bytes]:
-        """(HTTP status, body); status 0 when nobody answers."""
+        """Send a GET and return (status, body). The status is 0 if there is no response."""
         try:
             asked = urllib.request.Request(self.http_url + path, headers=self._login())
             with urllib.request.urlopen(asked, timeout=timeout_s) as answer:
@@ -124,7 +124,7 @@ class ClusterNode:
         return {"Authorization": f"Basic {said}"} if password else {}
 
     def metric(self, name: str, **labels: str) -> float:
-        """The value of one series of /metrics; 0 when there is none."""
+        """Return the value of one series from /metrics, or 0 if it is absent."""
         wanted = {f'{key}="{value}"' for key, value in labels.items()}
         for line in self.http("/metrics", 20.0)[1].decode().splitlines():
             series, _, value = line.rpartition(" ")
@@ -135,7 +135,7 @@ class ClusterNode:
 
 
 class Cluster:
-    """Node processes n1, n2, ... with their data below `directory`."""
+    """Node processes n1, n2, ... with their data under `directory`."""
 
     def __init__(
         self,
@@ -146,9 +146,11 @@ class Cluster:
         zones: int = 0,
         settings: dict[str, str] | None = None,
     ) -> None:
-        """zones: over how many the nodes are spread; 0: they have none.
+        """Configure the nodes without starting them.
 
-        settings: more RAFTMQ_ environment variables for every node.
+        Args:
+            zones: The number of zones to spread the nodes over, or 0 for none.
+            settings: Additional RAFTMQ_ environment variables for every node.
         """
         self.directory = directory
         self.shards = shards
@@ -170,15 +172,15 @@ class Cluster:
     ) -> None:
         self.stop()
 
-    # --- where it is ----------------------------------------------------------------------
+    # --- addresses and nodes --------------------------------------------------------------
 
     @property
     def url(self) -> str:
-        """The broker URL with all nodes."""
+        """The broker URL that lists all nodes."""
         return f"raftmq://{','.join(node.address for node in self.nodes)}//"
 
     def url_of(self, node: ClusterNode | str) -> str:
-        """The broker URL that names one node only."""
+        """Return a broker URL that lists only this node."""
         return f"raftmq://{self.node(node).address}//"
 
     @property
@@ -186,14 +188,14 @@ class Cluster:
         return [node.http_url for node in self.nodes]
 
     def node(self, node: ClusterNode | str) -> ClusterNode:
-        """The node with this id."""
+        """Return a node, given its ID or the node itself."""
         if isinstance(node, ClusterNode):
             return node
         return next(known for known in self.nodes if known.id == node)
 
     @property
     def running(self) -> list[ClusterNode]:
-        """The nodes whose process lives, be it stopped by a signal or not."""
+        """The nodes whose process is alive, including paused ones."""
         return [node for node in self.nodes if node.running]
 
     @property
@@ -202,19 +204,19 @@ class Cluster:
         return [node for node in self.running if not node.paused]
 
     def zone_of(self, node: ClusterNode) -> str:
-        """The zone of a node; "" if nodes have none."""
+        """Return a node's zone, or "" if the cluster has no zones."""
         return f"z{self.nodes.index(node) % self.zones + 1}" if self.zones else ""
 
-    # --- what happens to it ---------------------------------------------------------------
+    # --- starting, stopping and faults ----------------------------------------------------
 
     def start(self) -> None:
-        """Start all nodes that do not run; does not wait."""
+        """Start all nodes that are not running, without waiting for them."""
         for node in self.nodes:
             if not node.running:
                 self._spawn(node)
 
     def join(self, id: str) -> ClusterNode:
-        """A new node, not started yet: it will ask the founders whether it may join."""
+        """Create a node that joins through the initial nodes once it is started."""
         node = self._new_node(id)
         self.nodes.append(node)
         return node
@@ -223,7 +225,7 @@ class Cluster:
         return ClusterNode(id, self.directory / id, self.settings)
 
     def stop(self, timeout_s: float = 10.0) -> None:
-        """End all nodes cleanly, those that will not by force, and print what they logged."""
+        """Stop all nodes, killing any that do not exit in time, and print their logs."""
         for node in self.running:
             assert node.process is not None
             node.process.send_signal(signal.SIGCONT)
@@ -238,45 +240,45 @@ class Cluster:
             raise ClusterError(f"did not stop within {timeout_s:g} s of SIGTERM: {late}")
 
     def terminate(self, node: ClusterNode | str, timeout_s: float = 10.0) -> int:
-        """End one node cleanly; its exit code."""
+        """Stop one node with SIGTERM and return its exit code."""
         node = self.node(node)
         assert node.process is not None
         node.process.terminate()
         return node.process.wait(timeout_s)
 
     def kill(self, node: ClusterNode | str) -> None:
-        """kill -9."""
+        """Kill a node with SIGKILL."""
         node = self.node(node)
         assert node.process is not None
         node.process.kill()
         node.process.wait(10)
 
     def pause(self, node: ClusterNode | str) -> None:
-        """SIGSTOP: the process is there, and silent."""
+        """Suspend a node with SIGSTOP."""
         node = self.node(node)
         assert node.process is not None
         node.process.send_signal(signal.SIGSTOP)
         node.paused = True
 
     def resume(self, node: ClusterNode | str) -> None:
-        """SIGCONT."""
+        """Resume a paused node with SIGCONT."""
         node = self.node(node)
         assert node.process is not None
         node.process.send_signal(signal.SIGCONT)
         node.paused = False
 
     def restart(self, node: ClusterNode | str) -> None:
-        """Start a node again on its data, after `kill` or `terminate`; does not wait."""
+        """Start a stopped node on its existing data, without waiting for it."""
         node = self.node(node)
         assert not node.running, f"{node.id} still runs"
         self._spawn(node)
 
-    # --- what it says ---------------------------------------------------------------------
+    # --- status ---------------------------------------------------------------------------
 
     def wait_ready(
         self, timeout_s: float = READY_S, nodes: list[ClusterNode] | None = None
     ) -> None:
-        """Until all running nodes (or those named) answer /ready with 200."""
+        """Wait until /ready returns 200 on `nodes`, by default all responsive nodes."""
         waited = self.answering if nodes is None else nodes
         assert waited, "no node runs"
 
@@ -294,7 +296,7 @@ class Cluster:
             raise ClusterError(f"{error}; they say: {said}") from error
 
     def status(self, node: ClusterNode | str) -> NodeStatus:
-        """What a node knows of the cluster; `ClusterError` when it does not answer."""
+        """Return a node's view of the cluster. Raise `ClusterError` if it does not respond."""
         node = self.node(node)
         code, body = node.http("/status")
         if code != 200:
@@ -302,7 +304,7 @@ class Cluster:
         return decode_status(body)
 
     def leader_of(self, shard: int, timeout_s: float = 15.0) -> ClusterNode:
-        """The running node that leads the shard in the highest term seen; waits for one."""
+        """Wait for a leader of the shard, and return the one with the highest term."""
 
         def find() -> ClusterNode | None:
             best: tuple[int, ClusterNode] | None = None
@@ -318,7 +320,7 @@ class Cluster:
         return found
 
     def queue(self, name: str, vhost: str = "/", timeout_s: float = 10.0) -> QueueStatus:
-        """A queue as the leader of its shard sees it; waits until both exist."""
+        """Wait for a queue and its shard's leader, and return that leader's view of it."""
 
         def find() -> QueueStatus | None:
             best: tuple[int, QueueStatus] | None = None
@@ -337,11 +339,11 @@ class Cluster:
         return found
 
     def leader_of_queue(self, name: str, vhost: str = "/") -> ClusterNode:
-        """The node that leads the shard of this queue."""
+        """Return the node that leads the queue's shard."""
         return self.leader_of(self.queue(name, vhost).shard)
 
     def wait_level(self, timeout_s: float = 20.0) -> None:
-        """Until all running nodes have applied the same entries of every shard."""
+        """Wait until all responsive nodes have the same applied index for every shard."""
 
         def level() -> bool:
             views = []
@@ -358,7 +360,7 @@ class Cluster:
     # --- processes ------------------------------------------------------------------------
 
     def arguments(self, node: ClusterNode) -> list[str]:
-        """The command line of a node."""
+        """Return the command line for a node."""
         peers = [(other.id, f"127.0.0.1:{other.peer_port}") for other in self.founders]
         founds = node in self.founders
         options = {

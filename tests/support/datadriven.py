@@ -1,12 +1,12 @@
-"""Golden scripts: commands in, text out, comments for why.
+"""Runs golden scripts, which list commands together with their expected output.
 
-    # what this shows
+    # what this block shows
     command word key=value      one or more commands
     ----
-    what they printed           up to the next blank line
+    expected output             up to the next blank line
 
-`REWRITE=1 pytest ...` writes what came out into the file: then read the difference as
-carefully as code.
+`REWRITE=1 pytest ...` writes the actual output into the file. Review that diff as carefully as
+code.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ DIVIDER = "----"
 
 @dataclass(slots=True)
 class Command:
-    """One line: `word` positional... key=value..."""
+    """One command line: a name, positional words and key=value options."""
 
     name: str
     words: list[str]
     options: dict[str, str]
-    place: str  #: file and line, for what goes wrong
+    place: str  #: file and line, for error messages
 
     @classmethod
     def parse(cls, line: str, place: str) -> Command:
@@ -37,7 +37,7 @@ class Command:
 
 @dataclass(slots=True)
 class Block:
-    """Comments and commands as they stand in the file, and the output they should have."""
+    """A block of a script: its original lines, its commands and their expected output."""
 
     lines: list[str] = field(default_factory=list)
     commands: list[Command] = field(default_factory=list)
@@ -45,7 +45,7 @@ class Block:
 
 
 def parse(path: Path) -> list[Block]:
-    """The blocks of a script: a blank line ends each; one may be comments alone."""
+    """Split a script into blocks at blank lines. A block may contain only comments."""
     blocks, block, in_output = [], Block(), False
     for number, line in enumerate(path.read_text().splitlines(), 1):
         if not line.strip():
@@ -66,7 +66,7 @@ def parse(path: Path) -> list[Block]:
 
 
 def run(path: Path, execute: Callable[[Command], str]) -> None:
-    """Run a script; raise `AssertionError` with both texts where they differ."""
+    """Run a script. Raise `AssertionError` with both outputs at the first mismatch."""
     text = []
     for block in parse(path):
         actual = [line for command in block.commands for line in _run_one(execute, command)]

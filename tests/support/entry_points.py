@@ -1,6 +1,6 @@
-"""This checkout's entry points, as if it were installed: for programs that find it by them.
+"""Makes this checkout's entry points discoverable, as if it were installed.
 
-The environment that the tests run in may have an older version installed, or none.
+The test environment may have an older version installed, or none.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.support.cluster import ROOT
 
 
 def installed_in(directory: Path) -> Path:
-    """Write what an installation would leave; the folder is to be on the path, before others."""
+    """Write the package metadata to `directory`, which must come first on the path."""
     setup = configparser.ConfigParser()
     setup.read(ROOT / "setup.cfg")
     info = directory / "raftmq-0.dist-info"
@@ -30,13 +30,13 @@ def installed_in(directory: Path) -> Path:
 
 
 def python_path(directory: Path) -> dict[str, str]:
-    """The environment of a program that finds them."""
+    """Return the environment variables that let a child process find the entry points."""
     return {"PYTHONPATH": f"{installed_in(directory)}:{ROOT}"}
 
 
 @contextmanager
 def found_in_this_process(directory: Path) -> Iterator[None]:
-    """Within, this process finds them."""
+    """Make the entry points discoverable in this process during the block."""
     from celery.utils.imports import load_extension_class_names
 
     path = str(installed_in(directory))

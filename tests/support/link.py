@@ -1,9 +1,9 @@
-"""A TCP link that a test can cut: a listener that passes bytes on to one address.
+"""A TCP proxy whose connections a test can cut.
 
 with Link(node.address) as link:
     ... Client(f"raftmq://{link.address}//") ...
-    link.cut()          both ends see a reset, and nobody gets through
-    link.mend()         who connects again gets through again
+    link.cut()   # resets all connections and rejects new ones
+    link.mend()  # accepts new connections again
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import threading
 from types import TracebackType
 
 CHUNK = 1 << 16
-_RESET = struct.pack("ii", 1, 0)  # SO_LINGER of no time: close says RST, not FIN
+_RESET = struct.pack("ii", 1, 0)  # with a zero SO_LINGER, close sends RST instead of FIN
 
 
 class Link:
-    """Passes on what arrives at `address`; one thread for each direction of each connection."""
+    """Forwards connections from `address` to a target, with one thread per direction."""
 
     def __init__(self, target: str, host: str = "127.0.0.1", port: int = 0) -> None:
-        """target: host:port. host, port: where it listens; 0 is any free port."""
+        """Listen on `host` and `port` (0 for any) and forward to `target` (host:port)."""
         target_host, _, target_port = target.rpartition(":")
         self._target = (target_host, int(target_port))
         self._listener = socket.create_server((host, port))
@@ -30,7 +30,7 @@ class Link:
         self._lock = threading.Lock()
         self._ends: set[socket.socket] = set()
         self._whole = True
-        self.opened = 0  #: connections so far
+        self.opened = 0  #: number of connections so far
         threading.Thread(target=self._listen, daemon=True).start()
 
     def __enter__(self) -> Link:
@@ -48,7 +48,7 @@ class Link:
         self._listener.close()
 
     def cut(self) -> None:
-        """Reset every connection, and those that come."""
+        """Reset all current and future connections."""
         with self._lock:
             self._whole = False
             ends, self._ends = self._ends, set()
@@ -56,7 +56,7 @@ class Link:
             _reset(end)
 
     def mend(self) -> None:
-        """Let through who comes from now on."""
+        """Accept new connections again."""
         with self._lock:
             self._whole = True
 
@@ -98,6 +98,6 @@ class Link:
 def _reset(end: socket.socket) -> None:
     with contextlib.suppress(OSError):
         end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-        # A thread that waits in recv keeps the descriptor busy: wake it first.
+        # A thread blocked in recv keeps the descriptor open, so wake it first.
         end.shutdown(socket.SHUT_RD)
         end.close()

@@ -1,6 +1,6 @@
-"""Print the lowest versions that setup.cfg allows, for pip: `celery==5.5.0 kombu==5.5.3 ...`.
+"""Print the lowest versions that setup.cfg allows, as pip requirements.
 
-python tests/support/lowest_versions.py django dogpile     the same with these extras
+Arguments name extras to include: `python tests/support/lowest_versions.py django dogpile`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ SETUP = Path(__file__).resolve().parents[2] / "setup.cfg"
 
 
 def lowest(requirement: str) -> str:
-    """`celery>=5.5,<6` as `celery==5.5`; each range must say where it begins."""
+    """Convert `celery>=5.5,<6` to `celery==5.5`. The range must have a lower bound."""
     wanted = Requirement(requirement)
     (first,) = (bound.version for bound in wanted.specifier if bound.operator == ">=")
     marker = f"; {wanted.marker}" if wanted.marker else ""
@@ -23,7 +23,7 @@ def lowest(requirement: str) -> str:
 
 
 def main(extras: list[str]) -> None:
-    """Print them, a line each."""
+    """Print the pinned requirements, one per line."""
     setup = configparser.ConfigParser()
     setup.read(SETUP)
     wanted = setup["options"]["install_requires"]

@@ -1,8 +1,8 @@
-"""Ports for tests that run side by side: each process takes whole blocks of them for itself.
+"""Allocates ports for concurrent test runs. Each process reserves whole blocks.
 
-The first port of a block is the lock: who could bind it has the rest until its process ends.
-So two runs, or the workers of one, never give the same port to two nodes, though nobody
-listens yet on a port that was just given out.
+The first port of a block serves as a lock: the process that binds it owns the rest until it exits.
+Concurrent runs and workers therefore never hand out the same port, even before anything listens on
+it.
 """
 
 from __future__ import annotations
@@ -14,9 +14,8 @@ import socket
 from collections.abc import Iterator
 
 BLOCK = 100
-# Below those that `raftmq demo` takes, and below the range from which the kernel takes ports
-# for outgoing connections: a client that reconnects to a dead node could otherwise be given
-# that very port, and connect to itself.
+# This range is below the ports of `raftmq demo` and below the kernel's ephemeral range. Otherwise a
+# client that reconnects to a dead node could be assigned that node's port and connect to itself.
 _BLOCKS = range(10000, 17600, BLOCK)
 
 _locks: list[socket.socket] = []
@@ -25,9 +24,9 @@ _owner = 0
 
 
 def free_port() -> int:
-    """A port nobody listens on, and which neither this process nor another was given."""
+    """Return an unused port that has not been handed out by any running test process."""
     global _left, _owner
-    if _owner != os.getpid():  # a fork must not go on with its parent's block
+    if _owner != os.getpid():  # a forked child must not use its parent's block
         _left, _owner = iter(()), os.getpid()
     while True:
         for port in _left:

@@ -1,4 +1,4 @@
-"""The Celery application of the tests, with workers that report, every quarter of a second."""
+"""The Celery app for tests, with workers that report their status every 0.25 s."""
 
 from __future__ import annotations
 

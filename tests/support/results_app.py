@@ -1,4 +1,4 @@
-"""The Celery application of the tests with results: small tasks whose results one can tell."""
+"""A Celery app for tests of the result backend, with small, predictable tasks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
 
 
 class OwnError(Exception):
-    """With two arguments, as exceptions of applications have."""
+    """An application exception, raised with two arguments."""
 
 
 @app.task  # type: ignore[untyped-decorator]
@@ -46,26 +46,26 @@ def fail(text: str) -> None:
 
 @app.task  # type: ignore[untyped-decorator]
 def note(path: str, *words: object) -> None:
-    """A line with these words."""
+    """Record a line with these words."""
     append(path, *words)
 
 
 @app.task  # type: ignore[untyped-decorator]
 def begin(path: str, number: int) -> int:
-    """A line: number, process id."""
+    """Record the number and the process ID."""
     append(path, number, os.getpid())
     return number
 
 
 @app.task  # type: ignore[untyped-decorator]
 def die() -> None:
-    """Kill this process, before another thread of it can run."""
+    """Kill this process before any of its other threads can run."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 @app.task  # type: ignore[untyped-decorator]
 def hold(path: str, number: int, gate: str) -> int:
-    """Run until the file `gate` is there. A line when it begins, and one when it ends."""
+    """Run until the file `gate` exists, recording a line at the start and at the end."""
     append(path, number)
     while not os.path.exists(gate):
         time.sleep(0.02)
@@ -75,7 +75,7 @@ def hold(path: str, number: int, gate: str) -> int:
 
 @app.task  # type: ignore[untyped-decorator]
 def note_failure(request: Any, error: Exception, traceback: Any, path: str) -> None:
-    """An errback."""
+    """Record the error. For use as an errback."""
     append(path, type(error).__name__, str(error))
 
 
@@ -86,7 +86,7 @@ def replaced(self: Any, x: int, y: int) -> Any:
 
 @app.task(bind=True)  # type: ignore[untyped-decorator]
 def grown(self: Any, x: int) -> int:
-    """A chord's part that adds another one."""
+    """Add another task to the chord that this task is part of."""
     self.add_to_chord(add.si(x, 100))
     return x
 
@@ -99,7 +99,7 @@ def slow(seconds: float, value: Any = None) -> Any:
 
 @app.task  # type: ignore[untyped-decorator]
 def hang_once(path: str, value: int) -> int:
-    """The first delivery never ends by itself; a redelivery ends at once."""
+    """Record the delivery, then hang unless it is a redelivery."""
     redelivered = bool(delivery_info(hang_once).get("redelivered"))
     append(path, value, "again" if redelivered else "first")
     if not redelivered:
@@ -109,7 +109,7 @@ def hang_once(path: str, value: int) -> int:
 
 @app.task(bind=True, max_retries=3)  # type: ignore[untyped-decorator]
 def flaky(self: Any, path: str) -> str:
-    """Fails once."""
+    """Retry on the first run and succeed on the second."""
     append(path, "run")
     if self.request.retries == 0:
         raise self.retry(countdown=0.1)
@@ -124,7 +124,7 @@ def children(self: Any) -> str:
 
 @app.task  # type: ignore[untyped-decorator]
 def run_until_cancelled(path: str) -> None:
-    """A line when it begins."""
+    """Record the start, then run until the task is cancelled."""
     append(path, "begins")
     while not is_cancelled():
         time.sleep(0.02)
@@ -133,7 +133,7 @@ def run_until_cancelled(path: str) -> None:
 
 @app.task(bind=True)  # type: ignore[untyped-decorator]
 def hold_again(self: Any, path: str) -> None:
-    """A line for each attempt. The first one asks for a second one, which never ends."""
+    """Record each attempt. The first one retries, and the second one hangs."""
     append(path, self.request.retries)
     if not self.request.retries:
         raise self.retry(countdown=0)

@@ -1,4 +1,4 @@
-"""The size of a node's simulated disk."""
+"""Measures the size of a node's simulated disk."""
 
 from raftlog.memory_store import MemoryStore
 

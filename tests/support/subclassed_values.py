@@ -1,4 +1,4 @@
-"""The forms in which applications pass strings and numbers: enum members and subclasses."""
+"""Wraps strings and numbers as enum members or subclasses, as applications often do."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ Variant = Callable[[Any], Any]
 
 
 def enum_member(value: Any) -> Any:
-    """Like Django's `TextChoices` or an `IntEnum`, but `str()` returns the member's name."""
+    """Return an enum member like Django's `TextChoices`, but whose `str()` is its name."""
     members: Any = Enum("members", {"MEMBER": value}, type=type(value))
     return members.MEMBER
 
 
 def subclass_instance(value: Any) -> Any:
-    """Like Django's `SafeString`."""
+    """Return the value as an instance of a subclass, like Django's `SafeString`."""
     return type("Subclass", (type(value),), {})(value)
 
 

@@ -1,4 +1,4 @@
-"""Counts what Python runs: the cost of some work, whatever else this machine does."""
+"""Measures the cost of code by counting trace events, independently of machine load."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 def events_of(work: Callable[[], object]) -> Counter[str]:
-    """How many there are of each kind: "line", "call", "return" and "exception"."""
+    """Run `work` and count its "line", "call", "return" and "exception" events."""
     events: Counter[str] = Counter()
 
     def trace(frame: object, event: str, argument: object) -> Any:

@@ -1,18 +1,18 @@
-"""Python programs out of a process that has imported them already.
+"""A fork server that starts Python programs with their modules already imported.
 
-A node or a worker spends one to three seconds of a core on its imports before it does anything,
-and the tests start hundreds. Here one process for each kind imports once and forks for each
-start. What it starts is what `python -m MODULE WORDS` would be: a process with an environment, a
-directory and a log of its own, which ends by signals and exits as any other.
+A node or worker spends one to three seconds of CPU time on imports, and the tests start hundreds of
+them. One server per kind of program imports the modules once and forks for each start. The result
+behaves like `python -m MODULE ARGS`: it has its own environment, working directory and log, and it
+handles signals and exits normally.
 
-    test process --(request: arguments, log, a socket for news)--> server
+    test process --(request: arguments, log, a status socket)----> server
                                                                      | fork
-                 <------(process id, later the exit code)--------- guard
+                 <------(process ID, later the exit code)--------- guard
                                                                      | fork
                                                                    program
 
-The kernel ends the guards and their programs when the server ends, and the server ends with the
-test process, however that goes.
+The kernel kills the guards and their programs when the server exits, and the server exits with the
+test process, even if that crashes.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _IMPORTED_EARLY = ("sitecustomize", "celery", "kombu", "broker", "kombu_transpor
 
 
 class Process:
-    """A program that was started, with the methods of `subprocess.Popen` that tests use."""
+    """A started program, with the `subprocess.Popen` methods that the tests use."""
 
     def __init__(self, news: socket.socket, words: list[str]) -> None:
         self.args, self.returncode = words, None
@@ -55,14 +55,14 @@ class Process:
         return said
 
     def poll(self) -> int | None:
-        """The exit code, if it has ended; that of a signal is negative."""
+        """Return the exit code, negative for a signal, or None if the program is running."""
         if self.returncode is None and select.select([self._news], [], [], 0)[0]:
             self.returncode = int(self._read())
             self._news.close()
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Its exit code; `subprocess.TimeoutExpired` when it has not ended by then."""
+        """Return the exit code. Raise `subprocess.TimeoutExpired` after `timeout` seconds."""
         if self.returncode is None and not select.select([self._news], [], [], timeout)[0]:
             raise subprocess.TimeoutExpired(self.args, timeout or 0.0)
         code = self.poll()
@@ -82,7 +82,7 @@ class Process:
 
 
 def die_with_parent() -> None:
-    """In a new child: have the kernel end it when its parent goes, however it goes."""
+    """Make the kernel kill this process when its parent exits. Call it in a new child."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -94,15 +94,15 @@ def _replaces_imported_module(folder: str) -> bool:
 
 
 class Starter:
-    """Starts programs that need these modules; its server is started with the first one."""
+    """Starts programs from a fork server that preloads `modules` on first use."""
 
     warm = False
-    """Only under pytest: benchmarks and demonstrations start programs as users do."""
+    """True only under pytest. Benchmarks and demos start programs the way users do."""
 
     def __init__(self, *modules: str) -> None:
         self._modules = modules
         self._servers: dict[tuple[str, str], socket.socket] = {}
-        """By what a forked program cannot change: the checkout, and the preloaded library."""
+        """Servers by checkout and preloaded library, which a forked program cannot change."""
 
     def start(
         self,
@@ -115,7 +115,7 @@ class Starter:
         input: IO[Any] | None = None,
         new_session: bool = False,
     ) -> Process | subprocess.Popen[bytes]:
-        """Start `python` with its -m, -c or FILE; errors: where they go if not to `output`."""
+        """Start `python` with -m, -c or a file. Stderr goes to `errors`, or else `output`."""
         *folders, checkout = env.get("PYTHONPATH", "").split(os.pathsep)
         can_fork = command[0] == sys.executable and not any(map(_replaces_imported_module, folders))
         if self.warm and can_fork:
@@ -135,7 +135,7 @@ class Starter:
     def run(
         self, command: list[str], *, cwd: Path, env: dict[str, str], timeout: float, input: str = ""
     ) -> subprocess.CompletedProcess[str]:
-        """Run it to its end, as `subprocess.run` does with text; it is killed at the time-out."""
+        """Run a program like `subprocess.run` in text mode, killing it on timeout."""
         with TemporaryFile("w+") as given, TemporaryFile() as output, TemporaryFile() as errors:
             given.write(input)
             given.seek(0)
@@ -174,7 +174,7 @@ class Starter:
         with its:
             subprocess.Popen(
                 [sys.executable, "-m", __name__, str(its.fileno()), *self._modules],
-                cwd=checkout,  # `-m` looks there first
+                cwd=checkout,  # `-m` searches there first
                 stdin=subprocess.DEVNULL,
                 env={
                     **os.environ,
@@ -191,8 +191,8 @@ class Starter:
 
 
 def _serve(control: socket.socket) -> list[str]:
-    """Fork for each request. Returns only in a new program: its module and words."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel buries the guards
+    """Fork for each request. Return only in the new program, with its arguments."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the guards
     while True:
         request, files, _, _ = socket.recv_fds(control, REQUEST_BYTES_MAX, 4)
         if not request:
@@ -216,7 +216,7 @@ def _guard(
         with socket.socket(fileno=news) as telling:
             telling.send(str(child).encode())
             _, status = os.waitpid(child, 0)
-            with contextlib.suppress(OSError):  # nobody wants to know any more
+            with contextlib.suppress(OSError):  # the test process has closed its end
                 telling.send(str(os.waitstatus_to_exitcode(status)).encode())
         os._exit(0)
     os.close(news)
@@ -233,7 +233,7 @@ def _guard(
 
 
 def main() -> None:
-    """Import, and fork for each request; what comes after that happens in the new program."""
+    """Import the modules and serve requests. The rest runs in each forked program."""
     control = socket.socket(fileno=int(sys.argv[1]))
     for module in sys.argv[2:]:
         importlib.import_module(module)
@@ -259,18 +259,18 @@ def main() -> None:
 
 
 def _exit(code: object) -> NoReturn:
-    """End as the interpreter does, but for taking apart what was imported.
+    """Exit as the interpreter does, but without tearing down the imported modules.
 
-    That would first copy all of it out of the server's memory: a quarter of a second of a core,
-    more than most commands take.
+    Teardown would copy all pages shared with the server. That costs 0.25 s of CPU time, more than
+    most commands need.
     """
     if code is not None and not isinstance(code, int):
         print(code, file=sys.stderr)
         code = 1
-    threading._shutdown()  # type: ignore[attr-defined]  # waits for threads, as the interpreter
+    threading._shutdown()  # type: ignore[attr-defined]  # joins non-daemon threads
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):  # it is closed
+        with contextlib.suppress(OSError, ValueError):  # the stream is closed
             stream.flush()
     os._exit((code or 0) & 0xFF)
 

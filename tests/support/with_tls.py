@@ -1,8 +1,8 @@
-"""Gives every cluster of the tests TLS and users, and every program of theirs a login.
+"""A pytest plugin that enables TLS and authentication for every test cluster.
 
-pytest -p tests.support.with_tls tests/end_to_end
+    pytest -p tests.support.with_tls tests/end_to_end
 
-Celery's workers have the role app, and all others are the admin.
+Celery workers log in with the app role, and all other clients as the admin.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ from tests.support import celery_worker  # noqa: E402  after the names that it t
 celery_worker.python_environment = _environment_of_workers
 
 EARLY = {"test_a_worker_may_start_before_its_cluster"}
-"""Their workers log in before there is a user for them, and end."""
+"""Tests to skip, because their workers would log in before their user exists."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

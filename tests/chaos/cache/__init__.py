@@ -1,7 +1,8 @@
-"""The cache of a real cluster under the same faults (`tests.chaos.faults`).
+"""Chaos test of the cache on a real cluster, with the faults of `tests.chaos.faults`.
 
-caller.py     a process whose threads read and change a few keys; each call is written down
-run.py        nodes, callers, faults; then quiet, and what there is to say against it
-report.py     what it was like
-The judge is `tests/histories/call_search.py`.
+caller.py     a process whose threads read and write a few keys and log every call
+run.py        runs nodes, callers and faults, then checks the logged calls
+report.py     the summary of a run
+
+The checker is `tests/histories/call_search.py`.
 """

@@ -1,8 +1,8 @@
-"""A process that uses caches: `python -m tests.chaos.cache.caller FILE`, which has its `Orders`.
+"""A cache client process: `python -m tests.chaos.cache.caller FILE` (`Orders` as JSON).
 
-A change is written down before it is asked for, as one without an end, and again with its answer;
-a read when it is answered. At the end each thread has one more change of each kind of key done,
-however often it must ask, and reads all keys; then the process ends with 0.
+A write is logged twice: as incomplete before it is sent, and again with its response. A read is
+logged when it returns. At the end, each thread writes every key once more, retrying until it gets a
+response, and reads all keys. The process then exits with code 0.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.chaos.stacks import run_threads
 from tests.histories.calls import Call, Did, Value
 
 CACHES = {"kept": False, "volatile": True}
-"""By name, whether it is volatile."""
+"""Whether each cache is volatile, by cache name."""
 TEXTS = tuple(f"t{number}" for number in range(5))
 NUMBERS = ("n0",)
 KEYS = tuple(f"{cache}/{key}" for cache in CACHES for key in (*TEXTS, *NUMBERS))
@@ -36,21 +36,21 @@ AGAIN_S = 0.2
 
 
 class Noted(NamedTuple):
-    """A call, written down; the later one with the same number counts."""
+    """A logged call. A later record with the same number supersedes an earlier one."""
 
     number: int
     call: Call
 
 
 class Tally(NamedTuple):
-    """Of a process, at its end."""
+    """The cache hits and misses of a process at exit."""
 
     hits: int
     misses: int
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """What a caller is told."""
+    """The configuration of a caller process."""
 
     name: str
     url: str
@@ -58,11 +58,11 @@ class Orders(msgspec.Struct, frozen=True):
     seed: int
     threads: int
     think_s: float
-    end_ms: float  #: by the clock of leases
+    end_ms: float  #: on the lease clock
 
 
 class Notes:
-    """What all threads write down."""
+    """The call log shared by all threads of a process."""
 
     def __init__(self, path: Path) -> None:
         self._log, self._numbers = Log(path), itertools.count(1)
@@ -71,7 +71,7 @@ class Notes:
         self._log.write(Noted(next(self._numbers), call))
 
     def change(self, call: Call, ask: Callable[[], Call]) -> Call | None:
-        """Have it done; None: nobody knows whether it is."""
+        """Run and log a write. Return None if its outcome is unknown."""
         number = next(self._numbers)
         self._log.write(Noted(number, call))
         try:
@@ -86,7 +86,7 @@ class Notes:
 
 
 class Caller:
-    """A thread's."""
+    """The workload of one thread."""
 
     def __init__(self, orders: Orders, client: Client, notes: Notes, number: int) -> None:
         self.who = f"{orders.name}.{number}"
@@ -115,15 +115,18 @@ class Caller:
             self._look(key)
 
     def tally(self) -> Tally:
-        """Of all threads of this process, since its session began."""
+        """Return the hits and misses of all threads since the session started."""
         stats = [cache.stats() for cache in self._caches.values()]
         return Tally(sum(each.hits for each in stats), sum(each.misses for each in stats))
 
     # --- reading --------------------------------------------------------------------------
 
     def _watch(self, key: str) -> None:
-        """Read it some times; of the same value only the first and the last are written down: it
-        stands there in one piece."""
+        """Read a key repeatedly.
+
+        Of consecutive reads that return the same value, only the first and the last are logged.
+        Values are unique, so these two imply the reads between them.
+        """
         random = self._random
         if random.random() < 0.3:
             self._look(key)
@@ -161,7 +164,7 @@ class Caller:
         self._notes.read(call)
         return call
 
-    # --- changing -------------------------------------------------------------------------
+    # --- writing --------------------------------------------------------------------------
 
     def _put(self, key: str) -> Call | None:
         call = self._call(Did.PUT, key, next(self._values))
@@ -196,7 +199,7 @@ class Caller:
         cache, name = self._cache(call.key)
         return self._notes.change(call, lambda: call._replace(**ask(cache, name)))
 
-    # --- words ----------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def _cache(self, key: str) -> tuple[Cache, str]:
         cache, _, name = key.partition("/")

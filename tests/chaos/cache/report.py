@@ -1,4 +1,4 @@
-"""What a run was like, for people; and whether all was well."""
+"""The human-readable report of a cache chaos run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.histories.history import NEVER
 
 @dataclass
 class CacheReport:
-    """Of one run. All is well when `violations` is empty."""
+    """The results of one run. The run passed if `violations` is empty."""
 
     seconds: float
     processes: int

@@ -1,8 +1,9 @@
-"""One run: a cluster, callers, faults; then quiet, and what there is to say against it.
+"""Runs a cluster and cache clients under faults, then checks the logged calls.
 
-Keys of the volatile cache lose changes with their owner's lease, and nobody outside can say which.
-So all is judged of them until the first fault, and then only that nothing comes from nowhere; what
-else is promised of them the simulation judges, which sees leases end.
+A volatile key loses writes when its owner's lease expires, and an outside observer cannot tell
+which ones. Volatile keys are therefore fully checked only until the first fault. After that, the
+only check is that every value read was written. The simulation, which can observe lease expiry,
+checks the remaining guarantees.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from tests.support.cluster import Cluster, ClusterError, eventually
 
 SHARDS = 4
 CALM_S = 10.0
-"""At the beginning, before the first fault: at most."""
+"""Maximum length of the fault-free period at the start."""
 BEGUN_S = 60.0
 GRACE_S = 60.0
-"""After the end: whatever somebody wants to change must have been changed by then."""
+"""Time after the end of the run within which all pending writes must complete."""
 LEFT_S = 30.0
-"""Then leases of the dead have run out."""
+"""Time after which the leases of killed processes must have expired."""
 
 
 def run(
@@ -43,7 +44,7 @@ def run(
     seed: int,
     think_s: float = 0.05,
 ) -> CacheReport:
-    """`directory` keeps the logs."""
+    """Run the cache chaos test, writing logs to `directory`, and return its report."""
     directory.mkdir(parents=True, exist_ok=True)
     with Cluster(directory, shards=SHARDS) as cluster:
         cluster.wait_ready()
@@ -77,7 +78,7 @@ def run(
     calls = [call for log in callers.logs for call in _calls(log)]
     volatile = [call for call in calls if _is_volatile(call)]
     certain = [call for call in calls if not _is_volatile(call)]
-    if not fencings:  # else somebody stood still for a lease without us
+    if not fencings:  # Otherwise a process stalled for a whole lease without an injected fault.
         certain += checkable_until(calm_ms, volatile)
     verdict = check_calls(certain)
     wrong += [f"{rule}: {text}" for rule, text in (*verdict.objections, *from_nowhere(volatile))]
@@ -107,7 +108,7 @@ def _is_volatile(call: Call) -> bool:
 
 
 def checkable_until(now: float, volatile: list[Call]) -> list[Call]:
-    """Return the calls on volatile keys that must be linearizable, as far as known at a time.
+    """Return the calls on volatile keys that must be linearizable, as of time `now`.
 
     A rejected `compare_and_set` proves nothing, because a change of owner also changes the version.
     """
@@ -119,7 +120,7 @@ def checkable_until(now: float, volatile: list[Call]) -> list[Call]:
 
 
 def _as_of(call: Call, now: float) -> Call:
-    """What was known of it then. Its versions are of its owner's memory, and say nothing."""
+    """Return a call as of time `now`, without its version, which is local to the owner."""
     if call.ended > now:
         call = call._replace(ended=NEVER, done=False)
     return call._replace(version=0)
@@ -136,7 +137,7 @@ def _tally(logs: list[Path]) -> Tally:
 
 
 def copies(cluster: Cluster) -> list[str]:
-    """A line for each key of which somebody has a copy, or for which somebody waits."""
+    """Describe each key that has a cached copy or a waiting request, one per line."""
     with Client(cluster.url) as client:
         return _copies(client)
 
@@ -152,7 +153,7 @@ def _copies(client: Client) -> list[str]:
 
 
 def _left(cluster: Cluster) -> list[str]:
-    """Copies that somebody is thought to have though everybody has gone."""
+    """Return a violation if cached copies remain registered after all clients exited."""
     cluster.wait_ready(60.0)
     with Client(cluster.url) as client:
         try:

@@ -1,4 +1,4 @@
-"""Twenty seconds of it: `make chaos-cache` does ten, with more processes."""
+"""A 20-second cache chaos run. `make chaos-cache` runs ten minutes with more processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.histories.calls import Call, Did
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_nothing_stale_is_read_while_nodes_and_callers_are_killed_and_stopped(
+def test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped(
     tmp_path: Path,
 ) -> None:
     calls = faults = 0

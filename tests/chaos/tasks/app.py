@@ -1,4 +1,4 @@
-"""The tasks of the run: each writes a line when it begins and one when it ends."""
+"""Tasks for the chaos run. Each writes a line when it starts and when it finishes."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ def _work(path: str, number: int, seconds: float) -> int:
 
 @app.task(acks_late=False)
 def early(path: str, number: int, seconds: float) -> int:
-    """Runs at most once."""
+    """Run with early acknowledgement, so at most once."""
     return _work(path, number, seconds)
 
 
 @app.task(acks_late=True)
 def late(path: str, number: int, seconds: float) -> int:
-    """Runs until it has succeeded."""
+    """Run with late acknowledgement, so until a run succeeds."""
     return _work(path, number, seconds)
 
 
 @app.task(acks_late=True)
 def total(numbers: list[int]) -> int:
-    """The body of a chord."""
+    """Sum the results of a chord's header."""
     return sum(numbers)

@@ -1,11 +1,11 @@
-"""One run: a cluster, workers with all pools, faults; then quiet. Has each task an end?
+"""Runs workers of every pool under faults and checks that each task is finalized.
 
-early acknowledgement   it ran at most once: SUCCESS, or FAILURE with WorkerLostError
+early acknowledgement   ran at most once: SUCCESS, or FAILURE with WorkerLostError
 late acknowledgement    SUCCESS
-chord                   its body ran, or it failed because a part did
-expired, revoked        REVOKED, and it never ran
-merged                  the end of its first call
-history                 one final row for each task, which says what its caller saw
+chord                   the body ran, or failed because a header task failed
+expired, revoked        REVOKED, and never ran
+merged                  the final state of the call that it was merged into
+history                 one final row per task, matching what the caller saw
 """
 
 from __future__ import annotations
@@ -47,22 +47,22 @@ from tests.support.entry_points import found_in_this_process, python_path
 POOLS = (("prefork", 2), ("solo", 1), ("threads", 3), ("gevent", 4))
 SHARDS = 4
 END_S = 30.0
-"""After the last fault: the grace of a session, and the tasks that wait."""
+"""Time allowed after the last fault, for the grace period and the remaining tasks."""
 CHORD_SIZE = 3
 RUN_S = 2.0
 BUSY = 4
-"""So many of the ten places in the pools are busy on average, at any rate."""
+"""Average number of busy pool slots, out of ten, regardless of the send rate."""
 CATCH_UP_S = 30.0
-"""After an outage the senders make up for so long a time."""
+"""Maximum backlog, in seconds, that senders catch up on after an outage."""
 SENDERS = 4
 START_S = 10.0
-"""Workers need some time to start."""
+"""Delay before the first kill, so that workers can start."""
 KILL_EVERY_S = (2.0, 6.0)
 
 
 @dataclass
 class TaskReport:
-    """Of one run. All is well when `violations` is empty."""
+    """The results of one run. The run passed if `violations` is empty."""
 
     seconds: float
     faults: Counter[str]
@@ -70,10 +70,10 @@ class TaskReport:
     violations: list[str] = field(default_factory=list)
     waited_s: float = 0.0  #: the longest time from a publish until its `get()` returned
     lost_s: list[float] = field(default_factory=list)
-    """For lost tasks for which the caller waited: from their beginning until it heard."""
+    """For each lost task that the caller waited for, seconds from start to notification."""
 
     def lines(self) -> list[str]:
-        """For people."""
+        """Return the report as lines of text."""
         times = self.lost_s or [0.0]
         lost = f"{statistics.median(times):.1f} s in the median, {max(times):.1f} s at most"
         return [
@@ -87,14 +87,14 @@ class TaskReport:
 
 
 class Mortal:
-    """A worker as `Faults` sees it. A kill hits a process of its pool, the parent, or all."""
+    """Adapts a worker to the process interface that `Faults` expects."""
 
     def __init__(self, worker: Worker, chance: random.Random) -> None:
         assert worker.process is not None
         self.pid, self._worker, self._chance = worker.process.pid, worker, chance
 
     def kill(self) -> None:
-        """kill -9."""
+        """Send SIGKILL to a pool process, the parent process or the whole worker, at random."""
         children = psutil.Process(self.pid).children()
         what = self._chance.choice(("child", "parent", "all"))
         if what == "child" and children:
@@ -106,7 +106,7 @@ class Mortal:
 
 
 class Workers:
-    """One worker for each pool. A dead one is replaced."""
+    """One worker per pool type. Dead workers are replaced."""
 
     def __init__(self, url: str, directory: Path, chance: random.Random) -> None:
         self._url, self._directory, self._chance = url, directory, chance
@@ -138,7 +138,7 @@ class Workers:
             self.all.append(worker)
 
     def strike(self) -> None:
-        """Kill one now and then, whatever happens to the nodes. Replace the dead."""
+        """Kill a worker at intervals, independently of node faults, and replace dead ones."""
         if time.monotonic() >= self._next_kill_s and (there := self.mortals()):
             self._chance.choice(there).kill()
             self.kills += 1
@@ -146,19 +146,19 @@ class Workers:
         self.replace_dead()
 
     def mortals(self) -> list[Any]:
-        """Those that run, for `Faults`."""
+        """Return the running workers, adapted for `Faults`."""
         running = [each for each in self.living.values() if each.process is not None]
         return [Mortal(each, self._chance) for each in running if each.process.poll() is None]  # type: ignore[union-attr]
 
     def end(self) -> None:
-        """kill -9 of all processes that were ever started."""
+        """Kill every worker process that was started."""
         for worker in self.all:
             with contextlib.suppress(ProcessLookupError):
                 worker.kill()
 
 
 def run(directory: Path, *, seconds: float, per_s: float, seed: int) -> TaskReport:
-    """Send some `per_s` tasks a second for so long."""
+    """Send about `per_s` tasks per second under faults, and return the report."""
     directory.mkdir(parents=True, exist_ok=True)
     chance, path = random.Random(seed), directory / "lines"
     with (
@@ -205,22 +205,22 @@ def _application(cluster: Cluster) -> Iterator[None]:
 
 @dataclass
 class Sent:
-    """A task or a chord that the broker has confirmed, and what its caller saw."""
+    """A task or chord that the broker confirmed, and the outcome that its caller saw."""
 
     id: str
     kind: str  #: early, late or chord
     number: int = -1
-    fate: str = ""  #: expires, revoked or merged; "": it is to run
+    fate: str = ""  #: expires, revoked or merged; empty if the task should run
     at_s: float = field(default_factory=time.time)
     end: str = "none"  #: SUCCESS, or the name of the error
     value: Any = None
     heard_s: float = 0.0  #: when `get()` returned
-    had_waited: bool = False  #: `get()` was called before the task had ended
-    first: Sent | None = None  #: the call into which it is merged
+    had_waited: bool = False  #: `get()` was called before the task finished
+    first: Sent | None = None  #: the call that this one was merged into
 
 
 class Sender(threading.Thread):
-    """Sends tasks, and remembers those that were confirmed."""
+    """A thread that sends tasks and records the confirmed ones."""
 
     def __init__(
         self,
@@ -230,7 +230,7 @@ class Sender(threading.Thread):
         sent: list[Sent],
         numbers: Iterator[int],
     ) -> None:
-        """per_s: of all senders together, which share the last two."""
+        """`per_s` is the total rate of all senders, which share `sent` and `numbers`."""
         super().__init__(daemon=True)
         self.sent, self._numbers = sent, numbers
         self._path, self._per_s, self._chance = path, per_s, chance
@@ -241,7 +241,7 @@ class Sender(threading.Thread):
         due = time.monotonic()
         while not self._ends.wait(max(0.0, due - time.monotonic())):
             before = self._number
-            with contextlib.suppress(KombuError, AMQPError, OSError):  # while no node answers
+            with contextlib.suppress(KombuError, AMQPError, OSError):  # while no node responds
                 self._send()
             due = (
                 max(due, time.monotonic() - CATCH_UP_S)
@@ -249,12 +249,12 @@ class Sender(threading.Thread):
             )
 
     def end(self) -> None:
-        """Send nothing more."""
+        """Stop sending and wait for the thread to exit."""
         self._ends.set()
         self.join(60)
 
     def _send(self) -> None:
-        """Send a task, or now and then a chord, or a task that will not run."""
+        """Send a task. Occasionally send a chord or a task that will not run."""
         luck = self._chance.random()
         if luck < 0.1:
             made = [self._task() for _ in range(CHORD_SIZE)]
@@ -289,7 +289,7 @@ class Sender(threading.Thread):
 
 
 class Caller(threading.Thread):
-    """Calls `get()` for one task after the other. So the longest wait is that of a real caller."""
+    """A thread that calls `get()` on each task in order, as a real caller would."""
 
     def __init__(self, sent: list[Sent]) -> None:
         super().__init__(daemon=True)
@@ -304,7 +304,7 @@ class Caller(threading.Thread):
                 at += 1
 
     def end(self) -> None:
-        """Wait for the tasks that were sent, but not for ever."""
+        """Wait for the results of all sent tasks, with a timeout."""
         self._deadline = time.monotonic() + END_S
         self.join()
 
@@ -321,7 +321,7 @@ class Caller(threading.Thread):
             KombuError,
             RaftMQError,
             OSError,
-        ):  # no node may answer
+        ):  # all nodes may be down
             return False
         sent.end = type(value).__name__ if isinstance(value, Exception) else str(states.SUCCESS)
         sent.value, sent.heard_s = value, time.time()
@@ -336,7 +336,7 @@ _NOT_FINAL = {"retry", "crashed"}
 
 
 def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, list[str]]) -> None:
-    """Compare what callers saw with what the tasks have written, and with the history."""
+    """Compare the callers' results with the tasks' own output and the task history."""
     lines = lines_of(path)
     begun = Counter(int(number) for number, word, _ in lines if word == "begins")
     begun_s = {int(number): float(at) for number, word, at in lines if word == "begins"}
@@ -358,7 +358,7 @@ def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, lis
             report.violations.append(f"{name} has the result {one.value} of no run")
         if begun[one.number] and (one.first or one.end == _REVOKED):
             report.violations.append(f"{name} has run, and is {what}")
-        # It died before the cluster knew that it had begun.
+        # The worker crashed before the cluster recorded that the task had started.
         report.ends["early, begun twice"] += one.kind == "early" and begun[one.number] > 1
         said = [state for state in rows.get(one.id, ()) if state not in _NOT_FINAL]
         if (one.end, said) == (states.SUCCESS, ["lost"]):
@@ -368,7 +368,7 @@ def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, lis
 
 
 def _allowed(one: Sent) -> set[str]:
-    """Return how a task may end."""
+    """Return the outcomes that are allowed for a task."""
     if one.kind == "chord":
         return {states.SUCCESS, ChordError.__name__}
     if one.first is not None:
@@ -380,7 +380,7 @@ def _allowed(one: Sent) -> set[str]:
 
 
 def _history(url: str, sent: list[Sent]) -> dict[str, list[str]]:
-    """Return the states of each task's runs. A record may come a little after the result."""
+    """Return the states of each task's runs, waiting for records that lag the result."""
     deadline = time.monotonic() + END_S
     with Client(url) as client:
         while True:
