@@ -21,7 +21,7 @@ export class RequestError extends Error {
   }
   /** Whether some node runs a version that predates the task history. */
   get isUnsupportedByCluster() {
-    return this.message.includes("keeps no history of tasks yet");
+    return this.message.includes("task history is not available yet");
   }
 }
 
