@@ -50,7 +50,7 @@ def main() -> None:
         if samples:
             print(report.table(samples))
         print("\n".join(notes))
-        print(f"every measurement: {given.json}")
+        print(f"all measurements: {given.json}")
 
 
 def _measure(
@@ -84,21 +84,21 @@ def _measure(
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.add_argument("--only", help=f"some of: {','.join(NAMES)}")
+    parser.add_argument("--only", help=f"comma-separated subset of: {','.join(NAMES)}")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.5, help="for each workload")
+    parser.add_argument("--seconds", type=float, default=1.5, help="duration of each workload")
     parser.add_argument("--messages", type=int, default=5000, help="scale of each workload")
     parser.add_argument("--kills", type=int, default=5, help="rounds of failover")
     parser.add_argument("--shards", type=int, default=4)
     parser.add_argument("--json", type=Path, default=Path("build/bench.jsonl"))
     parser.add_argument("--beside", action="append", default=[], metavar="NAME=URL")
-    parser.add_argument("--profile", action="store_true", help="show where the nodes' time goes")
+    parser.add_argument("--profile", action="store_true", help="profile the nodes")
     given = parser.parse_args()
     unknown = set((given.only or NAMES[0]).split(",")) - set(NAMES)
     if unknown:
         parser.error(f"--only: no such workload: {', '.join(sorted(unknown))}")
     if not all("=" in beside for beside in given.beside):
-        parser.error("--beside: say NAME=URL")
+        parser.error("--beside: expected NAME=URL")
     return given
 
 
@@ -149,14 +149,14 @@ def _idle(pids: list[int]) -> str:
         time.sleep(IDLE_S)
     percent = 100 * meter.server_cpu_s / meter.seconds
     memory_mb = sum(resident_mb(pid) for pid in pids)
-    return f"idle: the three nodes use {percent:.1f} % of one core, {memory_mb:,.0f} MiB"
+    return f"idle: the three nodes use {percent:.1f}% of one core, {memory_mb:,.0f} MiB"
 
 
 def _fairness(cluster: Cluster, seconds: float) -> str:
     idle = fairness(cluster, seconds)
     return (
-        f"confirms of a calm client: alone p50 {idle.alone.percentile_ms(50):.1f} ms, "
-        f"p99 {idle.alone.percentile_ms(99):.1f} ms; beside one that floods its queue "
+        f"confirm latency of a light client: alone p50 {idle.alone.percentile_ms(50):.1f} ms, "
+        f"p99 {idle.alone.percentile_ms(99):.1f} ms; while another floods its queue "
         f"({idle.flooded:,} messages) p50 {idle.beside.percentile_ms(50):.0f} ms, "
         f"p99 {idle.beside.percentile_ms(99):.0f} ms of {len(idle.beside.seconds)}"
     )

@@ -58,7 +58,7 @@ def _backlog(store: LmdbStore, count: int, directory: Path) -> None:
     size = (directory / "data.mdb").stat().st_size
     print(
         f"{count} entries of 64 KiB written in {filled - start:.1f} s, dropped in "
-        f"{time.perf_counter() - filled:.1f} s (slowest turn {worst * 1e3:.0f} ms): "
+        f"{time.perf_counter() - filled:.1f} s (slowest write {worst * 1e3:.0f} ms): "
         f"the file has {size >> 20} MiB",
         flush=True,
     )

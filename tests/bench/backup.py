@@ -33,8 +33,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.backup", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--messages", type=int, default=1_000_000)
-    parser.add_argument("--bytes", type=int, default=100, help="of each body")
-    parser.add_argument("--rate", type=int, default=1000, help="published beside, in a second")
+    parser.add_argument("--bytes", type=int, default=100, help="size of each body")
+    parser.add_argument("--rate", type=int, default=1000, help="background messages per second")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-backup-") as folder:
         file = Path(folder) / "backup"
@@ -50,7 +50,7 @@ def main() -> None:
                 beside = load.confirms_s
         print(
             f"backup: {took_s:.1f} s, {file.stat().st_size / (1 << 20):,.0f} MiB\n"
-            f"confirms alone:  {described(alone)}\nconfirms beside: {described(beside)}",
+            f"confirms alone:  {described(alone)}\nduring backup:   {described(beside)}",
             flush=True,
         )
         new = Cluster(Path(folder) / "new", nodes=1, shards=8)
@@ -71,7 +71,7 @@ def described(confirms_s: list[float]) -> str:
     """Format the count, median, p99 and maximum of the confirm latencies."""
     ordered = sorted(confirms_s)
     return (
-        f"{len(ordered):,}, median {1000 * ordered[len(ordered) // 2]:.1f} ms, 99 % within "
+        f"{len(ordered):,}, median {1000 * ordered[len(ordered) // 2]:.1f} ms, p99 "
         f"{1000 * ordered[len(ordered) * 99 // 100]:.0f} ms, slowest {1000 * ordered[-1]:.0f} ms"
     )
 

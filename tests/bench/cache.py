@@ -55,7 +55,7 @@ def main() -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--only", default=",".join(PARTS))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--calls", type=int, default=500, help="of each kind, in a round")
+    parser.add_argument("--calls", type=int, default=500, help="calls of each kind per round")
     parser.add_argument("--keys", type=int, default=1_000_000)
     given = parser.parse_args()
     parts = given.only.split(",")
@@ -78,7 +78,7 @@ def main() -> None:
             _trace(client, cluster.url)
         if "keys" in parts:
             _keys(client, cluster, given.keys)
-        print(f"load of the machine: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
+        print(f"load average: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
 
 
 # --- local hits ---------------------------------------------------------------------------
@@ -105,7 +105,7 @@ def _hits(client: Client, redis_url: str | None, rounds: int) -> None:
             for who, get in readers.items():
                 get("key")
                 taken[who] += [_hit_ns(get) for _ in range(HITS)]
-    print(f"\nreading what is in the process: {rounds + 1} rounds of {HITS:,}")
+    print(f"\nlocal cache hits: {rounds + 1} rounds of {HITS:,}")
     for who, each in taken.items():
         p50, p99 = (statistics.quantiles(each, n=100)[at - 1] / 1e3 for at in (50, 99))
         print(f"  {who:<54}p50 {p50:8.2f} us  p99 {p99:8.2f} us", flush=True)
@@ -134,7 +134,7 @@ def _calls(client: Client, redis_url: str | None, rounds: int, calls: int) -> No
             redis.set("there", VALUE)
             reads["Redis, fsync always"] = lambda: redis.get("there")
             writes["Redis, fsync always"] = lambda: redis.set(f"new-{next(numbers)}", VALUE)
-        for what, work in (("a read that must be asked for", reads), ("a write", writes)):
+        for what, work in (("a cache miss", reads), ("a write", writes)):
             figures = alternating(work, rounds, calls)
             print(f"\n{what}: {rounds} rounds of {calls}")
             show(figures)
@@ -176,8 +176,8 @@ def _told(client: Client, url: str, writes: int) -> None:
     times = seen.get(timeout=WAIT_S)
     other.join(WAIT_S)
     told = Latencies([at - called[number] for number, at in times.items() if number in called])
-    print("\nfrom the call of a write, with a reader in another process")
-    show({"until that one reads the new value": told, "until the write returns": returned})
+    print("\nlatency of a write, with a reader in another process")
+    show({"until the reader sees the new value": told, "until the write returns": returned})
 
 
 def adder(url: str, ready: Any, begins: Any, counted: Any) -> None:
@@ -228,9 +228,9 @@ def _counter(client: Client, url: str, redis_url: str | None, rounds: int) -> No
             rates[who].append(sum(counted.get(timeout=WAIT_S) for _ in adders) / ADDED_S)
             for each in adders:
                 each.join(WAIT_S)
-    print(f"\n{ADDERS} processes with {THREADS} threads each add to one number")
+    print(f"\n{ADDERS} processes with {THREADS} threads each increment one counter")
     for who, found in rates.items():
-        print(f"  {who:<54}{statistics.median(found):10,.0f} a second", flush=True)
+        print(f"  {who:<54}{statistics.median(found):10,.0f} per second", flush=True)
 
 
 def _sharers(client: Client, url: str, writes: int) -> None:
@@ -274,7 +274,7 @@ def _silent(client: Client, url: str, rounds: int) -> None:
         taken.seconds.append(time.perf_counter() - start)
         other.kill()
         other.join(WAIT_S)
-    print("\na write of a key whose reader stands still, with a lease of 2 s")
+    print("\na write of a key whose reader is suspended, with a lease of 2 s")
     show({"RaftMQ, 3 nodes": taken})
 
 
@@ -286,16 +286,16 @@ def _trace(client: Client, url: str, keys: int = 5_000, requests: int = 60_000) 
     weights = list(accumulate(1 / rank for rank in range(1, keys + 1)))
     asked = random.Random(1).choices(range(keys), cum_weights=weights, k=requests)
     client.cache("filled").put_many({f"k{number}": VALUE for number in range(keys)})
-    print(f"\n{requests:,} requests for {keys:,} keys, of a Zipf distribution")
+    print(f"\n{requests:,} requests for {keys:,} keys, Zipf-distributed")
     for policy in ("lru", "lfu"):
         with Client(url, timeout=WAIT_S) as other:
             cache = other.cache("filled", capacity_bytes=200_000, policy=policy)
             for number in asked:
                 cache.get(f"k{number}")
             stats = cache.stats()
-        line = f"  {policy}: {100 * stats.hits / requests:.2f} % were there"
+        line = f"  {policy}: {100 * stats.hits / requests:.2f}% hits"
         if policy == "lru":
-            line += f"; a plain LRU of {stats.keys} keys: {100 * _plain(asked, stats.keys):.2f} %"
+            line += f"; a plain LRU of {stats.keys} keys: {100 * _plain(asked, stats.keys):.2f}%"
         print(line, flush=True)
 
 
@@ -321,9 +321,9 @@ def _keys(client: Client, cluster: Cluster, keys: int) -> None:
         cache.put_many({f"customer/{number:09}/profile": VALUE for number in numbers})
     took_s, after = time.monotonic() - began, memory(cluster.running)
     added = (after.anonymous - before.anonymous) * 2**20 / keys
-    print(f"\n{keys:,} keys with values of 100 characters, {keys / took_s:,.0f} a second")
-    print(f"  memory of a node: own {after.anonymous:.0f} MiB, {added:,.0f} bytes a key; ", end="")
-    print(f"pages of files {after.file:.0f} MiB", flush=True)
+    print(f"\n{keys:,} keys with values of 100 characters, {keys / took_s:,.0f} per second")
+    print(f"  node memory: {after.anonymous:.0f} MiB private, {added:,.0f} bytes per key; ", end="")
+    print(f"mapped files {after.file:.0f} MiB", flush=True)
 
 
 if __name__ == "__main__":

@@ -102,19 +102,19 @@ def _catch_up(cluster: Cluster, absent: ClusterNode, number: int, prober: Prober
         views = [_applied(cluster, node, number) for node in (leader, absent)]
         return views[1] >= views[0] - 20
 
-    eventually(level, LIMIT_S, "the node to be level")
+    eventually(level, LIMIT_S, "the node to catch up")
     seconds = time.monotonic() - start
     cpu = [process_cpu_s(node.process.pid) for node in others if node.process]
     print(f"meanwhile: {prober.take()}")
     print(
-        f"{size / (1 << 20):.0f} MiB of snapshots in {arrived:.1f} s, level after {seconds:.1f} s; "
+        f"{size / (1 << 20):.0f} MiB of snapshots in {arrived:.1f} s, synced in {seconds:.1f} s; "
         f"{sum(node.metric('raftmq_elections_total') for node in others) - elections:.0f} "
         f"elections; CPU of the others {', '.join(_share(cpu, used, seconds))}",
         flush=True,
     )
     for node in cluster.nodes:
         assert node.process is not None
-        print(f"  {node.id}: {_own_mb(node.process.pid):.0f} MiB of memory of its own")
+        print(f"  {node.id}: {_own_mb(node.process.pid):.0f} MiB of private memory")
 
 
 def _own_mb(pid: int) -> float:

@@ -82,18 +82,24 @@ def arguments(words: list[str]) -> tuple[argparse.Namespace, list[str]]:
     parser.add_argument("--only", type=_parts, default=PARTS, metavar="PART,...")
     parser.add_argument("--skip", type=_parts, default=(), metavar="PART,...")
     parser.add_argument("--rounds", type=_count, default=3)
-    parser.add_argument("--seconds", type=float, default=1.0, help="for each workload")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each workload")
     parser.add_argument("--messages", type=_count, default=1500, help="scale of each workload")
-    parser.add_argument("--tasks", type=_count, default=1000, help="of Celery, in a round")
-    parser.add_argument("--clients", type=_count, default=crowd_report.CLIENTS, help="of the crowd")
-    parser.add_argument("--minutes", type=_count, default=memory.MINUTES, help="of the memory")
+    parser.add_argument("--tasks", type=_count, default=1000, help="Celery tasks per round")
+    parser.add_argument(
+        "--clients", type=_count, default=crowd_report.CLIENTS, help="clients that reconnect"
+    )
+    parser.add_argument(
+        "--minutes", type=_count, default=memory.MINUTES, help="duration of the memory test"
+    )
     parser.add_argument("--beside", action="append", default=[], metavar="NAME=URL")
-    parser.add_argument("--again", action="store_true", help="do not measure")
+    parser.add_argument("--again", action="store_true", help="re-render the last results")
     parser.add_argument("--figures", type=Path, default=Path("build/comparison.json"))
-    parser.add_argument("--page", type=Path, default=blocks.PAGE, help="the README stays then")
+    parser.add_argument(
+        "--page", type=Path, default=blocks.PAGE, help="page to write instead of the docs"
+    )
     given = parser.parse_args(words)
     if not all("=" in beside for beside in given.beside):
-        parser.error("--beside: say NAME=URL")
+        parser.error("--beside: expected NAME=URL")
     if given.again and not given.figures.exists():
         parser.error(f"--again: there are no figures in {given.figures}")
     parts = [part for part in PARTS if part in given.only and part not in given.skip]
@@ -110,7 +116,7 @@ def arguments(words: list[str]) -> tuple[argparse.Namespace, list[str]]:
 def _parts(text: str) -> list[str]:
     named = text.lower().replace("_", "-").replace(",", " ").split()
     if unknown := [name for name in named if name not in PARTS]:
-        raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(PARTS)}")
+        raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not one of {', '.join(PARTS)}")
     return named
 
 
@@ -139,7 +145,7 @@ def _clocked(what: str) -> Iterator[None]:
 
 def _slow_disk(given: argparse.Namespace, command: str, machine: str) -> str:
     if not slow_disk.can_run():
-        print("left out: the slow disk. It needs a C compiler.")
+        print("Skipping the slow disk: it needs a C compiler.")
         return ""
     return slow_disk.block(slow_disk.measure(), command, machine)
 
@@ -175,11 +181,11 @@ def _write(seen: Comparison, parts: list[str], to: Path) -> None:
     if page.BLOCK in parts and seen.rows:
         page.write(seen, to)
         print(page.table(seen, ratios=False))
-        print("\nHow many times as good as the first:\n" + page.table(seen, ratios=True))
+        print("\nPerformance relative to the first broker:\n" + page.table(seen, ratios=True))
         print("\nGoals:\n" + goals.table(seen))
         if to == blocks.PAGE:
             why = page.write_readme(seen, README)
-            print(f"\nThe README's table stays as it is: {why}." if why else f"\nSee {README}.")
+            print(f"\nThe README's table was not updated: {why}." if why else f"\nSee {README}.")
     print(f"\nOther programs used {statistics.median(seen.others):.1f} cores.")
 
 

@@ -59,7 +59,7 @@ def beside_redis(name: str) -> Iterator[tuple[Cluster, str | None]]:
         if redis_is_here():
             url = stack.enter_context(redis_server(folder / "redis", durable=True))
         else:
-            print("no redis-server or no package redis: RaftMQ alone is measured", flush=True)
+            print("skipping Redis: redis-server or the redis package is missing", flush=True)
         yield cluster, url
 
 

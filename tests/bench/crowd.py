@@ -61,9 +61,9 @@ class Crowd:
             f"  all connected after    {self.connect_s:6.1f} s   CPU for each: nodes "
             f"{self.connect_node_ms:.2f} ms, client {self.connect_client_ms:.2f} ms; "
             f"{self.connects_failed:,} connects timed out\n"
-            f"  all served again after {self.served_s:6.1f} s   CPU for each: nodes "
+            f"  all reconnected after  {self.served_s:6.1f} s   CPU for each: nodes "
             f"{self.node_ms:.2f} ms, client {self.client_ms:.2f} ms; "
-            f"{self.sessions_lost:,} sessions lost, {self.returned:,} messages went back"
+            f"{self.sessions_lost:,} sessions lost, {self.returned:,} messages requeued"
         )
 
 
@@ -186,8 +186,10 @@ def _has_come_over(client: Client, first_node: str) -> bool:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = argparse.ArgumentParser(description="Many clients at one node, and that node dies.")
-    parser.add_argument("--clients", type=int, default=1000, help="how many (default: 1000)")
+    parser = argparse.ArgumentParser(description="Measure a reconnect storm after a node failure.")
+    parser.add_argument(
+        "--clients", type=int, default=1000, help="number of clients (default: 1000)"
+    )
     parser.add_argument("--tls", action="store_true", help="with TLS, users and passwords")
     arguments = parser.parse_args()
     if arguments.clients < 1:

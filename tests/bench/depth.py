@@ -95,7 +95,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.depth", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--messages", type=int, default=1_000_000)
-    parser.add_argument("--bytes", type=int, default=1024, help="of each body")
+    parser.add_argument("--bytes", type=int, default=1024, help="size of each body")
     parser.add_argument("--shards", type=int, default=8)
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-depth-") as folder:

@@ -129,7 +129,7 @@ def _queue_of_each_shard(cluster: Cluster) -> dict[int, Queue]:
             queue = Queue(name, Exchange(name, type="direct"), routing_key=name)
             queue(connection.default_channel).declare()
             queues.setdefault(cluster.queue(name).shard, queue)
-    raise AssertionError("names end")
+    raise AssertionError("unreachable")
 
 
 def failover(cluster: Cluster, rounds: int) -> list[Pause]:
@@ -157,7 +157,7 @@ def _bring_back(cluster: Cluster, node: ClusterNode) -> None:
     eventually(
         lambda: min(_applied(cluster, node)) > -1000,
         ROUND_S,
-        f"{node.id} to be level with the others, but for what is under way",
+        f"{node.id} to catch up with the others",
     )
 
 

@@ -23,7 +23,7 @@ def main() -> None:
     parser.add_argument("--portion", type=int, default=64)
     parser.add_argument("--keep-every", type=int, default=0, help="leave every n-th entry")
     parser.add_argument("--turns", type=int, default=300)
-    parser.add_argument("--part-bytes", type=int, default=1 << 30, help="split what is longer")
+    parser.add_argument("--part-bytes", type=int, default=1 << 30, help="split larger values")
     options = parser.parse_args()
     part_bytes = options.part_bytes
     shutil.rmtree(options.directory, ignore_errors=True)

@@ -56,7 +56,7 @@ def _line(comparison: Comparison, goal: Goal) -> list[str]:
     elif below:
         what, form, wanted = goal.row, "{:.2f}", f"below {goal.figure:g}"
     else:
-        what, form, wanted = goal.row, "{:,.0f}", f"{goal.figure:g} a second"
+        what, form, wanted = goal.row, "{:,.0f}", f"{goal.figure:g} per second"
     if not rounds:
         return [what, wanted, "not measured", "", ""]
     middle, ordered = statistics.median(rounds), sorted(rounds, reverse=below)

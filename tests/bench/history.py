@@ -154,7 +154,7 @@ def publishing(urls: list[str]) -> float:
 
 def turns(cluster: TimedCluster, what: str, since: float) -> None:
     noted = cluster.long_turns(since)
-    print(f"{what}: {sum(ms > 10 for ms in noted)} turns computed for more than 10 ms in "
+    print(f"{what}: {sum(ms > 10 for ms in noted)} iterations used over 10 ms of CPU in "
           f"{time.time() - since:.0f} s; the longest, in ms: {noted[:5]}")  # fmt: skip
 
 

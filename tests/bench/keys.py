@@ -105,7 +105,7 @@ def main() -> None:
         then, now = map(min, zip(*turns, strict=True))
         print(f"no keys: {then:.2f} µs before, {now:.2f} µs now")
     limits = {"running-per-key": 1000, "rate-per-key": "100000/s", "rate": "100000/s"}
-    print("   keys  µs a message  with limits  ms a checkpoint")
+    print("   keys    µs/message  with limits    ms/checkpoint")
     for keys in (0, 1, 100, 10_000, 100_000):
         traffic = Traffic(keys)
         free, began = traffic.best(), time.thread_time()
@@ -113,7 +113,7 @@ def main() -> None:
         saved_ms = (time.thread_time() - began) * 1000
         print(f"{keys:7,} {free:13.1f} {Traffic(keys, limits).best():12.1f} {saved_ms:16.0f}")
     none, one, many = _bytes(0), _bytes(1), _bytes(100_000)
-    print(f"{(one - none) / WAITING:.0f} more bytes a message, {(many - one) / 1e5:.0f} a key")
+    print(f"{(one - none) / WAITING:.0f} more bytes per message, {(many - one) / 1e5:.0f} per key")
 
 
 if __name__ == "__main__":

@@ -53,11 +53,11 @@ def main() -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--only", default=",".join(PARTS))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--calls", type=int, default=500, help="acquire and release, in a round")
-    parser.add_argument("--seconds", type=float, default=5.0, help="of a round of handover")
+    parser.add_argument("--calls", type=int, default=500, help="acquisitions per round")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of a handover round")
     parser.add_argument("--held", type=int, default=100_000)
     parser.add_argument("--waiting", type=int, default=10_000)
-    parser.add_argument("--circles", type=int, default=10, help="of each size, in a round")
+    parser.add_argument("--circles", type=int, default=10, help="deadlocks of each size per round")
     given = parser.parse_args()
     parts = given.only.split(",")
     if unknown := set(parts) - set(PARTS):
@@ -71,7 +71,7 @@ def main() -> None:
             _deadlocks(cluster, given.rounds, given.circles)
         if "crowd" in parts:
             _crowd(cluster, given.held, given.waiting, given.rounds, given.calls)
-        print(f"load of the machine: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
+        print(f"load average: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
 
 
 # --- one client ---------------------------------------------------------------------------
@@ -86,7 +86,7 @@ def _pairs(cluster: Cluster, redis_url: str | None, rounds: int, calls: int) -> 
         if redis is not None:
             contestants["Redis, fsync always"] = redis_pair(redis)
         figures = alternating(contestants, rounds, calls)
-    print(f"\nacquire and release, nobody else wants it: {rounds} rounds of {calls}")
+    print(f"\nuncontended acquire and release: {rounds} rounds of {calls}")
     show(figures)
 
 
@@ -120,8 +120,8 @@ def redis_pair(redis: Any) -> Callable[[], None]:
 def _handover(cluster: Cluster, redis_url: str | None, rounds: int, seconds: float) -> None:
     contestants: dict[str, tuple[str, float]] = {"RaftMQ, 3 nodes": (cluster.url, 0.0)}
     if redis_url is not None:
-        contestants["Redis, fsync always, looks every 0.1 s (its default)"] = redis_url, 0.1
-        contestants["Redis, fsync always, looks every 1 ms"] = redis_url, POLL_S
+        contestants["Redis, fsync always, polls every 0.1 s (its default)"] = redis_url, 0.1
+        contestants["Redis, fsync always, polls every 1 ms"] = redis_url, POLL_S
     figures = {who: Latencies() for who in contestants}
     counts = dict.fromkeys(contestants, 0)
     most = dict.fromkeys(contestants, 0.0)
@@ -138,8 +138,8 @@ def _handover(cluster: Cluster, redis_url: str | None, rounds: int, seconds: flo
     print(f"\nfrom a release to the next holder, {CONTENDERS} processes, held for 2 ms each time")
     show(figures)
     for who in contestants:
-        share = f"the busiest of them had {100 * most[who]:.0f} % of the turns"
-        print(f"  {who}: {counts[who] / rounds / seconds:,.0f} turns a second, {share}")
+        share = f"the busiest process got {100 * most[who]:.0f}% of them"
+        print(f"  {who}: {counts[who] / rounds / seconds:,.0f} grants per second, {share}")
 
 
 def _contend(url: str, poll_s: float, seconds: float) -> list[tuple[float, float, int]]:
@@ -195,7 +195,7 @@ def _crowd(cluster: Cluster, held: int, waiting: int, rounds: int, calls: int) -
     with Client(cluster.url) as client, Client(cluster.url, timeout=WAIT_S) as crowd:
         # Machine load varies during the run, so an empty shard is measured as a control.
         pairs = {
-            "in the shard of the crowd": raftmq_pair(client, "beside"),
+            "in the loaded shard": raftmq_pair(client, "beside"),
             "in another shard": raftmq_pair(client, "beside", _elsewhere(cluster.shards)),
         }
         empty = alternating(pairs, rounds, calls)
@@ -203,20 +203,18 @@ def _crowd(cluster: Cluster, held: int, waiting: int, rounds: int, calls: int) -
         _all(crowd, [lambda seq: OpenLease(seq, "", LEASE, LEASE_MS)])
         took_s, cpu_us = _acquired(crowd, pids, held, lambda n: (f"held-{n:07}", 1))
         after_held = memory(nodes).anonymous
-        print(f"\n{held:,} locks: {held / took_s:,.0f} a second, {cpu_us:.0f} us of all nodes each")
+        print(f"\n{held:,} locks: {held / took_s:,.0f}/s, {cpu_us:.0f} us of all nodes each")
         print(f"  memory of a node (RssAnon): {before:.0f} -> {after_held:.0f} MiB, ", end="")
-        print(f"{(after_held - before) * 2**20 / held:,.0f} bytes a lock")
+        print(f"{(after_held - before) * 2**20 / held:,.0f} bytes per lock")
         # Queue ten waiters, each with its own agent, on some of the held locks.
         took_s, cpu_us = _acquired(
             crowd, pids, waiting, lambda n: (f"held-{n // 10:07}", 2 + n), done=False
         )
         after_waits = memory(nodes).anonymous
-        print(
-            f"{waiting:,} waits: {waiting / took_s:,.0f} a second, {cpu_us:.0f} us each; ", end=""
-        )
-        print(f"{(after_waits - after_held) * 2**20 / waiting:,.0f} bytes a wait")
+        print(f"{waiting:,} waits: {waiting / took_s:,.0f}/s, {cpu_us:.0f} us each; ", end="")
+        print(f"{(after_waits - after_held) * 2**20 / waiting:,.0f} bytes per waiter")
         full = alternating(pairs, rounds, calls)
-    print(f"acquire and release, without them and beside {held:,} locks and {waiting:,} waits")
+    print(f"acquire and release, without and with {held:,} locks and {waiting:,} waits")
     show({f"empty, {who}": seen for who, seen in empty.items()})
     show({f"full, {who}": seen for who, seen in full.items()})
     here, there = pairs
@@ -282,7 +280,7 @@ def _deadlocks(cluster: Cluster, rounds: int, circles: int) -> None:
             for size in sizes:
                 taken = [_circle(clients[:size], number) for number in range(circles)]
                 figures[f"{size} sessions"].seconds += taken
-    print("\nfrom the call that closes a circle until one of its waits is refused")
+    print("\nfrom the call that completes a deadlock cycle until a waiter is rejected")
     show(figures)
 
 
@@ -314,10 +312,10 @@ def _circle(clients: list[Client], number: int) -> float:
         time.sleep(0.002)
     began = time.monotonic()
     threads[-1].start()
-    assert refused.wait(WAIT_S), "no wait was refused"
+    assert refused.wait(WAIT_S), "no deadlock was reported"
     for thread in threads:
         thread.join(WAIT_S)
-    assert len(told) == 1, "one circle has one victim"
+    assert len(told) == 1, "expected exactly one deadlock victim"
     return told[0] - began
 
 

@@ -160,7 +160,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.low_priority", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--rate", type=float, default=200, help="tasks per second")
-    parser.add_argument("--seconds", type=float, default=3, help="of virtual time")
+    parser.add_argument("--seconds", type=float, default=3, help="duration in virtual time")
     parser.add_argument("--results", action="store_true", help="store a result for each task")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-low-priority-") as name:

@@ -133,7 +133,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.memory", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--minutes", type=int, default=MINUTES)
-    parser.add_argument("--folder", type=Path, help="a new one")
+    parser.add_argument("--folder", type=Path, help="new directory for the nodes")
     given = parser.parse_args()
     if given.minutes < 1:
         parser.error(f"--minutes is {given.minutes}; it must be 1 or more")

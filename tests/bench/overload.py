@@ -190,7 +190,7 @@ def main() -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     senders = {"large": LARGE_SENDER, "flood": FLOOD_SENDER}
     parser.add_argument("part", choices=("results", "stalls", *senders))
-    parser.add_argument("--counts", default="2000000,20000000", help="of results, ascending")
+    parser.add_argument("--counts", default="2000000,20000000", help="result counts, ascending")
     parser.add_argument("--window", type=int, default=200, help="stalls: operations in flight")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-overload-") as name:

@@ -61,12 +61,12 @@ def running(
                 add(f"Redis {said['redis_version']}, {what}", url, [said["process_id"]], url)
                 stored = url
         else:
-            print("left out: Redis. It needs redis-server on the path, and pip install redis.")
+            print("Skipping Redis: it needs redis-server on the PATH and the redis package.")
         if rabbitmq_is_here():
             url, pids = stack.enter_context(rabbitmq_server(folder / "rabbitmq"))
             add(f"RabbitMQ {_version(url)}, {len(pids)} nodes", url, pids, stored)
         elif not any(url.startswith("amqp") for url in beside.values()):
-            print("left out: RabbitMQ. It needs rabbitmq-server and epmd on the path, or --beside.")
+            print("Skipping RabbitMQ: it needs rabbitmq-server and epmd on the PATH, or --beside.")
         for name, url in beside.items():
             add(name, url, [], url if url.startswith("redis") else stored)
         yield peers

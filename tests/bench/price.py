@@ -28,7 +28,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.price", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--calls", type=int, default=1500, help="in a round")
+    parser.add_argument("--calls", type=int, default=1500, help="calls per round")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-price-") as name, ExitStack() as stack:
         cluster = Cluster(Path(name), shards=8)
@@ -54,7 +54,7 @@ def main() -> None:
                 many.append(_spent(between, after, given.calls))
     taken.sort()
     median, late = (1e3 * taken[int(share * len(taken))] for share in (0.5, 0.99))
-    print(f"median {median:.2f} ms, 99 % within {late:.2f} ms")
+    print(f"median {median:.2f} ms, p99 {late:.2f} ms")
     names = ("client", "leader", "busier follower", "other follower")
     print(f"CPU, µs{'alone':>20}{f'of {BATCH}':>10}")
     for row, name in enumerate(names):

@@ -76,9 +76,9 @@ def describe_stacks(texts: collections.abc.Iterable[str]) -> str:
             for frame in set(frames):
                 anywhere[frame] += int(count)
     total = max(1, inner.total())
-    lines = [f"{total} samples of all nodes", "share  itself"]
+    lines = [f"{total} samples of all nodes", "share  self"]
     lines += [f"{100 * n / total:5.1f}  {frame}" for frame, n in inner.most_common(LINES)]
-    lines += ["share  with what it calls"]
+    lines += ["share  including callees"]
     lines += [f"{100 * n / total:5.1f}  {frame}" for frame, n in anywhere.most_common(LINES)]
     return "\n".join(lines)
 

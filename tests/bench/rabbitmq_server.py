@@ -37,7 +37,7 @@ def rabbitmq_server(folder: Path, nodes: int = 3) -> Iterator[tuple[str, list[in
     with ExitStack() as stack:
         command = ["epmd", "-address", "127.0.0.1", "-port", str(directory)]
         stack.enter_context(_running(command, folder / "epmd.log", dict(os.environ)))
-        eventually(lambda: listens(directory), START_S, "Erlang's directory of nodes")
+        eventually(lambda: listens(directory), START_S, "epmd")
         for name, port in zip(names, ports, strict=True):
             environment = _environment(folder / name.partition("@")[0], name, directory)
             config = Path(environment["RABBITMQ_CONFIG_FILE"])

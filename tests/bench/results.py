@@ -36,7 +36,7 @@ def main() -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--calls", type=int, default=200, help="round trips in a round")
-    parser.add_argument("--parts", type=int, default=1000, help="of the chord and the group")
+    parser.add_argument("--parts", type=int, default=1000, help="tasks in the chord")
     parser.add_argument("--pool", default="prefork", help="the worker's pool")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-results-") as name, ExitStack() as stack:
@@ -49,7 +49,7 @@ def main() -> None:
             url = stack.enter_context(redis_server(folder / "redis-aof", durable=True))
             urls["Redis, fsync always"] = url
         else:
-            print("no redis-server or no package redis: RaftMQ alone is measured", flush=True)
+            print("skipping Redis: redis-server or the redis package is missing", flush=True)
         figures: dict[str, dict[str, list[float]]] = {}
         apps = {}
         for number, (who, url) in enumerate(urls.items()):
@@ -68,7 +68,7 @@ def main() -> None:
 
 def _report(figures: dict[str, dict[str, list[float]]]) -> None:
     first = next(iter(figures))
-    print("\nmedians of the rounds; times Redis' in brackets are RaftMQ's divided by them")
+    print("\nmedians of all rounds; in parentheses, RaftMQ's time divided by Redis's")
     for what in figures[first]:
         mine = statistics.median(figures[first][what])
         cells = [

@@ -80,13 +80,13 @@ def main() -> None:
     parser.add_argument("--shards", type=int, default=1000)
     parser.add_argument("--sessions", type=int, default=100_000)
     parser.add_argument("--seconds", type=int, default=4, help="virtual time to measure")
-    parser.add_argument("--profile", action="store_true", help="show which functions take it")
+    parser.add_argument("--profile", action="store_true", help="print a CPU profile")
     given = parser.parse_args()
     began = time.monotonic()
     crowd = Crowd(given.nodes, given.shards, given.sessions)
     crowd.run(10 * TICKS_PER_S)
     print(
-        f"{given.nodes} nodes, {given.shards:,} shards: founded in "
+        f"{given.nodes} nodes, {given.shards:,} shards: bootstrapped in "
         f"{time.monotonic() - began:.0f} s, {memory_mib():,.0f} MiB",
         flush=True,
     )
@@ -133,17 +133,17 @@ def _measure(crowd: Crowd, seconds: int, *, profile: bool) -> None:
     mean = crowd.busy_s.total() / len(crowd.engines) / seconds
     sent = max(crowd.frame_bytes.values()) / seconds
     print(
-        f"  at rest: {mean:.1%} of a core, the busiest, {busiest}, {most_s / seconds:.1%}; longest "
+        f"  idle: {mean:.1%} of a core, the busiest, {busiest}, {most_s / seconds:.1%}; longest "
         f"tick {crowd.longest_tick_s * 1000:.0f} ms\n"
         f"  to other nodes: {sent / 1000:,.0f} kB/s, largest frame "
         f"{crowd.largest_frame / 1000:,.1f} kB"
     )
     engine = crowd.engines["n1"]
     looks_s = repeat(engine.client_frames, number=1, repeat=LOOKS)
-    print(f"  a search for answers, twice in each turn: {median(looks_s) * 1e6:,.0f} µs")
+    print(f"  scan for responses, twice per iteration: {median(looks_s) * 1e6:,.0f} µs")
     began = time.thread_time()
     engine.look()
-    print(f"  a look for /status and /metrics: {(time.thread_time() - began) * 1000:,.0f} ms")
+    print(f"  collecting /status and /metrics: {(time.thread_time() - began) * 1000:,.0f} ms")
     for what, look in (
         ("/status", lambda: encode_status(engine.status())),
         ("/cluster/members", lambda: encode_cluster(engine.members())),

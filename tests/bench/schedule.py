@@ -98,7 +98,7 @@ def _punctuality(client: Client, per_second: int, seconds: int, what: str) -> No
     print(
         f"{what}: {count:,} messages due at {per_second:,}/s: earliest {min(late):.1f}, "
         f"p50 {cuts[499]:.1f}, p99 {cuts[989]:.1f}, p99.9 {cuts[998]:.1f}, "
-        f"latest {max(late):.1f} ms after their time",
+        f"latest {max(late):.1f} ms late",
         flush=True,
     )
 
@@ -119,8 +119,8 @@ def _idle_consumers(cluster: Cluster, client: Client, count: int) -> None:
         other.close()
     after = _throughput(cluster, client)
     print(
-        f"published and consumed: {before:,.0f}/s before, {during:,.0f}/s beside {count:,} idle "
-        f"consumers, {after:,.0f}/s when they had gone",
+        f"published and consumed: {before:,.0f}/s before, {during:,.0f}/s with {count:,} idle "
+        f"consumers, {after:,.0f}/s after they closed",
         flush=True,
     )
 

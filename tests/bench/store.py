@@ -127,11 +127,11 @@ def _figures(rounds: list[Round]) -> str:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.store", description=__doc__)
-    parser.add_argument("--directory", type=Path, help="on the disk to be measured")
-    parser.add_argument("--kib", default="0.2,1,10,30,100,1000", help="data of an entry")
-    parser.add_argument("--writers", type=int, default=1, help="processes at the same time")
-    parser.add_argument("--writes", type=int, default=500, help="in a round, at most")
-    parser.add_argument("--rounds", type=int, default=6, help="of each of the two")
+    parser.add_argument("--directory", type=Path, help="directory on the disk to measure")
+    parser.add_argument("--kib", default="0.2,1,10,30,100,1000", help="entry sizes")
+    parser.add_argument("--writers", type=int, default=1, help="concurrent processes")
+    parser.add_argument("--writes", type=int, default=500, help="maximum writes per round")
+    parser.add_argument("--rounds", type=int, default=6, help="rounds per method")
     parser.add_argument("--journal-bytes", type=int, default=JOURNAL_BYTES)
     return parser.parse_args()
 

@@ -62,6 +62,6 @@ def test_confirm_in_transit_does_not_end_failover_pause() -> None:
 
 def test_profile_counts_recursive_frame_once_per_stack() -> None:
     text = describe_stacks(["main;turn;encode 3\nmain;turn;turn 1\n"])
-    itself, with_calls = text.split("share  with what it calls")
+    itself, with_calls = text.split("share  including callees")
     assert "75.0  encode" in itself and "25.0  turn" in itself
     assert "100.0  turn" in with_calls

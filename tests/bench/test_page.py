@@ -171,7 +171,7 @@ def test_only_and_skip_select_parts_with_blocks_in_manual(
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["--skip", "hour"], "'hour' is none of comparison,"),
+        (["--skip", "hour"], "'hour' is not one of comparison,"),
         (["--only", "crowd", "--skip", "crowd"], "leave no part"),
         (["--minutes", "0"], "1 or more"),
         (["--page", str(README)], "lacks the lines <!-- curves"),

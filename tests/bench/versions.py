@@ -98,8 +98,8 @@ def main() -> None:
     parser.add_argument("--here", type=Path, default=ROOT)
     parser.add_argument("--only", default=",".join(WORK))
     parser.add_argument("--rounds", type=int, default=40)
-    parser.add_argument("--tls", action="store_true", help="the other one uses TLS")
-    parser.add_argument("--calls", type=int, default=50, help="in a turn")
+    parser.add_argument("--tls", action="store_true", help="use TLS in the other version")
+    parser.add_argument("--calls", type=int, default=50, help="calls per round")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-versions-") as name, ExitStack() as stack:
         versions = [
@@ -116,7 +116,7 @@ def main() -> None:
                     version.prepare(work, given.calls)
                     version.turns.setdefault(work, []).append(version.take(work, given.calls))
             _report((WORK | MORE_WORK)[work], versions[0].turns[work], versions[1].turns[work])
-    print(f"load of the machine: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
+    print(f"load average: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
 
 
 @contextmanager
@@ -147,7 +147,7 @@ def _running(folder: Path, code: Path, *, tls: bool) -> Iterator[Version]:
 
 
 def _report(work: str, here: list[Turn], other: list[Turn]) -> None:
-    print(f"\n{work}: medians of {len(here)} turns    here   other   other / here", flush=True)
+    print(f"\n{work}: medians of {len(here)} rounds   here   other   other / here", flush=True)
     for name in ("p50_ms", "nodes_us", "client_us", "switches"):
         pairs = [(getattr(a, name), getattr(b, name)) for a, b in zip(here, other, strict=True)]
         ours, theirs = (statistics.median(side) for side in zip(*pairs, strict=True))

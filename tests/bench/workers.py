@@ -102,8 +102,8 @@ def main() -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("other", type=Path, nargs="?")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--tasks", type=int, default=2000, help="in a turn")
-    parser.add_argument("--calls", type=int, default=100, help="of delay().get(), in a turn")
+    parser.add_argument("--tasks", type=int, default=2000, help="tasks per round")
+    parser.add_argument("--calls", type=int, default=100, help="delay().get() calls per round")
     parser.add_argument("--pools", default="solo,prefork 2")
     parser.add_argument("--late", action="store_true", help="acknowledge late")
     given = parser.parse_args()
@@ -125,7 +125,7 @@ def main() -> None:
                     for version in (here, other)[:: 1 if number % 2 else -1]:
                         version.take(given.tasks, given.calls)
             _report(pool, here, other)
-    print(f"load of the machine: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
+    print(f"load average: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
 
 
 @contextmanager
@@ -169,7 +169,7 @@ def worker(app: Celery, folder: Path, code: Path, pool: str, *, late: bool) -> I
 
 
 def _report(pool: str, here: Version, other: Version) -> None:
-    print(f"\n{pool}: medians of {len(here.figures['tasks per second'])} turns", flush=True)
+    print(f"\n{pool}: medians of {len(here.figures['tasks per second'])} rounds", flush=True)
     print(f"{'':>32}{'here':>10}{'other':>10}{'here / other':>14}")
     for what, mine in here.figures.items():
         theirs = other.figures[what]

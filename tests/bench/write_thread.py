@@ -55,12 +55,12 @@ def main() -> None:
             rate = {n: sum(threads.map(publish, clients[n][:count], queues)) for n in THREAD_US}
             return rate["thread"] / rate["loop"]
 
-        lines = [f"publishes a second with the thread, as a multiple; 1 and {CLIENTS} clients"]
+        lines = [f"throughput with the thread, relative to the loop; 1 and {CLIENTS} clients"]
         for ms in SLOWER_MS:
             for node in nodes:
                 slow_down(node, ms)
             ratios = [statistics.median(map(ratio, [count] * TURNS)) for count in (1, CLIENTS)]
-            lines.append(f"a sync takes {ms:2} ms more {ratios[0]:6.2f} {ratios[1]:6.2f}")
+            lines.append(f"fsync slower by {ms:2} ms {ratios[0]:6.2f} {ratios[1]:6.2f}")
     print("\n".join(lines))
 
 

@@ -24,18 +24,18 @@ HEAD = "| mutant | judge | caught by | seeds | seconds |\n|---|---|---|---|---|"
 def main() -> int:
     """Run the selected mutants and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
-    parser.add_argument("names", nargs="*", help="mutants or parts; all when there are none")
-    parser.add_argument("--jobs", type=int, default=1, help="how many at the same time")
-    parser.add_argument("--seeds", type=int, default=0, help="lowers each one's own limit to this")
+    parser.add_argument("names", nargs="*", help="mutants or modules to run (default: all)")
+    parser.add_argument("--jobs", type=int, default=1, help="number of parallel processes")
+    parser.add_argument("--seeds", type=int, default=0, help="maximum number of seeds per mutant")
     parser.add_argument(
-        "--raft", action="store_true", help="show those of one group to the simulation of Raft"
+        "--raft", action="store_true", help="test Raft group mutants with the Raft simulation"
     )
     parser.add_argument(
         "--slice",
         action="store_true",
-        help="only those that many seeds are shown to; begin with the seeds that `make test` runs",
+        help="run only seed-based mutants, starting with the seeds that `make test` uses",
     )
-    parser.add_argument("--list", action="store_true", help="show names and texts, run nothing")
+    parser.add_argument("--list", action="store_true", help="list the mutants without running them")
     arguments = parser.parse_args()
     if arguments.raft:
         for mutant in list(MUTANTS.values()):
@@ -47,7 +47,7 @@ def main() -> int:
         if _wanted(mutant, arguments.names) and (not arguments.slice or mutant.judge.name in SLICES)
     ]
     if not names:
-        parser.error(f"no mutant is called {arguments.names}")
+        parser.error(f"no mutant matches {arguments.names}")
     if arguments.list:
         for mutant in map(MUTANTS.__getitem__, names):
             print(f"{mutant.name} ({mutant.part}, {mutant.judge.name})")
@@ -68,7 +68,7 @@ def main() -> int:
     missing = [each for each in sentences if each.checker and arguments.slice and _is_new(each)]
     for each in missing:
         judge = MUTANTS[each.name].judge.name
-        print(f"add seed {each.seed} to the slice of {judge}: only there {each.name} shows")
+        print(f"add seed {each.seed} to the slice of {judge}: it is needed to detect {each.name}")
     return 1 if survivors or missing else 0
 
 

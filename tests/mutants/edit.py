@@ -39,7 +39,7 @@ def edit(
     source = getattr(function, "edited", None) or _flat(inspect.getsource(function))
     old = _flat(old)
     if source.count(old) != 1:
-        raise EditFailed(f"{name} has {source.count(old)} times {old!r}; its text is\n{source}")
+        raise EditFailed(f"{old!r} occurs {source.count(old)} times in {name}:\n{source}")
     source = _flat(source.replace(old, new))
     code = compile(source, inspect.getfile(function), "exec", _FLAGS, True)
     names: dict[str, Any] = {}

@@ -64,8 +64,8 @@ def mutant(judge: Judge, *, seeds: int = 0, first: int = 1) -> Callable[[Break],
 
     def register(apply: Break) -> Break:
         name = apply.__name__
-        assert name not in MUTANTS, f"two mutants are called {name}"
-        assert apply.__doc__, f"{name} must say which accident it is"
+        assert name not in MUTANTS, f"duplicate mutant name: {name}"
+        assert apply.__doc__, f"{name} needs a docstring that describes the bug"
         module = inspect.getmodule(apply)
         assert module is not None
         part = module.__name__.rpartition(".")[2]
@@ -94,7 +94,7 @@ def hunt(
         harmless = dataclasses.replace(mutant, apply=lambda patch: None)
         innocent = _objection(harmless, seed) if innocent_too else None
         if innocent is not None:  # this seed found a real bug in the product
-            print(f"{mutant.judge.name} {seed} objects to no mutant at all: {innocent}"[:500])
+            print(f"{mutant.judge.name} {seed} also fails without a mutant: {innocent}"[:500])
             continue
         return Sentence(mutant.name, found.checker, found.text, seed, tried, seconds)
     return Sentence(mutant.name, "", "", 0, len(likely) + len(others), time.perf_counter() - start)
@@ -116,7 +116,7 @@ def _objection(mutant: Mutant, seed: int) -> Violation | None:
 @contextmanager
 def _bounded() -> Iterator[None]:
     def stop(number: int, frame: object) -> None:
-        raise Violation("liveness", f"no end within {RUN_S} s")
+        raise Violation("liveness", f"did not finish within {RUN_S} s")
 
     before = signal.signal(signal.SIGALRM, stop)
     signal.setitimer(signal.ITIMER_REAL, RUN_S)

@@ -32,7 +32,7 @@ def test_mutant_applies_to_current_source(name: str) -> None:
         MUTANTS[name].apply(patch)
         for owner, attribute, original in patch._setattr:
             if isinstance(owner, ModuleType) and isinstance(original, FunctionType):
-                assert not _users(original), f"{attribute} is still what it was for some"
+                assert not _users(original), f"some modules still use the unpatched {attribute}"
 
 
 def _users(function: FunctionType) -> list[str]:
@@ -49,7 +49,7 @@ def _users(function: FunctionType) -> list[str]:
 @pytest.mark.parametrize("name", CHEAP)
 def test_judge_detects_mutant(name: str) -> None:
     sentence = hunt(MUTANTS[name], seeds=100)
-    assert sentence.checker, f"nobody noticed {MUTANTS[name].text}"
+    assert sentence.checker, f"mutant survived: {MUTANTS[name].text}"
 
 
 def test_harmless_mutant_survives() -> None:

@@ -34,19 +34,19 @@ def main() -> int:
     )
     commands = parser.add_subparsers(required=True)
     for name, act, what in (
-        ("run", _run, "seeds, as in 1-500,777"),
-        ("replay", _replay, "a seed, or the file of a scenario"),
-        ("shrink", _shrink, "a seed, or the file of a scenario"),
+        ("run", _run, "seeds to run, such as 1-500,777"),
+        ("replay", _replay, "a seed or a scenario file"),
+        ("shrink", _shrink, "a seed or a scenario file"),
     ):
         command = commands.add_parser(name)
         command.set_defaults(act=act)
         command.add_argument("what", help=what)
         command.add_argument("--level", choices=sorted(LEVELS), default="cluster")
-        command.add_argument("--chaos-s", type=float, help="simulated seconds of faults a seed")
+        command.add_argument("--chaos-s", type=float, help="simulated seconds of faults per seed")
         if name == "run":
-            command.add_argument("--hours", type=float, help="stop after so many simulated hours")
+            command.add_argument("--hours", type=float, help="stop after this many simulated hours")
         if name == "shrink":
-            command.add_argument("-o", "--out", type=Path, help="where the scenario is written")
+            command.add_argument("-o", "--out", type=Path, help="file to write the scenario to")
     arguments = parser.parse_args()
     _calm_garbage_collector()
     code: int = arguments.act(arguments)

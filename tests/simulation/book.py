@@ -173,15 +173,15 @@ class Book:
         # within one entry, delivery may come first
         if self.settled.get(id, self.index) < self.index:
             text = f"message {id} of shard {self.shard} goes to session {session}"
-            raise Violation("nothing after its settlement", text)
+            raise Violation("no delivery after settlement", text)
         if self.ended.get(session, self.index) < self.index:
-            text = f"message {id} of shard {self.shard} goes to session {session}, which is over"
+            text = f"message {id} of shard {self.shard} goes to session {session}, which has ended"
             raise Violation("one session per checkout", text)
         if self._begun.get(id, self.index) < self.index and (
             type(effect) is MessageFetched or effect.ending != Ending.LOST
         ):
             text = f"message {id} of shard {self.shard} goes to session {session} to be done again"
-            raise Violation("work that has begun is not repeated", text)
+            raise Violation("started work is not repeated", text)
         holder = self.holders.get(id)
         if holder is None:
             self._first(effect.queue, id)

@@ -104,7 +104,7 @@ class CheckpointChecker:
                 entries = shard.storage.kept_entries(0, 1000)
                 bodies = shard.storage.body_ids(0, 1000)
                 if entries or bodies:
-                    text = f"keeps {len(entries)} entries and {len(bodies)} bodies of nothing"
+                    text = f"keeps {len(entries)} entries and {len(bodies)} unused bodies"
                     left.append(f"{node.name}: shard {number} {text}")
         return left
 
@@ -119,10 +119,10 @@ class CheckpointChecker:
         if proved is None:
             proved = self.proved[number, mark.index] = self._folded(node, number, mark.index)
         if state != proved[0]:
-            raise Violation("a checkpoint is the fold of the log", f"the checkpoint of {at} is not")
+            raise Violation("checkpoint matches the log", f"the checkpoint of {at} is not")
         if mark.membership != proved[1]:
             text = f"the checkpoint of {at} has {mark.membership}, the log {proved[1]}"
-            raise Violation("a checkpoint is the fold of the log", text)
+            raise Violation("checkpoint matches the log", text)
 
     def _folded(self, node: SimNode, number: int, index: int) -> tuple[bytes, Membership]:
         fold = self.folds.get(number)
@@ -151,7 +151,7 @@ class CheckpointChecker:
             wanted = Batch(self.entries[number, index_of(id)].data).command(offset_of(id))
             if _body(shard.storage, id) != wanted:
                 text = f"message {id} of shard {number} is alive on {node.name} without its body"
-                raise Violation("every living message has its body", text)
+                raise Violation("every live message has its body", text)
 
 
 def _living(machine: ShardMachine) -> set[int]:

@@ -82,7 +82,9 @@ class Checker:
                 self._leads(number, raft.term, name)
             if raft.commit < seen.commit or raft.term < seen.term:
                 text = f"shard {number} on {name}: commit {raft.commit}, term {raft.term}"
-                raise Violation("nothing goes back", f"{text} after {seen.commit}, {seen.term}")
+                raise Violation(
+                    "Raft state never regresses", f"{text} after {seen.commit}, {seen.term}"
+                )
             seen.commit, seen.term, seen.leads = raft.commit, raft.term, leads
 
     def step(self) -> None:
@@ -92,7 +94,7 @@ class Checker:
                 self.checkpoints.step(node)
         for book in self.books.values():
             if stored := self.history.rejected & book.payloads.keys():
-                raise Violation("what is rejected is not stored", f"{min(stored)!r} was both")
+                raise Violation("rejected messages are not stored", f"{min(stored)!r} was both")
         if self.history.faults:
             raise Violation(*self.history.faults[0])
 
@@ -105,7 +107,7 @@ class Checker:
             return
         revoted = hard.term == old.term and old.vote not in (0, hard.vote)
         if hard.term < old.term or hard.commit < old.commit or revoted:
-            raise Violation("nothing goes back", f"{old} became {hard} on {key}")
+            raise Violation("Raft state never regresses", f"{old} became {hard} on {key}")
 
     def _made_anew(
         self, life: tuple[str, int, bytes], key: tuple[str, int], hard: HardState
@@ -116,7 +118,7 @@ class Checker:
         old = self.durable.pop(key, None)
         if old is not None and life in self._lives and hard.term <= old.term:
             text = f"{key} was dropped in term {old.term}, and is back in {hard.term}"
-            raise Violation("a replica made anew is of a later term", text)
+            raise Violation("recreated replica has a later term", text)
         self._lives.add(life)
 
     def _started(self, number: int, shard: Shard) -> _Seen:
@@ -182,7 +184,7 @@ class Checker:
             for status in node.engine.status().queues if node.engine else ():
                 if status.name in queues and status.ready:
                     text = f"{status.ready} messages are left in {status.name}"
-                    raise Violation("all is drained", text)
+                    raise Violation("all queues are drained", text)
 
     def _all_are_folds(self) -> None:
         """Check that the final state of every up-to-date replica matches the reference machine."""

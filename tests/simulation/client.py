@@ -274,9 +274,11 @@ class SimClient:
         history.delivered.setdefault(payload, []).append((message.id, message.count))
         if payload in history.acked:
             text = f"{payload!r} was delivered after its ack was confirmed"
-            history.faults.append(("nothing comes after its settlement", text))
+            history.faults.append(("no delivery after a confirmed ack", text))
         if payload not in history.published:
-            history.faults.append(("nothing unexpected", f"{payload!r} was never published"))
+            history.faults.append(
+                ("only published messages are delivered", f"{payload!r} was never published")
+            )
 
     def _look_at_order(self, delivery: Delivery) -> None:
         of, token = (delivery.consumer, delivery.checkouts), delivery.token
@@ -341,7 +343,7 @@ class _Consumes:
         error: RaftMQError | None = self._call.error
         if error is not None and not isinstance(error, SessionExpired):
             text = f"a consumer of {self._queue} is refused: {error}"
-            self._history.faults.append(("what is declared is there", text))
+            self._history.faults.append(("declared queues exist", text))
 
 
 class Confirmed:

@@ -84,7 +84,7 @@ class _Confirmed:
         history.confirmed.update(_copy(payload, queue) for queue in self._queues)
         have = [shard for shard, book in history.books.items() if payload in book.payloads]
         if len(have) < len(self._queues):
-            text = f"{payload!r} is confirmed; shards {have} have it, and {self._queues} are to"
+            text = f"{payload!r} is confirmed; it is on shards {have}, for {self._queues}"
             history.faults.append(("conservation", text))
 
 

@@ -72,7 +72,7 @@ class Majority:
         self._chance.shuffle(majority)
         for name in minority:
             self._break(name, majority)
-        scene.world.note(f"well: {', '.join(majority)}; broken: {self.broken}")
+        scene.world.note(f"healthy: {', '.join(majority)}; broken: {self.broken}")
         start = scene.world.now
         while lacking := self._lacking():
             if scene.world.now >= start + PROGRESS_MS:

@@ -171,7 +171,7 @@ class SimNode:
     def resume(self) -> None:
         """Resume a suspended node, as SIGCONT does."""
         if self.paused and not self.held:
-            self._world.note(f"{self.name} goes on")
+            self._world.note(f"{self.name} resumes")
             self.paused = False
             if self._ended_in_pause:
                 self._ended_in_pause = False

@@ -132,8 +132,10 @@ class Scenario:
             {
                 "snapshots installed": sum(node.installed for node in self.nodes.values()),
                 "moves to nearer nodes": sum(each.moves for each in self.clients.values()),
-                "majorities that went on alone": int(bool(self.majority.broken)),
-                "deaths while one was": sum(node.died_installing for node in self.nodes.values()),
+                "majority phases": int(bool(self.majority.broken)),
+                "crashes during a snapshot installation": sum(
+                    node.died_installing for node in self.nodes.values()
+                ),
             },
             str(self.setting),
         )
@@ -159,7 +161,7 @@ class Scenario:
             world.at(fault.at_ms, lambda fault=fault: self._strike(fault))
         self.until(WARM_UP_MS + self.chaos_ms)
         self.majority.run()
-        self.world.note("peace")
+        self.world.note("recovery phase")
         self.heal()
         self._await_drained()
         self._finish()
@@ -240,7 +242,7 @@ class Scenario:
             self.until(self.world.now + 500)
             if not self._unrest():
                 return
-        raise Violation("liveness", f"no rest within {DRAIN_MS:g} ms of peace: {self._unrest()}")
+        raise Violation("liveness", f"not drained after {DRAIN_MS:g} ms: {self._unrest()}")
 
     def _is_forgotten(self, node: SimNode) -> bool:
         """Return whether a node was removed but has no known peer left that could notify it.

@@ -52,7 +52,7 @@ class SessionBook:
                     pass
         if found != self.living.keys():
             text = f"after entry {index} there are {sorted(found)}, not {sorted(self.living)}"
-            raise Violation("nobody ends a session that was resumed", text)
+            raise Violation("resumed sessions are not expired", text)
 
     def _open(self, command: SessionOpen, id: int) -> None:
         place = (command.node, command.boot, command.link)

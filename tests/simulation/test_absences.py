@@ -34,7 +34,7 @@ def _must_be_caught(seeds: range) -> None:
             absences.run(seed, CHAOS_MS)
         except Violation:
             return
-    pytest.fail(f"no seed of {seeds} noticed the bug")
+    pytest.fail(f"no seed of {seeds} detected the bug")
 
 
 def test_detects_snapshot_installed_before_bodies_arrive(

@@ -67,7 +67,7 @@ def _must_be_caught(seeds: range) -> Violation:
             run(seed, 12_000)
         except Violation as violation:
             return violation
-    return pytest.fail(f"no seed of {seeds} noticed the bug")
+    return pytest.fail(f"no seed of {seeds} detected the bug")
 
 
 def test_majority_phase_covers_several_failure_modes() -> None:
@@ -80,7 +80,7 @@ def test_majority_phase_covers_several_failure_modes() -> None:
             ways.update(way.split(",")[0].split(" ")[0] for way in scene.majority.broken.values())
             if len(ways) >= 4:
                 return
-    pytest.fail(f"a majority was alone in these ways only: {ways}")
+    pytest.fail(f"only these failure modes occurred: {ways}")
 
 
 def _majority_must_catch(seeds: range) -> None:
@@ -94,7 +94,7 @@ def _majority_must_catch(seeds: range) -> None:
             if violation.checker == "liveness of a majority":
                 return
             raise
-    pytest.fail(f"no majority of {seeds} noticed the bug")
+    pytest.fail(f"no majority of {seeds} detected the bug")
 
 
 def test_detects_leader_that_stays_without_quorum(
@@ -167,7 +167,7 @@ def test_detects_diverging_state_machines(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(QueueMachine, "_settle", moody)
     seen = _must_be_caught(range(10)).checker
-    assert seen in ("equal machines at equal indexes", "a checkpoint is the fold of the log")
+    assert seen in ("equal machines at equal indexes", "checkpoint matches the log")
 
 
 def test_detects_checkpoint_with_wrong_index(
@@ -194,7 +194,7 @@ def test_detects_sweep_of_in_flight_messages(monkeypatch: pytest.MonkeyPatch) ->
     # Either the checker or the delivering node may detect the missing body first.
     seen = _must_be_caught(range(40)).checker
     assert seen in (
-        "every living message has its body",
+        "every live message has its body",
         "assertion in shard/shard.py:message",
         "assertion in shard/shard.py:_living",
     )

@@ -87,12 +87,12 @@ class CacheClient(TimedClient):
     def count(self) -> None:
         """Add this session's cache statistics to the totals in `Truth`."""
         counts, leases = self.truth.counts, self.core.cache.leases.counts
-        counts["leases that had run out when they were needed"] += leases.lapses
-        counts["messages about void copies"] += leases.invalidations
+        counts["leases expired when needed"] += leases.lapses
+        counts["invalidations"] += leases.invalidations
         for table in self.core.cache.tables.values():
-            counts["reads from memory"] += table.counts.hits
-            counts["reads at the directory"] += table.counts.misses
-            counts["copies dropped for want of room"] += table.counts.gone[CopyEvent.EVICT]
+            counts["cache hits"] += table.counts.hits
+            counts["cache misses"] += table.counts.misses
+            counts["copies evicted"] += table.counts.gone[CopyEvent.EVICT]
 
     @property
     def lost(self) -> int:
@@ -121,7 +121,7 @@ class CacheClient(TimedClient):
                 self.truth.closed(self)
                 self._transmit_operations([core.goodbye()])
             if is_done or self._world.now >= self.closing_ms:
-                self._world.note(f"{self.name} has gone")
+                self._world.note(f"{self.name} has exited")
                 self.stopped = self.ends
                 self._open_session()
         super()._look()
@@ -194,7 +194,7 @@ class CacheClient(TimedClient):
     def _judge(self, ask: CacheAsk, since: float) -> None:
         if ask.error is not None:
             if not isinstance(ask.error, EXPECTED):
-                raise Violation("nothing is refused without a cause", f"{self.name}: {ask.error}")
+                raise Violation("no unexpected rejection", f"{self.name}: {ask.error}")
             return
         match ask:
             case Look():

@@ -60,9 +60,7 @@ class Notes:
                     )
                 if not is_noted and not self.unsound & {node, client.name}:
                     text = f"{client.name}, session {session}, can read {name!r} of shard {number}"
-                    raise Violation(
-                        "the directory knows who has copies", f"{text}, which {node} leads"
-                    )
+                    raise Violation("directory tracks every copy", f"{text}, which {node} leads")
 
     def leader(self, place: int) -> tuple[str, int] | None:
         """Return (leader name, shard number) for the selected shard, or None if it has no

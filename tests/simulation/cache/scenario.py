@@ -154,7 +154,7 @@ class CacheScenario(TimedScenario):
             if not client.idle or client.closing_ms or book.calls():
                 unrest.append(f"{client.name} waits for {len(book.calls())} answers of caches")
             unrest += [
-                f"{client.name} has {[*table.under_way]} under way, {[*table.changed]} to be told"
+                f"{client.name} has {[*table.under_way]} pending, {[*table.changed]} unwritten"
                 for table in book.tables.values()
                 if table.under_way or table.changed
             ]
@@ -167,7 +167,7 @@ class CacheScenario(TimedScenario):
             client.count()
             if client.lost < (lost := self.truth.lost[client.core.session]):
                 text = f"{client.name} has lost {lost} changes, and counts {client.lost}"
-                raise Violation("what is lost is counted", text)
+                raise Violation("lost changes are counted", text)
         for number, client in enumerate(self.cachers.values()):
             if number % 2:
                 client.ends = client.close()
@@ -178,7 +178,7 @@ class CacheScenario(TimedScenario):
         while (left := self.notes.sessions()) and self.world.now < end:
             self.until(self.world.now + 500)
         if left:
-            raise Violation("nothing is left of clients that are gone", "; ".join(left))
+            raise Violation("no state remains of lost clients", "; ".join(left))
         super()._finish()
 
     def outcome(self) -> Outcome:

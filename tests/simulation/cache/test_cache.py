@@ -22,11 +22,11 @@ def test_cache_reads_are_never_stale_under_faults() -> None:
     for seed in SLICES["cache"]:
         for what, count in run(seed, CHAOS_MS).seen.items():
             seen[what] = seen.get(what, 0) + count
-    assert seen["reads from memory"] > 1_000
-    assert seen["messages about void copies"] > 1_000
+    assert seen["cache hits"] > 1_000
+    assert seen["invalidations"] > 1_000
     assert seen["changes in memory"] > 500
-    assert seen["copies dropped for want of room"] > 500
-    assert seen["leases that had run out when they were needed"] > 50
+    assert seen["copies evicted"] > 500
+    assert seen["leases expired when needed"] > 50
 
 
 def test_killed_owner_loses_changes_not_yet_written_back() -> None:
@@ -43,17 +43,20 @@ def test_seed_is_deterministic() -> None:
 
 
 BITES = {
-    "cache_write_does_not_wait_for_copies": ["nobody has an older copy", "who owns a key is alone"],
-    "cache_recall_is_not_waited_for": ["nothing old is read"],
+    "cache_write_does_not_wait_for_copies": [
+        "no stale copy after a write",
+        "key ownership is exclusive",
+    ],
+    "cache_recall_is_not_waited_for": ["no stale reads"],
     "cache_written_over_its_owner": [
-        "who owns a key is alone",
+        "key ownership is exclusive",
         "an owner's changes reach the log",
-        "nobody has an older copy",
-        "the directory knows who has copies",
+        "no stale copy after a write",
+        "directory tracks every copy",
     ],
     "cache_repeat_hides_its_writers_copy": [
-        "the directory knows who has copies",
-        "nobody has an older copy",
+        "directory tracks every copy",
+        "no stale copy after a write",
     ],
     "cache_changes_are_given_back_without_their_values": ["an owner's changes reach the log"],
 }

@@ -165,16 +165,16 @@ class Truth:
             return
         text = f"{client.name} can read {kept.data!r}, version {kept.version}, of {name!r}, "
         if key.owner is not None:
-            text, rule = f"{text}which session {key.owner} owns", "who owns a key is alone"
+            text, rule = f"{text}which session {key.owner} owns", "key ownership is exclusive"
         else:
-            text, rule = f"{text}and there is {key.stored}", "nobody has an older copy"
+            text, rule = f"{text}and there is {key.stored}", "no stale copy after a write"
         self._object(rule, text, {client.name, key.stored.by})
 
     def _object(self, rule: str, text: str, concerned: set[str]) -> None:
         """Raise `Violation`, or only count it if a clock in `concerned` exceeded its bound."""
         if not concerned & self.unsound:
             raise Violation(rule, text)
-        self.counts[f"not so because of a clock: {rule}"] += 1
+        self.counts[f"excused by clock drift: {rule}"] += 1
 
     # --- caller results -------------------------------------------------------------------
 
@@ -200,10 +200,10 @@ class Truth:
                 return  # the change has been written back by now
             if data is None and self.now() >= stand.ends and client.is_volatile(name):
                 return
-        text = f"{client.name} hears {data!r}, version {version}, of {name!r}, asked at {since:.2f}"
+        text = f"{client.name} got {data!r}, version {version}, of {name!r}, asked at {since:.2f}"
         text += f"; there were {list(self._during(name, since))[::-1]}"
         concerned = set() if certain else {client.name, *self._replacing(key, data, version)}
-        self._object("nothing old is read", text, concerned)
+        self._object("no stale reads", text, concerned)
 
     @staticmethod
     def _replacing(key: _Key, data: Data, version: int) -> Iterator[str]:
@@ -222,9 +222,9 @@ class Truth:
                 return
         if self.is_crowd(name, since, written):
             return
-        text = f"{client.name} hears {written} of {name!r} and {data!r}, asked at {since:.2f}"
+        text = f"{client.name} got {written} of {name!r} and {data!r}, asked at {since:.2f}"
         text += f"; there were {list(self._during(name, since))[::-1]}"
-        raise Violation("a write is done as told", text)
+        raise Violation("write takes effect as reported", text)
 
     def is_crowd(self, name: bytes, since: float, written: Written) -> bool:
         """Return whether a write result refers to a value between two commands of one entry."""
@@ -242,7 +242,7 @@ class Truth:
         key, now, session = self._keys[name], self.now(), client.core.session
         if key.owner != session:
             text = f"{client.name}, session {session}, changes {name!r}, which {key.owner} owns"
-            self._object("who owns a key is alone", text, {client.name, key.stored.by})
+            self._object("key ownership is exclusive", text, {client.name, key.stored.by})
             return
         self.told(client, name, now, *found)
         if not edited.changed:

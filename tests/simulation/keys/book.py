@@ -54,7 +54,7 @@ class KeyBook(Book):
         lane = (queue, self._key(queue, id), self.priorities.pop(id, 0))
         if id < self._last.get(lane, 0):
             text = f"message {id} comes after {self._last[lane]} in {lane}"
-            raise Violation("each key in order", text)
+            raise Violation("FIFO order per key", text)
         self._last[lane] = id
 
     def _applied(self, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
@@ -67,7 +67,7 @@ class KeyBook(Book):
         for lane in served:
             if now_ms < self._held_ms.get(lane, 0):
                 text = f"{lane} is served at {now_ms}, and held until {self._held_ms[lane]}"
-                raise Violation("a hold is kept", text)
+                raise Violation("no delivery while a key is on hold", text)
         for hold in self._holds:
             self._begun.pop(hold.id, None)  # the same entry may also have started the task
             self._held_ms[hold.queue, self._keys[hold.id]] = now_ms + hold.hold_ms
@@ -91,7 +91,7 @@ class KeyBook(Book):
                 since[key] += 1
                 if since[key] > 1:
                     text = f"key {key!r} is served twice in queue {queue} while {other!r} waits"
-                    raise Violation("one round at most", text)
+                    raise Violation("a key waits at most one round", text)
         ready, running = set(), set()
         for id in self.present.get(queue, ()):
             seen = self.machine[QueueMachine].seen(queue, id)

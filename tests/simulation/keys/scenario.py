@@ -61,7 +61,7 @@ class KeyScenario(Scenario):
         tell: Callable[[str], None] | None = None,
     ) -> None:
         setting = replace(draw_setting(seed), shards=3, publishes_per_s=6.0)
-        self.full = {"windows that were full": 0, "moments at a limit of running tasks": 0}
+        self.full = {"full rate windows": 0, "starts at a concurrency limit": 0}
         super().__init__(seed, chaos_ms, faults, tell, setting)
         self.queues = self.queues[: len(LIMITS)]
 
@@ -107,8 +107,8 @@ class KeyScenario(Scenario):
                 text = (
                     f"{rate.starts + 1} of {whose} in {apart_ms:.0f} ms from {first.begun_ms:.0f}"
                 )
-                raise Violation("never more starts than the rate", text)
-            self.full["windows that were full"] += apart_ms < 1.5 * rate.window_ms
+                raise Violation("rate limit is respected", text)
+            self.full["full rate windows"] += apart_ms < 1.5 * rate.window_ms
 
     def _count_running(self, whose: str, runs: list[Run], most: int) -> None:
         running: list[Run] = []
@@ -116,13 +116,13 @@ class KeyScenario(Scenario):
             running = [*(one for one in running if one.ended_ms > each.begun_ms), each]
             if len(running) > most:
                 text = f"{len(running)} tasks of {whose} run at {each.begun_ms:.0f}"
-                raise Violation("never more running than allowed", text)
-            self.full["moments at a limit of running tasks"] += len(running) == most
+                raise Violation("concurrency limit is respected", text)
+            self.full["starts at a concurrency limit"] += len(running) == most
 
     def outcome(self) -> Outcome:
         outcome = super().outcome()
         seen = {
             "holds": sum(client.holds for client in self._workers),
-            "turns while a key waited": sum(book.passed_over for book in self._books.values()),
+            "deliveries while a key waited": sum(book.passed_over for book in self._books.values()),
         }
         return replace(outcome, seen={**outcome.seen, **self.full, **seen})

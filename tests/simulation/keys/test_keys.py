@@ -18,5 +18,5 @@ def test_fair_scheduling_and_limits_hold_under_faults() -> None:
     seen: Counter[str] = Counter()
     for seed in SLICES["keys"]:
         seen.update(run(seed, CHAOS_MS).seen)
-    assert seen["holds"] and seen["turns while a key waited"]
-    assert seen["windows that were full"] and seen["moments at a limit of running tasks"]
+    assert seen["holds"] and seen["deliveries while a key waited"]
+    assert seen["full rate windows"] and seen["starts at a concurrency limit"]

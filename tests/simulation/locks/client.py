@@ -108,11 +108,11 @@ class LockClient(TimedClient):
         """Check that the result of a completed request is valid."""
         text = f"{self.name}: {ask.key}: {ask.error}"
         if isinstance(ask.error, Deadlock) and not ask.error.cycle:
-            self.history.faults.append(("a victim is told the circle", text))
+            self.history.faults.append(("deadlock error includes the cycle", text))
         if isinstance(ask, Acquire) and ask.error is None:
             until = self._recorder.own_until.get(ask.value.lease.number, 0.0)
             if self.clock.now >= until:
-                text = f"{self.name}: {ask.key} is told at {self.clock.now}, after {until}"
+                text = f"{self.name}: {ask.key} is granted at {self.clock.now}, after {until}"
                 self.history.faults.append(("no success after the deadline", text))
 
     def break_lock(self, domain: str, name: str) -> None:

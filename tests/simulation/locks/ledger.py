@@ -129,8 +129,8 @@ class Ledger:
         """Return statistics for the run summary."""
         return {
             "grants": self.grants,
-            "grants to who had waited": self.handed_over,
-            "leases that ran out": self.expired,
+            "grants after a wait": self.handed_over,
+            "expired leases": self.expired,
             "victims of deadlocks": self.victims,
         }
 
@@ -155,7 +155,7 @@ class Ledger:
                 continue
             elif session not in entry.ended or self._protects(session, lease):
                 text = f"lease {lease} of {session} on shard {self.shard} is not there any more"
-                raise Violation("a lease ends for a cause", text)
+                raise Violation("lease ends for a valid reason", text)
 
     def _protects(self, session: int, lease: int) -> bool:
         """Return whether a lock was held under the lease, in which case its client may rely on
@@ -180,10 +180,10 @@ class Ledger:
             for wait in view.waiters:
                 if wait.by.session in self.ended:
                     text = f"{wait} of an ended session waits for {view.name}"
-                    raise Violation("who is gone does not wait", text)
+                    raise Violation("ended sessions do not wait", text)
         if left := stuck(views.values()):
             text = f"on shard {self.shard} {sorted(left)} wait for one another: {views}"
-            raise Violation("a circle is cut at once", text)
+            raise Violation("deadlocks are resolved immediately", text)
 
     def _look_at_victims(self, entry: Entry, before: dict[Place, LockView]) -> None:
         deadlocks = self.machine[LockMachine].deadlocks()
@@ -198,12 +198,12 @@ class Ledger:
         cycle = deadlock.cycle
         text = f"shard {self.shard}: {deadlock}"
         if not cycle:
-            raise Violation("no victim without a circle", text)
+            raise Violation("no victim without a cycle", text)
         first = cycle[0]
         if len({(turn.domain, turn.name) for turn in cycle}) == 1:
             # Two competing upgrades: the first is already at the head of the queue.
             if not entry.has((first.domain, first.name), LockConvert, first[:2]):
-                raise Violation("of two upgrades the second ends", text)
+                raise Violation("second upgrade is the victim", text)
         elif max(turn[:2] for turn in cycle) != first[:2]:
             raise Violation("the youngest is the victim", text)
         last = cycle[-1]
@@ -214,14 +214,14 @@ class Ledger:
                 or entry.has(place, LockAcquire, owner)
                 or entry.has(place, LockConvert, owner)
             ):
-                raise Violation("no victim without a circle", f"{owner} does not wait; {text}")
+                raise Violation("no victim without a cycle", f"{owner} does not wait; {text}")
             held = (last.domain, last.name)
             if turn.token and not (
                 _holds(before.get(held), owner, turn.token)
                 or _holds(self._views.get(held), owner, turn.token)
                 or entry.has(held, LockAcquire, owner)
             ):
-                raise Violation("no victim without a circle", f"{owner} does not hold; {text}")
+                raise Violation("no victim without a cycle", f"{owner} does not hold; {text}")
             last = turn
 
 
@@ -303,7 +303,7 @@ class _Change:
                 entry.has(place, LockConvert, owner) or owner in self.waited
             )
             if not (over or asked or broken or upgraded):
-                raise self._wrong("a hold ends for a cause", f"{owner}")
+                raise self._wrong("hold ends for a valid reason", f"{owner}")
         cancelled = {
             (command.session, command.request)
             for command in entry.commands
@@ -323,7 +323,7 @@ class _Change:
                 or broken
                 or victims
             ):
-                raise self._wrong("a wait ends for a cause", f"{owner}")
+                raise self._wrong("wait ends for a valid reason", f"{owner}")
 
     def _victims(self) -> bool:
         """Return whether the entry could have caused a deadlock; victims are checked separately."""
@@ -368,9 +368,9 @@ class _Change:
             "permit": len(others) < after.limit,
         }[first.mode]
         if fits:
-            raise self._wrong("nobody waits for nothing", f"{first}")
+            raise self._wrong("no waiter on an available lock", f"{first}")
 
     def _no_grant_in_a_delay(self, given: list[int]) -> None:
         broken = any(isinstance(command, LockBreak) for command in self.entry.of(self.place))
         if given and not broken and (self.before.free_at_ms or 0) > self.entry.now_ms:
-            raise self._wrong("nobody gets a lock in its delay", f"{given}")
+            raise self._wrong("no grant during a lock delay", f"{given}")

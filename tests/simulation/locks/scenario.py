@@ -163,7 +163,7 @@ class LocksScenario(TimedScenario):
         while (left := self._left()) and self.world.now < end:
             self.until(self.world.now + 500)
         if left:
-            raise Violation("nothing is left of clients that are gone", "; ".join(left))
+            raise Violation("no state remains of lost clients", "; ".join(left))
         super()._finish()
         self._judge()
 
@@ -199,10 +199,10 @@ class LocksScenario(TimedScenario):
                 found.seen[what] = found.seen.get(what, 0) + count
         writes = self.register.writes
         found.seen["writes"] = sum(write.accepted for write in writes)
-        found.seen["writes refused by their token"] = sum(not write.accepted for write in writes)
+        found.seen["writes rejected by fencing"] = sum(not write.accepted for write in writes)
         found.seen["leases cut short by clocks beyond their bound"] = self.cut_short
         if self.verdict is not None:
             found.seen["operations in histories"] = self.verdict.operations
             found.seen["steps of the search"] = self.verdict.steps
-            found.seen["locks whose search was given up"] = len(self.verdict.undecided)
+            found.seen["locks with an inconclusive check"] = len(self.verdict.undecided)
         return found

@@ -25,11 +25,11 @@ def test_lock_invariants_hold_under_faults() -> None:
         for what, count in run(seed, CHAOS_MS).seen.items():
             seen[what] = seen.get(what, 0) + count
     assert seen["grants"] > 300
-    assert seen["grants to who had waited"] > 50
+    assert seen["grants after a wait"] > 50
     assert seen["victims of deadlocks"] > 2
-    assert seen["leases that ran out"] > 10
-    assert seen["writes refused by their token"] > 0
-    assert not seen["locks whose search was given up"]
+    assert seen["expired leases"] > 10
+    assert seen["writes rejected by fencing"] > 0
+    assert not seen["locks with an inconclusive check"]
 
 
 def test_seed_is_deterministic() -> None:
@@ -42,7 +42,7 @@ def test_seed_is_deterministic() -> None:
 BITES = {
     "lock_tokens_by_the_clock_alone": "tokens only grow",
     "lock_one_permit_too_many": "mutual exclusion",
-    "lock_given_to_nobody_after_a_release": "nobody waits for nothing",
+    "lock_given_to_nobody_after_a_release": "no waiter on an available lock",
     "lock_late_grant_is_believed": "no success after the deadline",
 }
 """A sample of the mutants, with the invariant each violates. `make mutants` runs them all."""

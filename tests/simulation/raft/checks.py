@@ -63,7 +63,9 @@ class Checker:
         assert node is not None
         hard, _ = host.disk.initial_state()
         if hard != durable or node.term != durable.term:
-            raise Violation("nothing goes back", f"{host.id} starts with {hard}, had {durable}")
+            raise Violation(
+                "Raft state never regresses", f"{host.id} starts with {hard}, had {durable}"
+            )
         self._is_fold(host)
 
     def sends(self, host: Host, message: Message) -> None:
@@ -106,7 +108,7 @@ class Checker:
         if old is not None and old is not hard:
             voted = hard.term > old.term or old.vote in (0, hard.vote)
             if hard.term < old.term or hard.commit < old.commit or not voted:
-                raise Violation("nothing goes back", f"{old} became {hard} on {host.id}")
+                raise Violation("Raft state never regresses", f"{old} became {hard} on {host.id}")
         self._durable[host.id] = hard
 
     def applied(self, host: Host, ready: Ready) -> None:
@@ -140,7 +142,7 @@ class Checker:
         self._seen[host.id] = now
         life, commit, applied, term, role = seen if seen[0] == host.lives else NEVER
         if node.commit < commit or node.applied < applied or node.term < term:
-            raise Violation("nothing goes back", f"{host.id} had {seen}, now {now}")
+            raise Violation("Raft state never regresses", f"{host.id} had {seen}, now {now}")
         if node.commit > commit:
             self._committed(host, node, commit, applied)
         if node.role is Role.LEADER and (role is not Role.LEADER or node.term != term):
@@ -170,7 +172,7 @@ class Checker:
             return message.index <= max(leader.commit, host.disk.first_index() - 1)
 
     def _unkept(self, host: Host, message: Message, hard: HardState) -> None:
-        text = f"{host.id} says {message}, on its disk are {hard}, {host.disk.last_index()}"
+        text = f"{host.id} sent {message}, but its disk has {hard}, {host.disk.last_index()}"
         raise Violation("promises are durable", text)
 
     def _leads(self, host: Host, node: RawNode) -> None:
@@ -218,14 +220,14 @@ class Checker:
         term = node._raft.log.term(commit)
         if term != node.term:
             text = f"{host.id} in term {node.term} commits {commit} of term {term} by counting"
-            raise Violation("commits are by a quorum", text)
+            raise Violation("commits require a quorum", text)
         # Since the last check, the leader may have applied changes before or after this commit.
         possible = [self._was.get(host.id, node.membership), node.membership]
         passed = range(applied + 1, node.applied + 1)
         possible += [self.memberships[index] for index in passed if index in self.memberships]
         if not any(self._is_kept(membership, commit, term) for membership in possible):
             text = f"{host.id} commits {commit} of term {term} without a quorum of {possible}"
-            raise Violation("commits are by a quorum", text)
+            raise Violation("commits require a quorum", text)
 
     def _is_kept(self, membership: Membership, index: int, term: int) -> bool:
         """Return whether a majority of both the current and outgoing voters has the entry on
@@ -241,7 +243,7 @@ class Checker:
         machine = host.machine
         if machine.index >= len(self.folds) or self.folds[machine.index] != machine.sum:
             text = f"{host.id} at {machine.index} has {machine.sum}"
-            raise Violation("the machine is the fold of the log", text)
+            raise Violation("state machine matches the log", text)
 
     # --- queries --------------------------------------------------------------------------
 

@@ -145,7 +145,7 @@ class Host:
         """Resume the host, processing its buffered events and a single missed tick."""
         if not self.paused:
             return
-        self._world.note(f"{self.id} goes on")
+        self._world.note(f"{self.id} resumes")
         self.paused = False
         node = self.node
         if node is None:
@@ -202,7 +202,7 @@ class Host:
             act(self.node)
         except RaftError as refusal:
             if self._world.tracing:
-                self._world.detail(f"{self.id} refuses: {refusal}")
+                self._world.detail(f"{self.id} rejects: {refusal}")
             return False
         finally:
             self._settle(self.node)

@@ -166,7 +166,7 @@ class Scenario:
             world.at(fault.at_ms, lambda fault=fault: self._strike(fault))
         self._operate()
         world.run_until(self.chaos_ms)
-        world.note("peace")
+        world.note("recovery phase")
         self.peace = True
         self._demand_progress()
         self._demand_convergence()
@@ -286,7 +286,7 @@ class Scenario:
         if healed is not None:
             self._break_for_ever(healed, chance)
         wanted = sorted(healed if healed is not None else members(self.checker.membership))
-        self.world.note(f"healed: {wanted}; broken for ever: {sorted(self._broken)}")
+        self.world.note(f"healed: {wanted}; still broken: {sorted(self._broken)}")
         self._await("progress", wanted, need_all=False)
 
     def _demand_convergence(self) -> None:
@@ -383,7 +383,7 @@ class Scenario:
         if node is None:
             return f"{host.id} down"
         return (
-            f"{host.id} {node.role.value} of {node.leader or 'nobody'} in {node.term}, "
+            f"{host.id} {node.role.value} of {node.leader or 'no leader'} in {node.term}, "
             f"commit {node.commit}, applied {node.applied}, last {node.last_index}, "
             f"voters {node.membership.voters}+{node.membership.outgoing}"
         )

@@ -50,7 +50,7 @@ def _caught(seeds: range) -> Violation:
             run(seed)
         except Violation as violation:
             return violation
-    return pytest.fail(f"no seed of {seeds} noticed the bug")
+    return pytest.fail(f"no seed of {seeds} detected the bug")
 
 
 def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,7 +89,7 @@ def test_detects_commit_of_earlier_term_by_counting_replicas(
             self.committed_in_term = self.send_wanted = True
 
     monkeypatch.setattr(Leader, "commit", commit)
-    assert _caught(range(10)).checker == "commits are by a quorum"
+    assert _caught(range(10)).checker == "commits require a quorum"
 
 
 def test_detects_joint_consensus_with_single_majority(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +97,7 @@ def test_detects_joint_consensus_with_single_majority(monkeypatch: pytest.Monkey
         return joint_index(voters, (), acked)
 
     monkeypatch.setattr(leader, "joint_index", one_majority)
-    assert _caught(range(10)).checker == "commits are by a quorum"
+    assert _caught(range(10)).checker == "commits require a quorum"
 
 
 def test_detects_read_without_quorum_confirmation(monkeypatch: pytest.MonkeyPatch) -> None:

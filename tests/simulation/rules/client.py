@@ -196,12 +196,14 @@ class RulesClient(SimClient):
         payload = as_published(delivery.payload)
         history.delivered.setdefault(payload, []).append((message.id, message.count))
         if payload not in history.published:
-            history.faults.append(("nothing unexpected", f"{payload!r} was never published"))
+            history.faults.append(
+                ("only published messages are delivered", f"{payload!r} was never published")
+            )
         key = (message.shard, message.queue, message.id, message.token)
         handed = self.travels.handed.get(key)
         if handed != (self.core.session, message.count):
             text = f"{self.name}, {self.core.session}, gets {key}, handed to {handed}"
-            history.faults.append(("nobody gets what no entry hands out", text))
+            history.faults.append(("every delivery is in the log", text))
 
     # --- results --------------------------------------------------------------------------
 

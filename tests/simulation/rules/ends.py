@@ -28,7 +28,7 @@ from tests.simulation.rules.roles import UNCONSUMED, role_of
 from tests.simulation.violation import Violation
 
 _BODY = b'[[], {}, {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
-_ONCE = "each end is counted once"
+_ONCE = "each final state is counted once"
 
 Row = tuple[str, str, EndState]
 """Task history row: (queue, task ID, state)."""
@@ -183,11 +183,13 @@ class Ends:
         if not said.get(ENDS_REMOVED) and (
             ending >= REMOVED or (is_apart and not said.get(ENDS_TASKS_LOGGED))
         ):
-            raise Violation("only workers end tasks", f"{effect} goes to a consumer with {said}")
+            raise Violation(
+                "only workers finalize tasks", f"{effect} goes to a consumer with {said}"
+            )
         if ending < REMOVED:
             return
         if place in self.ended and was is None:
-            raise Violation("nothing after its settlement", f"{effect} has had its end")
+            raise Violation("no delivery after settlement", f"{effect} was already finalized")
         key = (self.machine.shard, *place, effect.token)
         self.travels.handed[key] = (effect.session, effect.count)
         self.out[place] = effect.session
@@ -195,7 +197,7 @@ class Ends:
     def unrest(self) -> list[str]:
         """Describe the finalizations that are still pending."""
         return [
-            f"{len(each)} tasks of {name} need an end"
+            f"{len(each)} tasks of {name} need finalization"
             for (_, name), each in self.machine[QueueMachine].unended.items()
             if each.unsorted or each.following or role_of(name) not in UNCONSUMED
         ]
@@ -204,9 +206,11 @@ class Ends:
         if +self.owed:
             raise Violation(_ONCE, f"the history lacks {+self.owed}")
         if missing := sorted(self.awaited - self.ended):
-            raise Violation("every task comes to an end", f"no worker has ended {missing}")
+            raise Violation(
+                "every task reaches a final state", f"no worker has finalized {missing}"
+            )
         kept = self.machine[TaskMachine].numbers
         totals = with_slice(kept.trends, kept.fine.open, kept.fine.start_ms).values()
         numbers = Counter({state: sum(each.states[state] for each in totals) for state in EndState})
         if +numbers != +self.counted:
-            raise Violation(_ONCE, f"the numbers have {+numbers}, the history {self.counted}")
+            raise Violation(_ONCE, f"the statistics have {+numbers}, the history {self.counted}")

@@ -276,7 +276,7 @@ class _Step:
                 self.travels.twins.add(command.payload)
                 if now is not None:
                     text = f"{command.payload!r}, {dedup} until {until}, at {self.now_ms}: {now}"
-                    raise Violation("a duplicate within its window is left out", text)
+                    raise Violation("duplicates are dropped within the window", text)
                 return
             window = options.get("dedup_ms")
             window = settings.dedup_ms if window is None else window
@@ -298,7 +298,7 @@ class _Step:
             self._end(life, "revoked")
             return
         if due > self.now_ms and now.state is not State.SCHEDULED:
-            self._wrong("nothing before its time", place, life, now)
+            self._wrong("no message is ready before it is due", place, life, now)
         if now.state in (State.SCHEDULED, State.READY):
             life.now = now
         elif now.state is State.OUT and place not in self.handed:
@@ -314,13 +314,13 @@ class _Step:
         is_new = life is None and place[1] in self.fresh
         if life is None and not is_new:
             text = f"message {place} of shard {self.ledger.shard} is handed out: {handed}"
-            raise Violation("nothing after its settlement", text)
+            raise Violation("no delivery after settlement", text)
         token = life.token if life is not None else 0
         for effect in handed:
             if not getattr(effect, "ending", 0):
                 self._active(effect)
             if effect.session in self.ledger.ended:
-                text = f"message {place} goes to {effect.session}, which is over"
+                text = f"message {place} goes to {effect.session}, which has ended"
                 raise Violation("one session per checkout", text)
             key = (self.ledger.shard, place[0], place[1], effect.token)
             known = self.travels.handed.setdefault(key, (effect.session, effect.count))
@@ -336,14 +336,14 @@ class _Step:
             expires = life.expires_ms
             at_once = life.now.state is State.SCHEDULED and expires == life.due_ms
             if expires is not None and expires <= self.now_ms and not at_once:
-                self._wrong("nothing after its time", place, life, self.after.get(place))
+                self._wrong("expired messages are removed", place, life, self.after.get(place))
             if life.revoked:
-                self._wrong("revoked is gone", place, life, self.after.get(place))
+                self._wrong("revoked messages are removed", place, life, self.after.get(place))
             ending = effect.ending if isinstance(effect, Deliver) else None
             if life.undeliverable and ending not in (None, Ending.UNDELIVERABLE):
-                self._wrong("too often is too often", place, life, self.after.get(place))
+                self._wrong("delivery limit is enforced", place, life, self.after.get(place))
             if life.begun and ending not in (None, Ending.LOST):
-                rule = "work that has begun is not repeated"
+                rule = "started work is not repeated"
                 self._wrong(rule, place, life, self.after.get(place))
         if life is not None:
             life.token = token
@@ -423,16 +423,16 @@ class _Step:
                 return
             could_end = self.ledger.ends_tasks.get(place[0], self.index) < self.index
             if could_end and is_over and before.state is State.OUT and place not in self.handed:
-                self._wrong("too often is too often", place, life, now)
+                self._wrong("delivery limit is enforced", place, life, now)
             return
         limit = self.ledger.settings(place[0]).delivery_limit
         too_often = before.state is State.OUT and limit is not None and now.count > limit
         if now.ending == Ending.UNDELIVERABLE and not life.undeliverable:
             if not too_often or place[0] not in self.ledger.ends_tasks:
-                self._wrong("too often is too often", place, life, now)
+                self._wrong("delivery limit is enforced", place, life, now)
             life.undeliverable, life.expires_ms = True, None
         elif too_often and now.state is State.READY and not now.ending:
-            self._wrong("too often is too often", place, life, now)
+            self._wrong("delivery limit is enforced", place, life, now)
 
     def _woken(self, place: Place, life: Life, before: Now) -> None:
         """Start the TTL of a message that is woken, unless it has already started."""
@@ -451,7 +451,7 @@ class _Step:
             case State.READY | State.OUT:
                 if before.state is State.SCHEDULED:
                     if life.due_ms > self.now_ms:
-                        self._wrong("nothing before its time", place, life, now)
+                        self._wrong("no message is ready before it is due", place, life, now)
                 elif before.state is State.PARKED:
                     if place not in causes.woken:
                         return False
@@ -564,7 +564,7 @@ class _Step:
         if transfer.number not in self.causes.done:
             return self._wrong("conservation", place, life, None)
         if not self.travels.arrived.get(key):
-            text = f"{life.payload!r}, {key}, is over, and came nowhere: {transfer}"
+            text = f"{life.payload!r}, {key}, completed without arriving: {transfer}"
             raise Violation("a transfer arrives once", text)
         return self._end(life, "transferred")
 
@@ -577,12 +577,12 @@ class _Step:
         life.now = now
         at_once = self.travels.at_once
         if now.state is State.SCHEDULED and life.due_ms <= self.now_ms and at_once:
-            self._wrong("what is due is ready", place, life, now)
+            self._wrong("due messages are ready", place, life, now)
         if now.state is State.READY:
             if life.due_ms > self.now_ms:
-                self._wrong("nothing before its time", place, life, now)
+                self._wrong("no message is ready before it is due", place, life, now)
             if life.expires_ms is not None and life.expires_ms <= self.now_ms and at_once:
-                self._wrong("nothing after its time", place, life, now)
+                self._wrong("expired messages are removed", place, life, now)
         if now.transfer is not None:
             key = (self.ledger.shard, now.transfer.number)
             if key not in self.travels.left and self.travels.whole:
@@ -594,7 +594,7 @@ class _Step:
             if now.state is State.OUT:
                 life.revoked = not life.begun  # the caller of a started task waits for its result
             elif now.state in WAITS and not self.causes.unroutable and not now.ending:
-                self._wrong("revoked is gone", place, life, now)
+                self._wrong("revoked messages are removed", place, life, now)
 
     def _limits(self) -> None:
         ready: dict[int, int] = {}

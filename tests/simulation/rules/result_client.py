@@ -133,7 +133,7 @@ class ResultClient:
             known = self._shelf(place).replies.get((session or self.core.session, seqs[0]))
             if call.value != known:
                 text = f"{kind.__name__} {fields} is answered {call.value}, {known} by the log"
-                self._fault("results are as the log says", text)
+                self._fault("results match the log", text)
 
         self._request(build, done)
 
@@ -161,18 +161,22 @@ class ResultClient:
         values = self._shelf(place).stored.get(key_digest("/", key), [])
         before = self.last.get(key)
         if value not in values:
-            self._fault("watchers see what was stored", f"{key}: {value!r}, not one of {values}")
+            self._fault(
+                "watchers receive stored values in order", f"{key}: {value!r}, not one of {values}"
+            )
         elif (
             key not in COUNTERS  # counter values can repeat, so their order is ambiguous
             and before in values
             and values.index(before) > values.index(value)
         ):
-            self._fault("watchers see what was stored", f"{key}: {value!r} after {before!r}")
+            self._fault(
+                "watchers receive stored values in order", f"{key}: {value!r} after {before!r}"
+            )
         self.last[key] = value
 
     def refused(self, error: RaftMQError) -> None:
         """Record a violation, because the broker rejected a watch."""
-        self._fault("watchers see what was stored", f"refused: {error}")
+        self._fault("watchers receive stored values in order", f"refused: {error}")
 
     def lacking(self) -> list[str]:
         """Describe the current values that the watcher has not received."""
@@ -182,7 +186,7 @@ class ResultClient:
             versions = self._shelf(place).versions.get(key_digest("/", key), [(0, None)])
             value = versions[-1][1]
             if value is not None and self.last.get(key) != value:
-                found.append(f"{self.name} was told {self.last.get(key)!r} of {key}, not {value!r}")
+                found.append(f"{self.name} received {self.last.get(key)!r} of {key}, not {value!r}")
         return found
 
     # --- chords ---------------------------------------------------------------------------
@@ -242,7 +246,7 @@ class ResultClient:
     def failed(self, error: RaftMQError) -> None:
         """Record a violation if an operation failed with an unexpected error."""
         if not isinstance(error, SessionExpired | PreconditionFailed):
-            self._fault("results are taken", str(error))
+            self._fault("result operations are accepted", str(error))
 
     def _fault(self, rule: str, text: str) -> None:
         self._history.faults.append((rule, f"{self.name}: {text}"))

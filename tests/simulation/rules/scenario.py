@@ -76,7 +76,7 @@ class RulesChecker(Checker):
             if payload in travels.twins:
                 continue
             if not travels.ends.get(payload):
-                raise Violation("conservation", f"{payload!r} was confirmed, and had no end")
+                raise Violation("conservation", f"{payload!r} was confirmed but never removed")
             if "acked" in travels.ends[payload] and payload not in history.delivered:
                 raise Violation("conservation", f"{payload!r} was acked, and never delivered")
         for book in self.books.values():
@@ -85,7 +85,7 @@ class RulesChecker(Checker):
             book.ends.finish()
             if book.ledger.lives:
                 text = f"shard {book.shard} still has {list(book.ledger.lives.values())[:3]}"
-                raise Violation("all is drained", text)
+                raise Violation("all queues are drained", text)
         missing = [key for key in travels.left if not travels.arrived.get(key)]
         for source, number in missing:
             transfer = travels.left[source, number]
@@ -165,7 +165,7 @@ class RulesScenario(Scenario):
                 ends[f"ended: {end}"] = ends.get(f"ended: {end}", 0) + 1
         found.seen.update(ends)
         found.seen["reads of results"] = self.choir.reads
-        found.seen["values that watchers were told of"] = self.choir.told
+        found.seen["values received by watchers"] = self.choir.told
         found.seen["chords"] = len(self.choir.ended)
         found.seen["claims of chords"] = sum(
             book.shelf.claims for book in self.checker.books.values() if isinstance(book, RulesBook)
@@ -178,10 +178,10 @@ class RulesScenario(Scenario):
         for book in self.checker.books.values():
             assert isinstance(book, RulesBook)
             counts = {f"counted: {state.name.lower()}": n for state, n in book.ends.counted.items()}
-            for what, count in {**counts, "removed tasks ended": len(book.ends.ended)}.items():
+            for what, count in {**counts, "removed tasks finalized": len(book.ends.ended)}.items():
                 found.seen[what] = found.seen.get(what, 0) + count
         found.seen["transfers"] = len(travels.left)
-        found.seen["duplicates left out"] = len(travels.twins)
+        found.seen["duplicates dropped"] = len(travels.twins)
         found.seen["refused"] = len(travels.refused)
         return found
 
@@ -242,7 +242,7 @@ class RulesScenario(Scenario):
         while self._left() and self.world.now < end:
             self.until(self.world.now + 500)
         if left := self._left():
-            raise Violation("nothing is left of sessions that are gone", "; ".join(left))
+            raise Violation("no state remains of ended sessions", "; ".join(left))
         super()._finish()
 
     def _left(self) -> list[str]:

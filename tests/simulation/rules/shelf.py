@@ -94,18 +94,18 @@ class Shelf:
             self.replies[asked] = answers[asked]
             if expected is not _ANY and expected != answers[asked]:
                 text = f"shard {self.shard}, {command}: {answers[asked]}, not {expected}"
-                raise Violation("results are as the log says", text)
+                raise Violation("results match the log", text)
         for key in touched:
             value = self.values.get(key)
             found = self.machine[ResultMachine].find(key)
             if (found is None) != (value is None):
                 text = f"shard {self.shard}, entry {index}: {found}, not {value}"
-                raise Violation("results are as the log says", text)
+                raise Violation("results match the log", text)
             if found is not None and value is not None:
                 number = None if value[2] else int(value[0])
                 if (found.id, found.number) != (value[2], number):
                     text = f"shard {self.shard}, entry {index}: {found}, not {value}"
-                    raise Violation("results are as the log says", text)
+                    raise Violation("results match the log", text)
             known = self.versions.setdefault(key, [(0, None)])
             known.append((index, value[0] if value is not None else None))
 
@@ -116,7 +116,7 @@ class Shelf:
         if found is not None and found.id == id and value is not None:
             self.values[command.key] = (command.value, value[1], id)
             if command.value != value[0]:
-                raise Violation("results are as the log says", f"{command} is not {value}")
+                raise Violation("results match the log", f"{command} is not {value}")
 
     def _do(
         self, command: ToResults, id: int, touched: dict[bytes, None], answer: object

@@ -21,8 +21,8 @@ def test_queue_and_result_invariants_hold_under_faults() -> None:
     # Guard against a vacuous pass: the seeds must actually exercise these features.
     for end in ("acked", "dropped", "expired", "removed", "revoked", "transferred"):
         assert seen[f"ended: {end}"], end
-    for what in ("duplicates left out", "refused", "transfers", "reads of results", "chords"):
+    for what in ("duplicates dropped", "refused", "transfers", "reads of results", "chords"):
         assert seen[what], what
     for state in ("success", "lost", "revoked", "merged"):
         assert seen[f"counted: {state}"], state
-    assert seen["removed tasks ended"]
+    assert seen["removed tasks finalized"]

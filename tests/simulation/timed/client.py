@@ -45,7 +45,7 @@ class TimedClient(SimClient):
         """Resume the client and run the deferred frames and actions in order."""
         if not self.paused:
             return
-        self._world.note(f"{self.name} goes on")
+        self._world.note(f"{self.name} resumes")
         self.paused = False
         waiting, self._waiting = self._waiting, []
         for act in waiting:
