@@ -99,9 +99,11 @@ def test_wheel_contains_no_files_from_previous_build(checkout: Path) -> None:
     assert {f"{package}/__init__.py" for package in (*PACKAGES, "_raftmq")} <= {*names}
     assert not (checkout / "build").exists()  # building an older version would reuse its files
 
-    assert {"broker/manual/docs/runbook.md", "broker/manual/deploy/raftmq.service"} <= {*names}
+    assert {"broker/manual/docs/operations/runbook.md", "broker/manual/deploy/raftmq.service"} <= {
+        *names
+    }
     text = metadata(second)
-    assert "`raftmq manual` lists them" in text
+    assert "run `raftmq manual` to list its pages" in text
     assert not _RELATIVE_LINK.search(text)  # such links would be broken on a package index
 
 
@@ -147,7 +149,7 @@ def test_release_build_is_reproducible(checkout: Path, tmp_path: Path) -> None:
     # A wheel built from the archive gets the same links without `HOME_PAGE` being set.
     text = metadata(built(source, "wheel"))
     assert f"Project-URL: Source, {home}\n" in text
-    assert f"]({home}/blob/v0.2.0/docs/celery.md" in text
+    assert f"]({home}/blob/v0.2.0/docs/reference/celery.md" in text
     assert f"]({home}/raw/v0.2.0/docs/page.png)" in text
     assert not _RELATIVE_LINK.search(text)
 

@@ -46,14 +46,14 @@ def test_malformed_node_list_is_rejected(text: str) -> None:
 
 
 def test_semicolon_in_node_list_suggests_commas() -> None:
-    with pytest.raises(ConfigError, match="separate the nodes by commas"):
+    with pytest.raises(ConfigError, match="separate the nodes with commas"):
         parse_cluster_nodes("n1:h:1;n2:h:2")
 
 
 @pytest.mark.parametrize("parse", [parse_cluster_nodes, parse_addresses])
 def test_address_error_does_not_leak_password(parse: Callable[[str], object]) -> None:
     for text in ("raftmq://me:geheim@h:1", "n1:me:geheim@h:1", "n1:me:geheim@h"):
-        with pytest.raises(ConfigError, match="remove the user and the password") as refused:
+        with pytest.raises(ConfigError, match="remove the user name and password") as refused:
             parse(text)
         assert "geheim" not in str(refused.value)
 
@@ -72,17 +72,20 @@ def test_any_node_list_parses_or_raises_config_error(text: str) -> None:
     ("settings", "told"),
     [
         ({"node_id": "n9"}, r"--node-id 'n9' is not one of --cluster-nodes \(n1, n2, n3\)"),
-        ({"node_id": "n9"}, r"a cluster that exists, run `raftmq cluster add`.* --join"),
-        ({"cluster_nodes": (*THREE, Peer("n2", "other", 1))}, "names a node twice"),
+        ({"node_id": "n9"}, r"an existing cluster, run `raftmq cluster add`.* --join"),
+        ({"cluster_nodes": (*THREE, Peer("n2", "other", 1))}, "lists a node twice"),
         ({"cluster_nodes": (*THREE, Peer("n4", "192.0.2.1", 7651))}, "the same address"),
-        ({"cluster_nodes": (*THREE, Peer("n4", "0.0.0.0", 7651))}, "'0.0.0.0' of n4 is not a host"),
-        ({"cluster_nodes": (*THREE, Peer("n4", "a b", 7651))}, "'a b' of n4 is not a host"),
+        (
+            {"cluster_nodes": (*THREE, Peer("n4", "0.0.0.0", 7651))},
+            "'0.0.0.0' of n4 is not an address",
+        ),
+        ({"cluster_nodes": (*THREE, Peer("n4", "a b", 7651))}, "'a b' of n4 is not an address"),
         ({"cluster_nodes": (*THREE, Peer("a b", "x", 1))}, "'a b' is not a valid node name"),
         ({"cluster_nodes": (*THREE, Peer("n" * 65, "x", 1))}, "is not a valid node name"),
         ({"cluster_name": ""}, "--cluster-name is empty"),
         ({"data_dir": ""}, "--data-dir is empty"),
         ({"zone": "rack 1"}, "--zone 'rack 1' is not a valid name"),
-        ({"peer_port": 7000}, "--peer-port 7000 is not the port 7651 that --cluster-nodes"),
+        ({"peer_port": 7000}, "--peer-port 7000 does not match port 7651 in --cluster-nodes"),
         ({"port": 7651}, "--port and --peer-port are both 7651"),
         ({"http_port": 7650}, "--port and --http-port are both 7650"),
         ({"http_port": 7650, "http_host": "::"}, "--port and --http-port are both 7650"),
@@ -94,7 +97,10 @@ def test_any_node_list_parses_or_raises_config_error(text: str) -> None:
         ({"window_max": -5}, "--window-max -5 must be at least 1"),
         ({"grace_ms": -1}, "--grace-ms -1 must be at least 0"),
         ({"grace_ms": 600_001}, "--grace-ms-max 600000 is too small for --grace-ms 600001"),
-        ({"election_ticks": 4, "heartbeat_ticks": 4}, "--election-ticks 4 is too small.*5 or more"),
+        (
+            {"election_ticks": 4, "heartbeat_ticks": 4},
+            "--election-ticks 4 is too small.*at least 5",
+        ),
         ({"body_bytes_max": 64 << 20}, "--frame-bytes-max 67108864 is too small for --body-bytes"),
         ({"unconfirmed_bytes_max": 1 << 20}, "--unconfirmed-bytes-max 1048576 is too small"),
     ],
@@ -143,7 +149,7 @@ def test_raft_ids_never_change() -> None:
 def test_node_names_with_colliding_ids_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "raft_id", lambda node: 7)
     with pytest.raises(
-        ConfigError, match="rename one of n1, n2, n3, because their internal ids are equal"
+        ConfigError, match="rename one of n1, n2, n3, because their internal ids collide"
     ):
         Config(cluster_nodes=THREE)
 

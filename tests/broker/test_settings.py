@@ -87,11 +87,11 @@ def test_check_validates_certificate(tmp_path: Path, check: Run) -> None:
     done = check(**settings_of(good))
     assert (done.code, done.err) == (0, "")
     assert f"{good.cert} is valid for 29 more days" in done.out
-    assert "refuse" not in done.out
+    assert "reject" not in done.out
     lax = Authority(tmp_path / "lax", names_usage=False).issue("n1", "127.0.0.1")
     done = check(**settings_of(lax))
     assert (done.code, done.err) == (0, "")
-    assert "refuse it: CA cert does not include key usage extension" in done.out
+    assert "reject it: CA cert does not include key usage extension" in done.out
     done = check(**settings_of(old))
     assert done.code == 2
     assert done.err == f"raftmq: --tls-cert {old.cert} has expired: replace it\n"
@@ -137,8 +137,8 @@ def test_env_file_is_read_in_any_encoding(tmp_path: Path, check: Run, data: byte
         ("RAFTMQ_SHARDS 16", "RAFTMQ_SHARDS is ignored; write it as NAME=value"),
         ("set RAFTMQ_SHARDS=16", "RAFTMQ_SHARDS is ignored; write it as NAME=value"),
         ("export RAFTMQ_SHARDS", "RAFTMQ_SHARDS is ignored; write it as NAME=value"),
-        ('APP="a\nRAFTMQ_SHARDS=16\nB=c"', "it is inside a quote that begins in this line"),
-        ('APP="a\nRAFTMQ_SHARDS=16\nB="c"', "it is inside a quote that begins in this line"),
+        ('APP="a\nRAFTMQ_SHARDS=16\nB=c"', "it is inside a quote that starts on this line"),
+        ('APP="a\nRAFTMQ_SHARDS=16\nB="c"', "it is inside a quote that starts on this line"),
     ],
 )
 def test_malformed_setting_is_reported_and_prevents_cluster_creation(
@@ -152,7 +152,7 @@ def test_malformed_setting_is_reported_and_prevents_cluster_creation(
     assert "the default of --shards permanently: set RAFTMQ_SHARDS, or" in done.err
     assert run("node").code == 2
     assert [path.name for path in tmp_path.iterdir()] == [".env"]
-    assert check("--shards", 8).code == 0, "who says it rightly has not mistyped it"
+    assert check("--shards", 8).code == 0, "an explicit option overrides the typo"
 
 
 def test_mistyped_setting_does_not_block_existing_data_directory(
@@ -187,7 +187,7 @@ def test_binary_env_file_does_not_break_help_or_version(tmp_path: Path, run: Run
     done = run("queue", "list")
     assert (done.code, done.err) == (
         2,
-        "raftmq: .env is not a text file: save it as text, in UTF-8\n",
+        "raftmq: .env is not a text file: save it as UTF-8 text\n",
     )
     for words in (("--version",), ("--help",), ("node", "--help"), ("queue", "list", "-h")):
         assert run(*words)[::2] == (0, ""), words
@@ -240,10 +240,10 @@ def test_trailing_whitespace_in_values_is_tolerated(check: Run, run: Run) -> Non
     assert (done.code, done.err) == (0, "")
     assert done.setting("node-id")[0] == "n2"
     assert done.setting("zone")[0] == "cellar"
-    for end, told in (("\r", "a blank or a line end"), ('"', "a quote")):
+    for end, told in (("\r", "whitespace"), ('"', "a quote")):
         done = check(RAFTMQ_CLUSTER_NAME=f"blue{end}")
-        assert done.code == 0, "a cluster may be called so"
-        assert f"RAFTMQ_CLUSTER_NAME ends with {told}, which is a part of the name" in done.err
+        assert done.code == 0, "such a cluster name is valid"
+        assert f"RAFTMQ_CLUSTER_NAME ends with {told}, which becomes part of the name" in done.err
 
 
 def test_env_file_quoting_follows_shell_rules(tmp_path: Path) -> None:
@@ -264,7 +264,7 @@ def test_env_file_quoting_follows_shell_rules(tmp_path: Path) -> None:
     (told,) = found.misread
     assert told.name == "RAFTMQ_ADMIN_PASSWORD"
     assert told.where.endswith(".env line 4")
-    assert "typographic quotes, which are a part of its value" in told.why
+    assert "typographic quotes, which become part of its value" in told.why
 
 
 def test_empty_value_uses_default_with_warning(tmp_path: Path, check: Run) -> None:
@@ -359,13 +359,13 @@ def test_check_reports_owner_of_data_directory(tmp_path: Path, check: Run) -> No
         return LmdbStore.open(tmp_path / node, own, {}, map_bytes=1 << 20, cache_bytes=1 << 20)
 
     store = make("n1")
-    assert f"another process uses {tmp_path}/n1" in check("--data-dir", "n1").err
+    assert f"{tmp_path}/n1 is locked by another process" in check("--data-dir", "n1").err
     store.close()
     make("n2").close()
     before = (tmp_path / "n1" / "data.mdb").read_bytes()
     done = check("--data-dir", "n1")
     assert (done.code, done.err) == (0, "")
-    assert f"{tmp_path}/n1 has the data of node n1 of cluster 'raftmq'" in done.out
+    assert f"{tmp_path}/n1 contains the data of node n1 of cluster 'raftmq'" in done.out
     assert "belongs to node 'n2', but this is node 'n1'" in check("--data-dir", "n2").err
     assert "belongs to cluster" in check("--data-dir", "n1", "--cluster-name", "other").err
     assert (tmp_path / "n1" / "data.mdb").read_bytes() == before
@@ -459,8 +459,11 @@ def test_settings_accept_units_and_thousands_separators(check: Run) -> None:
     }.items():
         assert done.setting(name)[0] == str(value)
     for wrong, told in (
-        ({"RAFTMQ_GRACE_MS": "1,5h"}, "'1,5h' is not a duration: write 90s"),
-        ({"RAFTMQ_STORE_BYTES_MAX": "10G"}, "'10G' is not a size: write 1000000, 10MB"),
+        ({"RAFTMQ_GRACE_MS": "1,5h"}, "'1,5h' is not a duration: use a value such as 90s"),
+        (
+            {"RAFTMQ_STORE_BYTES_MAX": "10G"},
+            "'10G' is not a size: use a value such as 1000000, 10MB",
+        ),
         ({"RAFTMQ_QUEUES_MAX": "20,00"}, "'20,00' is not a valid integer"),
         ({"RAFTMQ_SHARDS": "8s"}, "'8s' is not a valid integer"),
     ):
@@ -507,7 +510,7 @@ def test_files_from_certificate_script_pass_check(tmp_path: Path, check: Run) ->
             **{name: str(folder / file) for name, file in settings.items()},
         )
         assert (done.code, done.err) == (0, "")
-        assert "refuse" not in done.out
+        assert "reject" not in done.out
 
 
 def test_kubernetes_manifest_settings_pass_check(tmp_path: Path, run: Run) -> None:

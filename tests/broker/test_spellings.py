@@ -71,7 +71,7 @@ def test_watch_interval_is_not_taken_as_search_term(text: str, expected_s: int) 
 
 @pytest.mark.parametrize("text", ["2030013108", "202612261000", "20261226100000"])
 def test_date_without_separators_is_not_read_as_unix_time(text: str) -> None:
-    with pytest.raises(ConfigError, match="is no time"):
+    with pytest.raises(ConfigError, match="is not a valid time"):
         unix_ms_of("since", text, NOW_MS)
 
 

@@ -170,7 +170,7 @@ class ThreeNodes:
                 return
             for engine in low_priority:
                 engine.flush()
-        raise AssertionError("work without an end")
+        raise AssertionError("the cluster never became idle")
 
     def _has_work(self, name: str) -> bool:
         return name not in self.writing and self.engines[name].has_work()

@@ -23,7 +23,7 @@ def test_folded_row_links_to_its_exception_class(look: Open, cluster: Cluster, t
     page = look("#/failures")
     page.get_by_text("205 runs failed, with too many causes to list them all.").wait_for()
     causes = rows(page, "Failures by cause")
-    expect(causes.nth(1).get_by_role("button", name="Run 1 again")).to_have_count(1)
+    expect(causes.nth(1).get_by_role("button", name="Retry 1")).to_have_count(1)
     expect(causes.first.get_by_role("button")).to_have_count(0)
     causes.first.get_by_role("link", name="ValueError (other messages)").click()
     expect(rows(page, "Runs").first).to_contain_text("ValueError")
@@ -32,5 +32,5 @@ def test_folded_row_links_to_its_exception_class(look: Open, cluster: Cluster, t
     # The node rejects `task` together with the link's `exact_task`.
     assert "exact_task=" in page.url
     page.get_by_label("Task", exact=True).fill("other")
-    page.get_by_text("The history has no such run.").wait_for()
+    page.get_by_text("No matching runs.").wait_for()
     assert "exact_task=" not in page.url

@@ -66,10 +66,12 @@ def headline(page: Any, text: str) -> Any:
 def test_headline_names_failing_task_and_links_to_traceback(look: Open, shop: Shop) -> None:
     page = look()
     first = page.locator(".headline").first
-    first.get_by_text(f"44 % of {PAY} fail since deploy 3f2a1c: KeyError 'currency'").wait_for()
-    first.get_by_role("button", name="Run 11 again…").wait_for()
-    assert page.get_by_text("no problems").count() == 0
-    first.get_by_role("link", name="See one").click()
+    first.get_by_text(
+        f"{PAY} has been failing since deploy 3f2a1c (44% of runs): KeyError 'currency'"
+    ).wait_for()
+    first.get_by_role("button", name="Retry 11…").wait_for()
+    assert page.get_by_text("The cluster is healthy").count() == 0
+    first.get_by_role("link", name="View example").click()
     page.get_by_text('raise KeyError("currency")').first.wait_for()
 
 
@@ -88,16 +90,16 @@ def test_failure_causes_can_be_filtered_by_deploy(look: Open, shop: Shop) -> Non
 def test_sorting_by_run_time_shows_slowest_task(look: Open, shop: Shop) -> None:
     page = look()
     names = rows(page, "Task names")
-    expect(names.first).to_contain_text(re.compile(rf"{PAY}\s*25\s*11 \(44 %\).*{CURRENCY}"))
+    expect(names.first).to_contain_text(re.compile(rf"{PAY}\s*25\s*11 \(44%\).*{CURRENCY}"))
     page.get_by_role("button", name="Run time").click()
     expect(names.first).to_contain_text(re.compile(rf"{REPORT}\s*2\s*0\s*[23]\d\d ms"))
     names.get_by_role("link", name=REPORT).click()
     page.get_by_role("heading", name=REPORT).wait_for()
     expect(rows(page, "Runs")).to_have_count(2)
-    plot = page.get_by_role("group", name="Run time: arrow keys")
+    plot = page.get_by_role("group", name="Run time: use the arrow keys")
     plot.focus()
     page.keyboard.press("Home")
-    expect(plot.get_by_role("status")).to_contain_text("median no run")
+    expect(plot.get_by_role("status")).to_contain_text("median no runs")
     assert plot.locator("path.line0").get_attribute("d").count("L") <= 1, "no line without runs"
 
 
@@ -121,16 +123,16 @@ def test_search_leads_to_reason_for_stuck_chord(
         shop.wait_for(1)
         page = look("#/?vhost=chord")
         page.get_by_role("searchbox").fill("4711")
-        page.get_by_role("button", name="Find").click()
+        page.get_by_role("button", name="Search", exact=True).click()
         rows(page, "Runs").get_by_role("link", name=MAIL).click()
-        page.get_by_text("1 waits in queue slow, which has no consumer").wait_for()
+        page.get_by_text("1 is waiting in queue slow, which has no consumer").wait_for()
         shop.client.delete_queue("slow")
 
 
 def test_run_list_supports_filters_and_paging(look: Open, shop: Shop) -> None:
     page = look("#/tasks")
-    page.get_by_text("The newest 50 runs").wait_for()
-    for text in ("The newest 100 runs", "115 runs, as of"):
+    page.get_by_text("Latest 50 runs").wait_for()
+    for text in ("Latest 100 runs", "115 runs, as of"):
         page.get_by_role("button", name="Show older runs").click()
         page.get_by_text(text).wait_for()
     assert page.get_by_role("button", name="Show older runs").count() == 0
@@ -151,7 +153,7 @@ def test_search_continues_after_empty_pages_and_can_be_stopped(look: Open, shop:
     page.route(re.compile(r"/history\?"), lambda route: held.append(route))
 
     def asked(after: str) -> Any:
-        eventually(lambda: page.wait_for_timeout(20) or held, 10.0, "the page to go on")
+        eventually(lambda: page.wait_for_timeout(20) or held, 10.0, "the next search request")
         assert re.findall(r"after=([^&]*)", held[0].request.url) == ([after] if after else [])
         return held.pop()
 
@@ -166,8 +168,8 @@ def test_search_continues_after_empty_pages_and_can_be_stopped(look: Open, shop:
     asked(f"{2**63 - 1}%2C2000")
     page.get_by_role("button", name="Stop").click()
     page.get_by_text("2,000 older runs have not been searched.").wait_for()
-    assert page.get_by_text("No run has").count() == 0
-    page.get_by_role("button", name="Search on").click()
+    assert page.get_by_text("No runs contain").count() == 0
+    page.get_by_role("button", name="Continue searching").click()
     route = asked(f"{2**63 - 1}%2C2000")
     route.continue_(url=re.sub(r"&after=[^&]*", "", route.request.url))
     expect(rows(page, "Runs")).to_have_count(2)
@@ -179,9 +181,9 @@ def told_by_bars(page: Any) -> dict[str, str]:
     plot.focus()
     page.keyboard.press("Home")
     told = {}
-    while "not finished" not in (text := plot.get_by_role("status").inner_text()):
+    while "in progress" not in (text := plot.get_by_role("status").inner_text()):
         when, _, values = text.partition("\n")
-        if "none counted" not in values:
+        if "none" not in values:
             told[when] = values
         page.keyboard.press("ArrowRight")
         expect(plot.get_by_role("status")).not_to_contain_text(when)
@@ -213,7 +215,7 @@ def test_bar_chart_shows_values_and_keeps_them_after_restart(
     for button, title in (("Day", "Runs per 15 minutes"), ("Week", "Runs per 2 hours")):
         page.get_by_role("button", name=button).click()
         page.get_by_text(title).wait_for()
-        expect(rows(page, "Task names").first).to_contain_text("11 (44 %)")
+        expect(rows(page, "Task names").first).to_contain_text("11 (44%)")
 
 
 def test_clicking_bar_lists_its_runs(look: Open, shop: Shop) -> None:
@@ -242,7 +244,7 @@ def test_unusual_names_and_errors_are_escaped_and_fit_phone_screen(
         shop.run(*[(ODD, ODD)] * 6)
     shown = ODD.replace("\u202e", "\\u202e")
     page = look("#/?vhost=odd", phone=True)
-    headline(page, "<img src=x").get_by_role("button", name="Run 6 again…").click()
+    headline(page, "<img src=x").get_by_role("button", name="Retry 6…").click()
     page.get_by_role("dialog").get_by_text(shown, exact=True).wait_for()
     confirm(page, "Cancel")
     for link in (
@@ -270,22 +272,22 @@ def test_bulk_retry_sends_each_failed_run_once(
         page = look("#/?vhost=/")
         page.get_by_label("Virtual host").select_option("again")
         row = rows(page, "Failures by cause").filter(has_text=CURRENCY)
-        row.get_by_role("button", name="Run 7 again…").click()
+        row.get_by_role("button", name="Retry 7…").click()
         dialog = page.get_by_role("dialog")
-        dialog.get_by_role("heading", name="Run 7 tasks again?").wait_for()
-        dialog.get_by_text(f"7 of {PAY} with {CURRENCY}").wait_for()
+        dialog.get_by_role("heading", name="Retry 7 tasks?").wait_for()
+        dialog.get_by_text(f"7 \u00d7 {PAY} with {CURRENCY}").wait_for()
         assert page.evaluate("document.activeElement.textContent") == "Cancel"
         own.run((PAY, 99))  # fails after the dry run, so the confirmation excludes it
         assert own.runs() == 9, "the dry run has sent nothing"
         own.mended.touch()
-        confirm(page, "Run 7 again")
-        page.get_by_text("7 tasks were sent again.").wait_for()
+        confirm(page, "Retry 7")
+        page.get_by_text("7 tasks were retried.").wait_for()
         own.wait_for(16)
         assert own.client.tasks.numbers().total.states == {"success": 7, "failure": 9}
 
-        row.get_by_role("button", name="Run 8 again…").click()
-        dialog.get_by_role("heading", name="Run 1 task again?").wait_for()
-        dialog.get_by_text("Left out: 7 sent again before.").wait_for()
+        row.get_by_role("button", name="Retry 8…").click()
+        dialog.get_by_role("heading", name="Retry 1 task?").wait_for()
+        dialog.get_by_text("Skipped: 7 already retried.").wait_for()
     assert shop.runs() == 115, "another virtual host"
 
 
@@ -299,19 +301,22 @@ def test_workers_page_shows_crashed_worker_and_its_lost_task(
             eventually((tmp_path / "begun").exists, 30.0, "the task to begin")
             doomed.kill()
         page = look("#/workers?vhost=dying")
-        rows(page, "Gone workers").get_by_role("link", name="shop.export").wait_for()
+        rows(page, "Stopped and lost workers").get_by_role("link", name="shop.export").wait_for()
         with shop.worker("calm"):
             shop.wait_for(1)
     page = look()
     headline(page, "1 running task was lost with worker doomed@test").get_by_role(
         "link", name="1 running task"
     ).click()
-    gone = rows(page, "Gone workers")
+    gone = rows(page, "Stopped and lost workers")
     expect(gone).to_contain_text(
-        [re.compile("doomed@test.*killed or cut off.*1 task lost"), re.compile("calm.*shut down")]
+        [
+            re.compile("doomed@test.*killed or disconnected.*1 task lost"),
+            re.compile("calm.*shut down"),
+        ]
     )
-    gone.get_by_role("button", name="Run lost again…").click()
-    page.get_by_role("dialog", name="Run 1 task again?").wait_for()
+    gone.get_by_role("button", name="Retry lost tasks…").click()
+    page.get_by_role("dialog", name="Retry 1 task?").wait_for()
     confirm(page, "Cancel")
     gone.get_by_role("link", name="shop.export").click()
     page.get_by_text("WorkerLostError").first.wait_for()
@@ -326,8 +331,8 @@ def test_few_failures_are_shown_in_headline_without_warning(
         shop.run((PACK, 1), *[(PACK, 2, "Main Street")] * 3)
     page = look("#/?vhost=few")
     few = headline(page, "1 of 4 runs failed in the last hour in virtual host few")
-    few.get_by_role("button", name="Run 1 again…").wait_for()
-    assert page.get_by_text("no problems").count() == 0
+    few.get_by_role("button", name="Retry 1…").wait_for()
+    assert page.get_by_text("The cluster is healthy").count() == 0
 
 
 def test_dashboard_explains_disabled_history(look: Open, shop: Shop) -> None:
@@ -335,9 +340,9 @@ def test_dashboard_explains_disabled_history(look: Open, shop: Shop) -> None:
     shop.client.tasks.keep(keep_ms=0)
     eventually(lambda: not shop.client.tasks.size().tasks, 30.0, "the history to be empty")
     page = look("#/?vhost=/")
-    page.get_by_text("The history is switched off").wait_for()
-    page.get_by_text("The history does not have these failures.").wait_for()
-    expect(rows(page, "Task names").first).to_contain_text("11 (44 %)")
+    page.get_by_text("The task history is disabled").wait_for()
+    page.get_by_text("These failures are not in the task history.").wait_for()
+    expect(rows(page, "Task names").first).to_contain_text("11 (44%)")
     shop.client.tasks.keep(keep_ms=HISTORY_MS)
 
 
@@ -366,7 +371,7 @@ def test_manual_screenshot_is_generated(chromium: Any, tmp_path: Path, pictures:
                     shop.send(REPORT, chance.uniform(0.5, 1.5))
                 page.wait_for_timeout(chance.expovariate(1 / 300))
             page.goto(f"{cluster.nodes[0].http_url}/#/?since=10m")
-            headline(page, "since deploy").get_by_role("link", name="See one").wait_for()
+            headline(page, "since deploy").get_by_role("link", name="View example").wait_for()
             rows(page, "Failures by cause").first.wait_for()
             page.screenshot(path=pictures / "page.png")
             page.close()

@@ -19,11 +19,11 @@ def test_queue_page_lists_fairness_keys(look: Open, cluster: Cluster) -> None:
         fill(client, "mail", {MARKUP: 50, None: 40, **{f"c{n}": n for n in range(1, 30)}})
         client.hold_key("mail", "c29", 600)
     page = look("#/queues/%2F/mail")
-    page.get_by_role("tab", name="Keys").click()
-    rows = page.get_by_role("table", name="Keys").get_by_role("row")
+    page.get_by_role("tab", name="Fairness keys").click()
+    rows = page.get_by_role("table", name="Fairness keys").get_by_role("row")
     page.get_by_text("20 of 31 keys").wait_for()
     first, second, third = (rows.nth(n).inner_text() for n in (1, 2, 3))
-    assert MARKUP in first and "no key" in second and "held until" in third
+    assert MARKUP in first and "no key" in second and "on hold until" in third
     page.get_by_label("Key", exact=True).fill("c2")
     rows.nth(2).wait_for(state="detached")
     assert rows.nth(1).inner_text().split()[:2] == ["c2", "2"]

@@ -92,7 +92,7 @@ def test_every_page_renders_for_empty_cluster(look: Open) -> None:
 
 def test_overview_shows_message_chart_when_there_are_no_tasks(look: Open) -> None:
     page = look()
-    page.get_by_text("No run of a Celery task was counted in the last hour.").wait_for()
+    page.get_by_text("No Celery task runs were recorded in the last hour.").wait_for()
     assert page.get_by_role("heading", name="Messages in all queues").bounding_box()["y"] < 500
     assert not page.get_by_label("Virtual host").is_visible()
 
@@ -130,7 +130,7 @@ def test_untrusted_names_are_rendered_as_text(look: Open, client: Client, kind: 
     page.get_by_role("link", name=shown, exact=True).click()
     page.get_by_role("heading", name=shown, exact=True).wait_for()
     page.locator("tbody").get_by_role("link", name=shown, exact=True).click()
-    page.get_by_text("It has waited for a worker").wait_for()
+    page.get_by_text("This message has been waiting for a worker").wait_for()
     assert page.get_by_role("heading", level=1).inner_text().split() == shown.split()
     assert page.title() == f"{shown} – RaftMQ"  # noqa: RUF001
     assert page.locator("main img, main script").count() == 0
@@ -154,12 +154,12 @@ def test_purge_asks_for_confirmation_with_message_count(look: Open, client: Clie
     dialog.get_by_role("button", name="Delete 17").click()
     page.get_by_text("17 messages were deleted.").wait_for()
     assert client.declare_queue("purged", passive=True)[1] == 3
-    page.get_by_text("No message here matches.").wait_for()
+    page.get_by_text("No matching messages.").wait_for()
 
     page.get_by_label("Task", exact=True).fill("")
     page.get_by_role("button", name="Delete all…").click()
     button = dialog.get_by_role("button", name="Delete 3")
-    assert button.is_disabled(), "all of a queue needs its name"
+    assert button.is_disabled(), "a full purge requires typing the queue name"
     dialog.get_by_role("textbox").fill("purged")
     button.click()
     page.get_by_text("3 messages were deleted.").wait_for()
@@ -183,13 +183,13 @@ def test_selected_messages_can_be_moved_with_keyboard_only(look: Open, client: C
         press(key)
     page.get_by_role("button", name="Move 2…").focus()
     press("Enter")
-    page.get_by_label("To the queue").focus()
+    page.get_by_label("Destination queue").focus()
     page.keyboard.type("to")
     press("Enter")
     page.get_by_text("2 messages were moved.").wait_for()
     assert client.declare_queue("to", passive=True)[1] == 2
     press("?")
-    page.get_by_role("dialog", name="Keys").wait_for()
+    page.get_by_role("dialog", name="Keyboard shortcuts").wait_for()
 
 
 def confirm(page: Any, button: str, name: str = "") -> None:
@@ -205,16 +205,16 @@ def test_queue_page_can_run_scheduled_pause_resume_and_delete(look: Open, client
     page = look("#/queues/%2F/later")
     page.get_by_role("button", name="Run all now…").click()
     confirm(page, "Run 2 now")
-    page.get_by_text("2 messages were made ready.").wait_for()
+    page.get_by_text("2 messages were queued for immediate delivery.").wait_for()
     assert client.declare_queue("later", passive=True)[1] == 2
     page.get_by_role("button", name="Pause…").click()
-    confirm(page, "Yes, pause it")
+    confirm(page, "Pause queue")
     page.get_by_role("link", name="Queues").click()
     page.locator("tr").filter(has_text="later").get_by_text("paused").wait_for()
     page.get_by_role("link", name="later", exact=True).click()
     page.get_by_role("button", name="Resume…").click()
-    confirm(page, "Yes, resume it")
-    page.get_by_text("Queue later delivers again.").wait_for()
+    confirm(page, "Resume queue")
+    page.get_by_text("Queue later was resumed.").wait_for()
     page.get_by_role("button", name="Delete queue…").click()
     page.get_by_text("2 messages in it will be lost.").wait_for()
     confirm(page, "Delete queue", "later")
@@ -232,11 +232,11 @@ def test_lock_can_be_broken_and_cache_cleared(look: Open, client: Client) -> Non
     page.get_by_role("button", name="Break…").click()
     confirm(page, "Break lock", "stock/<b>17</b>")
     page.get_by_text("1 holder lost the lock stock/<b>17</b>.").wait_for()
-    page.get_by_text("Nobody holds such a lock").wait_for()
+    page.get_by_text("No matching locks.").wait_for()
     page.get_by_role("tab", name="Caches").click()
     page.get_by_role("button", name="Delete keys…").click()
     confirm(page, "Delete keys", "prices")
-    page.get_by_text("1 key of prices was deleted.").wait_for()
+    page.get_by_text("1 key in prices was deleted.").wait_for()
     assert client.cache("prices").get("tea") is None
 
 
@@ -245,17 +245,17 @@ def test_policy_form_sets_valid_policy_and_rejects_invalid(look: Open, client: C
     page = look("#/cluster?tab=policies")
     page.get_by_role("button", name="New policy…").click()
     page.get_by_label("Name", exact=True).fill("short")
-    page.get_by_label("Settings, as JSON").fill('{"no-such-setting": 1}')
-    page.get_by_role("button", name="Set policy").click()
+    page.get_by_label("Settings (JSON)").fill('{"no-such-setting": 1}')
+    page.get_by_role("button", name="Save policy").click()
     page.get_by_role("alert").get_by_text("no-such-setting").wait_for()
-    page.get_by_label("Settings, as JSON").fill('{"max-length": 7}')
-    page.get_by_role("button", name="Set policy").click()
-    page.get_by_text("Policy short is in force.").wait_for()
+    page.get_by_label("Settings (JSON)").fill('{"max-length": 7}')
+    page.get_by_role("button", name="Save policy").click()
+    page.get_by_text("Policy short is now in effect.").wait_for()
     (policy,) = client.inspect("policies")
     assert (policy["name"], policy["settings"]) == ("short", {"max-length": 7})
     page.get_by_role("button", name="New policy…").click()
     page.get_by_label("Name", exact=True).fill("unused")
-    page.get_by_role("button", name="Set policy").click()
+    page.get_by_role("button", name="Save policy").click()
     warning = page.get_by_role("dialog").get_by_text("'unused' is shadowed by policy 'short'")
     assert "'<b>shadowed'" in warning.inner_text()
     client.delete_queue("<b>shadowed")
@@ -269,9 +269,9 @@ def test_cluster_time_is_shown_if_browser_clock_differs(look: Open, client: Clie
     page = look("#/schedule")
     page.get_by_role("columnheader", name="Due", exact=True).wait_for()
     page.evaluate("const now = Date.now; Date.now = () => now() + 300_000")
-    page.get_by_role("columnheader", name="Due (the cluster has").wait_for()
+    page.get_by_role("columnheader", name="Due (cluster time:").wait_for()
     page.locator("tbody").get_by_role("link", name=TASK).click()
-    page.get_by_text(re.compile(r"It waits until .* \(the cluster has \d\d:\d\d:\d\d\)")).wait_for()
+    page.get_by_text(re.compile(r"is scheduled for .* \(cluster time: \d\d:\d\d:\d\d\)")).wait_for()
     client.delete_queue("due")
 
 

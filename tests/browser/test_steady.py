@@ -135,7 +135,7 @@ def test_number_formatting_and_decoding_preserve_meaning(look: Open) -> None:
     }""")
     assert told == [
         ["0.42 ms", "126 ms", "1 s", "12.3 s", "3 min", "\u2013"],
-        ["< 1 %", "> 99 %", "44 %", "100 %"],
+        ["< 1%", "> 99%", "44%", "100%"],
         ["9223372036854775807", 0.30000000000000004, "a"],
         True,
         [130, 110, 90, None, None],
@@ -151,10 +151,10 @@ def test_task_filter_matches_part_of_name(look: Open, client: Client) -> None:
     page.get_by_label("Task", exact=True).fill("PACK")
     sync_api.expect(page.locator("tbody tr")).to_have_count(2)
     page.get_by_role("button", name="Delete all…").click()
-    page.get_by_role("dialog").get_by_text("of task shop.orders.pack").wait_for()
+    page.get_by_role("dialog").get_by_text("task shop.orders.pack").wait_for()
     page.keyboard.press("Escape")
     page.get_by_label("Task", exact=True).fill("orders")
-    page.get_by_text("choose one above").wait_for()
+    page.get_by_text("Select one above").wait_for()
     page.get_by_role("button", name="shop.orders.ship 2").click()
     sync_api.expect(page.locator("tbody tr")).to_have_count(2)
 
@@ -171,7 +171,7 @@ def test_worker_has_one_row_and_its_description_is_escaped(look: Open, cluster: 
         row = page.get_by_role("table", name="Workers", exact=True).locator("tbody tr")
         row.get_by_role("link", name=name, exact=True).wait_for()
         assert row.count() == 1
-        row.get_by_role("button", name="End…").click()
+        row.get_by_role("button", name="Disconnect…").click()
         page.get_by_role("dialog").get_by_text(name).wait_for()
         page.keyboard.press("Escape")
         go(page, "#/queues/%2F/held?state=checked_out")
@@ -199,8 +199,8 @@ def test_traceback_and_progress_are_parsed_from_result(look: Open) -> None:
 def test_node_can_be_drained_and_undrained(look: Open, cluster: Cluster) -> None:
     page = look("#/cluster")
     row = page.locator("tbody tr").filter(has_text=cluster.nodes[2].id)
-    for button, answer in (("Drain…", "Drain"), ("Let it lead…", "Let it lead")):
-        row.get_by_role("button", name=button).click()
+    for button, answer in (("Drain…", "Drain"), ("Undrain…", "Undrain")):
+        row.get_by_role("button", name=button, exact=True).click()
         page.get_by_role("dialog").get_by_role("button", name=answer, exact=True).click()
         page.get_by_role("dialog").wait_for(state="detached")
-    row.get_by_role("button", name="Drain…").wait_for()
+    row.get_by_role("button", name="Drain…", exact=True).wait_for()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 
@@ -37,9 +38,14 @@ def test_task_pages_explain_missing_history(look: Open) -> None:
     page.get_by_role("heading", name="Messages in all queues").wait_for()
     for place in ("#/", "#/tasks", "#/failures", "#/workers", "#/tasks?name=shop.pay"):
         go(page, place)
-        page.get_by_text("The cluster keeps no history of tasks yet").wait_for()
+        page.get_by_text("The task history is not available yet").wait_for()
         assert page.locator(".fault").all_inner_texts() == [], place
-        assert page.get_by_text("No run").count() == 0, place
+        assert (
+            page.get_by_text(
+                re.compile("No runs?|No matching runs|No failed runs|No Celery task runs")
+            ).count()
+            == 0
+        ), place
 
 
 def test_task_and_schedule_pages_work_without_history(look: Open, cluster: Versions) -> None:
@@ -49,7 +55,7 @@ def test_task_and_schedule_pages_work_without_history(look: Open, cluster: Versi
     page = look("#/schedule")
     page.get_by_role("table", name="Scheduled tasks").get_by_text(TASK).wait_for()
     go(page, f"#/tasks?id={id}")
-    page.get_by_role("region", name="Now").get_by_text("scheduled", exact=True).wait_for()
+    page.get_by_role("region", name="Current state").get_by_text("scheduled", exact=True).wait_for()
     page.get_by_role("button", name="Revoke…").click()
     confirm(page, "Revoke")
     page.get_by_text("The task was revoked.").wait_for()

@@ -48,7 +48,7 @@ def test_monitor_role_sees_no_buttons_or_messages(look: Open) -> None:
     page.get_by_role("alert").wait_for()
     page.get_by_label("Password").fill("right")
     page.keyboard.press("Enter")
-    page.get_by_text("you need the role app").wait_for()
+    page.get_by_text("requires the app role").wait_for()
     assert page.get_by_text(TASK).count() == 0
     assert page.locator("main button:not([role=tab])").all_inner_texts() == []
     by_hand = """fetch("queues/%2F/private/purge", {
@@ -76,20 +76,20 @@ def test_monitor_role_sees_statistics_deploys_and_workers_but_no_runs(
     page = look()
     log_in(page, "guest", "right")
     for place, text in (
-        ("#/", "100 % of shop.orders.pay"),
+        ("#/", "shop.orders.pay has been failing"),
         ("#/", "3f2a1c"),
-        ("#/failures", "6 (100 %)"),
+        ("#/failures", "6 (100%)"),
         ("#/tasks?name=shop.orders.pay", "Runs per minute"),
         ("#/workers", "shut down"),
-        ("#/tasks", "you need the role app"),
-        ("#/schedule", "To see the schedule you need the role app"),
-        ("#/tasks?id=any", "you need the role app"),
+        ("#/tasks", "requires the app role"),
+        ("#/schedule", "Viewing the schedule requires the app role"),
+        ("#/tasks?id=any", "requires the app role"),
     ):
         page.get_by_role("button", name="Log out").wait_for()
         page.evaluate("(place) => { location.hash = place }", place)
         page.get_by_text(text).locator("visible=true").first.wait_for()
         assert page.locator(".fault").all_inner_texts() == [], place
-        assert page.get_by_text(re.compile("See one|again…|top secret")).count() == 0, place
+        assert page.get_by_text(re.compile("View example|Retry.*…|top secret")).count() == 0, place
 
 
 def test_admin_can_manage_users_and_read_audit_log(look: Open, cluster: Cluster) -> None:
@@ -100,16 +100,16 @@ def test_admin_can_manage_users_and_read_audit_log(look: Open, cluster: Cluster)
     dialog.get_by_label("Name", exact=True).fill("<i>new</i>")
     dialog.get_by_label("Password").fill("a-first-secret")
     dialog.get_by_label("Virtual host").first.fill("shop")
-    dialog.get_by_label("Role there").first.select_option("operator")
+    dialog.get_by_label("Role").first.select_option("operator")
     confirm(page, "Add user")
     row = page.locator("tbody tr").filter(has_text="<i>new</i>")
     row.get_by_text("operator in shop").wait_for()
-    row.get_by_role("button", name="Change…").click()
+    row.get_by_role("button", name="Edit…").click()
     dialog.get_by_label("New password").fill("a-second-secret")
-    dialog.get_by_label("Role there").first.select_option("none")
+    dialog.get_by_label("Role").first.select_option("none")
     dialog.get_by_label("Virtual host").nth(1).fill("*")
-    dialog.get_by_label("Role there").nth(1).select_option("monitor")
-    confirm(page, "Change user")
+    dialog.get_by_label("Role").nth(1).select_option("monitor")
+    confirm(page, "Update user")
     row.get_by_text("monitor in all virtual hosts").wait_for()
     assert row.get_by_text("shop").count() == 0
 
@@ -134,17 +134,17 @@ def test_enabling_security_lists_clients_that_would_be_locked_out(
 ) -> None:
     page = look("#/cluster?tab=users")
     log_in(page, "admin", PASSWORD)
-    page.get_by_role("button", name="Switch logins off…").click()
-    confirm(page, "Switch off")
-    page.get_by_text("Logins are off").wait_for()
+    page.get_by_role("button", name="Turn security off…").click()
+    confirm(page, "Turn off")
+    page.get_by_text("Security is off").wait_for()
     with Client(cluster.url, name="old program") as client:
         client.declare_queue("private", passive=True)
-        page.get_by_role("button", name="Switch logins on…").click()
+        page.get_by_role("button", name="Turn security on…").click()
         page.get_by_role("dialog").get_by_text("old program").wait_for()
         confirm(page, "Cancel")
         page.get_by_role("dialog").wait_for(state="detached")
     page.context.clear_cookies()
-    page.get_by_role("button", name="Switch logins on…").click()
+    page.get_by_role("button", name="Turn security on…").click()
     page.get_by_role("dialog").get_by_text("All clients and nodes are ready.").wait_for()
-    confirm(page, "Switch on")
+    confirm(page, "Turn on")
     page.get_by_role("heading", name="Log in").wait_for()

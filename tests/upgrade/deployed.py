@@ -4,7 +4,7 @@
     kubernetes.yaml  env, probes and preStop, for nodes of the current version
 
 Each node has its own loopback address, the default ports, and a settings file like the one in
-docs/install.md.
+docs/operations/cluster.md.
 """
 
 from __future__ import annotations

@@ -29,9 +29,9 @@ def check_out(folder: Path, commit: str = FIRST) -> Path:
     try:
         done = subprocess.run(words, capture_output=True, text=True, check=False)
     except FileNotFoundError:
-        raise NoHistory(f"needs git, to take {commit} out of the history") from None
+        raise NoHistory(f"git is required to check out {commit}") from None
     if done.returncode:
-        raise NoHistory(f"no {commit} in the history, as in a shallow clone: {done.stderr.strip()}")
+        raise NoHistory(f"commit {commit} not found (shallow clone?): {done.stderr.strip()}")
     with open_archive(f"{folder}.tar") as archive:
         archive.extractall(folder)
     (support := folder / "tests" / "support").mkdir(parents=True)

@@ -67,7 +67,7 @@ def _demands(earlier: set[str], later: set[str]) -> Iterator[str]:
         needed = line.endswith(" required") or re.match(r"argument .* \d \w+$", line)
         known = command and f"command {command[1]}" in earlier
         if needed and known and _subject(line) not in subjects:
-            yield f"demanded from now on: {line}"
+            yield f"newly required: {line}"
 
 
 # --- function arguments ---------------------------------------------------------------------
@@ -81,21 +81,21 @@ def lacking(earlier: str, later: str) -> str:
     places = [one for one in after.values() if one.by_place]
     for place, one in enumerate(one for one in before.values() if one.by_place):
         if place >= len(places) or (one.by_name and places[place].name != one.name):
-            return f"{one.name} is not number {place + 1}"
+            return f"{one.name} is no longer at position {place + 1}"
         if one.optional and not places[place].optional:
-            return f"{places[place].name} cannot be left out"
+            return f"{places[place].name} is no longer optional"
     for name, one in before.items():
         if one.by_name and not (name in after and after[name].by_name):
-            return f"{name} cannot be given by name"
+            return f"{name} cannot be passed by name"
         if one.by_name and one.optional and not after[name].optional:
-            return f"{name} cannot be left out"
+            return f"{name} is no longer optional"
         if name.startswith("*") and name not in after:
             return f"no {name}"
     number = sum(one.by_place for one in before.values())
     for one in after.values():
         old = one.name in before or (one.by_place and places.index(one) < number)
         if not old and not one.optional:
-            return f"{one.name} is demanded"
+            return f"{one.name} is now required"
     return ""
 
 

@@ -34,4 +34,4 @@ def test_both_versions_report_on_whole_cluster(cluster: Versions) -> None:
     done(earlier, "POST", "/queues/%2F/q1/pause", {})
     done(today, "POST", "/queues/%2F/q2/pause", {})
     paused = {q["name"]: q["paused_since_ms"] for q in read(today, "/queues") if q["settings"]}
-    assert (paused["q1"], paused["q2"] is not None) == (None, True), "earlier nodes do not tell"
+    assert (paused["q1"], paused["q2"] is not None) == (None, True), "old nodes do not report it"

@@ -51,7 +51,7 @@ def test_nothing_is_lost_when_security_is_enabled_and_disabled(tmp_path: Path) -
             cluster.wait_ready()
         password = run(sealed, "user", "add", "shop", "--vhost", "shop").split()[-1]
         listed = run(sealed, "security", "status")
-        assert re.search(r"^\d+ clients: this cluster asks for a user", listed, re.MULTILINE)
+        assert re.search(r"^\d+ clients: this cluster requires a user", listed, re.MULTILINE)
         assert "so nothing was changed" in run(sealed, "security", "on", code=1)
         assert_nothing_is_lost(before.end())
 
@@ -63,7 +63,7 @@ def test_nothing_is_lost_when_security_is_enabled_and_disabled(tmp_path: Path) -
         after = Programs(cluster, tmp_path / "after", PAUSE_S, urls)
         assert "ready for `raftmq security on`" in run(sealed, "security", "status")
         run(sealed, "security", "on")
-        with pytest.raises(AccessRefused, match="asks for a user and a password"):
+        with pytest.raises(AccessRefused, match="requires a user and a password"):
             Client(cluster.url).open()
         time.sleep(STAGE_S)
         run(sealed, "security", "off")

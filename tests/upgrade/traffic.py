@@ -105,7 +105,7 @@ class Traffic:
                 break
             self.consumed.append(int(event.payload))
         else:
-            self.faults.append(f"no end came after {len(self.consumed)} messages")
+            self.faults.append(f"no end marker after {len(self.consumed)} messages")
         channel.close()
 
     def _ask(self) -> None:
@@ -138,7 +138,7 @@ class Traffic:
             connection.Consumer([queue], callbacks=[run]),
         ):
             while not ended.is_set():
-                assert time.monotonic() < deadline, "nobody has ended the tasks"
+                assert time.monotonic() < deadline, "timed out waiting for the end task"
                 with suppress(TimeoutError):
                     connection.drain_events(timeout=1)
 
@@ -153,7 +153,7 @@ class Traffic:
         others = self._stop.with_name(f"{where}-{self._other}")
         deadline = time.monotonic() + patience_s
         while not others.exists():
-            assert time.monotonic() < deadline, f"{others.name} does not come"
+            assert time.monotonic() < deadline, f"timed out waiting for {others.name}"
             time.sleep(LOOK_S)
 
     def _hold(self) -> None:
@@ -168,7 +168,7 @@ class Traffic:
                 self._client.lock(LOCK.format(self._other)).acquire(wait=0)
             except LockTimeout:
                 continue
-            self.faults.append("a lock was granted that somebody held")
+            self.faults.append("a lock was granted while another client held it")
             break
         self.meet("tried")
         lock.release()

@@ -97,7 +97,7 @@ class ShowWall(ReadAction):
 
 def test_read_action_is_served_as_http_endpoint() -> None:
     def fail(change: Any) -> Any:
-        raise AssertionError("a look is no change")
+        raise AssertionError("a read action must not be treated as a change")
 
     made = endpoint(ShowWall, fail)
     assert (made.method, made.role, made.view) == ("GET", Role.MONITOR, DoneView)
@@ -149,7 +149,7 @@ def test_numeric_path_parameter_is_converted_to_int() -> None:
     made = endpoint(MoveShelf, lambda change: change)
     assert made.path == r"/shelves/{vhost}/{id:\d+}" and made.query is None
     assert made.answer(None, id="7") == DoneView(8)
-    with pytest.raises(BadRequest, match=r"id '9+' is no number"):
+    with pytest.raises(BadRequest, match=r"id '9+' is not an integer"):
         made.answer(None, id="9" * 30)
 
 

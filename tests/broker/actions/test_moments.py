@@ -43,7 +43,7 @@ def test_time_formats_are_parsed(text: str, unix_ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["15", "2030", "25:00", "2030-02-30", "1M", "t", "nan", "9" * 400])
 def test_ambiguous_or_invalid_time_is_rejected(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"since '.*' is no time: write 2h"):
+    with pytest.raises(ConfigError, match=r"since '.*' is not a valid time: use 2h"):
         unix_ms_of("since", text, NOW)
 
 

@@ -58,42 +58,45 @@ ANSWERS = {
     [
         (
             RemoveNode(node="n2"),
-            "1 member is left without n2: one more failure stops the cluster",
+            "1 member will remain without n2: any further failure will stop the cluster",
             NodeChange("n2"),
         ),
         (RemoveNode(node="n9"), "n9 is neither a member nor joining", NodeChange("n9")),
         (
             DrainNode(node="n1"),
             (
-                "n1 leads shards 0-1, which other nodes take over; its clients move to other "
-                "nodes, and its copies stay"
+                "n1 leads shards 0-1, which other nodes will take over; its clients will move to "
+                "other nodes, and it will keep its replicas"
             ),
             LeaderChange("n1"),
         ),
-        (UndrainNode(node="n2"), "n2 gets back its share to lead", LeaderChange("n2")),
+        (UndrainNode(node="n2"), "n2 will resume leading its share of shards", LeaderChange("n2")),
         (
             UndrainNode(node="n1"),
-            "n1 is not drained, and has its share to lead",
+            "n1 is not drained and leads its share of shards",
             LeaderChange("n1"),
         ),
         (
             TransferLeaders(node="n1", shards=(2, 1, 2)),
-            "n1 takes over shards 2; no copies move",
+            "n1 will take over shards 2; no replicas will move",
             LeaderChange("n1", (1, 2)),
         ),
         (
             TransferLeaders(node="n1", shards=(0,)),
-            "n1 goes on leading these shards; no copies move",
+            "n1 already leads these shards; no replicas will move",
             LeaderChange("n1", (0,)),
         ),
         (
             TransferLeaders(node="n2", all=True),
-            "n2 takes over shards 0; no copies move",
+            "n2 will take over shards 0; no replicas will move",
             LeaderChange("n2"),
         ),
         (
             Rebalance(),
-            "shards 2 go back to their usual leaders; 1 shard moves: 1 copy, about 3.0 MB",
+            (
+                "shards 2 will return to their default leaders; "
+                "1 shard will move: 1 replica, about 3.0 MB"
+            ),
             LeaderChange(),
         ),
     ],
@@ -115,8 +118,8 @@ def test_add_node_has_no_plan() -> None:
 @pytest.mark.parametrize(
     ("action", "error", "text"),
     [
-        (DrainNode(node="old"), NotFound, "there is no node old, only n1, n2"),
-        (TransferLeaders(node="n1"), ConfigError, "numbers of shards, or --all"),
+        (DrainNode(node="old"), NotFound, "there is no node old; the cluster has n1, n2"),
+        (TransferLeaders(node="n1"), ConfigError, "either shard numbers or --all"),
         (TransferLeaders(node="n1", shards=(1,), all=True), ConfigError, "or --all"),
     ],
 )

@@ -252,7 +252,9 @@ def test_backup_part_encoding_matches_earlier_releases() -> None:
 def test_backup_in_newer_format_is_rejected(tmp_path: Path) -> None:
     with NewBackup(tmp_path / "later", BackupHeader(2, "shop", 4, "9.0", 0)) as new:
         new._file.flush()
-        with pytest.raises(BackupBroken, match="has format 2, and this version knows 1"):
+        with pytest.raises(
+            BackupBroken, match="has format 2, but this version supports only format 1"
+        ):
             Backup(new.partial)
 
 
@@ -300,6 +302,6 @@ def test_partial_file_of_killed_backup_is_removed_by_next_backup(tmp_path: Path)
 def test_backup_does_not_overwrite_unrelated_file(tmp_path: Path) -> None:
     file = tmp_path / "orders.csv"
     file.write_text("7,tea")
-    with pytest.raises(ConfigError, match="is no backup"):
+    with pytest.raises(ConfigError, match="is not a backup"):
         taken(Locking(shards=SHARDS), file)
     assert file.read_text() == "7,tea"

@@ -158,7 +158,7 @@ def test_command_explains_that_credentials_were_withheld(
         monkeypatch.delenv(f"RAFTMQ_{name}", raising=False)
     assert said() == "Error: log in\n"
     monkeypatch.setenv("RAFTMQ_PASSWORD", "secret")
-    assert "begin the address with https://" in said()
+    assert "never sent unencrypted: use https://" in said()
 
 
 def test_docker_health_check_bypasses_proxy(http_port: int) -> None:
@@ -200,7 +200,7 @@ def test_client_url_fails_for_older_node_without_peers(
     http_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Page, "status", msgspec.structs.replace(STATUS, peers=[]))
-    with pytest.raises(ConfigError, match="does not report its port for clients"):
+    with pytest.raises(ConfigError, match="does not report its client port"):
         client_url(f"http://127.0.0.1:{http_port}")
 
 
@@ -222,7 +222,7 @@ def test_closed_port_is_reported_as_unreachable() -> None:
     search = NodeSearch([f"http://127.0.0.1:{port}", f"raftmq://127.0.0.1:{port}//"])
     assert list(search.answers("/status")) == []
     assert search.fault == (
-        f"no node answers at http://127.0.0.1:{port}; "
+        f"no node responded at http://127.0.0.1:{port}; "
         f"127.0.0.1:{port} is not reachable (Connection refused)"
     )
 
@@ -242,7 +242,7 @@ def test_slow_dns_lookup_respects_request_timeout() -> None:
         answers.wait(10)
         return ["127.0.0.1"]
 
-    with pytest.raises(OSError, match=r"cannot find host gone\.example: no DNS server"):
+    with pytest.raises(OSError, match=r"cannot resolve host gone\.example: no DNS server"):
         fetch("http://gone.example:7652", "/ready", 0.01, names=Names(find))
     assert not answers.is_set()
     answers.set()

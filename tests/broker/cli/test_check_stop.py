@@ -65,20 +65,22 @@ def seen(votes: dict[str, list[int]], *away: str, name: str = "n2") -> StopCheck
 
 def test_only_one_of_three_nodes_can_stop() -> None:
     assert seen(THREE) == StopCheck(node="n2", safe=True, reasons=[], failures_borne=0, clients=0)
-    assert seen(THREE, "n3").reasons == ["shards 0-1 would stop: n3 is down"]
+    assert seen(THREE, "n3").reasons == ["shards 0-1 would become unavailable: n3 is down"]
     assert seen(THREE, "n2").safe, "it is down already"
 
 
 def test_quorum_counts_only_voters_of_each_shard() -> None:
     five = {"n1": [0, 1], "n2": [0, 1], "n3": [0, 1], "n4": [0], "n5": [0]}
     assert seen(five, "n4").safe
-    assert seen(five, "n3").reasons == ["shard 1 would stop: n3 is down"]
+    assert seen(five, "n3").reasons == ["shard 1 would become unavailable: n3 is down"]
     assert seen({node: [0] for node in five}).failures_borne == 1
 
 
 @pytest.mark.parametrize("votes", [{"n2": [0]}, {"n1": [0], "n2": [0]}])
 def test_no_node_can_stop_in_one_or_two_node_cluster(votes: dict[str, list[int]]) -> None:
-    assert seen(votes).reasons == ["shard 0 would stop: too few other nodes have a copy"]
+    assert seen(votes).reasons == [
+        "shard 0 would become unavailable: too few other nodes have a replica"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -117,7 +119,7 @@ def test_wait_option_polls_until_stop_is_safe(
     def look(*_: str) -> StopCheck:
         found = next(looks)
         if found is None:
-            raise NoAnswer("no node answers")
+            raise NoAnswer("no node is responding")
         return found
 
     monkeypatch.setattr(check_stop, "_look", look)

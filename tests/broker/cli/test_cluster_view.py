@@ -37,9 +37,9 @@ def test_member_list_is_printed_as_table() -> None:
     nodes = [drained, member("n4", [], [0])]
     text = describe(ClusterStatus(version=3, settled=True, moving=[], nodes=nodes))
     assert text.splitlines() == [
-        "version 3 of the list, settled",
+        "membership version 3, settled",
         "",
-        "NODE  PEER ADDRESS  STATE    CONNECTED  SEEN   LEADS  VOTES ON  LEARNS",
+        "NODE  PEER ADDRESS  STATE    CONNECTED  SEEN   LEADS  VOTER IN  LEARNER IN",
         "n1    n1:7651       drained  yes        yes    2      0-2,5     -",
         "n4    n4:7651       joining  yes        never  -      -         0",
     ]
@@ -47,7 +47,7 @@ def test_member_list_is_printed_as_table() -> None:
 
 def test_unsettled_member_list_shows_moving_shards() -> None:
     moving = describe(ClusterStatus(version=4, settled=False, moving=[1, 3], nodes=[]))
-    assert "not settled; these shards are moving: 1, 3" in moving
+    assert "not settled; shards being moved: 1, 3" in moving
     assert "does not exist yet" in describe(
         ClusterStatus(version=0, settled=False, moving=[], nodes=[])
     )
@@ -61,13 +61,14 @@ def test_rebalance_plan_shows_replica_and_byte_counts() -> None:
         for number, size in ((1, 1_500_000_000), (2, None))
     ]
     assert spread_text(seen, moves).splitlines() == [
-        "NODE  COPIES  THEN",
-        "n1         4     2",
-        "n2         1     3",
+        "NODE  REPLICAS  AFTER",
+        "n1           4      2",
+        "n2           1      3",
     ]
-    assert moves_text(moves[:1]) == "1 shard moves: 1 copy, about 1,500.0 MB"
+    assert moves_text(moves[:1]) == "1 shard will move: 1 replica, about 1,500.0 MB"
     assert moves_text(moves) == (
-        "2 shards move: 2 copies, about 1,500.0 MB without shards 2, whose leaders do not answer"
+        "2 shards will move: 2 replicas, about 1,500.0 MB excluding shards 2, "
+        "whose leaders did not respond"
     )
 
 

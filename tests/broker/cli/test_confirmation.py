@@ -47,21 +47,21 @@ def test_prompt_without_terminal_fails_unless_unattended_use_is_allowed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
-    with pytest.raises(click.UsageError, match=r"Remove it\? The command cannot ask here"):
+    with pytest.raises(click.UsageError, match=r"Remove it\? Cannot ask for confirmation"):
         confirm("Remove it?", yes=False)
     confirm("Remove it?", yes=False, alone=True)
-    assert sys.stdin.read() == "y\n", "nobody was asked"
+    assert sys.stdin.read() == "y\n", "the input was not read"
 
 
 @pytest.mark.parametrize(
     ("left", "text"),
     [
-        (1, "1 member is left without n9: one more failure stops the cluster"),
-        (2, "2 members are left without n9: one more failure stops the cluster"),
-        (4, "4 members are left without n9: 1 of them can fail"),
-        (5, "5 members are left without n9: 2 of them can fail"),
+        (1, "1 member will remain without n9: any further failure will stop the cluster"),
+        (2, "2 members will remain without n9: any further failure will stop the cluster"),
+        (4, "4 members will remain without n9: the cluster will tolerate 1 failure"),
+        (5, "5 members will remain without n9: the cluster will tolerate 2 failures"),
     ],
 )
 def test_removal_prompt_states_remaining_fault_tolerance(left: int, text: str) -> None:
     assert removal_text("n9", left) == text
-    assert removal_text("n9", left, "shop") == text.replace("left", "left in cluster 'shop'")
+    assert removal_text("n9", left, "shop") == text.replace("remain", "remain in cluster 'shop'")

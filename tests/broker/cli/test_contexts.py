@@ -98,12 +98,12 @@ def test_context_file_accepts_common_encodings_and_line_endings(
 @pytest.mark.parametrize(
     ("before", "after", "line", "word"),
     [
-        ('raftmq://a",', 'raftmq://a"', 4, "a comma is missing"),
-        ('"a",', '"a"', 2, "a comma is missing"),
-        ('raftmq://b"', 'raftmq://b",', 5, "remove the comma"),
-        ('"raftmq://a"', "raftmq://a", 4, "not valid JSON"),
+        ('raftmq://a",', 'raftmq://a"', 4, "missing comma"),
+        ('"a",', '"a"', 2, "missing comma"),
+        ('raftmq://b"', 'raftmq://b",', 5, "remove the trailing comma"),
+        ('"raftmq://a"', "raftmq://a", 4, "invalid JSON"),
         ('"raftmq://a"', "5", 4, "a must have a URL"),
-        ('"b"', '"a"', 5, "there twice"),
+        ('"b"', '"a"', 5, "appears twice"),
         ('"contexts"', '"context"', 3, "is unknown"),
         ('"current": "a"', '"current": 1', 2, "must be the name"),
         ("}\n}", "}", 6, "is a } missing?"),

@@ -29,8 +29,8 @@ def test_warnings_are_printed_after_measurements() -> None:
     near = Pair(nodes=("n1", "n2"), round_trip_ms=2, clocks_apart_ms=-20)
     few = findings(WELL, measured=Measured(members=["n1", "n2"]))
     said = describe(Examined(nodes=nodes, pairs=[near], write_ms=1.5, findings=few))
-    assert "takes 1.5 ms\n\nwarning: The cluster has 2 of 3" in said
-    assert said.endswith("See `raftmq manual operate.md#add-a-node`.")
+    assert "machine: 1.5 ms\n\nwarning: The cluster has 2 members but needs 3" in said
+    assert said.endswith("See `raftmq manual operations/cluster.md#add-a-node`.")
 
 
 def test_single_node_cluster_causes_no_warning() -> None:
@@ -39,7 +39,7 @@ def test_single_node_cluster_causes_no_warning() -> None:
     said = describe(
         Examined(nodes={"n1": node("n1")}, pairs=[], write_ms=1.5, findings=few, members=["n1"])
     )
-    assert said.endswith("make backups\n\nthere is nothing to change")
+    assert said.endswith("make backups\n\nno problems found")
 
 
 def test_nodes_measure_peer_clock_offsets() -> None:

@@ -44,11 +44,12 @@ def test_world_readable_secret_files_are_reported(folder: Path, check: Run) -> N
         for path in files.values():
             path.chmod(mode)
         done = check(**variables)
-        assert done.code == 0, "it is no fault: a container has one user"
+        assert done.code == 0, "only a warning, because a container has a single user"
         told = [line for line in done.err.splitlines() if "can read" in line]
         assert len(told) == (3 if is_exposed else 0), done.err
         for setting, path in files.items() if is_exposed else ():
-            assert any(f"{path.name}, which has {setting}: chmod o-rwx" in line for line in told)
+            expected = f"{path.name}, which contains the value of {setting}: run chmod o-rwx"
+            assert any(expected in line for line in told)
     secret.chmod(0o644)
     folder.chmod(0o700)
     assert "can read" not in check(**variables).err

@@ -14,5 +14,5 @@ def test_limit_accepts_thousands_separators() -> None:
 
 @pytest.mark.parametrize("text", ["queues_max", "=5", "queues_max=", "queues_max=20,00", "a=1.5"])
 def test_malformed_limit_is_rejected(text: str) -> None:
-    with pytest.raises(click.BadParameter, match="write name=number"):
+    with pytest.raises(click.BadParameter, match="use name=number"):
         _change(text)

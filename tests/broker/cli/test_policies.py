@@ -39,7 +39,7 @@ def test_durations_and_sizes_accept_units(
     [
         ('{"message-ttl": 3600000', "not valid JSON: the last } is missing"),
         ("{message-ttl: 1}", "double quotes"),
-        ("message-ttl=1M", "'1M' is not a duration: write 90s, 15m"),
+        ("message-ttl=1M", "'1M' is not a duration: use a value such as 90s, 15m"),
         ("max-length-bytes=10k", "'10k' is not a size"),
         ("max-length=1h", "must be a whole number"),
     ],

@@ -65,8 +65,8 @@ def test_progress_line_does_not_overwrite_prompt(
     with ProgressLine() as say:
         wait_for(screen, "working")
         ask()
-        say("goes on")
-        wait_for(screen, "goes on")
+        say("continuing")
+        wait_for(screen, "continuing")
     last = reader.seen.rpartition(progress.REMOVED)[2]
     assert last.startswith(question)
     assert "working" not in last

@@ -17,10 +17,10 @@ def test_queue_list_summarizes_hidden_queues() -> None:
     own = [queue("celery", ready=0), queue("events", ready=0, exclusive=True)]
     assert _hidden_text(own[:1], "/") == ""
     assert _hidden_text(own + shop, "/") == (
-        "virtual host '/'; not listed without --all: 1 exclusive and 2 of other virtual hosts "
+        "virtual host '/'; not listed without --all: 1 exclusive and 2 in other virtual hosts "
         "('shop')"
     )
-    assert "4 of other virtual hosts ('/', 'shop')" in _hidden_text(own + shop, "nope")
+    assert "4 in other virtual hosts ('/', 'shop')" in _hidden_text(own + shop, "nope")
 
 
 def test_move_with_positional_target_suggests_to_option(

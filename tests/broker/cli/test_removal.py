@@ -90,7 +90,7 @@ def test_removal_needs_no_confirmation_if_three_members_remain(node: Node, remov
     node.members = 4
     assert remove("n2") == (0, "it leaves\n")
     node.members = 3
-    assert remove("new") == (0, "it leaves\n"), "it is no member yet"
+    assert remove("new") == (0, "it leaves\n"), "a joining node is not a member yet"
     assert node.removed == ["n2", "new"]
 
 
@@ -98,8 +98,8 @@ def test_removal_below_three_members_requires_yes_option(node: Node, remove: Rem
     code, said = remove("n2")
     assert code == 2
     assert (
-        "2 members are left in cluster 'shop' without n2: one more failure stops the cluster."
-        in said
+        "2 members will remain in cluster 'shop' without n2: "
+        "any further failure will stop the cluster." in said
     )
     assert "add --yes" in said
     assert remove("n2", "--dry-run")[0] == 0

@@ -51,15 +51,15 @@ def test_narrow_table_truncates_cells_before_dropping_columns() -> None:
         200: ([*HEADS], 50, []),
         80: ([*HEADS], 44, []),
         75: ([*HEADS], 39, []),
-        55: (["VHOST", "NAME", "READY"], 35, ["(too narrow for DEAD, SHARD, POLICY)"]),
-        10: (["VHOST", "NAME"], 35, ["(too narrow for READY, DEAD, SHARD, POLICY)"]),
+        55: (["VHOST", "NAME", "READY"], 35, ["(hidden to fit: DEAD, SHARD, POLICY)"]),
+        10: (["VHOST", "NAME"], 35, ["(hidden to fit: READY, DEAD, SHARD, POLICY)"]),
     }
 
 
 def test_all_zero_column_is_dropped_first() -> None:
     lines = table(HEADS, ROWS, 65).splitlines()
     assert lines[0].split() == ["VHOST", "NAME", "READY", "SHARD", "POLICY"]
-    assert lines[-1] == "(too narrow for DEAD)"
+    assert lines[-1] == "(hidden to fit: DEAD)"
 
 
 def test_kept_column_is_not_dropped_when_all_zero() -> None:
@@ -96,4 +96,4 @@ def test_message_holder_is_shown_on_narrow_terminal() -> None:
         task_id="d796bca5-add6-464c-8581-6399be2e329d",
     )
     rows = [[cell(message) for cell in MESSAGES.values()]]
-    assert "held by 1234567@worker-17.example" in table(tuple(MESSAGES), rows, 90)
+    assert "delivered to 1234567@worker-17.example" in table(tuple(MESSAGES), rows, 90)

@@ -77,7 +77,7 @@ def test_rabbitmq_4_defaults_and_patterns_are_translated() -> None:
     found, (left_out,) = read(json.dumps({"queues": [queue], "policies": [policy]}), "/")
     assert found.queues == [QueueDefinition("/", "a", arguments={"x": 1})]
     assert found.policies[0].pattern == "^([^a]|a[^m]|am[^q]|amq[^.])|^(a|am|amq)$"
-    assert "it is written as '^([^a]|" in left_out
+    assert "rewritten as '^([^a]|" in left_out
 
 
 def test_policy_for_one_queue_type_applies_to_all_with_warning() -> None:
@@ -86,7 +86,7 @@ def test_policy_for_one_queue_type_applies_to_all_with_warning() -> None:
     found, left_out = read(json.dumps({"rabbit_version": "4.2.0", "policies": [policy]}), "/")
     assert found.policies == [PolicyDefinition("/", "old", "^a", {"message-ttl": 5}, "queues")]
     assert left_out == [
-        "classic_queues of policy 'old' in '/': queues have no types, so it applies to all"
+        "classic_queues of policy 'old' in '/': there are no queue types, so it applies to all"
     ]
 
 
@@ -123,7 +123,7 @@ def test_arguments_not_representable_in_json_are_packed() -> None:
     entries = json.loads(text)["queues"]
     assert entries[0]["arguments"]["binary"] == "(bytes)"
     assert entries[1]["arguments"] == plain
-    with pytest.raises(FileFault, match="queues, entry 1: packed_arguments cannot be read"):
+    with pytest.raises(FileFault, match="queues, entry 1: invalid packed_arguments"):
         read(text.replace('"packed_arguments": "', '"packed_arguments": "!'), "/")
 
 
@@ -137,7 +137,7 @@ def test_entries_without_vhost_default_to_vhost_of_url() -> None:
     }
     found, left_out = read(json.dumps(exported), "shop")
     assert found == Definitions(queues=[QueueDefinition("shop", "a")])
-    assert left_out == ["limits of the virtual host: limits are for the whole cluster"]
+    assert left_out == ["limits of the virtual host: limits apply to the whole cluster"]
     assert read('{"limits": {"queues_max": 5}}', "/")[0].limits == {"queues_max": 5}
 
 
@@ -146,8 +146,8 @@ def test_entries_without_vhost_default_to_vhost_of_url() -> None:
     [
         ('{"queues": [\n  {"name": "a",}\n]}', "line 2"),
         (" \n", "the file is empty"),
-        ('{"queues": [\n  {"name": "\udcfc"}]}', "not UTF-8 in line 2"),
-        ("[]", "expected an object with some of exchanges, queues"),
+        ('{"queues": [\n  {"name": "\udcfc"}]}', "invalid UTF-8 on line 2"),
+        ("[]", "expected an object with any of exchanges, queues"),
         ('{"queue": [{"name": "a"}]}', "expected an object with"),
         ('{"queues": {"a": 1}}', "queues must be a list"),
         ('{"queues": [{"name": "a"}, {"vhost": "/"}]}', "queues, entry 2: .*`name`"),

@@ -75,22 +75,28 @@ def with_peers(**silent_ms: int) -> NodeStatus:
 @pytest.mark.parametrize(
     ("status", "said"),
     [
-        (replace(WELL, ready=False, reason="no leader"), "Node n1 serves no clients: no leader."),
-        (replace(WELL, shards=[replace(SHARD, leader="")]), "No node leads shard 1."),
+        (
+            replace(WELL, ready=False, reason="no leader"),
+            "Node n1 cannot serve clients: no leader.",
+        ),
+        (replace(WELL, shards=[replace(SHARD, leader="")]), "There is no leader for shard 1."),
         (
             with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[KeyCount("acme", 4600, 3)]),
-            "Key 'acme' has 92 % of the 5,000 ready messages in queue 'shop/pay'.",
+            "Fairness key 'acme' has 92% of the 5,000 ready messages in queue 'shop/pay'.",
         ),
         (
             with_peers(n2=90_000, n3=0),
-            "One more failure stops the cluster: node n1 has received nothing from n",
+            "One more failure will stop the cluster: node n1 has had no contact with n",
         ),
         (
             with_peers(n2=900_000, n3=0, n4=0, n5=0),
-            "Node n1 has received nothing from node n2 for 15m.",
+            "Node n1 has had no contact with node n2 for 15m.",
         ),
         (with_queue(ready=2, oldest_age_s=7300.0), "for up to 2h in queue 'shop/pay'"),
-        (with_queue(ready=2, oldest_age_s=60.0, consumers=0), "No consumer takes the 2 messages"),
+        (
+            with_queue(ready=2, oldest_age_s=60.0, consumers=0),
+            "There are no consumers for the 2 messages",
+        ),
         (
             with_queue(ready=6, oldest_age_s=7300.0, consumers=0, settings={"paused": True}),
             "6 messages have waited for up to 2h in queue 'shop/pay', which is paused.",
@@ -105,24 +111,24 @@ def with_peers(**silent_ms: int) -> NodeStatus:
             ),
             "which is paused since 2026-12-22 13:02:11 UTC by ann.",
         ),
-        (with_queue(parked=1), "There is 1 dead message in queue 'shop/pay'"),
+        (with_queue(parked=1), "There is 1 dead letter in queue 'shop/pay'"),
         (
             replace(WELL, sessions=[replace(SESSION, connected=False)] * 2 + [SESSION] * 3),
             "2 of 5 clients have lost",
         ),
         (replace(WELL, shards=[replace(SHARD, results=950)]), "There are 950 results in one shard"),
         (replace(WELL, open_to_everybody="set a password"), "Security is off on node n1"),
-        (replace(WELL, signs=Signs(commit_ms=31.2)), "took 31 ms for a write, on average"),
-        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=2.0)), "took 31 ms for a write"),
-        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=25.0)), "takes 25 ms for a write."),
-        (replace(WELL, signs=Signs(commit_ms=6.0, write_ms=103.0)), "takes 103 ms for a write."),
-        (replace(WELL, signs=Signs(elections=9)), "changed their leader 9 times"),
+        (replace(WELL, signs=Signs(commit_ms=31.2)), "took 31 ms on average"),
+        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=2.0)), "took 31 ms on average"),
+        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=25.0)), "take 25 ms."),
+        (replace(WELL, signs=Signs(commit_ms=6.0, write_ms=103.0)), "take 103 ms."),
+        (replace(WELL, signs=Signs(elections=9)), "leaders changed 9 times"),
         (replace(WELL, signs=Signs(damaged_records=1)), "has found 1 damaged record."),
-        (replace(WELL, signs=Signs(audits_different=1)), "Replicas differ"),
+        (replace(WELL, signs=Signs(audits_different=1)), "diverged replicas"),
         (replace(WELL, signs=Signs(certificate_left_s=200_000.0)), "expires in 2d"),
         (replace(WELL, signs=Signs(certificate_left_s=-1.0)), "has expired"),
-        (replace(WELL, signs=Signs(disk_free=0.125)), "has 12% free"),
-        (replace(WELL, signs=Signs(throttled=0.8)), "CPU limit suspended node n1 for 80%"),
+        (replace(WELL, signs=Signs(disk_free=0.125)), "has 12% of its disk space free"),
+        (replace(WELL, signs=Signs(throttled=0.8)), "CPU limit throttled node n1 for 80%"),
         (replace(WELL, signs=Signs(awaits_finalization=True)), "is not finalized"),
         (replace(WELL, signs=Signs(full_in_s=7300.0)), "full in about 2 hours at this rate"),
         (replace(WELL, signs=Signs(resources=[LOW_MEMORY])), "300 MiB of its 1 GiB of memory"),
@@ -130,11 +136,11 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         (replace(WELL, signs=Signs(store_free=0.0, no_room="node n1 is full")), "Node n1 is full"),
         (
             replace(WELL, signs=Signs(files_open=901, files_max=1024)),
-            "has 901 of at most 1,024 files",
+            "is using 901 of 1,024 file descriptors",
         ),
-        (replace(WELL, signs=Signs(snapshots_failed=3)), "3 snapshots of node n1"),
-        (replace(WELL, signs=Signs(lock_waiters_more=20)), "20 more callers wait for locks"),
-        (replace(WELL, signs=Signs(cache_lapses=10)), "waited 10 times in 5 minutes"),
+        (replace(WELL, signs=Signs(snapshots_failed=3)), "3 snapshot transfers from node n1"),
+        (replace(WELL, signs=Signs(lock_waiters_more=20)), "lock waiters grew by 20"),
+        (replace(WELL, signs=Signs(cache_lapses=10)), "cache writes 10 times in 5 minutes"),
         (
             replace(WELL, signs=Signs(tasks_lost=3, lost_workers=[GONE])),
             "3 running tasks were lost with worker w1@web1 in the last hour.",
@@ -156,13 +162,13 @@ def test_warnings_are_grouped_and_sorted_by_severity() -> None:
     status = replace(WELL, queues=queues, ready=False, reason="x")
     first, second = findings(status)
     assert first.severity is Severity.CRITICAL
-    assert second.text == "There are 50 dead messages in queues 'q0', 'q1', 'q2' and 47 more."
+    assert second.text == "There are 50 dead letters in queues 'q0', 'q1', 'q2' and 47 more."
 
 
 def test_health_checks_cover_all_nodes() -> None:
     found = findings(WELL, {"n1": Signs(), "n2": Signs(disk_free=0.01)})
     assert [(each.severity, each.text) for each in found] == [
-        (Severity.CRITICAL, "The disk of node n2 has 1% free.")
+        (Severity.CRITICAL, "Node n2 has 1% of its disk space free.")
     ]
 
 
@@ -197,16 +203,16 @@ def test_stalled_disk_suppresses_secondary_warnings() -> None:
     status = replace(
         with_queue(departing=1),
         ready=False,
-        reason="the disk of node n1 has not finished a write for 7 s",
+        reason="a disk write on node n1 has been stalled for 7 s",
         signs=hanging,
         shards=[replace(SHARD, role="follower", leader="")],
         sessions=[replace(SESSION, connected=False)] * 9,
     )
     (own,) = findings(status)
-    assert "disk of node n1 has not finished a write for 7 s" in own.text
+    assert "disk write on node n1 has been stalled for 7 s" in own.text
     assert own.advice.startswith("Check the disk")
     (other,) = findings(WELL, {"n1": Signs(), "n2": hanging})
-    assert "n2 has not finished a write for 7 s" in other.text and "kernel" in other.advice
+    assert "n2 has been stalled for 7 s" in other.text and "kernel" in other.advice
 
 
 def test_warning_link_escapes_queue_name() -> None:
@@ -231,16 +237,16 @@ MEMBERS = ("n1", "n2", "n3")
 @pytest.mark.parametrize(
     ("measured", "said"),
     [
-        (Measured(silent=["n4"]), "n4 does not answer"),
-        (Measured(members=["n1", "n2"]), "2 of 3 members: it does not survive any failure"),
-        (Measured(members=[*MEMBERS, "n4"]), "4 members survive no more failures than 3"),
+        (Measured(silent=["n4"]), "n4 is unreachable"),
+        (Measured(members=["n1", "n2"]), "2 members but needs 3 to tolerate a failure"),
+        (Measured(members=[*MEMBERS, "n4"]), "4 nodes tolerates no more failures than one of 3"),
         (
             Measured(pairs=[Pair(nodes=("n1", "n2"), round_trip_ms=2, clocks_apart_ms=-2000)]),
             "clock of node n2 is 2,000 ms behind n1",
         ),
         (
             Measured(pairs=[Pair(nodes=("n1", "n2"), round_trip_ms=80, clocks_apart_ms=9)]),
-            "Nodes n1 and n2 need 80 ms",
+            "between nodes n1 and n2 is 80 ms",
         ),
     ],
 )
@@ -255,9 +261,11 @@ def test_file_limit_below_session_limit_causes_warning() -> None:
         return [each.text for each in findings(node, measured=Measured(nodes={"n1": node}))]
 
     (text,) = said(1024, sessions_max=10_000)
-    assert "may open 1,024" in text and "needs 10,200" in text
+    assert "is limited to 1,024" in text and "needs 10,200" in text
     assert said(10_200, sessions_max=10_000) == said(0, sessions_max=10_000) == said(1024) == []
-    assert shortage(10_199, 10_000) and not shortage(10_200, 10_000), "the node warns of the same"
+    assert shortage(10_199, 10_000) and not shortage(10_200, 10_000), (
+        "the node's own warning uses the same threshold"
+    )
 
 
 def test_mixed_versions_cause_warning() -> None:

@@ -155,13 +155,13 @@ def test_each_role_can_access_only_its_routes(party: Party, vhost: str, role: Ro
 def test_forbidden_response_names_user_path_and_required_role(party: Party) -> None:
     async def test(client: TestClient) -> None:
         for method, path, needed in (
-            ("GET", "/status", "monitor in all virtual hosts (*)"),
-            ("DELETE", "/locks/shop/door", "operator in virtual host 'shop'"),
+            ("GET", "/status", "monitor role in all virtual hosts (*)"),
+            ("DELETE", "/locks/shop/door", "operator role in virtual host 'shop'"),
         ):
             async with client.request(method, path, headers=SHOP) as answer:
                 said = (await answer.json())["error"]
             assert answer.status == 403
-            assert said.startswith(f"{method} {path} needs the role {needed}, and user 'shop' has ")
+            assert said.startswith(f"{method} {path} requires the {needed}, but user 'shop' has ")
 
     Site(party).run(test)
 
@@ -213,7 +213,7 @@ def test_audit_log_records_membership_and_limit_changes(party: Party) -> None:
     ]
     done, refused, wrong = (record.outcome for record in party.audit)
     assert done == "done"
-    assert refused.startswith("refused: 403 POST /cluster/remove needs the role admin")
+    assert refused.startswith("refused: 403 POST /cluster/remove requires the admin role")
     assert wrong.startswith("refused: 400 address 'h:1'")
 
 
@@ -292,10 +292,14 @@ def test_wrong_password_and_unknown_user_get_same_response(party: Party) -> None
         assert said[0] == said[1]
         before = party.checks
         async with client.get("/me", headers=basic("s" * 300, "of the ship")) as answer:
-            assert (answer.status, party.checks) == (401, before), "nothing is kept of long names"
+            assert (answer.status, party.checks) == (401, before), (
+                "overlong names are rejected unchecked"
+            )
         async with client.get("/me", headers=FIREFOX) as answer:
             assert answer.status == 401
-            assert "WWW-Authenticate" not in answer.headers, "a browser would open its own window"
+            assert "WWW-Authenticate" not in answer.headers, (
+                "the browser would show its login dialog"
+            )
         async with client.get("/me", headers={"Authorization": "Bearer abc"}) as answer:
             assert answer.status == 400
 

@@ -278,7 +278,8 @@ def test_raft_queue_and_session_gauges_are_exported() -> None:
 
 
 @pytest.mark.parametrize(
-    "page", ["deploy/alerts.yml", "deploy/monitoring/dashboard.json", "docs/monitoring.md"]
+    "page",
+    ["deploy/alerts.yml", "deploy/monitoring/dashboard.json", "docs/operations/monitoring.md"],
 )
 def test_metrics_used_in_alerts_dashboard_and_docs_exist(page: str) -> None:
     text = (Path(__file__).parents[3] / page).read_text()
@@ -340,8 +341,8 @@ def test_limit_change_responds_once_applied(
 @pytest.mark.parametrize(
     ("body", "named"),
     [
-        (b"5", "an object of limits"),
-        (b"", "an object of limits"),
+        (b"5", "an object that maps limit names"),
+        (b"", "an object that maps limit names"),
         (b'{"bindings_max": 5, "queues_max": "5"}', "queues_max: "),
         (b'{"shards": 5}', "no such limit"),
     ],

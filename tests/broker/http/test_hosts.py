@@ -77,8 +77,8 @@ def test_non_browser_client_may_use_any_host() -> None:
     "origin", ["http://127.0.0.1:3000", "https://rebound.example", "null", "http://[", ""]
 )
 def test_cross_origin_write_is_rejected(origin: str) -> None:
-    assert "may not change anything" in fault("127.0.0.1:7652", "POST", Origin=origin)
-    assert "may not change anything" in fault("127.0.0.1:7652", "DELETE", Origin=origin)
+    assert "cross-site write requests" in fault("127.0.0.1:7652", "POST", Origin=origin)
+    assert "cross-site write requests" in fault("127.0.0.1:7652", "DELETE", Origin=origin)
 
 
 def test_write_from_configured_proxy_origin_is_allowed() -> None:
@@ -102,5 +102,5 @@ def test_host_is_validated_before_handler_runs() -> None:
 
 @pytest.mark.parametrize("names", ["https://mq.example.com", "mq.example.com:443", "a b"])
 def test_invalid_http_names_setting_is_rejected(names: str) -> None:
-    with pytest.raises(ConfigError, match=r"--http-names: .* without http:// and port"):
+    with pytest.raises(ConfigError, match=r"--http-names: .* omit the scheme and port"):
         Config(http_names=names)

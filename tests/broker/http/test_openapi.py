@@ -45,13 +45,13 @@ def odd(schema: Any, place: str) -> str:
     if schema.get("type") == "integer" and schema.get("format") not in ("int32", "int64"):
         return "an integer of unknown size"
     if schema.get("type") == "array" and not isinstance(schema.get("items"), dict):
-        return "a list of nobody knows what"
+        return "an array without an item type"
     if schema.get("type") == "null" and "/anyOf/" not in place:
         return "always null"
     if "enum" in schema and "type" not in schema:
-        return "words without a type"
+        return "an enum without a type"
     if {"prefixItems", "not", "oneOf", "allOf"} & schema.keys():
-        return "words that few generators know"
+        return "keywords that few generators support"
     if "default" in schema and not jsonschema_rs.is_valid(default, schema["default"]):
         return "a default that is not allowed"
     return ""
@@ -91,10 +91,10 @@ def test_integer_fields_declare_format() -> None:
 
 def test_fields_have_descriptions() -> None:
     assert SCHEMAS["HeldView"]["properties"]["token"]["description"] == (
-        "higher than those of all earlier holders"
+        "fencing token, higher than that of any earlier holder"
     )
     inherited = SCHEMAS["RoutedMessage"]["properties"]["delay"]
-    assert inherited["description"] == "seconds until the message is ready"
+    assert inherited["description"] == "seconds until the message becomes available for delivery"
 
 
 def test_post_and_put_operations_declare_json_body() -> None:
@@ -113,5 +113,7 @@ def test_descriptions_do_not_mention_command_line_syntax() -> None:
         if isinstance(part.get(kind), str)
     ]
     assert len(said) > 200
-    of_commands = re.compile(r"--\w|\b(?:NAME|SOURCE|EXCHANGE|QUEUE)\b|given several times|\w=\d")
+    of_commands = re.compile(
+        r"--\w|\b(?:NAME|SOURCE|EXCHANGE|QUEUE)\b|given several times|Can be repeated|\w=\d"
+    )
     assert [text for text in said if of_commands.search(text)] == []

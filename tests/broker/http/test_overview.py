@@ -118,7 +118,7 @@ def test_overview_shows_only_permitted_vhosts() -> None:
         part = await asyncio.to_thread(seen, {"shop": 1})
         assert (part["sums"]["parked"], part["hour"]) == (2, None)
         assert [each["text"] for each in part["findings"]] == [
-            "There are 2 dead messages in queue 'shop/pay' of virtual host 'shop'."
+            "There are 2 dead letters in queue 'shop/pay' of virtual host 'shop'."
         ]
 
     asyncio.run(main())

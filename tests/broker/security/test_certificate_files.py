@@ -181,20 +181,38 @@ def test_unusable_certificate_file_error_suggests_fix(
     for wrong, told in (
         (Trust("", store, trust.key), f"--tls-cert {store} .*`openssl pkcs12 -in {store} -nokeys"),
         (Trust("", trust.cert, store), f"--tls-key {store} .*`openssl pkcs12 .* -nocerts -nodes"),
-        (Trust("", trust.cert, locked), f"--tls-key {locked} has a password.*`openssl pkey -in"),
+        (
+            Trust("", trust.cert, locked),
+            f"--tls-key {locked} is password-protected.*`openssl pkey -in",
+        ),
         (Trust("", trust.cert, der), f"--tls-key {der} .*`openssl pkey -inform DER"),
         (Trust("", seven, trust.key), f"--tls-cert {seven} .*`openssl pkcs7 .*-print_certs"),
-        (Trust("", request, trust.key), f"--tls-cert {request} has the request for a certificate"),
-        (Trust("", cut, trust.key), f"--tls-cert {cut} is cut off"),
-        (Trust("", short, f"{short}.key"), f"--tls-cert {short}: its key is too short to be safe"),
-        (Trust("", damaged, trust.key), f"--tls-cert {damaged}: it or its key is damaged"),
+        (
+            Trust("", request, trust.key),
+            f"--tls-cert {request} contains a certificate signing request",
+        ),
+        (Trust("", cut, trust.key), f"--tls-cert {cut} is truncated"),
+        (
+            Trust("", short, f"{short}.key"),
+            f"--tls-cert {short}: its key is too short to be secure",
+        ),
+        (
+            Trust("", damaged, trust.key),
+            f"--tls-cert {damaged}: the certificate or its key is corrupt",
+        ),
         (Trust("", empty, trust.key), f"--tls-cert {empty} is empty"),
-        (Trust("", trust.key, trust.cert), "--tls-cert .* has a private key and no certificate"),
-        (Trust("", trust.cert), "--tls-cert .* has no key beside it: set --tls-key"),
-        (Trust("", trust.cert, other.key), f"--tls-key {other.key} is not the key of {trust.cert}"),
+        (
+            Trust("", trust.key, trust.cert),
+            "--tls-cert .* contains a private key but no certificate",
+        ),
+        (Trust("", trust.cert), "--tls-cert .* contains no private key: set --tls-key"),
+        (
+            Trust("", trust.cert, other.key),
+            f"--tls-key {other.key} does not match the certificate {trust.cert}",
+        ),
     ):
         with pytest.raises(ConfigError, match=told):
             server_context(wrong, NAMES)
     for wrong_ca in (cut, copy("ca", issuing.ca, cut)):
-        with pytest.raises(ConfigError, match=f"--tls-ca {wrong_ca} is cut off"):
+        with pytest.raises(ConfigError, match=f"--tls-ca {wrong_ca} is truncated"):
             client_context(Trust(wrong_ca), NAMES)

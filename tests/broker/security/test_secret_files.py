@@ -46,7 +46,7 @@ def test_replaced_secret_file_is_reloaded(tmp_path: Path, caplog: pytest.LogCapt
     path.write_text("short")
     assert [secret.look() for _ in range(3)] == [False] * 3
     (line,) = caplog.messages
-    assert f"--cluster-secret-file {path} has a secret that is too short" in line
+    assert f"--cluster-secret-file {path} contains a secret that is too short" in line
     assert secret.lines == (NEW.encode(), OLD.encode())
     path.write_text(NEW)
     assert secret.look()
@@ -56,11 +56,11 @@ def test_replaced_secret_file_is_reloaded(tmp_path: Path, caplog: pytest.LogCapt
 @pytest.mark.parametrize(
     ("content", "told"),
     [
-        (None, "it cannot be read (No such file or directory)"),
-        (b"\r\n \n", "is empty: put a secret of 8 characters or more there"),
-        (b"geheim", "has a secret that is too short: use 8 characters or more, for example"),
-        (b"geheim-geheim\nsecond-line", "has 2 lines: leave only the one that counts"),
-        (b"geheim" * 999, "has a secret of more than 1024 bytes: is it the right file?"),
+        (None, "cannot be read (No such file or directory)"),
+        (b"\r\n \n", "is empty: it must contain a secret of at least 8 characters"),
+        (b"geheim", "contains a secret that is too short: use at least 8 characters, for example"),
+        (b"geheim-geheim\nsecond-line", "has 2 lines: keep only the current secret"),
+        (b"geheim" * 999, "contains a secret of more than 1024 bytes: check that it is the right"),
         (b"geheim\0\1\2" * 9, "is not a text file"),
     ],
 )
@@ -94,7 +94,11 @@ def test_check_output_masks_secrets(tmp_path: Path, check: Run) -> None:
     [
         (("--admin-password", "geheim-geheim"), {}, "set RAFTMQ_ADMIN_PASSWORD, or --admin-passw"),
         ((), {"RAFTMQ_CLUSTER_SECRET": ""}, "RAFTMQ_CLUSTER_SECRET is empty: give it a value"),
-        ((), {"RAFTMQ_CLUSTER_SECRET": "geheim"}, "RAFTMQ_CLUSTER_SECRET has a secret that is too"),
+        (
+            (),
+            {"RAFTMQ_CLUSTER_SECRET": "geheim"},
+            "RAFTMQ_CLUSTER_SECRET contains a secret that is too",
+        ),
         (
             ("--admin-password-file", os.devnull),
             {"RAFTMQ_ADMIN_PASSWORD": "geheim-geheim"},

@@ -58,10 +58,10 @@ def test_repeated_moves_are_merged_into_one_record(
     assert moved.outcome == "done: 1300 (1300 times, the last at 12:02:09)"
     time.now_s += SOON_S
     audit.look()
-    assert len(lines()) < 7, "one now and then"
+    assert len(lines()) < 7, "only an occasional line is logged"
     assert lines()[-1]["outcome"] == moved.outcome
     audit.write(time.record("move messages", "done: 1", queue="a", ids=1, exchange=""))
-    assert len(audit.records()) == 3, "somebody has decided it again"
+    assert len(audit.records()) == 3, "a later move is a separate record"
 
 
 def test_merged_queue_deletions_list_every_name(
@@ -102,7 +102,7 @@ def test_rejections_do_not_evict_successful_changes(time: Time) -> None:
     assert sum(record.did == "delete user" for record in kept) == DONE_KEPT
 
 
-@pytest.mark.parametrize("outcome", ["not answered: the client went away", "failed: OSError"])
+@pytest.mark.parametrize("outcome", ["not answered: the client disconnected", "failed: OSError"])
 def test_repeated_failures_are_merged_into_one_record(time: Time, outcome: str) -> None:
     audit = AuditLines(clock=time)
     for _ in range(3):

@@ -107,16 +107,16 @@ def test_stalled_disk_moves_leaders_and_clients_to_other_nodes() -> None:
     three_nodes.run(2 * TICKS_PER_S)
     assert spread(three_nodes)[0] == 0 and sum(spread(three_nodes)) == 6
     (finding,) = findings(stalled.status())
-    assert finding.text.startswith("The disk of node n1 takes 19")
+    assert finding.text.startswith("Disk writes on node n1 take 19")
     three_nodes.run(3 * TICKS_PER_S)
-    assert stalled.readiness() == (False, "the disk of node n1 has not finished a write for 4 s")
-    assert not beats(three_nodes)[-1].serving and "the disk" in beats(three_nodes)[-1].why
+    assert stalled.readiness() == (False, "a disk write on node n1 has been stalled for 4 s")
+    assert not beats(three_nodes)[-1].serving and "a disk write" in beats(three_nodes)[-1].why
     three_nodes.run(3 * TICKS_PER_S)
     led = three_nodes.led(client.shards["n2"])
     assert led.raft.compactable_to() == led.applied, "n1 must not hold the log back"
     del three_nodes.write_ms["n1"]
     three_nodes.run_until(lambda: stalled.readiness()[0], ticks=3 * TICKS_PER_S)
-    assert "n1: the disk of node n1 has finished its write" in three_nodes.logs
+    assert "n1: the stalled disk write on node n1 has completed" in three_nodes.logs
 
 
 def test_uniformly_slow_disks_cause_no_elections() -> None:

@@ -47,7 +47,7 @@ class LoneNode:
             self.engine.promise()
             self.engine.end()
             told += self._told(client)
-        raise AssertionError("work without an end")
+        raise AssertionError("the engine never became idle")
 
     def _told(self, client: bytes) -> list[p.AnyAnswer]:
         return [

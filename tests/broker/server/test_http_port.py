@@ -198,8 +198,8 @@ def test_connections_above_limit_are_closed(run, contexts, monkeypatch, caplog) 
             await asyncio.wait(ended)
 
     run(main)
-    (line,) = [each for each in caplog.messages if "no room" in each]
-    assert "6 of them are from 127.0.0.1" in line
+    (line,) = [each for each in caplog.messages if "reached its limit" in each]
+    assert "6 of which are from 127.0.0.1" in line
 
 
 def test_descriptor_exhaustion_evicts_one_connection_per_accept(run, contexts) -> None:

@@ -59,7 +59,9 @@ def test_large_messages_are_paced_only_when_there_is_other_traffic(traffic):
     assert loop.now == 1.5 and [link.is_held for link in links[1:3]] == [False, True]
     setattr(gate, traffic, 100)
     loop.run_timer()
-    assert loop.now == 2 and not any(link.is_held for link in links), "clients would repeat them"
+    assert loop.now == 2 and not any(link.is_held for link in links), (
+        "clients would time out and resend"
+    )
 
 
 def test_large_messages_do_not_count_as_other_traffic():

@@ -133,7 +133,7 @@ def test_name_of_unknown_peer_is_truncated_in_log() -> None:
     name = FORGED + "x" * 1000
     frame = PeerFrame(b"another", name, boot=1, number=1, topology=0, address="", records=[])
     three_nodes.engines["n1"].peer_frame(encode_peer_frame(frame))
-    (line,) = [line for line in three_nodes.logs if "ignores node" in line]
+    (line,) = [line for line in three_nodes.logs if "ignoring node" in line]
     assert excerpt(name) in line
     assert len(line) < 200
 

@@ -51,7 +51,7 @@ def test_sufficient_descriptor_limit_causes_no_warning(low_limit: int) -> None:
     limit = raise_limit()
     assert limit == low_limit
     assert shortage(limit, limit - SPARE) == ""
-    assert f"refuse clients after about {1024 - SPARE}" in shortage(1024, 10_000)
+    assert f"reject clients beyond about {1024 - SPARE}" in shortage(1024, 10_000)
 
 
 @pytest.mark.parametrize(("kind", "told"), [("ext4", ""), ("cifs", "cifs"), ("fuse.sshfs",) * 2])

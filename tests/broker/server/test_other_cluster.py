@@ -51,11 +51,11 @@ def test_cluster_containing_this_node_is_distinguished_from_namesake() -> None:
     assert found(n2) is None
     other = found(elsewhere, n2)
     assert other is not None and not other.has_this_node
-    assert "of n4 in --cluster-nodes is a node of another cluster" in other.text
+    assert "of n4 in --cluster-nodes belongs to another cluster" in other.text
     assert "its own n1 at 127.0.0.9:7651" in other.text
     rival = found(N1, n2)
     assert rival is not None and rival.has_this_node
-    assert "n4 have created another cluster with n1 in its list" in rival.text
+    assert "n4 created a second cluster that lists n1" in rival.text
 
 
 def test_peer_about_to_create_cluster_is_queried_again() -> None:

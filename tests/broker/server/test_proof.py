@@ -101,12 +101,12 @@ def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
             A,
             f"{B}\n{A}",
             True,
-            "secrets of both nodes differ: use the same --cluster-secret-file on all",
+            "cluster secrets do not match: use the same --cluster-secret-file on all",
         ),
-        (A, B, True, "secrets of both nodes differ"),
-        (A, "", True, "that connects has no secret: set --cluster-secret-file there"),
-        (A, A, False, "does not use TLS: set --tls-cert and --cluster-secret-file there"),
-        ("", A, True, "that accepts has no secret: set --cluster-secret-file there"),
+        (A, B, True, "cluster secrets do not match"),
+        (A, "", True, "connecting node has no cluster secret: set --cluster-secret-file on it"),
+        (A, A, False, "does not use TLS: set --tls-cert and --cluster-secret-file on it"),
+        ("", A, True, "accepting node has no cluster secret: set --cluster-secret-file on it"),
     ],
 )
 def test_peer_without_valid_proof_is_rejected(
@@ -131,8 +131,8 @@ def test_peer_without_valid_proof_is_rejected(
     lines = [line for line in caplog.messages if "secret" in line]
     assert len(lines) == 2 * bool(told), "one line on each side"
     if told:
-        assert lines[0].startswith("closed a link from 127.0.0.1 to the port for nodes: ")
-        assert "closes the link: " in lines[1]
+        assert lines[0].startswith("rejected a peer connection from 127.0.0.1: ")
+        assert "rejected the connection: " in lines[1]
         assert all(told in line for line in lines)
     assert not any(secret in caplog.text for secret in (A, B))
 

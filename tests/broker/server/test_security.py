@@ -60,11 +60,11 @@ def test_missing_security_settings_are_listed(given: tuple[bool, ...], tmp_path:
     )
     config = replace(config, http_host="0.0.0.0")
     if all(given):
-        assert refuse_open(config) == "clients of the node must log in"
+        assert refuse_open(config) == "clients must log in"
         assert refuse_open(replace(config, require_security=True))
         return
     assert refuse_open(config) == f"warning: {exposure.OPEN}: set {missing}"
-    with pytest.raises(ConfigError, match=f"--require-security: everybody .*: set {missing}, or"):
+    with pytest.raises(ConfigError, match=f"--require-security: anyone .*: set {missing}, or"):
         refuse_open(replace(config, require_security=True))
 
 
@@ -92,7 +92,7 @@ def test_node_remembers_security_across_restart(monkeypatch: pytest.MonkeyPatch)
         )
 
     node = started()
-    assert node.text().startswith("everybody who reaches this node can read")
+    assert node.text().startswith("anyone who can reach this node has full access")
     assert not node.asks_proofs()
     state["on"] = True
     assert node.asks_proofs()
@@ -103,7 +103,7 @@ def test_node_remembers_security_across_restart(monkeypatch: pytest.MonkeyPatch)
     state["on"] = False
     node = started()
     node.look()
-    assert node.asks_proofs(), "it does not know the state yet"
+    assert node.asks_proofs(), "the state is not loaded yet"
     state["ready"] = True
     for second in (1.0, 9.0, 12.0):
         assert node.asks_proofs(), "a new cluster gets security after a moment"
@@ -111,7 +111,9 @@ def test_node_remembers_security_across_restart(monkeypatch: pytest.MonkeyPatch)
         node.look()
     assert not node.asks_proofs()
     assert kept == {SECURED: OFF}
-    assert not started(secured=True).asks_proofs(), "only a new directory asks how it was founded"
+    assert not started(secured=True).asks_proofs(), (
+        "the initial setting applies only to a new directory"
+    )
     kept.clear()
     assert started(secured=True).asks_proofs()
 
@@ -168,5 +170,5 @@ def test_unsecured_node_warns_in_log_status_and_metrics(tmp_path: Path) -> None:
     assert "raftmq_open_to_everybody 1.0" in done.stdout
     assert f"warning: Security is off on node n1: {missing}." in done.stdout, "`raftmq status`"
     assert f"WARNING raftmq.node: {missing}\n" in done.stdout, "the log"
-    assert done.stdout.count(f"raftmq: --require-security: {missing}, or listen on") == 2
+    assert done.stdout.count(f"raftmq: --require-security: {missing}, or listen only on") == 2
     assert done.stdout.count("code 2") == 2

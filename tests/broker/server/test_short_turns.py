@@ -38,7 +38,7 @@ def test_follower_defers_and_batches_applying_entries() -> None:
     there = [three_nodes.engines[name].shards[shard] for name in followers(three_nodes, shard)]
     last = three_nodes.led(shard).applied
     assert max(each.raft.stable for each in there) == last, "a majority has all entries on disk"
-    assert any(each.applied < each.raft.commit for each in there), "no turn was short"
+    assert any(each.applied < each.raft.commit for each in there), "no entry was deferred"
     known = [each.raft.commit for each in there]
     three_nodes.run(1)
     assert all(each.applied >= commit for each, commit in zip(there, known, strict=True))

@@ -101,7 +101,7 @@ def test_open_chords_do_not_make_results_expendable():
     fill(client, lambda number: lambda seq: p.AddChordPart(seq, str(number), "a", BODY, 0, 2))
     cluster.run(200)
     assert stored_results(client, 1) == [0]
-    assert "Its largest user is open chords" in rejection(client, publish())
+    assert "The largest share is used by open chords" in rejection(client, publish())
 
 
 @pytest.mark.parametrize(

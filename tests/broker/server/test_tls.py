@@ -323,13 +323,21 @@ def expired(tmp: Path, authority: Authority) -> tuple[Trust, Trust]:
 @pytest.mark.parametrize(
     ("make", "told", "logged"),
     [
-        (wrong_ca, "has not the CA that signed its certificate: name the CA's file", "the CA's fi"),
+        (
+            wrong_ca,
+            "does not contain the CA that signed its certificate: specify the CA file",
+            "the CA",
+        ),
         (
             wrong_name,
-            "its certificate is not valid for 127.0.0.1: use a name",
-            "the CA's .*another name",
+            "its certificate is not valid for 127.0.0.1: connect with a name",
+            "trusts the CA.*a name that the certificate covers",
         ),
-        (expired, "its certificate has expired: replace the files", "finds .* certificate expired"),
+        (
+            expired,
+            "its certificate has expired: replace the --tls-cert",
+            "reports .* certificate has expired",
+        ),
     ],
 )
 def test_rejected_certificate_is_explained_on_both_sides(
@@ -467,7 +475,7 @@ def test_missing_node_certificate_is_explained_on_both_sides(
 ) -> None:
     with Echo(None) as echo:
         url = f"raftmqs://127.0.0.1:{echo.number}//?ca={authority.ca}"
-        with pytest.raises(ConnectFailed, match=r"speaks no TLS: give that node a certificate"):
+        with pytest.raises(ConnectFailed, match=r"does not use TLS: give it a certificate"):
             Client(url).open()
     assert "this node has no certificate: set --tls-cert" in caplog.text
 
@@ -519,7 +527,7 @@ def test_peers_use_tls_when_both_have_certificates(
         await asyncio.sleep(0)
 
     uvloop.run(main())
-    said = "is not encrypted until --tls-cert and --tls-key are set there" in caplog.text
+    said = "is not encrypted until --tls-cert and --tls-key are set on that node" in caplog.text
     assert said != has_certificate
 
 
@@ -657,21 +665,25 @@ def test_node_refuses_to_start_with_invalid_certificate(
     other = Authority(tmp_path / "other")
     old = authority.issue("old", "127.0.0.1", days=-1)
     for wrong, host, sentence in (
-        (trust._replace(ca=other.ca), "127.0.0.1", "has not the CA that signed"),
-        (trust._replace(ca=""), "127.0.0.1", "no CA that this system knows.*--tls-ca"),
+        (trust._replace(ca=other.ca), "127.0.0.1", "does not contain the CA that signed"),
+        (
+            trust._replace(ca=""),
+            "127.0.0.1",
+            "not signed by a CA that this system trusts.*--tls-ca",
+        ),
         (trust, "n1.example.com", r"not valid for n1.example.com.*\(--advertise-host\)"),
-        (trust, "n1..example.com", r"n1..example.com is no valid name.*\(--advertise-host\)"),
+        (trust, "n1..example.com", r"n1..example.com, .*\(--advertise-host\), is not a valid host"),
         (old, "127.0.0.1", "has expired: replace it"),
-        (trust._replace(key=old.key), "127.0.0.1", "is not the key of"),
-        (trust._replace(key=""), "127.0.0.1", "has no key beside it: set --tls-key"),
-        (trust._replace(key=trust.cert), "127.0.0.1", "has a certificate and no private key"),
-        (trust._replace(cert="/none.crt"), "127.0.0.1", "/none.crt: it cannot be read"),
-        (trust._replace(ca=trust.key), "127.0.0.1", "has a private key and no certificate"),
+        (trust._replace(key=old.key), "127.0.0.1", "does not match the certificate"),
+        (trust._replace(key=""), "127.0.0.1", "contains no private key: set --tls-key"),
+        (trust._replace(key=trust.cert), "127.0.0.1", "contains a certificate but no private key"),
+        (trust._replace(cert="/none.crt"), "127.0.0.1", "/none.crt cannot be read"),
+        (trust._replace(ca=trust.key), "127.0.0.1", "contains a private key but no certificate"),
     ):
         with pytest.raises(ConfigError, match=sentence):
             Certificates(config_of(wrong, host))
     assert Certificates(config_of(trust)).left_s > 0
-    with pytest.raises(ConfigError, match="--tls-key is set without --tls-cert"):
+    with pytest.raises(ConfigError, match="--tls-key requires --tls-cert"):
         replace(Config(), tls_key="x")
 
 
@@ -691,7 +703,7 @@ def test_replaced_certificate_files_are_reloaded(
     assert certificates.server() is first
     assert not caplog.messages
     certificates.look()
-    assert "stays in use" in caplog.messages.pop()
+    assert "keeping the previous one" in caplog.messages.pop()
     caplog.clear()
 
     Path(used.key).write_bytes(Path(new.key).read_bytes())
@@ -715,7 +727,7 @@ def test_unusable_certificate_files_are_retried(
         certificates.look()
     assert certificates.server() is first
     (line,) = caplog.messages
-    assert "stays in use" in line
+    assert "keeping the previous one" in line
 
     before = os.stat(used.key)
     Path(used.key).write_bytes(Path(new.key).read_bytes())

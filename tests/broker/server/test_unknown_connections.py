@@ -1,4 +1,4 @@
-"""Tests that unauthenticated connections are bounded and cannot crowd out others."""
+"""Tests that unauthenticated connections are bounded and cannot displace others."""
 
 from __future__ import annotations
 

@@ -12,16 +12,16 @@ from broker.system.json_errors import json_fault
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ('{"a": [\n  1,\n]}', "line 2: remove the comma at its end"),
-        ('{"a": 1,\n\n}', "line 1: remove the comma at its end"),
-        ('{"a": 1\n\n "b": 2}', "line 1: a comma is missing at its end"),
-        ('{"a": 1,\n  // the rest\n "b": 2}', "line 2: JSON has no comments"),
-        ('# mine\n{"a": 1}', "line 1: JSON has no comments"),
-        ('{"a": 1}\n/* b */', "line 2: JSON has no comments"),
-        ("{\n“a”: 1}", "line 2: names and texts need straight double quotes"),
-        ("{\n'a': 1}", "line 2: names and texts need straight double quotes"),
-        ('{"a": {"b": 1}\n', "line 1: the file ends too early"),
-        ('{"a":\n nothing}', "line 2: this is not valid JSON"),
+        ('{"a": [\n  1,\n]}', "line 2: remove the trailing comma"),
+        ('{"a": 1,\n\n}', "line 1: remove the trailing comma"),
+        ('{"a": 1\n\n "b": 2}', "line 1: missing comma at the end of the line"),
+        ('{"a": 1,\n  // the rest\n "b": 2}', "line 2: JSON does not allow comments"),
+        ('# mine\n{"a": 1}', "line 1: JSON does not allow comments"),
+        ('{"a": 1}\n/* b */', "line 2: JSON does not allow comments"),
+        ("{\n“a”: 1}", "line 2: keys and strings must use straight double quotes"),
+        ("{\n'a': 1}", "line 2: keys and strings must use straight double quotes"),
+        ('{"a": {"b": 1}\n', "line 1: unexpected end of file"),
+        ('{"a":\n nothing}', "line 2: invalid JSON"),
     ],
 )
 def test_json_error_gives_line_and_fix(text: str, told: str) -> None:

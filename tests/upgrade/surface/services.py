@@ -96,7 +96,7 @@ def defined(name: str) -> Any:
     """Return the object called `name` from the only broker module that defines it."""
     definition = re.compile(rf"^(?:class |def |async def )?{name}\b[^.,\n]*[:=(]", re.MULTILINE)
     found = [module for module, text in _sources().items() if definition.search(text)]
-    assert len(found) == 1, f"{name} is defined in {found}: tell this script what it is called now"
+    assert len(found) == 1, f"{name} is defined in {found}: update this script with its new name"
     return getattr(importlib.import_module(found[0]), name)
 
 
