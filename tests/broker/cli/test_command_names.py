@@ -1,0 +1,231 @@
+"""Command names, their hidden aliases, and the sections of `raftmq --help`."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Any
+
+import click
+import pytest
+from celery import Celery, group
+from click.testing import CliRunner, Result
+
+from broker.cli import cli
+from broker.cli.root import SECTIONS
+from broker.client import Client, TaskFilter
+from tests.end_to_end.asking import LIMIT_S
+from tests.end_to_end.shop_app import FOLDER
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process, python_path
+
+PAY = "shop.orders.pay"
+BROKEN_ORDER = 4711
+RENAMED = {"history": "list", "again": "retry", "numbers": "stats"}
+HIDDEN = {
+    "task history": "task list",
+    "task again": "task retry",
+    "task numbers": "task stats",
+    "task find": "task show",
+    "task story": "task show",
+    "worker gone": "worker list --lost",
+}
+
+
+def invoke(line: str) -> Result:
+    return CliRunner().invoke(cli, shlex.split(line), prog_name="raftmq")
+
+
+def listed_commands(help_text: str, heading: str) -> list[str]:
+    section = help_text.partition(f"\n{heading}:\n")[2].partition("\n\n")[0]
+    return re.findall(r"^  (\S+)", section, re.MULTILINE)
+
+
+def test_every_visible_command_is_in_exactly_one_help_section() -> None:
+    text = invoke("--help").output
+    listed = [name for heading in SECTIONS for name in listed_commands(text, heading)]
+    assert sorted(listed) == sorted(name for name, each in cli.commands.items() if not each.hidden)
+
+
+@pytest.mark.parametrize(("old", "new"), HIDDEN.items())
+def test_help_lists_new_name_instead_of_alias(old: str, new: str) -> None:
+    parent, alias = old.split()
+    listed = listed_commands(invoke(f"{parent} --help").output, "Commands")
+    assert new.split()[1] in listed and alias not in listed
+    assert invoke(f"{old} --help").exit_code == 0
+
+
+@pytest.mark.parametrize(("old", "new"), HIDDEN.items())
+def test_suggestion_offers_new_name_instead_of_alias(old: str, new: str) -> None:
+    alias = old.split()[1]
+    mistyped = invoke(f"{old}x")
+    assert mistyped.exit_code == 2
+    assert repr(new.partition(" ")[2]) in mistyped.output and repr(alias) not in mistyped.output
+    assert f"Did you mean `raftmq {new}`?" in invoke(alias).output
+
+
+def test_help_never_mentions_an_alias() -> None:
+    def help_texts(path: str, command: click.Command) -> Iterator[str]:
+        yield " ".join(invoke(f"{path} --help").output.split())
+        for name, child in getattr(command, "commands", {}).items():
+            if not child.hidden:
+                yield from help_texts(f"{path} {name}", child)
+
+    alias = re.compile(rf"raftmq ({'|'.join(HIDDEN)})(?![-\w])")
+    assert not [text for text in help_texts("", cli) if alias.search(text)]
+
+
+@pytest.mark.parametrize(("old", "new"), RENAMED.items())
+def test_alias_has_same_parameters_and_callback(old: str, new: str) -> None:
+    task = cli.commands["task"]
+    assert isinstance(task, click.Group)
+    alias, command = task.commands[old], task.commands[new]
+    assert (alias.params, alias.callback) == (command.params, command.callback)
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("worker list --since 2h", "--since requires --lost"),
+        ("worker list --died", "--died requires --lost"),
+        ("task show id --json --limit 5", "add --timeline"),
+    ],
+)
+def test_option_without_effect_is_rejected(line: str, error: str) -> None:
+    result = invoke(line)
+    assert result.exit_code == 2 and error in result.output
+
+
+class Shop:
+    """A single node with a Celery application and one worker."""
+
+    def __init__(self, cluster: Cluster, app: Celery, client: Client) -> None:
+        self.cluster, self.app, self.client = cluster, app, client
+
+    def text(self, line: str, code: int = 0) -> str:
+        result = invoke(f"{line} --url {self.cluster.url}")
+        assert result.exit_code == code, (line, result.output, result.exception)
+        return result.output
+
+    def json(self, line: str, code: int = 0) -> Any:
+        return json.loads(self.text(f"{line} --json", code))
+
+    def failed_task(self) -> str:
+        """Run a task that fails, and return its ID once the history has the run."""
+        id = str(self.app.send_task(PAY, (BROKEN_ORDER,)).id)
+        eventually(lambda: list(self.client.tasks.runs(TaskFilter(task_id=id))), LIMIT_S, "a run")
+        return id
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    folder = tmp_path_factory.mktemp("shop")
+    (folder / f"broken-{BROKEN_ORDER}").touch()
+    with Cluster(tmp_path_factory.mktemp("cluster"), nodes=1) as cluster:
+        cluster.wait_ready()
+        with (
+            found_in_this_process(folder / "installed"),
+            Celery("caller", broker=cluster.url, backend=cluster.url, set_as_current=False) as app,
+            Client(cluster.url) as client,
+            Worker(
+                cluster.url,
+                folder,
+                name="w1",
+                queue="celery",
+                pool="solo",
+                application="tests.end_to_end.shop_app",
+                environment={FOLDER: str(folder), **python_path(folder / "installed")},
+            ) as worker,
+        ):
+            worker.wait_ready()
+            yield Shop(cluster, app, client)
+
+
+@pytest.mark.slow
+def test_list_stats_and_retry_match_their_aliases(shop: Shop) -> None:
+    id = shop.failed_task()
+    listed = shop.json(f"task list --task-id {id}")
+    assert [run["task_id"] for run in listed["runs"]] == [id]
+    assert listed == shop.json(f"task history --task-id {id}")
+    assert shop.json("task stats").keys() == shop.json("task numbers").keys()
+    assert PAY in shop.text("task stats")
+    hints = shop.text("task failures")
+    assert "raftmq task list" in hints and "raftmq task retry" in hints
+
+    retried = shop.json(f"task retry {id}")
+    assert not retried["already"]
+    assert shop.json(f"task again {id}") == {**retried, "already": True}
+
+
+@pytest.mark.slow
+def test_show_prints_result_and_timeline(shop: Shop) -> None:
+    id = shop.failed_task()
+    text = shop.text(f"task show {id}")
+    details, _, timeline = text.partition("Timeline: ")
+    assert "FAILURE" in details and f"raftmq task retry {id}" in details
+    assert "sent to queue celery" in timeline
+    assert text.count("Traceback") == 1
+    assert "Timeline" not in shop.text(f"task show {id} --no-timeline")
+
+
+@pytest.mark.slow
+def test_show_adds_timeline_to_json_only_on_request(shop: Shop) -> None:
+    id = shop.failed_task()
+    plain, extended = shop.json(f"task show {id}"), shop.json(f"task show {id} --timeline")
+    assert extended.pop("timeline")["events"] == shop.json(f"task story {id}")["events"]
+    assert extended == plain
+
+
+@pytest.mark.slow
+def test_show_locates_waiting_task(shop: Shop) -> None:
+    id = shop.app.send_task(PAY, (1,), queue="idle").id
+    (place,) = shop.json(f"task find {id}")[id]
+    assert f"{place['id']} in queue idle (ready)" in shop.text(f"task show {id}")
+    assert shop.json(f"task show {id}")["found"] == [place]
+
+
+@pytest.mark.slow
+def test_show_exits_with_1_for_group_and_unknown_id(shop: Shop) -> None:
+    members = [shop.app.signature(PAY, (order,), queue="idle") for order in (1, 2)]
+    result = group(members, app=shop.app).apply_async()
+    text = shop.text(f"task show {result.id}", code=1)
+    assert all(member.id in text for member in result.results)
+    assert "... and 1 more" in shop.text(f"task show {result.id} --limit 1", code=1)
+    shop.text(f"task story {result.id}")
+
+    assert "raftmq task list unknown" in shop.text("task show unknown", code=1)
+    assert shop.json("task show unknown --timeline", code=1)["timeline"] is None
+
+
+@pytest.mark.slow
+def test_worker_list_shows_only_workers(shop: Shop) -> None:
+    (worker,) = eventually(lambda: shop.json("worker list"), LIMIT_S, "the worker's report")
+    assert (worker["worker"], worker["pool"], worker["concurrency"]) == ("w1@test", "solo", 1)
+    assert "w1@test" in shop.text("worker list")
+    other_vhost = invoke(f"worker list --url {shop.cluster.url.removesuffix('/')}other")
+    assert "No workers are connected to virtual host 'other'" in other_vhost.output
+
+
+@pytest.mark.slow
+def test_worker_list_lost_matches_alias(shop: Shop, tmp_path_factory: Any) -> None:
+    folder = tmp_path_factory.mktemp("second")
+    with Worker(shop.cluster.url, folder, name="w2", queue="second", pool="solo") as worker:
+        worker.wait_ready()
+        worker.kill()
+        lost = eventually(lambda: shop.json("worker list --lost --died"), LIMIT_S, "a lost worker")
+    assert [each["worker"] for each in lost] == ["w2@test"]
+    assert lost == shop.json("worker gone --died")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["in-flight", "checked-out", "checked_out"])
+def test_state_option_accepts_in_flight(shop: Shop, state: str) -> None:
+    shop.client.declare_queue(state)
+    shop.client.publish(b"body", routing_key=state)
+    channel = shop.client.channel()
+    assert channel.get(state) is not None
+    assert "in flight" in shop.text(f"queue browse {state} --state {state}")
+    channel.close()
