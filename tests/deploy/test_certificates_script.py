@@ -70,21 +70,21 @@ def test_nonconforming_ca_is_reissued_and_old_certificates_stay_valid(
     (tmp_path / "ca.crt").write_text(old + company)
     (tmp_path / "ca.old").write_text(old)
 
-    assert "ca.crt is new" in make(tmp_path, "n1").stdout
+    assert "ca.crt was reissued" in make(tmp_path, "n1").stdout
     new = (tmp_path / "ca.crt").read_text()
     assert new.endswith(company), "the other CAs stay"
     (tmp_path / "ca.crt").write_text(new.removesuffix(company))
     accept(tmp_path, "ca.crt", "old.crt", "n1/tls.crt")
     openssl(tmp_path, "verify", "-CAfile", "ca.old", "n1/tls.crt")  # clients with the old CA file
-    assert "ca.crt is new" not in make(tmp_path, "n1").stdout
+    assert "ca.crt was reissued" not in make(tmp_path, "n1").stdout
 
 
 def test_renewal_does_not_overwrite_changed_secrets(tmp_path: Path) -> None:
-    assert make(tmp_path, "n1").stdout == "made n1/\n"
+    assert make(tmp_path, "n1").stdout == "created n1/\n"
     before = (tmp_path / "n1" / "tls.crt").read_bytes()
     for name in ("cluster.secret", "admin.password"):
         (tmp_path / "n1" / name).write_text("replaced since then\n")
-    assert make(tmp_path, "n1", "n2").stdout == "renewed n1/tls.crt and n1/tls.key\nmade n2/\n"
+    assert make(tmp_path, "n1", "n2").stdout == "renewed n1/tls.crt and n1/tls.key\ncreated n2/\n"
     assert (tmp_path / "n1" / "tls.crt").read_bytes() != before
     for name in ("cluster.secret", "admin.password"):
         assert (tmp_path / "n1" / name).read_text() == "replaced since then\n"
@@ -98,7 +98,7 @@ def test_unsupported_openssl_version_is_reported(version: str, tmp_path: Path) -
     (tmp_path / "openssl").chmod(0o755)
     done = make(tmp_path, "n1", path=str(tmp_path))
     assert done.returncode == 1
-    assert f"needs OpenSSL 3 or newer; here is: {version}" in done.stderr
+    assert f"requires OpenSSL 3 or newer; found: {version}" in done.stderr
     assert [path.name for path in tmp_path.iterdir()] == ["openssl"]
 
 

@@ -274,7 +274,7 @@ def test_users_job_creates_users(helm: Path, tmp_path: Path) -> None:
         )
         stack.callback(early.kill)
         assert early.stderr is not None
-        assert "check that a node runs there" in early.stderr.readline()
+        assert "check that a node is running there" in early.stderr.readline()
         stack.enter_context(cluster)
         assert early.wait(120) == 0, early.stderr.read()
         run_in_pod(*command)

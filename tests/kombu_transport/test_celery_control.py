@@ -141,7 +141,7 @@ def test_rate_limit_and_time_limit_are_applied(remote: Remote, bench: Bench) -> 
     for number in range(8):
         bench.send(number)
     bench.wait(8)
-    assert 1.2 < time.monotonic() - begun < 10, "one at once, and then one every 200 ms"
+    assert 1.2 < time.monotonic() - begun < 10, "one immediately, and then one every 200 ms"
     assert bench.numbers() == list(range(8))
     said = remote.control("rate_limit", record.name, "0")
     assert "ok" in said

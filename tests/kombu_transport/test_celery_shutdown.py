@@ -140,7 +140,7 @@ def test_cold_shutdown_of_solo_pool_requeues_prefetched_task(
         running.wait()
         assert running.words == ["begins"]
         assert len(lines_of(tmp_path / "lines")) == 1
-        eventually(lambda: running.messages[0] >= 1, AT_ONCE_S, "what was waiting")
+        eventually(lambda: running.messages[0] >= 1, AT_ONCE_S, "the queued task")
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
@@ -152,7 +152,7 @@ def test_warm_shutdown_completes_during_cluster_outage(tmp_path: Path, pool: str
         with Worker(cluster.url, tmp_path, pool=pool, configuration=brief) as worker:
             worker.wait_ready()
             cluster.kill(cluster.nodes[0])
-            eventually(lambda: "still cannot be reached" in worker.log(), 30, "it to try again")
+            eventually(lambda: "is still unreachable" in worker.log(), 30, "a retry")
             assert worker.stop(20) == 0
 
 
@@ -169,7 +169,7 @@ def test_soft_shutdown_acknowledges_task_that_finishes_in_time(softly: Running) 
     softly.release()
     softly.wait()
     assert softly.words == ["begins", "ends"]
-    eventually(lambda: softly.messages == (1, 0), AT_ONCE_S, "what was waiting alone")
+    eventually(lambda: softly.messages == (1, 0), AT_ONCE_S, "only the queued task")
 
 
 def test_soft_shutdown_requeues_task_that_exceeds_timeout(softly: Running) -> None:

@@ -282,7 +282,7 @@ def test_delivery_info_reports_redelivery_and_fencing_token(
     }
     assert second.delivery_info["redelivered"] is True
     assert second.delivery_info["fencing_token"] > first.delivery_info["fencing_token"] > 0
-    assert "fencing_token" not in second.headers, "it is no task of Celery's"
+    assert "fencing_token" not in second.headers, "only Celery tasks get this header"
     assert first.channel is queue.channel and second.delivery_tag != first.delivery_tag
 
 

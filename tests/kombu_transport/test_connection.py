@@ -87,7 +87,7 @@ def test_transport_reports_capabilities_that_celery_checks(connection: Connectio
     assert connection.get_heartbeat_interval() == 0
     connection.heartbeat_check()
     with connection.clone(heartbeat=30) as other:
-        assert other.get_heartbeat_interval() == 0, "the client keeps its session by itself"
+        assert other.get_heartbeat_interval() == 0, "the client sends its own heartbeats"
 
 
 def test_drain_events_without_consumers_waits_for_timeout(connection: Connection) -> None:
@@ -120,7 +120,7 @@ def test_collect_does_not_close_session_on_broker(connect: Connect, queue: Queue
     held = queue(connection.default_channel).get()
     connection.collect()
     assert connection._connection is None and held.channel.connection is None
-    assert queue.get() is None, "the session lives on for its grace"
+    assert queue.get() is None, "the session survives for the grace period"
 
 
 def test_cancelling_consumer_of_dropped_connection_does_not_raise(

@@ -209,7 +209,7 @@ def test_invalid_options_raise_improperly_configured(cache: Any, triple: Cluster
         ({"capacity": 1}, "unknown option 'capacity'; the options are: .*capacity_bytes"),
         ({"policy": "random"}, "policy"),
         ({"lease": "long"}, "lease"),
-        ({"policy": "lfu"}, "policy is 'lfu', but this client created it before with 'lru'"),
+        ({"policy": "lfu"}, "policy is 'lfu', but the cache was already created with 'lru'"),
         ({"name": ""}, "name"),
     ):
         with pytest.raises(ImproperlyConfigured, match=text):

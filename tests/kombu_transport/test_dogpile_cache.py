@@ -96,7 +96,7 @@ def region_of(url: str, expiration_time: float = 60) -> CacheRegion:
 def test_only_one_process_computes_missing_value(url: str, other: Party) -> None:
     region = region_of(url)
     assert other.asked("a") == "computes"
-    assert region.get_or_create("a", lambda: pytest.fail("the other one does")) == {"by": "party"}
+    assert region.get_or_create("a", lambda: pytest.fail("computed twice")) == {"by": "party"}
     assert other.says() == "{'by': 'party'}"
 
     region.set("a", {"by": "us"})  # invalidates the other process's cached copy immediately
@@ -129,7 +129,7 @@ def test_expired_value_is_served_during_recomputation(url: str) -> None:
     thread = threading.Thread(target=region.get_or_create, args=("c", create))
     thread.start()
     assert begun.wait(20)
-    assert region.get_or_create("c", lambda: pytest.fail("somebody does")) == "old"
+    assert region.get_or_create("c", lambda: pytest.fail("computed twice")) == "old"
     go_on.set()
     thread.join(20)
     assert region.get("c", expiration_time=60) == "new"

@@ -112,7 +112,7 @@ def test_flood_from_one_key_does_not_delay_other_keys(
             sent = time.time()
             (b,) = eventually(lambda: [w for w in lines_of(path) if w[0] == "B"], SOON_S, "B")
             before = sum(sent < float(line[1]) < float(b[1]) - 0.2 for line in lines_of(path))
-            print(f"B began after {float(b[1]) - sent:.2f} s, and after {before} tasks of A")
+            print(f"B started after {float(b[1]) - sent:.2f} s, and after {before} tasks of A")
             # One slot may already have been assigned to A when B arrived.
             assert before <= (lengths - 1) * slots + 1
             assert float(b[1]) - sent < (lengths + 0.9) * length_s
@@ -217,7 +217,7 @@ def test_hold_pauses_only_its_own_key(
         eventually(lambda: len(lines_of(path)) >= 2, SOON_S, "the task of the other key")
         shortened = time.time()
         client.hold_key(queue, "A", rest_s)
-        assert held.get(timeout=SOON_S) == [0, False], "it is no retry and no redelivery"
+        assert held.get(timeout=SOON_S) == [0, False], "a hold is not a retry or redelivery"
         eventually(lambda: len(lines_of(path)) == 4, SOON_S, "all tasks")
         lines = lines_of(path)
         assert [line[0] for line in lines] == ["A", "B", "A", "A"]
@@ -318,5 +318,5 @@ def _running(task: Any) -> None:
 
 @pytest.mark.parametrize("wrong", [None, "soon", float("nan"), 1e9])
 def test_hold_rejects_invalid_duration(wrong: Any) -> None:
-    with pytest.raises(InvalidArgument, match="a hold lasts from 0 seconds to 31 days"):
+    with pytest.raises(InvalidArgument, match="a hold must last between 0 seconds and 31 days"):
         Hold(wrong)

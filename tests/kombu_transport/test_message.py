@@ -193,12 +193,12 @@ def test_ack_is_not_sent_for_no_ack_consumer() -> None:
     ("headers", "properties", "name"),
     [
         ({1: 2}, {}, "headers: the name 1 is not a string"),
-        ({"fine": 1, "own": object()}, {}, "header 'own' is not plain data"),
-        ({}, {"correlation_id": object()}, "property 'correlation_id' is not plain data"),
-        ({"fine": [1], "deep": nested()}, {}, "header 'deep' is not plain data: .*recursion"),
-        ({}, {"app_id": nested()}, "property 'app_id' is not plain data: .*recursion"),
-        ({"large": 1 << 70}, {}, "header 'large' is not plain data"),
-        ({}, {"app_id": "\ud800"}, "property 'app_id' is not plain data"),
+        ({"fine": 1, "own": object()}, {}, "header 'own' cannot be serialized"),
+        ({}, {"correlation_id": object()}, "property 'correlation_id' cannot be serialized"),
+        ({"fine": [1], "deep": nested()}, {}, "header 'deep' cannot be serialized: .*recursion"),
+        ({}, {"app_id": nested()}, "property 'app_id' cannot be serialized: .*recursion"),
+        ({"large": 1 << 70}, {}, "header 'large' cannot be serialized"),
+        ({}, {"app_id": "\ud800"}, "property 'app_id' cannot be serialized"),
     ],
 )
 def test_encode_error_names_offending_header_or_property(
@@ -243,5 +243,5 @@ def test_header_name_may_be_str_subclass() -> None:
 
 @pytest.mark.parametrize("priority", ["high", 1.5, True])
 def test_non_integer_priority_is_rejected(priority: Any) -> None:
-    with pytest.raises(PreconditionFailed, match="priority must be a whole number"):
+    with pytest.raises(PreconditionFailed, match="priority must be an integer"):
         through("x", priority=priority)

@@ -43,7 +43,7 @@ def test_redis_priority_options_warn_about_reversed_order(
     for _ in range(2):
         parse({name: "priority"})
     (warning,) = caplog.records
-    assert "reverse the priorities of your tasks" in warning.getMessage()
+    assert "reverse your task priorities" in warning.getMessage()
 
 
 def test_timeout_accepts_integer() -> None:

@@ -92,8 +92,8 @@ def test_queues_peek_and_purge_commands_filter_by_queue_and_task(
     assert [one["task"] for one in peeked] == [record.name] * 7
     assert "('path', 0)" in raftmq("peek", queue, "-n", "1").stdout
     assert "no ready messages" in raftmq("peek", queue, "--older-than", "1h").stdout
-    assert "READY BYTES" not in table[0], "nothing counts them"
-    assert "DEAD" in table[0] and "PARKED" not in table[0], "as all others call them"
+    assert "READY BYTES" not in table[0], "this value is not tracked"
+    assert "DEAD" in table[0] and "PARKED" not in table[0], "matches the other commands"
     with Client(triple.url) as client:
         client.pause_queue(queue)
     assert "PAUSED" not in table[0]
@@ -107,7 +107,7 @@ def test_queues_peek_and_purge_commands_filter_by_queue_and_task(
     assert "nothing was changed" in declined.stderr
     assert asked("purge", "--task", record.name, "-Q", queue, "--yes")["removed"] == {queue: 7}
     assert [one["ready"] for one in asked("queues", "-Q", queue)] == [3]
-    assert raftmq("dead", "-Q", queue).stdout == "there are no dead messages\n"
+    assert raftmq("dead", "-Q", queue).stdout == "there are no dead letters\n"
     assert raftmq("scheduled", "-Q", queue).stdout == "there are no scheduled messages\n"
 
     missing = raftmq("queues", "-Q", "no-such-queue")
@@ -242,7 +242,7 @@ def test_readiness_file_goes_stale_during_outage(tmp_path: Path) -> None:
             eventually(ready.exists, 10, "the readiness file")
             node = cluster.nodes[0]
             cluster.kill(node)
-            eventually(lambda: _age_s(ready) > 2, 15, "nobody touches the file, or it is gone")
+            eventually(lambda: _age_s(ready) > 2, 15, "the file to be stale or removed")
             cluster.restart(node)
             eventually(lambda: _age_s(ready) < 1, 30, "the file is touched again")
             assert worker.stop() == 0

@@ -90,7 +90,7 @@ def test_cli_extensions_work_without_entry_points(packed: Callable[..., str]) ->
     worker = packed("-m", "celery", "-A", "packed_app", "worker", "--help")
     assert "--raftmq-ready-file" in worker
     program = "import celery.bin.celery, packed_app; packed_app.app.start(['raftmq', '--help'])"
-    assert "Look into a RaftMQ cluster" in packed("-c", program)
+    assert "Inspect a RaftMQ cluster" in packed("-c", program)
 
 
 def test_atexit_handler_can_publish() -> None:

@@ -189,7 +189,7 @@ def test_priority_is_capped_at_queue_max_priority(connection: Connection, exclus
     queue = declared(connection, exclusive=exclusive, max_priority=4)
     for body, priority in enumerate((0, 4, 9, 5)):
         send(queue, body, priority=priority)
-    assert bodies(queue) == [1, 2, 3, 0], "what is above it is like it"
+    assert bodies(queue) == [1, 2, 3, 0], "higher priorities are capped"
     queue.delete()
 
 

@@ -115,9 +115,10 @@ def test_chord_progress_is_shown_for_body_group_and_part_ids(
     parts = [shop.part() for _ in range(17)]
     body = shop.chord([*parts, shop.part(slow), shop.part(slow), shop.part(gate=str(gate))])
     waits = (
-        f"17 of 20 have ended; 2 wait in queue {slow}, which has no consumer; 1 has been running"
+        f"17 of 20 have finished; 2 are waiting in queue {slow}, which has no consumer; "
+        "1 has been running"
     )
-    story = shop.story(body.id, f"shop.total waits for a chord: {waits} on w1@test for ")
+    story = shop.story(body.id, f"shop.total is waiting for a chord: {waits} on w1@test for ")
     header = story.header
     assert (story.task.state, story.gaps, header.group_id) == ("not_sent", [], body.parent.id)
     assert (header.size, header.counted, header.unseen) == (20, 17, 0)
@@ -129,7 +130,7 @@ def test_chord_progress_is_shown_for_body_group_and_part_ids(
     gate.touch()
     waiting = [each.message_id for each in header.parts.tasks[1:3]]
     shop.client.move_messages(slow, waiting, "", "celery")
-    finished = "20 of 20 have ended. The body shop.total succeeded"
+    finished = "20 of 20 have finished. The chord body shop.total succeeded"
     story = shop.story(body.id, "shop.total succeeded on w1@test after", header=finished)
     assert story.group is None
 
@@ -148,7 +149,7 @@ def test_timeline_names_limit_that_blocks_each_part(
     channel.settle([channel.get(slow)], Outcome.ACK)
     place = f"in queue {slow}, which has no consumer"
     said = (
-        f"5 wait {place} (2: key 'c' is held for another ",
+        f"5 are waiting {place} (2: key 'c' is on hold for another ",
         "1: key 'a' has reached running-per-key=1",
         "1: key 'b' has reached rate-per-key=1/h",
     )
@@ -164,7 +165,9 @@ def test_chained_body_is_not_counted_as_chord_part(shop: Shop, slow: str) -> Non
     last = chord([shop.part(), shop.part()], body, app=shop.app).apply_async()
     waiting = shop.story(last.id, "It follows shop.part", slow).before[0]
     # A task sends the next one before its own run is recorded.
-    first = shop.story(waiting.parent_id, header="2 of 2 have ended. The body shop.total succeeded")
+    first = shop.story(
+        waiting.parent_id, header="2 of 2 have finished. The chord body shop.total succeeded"
+    )
     assert first.group is None and shop.story(waiting.task_id).group is None
 
 
@@ -172,31 +175,33 @@ def test_chained_body_is_not_counted_as_chord_part(shop: Shop, slow: str) -> Non
 def test_chord_is_found_before_any_part_has_run(shop: Shop, slow: str, argument: str) -> None:
     body = shop.chord([shop.part(slow, argument) for _ in range(3)])
     shop.client.pause_queue(slow)
-    shop.story(body.id, f"0 of 3 have ended; 3 wait in queue {slow}, which is paused since")
+    shop.story(
+        body.id, f"0 of 3 have finished; 3 are waiting in queue {slow}, which is paused since"
+    )
 
 
 def test_timeline_shows_chord_failed_by_failed_part(shop: Shop) -> None:
     body = shop.chord([shop.part(), shop.part(how="fail")])
-    said = "2 of 2 have ended (1 failed with KeyError). The body shop.total does not run"
+    said = "2 of 2 have finished (1 failed with KeyError). The chord body shop.total will not run"
     story = shop.story(body.id, "shop.total was not sent", said)
     assert (story.task.state, story.task.error) == ("failure", "ChordError")
 
 
 def test_timeline_shows_chord_failed_by_rejected_part(shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part(how="reject"), shop.part(slow)])
-    shop.story(body.id, "1 of 2 has ended (1 was rejected)", "shop.total does not run")
+    shop.story(body.id, "1 of 2 has finished (1 was rejected)", "shop.total will not run")
 
 
 def test_timeline_shows_chord_blocked_by_ignored_part(shop: Shop) -> None:
     body = shop.chord([shop.part(), shop.part(how="ignore"), shop.part(how="later")])
-    said = "2 of 3 have ended (1 raised Ignore); 1 is due in 59m. Celery does not count"
+    said = "2 of 3 have finished (1 raised Ignore); 1 is due in 59m. Celery does not count"
     assert shop.story(body.id, said).header.counted == 1
 
 
 def test_current_chain_step_represents_its_chord_part(shop: Shop, slow: str) -> None:
     stuck = chain(shop.part(), shop.part(slow), shop.part())
     body = shop.chord([chain(shop.part(), shop.part()), stuck])
-    story = shop.story(body.id, f"1 of 2 has ended; 1 waits in queue {slow}")
+    story = shop.story(body.id, f"1 of 2 has finished; 1 is waiting in queue {slow}")
     step = story.header.parts.tasks[0]
     assert (step.group_index, step.note) == (1, "a step before shop.part")
     assert shop.story(step.task_id).group.group_id == story.header.group_id
@@ -205,8 +210,8 @@ def test_current_chain_step_represents_its_chord_part(shop: Shop, slow: str) -> 
 def test_timeline_follows_nested_chord_and_subsequent_chain(shop: Shop, slow: str) -> None:
     inner = chord([shop.part(), shop.part(slow)], shop.total(), app=shop.app)
     last = (chord([inner, shop.part()], shop.total(), app=shop.app) | shop.part()).apply_async()
-    shop.story(last.id, "shop.part waits for a chord", f"1 waits in queue {slow}")
-    shop.story(last.parent.id, f"1 of 2 has ended; 1 waits in queue {slow}")
+    shop.story(last.id, "shop.part is waiting for a chord", f"1 is waiting in queue {slow}")
+    shop.story(last.parent.id, f"1 of 2 has finished; 1 is waiting in queue {slow}")
 
 
 def test_unsent_chain_task_names_its_predecessor(shop: Shop, slow: str) -> None:
@@ -244,11 +249,11 @@ def test_parts_are_found_at_tail_of_deep_queue(
         for number in range(3000):
             pipeline.publish(b"", routing_key=slow, priority=0 if number % 3 else 5)
     body = shop.chord([shop.part(), shop.part(slow)])
-    shop.story(body.id, f"1 of 2 has ended; 1 waits in queue {slow}")
+    shop.story(body.id, f"1 of 2 has finished; 1 is waiting in queue {slow}")
     monkeypatch.setitem(queues.LOOKED_MAX, "ready", 100)
-    story = shop.story(body.id, f"1 was not seen, and may be further back in queue {slow}, which")
+    story = shop.story(body.id, f"1 was not found and may be further back in queue {slow}, which")
     assert story.gaps == [
-        f"Queue {slow} has 3,001 ready messages, and only 100 of them were looked at."
+        f"Queue {slow} has 3,001 ready messages, of which only 100 were searched."
     ]
 
 
@@ -258,16 +263,18 @@ def test_large_chord_is_counted_and_early_failure_is_found(
     monkeypatch.setattr(groups, "RUNS_MAX", 10)
     monkeypatch.setattr(groups, "WRONG_MAX", 10)
     body = shop.chord([shop.part(how="fail"), *(shop.part() for _ in range(98)), shop.part(slow)])
-    story = shop.story(body.id, "99 of 100 have ended (1 failed with KeyError); 1 waits", limit=5)
-    assert len(story.header.parts.tasks) == 5 and "only the last 10 runs" in story.gaps[0]
+    story = shop.story(
+        body.id, "99 of 100 have finished (1 failed with KeyError); 1 is waiting", limit=5
+    )
+    assert len(story.header.parts.tasks) == 5 and "Only the latest 10 runs" in story.gaps[0]
 
 
 def test_chord_is_counted_from_result_backend_without_history(shop: Shop, slow: str) -> None:
     shop.client.tasks.keep(keep_ms=0)
     try:
         body = shop.chord([shop.part(), shop.part(), shop.part(slow)])
-        story = shop.story(body.id, f"2 of 3 have ended; 1 waits in queue {slow}")
-        assert story.gaps == ["Ended runs are not shown, because the history is switched off."]
+        story = shop.story(body.id, f"2 of 3 have finished; 1 is waiting in queue {slow}")
+        assert story.gaps == ["Finished runs are not shown, because the task history is disabled."]
         assert shop.story(body.parent[0].id, "succeeded").task.note == "from its stored result"
     finally:
         shop.client.tasks.keep(keep_ms=3_600_000)
@@ -278,28 +285,30 @@ def test_chord_progress_is_shown_with_polling_result_backend(
 ) -> None:
     with Shop(single, tmp_path, f"file://{tmp_path}") as shop:
         body = shop.chord([shop.part(), shop.part("slow"), shop.part("slow")])
-        story = shop.story(body.id, "1 of 3 has ended; 2 wait in queue slow, which has no consumer")
+        story = shop.story(
+            body.id, "1 of 3 has finished; 2 are waiting in queue slow, which has no consumer"
+        )
         assert story.header.counted is None
-        shop.story(shop.chord([shop.part("slow")]).id, "0 of 1 have ended; 1 waits")
+        shop.story(shop.chord([shop.part("slow")]).id, "0 of 1 have finished; 1 is waiting")
 
 
 def test_pickled_chord_is_found_without_decoding(shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part(slow).set(serializer="pickle") for _ in range(2)])
-    assert "not JSON" in shop.story(body.id, "0 of 2 have ended; 2 wait").gaps[0]
+    assert "not JSON" in shop.story(body.id, "0 of 2 have finished; 2 are waiting").gaps[0]
 
 
 def test_timeline_shows_chord_failed_by_purged_or_unknown_part(shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part(), shop.part(slow)])
-    shop.story(body.id, "1 of 2 has ended")
+    shop.story(body.id, "1 of 2 has finished")
     shop.client.purge_queue(slow)
-    shop.story(body.id, "(1 was revoked)", f"only when queue {slow} has a worker")
+    shop.story(body.id, "(1 was revoked)", f"until queue {slow} has a worker")
     body = shop.chord([shop.app.signature("nobody.knows"), shop.part(slow)])
-    shop.story(body.id, "(1 was rejected with NotRegistered)", "shop.total does not run")
+    shop.story(body.id, "(1 was rejected with NotRegistered)", "shop.total will not run")
 
 
 def test_cli_and_http_api_return_same_timeline(single: Cluster, shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part("celery", "\x1b[2J", how="fail"), shop.part(), shop.part(slow)])
-    sentence = shop.story(body.id, "2 of 3 have ended").sentence
+    sentence = shop.story(body.id, "2 of 3 have finished").sentence
     told = CliRunner().invoke(cli, ["task", "story", f" {body.id}", "--limit=2", "--url", shop.url])
     assert told.output.startswith(sentence) and "... and 1 more" in told.output
     assert body.parent[2].id in told.output and "\x1b" not in told.output
@@ -308,4 +317,4 @@ def test_cli_and_http_api_return_same_timeline(single: Cluster, shop: Shop, slow
     assert single.nodes[0].http(f"/tasks/{body.id}/story", 10)[0] == 404  # another virtual host
     assert single.nodes[0].http("/tasks/%00/story", 10)[0] == 400
     told = CliRunner().invoke(cli, ["task", "story", "order-4711", "--url", shop.url])
-    assert told.exit_code == 1 and "has the id 'order-4711'" in told.output
+    assert told.exit_code == 1 and "has the ID 'order-4711'" in told.output

@@ -225,7 +225,7 @@ def test_hostname_may_be_ipv6_address(host: str, port: int | None, nodes: tuple[
 
 @pytest.mark.parametrize(
     ("path", "text"),
-    [("/0", "no numbered databases"), ("//,raftmq://b//", "Several nodes"), ("/shop", "")],
+    [("/0", "no numbered databases"), ("//,raftmq://b//", "List all nodes"), ("/shop", "")],
 )
 def test_suspicious_virtual_host_logs_warning(
     path: str, text: str, caplog: pytest.LogCaptureFixture
@@ -235,12 +235,12 @@ def test_suspicious_virtual_host_logs_warning(
     with pytest.raises(OperationalError):
         connection.ensure_connection(max_retries=0, timeout=0.1)
     assert text in caplog.text
-    assert bool(text) == ("names the virtual host" in caplog.text)
+    assert bool(text) == ("selects virtual host" in caplog.text)
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_http_url_is_rejected_as_broker_url(scheme: str) -> None:
-    with pytest.raises(ConfigError, match="For RaftMQ write raftmq://"):
+    with pytest.raises(ConfigError, match="For RaftMQ, use raftmq://"):
         Connection(f"{scheme}://127.0.0.1:7652")
 
 

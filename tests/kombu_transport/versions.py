@@ -6,5 +6,5 @@ import pytest
 from kombu import Producer
 
 needs_batches = pytest.mark.skipif(
-    not hasattr(Producer, "batch"), reason="Producer.batch() is there since Kombu 5.7"
+    not hasattr(Producer, "batch"), reason="Producer.batch() requires Kombu 5.7"
 )

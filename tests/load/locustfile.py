@@ -138,11 +138,13 @@ LINKS: dict[str, Callable[[str, str], Link]] = {"kombu": KombuLink, "client": Cl
 def _options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("RaftMQ")
     group.add_argument("--through", choices=sorted(LINKS), default="kombu")
-    group.add_argument("--queue", default="load", help="queue and exchange")
+    group.add_argument("--queue", default="load", help="name of the queue and the exchange")
     group.add_argument("--keep", action="store_true", help="do not empty the queue at the start")
     group.add_argument("--body-bytes", type=int, default=1024)
     group.add_argument("--prefetch", type=int, default=100)
-    group.add_argument("--rate", type=float, default=0.0, help="messages/s and publisher; 0: all")
+    group.add_argument(
+        "--rate", type=float, default=0.0, help="messages/s per publisher; 0 for no limit"
+    )
 
 
 @events.test_start.add_listener

@@ -37,7 +37,9 @@ def test_dev_cluster_runs_tasks_and_exits_with_parent(tmp_path: Path) -> None:
     port, log = free_ports(1), tmp_path / "dev.log"
     words = ("-m", "broker.cli", "dev", "--nodes", 1, "--port", port, "--data-dir", tmp_path / "d")
     with started("mac", log, *words) as dev:
-        eventually(lambda: "web page" in log.read_text(), LIMIT_S, f"the node:\n{log.read_text()}")
+        eventually(
+            lambda: "dashboard: " in log.read_text(), LIMIT_S, f"the node:\n{log.read_text()}"
+        )
         status = status_of(f"http://127.0.0.1:{port + 200}")
         assert status is not None
         assert status.signs.files_max == 10_240  # raised from the initial limit of 256

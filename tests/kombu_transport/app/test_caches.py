@@ -67,7 +67,7 @@ def test_caches_share_one_client_when_app_is_configured_later() -> None:
     assert cache is app_cache(app, "one", policy="lfu") is not app_cache(app, "two")
     app.conf.update(broker_url="raftmq://127.0.0.1:1//")
     assert cache.client is app_cache(app, "two").client
-    with pytest.raises(ConfigError, match="policy is 'lru', but this client created it before"):
+    with pytest.raises(ConfigError, match="policy is 'lru', but the cache was already created"):
         app_cache(app, "one").get("a")
 
 

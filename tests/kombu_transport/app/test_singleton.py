@@ -111,7 +111,7 @@ def test_concurrent_runs_per_key_stay_within_limit(
             for task, path in ((tasks.one, ones), (tasks.two, twos))
         ]
         eventually(
-            lambda: len(set(re.findall(r"\[(\S+)\] tries again", worker.log()))) >= 7,
+            lambda: len(set(re.findall(r"\[(\S+)\] will try again", worker.log()))) >= 7,
             SOON_S,
             "all but three tasks to wait for a lock",
         )
@@ -233,14 +233,14 @@ def test_redelivered_task_waits_for_its_own_stale_lock(
     ):
         dies.wait_ready()
         sent = tasks.skip.apply_async([str(path), 1, "orphan", str(gate)], queue=queue)
-        eventually(lambda: lines(path, "begins") == [1], SOON_S, "it to run")
+        eventually(lambda: lines(path, "begins") == [1], SOON_S, "the task to run")
         lives.wait_ready()
         holder, other = (dies, lives) if sent.id in dies.log() else (lives, dies)
         holder.kill()
         waits = "an earlier run of this task still holds the lock"
         eventually(lambda: waits in other.log(), SOON_S, "the redelivered task to wait")
         locks_of(app).locks.break_('(key="orphan")', tasks.skip.name)
-        eventually(lambda: lines(path, "begins") == [1, 1], SOON_S, "it to run again")
+        eventually(lambda: lines(path, "begins") == [1, 1], SOON_S, "the task to run again")
         gate.touch()
         assert sent.get(timeout=SOON_S) == 1
     first, second = tokens(path)
@@ -259,7 +259,7 @@ def test_suspended_lock_holder_gets_lock_lost(triple: Cluster, app: Celery, tmp_
     ):
         stops.wait_ready()
         sent = tasks.reject.apply_async([str(path), 1, "k", str(gate)], queue=queue)
-        eventually(lambda: lines(path, "begins") == [1], SOON_S, "it to run")
+        eventually(lambda: lines(path, "begins") == [1], SOON_S, "the task to run")
         assert stops.process is not None
         os.kill(stops.process.pid, signal.SIGSTOP)
         lock = client.lock("k", domain=tasks.reject.name)
@@ -267,7 +267,7 @@ def test_suspended_lock_holder_gets_lock_lost(triple: Cluster, app: Celery, tmp_
             assert lock.token > tokens(path)[0]
             gate.touch()
             os.kill(stops.process.pid, signal.SIGCONT)
-            eventually(lambda: "LockLost" in stops.log(), SOON_S, "it to find out")
+            eventually(lambda: "LockLost" in stops.log(), SOON_S, "the worker to log the lost lock")
         assert lines(path, "ends") in ([], [1])  # a redelivery may have run since
         assert sent.id in stops.log()
 
@@ -281,8 +281,8 @@ def test_task_waits_for_semaphore_with_different_limit(
     with Client(triple.url) as client:
         with client.semaphore('(key="limit")', 2, domain=tasks.skip.name):
             sent = tasks.skip.delay(str(path), 1, "limit", "/")
-            said = f"[{sent.id}] tries again in 0.4 s"
-            eventually(lambda: said in worker.log(), SOON_S, "it to be put back twice")
+            said = f"[{sent.id}] will try again in 0.4 s"
+            eventually(lambda: said in worker.log(), SOON_S, "the task to be rescheduled twice")
             assert lines(path, "begins") == []
         assert sent.get(timeout=SOON_S) == 1
 
@@ -291,7 +291,7 @@ def test_task_waits_for_semaphore_with_different_limit(
 def test_lost_lock_fails_task(app: Celery, worker: Worker, tmp_path: Path) -> None:
     result = tasks.loses.delay(str(tmp_path / "lines"), "mine")
     # Wait for the start: a lock that is broken earlier is simply acquired again.
-    eventually(lambda: lines(tmp_path / "lines", "begins") == [1], SOON_S, "it to run")
+    eventually(lambda: lines(tmp_path / "lines", "begins") == [1], SOON_S, "the task to run")
     locks = locks_of(app).locks
     eventually(lambda: locks.break_('(key="mine")', tasks.loses.name), SOON_S, "the lock")
     with pytest.raises(LockLost):
@@ -328,13 +328,13 @@ def test_rescheduled_task_keeps_its_chain_and_expiry(
     late = tasks.one.apply_async([str(path), 3, "chain", 0.0], expires=1.5)
     with pytest.raises(TaskRevokedError, match="expired"):
         late.get(timeout=SOON_S)
-    second_wait = f"[{whole.parent.id}] tries again in 0.4 s"
+    second_wait = f"[{whole.parent.id}] will try again in 0.4 s"
     eventually(lambda: second_wait in worker.log(), SOON_S, "the backoff to double")
     gate.touch()
     assert whole.get(timeout=SOON_S) == 20
     assert first.get(timeout=SOON_S) == 1
     assert lines(path, "begins") == [1, 2]
-    assert f"[{whole.parent.id}] tries again in 0.2 s" in worker.log()
+    assert f"[{whole.parent.id}] will try again in 0.2 s" in worker.log()
 
 
 @slow
@@ -356,7 +356,9 @@ def test_task_started_during_outage_runs_after_recovery(app: Celery, tmp_path: P
                     )
             eventually(lambda: len(lines(path, "begins")) == 1, SOON_S, "the first to run")
             received = "singleton_app.reject"
-            eventually(lambda: worker.log().count(received) >= 2, SOON_S, "the second to come")
+            eventually(
+                lambda: worker.log().count(received) >= 2, SOON_S, "the second task to arrive"
+            )
             cluster.kill("n1")
             gate.touch()
             eventually(lambda: len(lines(path, "ends")) == 1, SOON_S, "the first to end")
@@ -376,7 +378,9 @@ def test_rescheduled_task_is_not_deduplicated_against_itself(
     eventually(lambda: lines(path, "begins") == [1], SOON_S, "the first to run")
     second = tasks.one.apply_async([str(path), 2, "dedup", 0.0], headers=headers)
     tasks.one.apply_async([str(path), 3, "dedup", 0.0], headers=headers)  # a duplicate
-    eventually(lambda: f"[{second.id}] tries again" in worker.log(), SOON_S, "the second to wait")
+    eventually(
+        lambda: f"[{second.id}] will try again" in worker.log(), SOON_S, "the second to wait"
+    )
     gate.touch()
     assert second.get(timeout=SOON_S) == 2
     assert tasks.one.delay(str(path), 4, "dedup", 0.0).get(timeout=SOON_S) == 4

@@ -78,7 +78,7 @@ def exactly_once(times: Counter[datetime], step_s: float = STEP_S) -> None:
 def goes_on(folder: Path, more: int = 4) -> None:
     """Wait until `more` additional periodic tasks have run."""
     seen = len(fired(folder))
-    eventually(lambda: len(fired(folder)) >= seen + more, SOON_S, "more firings")
+    eventually(lambda: len(fired(folder)) >= seen + more, SOON_S, "more periodic tasks")
 
 
 def active(beats: list[BeatProcess], cluster: Cluster, queue: str) -> BeatProcess:
@@ -90,7 +90,7 @@ def active(beats: list[BeatProcess], cluster: Cluster, queue: str) -> BeatProces
         pids = {one.note.rpartition(":")[2] for one in view.holders} if view is not None else ()
         return next((one for one in beats if str(one.process.pid) in pids), None)
 
-    found = eventually(find, SOON_S, "one to be active")
+    found = eventually(find, SOON_S, "an active scheduler")
     assert found is not None
     return found
 
@@ -99,7 +99,7 @@ def test_each_run_is_sent_once_despite_killed_and_suspended_schedulers(
     triple: Cluster, tmp_path: Path
 ) -> None:
     with beats_of(triple, tmp_path, 3) as (beats, queue):
-        eventually(lambda: len(fired(tmp_path)) > 3, SOON_S, "firings")
+        eventually(lambda: len(fired(tmp_path)) > 3, SOON_S, "periodic tasks")
         for turn in range(4):
             leader = active(beats, triple, queue)
             if turn % 3 == 0:
@@ -140,12 +140,12 @@ def test_restart_catches_up_only_within_catch_up_window(triple: Cluster, tmp_pat
         return times
 
     with beats_of(triple, tmp_path, 1, catch_up=catch_up.total_seconds()) as ([beat], _):
-        eventually(lambda: len(look()) > 3, SOON_S, "firings")
+        eventually(lambda: len(look()) > 3, SOON_S, "periodic tasks")
         beat.kill()
         time.sleep(4)
         before = look()
         beat.start()
-        eventually(lambda: len(look()) >= len(before) + 10, SOON_S, "more firings")
+        eventually(lambda: len(look()) >= len(before) + 10, SOON_S, "more periodic tasks")
         assert max(fired(tmp_path).values()) == 1
         assert min(set(seen_at) - before) - max(before) > catch_up
         for earlier, later in itertools.pairwise(sorted(seen_at)):
@@ -159,7 +159,7 @@ def test_each_run_is_sent_once_despite_node_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.wait_ready()
         with beats_of(cluster, tmp_path, 2) as (_, queue):
-            eventually(lambda: len(fired(tmp_path)) > 3, SOON_S, "firings")
+            eventually(lambda: len(fired(tmp_path)) > 3, SOON_S, "periodic tasks")
             node = cluster.leader_of_queue(queue)
             cluster.kill(node)
             goes_on(tmp_path)

@@ -135,7 +135,11 @@ def test_scheduler_stops_sending_after_losing_lock(app: Celery, single: Cluster)
         def __get__(self, scheduler: Any, kind: Any) -> Any:
             with Client(single.url) as client:
                 assert client.locks.break_(str(app.main), "celery-beat") == 1
-            eventually(lambda: not first.duties.is_active(), SOON_S, "it to hear of it")
+            eventually(
+                lambda: not first.duties.is_active(),
+                SOON_S,
+                "the scheduler to detect the lost lock",
+            )
             return first.connection.Producer()
 
     first._disconnect()

@@ -83,7 +83,8 @@ def test_rerun_of_failed_parts_completes_chord(app, client, start_worker, acks_l
     with pytest.raises(PreconditionFailed, match="retrying the failed parts"):
         send_again(client, result.id, Again(), "test")
     advice = output_of(app, "failures", "--task", "lifecycle.total")
-    assert f"task story {result.id}" in advice and "task again" not in advice
+    (hint,) = [line for line in advice.splitlines() if line.startswith("  failed parts")]
+    assert f"task show {result.id}" in hint and "task retry" not in advice
     assert "Retries" not in output_of(app, "story", result.id)
     shop.broken = {4}
     assert run_again(client, TaskFilter())["sent"] == 2
@@ -176,7 +177,7 @@ def test_timeline_does_not_count_group_body_as_parts(app, client, start_worker):
     chord([shop.price.s(1), shop.price.s(3)], body)()
     eventually(lambda: len(list(client.tasks.runs(TaskFilter()))) == 6, WAIT_S, "all runs")
     part, _ = client.tasks.runs(TaskFilter(task="lifecycle.price"))
-    assert output_of(app, "story", part.group_id).startswith("2 of 2 have ended. The body")
+    assert output_of(app, "story", part.group_id).startswith("2 of 2 have finished. The chord body")
 
 
 def test_rerun_before_nested_chord_completes_enclosing_one(app, client, start_worker):

@@ -52,5 +52,5 @@ def test_purge_frees_disk_and_tasks_are_finalized(single, app, client, start_wor
     if serializer == "json":  # a pickled workflow may not survive trimming
         eventually(lambda: all(each.ready() for each in workflows), WAIT_S, "the workflows")
         assert [each.state for each in workflows] == ["REVOKED", "FAILURE"]
-    with pytest.raises(Refused, match="no name and arguments"):
+    with pytest.raises(Refused, match="does not include the task's name and arguments"):
         send_again(client, fillers[FILLERS // 2].id, Again(), "test")

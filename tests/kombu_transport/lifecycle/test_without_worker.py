@@ -69,4 +69,4 @@ def test_queue_show_reports_that_finalization_needs_worker(app, client):
         return queue_text(queue_status(client, "celery"))
 
     eventually(lambda: "need a worker to finalize" in text(), WAIT_S, "the hint")
-    assert "No message comes here" not in text()
+    assert "This queue is not receiving messages" not in text()

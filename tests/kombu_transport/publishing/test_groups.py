@@ -49,7 +49,7 @@ def published(cluster: Cluster, **transport_options: bool) -> tuple[int, float]:
 def test_group_is_published_in_few_commits(single: Cluster) -> None:
     count, taken = published(single)
     assert count == TASKS
-    assert taken < 0.8 * TASKS, "how many share a commit depends on how fast the node is"
+    assert taken < 0.8 * TASKS, "the batch size depends on the speed of the node"
 
 
 def test_batch_groups_false_publishes_tasks_individually(single: Cluster) -> None:

@@ -77,7 +77,7 @@ def test_group_tasks_are_resent_after_queue_deletion(
 
 def test_publish_without_retry_raises_for_deleted_queue(program: Callable[..., Program]) -> None:
     one = program()
-    with pytest.raises(OperationalError, match=f"no queue takes .*{one.queue}"):
+    with pytest.raises(OperationalError, match=f"no queue matches .*{one.queue}"):
         one.task.apply_async(retry=False)
     one.task.apply_async(retry=False)
     assert one.delete_queue() == 1
@@ -93,7 +93,7 @@ def test_asynchronous_publish_reports_deleted_queue_on_flush(
         producer.channel.flush()  # otherwise the deletion may overtake this task
         one.delete_queue()
         one.task.apply_async(producer=producer)
-        with pytest.raises(PublishFailed, match="no queue takes"):
+        with pytest.raises(PublishFailed, match="no queue matches"):
             producer.channel.flush()
         one.task.apply_async(producer=producer)
         producer.channel.flush()
@@ -105,7 +105,7 @@ def test_task_for_undeclared_queue_is_rejected_without_endless_retries(
 ) -> None:
     producer = Producer(connection)
     for _ in range(2):
-        with pytest.raises(BrokerRefused, match="no queue takes") as caught:
+        with pytest.raises(BrokerRefused, match="no queue matches") as caught:
             producer.publish("", routing_key="nowhere", headers=HEADERS, retry=True)
         assert caught.value.code == Code.NO_ROUTE
     with pytest.raises(BrokerRefused), producer.batch():

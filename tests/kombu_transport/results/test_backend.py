@@ -525,7 +525,9 @@ def test_revoking_queued_part_fails_chord(app: Celery, triple: Cluster, tmp_path
             app.AsyncResult(result.id).get(timeout=30)
         eventually(lambda: lines_of(path), SOON_S, "the errback")
         assert result.parent[0].state == states.REVOKED
-        eventually(lambda: triple.queue(queue).checked_out == 0, SOON_S, "it to be settled")
+        eventually(
+            lambda: triple.queue(queue).checked_out == 0, SOON_S, "the message to be acknowledged"
+        )
     assert triple.queue(queue).ready == 0
 
 
@@ -562,4 +564,4 @@ def test_group_states_are_read_in_one_request(app: Celery, monkeypatch: pytest.M
         backend.mget = read
     assert not backend.result_consumer._watched.keys() & {
         backend.get_key_for_task(one.id) for one in results
-    }, "nobody waits for them"
+    }, "reading a state must not start a watch"

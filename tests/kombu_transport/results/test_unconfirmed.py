@@ -222,7 +222,7 @@ def test_unstorable_results_are_abandoned_together(
     began = time.monotonic()
     app.backend.unconfirmed.settle()
     assert time.monotonic() - began < 5
-    assert all(f"a result is lost: celery-task-meta-{id}" in caplog.text for id in ids)
+    assert all(f"a result was lost: celery-task-meta-{id}" in caplog.text for id in ids)
 
 
 def test_unconfirmed_results_are_limited(

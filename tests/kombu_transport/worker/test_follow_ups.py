@@ -91,13 +91,15 @@ def test_follow_ups_and_results_wait_for_free_disk_space(tmp_path: Path, disk: P
                 tasks.add.delay(large, "z"),
             ]
             other = fill_disk(disk, left=DISK_OF_ONE_BYTES // 110)  # plus the node's ballast
-            eventually(lambda: "no room" in cluster.nodes[0].log(), 20, "the node to refuse")
+            eventually(lambda: "no room" in cluster.nodes[0].log(), 20, "the node to fill up")
             queue = app.conf.task_default_queue
             with worker_of(cluster.url, tmp_path, queue, concurrency=4) as worker:
                 worker.wait_ready()
                 assert small_chain.get(timeout=40) == 6 and results[0].get(timeout=40) == "done"
                 eventually(errbacks.exists, 20, "the errback")
-                eventually(lambda: worker.log().count("waits for free") >= 3, 30, "all to wait")
+                eventually(
+                    lambda: worker.log().count("is waiting for free") >= 3, 30, "all to wait"
+                )
                 assert [result.state for result in results[1:]] == [states.PENDING] * 3
                 other.unlink()
                 values = [result.get(timeout=40) for result in results[1:]]

@@ -131,7 +131,8 @@ def test_tasks_keep_running_after_broker_outage(
         logs = [tmp_path / f"worker-{name}.log" for name in ("w1", "w2")]
         eventually(
             lambda: (
-                sum(log.read_text().count("still runs in this worker") for log in logs) == SLOTS
+                sum(log.read_text().count("is still running in this worker") for log in logs)
+                == SLOTS
             ),
             60,
             "each worker to have the messages of its own tasks",
