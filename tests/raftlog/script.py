@@ -255,7 +255,7 @@ class Script:
                 if message.sender not in cut_off and message.target not in cut_off:
                     lines.append(show(message))
                     self._step(message)
-        raise AssertionError("it never comes to rest")
+        raise AssertionError("the group never becomes idle")
 
     def _show_role(self, id: int, lines: list[str]) -> None:
         node = self.hosts[id].node

@@ -233,7 +233,7 @@ def test_read_reply_from_before_restart_is_ignored() -> None:
 def test_lost_acknowledged_entries_stop_node() -> None:
     """The leader reports a commit index that this node acknowledged but no longer has."""
     node, _ = follower(1)
-    with pytest.raises(AssertionError, match="entries lost"):
+    with pytest.raises(AssertionError, match="commit index 9 exceeds last index 1"):
         node.step(HeartbeatRequest(1, 3, 1, 9, 0))
 
 

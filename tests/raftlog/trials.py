@@ -43,7 +43,7 @@ def _calm(network: Network) -> Host | None:
     network.rounds(CALM_ROUNDS)
     leader = network.top()
     if leader is None:
-        raise Violation("liveness", f"nobody leads: {network.states()}")
+        raise Violation("liveness", f"no leader: {network.states()}")
     membership = leader.node.membership
     simple = not membership.outgoing and len(membership.voters) > 2
     return leader if simple and leader.node.id in membership.voters else None

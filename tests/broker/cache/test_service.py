@@ -127,11 +127,13 @@ def test_waiting_writes_are_batched_and_leave_no_copies() -> None:
     answers = [writer.answer(seq) for writer, seq in writes]
     assert shard.raft.last_index == last + 1
     assert sorted(answer[3] for answer in answers) == [1, 2, 3, 4]
-    assert all(answer[0] and answer[4] for answer in answers), "somebody may keep what it wrote"
+    assert all(answer[0] and answer[4] for answer in answers), (
+        "batched writes must not be cacheable"
+    )
     told = len(ann.told() + bob.told() + cid.told())
     assert ann.put(b"alone") == (True, shard.raft.last_index << 20)
     assert len(ann.told() + bob.told() + cid.told()) == told
-    assert bob.put() is None, "who writes alone has a copy"
+    assert bob.put() is None, "a single writer keeps a copy"
 
 
 def test_writes_of_one_session_are_batched_despite_its_copy() -> None:

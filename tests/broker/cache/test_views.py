@@ -103,7 +103,7 @@ def test_keys_are_counted_by_cache_and_prefix() -> None:
     assert count(ann, "c", "a-") == [CacheView(cache="c", keys=COUNTED_MAX)]
     assert count(ann, "c", "a") == [CacheView(cache="c", keys=COUNTED_MAX, cut=True)]
     assert count(ann)[0] == CacheView(cache="c", keys=COUNTED_MAX + 3)
-    for wrong, field in ((("",), "cache"), (("c", "x" * 600), "prefix")):
+    for wrong, field in ((("",), "the cache name"), (("c", "x" * 600), "prefix")):
         assert ann.ask(p.CountCaches(ann.next(), *wrong)) is None
         code, text = ann.refused()
         assert (code, text.startswith(field)) == (Code.INVALID_ARGUMENT, True)

@@ -179,9 +179,11 @@ class Broker:
                 self.hands.append(event)
                 payload = event.payload
                 self.seen[payload] += 1
-                assert self.seen[payload] <= 1 + self.requeued[payload], f"{payload!r} came twice"
+                assert self.seen[payload] <= 1 + self.requeued[payload], (
+                    f"{payload!r} arrived twice"
+                )
                 token = event.token
-                assert token >= self.newest.get(event.consumer, 0), f"{payload!r} came late"
+                assert token >= self.newest.get(event.consumer, 0), f"{payload!r} is out of order"
                 self.newest[event.consumer] = token
         assert len(self.hands) <= self.window.limit
 
@@ -297,4 +299,4 @@ class Broker:
                     return
             else:
                 self.now_ms += 500
-        raise AssertionError("the session does not come to rest")
+        raise AssertionError("the session never becomes idle")

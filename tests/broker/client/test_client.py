@@ -203,7 +203,7 @@ def test_silent_tcp_port_suggests_wrong_port(monkeypatch: pytest.MonkeyPatch) ->
     give_up_after(monkeypatch, "_dial", 200)
     with socket.create_server(("127.0.0.1", 0)) as other:  # such as a node's HTTP port
         url = f"raftmq://127.0.0.1:{other.getsockname()[1]}//"
-        with pytest.raises(ConnectFailed, match=r"check that this is a node's port for clients"):
+        with pytest.raises(ConnectFailed, match=r"this may not be a node's client port"):
             Client(url, connect_timeout=SECONDS).open()
 
 
@@ -213,7 +213,7 @@ def test_silent_zmq_port_suggests_wrong_port(
     give_up_after(monkeypatch, "_send_hello", 500)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as other:  # such as a peer port
         url = f"raftmq://127.0.0.1:{other.bind_to_random_port('tcp://127.0.0.1')}//"
-        with pytest.raises(ConnectFailed, match=r"not open the session in time: check that this"):
+        with pytest.raises(ConnectFailed, match=r"not open the session in time: .* client port"):
             Client(url, connect_timeout=SECONDS).open()
 
 
@@ -227,7 +227,7 @@ def test_closed_clients_release_file_descriptors(node: Loopback) -> None:
         assert len(os.listdir("/dev/fd")) >= before + len(clients)
         for client in clients:
             client.close()
-        eventually(lambda: len(os.listdir("/dev/fd")) < before + 5, SECONDS, "them to be closed")
+        eventually(lambda: len(os.listdir("/dev/fd")) < before + 5, SECONDS, "descriptors to close")
     finally:
         gc.enable()
 
@@ -306,7 +306,7 @@ def test_port_with_foreign_protocol_is_skipped(
     for _ in range(4):  # the nodes are tried in random order
         Client(f"raftmq://127.0.0.1:{stranger},127.0.0.1:{node.port}//").open().close()
     give_up_after(monkeypatch, "_lose", 1000)
-    with pytest.raises(ConnectFailed, match="not a port for clients"):
+    with pytest.raises(ConnectFailed, match="not a client port"):
         Client(f"raftmq://127.0.0.1:{stranger}//", connect_timeout=SECONDS).open()
 
 
@@ -352,7 +352,7 @@ def test_client_moves_to_reachable_nearer_node(monkeypatch: pytest.MonkeyPatch) 
         assert sorted({*first.published, *second.published} - {b""}) == sorted(sent)
 
 
-@pytest.mark.parametrize("there", [False, True], ids=["nobody", "a mute one"])
+@pytest.mark.parametrize("there", [False, True], ids=["closed port", "silent port"])
 def test_unreachable_nearer_node_is_ignored(there: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as mute:
         port = mute.getsockname()[1]
@@ -508,7 +508,7 @@ def tick():
     client.publish(b"ticked", routing_key="q")
 gevent.spawn(tick)
 ticked = client.next_event(10)
-assert ticked is not None, "other greenlets stood still"
+assert ticked is not None, "other greenlets were blocked"
 ticked.ack()
 got = []
 def consume():
@@ -545,7 +545,7 @@ def tick():
     client.publish(b"ticked", routing_key="q")
 eventlet.spawn(tick)
 ticked = client.next_event(10)
-assert ticked is not None, "other greenlets stood still"
+assert ticked is not None, "other greenlets were blocked"
 ticked.ack()
 got = []
 def consume():

@@ -20,9 +20,9 @@ def check(world: World, plan: Plan) -> None:
         ]
         for me, held in readers:
             if held.value != key.truth:
-                raise Violation(f"session {me} can read {held.value}, and {key.truth} is true")
+                raise Violation(f"session {me} can read {held.value} instead of {key.truth}")
             if held.state in OWN and (len(readers) > 1 or key.owner != me):
-                raise Violation(f"session {me} has the right to a key, and is not alone")
+                raise Violation(f"session {me} owns a key, but not exclusively")
         if readers and any(_changes(world, plan, entry.wish, place) for entry in world.log):
             raise Violation(f"a write is in the log while {[me for me, _ in readers]} can read")
 

@@ -77,7 +77,7 @@ def _returned(world: World, me: int, place: int, back: Return) -> World:
         if not back.keep:
             world = world.at_key(place, owner=NOBODY)
             if world.keys[place].value != key.truth:
-                raise Violation(f"{key.truth} is lost: {world.keys[place].value} was given back")
+                raise Violation(f"{key.truth} is lost: {world.keys[place].value} was written back")
     return answer_return(_quiet(world, place, NOBODY), me, place, back)
 
 

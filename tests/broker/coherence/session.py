@@ -307,7 +307,7 @@ def _era(session: Session) -> int:
 
 def _must_be_true(call: Call, value: int, what: str) -> None:
     if not call.truths >> value & 1:
-        raise Violation(f"{what} gives {value}, which was not true since it was asked")
+        raise Violation(f"{what} returns {value}, which was stale before it started")
 
 
 def _under_way(world: World, plan: Plan, me: int, key: int, kinds: tuple[Kind, ...]) -> bool:

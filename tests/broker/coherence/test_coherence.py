@@ -37,31 +37,29 @@ UNMET = [
     ("CLEARING", "WRITE_SHARED"),  # copies being invalidated are no longer tracked
 ]
 WALKS = {
-    "a reader, who may fall silent, and a writer": Walk(
+    "a reader, who may time out, and a writer": Walk(
         681, Plan(wishes("0 read, 1 write"), lapsing=(0,))
     ),
-    "a reader, a writer, and another leader": Walk(4410, Plan(wishes("0 read, 1 write"), terms=2)),
+    "a reader, a writer, and a failover": Walk(4410, Plan(wishes("0 read, 1 write"), terms=2)),
     "two readers and a writer": Walk(1028, Plan(wishes("0 read, 1 read, 2 write"))),
-    "two who write, and one reads, too": Walk(1525, Plan(wishes("0 read, 0 write, 1 write"))),
-    "two who write at once, and one reads, too": Walk(
+    "two writers, one also reads": Walk(1525, Plan(wishes("0 read, 0 write, 1 write"))),
+    "two batched writers, one also reads": Walk(
         2713, Plan(wishes("0 read, 0 write, 1 write"), crowds=True)
     ),
-    "two threads read, and there is no room": Walk(
+    "two reading threads and an eviction": Walk(
         573, Plan(wishes("0 read, 0 evict, 0 read, 1 write"), echoes=True)
     ),
     "a thread is interrupted": Walk(
         1650, Plan(wishes("0 read, 0 hit, 1 write"), lapsing=(0,), early=True)
     ),
-    "an owner, who may fall silent": Walk(
+    "an owner, who may time out": Walk(
         1615, Plan(wishes("0 claim, 0 change, 1 read"), lapsing=(0,))
     ),
     "two owners": Walk(3241, Plan(wishes("0 claim, 0 change, 1 claim, 1 change"), lapsing=(0,))),
-    "an owner who gives back, and claims again": Walk(
+    "an owner who returns and reclaims a key": Walk(
         42, Plan(wishes("0 claim, 0 change, 0 evict, 0 claim"))
     ),
-    "an owner who tells the directory": Walk(
-        919, Plan(wishes("0 claim, 0 change, 0 save, 1 read"))
-    ),
+    "an owner who writes back": Walk(919, Plan(wishes("0 claim, 0 change, 0 save, 1 read"))),
     "an owner of one key, and a reader of another": Walk(
         7069, Plan(wishes("0 claim, 0 read b, 1 read"), lapsing=(0,))
     ),
@@ -70,18 +68,18 @@ WALKS = {
     "many threads of an owner": Walk(
         916, Plan(wishes("0 claim, 0 change, 0 change, 0 read, 0 write, 0 evict"))
     ),
-    "an owner, and another leader": Walk(140, Plan(wishes("0 claim, 0 change, 0 evict"), terms=2)),
-    "an owner who has changed a key, and all is flushed": Walk(
+    "an owner, and a failover": Walk(140, Plan(wishes("0 claim, 0 change, 0 evict"), terms=2)),
+    "an owner who has changed a key, and a flush": Walk(
         272, Plan(wishes("0 claim, 0 change, 1 flush"))
     ),
-    "an owner, a reader, and all is flushed": Walk(4802, Plan(wishes("0 claim, 1 flush, 1 read"))),
+    "an owner, a reader, and a flush": Walk(4802, Plan(wishes("0 claim, 1 flush, 1 read"))),
 }
 FAR = {
-    "a reader, a writer, and both may fall silent": Walk(
+    "a reader, a writer, and both may time out": Walk(
         4032, Plan(wishes("0 read, 1 write"), lapsing=(0, 1))
     ),
-    "three who write at once": Walk(3257, Plan(wishes("0 write, 1 write, 2 write"), crowds=True)),
-    "an owner who gives back, and claims again, and a reader": Walk(
+    "three batched writers": Walk(3257, Plan(wishes("0 write, 1 write, 2 write"), crowds=True)),
+    "an owner who returns and reclaims a key, and a reader": Walk(
         8776, Plan(wishes("0 claim, 0 evict, 0 claim, 1 read"))
     ),
     "a reader who becomes an owner, and a writer": Walk(
@@ -90,28 +88,26 @@ FAR = {
     "more threads of an owner": Walk(
         5122, Plan(wishes("0 claim, 0 change, 0 change, 0 read, 0 write, 0 write, 0 evict"))
     ),
-    "an owner, and all is flushed": Walk(8585, Plan(wishes("0 claim, 0 change, 1 flush, 1 read"))),
+    "an owner, and a flush": Walk(8585, Plan(wishes("0 claim, 0 change, 1 flush, 1 read"))),
     "an owner of one key, and a writer of another": Walk(
         16488, Plan(wishes("0 claim, 0 write b, 1 read"), lapsing=(0,))
     ),
     "two keys": Walk(7516, Plan(wishes("0 read, 0 read b, 1 write, 1 write b"))),
     "a reader and two writers": Walk(50267, Plan(wishes("0 read, 1 read, 1 write, 2 write"))),
-    "two who write, one reads and may fall silent": Walk(
+    "two writers, one also reads and may time out": Walk(
         35317, Plan(wishes("0 read, 0 write, 1 write"), lapsing=(0,))
     ),
-    "two who write, and another leader": Walk(
-        121472, Plan(wishes("0 read, 0 write, 1 write"), terms=2)
-    ),
-    "three who write at once, and one may fall silent": Walk(
+    "two writers, and a failover": Walk(121472, Plan(wishes("0 read, 0 write, 1 write"), terms=2)),
+    "three batched writers, and one may time out": Walk(
         24977, Plan(wishes("0 write, 1 write, 2 write"), crowds=True, lapsing=(0,))
     ),
-    "three who write at once, and another leader": Walk(
+    "three batched writers, and a failover": Walk(
         484098, Plan(wishes("0 write, 1 write, 2 write"), crowds=True, terms=2)
     ),
     "late renewals, of two leaders": Walk(
         60084, Plan(wishes("0 read, 1 write"), lapsing=(0,), terms=2, renewals=2)
     ),
-    "an owner, a reader, and another leader": Walk(
+    "an owner, a reader, and a failover": Walk(
         31459, Plan(wishes("0 claim, 0 change, 1 read"), terms=2)
     ),
     "an owner who claims again, and writes": Walk(
@@ -120,14 +116,14 @@ FAR = {
     "an owner who claims again, and two writers": Walk(
         344703, Plan(wishes("0 claim, 0 evict, 0 claim, 0 write, 1 write"))
     ),
-    "all is flushed, and somebody writes": Walk(6135, Plan(wishes("0 claim, 1 flush, 1 write"))),
-    "an owner who tells the directory, and another leader": Walk(
+    "a flush and a write": Walk(6135, Plan(wishes("0 claim, 1 flush, 1 write"))),
+    "an owner who writes back, and a failover": Walk(
         107447, Plan(wishes("0 claim, 0 change, 0 save, 1 read"), terms=2)
     ),
-    "an owner who may fall silent, and all is flushed": Walk(
+    "an owner who may time out, and a flush": Walk(
         55363, Plan(wishes("0 claim, 0 change, 1 flush, 1 read"), lapsing=(0,))
     ),
-    "an owner, and all is flushed, perhaps": Walk(
+    "an owner, and a flush that may be lost": Walk(
         573275, Plan(wishes("0 claim, 0 change, 1 flush, 1 read"), terms=2)
     ),
 }
@@ -245,21 +241,21 @@ def test_every_rule_has_counterexample() -> None:
 
 
 WRONG = {
-    "a copy stays when somebody writes": (
+    "a copy survives a write": (
         session, "STEPS", (Copy.SHARED, CopyEvent.INVALIDATE), Step(Copy.SHARED),
         Plan(wishes("0 read, 1 write")), "a write is in the log",
     ),
-    "a copy stays when the directory does not know of it": (
+    "a copy survives a failover": (
         session, "STEPS", (Copy.SHARED, CopyEvent.TERM), Step(Copy.SHARED),
         Plan(wishes("0 read, 1 write"), terms=2), "a write is in the log",
     ),
-    "an owner keeps what is recalled": (
+    "an owner ignores a recall": (
         session, "STEPS", (Copy.EXCLUSIVE, CopyEvent.RECALL), Step(Copy.EXCLUSIVE),
-        Plan(wishes("0 claim, 1 read")), "it never comes to rest",
+        Plan(wishes("0 claim, 1 read")), "never becomes quiescent",
     ),
-    "who gives a key back reads it at the directory": (
+    "a key is read while it is being returned": (
         session, "STEPS", (Copy.RETURNING, CopyEvent.READ), Step(Copy.RETURNING, Act.ASK),
-        Plan(wishes("0 claim, 0 change, 0 evict, 0 read")), "a read gives 0",
+        Plan(wishes("0 claim, 0 change, 0 evict, 0 read")), "a read returns 0",
     ),
     "a write does not wait": (
         directory, "KEY_STEPS",
@@ -271,10 +267,10 @@ WRONG = {
         (KeyState.CLEARING, KeyEvent.READ), KeyStep(KeyState.CLEARING, KeyAction.ANSWER),
         Plan(wishes("0 read, 0 read, 1 write")), "a write is in the log",
     ),
-    "nobody asks the owner": (
+    "a read does not recall the key": (
         directory, "KEY_STEPS",
         (KeyState.QUIET, KeyEvent.READ_OWNED), KeyStep(KeyState.QUIET, KeyAction.ANSWER),
-        Plan(wishes("0 claim, 0 change, 1 read")), "a read gives 0",
+        Plan(wishes("0 claim, 0 change, 1 read")), "a read returns 0",
     ),
 }  # fmt: skip
 

@@ -79,7 +79,7 @@ def walk(plan: Plan) -> Found:
                 return Found(len(worlds), str(violation), (*_story(came, place), str(step)))
     stuck = _stuck(worlds, sources)
     if stuck is not None:
-        return Found(len(worlds), f"it never comes to rest: {worlds[stuck]}", _story(came, stuck))
+        return Found(len(worlds), f"never becomes quiescent: {worlds[stuck]}", _story(came, stuck))
     return Found(len(worlds))
 
 

@@ -56,7 +56,7 @@ class Project:
         file.parent.mkdir(parents=True)
         file.write_text('URL = "memory://"\n')
         (self.folder / "shop.py").write_text(SHOP)
-        self.error = f"{self.folder / Path(own_broker).parts[0]} hides RaftMQ's own package"
+        self.error = f"{self.folder / Path(own_broker).parts[0]} shadows RaftMQ's 'broker' package"
         path = f"{installed_in(folder / 'installed')}:{ROOT}"
         self._environment = python_environment(PYTHONPATH=path, C_FORCE_ROOT="1")
 

@@ -118,10 +118,10 @@ class Model:
         self._told, self._grants, before = [], 0, self.last_token
         self._pass_time(now)
         expected = self._do(command)
-        assert not self._victims, f"ended, and nobody was stuck: {self._victims}"
-        assert not self.stuck(), "somebody waits for ever"
+        assert not self._victims, f"aborted without a deadlock: {self._victims}"
+        assert not self.stuck(), "undetected deadlock"
         found = sorted((each.session, each.request, int(each.outcome)) for each in told)
-        assert found == sorted(self._told), f"told {found}, and to be told {sorted(self._told)}"
+        assert found == sorted(self._told), f"notified {found}, expected {sorted(self._told)}"
         tokens = [each.token for each in told if each.outcome == GRANTED]
         assert tokens == sorted(tokens)
         assert [_said(answer) for answer in answers] == expected
@@ -360,7 +360,7 @@ class Model:
     def _queue(self, lock: Lock, wait: Wait, hold: Hold | None = None) -> Any:
         lock.queue.insert(0 if wait.upgrade else len(lock.queue), wait)
         while stuck := self.stuck():
-            assert self._victims, f"{stuck} wait for ever"
+            assert self._victims, f"{stuck} are deadlocked"
             session, request, cycle = self._victims.pop(0)
             self._judge(session, request, cycle, stuck)
             for each in self.locks.values():
@@ -379,7 +379,7 @@ class Model:
     def _judge(self, session: int, request: int, cycle: Any, stuck: set[Owner]) -> None:
         """Assert that `cycle` is a real cycle that starts with the correct victim."""
         owners = [(turn[0], turn[1]) for turn in cycle]
-        assert max(owners) == owners[0], "there is a younger one"
+        assert max(owners) == owners[0], "the victim is not the youngest owner"
         assert set(owners) <= stuck and len(set(owners)) == len(owners)
         for at, turn in enumerate(cycle):
             after = cycle[(at + 1) % len(cycle)]
@@ -419,7 +419,9 @@ class Model:
             del self.locks[name]
 
     def _token(self, session: int, request: int) -> int:
-        assert (session, request) in self._tokens, f"{session}.{request} is next, and has nothing"
+        assert (session, request) in self._tokens, (
+            f"{session}.{request} is next but was not granted"
+        )
         token = self._tokens.pop((session, request))
         assert token not in {hold.token for lock in self.locks.values() for hold in lock.holds}
         self.last_token = max(self.last_token, token)

@@ -45,20 +45,20 @@ def test_text_lists_each_wait_once_with_all_blockers() -> None:
         for each in edges
     ]
     assert graph_text(Waits(edges=edges, deadlocks=[])).splitlines() == [
-        "session 3, agent 1 (process 42 on host) waits 3s for 'a' (exclusive, request 103)",
+        "session 3, agent 1 (process 42 on host) has waited 3s for 'a' (exclusive, request 103)",
         "  held by session 1, agent 1, token 5",
-        "  behind session 2, agent 1",
-        "session 4, agent 1 waits 3s for 'b' of domain 'stock' (exclusive, request 104)",
+        "  queued behind session 2, agent 1",
+        "session 4, agent 1 has waited 3s for 'b' of domain 'stock' (exclusive, request 104)",
         "  held by session 3, agent 1, token 5",
     ]
-    assert graph_text(Waits(edges=[], deadlocks=[])) == "there are no clients that wait for a lock"
+    assert graph_text(Waits(edges=[], deadlocks=[])) == "no clients are waiting for a lock"
     assert "and more" in graph_text(Waits(edges=edges, deadlocks=[], cut=True))
 
 
 def test_cross_domain_cycle_is_reported_with_remedy() -> None:
     waits = Waits(edges=[edge(1, 2, "a"), edge(2, 1, "b", "stock"), edge(3, 1)], deadlocks=[])
     text = graph_text(waits)
-    assert "a circle through the domains '', 'stock'" in text
+    assert "Deadlock across the domains '', 'stock'" in text
     assert "raftmq lock break" in text
     assert text.endswith(
         "  session 1, agent 1 waits for 'a'\n  session 2, agent 1 waits for 'b' of domain 'stock'"
@@ -118,9 +118,9 @@ def test_deadlock_text_lists_whole_cycle() -> None:
     ]
     told = DeadlockView(at_ms=1_700_000_000_000, victim=party(3), cycle=steps)
     assert deadlock_text(told).splitlines() == [
-        "2023-11-14 22:13:20 UTC  the wait of session 3, agent 1 was refused",
+        "2023-11-14 22:13:20 UTC  aborted the request of session 3, agent 1",
         "  session 1, agent 1 waits for 'a' (exclusive), held with token 8 by session 2, agent 1",
-        "  session 2, agent 1 waits for 'b' (shared), behind the wait by session 3, agent 1",
+        "  session 2, agent 1 waits for 'b' (shared), requested earlier by session 3, agent 1",
         "  session 3, agent 1 waits for 'c' (exclusive), held with token 9 by session 1, agent 1",
     ]
 

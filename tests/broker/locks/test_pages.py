@@ -49,7 +49,7 @@ def pages(registry: LockRegistry, question: LocksQuestion, looks: int) -> Iterat
         yield page
         if page.next is None:
             return
-        assert question.after is None or page.next > question.after, "it must go on"
+        assert question.after is None or page.next > question.after, "the cursor must advance"
         question = msgspec.structs.replace(question, after=page.next)
 
 

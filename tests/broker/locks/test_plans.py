@@ -102,7 +102,7 @@ def pages(shards: Shards, wish: ListLocks) -> list[LockPage]:
         seen.append(told)
         if told.next is None:
             return seen
-        assert wish.after is None or told.next > wish.after, "it must go on"
+        assert wish.after is None or told.next > wish.after, "the cursor must advance"
         wish = msgspec.structs.replace(wish, after=told.next)
 
 
@@ -140,7 +140,7 @@ def test_invalid_listing_is_rejected_with_field_name() -> None:
     for wish, field in (
         (ListLocks(1, limit=0), "limit 0"),
         (ListLocks(1, limit=1001), "limit 1001"),
-        (ListLocks(1, after=("", "x" * 257)), "after"),
+        (ListLocks(1, after=("", "x" * 257)), "`after`"),
     ):
         with pytest.raises(OperationRefused, match=f"^{field}") as refused:
             lock_plan(CALLER, wish, CONFIG)

@@ -60,23 +60,27 @@ def test_ttl_out_of_range_is_rejected_with_bounds(ttl_ms: int) -> None:
 
 @pytest.mark.parametrize("mode", [-1, 3, 1 << 62])
 def test_unknown_mode_is_rejected_with_valid_modes(mode: int) -> None:
-    said = f"mode {mode} is none of SHARED (0), EXCLUSIVE (1), PERMIT (2)"
+    said = f"mode {mode} is invalid; valid modes are SHARED (0), EXCLUSIVE (1), PERMIT (2)"
     assert fault(ACQUIRE, mode=mode) == said
-    said = f"mode {mode} is none to convert to: SHARED (0), EXCLUSIVE (1)"
+    said = f"cannot convert a lock to mode {mode}; valid modes are SHARED (0), EXCLUSIVE (1)"
     assert fault(CONVERT, mode=mode) == said
 
 
 def test_conversion_to_permit_is_rejected() -> None:
-    assert "none to convert to" in fault(CONVERT, mode=Mode.PERMIT)
+    assert "cannot convert a lock to mode" in fault(CONVERT, mode=Mode.PERMIT)
 
 
 @pytest.mark.parametrize(
     ("mode", "limit", "said"),
     [
-        (Mode.SHARED, 3, "limit 3 is for mode PERMIT (2) only: leave it 0"),
-        (Mode.EXCLUSIVE, -1, "limit -1 is for mode PERMIT (2) only: leave it 0"),
-        (Mode.PERMIT, 0, "limit 0 is not between 1 and 1000000: so many permits there are"),
-        (Mode.PERMIT, 1_000_001, "limit 1000001 is not between 1 and 1000000"),
+        (Mode.SHARED, 3, "limit 3 is only valid for mode PERMIT (2): set it to 0"),
+        (Mode.EXCLUSIVE, -1, "limit -1 is only valid for mode PERMIT (2): set it to 0"),
+        (Mode.PERMIT, 0, "limit 0 (the number of permits) is not between 1 and 1000000"),
+        (
+            Mode.PERMIT,
+            1_000_001,
+            "limit 1000001 (the number of permits) is not between 1 and 1000000",
+        ),
     ],
 )
 def test_limit_is_valid_only_for_permits(mode: Mode, limit: int, said: str) -> None:
@@ -86,7 +90,7 @@ def test_limit_is_valid_only_for_permits(mode: Mode, limit: int, said: str) -> N
 @pytest.mark.parametrize("operation", [ACQUIRE, CONVERT])
 @pytest.mark.parametrize("wait_ms", [-2, -1000, WAIT_MS_MAX + 1])
 def test_wait_out_of_range_is_rejected(operation: p.OnLocks, wait_ms: int) -> None:
-    said = f"wait_ms {wait_ms} is not between -1 and {WAIT_MS_MAX}: -1 waits for ever"
+    said = f"wait_ms {wait_ms} is not between -1 and {WAIT_MS_MAX}: use -1 to wait indefinitely"
     assert fault(operation, wait_ms=wait_ms).startswith(said)
 
 
@@ -134,7 +138,7 @@ def test_strings_are_limited_in_bytes(operation: p.OnLocks, field: str, limit: s
     ],
 )
 def test_empty_lock_name_is_rejected(operation: p.OnLocks) -> None:
-    assert fault(operation, name="") == "the name of the lock is empty"
+    assert fault(operation, name="") == "the lock name must not be empty"
 
 
 @pytest.mark.parametrize(
@@ -163,7 +167,8 @@ def test_list_length_and_elements_are_validated(operation: p.OnLocks, field: str
     assert (
         fault(operation, **{field: (3, -1)}) == f"{field}[1] -1 is not between 0 and {NUMBER_MAX}"
     )
-    assert fault(operation, **{field: (1,) * 1025}) == f"{field} are 1025; name 1024 at a time"
+    too_many = f"too many {field}: 1025; the limit is 1024 per request"
+    assert fault(operation, **{field: (1,) * 1025}) == too_many
 
 
 def test_domain_maps_to_stable_data_shard() -> None:

@@ -54,7 +54,7 @@ END = 99
 """A depth greater than that of any state."""
 
 WALKS = {
-    "two owners, a lock of any use": Walk(
+    "two owners, a lock of any type": Walk(
         2, {"a": (*BOTH, (P, 1))}, END, 434, ending=2, waits=(-1, WAIT_MS, 0)
     ),
     "three owners, a lock": Walk(3, {"a": BOTH}, END, 505),
@@ -64,7 +64,7 @@ WALKS = {
     "two owners, a lock and a semaphore": Walk(2, {"a": ALONE, "p": ((P, 1),)}, END, 137),
 }
 FAR = {
-    "two owners, two locks, far": Walk(2, {"a": BOTH, "b": ALONE}, END, 653),
+    "two owners, two locks, deep": Walk(2, {"a": BOTH, "b": ALONE}, END, 653),
     "three owners, a lock, and each may end": Walk(
         3, {"a": BOTH}, END, 8016, ending=3, waits=(-1, WAIT_MS, 0)
     ),
@@ -72,7 +72,7 @@ FAR = {
         3, {"p": PERMIT}, END, 1368, ending=3, waits=(-1, WAIT_MS, 0)
     ),
     "two owners, two locks, and each may end": Walk(2, {"a": BOTH, "b": BOTH}, END, 8134, ending=2),
-    "three owners, two locks, far": Walk(3, {"a": ALONE, "b": BOTH}, 6, 7039),
+    "three owners, two locks, deep": Walk(3, {"a": ALONE, "b": BOTH}, 6, 7039),
     "three owners, a lock and a semaphore": Walk(3, {"a": ALONE, "p": PERMIT}, 7, 2485),
 }
 

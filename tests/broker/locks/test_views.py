@@ -144,7 +144,7 @@ def test_deadlocks_are_listed_newest_first() -> None:
     assert newest.victim.session == newest.cycle[0].by.session == hall.session
     assert newest.victim.agent == newest.cycle[0].by.agent == 12
     assert hall.waits("other").deadlocks == []
-    assert STEPS_MAX >= 100 * 2, "a hundred usual ones are shown"
+    assert STEPS_MAX >= 100 * 2, "100 two-member cycles must fit"
 
 
 def test_invalid_query_is_rejected_with_field_name() -> None:

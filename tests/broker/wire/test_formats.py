@@ -102,7 +102,7 @@ def test_newer_snapshot_is_not_installed(is_later: bool) -> None:
     three_nodes.run(200)
     assert n3 is three_nodes.engines.get("n3")
     assert (n3.counters.snapshots_received == 0) == is_later
-    said = f"its state has format {FORMAT + 1}, but this version only knows format {FORMAT}"
+    said = f"it has format {FORMAT + 1}, but this version only supports formats up to {FORMAT}"
     assert any(said in line for line in three_nodes.logs) == is_later
     three_nodes.on_frame = lambda source, target, data: data
     three_nodes.run(400)
@@ -136,7 +136,7 @@ def test_newer_peer_frames_are_dropped_logged_and_counted() -> None:
     )
     engine.peer_frame(bytes([frame[0] + 1]) + frame[1:])
     assert engine.counters.malformed_frames == before + 1
-    assert "a peer frame of version 2, and this one is 1" in three_nodes.logs[-1]
+    assert "unsupported peer frame version 2; expected 1" in three_nodes.logs[-1]
     with pytest.raises(ValueError, match="version 2"):
         decode_peer_frame(bytes([frame[0] + 1]) + frame[1:])
 

@@ -163,5 +163,5 @@ def test_large_message_is_accepted_only_with_known_prefix(cut: int) -> None:
 
     stranger = Wire(ROUTERS, 1 << 20)
     stranger.limit_strangers(knows)
-    with pytest.raises(ZmtpError, match="stranger"):
+    with pytest.raises(ZmtpError, match="unknown sender"):
         stranger.receive(HELLO + framed(b"x" * (STRANGER_BYTES_MAX + 1))[:100])

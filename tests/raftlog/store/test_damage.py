@@ -237,7 +237,7 @@ def test_consecutive_missing_entries_are_repaired_together(path: Path) -> None:
     for index in (90, 91, 92):
         delete(path, "log", entry_key(7, 1, index))
     with open_repair(path / "data") as repair:
-        with pytest.raises(RepairRefused, match="no checksum is left"):
+        with pytest.raises(RepairRefused, match="no local checksum remains"):
             repair.repair_entry(7, 91, entry(91))
         repair.repair_entries(7, [entry(90), entry(91), entry(92)])
     assert_whole(path)
@@ -271,7 +271,7 @@ def test_repair_rejects_entry_from_other_history(path: Path) -> None:
     ]
     with open_repair(path / "data") as repair:
         for other in wrong:
-            with pytest.raises(RepairRefused, match="not what this node wrote"):
+            with pytest.raises(RepairRefused, match="differs from the original"):
                 repair.repair_entry(7, 60, other)
         with pytest.raises(RepairRefused, match="the replacement for entry 60"):
             repair.repair_entry(7, 60, entry(61))
@@ -287,9 +287,9 @@ def test_repair_rejects_wrong_body_or_chunk(path: Path) -> None:
     flip(path, "checkpoint", chunk_key(7, CHECKPOINT, 0), -1)
     before = damages(path)
     with open_repair(path / "data") as repair:
-        with pytest.raises(RepairRefused, match="the checksums differ"):
+        with pytest.raises(RepairRefused, match="the checksums do not match"):
             repair.repair_body(7, 5, b"Survivor")
-        with pytest.raises(RepairRefused, match="the checksums differ"):
+        with pytest.raises(RepairRefused, match="the checksums do not match"):
             repair.repair_chunk(7, CHECKPOINT, 0, CHUNKS[1])
         with pytest.raises(RepairRefused, match="is missing, so there is no checksum"):
             repair.repair_body(7, 77, b"never was")

@@ -138,7 +138,7 @@ def test_journaled_writes_always_fit_into_map(directory: Path) -> None:
     """Journaled writes are acknowledged before LMDB has accepted them."""
     with open_store(directory, map_bytes=6 << 20) as store:
         index = written = 0
-        with pytest.raises(StoreFailed, match="raise store_bytes_max"):  # noqa: PT012
+        with pytest.raises(StoreFailed, match="increase store_bytes_max"):  # noqa: PT012
             while True:
                 index += 1
                 store.write([appended(index, size=3950)])
@@ -164,7 +164,7 @@ def test_journaled_entry_is_readable_before_it_is_absorbed(directory: Path) -> N
         assert store.group(7).entries(1, 5, 1 << 20) == entries
         assert store.entry(7, 4) == entries[3]
         assert store.group(7).entry_bytes(4, 2) == entries[3].data[:2]
-        assert store._env.info()["last_txnid"] == base, "a read has made the node wait for a sync"
+        assert store._env.info()["last_txnid"] == base, "a read caused an fsync"
 
 
 # --- killed processes ---------------------------------------------------------------------
@@ -269,7 +269,7 @@ USES: dict[str, Callable[[Path], object]] = {
     [
         ("missing", "journal is missing"),
         ("shorter", "should have 1048576"),
-        ("head", "first page"),
+        ("head", "invalid header"),
         ("turn", "write 2 is damaged, but the later write 3 is not"),
         ("older", "LMDB is at"),
         ("other", "another data directory"),
@@ -301,7 +301,7 @@ def test_invalid_journal_is_rejected_without_changes(
     before = {path.name: path.read_bytes() for path in left.iterdir() if path.name in FILES}
     with pytest.raises(StoreCorrupt, match=text) as refused:
         USES[use](left)
-    assert "node repair" not in str(refused.value), "which would refuse it too"
+    assert "node repair" not in str(refused.value), "repair would reject it too"
     assert {p.name: p.read_bytes() for p in left.iterdir() if p.name in FILES} == before
 
 

@@ -83,7 +83,7 @@ def test_journal_ahead_of_lmdb_is_corrupt() -> None:
     """This means that the LMDB file was rolled back or replaced."""
     for data in (journal(turn(1)), journal(turn(1, BASE - 1), turn(2))):
         with pytest.raises(
-            JournalDamaged, match="continues LMDB transaction 41, but LMDB is at transaction 40"
+            JournalDamaged, match="follows LMDB transaction 41, but LMDB is at transaction 40"
         ):
             journal_record.turns_behind(data, SEED, BASE - 1)
 
@@ -132,7 +132,7 @@ def test_header_identifies_directory_and_size() -> None:
         check_head(head + bytes(3 * PAGE_BYTES), DISK[::-1])
     with pytest.raises(JournalDamaged, match="has 12288 bytes, but should have 16384"):
         check_head(head + bytes(2 * PAGE_BYTES), DISK)
-    with pytest.raises(JournalDamaged, match="first page"):
+    with pytest.raises(JournalDamaged, match="invalid header"):
         check_head(b"", DISK)
     for at in range(30):
         damaged = bytearray(head + bytes(3 * PAGE_BYTES))

@@ -65,7 +65,7 @@ def a_pass(scrubber: Scrubber, now_ms: int = 0, tick_ms: int = 50) -> tuple[list
         if scrubber.passes > passes:
             return told, now_ms
         now_ms += tick_ms
-    raise AssertionError("a pass without an end")
+    raise AssertionError("the pass never finished")
 
 
 def test_intact_store_is_scrubbed_silently_at_configured_rate(store: LmdbStore) -> None:

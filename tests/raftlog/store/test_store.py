@@ -324,14 +324,16 @@ def test_newer_format_is_rejected(opened: Open, tmp_path: Path) -> None:
         lambda txn, db: txn.put(b"format", seal(b"format", b"\x04"), db=db["meta"]) and None,
     )
     before = (tmp_path / "data" / "data.mdb").read_bytes()
-    with pytest.raises(StoreTooNew, match="has format 4, but this version only knows format 3"):
+    with pytest.raises(
+        StoreTooNew, match="has format 4, but this version only supports up to format 3"
+    ):
         opened(groups={5: (1,)})
     assert (tmp_path / "data" / "data.mdb").read_bytes() == before
 
 
 def test_second_process_is_rejected(opened: Open, tmp_path: Path) -> None:
     store = opened()
-    with pytest.raises(StoreLocked, match="another process uses"):
+    with pytest.raises(StoreLocked, match="is locked by another process"):
         opened()
     code = (
         "import fcntl, os, sys\n"
@@ -543,7 +545,7 @@ def test_record_encoding_is_stable() -> None:
 def test_full_map_fails_store_and_keeps_acknowledged_writes(opened: Open) -> None:
     store = opened(map_bytes=256 << 10)
     written = 0
-    with pytest.raises(StoreFailed, match=r"262144 bytes\): raise store_bytes_max"):  # noqa: PT012 - LMDB decides which write fails
+    with pytest.raises(StoreFailed, match=r"262144 bytes\): increase store_bytes_max"):  # noqa: PT012 - LMDB decides which write fails
         while True:
             store.write(
                 [GroupWrite(0, HardState(1, 1, 0), log(written + 1, written + 1, size=3000))]

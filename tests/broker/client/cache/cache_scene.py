@@ -112,7 +112,7 @@ class CacheScene(PartScene):
                     self.renewed(op, op.seen)
                 elif type(op) is ReadCache and set(keys) & set(op.keys):
                     return ask, op
-            assert said, "it is not asked for"
+            assert said, "no read request was sent"
 
     def shared(self, key: str = "a", value: Any = b"1", **how: Any) -> None:
         """Create a shared copy of `key`."""

@@ -68,7 +68,7 @@ class CacheClient(BlockingLocks):
         return threading.RLock()
 
     def waiter(self) -> Any:
-        raise AssertionError("nothing comes by itself")
+        raise AssertionError("waiting would block forever")
 
     def wake_up(self) -> None:
         """Do nothing, because there is no I/O thread."""

@@ -236,7 +236,7 @@ def test_conflicting_options_for_same_cache_are_rejected() -> None:
     client.cache("c", lease=1.0, fallback=True, timeout=3)
     client.cache("d", lease=3.0)
     with pytest.raises(
-        ConfigError, match=r"lease is 2000, but this client created it before with 1000"
+        ConfigError, match=r"lease is 2000, but the cache was already created with 1000"
     ):
         client.cache("c")
     for name in ("", "a\0b"):
@@ -528,7 +528,7 @@ def test_memoize_calls_function_once_per_arguments(town: SimulatedCacheClients) 
     class Shop:
         @here.memoize(ttl=5, name="Shop.price")
         def price(self, item: str, *, region: str = "eu") -> str:
-            """What it costs."""
+            """Return the price."""
             runs.append(item)
             return f"{item} in {region}"
 
@@ -545,7 +545,7 @@ def test_memoize_calls_function_once_per_arguments(town: SimulatedCacheClients) 
     other.price("a")
     assert len(runs) == 3
     assert one.name("x", "de") == other.name("x", "fr") == "de"
-    assert Shop.price.__doc__ == "What it costs." and Shop.price.__name__ == "price"
+    assert Shop.price.__doc__ == "Return the price." and Shop.price.__name__ == "price"
     town.pass_time(5_100)
     one.price("a")
     assert len(runs) == 5
@@ -616,7 +616,7 @@ def test_memoize_requires_name_for_closures_and_lambdas(town: SimulatedCacheClie
 
         return add
 
-    with pytest.raises(InvalidArgument, match=r"name: .*adder.<locals>.add .*\(by\)"):
+    with pytest.raises(InvalidArgument, match=r"name: .*adder.<locals>.add is a closure over by,"):
         here.memoize()(adder(1))
     with pytest.raises(InvalidArgument, match=r"name: .*<lambda>"):
         here.memoize()(lambda: 1)
@@ -663,7 +663,7 @@ def test_hot_key_survives_scan_only_with_lfu(
         cache.put(f"later{number}", 1)
     hits = cache.stats().hits
     cache.get("often")
-    assert cache.stats().hits == hits, "what was popular once stays for ever"
+    assert cache.stats().hits == hits, "a formerly popular key is never evicted"
 
 
 def test_stats_count_misses_and_invalidations(town: SimulatedCacheClients) -> None:

@@ -184,7 +184,7 @@ def test_renewal_from_former_term_is_withdrawn(scene: CacheScene) -> None:
     scene.hit()
     old = scene.of(RenewCache, BEAT_MS)
     scene.part.resynced(SHARD, TERM + 1)
-    assert old.seq not in scene.open, "its answer would be believed"
+    assert old.seq not in scene.open, "its reply would be trusted"
 
 
 # --- reading ----------------------------------------------------------------------------------
@@ -531,7 +531,7 @@ def test_owned_key_changes_locally_and_is_written_back_periodically(volatile: Ca
     assert (told.change, told.value, told.keep, told.epoch) == (OwnedChange.VALUE, 3, True, 1)
     volatile.incr()
     volatile.written(told, 120)
-    assert volatile.state() is Copy.MODIFIED, "the last change is not told yet"
+    assert volatile.state() is Copy.MODIFIED, "the last change is not written back yet"
     volatile.written(volatile.of(ReturnCached, 1_000), 121)
     assert volatile.state() is Copy.EXCLUSIVE
     assert not any(isinstance(op, ReturnCached) for op in volatile.said(5_000))

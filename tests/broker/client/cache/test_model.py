@@ -409,7 +409,9 @@ class Sources:
                     self._end(one)
         for key in KEYS:
             value = self.world.house.keys.get(("c", key), (0, None, -1))[1]
-            assert value is None or value >= self.least[key], f"{key}: {value} came back"
+            assert value is None or value >= self.least[key], (
+                f"{key}: outdated value {value} was stored"
+            )
 
     def _end(self, one: Computation) -> None:
         one.block.__exit__(None, None, None)

@@ -42,7 +42,7 @@ def test_asyncio_tasks_have_distinct_owner_ids() -> None:
         return [current_agent(), *[await task for task in tasks], *[await one() for _ in range(2)]]
 
     first, *others = asyncio.run(main())
-    assert others[-2:] == [first, first], "what a task awaits itself is the same task"
+    assert others[-2:] == [first, first], "an awaited coroutine runs in the same task"
     assert len({current_agent(), first, *others[:5]}) == 7
 
 

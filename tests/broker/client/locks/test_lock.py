@@ -138,17 +138,17 @@ def test_timeout_leaves_no_waiter_or_hold(town: SimulatedLockClients) -> None:
     with pytest.raises(LockTimeout, match="other clients hold it") as caught:
         lock.acquire(wait=3)
     assert town.machine.registry.waiters == 0 and len(town.requests) == 0, (
-        f"while somebody has {caught}"
+        f"leaked while the error is referenced: {caught}"
     )
-    with pytest.raises(LockTimeout, match="not free"):
+    with pytest.raises(LockTimeout, match="is busy"):
         lock.acquire(wait=0)
     town.busy = True
-    with pytest.raises(LockTimeout, match="the cluster has not answered"):
+    with pytest.raises(LockTimeout, match="the cluster did not confirm"):
         lock.acquire(wait=3)
     town.let_go("a")
     town.busy = False
     town.work()
-    assert len(town.requests) == 0 and town.held == 0, "the late grant is kept"
+    assert len(town.requests) == 0 and town.held == 0, "the late grant was not released"
 
 
 def test_grant_past_deadline_is_released_and_reacquired(
@@ -180,11 +180,11 @@ def test_check_raises_past_deadline_and_release_reports_outcome(
                 broker.client.locks.base_lock, "lease_clock", lambda late=now + 9_891: late
             )
             assert lock.state is LockState.JEOPARDY and not lock.held
-            with pytest.raises(LockLost, match=r"not renewed .* may hold it now or get it"):
+            with pytest.raises(LockLost, match=r"not renewed .* may hold it now or acquire it"):
                 lock.check()
             town.busy = is_busy
             if is_busy:
-                with pytest.raises(LockLost, match="in doubt"):
+                with pytest.raises(LockLost, match="may be lost"):
                     lock.release()
             else:
                 lock.release()
@@ -211,7 +211,7 @@ def test_upgrade_waits_for_pending_downgrade(town: SimulatedLockClients, mode: M
         found = town.machine.registry.lock("/", "", "a")
         assert found is not None and found.mode is Mode.EXCLUSIVE
         town.busy = True
-        assert lock.upgrade(wait=1) == token, "now it needs no answer"
+        assert lock.upgrade(wait=1) == token, "a repeated upgrade needs no reply"
 
 
 def test_release_waits_for_reply_only_with_confirm(

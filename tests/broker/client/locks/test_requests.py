@@ -89,7 +89,7 @@ def test_notification_that_overtakes_reply_completes_acquire(scene: LockScene) -
     ask, op = scene.asked()
     scene.news(op.seq, LockOutcome.GRANTED, 500)
     assert ask.value.token == 500
-    assert scene.open == {}, "the acquire is repeated though its outcome is known"
+    assert scene.open == {}, "a completed acquire must not be resent"
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_long_deadlock_cycle_is_truncated_in_message(scene: LockScene) -> None:
     scene.news(op.seq, LockOutcome.DEADLOCK, 0, cycle)
     error = failure(ask)
     assert isinstance(error, Deadlock) and len(error.cycle) == 500
-    assert len(str(error)) < 4_000 and "and so on, 500 members or more" in str(error)
+    assert len(str(error)) < 4_000 and "(at least 500 owners in the cycle)" in str(error)
 
 
 def test_rejection_is_passed_to_caller(scene: LockScene) -> None:
@@ -409,7 +409,7 @@ def test_abandoned_reentrant_acquire_keeps_outer_hold(scene: LockScene) -> None:
 def test_hold_ends_with_last_release(scene: LockScene) -> None:
     outer, hold = scene.held(token=5)
     inner, op = scene.asked(ttl_ms=3 * TTL_MS)
-    assert op.lease == hold.lease.number, "a hold lives by the lease that it has"
+    assert op.lease == hold.lease.number, "a hold keeps its original lease"
     scene.answer(op, granted(5, 2))
     release = scene.release(inner)
     scene.answer(scene.one(ReleaseLock), (1, 1))
@@ -455,7 +455,9 @@ def test_rejected_release_raises_lock_lost(scene: LockScene) -> None:
     error = failure(release)
     assert isinstance(error, LockLost) and "session 9 holds it" in str(error)
     assert hold.state(scene.now_ms) is LockState.EXPIRED
-    assert (len(ear.heard), len(other.heard)) == (0, 1), "who releases hears it by the error"
+    assert (len(ear.heard), len(other.heard)) == (0, 1), (
+        "the releasing caller gets the error instead"
+    )
 
 
 def test_upgrade_changes_token_and_request_id_of_hold(scene: LockScene) -> None:
@@ -500,7 +502,7 @@ def test_failed_conversion_error_names_current_mode(
     _, hold = scene.held(mode=mode)
     convert = scene.convert(hold, to)
     scene.answer(scene.one(ConvertLock), (outcome, 0, 1, None))
-    assert f"The lock is still held in mode {mode.name.lower()}" in str(failure(convert))
+    assert f"The lock is still held in {mode.name.lower()} mode" in str(failure(convert))
 
 
 @pytest.mark.parametrize(
@@ -509,9 +511,9 @@ def test_failed_conversion_error_names_current_mode(
         (
             Mode.SHARED,
             Mode.EXCLUSIVE,
-            "still held in mode shared; if the cluster still upgrades it",
+            "still held in shared mode; if it is upgraded later",
         ),
-        (Mode.EXCLUSIVE, Mode.SHARED, "still held in mode exclusive, until the cluster hears"),
+        (Mode.EXCLUSIVE, Mode.SHARED, "still held in exclusive mode, until the downgrade reaches"),
     ],
 )
 def test_unanswered_conversion_error_names_current_mode(
@@ -660,7 +662,7 @@ def test_lease_in_use_is_renewed_three_times_per_ttl(
         assert renewal.leases == (hold.lease.number,)
         scene.now_ms += 150
         scene.answer(renewal, [True])
-        assert hold.lease.deadline_ms == sent + LASTS_MS, "counted from the answer"
+        assert hold.lease.deadline_ms == sent + LASTS_MS, "must count from the request"
         scene.now_ms -= 150
     scene.release(ask)
     scene.answer(scene.one(ReleaseLock), (0, 1))
@@ -718,7 +720,7 @@ def test_hold_past_deadline_is_in_jeopardy_until_renewed(
     assert hold.state(scene.now_ms) is LockState.VALID
     scene.now_ms = hold.lease.deadline_ms
     scene.said()
-    assert len(ear.heard) == 1, "told twice"
+    assert len(ear.heard) == 1, "notified twice"
 
 
 def test_inconclusive_renewal_is_retried(scene: LockScene) -> None:
@@ -762,7 +764,7 @@ def test_grant_past_deadline_completes_after_renewal(scene: LockScene) -> None:
     scene.news(op.seq, LockOutcome.GRANTED, 9)
     assert not ask.done and ask.stage is Stage.LATE
     (rushed,) = [each for each in scene.said() if isinstance(each, RenewLeases)]
-    assert renewal.seq not in scene.open, "its answer would say what was"
+    assert renewal.seq not in scene.open, "its reply would be outdated"
     scene.answer(rushed, [True])
     assert ask.value.token == 9
 
@@ -836,7 +838,7 @@ def test_waits_and_holds_are_polled_together_every_two_seconds(scene: LockScene)
     ask, op = scene.waiting("b", agent=2, ttl_ms=90_000)
     question = scene.one(AskLocks, 2_000)
     assert set(question.requests) == {hold.seq, op.seq}
-    assert scene.said(2_000) == [], "asked again before the answer"
+    assert scene.said(2_000) == [], "polled again before the reply"
     answers = {hold.seq: (LockOutcome.GRANTED, 100, None), op.seq: (0, 300, None)}
     scene.answer(question, [answers[each] for each in question.requests])
     assert ask.value.token == 300 and hold.state(scene.now_ms) is LockState.VALID
@@ -854,8 +856,8 @@ def test_due_ms_returns_next_deadline(scene: LockScene) -> None:
     """The session's I/O thread sleeps until that deadline."""
     assert scene.part.due_ms(True) is None
     scene.held("a", ttl_ms=90_000)
-    assert scene.part.due_ms(True) == scene.now_ms + 10_000, "a hold is asked about"
-    assert scene.part.due_ms(False) == scene.now_ms + 30_000, "not without a link"
+    assert scene.part.due_ms(True) == scene.now_ms + 10_000, "the hold is polled"
+    assert scene.part.due_ms(False) == scene.now_ms + 30_000, "no polling while disconnected"
     scene.waiting("b", agent=2, ttl_ms=90_000)
     assert scene.part.due_ms(True) == scene.now_ms + 2_000
     scene.said(2_000)

@@ -108,12 +108,12 @@ class World:
                     busy = True
             if not busy:
                 return
-        raise AssertionError("the steering does not come to rest")
+        raise AssertionError("the window updates never converge")
 
     def check(self) -> None:
         assert self.window.unsettled == sum(shard.credit.held for shard in self.shards)
         if self.window.unsettled < self.window.limit:
-            assert not any(shard.ready for shard in self.shards), "a place is free, and not used"
+            assert not any(shard.ready for shard in self.shards), "a free slot is unused"
 
 
 STEP = st.tuples(

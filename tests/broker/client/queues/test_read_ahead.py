@@ -39,7 +39,7 @@ def read_ahead(broker: Broker) -> None:
         exchange(broker)
         if broker.window.ahead.kept:
             return
-    raise AssertionError("the client keeps nothing in advance")
+    raise AssertionError("the client never read ahead")
 
 
 def check_all_come(broker: Broker) -> None:

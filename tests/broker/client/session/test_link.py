@@ -56,14 +56,16 @@ def test_wrong_port_is_not_reported_as_unreachable(
         thread = threading.Thread(target=refuse)
         thread.start()
         port = server.getsockname()[1]
-        with pytest.raises(ConnectFailed, match="check that this is a node's port for clients"):
+        with pytest.raises(ConnectFailed, match="check that this is a node's client port"):
             Client(f"raftmq://127.0.0.1:{port}//", connect_timeout=WAIT_S).open()
         server.shutdown(socket.SHUT_RDWR)
         thread.join()
 
 
 @pytest.mark.parametrize("url", ["raftmq://127.0.0.1:{}//", "raftmqs://127.0.0.1:{}//"])
-@pytest.mark.parametrize("first", [b"", opening(b"ROUTER")], ids=["at once", "after its greeting"])
+@pytest.mark.parametrize(
+    "first", [b"", opening(b"ROUTER")], ids=["immediately", "after its greeting"]
+)
 def test_closed_connection_suggests_busy_node_or_missing_tls(
     url: str, first: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,7 +81,7 @@ def test_closed_connection_suggests_busy_node_or_missing_tls(
 
         thread = threading.Thread(target=refuse)
         thread.start()
-        said = "may be busy.*check that" if first == b"" or "mqs" not in url else "speaks no TLS"
+        said = "may be busy.*check that" if first == b"" or "mqs" not in url else "does not use TLS"
         with pytest.raises(ConnectFailed, match=said):
             Client(url.format(server.getsockname()[1]), connect_timeout=WAIT_S).open()
         server.shutdown(socket.SHUT_RDWR)
@@ -99,7 +101,7 @@ def test_timed_out_last_attempt_does_not_mask_earlier_error(
 ) -> None:
     give_up_after(monkeypatch, "_lose", 700)
     with Denying() as node:
-        with pytest.raises(ConnectFailed, match=r"refused the session: try again in 8 s$"):
+        with pytest.raises(ConnectFailed, match=r"rejected the session: try again in 8 s$"):
             Client(node.url, connect_timeout=WAIT_S).open()
         assert node.mute
 
@@ -111,7 +113,7 @@ def test_deadline_error_names_unreachable_node(monkeypatch: pytest.MonkeyPatch) 
         client.open(5.0)
     eventually(lambda: not client.is_linked, WAIT_S, "the client to notice the loss")
     gone = (  # the error contains the rounded time that remained when the call started waiting
-        r"no answer within 0(\.\d{1,3})? s; the operation may have been done or not "
+        r"no response within 0(\.\d{1,3})? s; the operation may or may not have been applied "
         r"\(127\.0\.0\.1:\d+ is "
     )
     with pytest.raises(DeadlineExceeded, match=gone):
@@ -148,7 +150,7 @@ def test_stalled_tls_node_leaves_time_for_next_node(tmp_path: Path) -> None:
         socket.create_server(("127.0.0.1", 0)) as second,
     ):
         nodes = ",".join(f"127.0.0.1:{each.getsockname()[1]}" for each in (first, second))
-        with pytest.raises(ConnectFailed, match="did not answer the handshake"):
+        with pytest.raises(ConnectFailed, match="did not complete the handshake"):
             Client(f"raftmqs://{nodes}//?ca={ca}", connect_timeout=3).open()
         second.setblocking(False)
         second.accept()[0].close()  # raises if the client never connected

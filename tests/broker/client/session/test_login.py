@@ -66,7 +66,7 @@ def test_password_file_is_reread_at_each_login(tmp_path: Path) -> None:
     [
         ("", "is empty"),
         ("top\nsecret", "has 2 lines"),
-        ("secret" * 200, "has more than 1024 bytes"),
+        ("secret" * 200, "contains more than 1024 bytes"),
     ],
 )
 def test_invalid_password_file_is_named_without_its_content(

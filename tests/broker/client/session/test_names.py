@@ -109,7 +109,7 @@ def test_dns_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     servers = Servers()
     it = io_thread("gone.example:1", Names(servers, patience_s=0.01))
     with pytest.raises(
-        ConnectFailed, match=r"gone.example:1 is not found: no DNS server has answered"
+        ConnectFailed, match=r"gone.example:1 is not found: no DNS server has responded"
     ):
         it.wait(it.opened, SECONDS)
     servers.end()

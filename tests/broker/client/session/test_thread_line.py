@@ -40,7 +40,7 @@ def test_waiting_threads_run_in_fifo_order() -> None:
         threads = [threading.Thread(target=place.begin_turn) for place in many[AT_ONCE:][:4]]
         for count, thread in enumerate(threads, 1):
             thread.start()
-            eventually(lambda: len(line.waiting) == count, WAIT_S, "it waits")  # noqa: B023
+            eventually(lambda: len(line.waiting) == count, WAIT_S, "a waiter")  # noqa: B023
         for number, thread in enumerate(threads):
             assert line.running == set(many[number:][:AT_ONCE])
             many[number].end_turn()

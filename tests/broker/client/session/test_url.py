@@ -54,7 +54,7 @@ def test_valid_url_is_parsed(url: str, address: Address) -> None:
         ("raftmq://a,,b", "host"),
         ("raftmq://h/v?x=1", "query"),
         ("raftmq://h/v?ca=/x", "query: .* raftmqs://"),
-        ("raftmq://u:secret@h/v?password_file=/x", "query: .* remove one"),
+        ("raftmq://u:secret@h/v?password_file=/x", "query: .* cannot be combined with a password"),
         ("raftmq://a@b@h", "user"),
         ("", "host"),
     ],
@@ -69,7 +69,7 @@ def test_error_names_invalid_url_part(url: str, part: str) -> None:
 def test_unescaped_password_is_rejected_and_not_shown(sign: str, place: int) -> None:
     # With digits before the special character, user and password look like host and port.
     password = ["2024{}tail", "K7x{}tail", "K7x{}tail@last"][place].format(sign)
-    with pytest.raises(ConfigError, match=f"write .*'{re.escape(sign)}' as %") as caught:
+    with pytest.raises(ConfigError, match=f"encode .*'{re.escape(sign)}' as %") as caught:
         parse_url(f"raftmq://app:{password}@h//")
     assert not re.search("2024|K7x|tail|last|app", str(caught.value))
 
