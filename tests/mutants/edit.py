@@ -36,7 +36,7 @@ def edit(
     """
     found = inspect.getattr_static(owner, name)
     function = _function(found)
-    source = getattr(function, "edited", None) or _flat(inspect.getsource(function))
+    source = getattr(function, "edited", None) or _code_of(function)
     old = _flat(old)
     if source.count(old) != 1:
         raise EditFailed(f"{old!r} occurs {source.count(old)} times in {name}:\n{source}")
@@ -65,6 +65,15 @@ def _function(found: object) -> FunctionType:
         found = found.__func__
     assert isinstance(found, FunctionType), found
     return found
+
+
+def _code_of(function: FunctionType) -> str:
+    """Return a function's normalized source without its docstring, which edits must not match."""
+    (node,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
+    assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef), node
+    if ast.get_docstring(node) is not None:
+        node.body = node.body[1:] or [ast.Pass()]
+    return ast.unparse(node)
 
 
 def _flat(source: str) -> str:

@@ -106,7 +106,7 @@ def heartbeat_commits_beyond_match(patch: pytest.MonkeyPatch) -> None:
         patch,
         Log,
         "commit_to",
-        "assert index <= self.last, f'commit {index} of a log up to {self.last}: entries lost'",
+        "assert index <= self.last, f'commit index {index} exceeds last index {self.last}'",
         "pass",
     )
 
