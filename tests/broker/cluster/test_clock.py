@@ -52,10 +52,10 @@ def test_leader_uses_peer_time_when_its_clock_jumps_ahead() -> None:
     assert three_nodes.leader == leader
     assert three_nodes.unix_ms - 1000 <= three_nodes.entry_ms() <= three_nodes.unix_ms
     (said,) = [line for line in three_nodes.logs if "ahead of most other nodes" in line]
-    assert said.startswith(f"{leader}: the clock of this node is {YEAR_MS // 1000} s ahead")
+    assert said.startswith(f"{leader}: this node's clock is {YEAR_MS // 1000} s ahead")
     three_nodes.clocks[leader] -= YEAR_MS
     three_nodes.run(2)
-    assert f"{leader}: the clock of this node agrees with the other nodes again" in three_nodes.logs
+    assert f"{leader}: this node's clock agrees with the other nodes again" in three_nodes.logs
 
 
 def test_slightly_fast_leader_clock_is_trusted() -> None:

@@ -96,7 +96,7 @@ def test_client_keeps_working_when_link_to_queue_leader_is_down(
     took = worker.run_until(worker.has_all)
     assert took <= FAILOVER_MS - 1000
     worker.work(5000)
-    assert worker.run_until(worker.has_all) <= 200, "it is as quick as ever"
+    assert worker.run_until(worker.has_all) <= 200, "latency is back to normal"
 
     three_nodes.on_frame = lambda source, target, frame: frame
     worker.work(5000)
@@ -113,7 +113,7 @@ def test_broken_link_is_logged_but_stopped_node_is_not_reported_as_one() -> None
     def told() -> list[str]:
         said = sorted(line for line in three_nodes.logs if "reach each other" in line)
         three_nodes.logs.clear()
-        return [line.partition(" at least")[0] for line in said]
+        return [line.partition(" in at least")[0] for line in said]
 
     del three_nodes.engines["n3"]
     three_nodes.run(200)
@@ -127,8 +127,8 @@ def test_broken_link_is_logged_but_stopped_node_is_not_reported_as_one() -> None
     )
     three_nodes.run(200)
     assert told() == [
-        "n2: nodes n2 and n3 at here:3 cannot reach each other,",
-        "n3: nodes n3 and n2 at here:2 cannot reach each other,",
+        "n2: nodes n2 and n3 at here:3 cannot reach each other",
+        "n3: nodes n3 and n2 at here:2 cannot reach each other",
     ]
     three_nodes.on_frame = lambda source, target, frame: frame
     three_nodes.run(200)
@@ -176,7 +176,7 @@ def test_node_that_cannot_send_to_peers_stops_serving_with_reason() -> None:
 
     three_nodes.on_frame = lambda source, target, frame: b"" if source == unheard else frame
     three_nodes.run(120)
-    why = f"the other nodes get no messages from node {unheard}"
+    why = f"the other nodes are not receiving messages from node {unheard}"
     assert three_nodes.engines[unheard].readiness() == (False, why)
     assert not beats[-1].serving and beats[-1].why == why
 

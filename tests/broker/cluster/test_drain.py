@@ -38,7 +38,7 @@ def test_drained_node_leads_no_shards_until_undrained_even_after_restart() -> No
     three_nodes.start("n1")
     three_nodes.run(2 * BALANCE_AFTER_MS // three_nodes.configs["n1"].tick_ms)
     assert led_by(three_nodes, "n1") == set()
-    assert len(three_nodes.engines["n1"].shards) == SHARDS, "its copies stay"
+    assert len(three_nodes.engines["n1"].shards) == SHARDS, "its replicas stay"
 
     for _ in range(2):  # The command is idempotent.
         assert choose(three_nodes, "undrain", "n1")[0] == OK
@@ -51,7 +51,7 @@ def test_drained_node_leads_when_no_other_node_can() -> None:
     assert choose(three_nodes, "drain", "n2")[0] == OK
     code, text = choose(three_nodes, "drain", "n3")
     assert code != OK
-    assert "no other node could lead shard 0" in text
+    assert "no other node can lead shard 0" in text
     three_nodes.run(20)
     assert led_by(three_nodes, "n3") == set(range(SHARDS))
     three_nodes.engines.pop("n3")
@@ -89,8 +89,8 @@ def test_transferred_shard_keeps_its_leader_until_rebalance() -> None:
 @pytest.mark.parametrize(
     ("kind", "name", "shards", "why"),
     [
-        ("drain", "n9", (), "there is no node n9, only n1, n2, n3"),
-        ("transfer", "n2", (99,), "n2 does not vote on shard 99"),
+        ("drain", "n9", (), "node n9 not found; the cluster's nodes are n1, n2, n3"),
+        ("transfer", "n2", (99,), "n2 is not a voter of shard 99"),
     ],
 )
 def test_invalid_drain_or_transfer_is_rejected(

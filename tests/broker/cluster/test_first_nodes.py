@@ -15,14 +15,14 @@ PEERS = tuple(Peer(name, name, 7651) for name in ("n1", "n2", "n3"))
 CONFIG = Config(cluster_nodes=PEERS)
 OWN = founding_charter(CONFIG)
 OTHERS = {
-    "--shards is 8 on n1, and 16 on": founding_charter(replace(CONFIG, shards=16)),
-    "--replication-factor is 3 on n1, and 5 on": founding_charter(
+    "--shards is 8 on n1 but 16 on": founding_charter(replace(CONFIG, shards=16)),
+    "--replication-factor is 3 on n1 but 5 on": founding_charter(
         replace(CONFIG, replication_factor=5)
     ),
-    "--cluster-name is raftmq on n1, and shop on": founding_charter(
+    "--cluster-name is raftmq on n1 but shop on": founding_charter(
         replace(CONFIG, cluster_name="shop")
     ),
-    "--cluster-nodes is n1,n2,n3 on n1, and n1,n2 on": founding_charter(
+    "--cluster-nodes is n1,n2,n3 on n1 but n1,n2 on": founding_charter(
         replace(CONFIG, cluster_nodes=PEERS[:2])
     ),
 }
@@ -40,7 +40,7 @@ def test_nodes_with_matching_settings_bootstrap_immediately() -> None:
     assert first(n2=OWN).next_step(is_late=False) is NextStep.WAIT
     assert first(n2=OWN, n3=OWN).next_step(is_late=False) is NextStep.BEGIN
     assert first(n2=OWN, n3=None).next_step(is_late=False) is NextStep.BEGIN, (
-        "of an earlier version"
+        "n3 runs an earlier version"
     )
     asked = first(n2=OWN)
     asked.asked(JoinAsk("n3", OWN))
@@ -55,7 +55,9 @@ def test_bootstrap_stops_waiting_for_absent_nodes() -> None:
 def test_node_with_mismatched_settings_stops_and_majority_bootstraps(difference: str) -> None:
     other = OTHERS[difference]
     odd = first(n2=other, n3=other)
-    with pytest.raises(ConfigError, match=f"{difference} n2 and n3: .* has stored nothing yet"):
+    with pytest.raises(
+        ConfigError, match=f"{difference} n2 and n3: .* has not stored any data yet"
+    ):
         odd.next_step(is_late=False)
     majority = first(n2=OWN, n3=other)
     assert majority.next_step(is_late=False) is NextStep.BEGIN
@@ -72,7 +74,7 @@ def test_mismatched_limits_are_reported_but_do_not_block_bootstrap() -> None:
     nodes.answered("n2", JoinAnswer(founds=OWN, limits={"queues_max": 7, "sessions_max": 9}))
     nodes.asked(JoinAsk("n3", OWN))
     assert nodes.next_step(is_late=False) is NextStep.BEGIN
-    assert nodes.differences().startswith("--queues-max is 5 on n1, and 7 on n2: the cluster")
+    assert nodes.differences().startswith("--queues-max is 5 on n1 but 7 on n2: the cluster")
 
 
 def test_existing_cluster_is_joined_instead_of_bootstrapped() -> None:
@@ -88,7 +90,9 @@ def test_cluster_with_different_shard_count_is_not_joined() -> None:
     nodes = FirstNodes("n3", OWN)
     other = founding_charter(replace(CONFIG, shards=16))
     nodes.answered("n1", JoinAnswer(founds=other, exists=True))
-    with pytest.raises(ConfigError, match=r"created with 16.*: set --shards 16\. Node n1 has this"):
+    with pytest.raises(
+        ConfigError, match=r"created with 16.*: set --shards 16\. Node n1 already belongs to this"
+    ):
         nodes.next_step(is_late=False)
 
 
@@ -97,7 +101,7 @@ def test_request_from_node_with_data_does_not_count_toward_bootstrap() -> None:
     nodes = FirstNodes("n3", OWN)
     nodes.answered("n2", JoinAnswer(founds=OWN))
     nodes.asked(JoinAsk("n1", of_one, exists=True))
-    assert nodes.next_step(is_late=False) is NextStep.WAIT, "for the answer of n1"
+    assert nodes.next_step(is_late=False) is NextStep.WAIT, "waits for n1's response"
     assert nodes.next_step(is_late=True) is NextStep.JOIN, "this node cannot reach n1"
     nodes.answered("n1", JoinAnswer(founds=of_one, exists=True))
     assert nodes.next_step(is_late=False) is NextStep.JOIN

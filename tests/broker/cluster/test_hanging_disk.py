@@ -60,7 +60,7 @@ def test_peers_report_hung_disk_as_critical() -> None:
     signs = {name: engine.status().signs for name, engine in three_nodes.engines.items()}
     (finding,) = findings(three_nodes.engines["n2"].status(), signs)
     assert finding.severity is Severity.CRITICAL
-    assert finding.text.startswith("The disk of node n1 has not finished a write for 3 s")
+    assert finding.text.startswith("A disk write on node n1 has been stalled for 3 s")
 
 
 def test_hung_node_gives_up_leadership_to_peers_without_disk_latency() -> None:
@@ -117,7 +117,7 @@ def test_new_client_is_asked_to_wait_if_no_node_would_be_faster(
     three_nodes.say(hello())
     three_nodes.run(WELCOME_MS * TICKS_PER_S // 1000 - 1)
     said = {(beat.serving, beat.why) for beat in beats(three_nodes)}
-    assert said == ({(True, "the disks take 2.5 s for a write")} if len(slow) > 1 else set())
+    assert said == ({(True, "disk writes are taking 2.5 s")} if len(slow) > 1 else set())
     three_nodes.run_until(lambda: any(isinstance(each, p.Welcome) for each in three_nodes.told))
 
 
@@ -128,10 +128,12 @@ def test_leaders_stay_if_every_quorum_includes_slow_disk() -> None:
     for _ in range(10):
         three_nodes.run(TICKS_PER_S)
         assert spread(three_nodes) == [2, 2, 2]
-    (told,) = [line for line in three_nodes.logs if "the disk of node n2 takes" in line]
-    assert told.endswith("but it keeps the shards whose other disks are slow too")
+    (told,) = [
+        line for line in three_nodes.logs if "the disk of node n2 has a write latency" in line
+    ]
+    assert told.endswith("but the node keeps leading the shards whose other replicas are also slow")
     (finding,) = findings(three_nodes.engines["n2"].status())
-    assert finding.text.startswith("The disk of node n2 takes 2500 ms for a write, and the node")
+    assert finding.text.startswith("Disk writes on node n2 take 2500 ms, and the node")
     three_nodes.write_ms["n2"] = 600
     write(three_nodes, 10, n2=600)
     assert spread(three_nodes) == [4, 2, 0]
@@ -149,7 +151,7 @@ def test_shard_with_two_slow_disks_elects_leader_in_mostly_fast_cluster(write_ms
     write(nodes, 1, **{leader: write_ms, slow: write_ms})
     nodes.engines[leader].shards[1].raft.transfer_leader(raft_id(quick))
     nodes.run_until(lambda: 1 in led_by(nodes, quick), ticks=3 * write_ms * TICKS_PER_S // 1000)
-    assert not [line for line in nodes.logs if "has not finished a write" in line]
+    assert not [line for line in nodes.logs if "has been stalled for" in line]
 
 
 def test_transfer_on_slow_disks_takes_one_election_and_moves_one_shard() -> None:
@@ -161,4 +163,4 @@ def test_transfer_on_slow_disks_takes_one_election_and_moves_one_shard() -> None
     zero.transfer_leader(raft_id(other))
     three_nodes.run_until(lambda: 0 in led_by(three_nodes, other), ticks=11 * TICKS_PER_S)
     assert three_nodes.led(0).raft.term == term + 1 and elections(three_nodes) == before + 1
-    assert not [line for line in three_nodes.logs if "has lost the leader" in line]
+    assert not [line for line in three_nodes.logs if "lost contact with the leader" in line]

@@ -45,7 +45,7 @@ def test_features_unrecorded_by_old_versions_stay_available():
 
 def test_upgrade_cannot_be_finalized_while_node_version_is_unknown():
     cluster = ThreeNodes(without=("n3",))
-    assert "node n3 has not been heard" in finalize(cluster, "n1").text
+    assert "node n3 has been unreachable" in finalize(cluster, "n1").text
 
 
 def test_new_cluster_has_all_features_despite_hold_upgrades():

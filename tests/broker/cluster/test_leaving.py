@@ -33,7 +33,7 @@ def test_node_cut_off_from_metadata_leader_hands_over_until_reconnected() -> Non
     assert not led_by(three_nodes, isolated)
     assert before <= led_by(three_nodes, between)
     three_nodes.run(400)
-    assert not led_by(three_nodes, isolated), "nothing is given back to it"
+    assert not led_by(three_nodes, isolated), "leadership must not return yet"
 
     three_nodes.on_frame = lambda source, target, frame: frame
     three_nodes.run(600)

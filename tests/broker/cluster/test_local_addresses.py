@@ -22,8 +22,10 @@ def asked(three_nodes: ThreeNodes, host: str) -> str:
 def test_remote_node_is_rejected_by_loopback_cluster(host: str) -> None:
     three_nodes = ThreeNodes(nodes=("n1",), host=host)
     assert "other machines cannot reach n1" in asked(three_nodes, "192.0.2.2")
-    assert asked(three_nodes, "127.0.0.2").startswith("n2 may join")
+    assert asked(three_nodes, "127.0.0.2").startswith("n2 can now join")
 
 
 def test_remote_node_is_added_to_cluster_with_routable_address() -> None:
-    assert asked(ThreeNodes(nodes=("n1",), host="192.0.2.1"), "192.0.2.2").startswith("n2 may join")
+    assert asked(ThreeNodes(nodes=("n1",), host="192.0.2.1"), "192.0.2.2").startswith(
+        "n2 can now join"
+    )

@@ -125,11 +125,11 @@ def test_invalid_membership_changes_are_rejected_with_explanation() -> None:
     three_nodes = settled()
     for kind, name, port, code, part in (
         ("add", "n 4", 4, 502, "not a valid node name"),
-        ("add", "n4", 70_000, 502, "not an address"),
-        ("add", "n4", 1, 406, "is n1"),
-        ("add", "n1", 9, 406, "member at here:1 already"),
-        ("promote", "n9", 0, 404, "only n1, n2, n3"),
-        ("remove", "n9", 0, 404, "only n1, n2, n3"),
+        ("add", "n4", 70_000, 502, "not a valid address"),
+        ("add", "n4", 1, 406, "is already used by n1"),
+        ("add", "n1", 9, 406, "already exists at here:1 (state: member)"),
+        ("promote", "n9", 0, 404, "nodes are n1, n2, n3"),
+        ("remove", "n9", 0, 404, "nodes are n1, n2, n3"),
     ):
         answer = ask(three_nodes, kind, name, port)
         assert answer[0] == code, answer
@@ -214,7 +214,7 @@ def test_known_node_with_empty_disk_is_dismissed() -> None:
     assert engine.dismissed is not None
     assert engine.dismissed[0] == 2
     assert f"cluster remove {wiped}" in engine.dismissed[1]
-    assert engine.shards[0].applied == 0, "it took nothing"
+    assert engine.shards[0].applied == 0, "the node applied no entries"
 
 
 _numbers = itertools.count(1)
@@ -267,7 +267,9 @@ def test_acknowledgment_from_different_disk_is_ignored() -> None:
     three_nodes.engines[at].peer_frame(
         frame_of(three_nodes, other, f"disk of {other}".encode(), lie)
     )
-    assert match_of(three_nodes, at, other) == raft.last_index, "the test would not notice"
+    assert match_of(three_nodes, at, other) == raft.last_index, (
+        "control: the registered disk counts"
+    )
 
 
 def test_unlisted_node_may_send_requests_but_its_replies_are_ignored() -> None:
@@ -282,7 +284,7 @@ def test_unlisted_node_may_send_requests_but_its_replies_are_ignored() -> None:
     assert engine.endpoints()["n7"] == ("h", 9)
     lie = AppendReply(raft_id("n7"), raft.id, raft.term + 5, 1)
     engine.peer_frame(frame_of(three_nodes, "n7", b"d", RaftRecord(0, 1, encode_message(lie))))
-    assert raft.term == asked.term, "a reply was heeded"
+    assert raft.term == asked.term, "the reply must be ignored"
 
 
 @pytest.mark.parametrize("endpoint", ["h:" + "9" * 5000, "h:65536", "h:0", "a b:1", ":1", "h"])
@@ -333,7 +335,7 @@ def test_peers_that_moved_while_down_are_found_through_settings() -> None:
             engine.promise()
             engine.end()
         seen.append(engine.endpoints()["n2"])
-    assert seen[0] == ("there", 2), "what the settings say now is tried first"
+    assert seen[0] == ("there", 2), "the configured address is tried first"
     assert set(seen) == {("here", 2), ("there", 2)}
 
 
@@ -424,7 +426,7 @@ def test_replicas_move_to_new_node_and_back_after_its_removal() -> None:
         former_consumers = [
             name for name, engine in three_nodes.engines.items() if number in engine.shards
         ]
-        assert len(former_consumers) == 3, "who is out has not given it up"
+        assert len(former_consumers) == 3, "a former replica was not deleted"
     given_up = {n: set(range(6)) - set(three_nodes.engines[n].shards) for n in ("n1", "n2", "n3")}
     assert any(given_up.values())
 
@@ -511,12 +513,12 @@ def test_frames_for_different_disk_do_not_dismiss_registered_node() -> None:
         accuse(three_nodes, "n1", sender)
     three_nodes.run(20)
     assert three_nodes.engines["n1"].dismissed is None
-    assert three_nodes.say(p.DeclareQueue(1, "q")), "it works on"
+    assert three_nodes.say(p.DeclareQueue(1, "q")), "the node keeps serving"
 
 
 def test_frame_for_different_disk_does_not_dismiss_unregistered_node() -> None:
     three_nodes = ThreeNodes()
-    assert not three_nodes.engines["n1"].members().nodes[0].known, "the test comes too late"
+    assert not three_nodes.engines["n1"].members().nodes[0].known, "the disk is already registered"
     accuse(three_nodes, "n1", "n2")
     three_nodes.run_until(
         lambda: all(node.known for node in three_nodes.engines["n1"].members().nodes)

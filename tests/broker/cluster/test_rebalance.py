@@ -117,7 +117,7 @@ def test_rebalance_is_rejected_while_older_node_runs() -> None:
     three_nodes.run(10)
     code, text = ask(three_nodes, "rebalance", "")
     assert code != OK
-    assert text.startswith("copies stay where they are: node n3 runs an earlier version")
+    assert text.startswith("cannot move replicas: node n3 runs an earlier version")
 
 
 def test_replica_size_reflects_live_message_bodies() -> None:

@@ -172,7 +172,7 @@ def test_unverifiable_copy_is_rejected_and_next_node_is_tried(
     lent.forge = {"n1", "n3"}
     said = healed(path, lent)
     assert len(said) == 2 and all("not repaired" in line for line in said)
-    assert "its checksums do not fit the entries around it" in "".join(said)
+    assert "its checksums do not match the neighboring entries" in "".join(said)
     assert verify_directory(path).damages == before
 
     lent.forge = {"n1"}
@@ -223,7 +223,7 @@ def test_peer_omits_missing_or_corrupt_records_and_keeps_running(
     id = command_id(last, 0)
     part = lent.ask("n1", GROUP, 1, entries=[], bodies=[id])
     assert part is not None
-    assert [found for found, _ in part.bodies] == [id], "its entry has it, too"
+    assert [found for found, _ in part.bodies] == [id], "the body is read from its log entry"
 
 
 def test_peer_omits_body_ids_that_match_no_command(three_nodes: ThreeNodes) -> None:

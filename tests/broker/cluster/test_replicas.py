@@ -95,7 +95,7 @@ def stops_alone(odd: str) -> None:
     assert error.shard == QUEUES
     text = str(error)
     assert f"shard {QUEUES} on node {odd} after entry {error.index}" in text
-    assert "under a new name" in text and "keep its directory" in text
+    assert "with a new name" in text and "Keep its data directory" in text
     others = [name for name in NODES if name != odd]
     three_nodes.run(100)
     if "n1" in others:

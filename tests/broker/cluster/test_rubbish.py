@@ -21,4 +21,4 @@ def test_malformed_frames_are_counted_and_logging_is_throttled() -> None:
     assert engine.counters.malformed_frames - before == sent
     lines = [text for text in three_nodes.logs if "malformed" in text]
     assert 5 * MINUTES <= len(lines) <= 7 * (MINUTES + 1)
-    assert "more frames were dropped" in lines[5]
+    assert "more malformed frames were dropped" in lines[5]

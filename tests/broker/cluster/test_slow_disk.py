@@ -39,7 +39,7 @@ def test_leaders_and_clients_leave_slow_disk_and_leaders_return() -> None:
     assert spread(three_nodes) == [0, 3, 3]
     assert [each for each in three_nodes.told if isinstance(each, p.Beat)][-1].nearer
     (finding,) = findings(three_nodes.engines["n1"].status())
-    assert finding.text.startswith("The disk of node n1 takes 300 ms for a write, so other nodes")
+    assert finding.text.startswith("Disk writes on node n1 take 300 ms, so other nodes")
     before = elections(three_nodes)
     write(three_nodes, 20)
     write(three_nodes, QUICK_FOR_MS / 1000 - 1, n1=1)

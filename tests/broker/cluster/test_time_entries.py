@@ -208,7 +208,7 @@ def test_declaration_during_queue_removal_is_ordered_with_removal(
     three_nodes.run_until(lambda: bool(late), 40)
     three_nodes.say(p.DeclareQueue(2, name, passive, arguments=arguments))
     three_nodes.run(20)
-    assert not answers(three_nodes), "nothing is known of the queue yet"
+    assert not answers(three_nodes), "the removal is still pending"
     three_nodes.on_frame = lambda source, target, frame: frame
     three_nodes.run_until(lambda: bool(answers(three_nodes)), 60)
     (told,) = answers(three_nodes)

@@ -15,9 +15,9 @@ from tests.broker.three_nodes import ThreeNodes
 
 def test_configured_nodes_missing_from_cluster_are_logged() -> None:
     three_nodes = ThreeNodes(nodes=("n1",))
-    said = "n1: --cluster-nodes names n2 and n3, but the cluster has no such node"
+    said = "n1: --cluster-nodes lists n2 and n3, but the cluster has no such node"
     three_nodes.run(100)
-    assert not [line for line in three_nodes.logs if "--cluster-nodes names" in line]
+    assert not [line for line in three_nodes.logs if "--cluster-nodes lists" in line]
     config = three_nodes.configs["n1"]
     more = (Peer("n2", "there", 2), Peer("n3", "there", 3))
     three_nodes.configs["n1"] = replace(config, cluster_nodes=(*config.cluster_nodes, *more))
@@ -51,7 +51,7 @@ def test_node_with_data_reports_existing_cluster_from_startup() -> None:
         three_nodes = ThreeNodes(nodes=nodes)
         engine = three_nodes.start("n1")
         assert exists(engine, three_nodes.configs["n1"])
-        assert engine.decides_alone() is (nodes == ("n1",)), "only such a node stops for a rival"
+        assert engine.decides_alone() is (nodes == ("n1",)), "only a single node yields to a peer"
 
 
 def test_cluster_exists_once_majority_has_bootstrapped() -> None:

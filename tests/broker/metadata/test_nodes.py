@@ -62,7 +62,7 @@ def test_joining_node_becomes_member() -> None:
     log.apply(NodeAdd(1, "d", "hd", 4))
     assert log.shown() == "2/1 a:member b:member c:member d:joining"
     log.apply(NodePromote(2, "d"))
-    assert log.shown().startswith("2/1"), "not before the groups have followed"
+    assert log.shown().startswith("2/1"), "not before the groups have settled"
     log.apply(ClusterSettle(2), NodePromote(2, "d"))
     assert log.shown().startswith("2/2"), "not before its disk is known"
     log.apply(NodeSeen("d", b"disk", "", 0), NodePromote(2, "d"))
@@ -157,7 +157,7 @@ def test_replicas_agree_and_member_list_invariants_hold(
         after = {node.name: node for node in members}
         assert members.version - version in (0, 1)
         assert settled <= members.settled <= members.version
-        assert members.in_state(NodeState.MEMBER), "nobody is left"
+        assert members.in_state(NodeState.MEMBER), "no member is left"
         for name, node in after.items():
             old = before.get(name)
             if old is None or old.state is not node.state:

@@ -107,7 +107,7 @@ def test_invalid_x_match_is_rejected(client: Client, match: Any) -> None:
     assert isinstance(refusal, e.Refuse)
     assert refusal.code == Code.PRECONDITION_FAILED
     assert "argument 'x-match'" in refusal.text
-    assert client.bind("q", "amq.direct", "k", **{"x-match": match}) is None, "means nothing there"
+    assert client.bind("q", "amq.direct", "k", **{"x-match": match}) is None, "only for headers"
 
 
 def test_headers_bindings_are_distinguished_by_arguments(client: Client) -> None:
@@ -201,7 +201,7 @@ def test_deleting_source_or_destination_removes_binding(client: Client) -> None:
     link(client, "b", "a")
     assert client.delete_exchange("b", if_unused=True) == Code.PRECONDITION_FAILED
     client.unbind("q", "b", "")
-    assert client.delete_exchange("b", if_unused=True) is None, "it leads nowhere itself"
+    assert client.delete_exchange("b", if_unused=True) is None, "b is the source of no binding"
     client.unbind("q", "a", "")
     assert client.delete_exchange("a", if_unused=True) is None, "and the binding to it is gone"
     client.exchange("a", "fanout")
@@ -365,12 +365,12 @@ def test_only_highest_priority_matching_policy_applies(client: Client) -> None:
     policy(client, "a", {"message-ttl": 5}, apply_to="all")
     assert governed(client, "q") == ("a", QueueSettings(ttl_ms=5)), "the first by name"
     policy(client, "c", {"expires": 7}, priority=1)
-    assert governed(client, "q") == ("c", QueueSettings(expires_ms=7)), "the highest"
+    assert governed(client, "q") == ("c", QueueSettings(expires_ms=7)), "the highest priority"
     policy(client, "d", {"alternate-exchange": "x"}, priority=9, apply_to="exchanges")
     policy(client, "e", {"expires": 8}, priority=9, pattern="^other")
     assert governed(client, "q")[0] == "c"
     policy(client, "c", {"expires": 9}, priority=-1)
-    assert governed(client, "q")[0] == "a", "it took the place of the one before"
+    assert governed(client, "q")[0] == "a", "the policy was replaced"
     assert unset(client, "a") is None
     assert governed(client, "q")[0] == "b"
     for name in ("b", "c", "d", "e"):
@@ -413,7 +413,7 @@ def test_policy_sets_alternate_exchange(client: Client) -> None:
     assert client.machine[MetadataMachine].topology.version > version
     assert routed(client, "e", "k") == ["lost"]
     assert routed(client, "amq.direct", "k") == ["lost"], "predeclared ones too"
-    assert routed(client, "own", "k") == ["mine"], "the argument comes first"
+    assert routed(client, "own", "k") == ["mine"], "the argument takes precedence"
     assert governed(client, "mine")[1] == QueueSettings(length_max=5)
     unset(client, "alt")
     assert routed(client, "e", "k") == []

@@ -276,7 +276,7 @@ def test_restore_in_place_discards_previous_state() -> None:
         and topology.queue_named("/", "gone") is None
     )
     new.machine = old.machine
-    assert new.exchange("e") is None, "the one that is gone does not count"
+    assert new.exchange("e") is None, "the discarded exchange does not count"
 
 
 def test_queue_exchange_and_binding_counts_are_limited() -> None:

@@ -207,7 +207,7 @@ def test_in_flight_message_shows_its_consumer() -> None:
     shop.say(p.Cancel(902, delivery.shard, 7), requeue)
     back = shop.one()
     assert (back.state, back.deliveries, back.holder, back.token) == ("ready", 1, None, 0)
-    assert back.timeline[1].text == "once, and came back"
+    assert back.timeline[1].text == "once, then requeued"
 
 
 def test_parked_message_shows_reason_and_can_be_requeued() -> None:
@@ -347,7 +347,7 @@ def test_dead_letter_timeline_lists_source_queues() -> None:
     assert texts == [
         (None, "in queue 'None': None"),
         (1_000_000, "in queue 'work': a consumer rejected it"),
-        (2_000_000, "in queue 'retry': its time to live was over, 3 times"),
+        (2_000_000, "in queue 'retry': its TTL expired, 3 times"),
     ]
     assert "x-death" not in message.headers
 
@@ -384,7 +384,7 @@ def test_browsing_missing_queue_returns_not_found() -> None:
 
 @pytest.mark.parametrize(
     ("exchange", "key", "named"),
-    [("nowhere", None, "exchange 'nowhere'"), ("", "nowhere", "no queue 'nowhere'")],
+    [("nowhere", None, "exchange 'nowhere'"), ("", "nowhere", "queue 'nowhere' does not exist")],
 )
 def test_move_to_missing_destination_is_rejected(
     exchange: str, key: str | None, named: str

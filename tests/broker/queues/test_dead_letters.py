@@ -162,6 +162,6 @@ def test_dead_letter_cycle_is_detected_only_without_consumer(
         message = dead_letter(message, each)
     assert goes_round(message, death) is round_and_round
     again = replace(death, count=1)
-    assert not goes_round(message, again), "a consumer had it meanwhile"
+    assert not goes_round(message, again), "a consumer received it in between"
     message = dead_letter(message, again)
     assert goes_round(message, death) is (death.reason is Reason.EXPIRED)

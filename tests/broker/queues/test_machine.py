@@ -73,8 +73,8 @@ class Model:
         """Check a delivery and apply it to the model."""
         key = (effect.session, effect.consumer)
         first = self.ready(effect.queue)[0]
-        assert effect.id == first.id, "not the first that was ready"
-        assert key in self.has_room(effect.queue), "no room in the window"
+        assert effect.id == first.id, "not the first ready message"
+        assert key in self.has_room(effect.queue), "the prefetch window is full"
         first.holder = key
         first.count += 1
         assert effect.count == first.count

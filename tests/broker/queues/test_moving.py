@@ -18,7 +18,7 @@ def test_move_to_unroutable_key_is_rejected(exchange: str) -> None:
         refused = shop.ask(p.MoveMessages, "q", ids, exchange, "no-such-key")
         assert isinstance(refused, p.RefusedAnswer)
         assert refused.code == Code.NOT_FOUND
-        assert f"exchange '{exchange}' leads 'no-such-key' to no queue" in refused.text
+        assert f"exchange '{exchange}' routes 'no-such-key' to no queue" in refused.text
     assert shop.one().id == id
     shop.ask(p.DeclareQueue, "other")
     shop.ask(p.BindQueue, "other", exchange, "no-such-key")

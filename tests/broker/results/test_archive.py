@@ -155,7 +155,7 @@ def test_node_restored_from_snapshot_serves_archived_results():
     cluster.run_until(lambda: cluster.led(1).storage.first_index() > 50)
     cluster.start(late)
     cluster.run(100)
-    assert any(f"node {late} has shard 1 up to" in line for line in cluster.logs)
+    assert any(f"node {late} restored shard 1 from a snapshot" in line for line in cluster.logs)
     cluster.transfer(late)
     assert get(client, 0, 50) == [b"%20000d" % 0, b"%20000d" % 50]
 

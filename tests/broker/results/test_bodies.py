@@ -114,7 +114,7 @@ def test_sweep_removes_only_overwritten_deleted_and_expired_values(
         names = [f"{ten} {n}" for n in range(10)]
         disk.entry(*[put(name, name.encode() * 100, 50 if name[-1] > "7" else 0) for name in names])
     disk.compact_and_sweep()
-    assert disk.on_disk() == (10, 0), "all of it is alive"
+    assert disk.on_disk() == (10, 0), "all values are live"
 
     for ten in range(10):
         disk.entry(*[put(f"{ten} {n}", b"new") for n in range(1, 5)])
@@ -124,8 +124,8 @@ def test_sweep_removes_only_overwritten_deleted_and_expired_values(
     disk.entry(lambda *head: c.ResultIncrement(*head, key_digest("/", "n"), 1, 0))
     disk.compact_and_sweep()
     entries, bodies = disk.on_disk()
-    assert bodies == 10, "one of each of the first ten entries is alive, and copied out"
-    assert entries == 10, "of the others only those with new values are needed"
+    assert bodies == 10, "one live value was copied out of each of the first ten entries"
+    assert entries == 10, "only the entries with new values are kept"
 
     for again in range(2):
         if again:
@@ -163,7 +163,7 @@ def test_sweep_keeps_open_chord_parts_but_not_rejected_or_duplicate_values(
     disk.entry(lambda *head: c.ChordEnd(*head, group_digest("/", "g")))
     disk.compact_and_sweep()
     assert disk.shard.machine.count_between(0, FAR) == 1
-    assert sum(disk.on_disk()) == 1, "of the final value alone"
+    assert sum(disk.on_disk()) == 1, "only the final value remains"
     assert disk.value("a") == b"final"
 
 
@@ -210,7 +210,7 @@ def test_replica_restored_from_snapshot_has_all_bodies() -> None:
     assert sum(isinstance(each, p.Replied) for each in told) == 120
     last = gone.shards[1].raft.last_index
     assert min(e.shards[1].storage.first_index() for e in three_nodes.engines.values()) > last, (
-        "no log"
+        "the log must be compacted past n3"
     )
     three_nodes.start("n3")
     three_nodes.run_until(lambda: all(e.readiness()[0] for e in three_nodes.engines.values()))

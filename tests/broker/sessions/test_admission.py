@@ -62,8 +62,10 @@ def test_error_names_largest_queue_only_in_its_virtual_host():
     count = fill(client)
     cluster.run(50)
     text = rejection(client, publish())
-    assert f"its disk is nearly full. Its largest user is queue 'q' ({count} messages" in text
-    assert "a queue of another virtual host" in rejection(other, publish())
+    assert (
+        f"its disk is nearly full. The largest share is used by queue 'q' ({count} messages" in text
+    )
+    assert "a queue in another virtual host" in rejection(other, publish())
     assert cluster.usage()["q"].bytes == pytest.approx(count * len(BODY), rel=0.01)
 
 

@@ -48,7 +48,7 @@ def test_late_node_with_password_does_not_lock_out_established_clients(
     three_nodes.run(TICKS)
     assert secured(three_nodes) == is_on
     assert [text.partition(":")[0] for text in warnings] == [
-        "the cluster has its first user, 'admin', but security is off"
+        "created the first user, 'admin', but security is off"
     ] * (not is_on)
 
 

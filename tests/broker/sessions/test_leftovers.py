@@ -185,7 +185,7 @@ def test_many_workers_and_inspectors_leak_no_state(three_nodes: ThreeNodes, sess
     crowd.come_and_go(range(WARM_UP, WARM_UP + sessions))
     settled(three_nodes)
     assert crowd.told[p.Welcome] == WARM_UP + sessions
-    assert crowd.told[p.MessageDelivery] > 5 * sessions, "they heard one another"
+    assert crowd.told[p.MessageDelivery] > 5 * sessions, "clients received the broadcasts"
     assert crowd.told[p.RefusedAnswer] == 0
     for name, engine in three_nodes.engines.items():
         assert [queue.name for queue in engine.status().queues] == ["work"]

@@ -26,8 +26,8 @@ def party() -> Party:
 def test_new_secured_cluster_requires_password_from_start(party) -> None:
     assert all(engine.secured for engine in party.engines.values())
     said = party.login(b"a", "shop", b"")
-    assert (said.code, "asks for a user and a password" in said.text) == (Code.ACCESS_REFUSED, True)
-    assert said.http_address == "0.0.0.0:7652", "strangers learn no address"
+    assert (said.code, "requires a user and a password" in said.text) == (Code.ACCESS_REFUSED, True)
+    assert said.http_address == "0.0.0.0:7652", "no address is disclosed before login"
     assert isinstance(party.login(b"b", "shop", b"of the shop", "shop"), p.Welcome)
 
 
@@ -64,7 +64,7 @@ def test_many_logins_of_one_user_cost_one_hash(party) -> None:
 
 def test_remote_client_must_use_tls(party) -> None:
     said = party.login(b"clear", "shop", b"of the shop", "shop")
-    assert "begin the URL with raftmqs://" in said.text
+    assert "use raftmqs:// instead of raftmq://" in said.text
     assert isinstance(party.login(b"sealed", "shop", b"of the shop", "shop"), p.Welcome)
 
 
@@ -93,7 +93,7 @@ def test_operator_can_end_sessions_only_in_granted_virtual_hosts(party) -> None:
     held.clear()
     party.run(20)
     told = [each for each in party.heard[b"op"] if not isinstance(each, p.Beat | p.Resync)]
-    text = f"session {others} is of virtual host '/': you are no operator there"
+    text = f"session {others} belongs to virtual host '/', where you do not have the operator role"
     assert sorted(told, key=str) == [
         p.Confirmed((2,)),
         p.RefusedAnswer(1, Code.ACCESS_REFUSED, text),
@@ -213,8 +213,8 @@ def test_password_guessing_is_throttled_with_retry_time(party) -> None:
     said = party.login(b"a", "shop", b"of the shop", "shop")
     text = "too many wrong passwords for 'shop' from this address: try again in 3 s"
     assert (said.code, said.text) == (Code.COMMAND_INVALID, text)
-    assert party.now_ms - begun < 200, "at once"
-    assert "refused: too many were wrong" in {record.outcome for record in party.audit}
+    assert party.now_ms - begun < 200, "rejected immediately"
+    assert "refused: too many failed logins" in {record.outcome for record in party.audit}
     assert isinstance(party.login(b"b", "admin", b"of the admin"), p.Welcome)
     assert isinstance(party.login(b"c", "shop", b"of the shop", "shop", "n2"), p.Welcome)
     party.run(60)
@@ -259,7 +259,7 @@ def test_security_can_be_enabled_and_disabled_while_clients_are_connected() -> N
     assert isinstance(party.login(b"admin", "admin", b"of the admin"), p.Welcome)
     seen = party.ask(b"admin", p.Inspect(1, "security")).value
     assert (seen["on"], sorted(seen["nodes"])) == (False, list(NODES))
-    assert ["asks for a user" in each["why"] for each in seen["sessions"]] == [True]
+    assert ["requires a user" in each["why"] for each in seen["sessions"]] == [True]
     party.heard[b"old"] = []
     assert party.ask(b"admin", SetSecurity(2, on=True)) == p.Confirmed((2,))
     party.run(1)
@@ -297,7 +297,7 @@ def test_resuming_session_of_another_user_does_not_grant_its_role() -> None:
     assert party.ask(b"admin", SetSecurity(2, on=True)) == p.Confirmed((2,))
     party.run(1)
     denied = [each.text for each in party.heard[b"a"] if isinstance(each, p.Denied)]
-    assert denied == ["the session belongs to another user than 'shop'"]
+    assert denied == ["the session does not belong to user 'shop'"]
 
 
 def test_enabling_security_requires_admin_user() -> None:

@@ -28,7 +28,7 @@ def worker_of(three_nodes: ThreeNodes, identity: bytes) -> None:
 def farewells(three_nodes: ThreeNodes) -> list[str]:
     three_nodes.run_until(lambda: not list(three_nodes.engines["n2"]._cluster.registry))
     three_nodes.run(1500 // 50)
-    return [line for line in three_nodes.logs if "goodbye" in line]
+    return [line for line in three_nodes.logs if "disconnected unexpectedly" in line]
 
 
 def test_killed_worker_is_logged_with_requeued_count() -> None:
@@ -37,7 +37,7 @@ def test_killed_worker_is_logged_with_requeued_count() -> None:
     three_nodes.lose("n1", CLIENT)
     (line,) = farewells(three_nodes)
     who = "w1@web1 (celery worker), process 17 on web1\\nforged"
-    assert line == f"n1: {who}, went away without a goodbye; 2 messages went back"
+    assert line == f"n1: {who}, disconnected unexpectedly; 2 messages were requeued"
 
 
 def test_log_distinguishes_lost_running_tasks_from_requeued_messages() -> None:
@@ -49,7 +49,7 @@ def test_log_distinguishes_lost_running_tasks_from_requeued_messages() -> None:
     three_nodes.run(10)
     three_nodes.lose("n1", CLIENT)
     (line,) = farewells(three_nodes)
-    assert line.endswith("goodbye; 2 messages went back, 1 running task was lost")
+    assert line.endswith("unexpectedly; 2 messages were requeued, 1 running task was lost")
     (gone,) = three_nodes.engines["n1"]._cluster.counters.of(LostWorkers).last
     assert (gone.worker, gone.returned, gone.lost) == ("w1@web1", 2, 1)
 
@@ -59,7 +59,7 @@ def test_worker_lost_with_its_node_is_logged() -> None:
     worker_of(three_nodes, CLIENT)
     del three_nodes.engines["n1"]
     (line,) = farewells(three_nodes)
-    assert line.endswith("forged, went away without a goodbye; 2 messages went back")
+    assert line.endswith("forged, disconnected unexpectedly; 2 messages were requeued")
 
 
 def test_node_without_all_shards_logs_no_message_count() -> None:
@@ -67,7 +67,7 @@ def test_node_without_all_shards_logs_no_message_count() -> None:
     worker_of(three_nodes, CLIENT)
     three_nodes.lose("n1", CLIENT)
     (line,) = farewells(three_nodes)
-    assert line.endswith("forged, went away without a goodbye")
+    assert line.endswith("forged, disconnected unexpectedly")
 
 
 def test_clean_disconnect_and_lost_publisher_are_not_logged() -> None:

@@ -84,9 +84,7 @@ class Absence:
         )
         engine = three_nodes.start(self.leader)
         three_nodes.run_until(lambda: engine.shards[1].in_service, 2000)
-        assert any(
-            f"{self.leader} has installed a snapshot of shard 1" in x for x in three_nodes.logs
-        )
+        assert any(f"{self.leader} installed a snapshot of shard 1" in x for x in three_nodes.logs)
         self.welcome(session=self.session)
 
     def get_all(self, seq: int) -> list[tuple[bytes, int]]:

@@ -43,7 +43,7 @@ class Counting(Service):
 def test_node_skips_hooks_that_service_does_not_override() -> None:
     services = Services([Idle(None)])  # type: ignore[arg-type]
     listed = {name: value for name, value in vars(services).items() if name != "all"}
-    assert listed, "nothing was looked at"
+    assert listed, "no hook lists were found"
     assert not any(listed.values()), listed
 
 

@@ -49,7 +49,7 @@ def test_failures_after_deploy_are_reported_immediately_until_fixed() -> None:
     assert texts(cluster) == [] and metric(cluster, "raftmq_task_failing_ratio") == [0]
     deployed_ms = ann.tasks.mark_deploy("3f2a1c")
     ann.run([end()] * 14 + [FAILURE] * 11 + [end("mail")])
-    sentence = "44 % of shop.pay fail since deploy 3f2a1c: KeyError 'currency'."
+    sentence = "shop.pay has been failing since deploy 3f2a1c (44% of runs): KeyError 'currency'."
     (finding,) = found(cluster)
     assert finding.text == sentence
     assert deployed_ms - FINE_MS < int(finding.about.pop("since")) <= deployed_ms
@@ -73,9 +73,8 @@ def test_failures_without_recent_deploy_report_duration() -> None:
     ann = cluster.worker(vhost="shop")
     ann.tasks.mark_deploy("long ago", at_ms=cluster.unix_ms - HOUR_MS)
     work(cluster, ann, 18, [end(), FAILURE])
-    assert texts(cluster) == [
-        "50 % of shop.pay in virtual host 'shop' fail, and have for 3m: KeyError 'currency'."
-    ]
+    failing = "shop.pay in virtual host 'shop' has been failing for 3m (50% of runs)"
+    assert texts(cluster) == [f"{failing}: KeyError 'currency'."]
     hidden = of_vhosts(cluster.engines["n1"].status().tasks, frozenset({"/"}))
     assert not any(shard.tasks or shard.deploys for shard in hidden.values())
 
@@ -96,7 +95,7 @@ def test_infrequent_task_is_reported_after_three_failures() -> None:
         ann.run([FAILURE])
         cluster.later(HOUR_MS)
     assert texts(cluster) == [
-        "The last 3 runs of shop.pay failed, the first of them 3h ago: KeyError 'currency'."
+        "The last 3 runs of shop.pay failed, starting 3h ago: KeyError 'currency'."
     ]
     cluster.later(DAY_MS)
     assert texts(cluster) == []
@@ -114,7 +113,7 @@ def test_task_slowdown_is_reported() -> None:
     ann.run([end(ran_us=400_000)] * 30 + [end("quick", ran_us=1000)] * 30)
     cluster.later(HOUR_MS)
     ann.run([end(ran_us=4_000_000)] * 30 + [end("quick", ran_us=100_000)] * 30)
-    assert texts(cluster) == ["shop.pay takes 4 s on average lately, and 0.4 s usually."]
+    assert texts(cluster) == ["shop.pay has averaged 4 s recently, up from the usual 0.4 s."]
     assert sorted(metric(cluster, "raftmq_task_slowdown_ratio")) == [0, 10]
     cluster.later(10 * 60_000)
     assert texts(cluster) == []
@@ -134,7 +133,7 @@ def test_lost_workers_are_reported_for_one_hour_even_after_restarts() -> None:
     cluster.run(100)
     assert texts(cluster) == [
         "12 running tasks were lost with worker w1@web1 in the last hour.",
-        "Worker w2@web2 went away without a goodbye in the last hour; 3 tasks went back.",
+        "Worker w2@web2 disconnected unexpectedly in the last hour; 3 tasks were requeued.",
     ]
     assert metric(cluster, "raftmq_worker_gone") == [1, 1]
     cluster.later(HOUR_MS)
@@ -151,7 +150,7 @@ def test_node_without_replica_reports_task_failures_from_peers() -> None:
     cluster.run(2)
     nodes = {name: each.status() for name, each in cluster.engines.items()}
     for seen in (findings(gathered[0].status()), findings(far.status(), {}, Measured(nodes))):
-        assert "100 % of shop.pay fail" in seen[0].text
+        assert "shop.pay has been failing" in seen[0].text and "(100% of runs)" in seen[0].text
 
 
 def test_crash_loop_is_reported_until_it_stops() -> None:

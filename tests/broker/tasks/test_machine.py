@@ -83,7 +83,7 @@ def test_run_recorded_without_message_counts_once(queue: str) -> None:
     cluster.settle()
     assert [(run.task_id, run.queue) for run in ann.tasks.runs()] == [("body", queue)]
     assert ann.tasks.numbers(cluster.unix_ms - 1000).total.runs == 1
-    with pytest.raises(Refused, match="not the record of a run"):
+    with pytest.raises(Refused, match="not a valid run record"):
         ann.call(lambda seq: p.RecordRun(seq, queue, b"\xc1"))
     agree(cluster)
 
@@ -340,7 +340,7 @@ def test_repeated_deploy_marker_is_deduplicated() -> None:
         (lambda tasks: tasks.mark_deploy("x", at_ms=1 << 50), "in the future"),
         (lambda tasks: tasks.keep(bytes_max=1000), "bytes_max 1000 is not between"),
         (lambda tasks: tasks.history(limit=0), "limit 0 is not between"),
-        (lambda tasks: tasks.history(after=(1, 2, 3)), "after is not the `next`"),
+        (lambda tasks: tasks.history(after=(1, 2, 3)), "after must be the `next`"),
         (lambda tasks: tasks.history(TaskFilter(since_ms=-1)), "since_ms -1 is not between"),
         (lambda tasks: tasks.history(TaskFilter(text="x" * 501)), "text has 501 characters"),
     ],

@@ -136,7 +136,7 @@ def test_transfer_completes_if_all_chunks_were_saved_before_restart(store: Memor
 
 def test_unrequested_or_invalid_parts_are_ignored(store: MemoryStore) -> None:
     transfer = begin(store, 5)
-    assert not transfer.arrived(bodies(transfer, ONE, ONE), 0), "nothing was asked"
+    assert not transfer.arrived(bodies(transfer, ONE, ONE), 0), "no pull is pending"
     wrong = [
         chunk(5, 0),
         bodies(transfer, ONE, ONE + 1),
@@ -149,7 +149,7 @@ def test_unrequested_or_invalid_parts_are_ignored(store: MemoryStore) -> None:
     ]
     assert not any(take(transfer, part) for part in wrong)
     assert take(transfer, bodies(transfer, last_id(5)))
-    assert not take(transfer, bodies(transfer, last_id(5))), "one waits already"
+    assert not take(transfer, bodies(transfer, last_id(5))), "a part is already pending"
     write(store, transfer)
     wrong = [chunk(5, 1), chunk(5, 0, data=b""), chunk(0, 0, data=b"")]
     assert not any(take(transfer, part) for part in wrong)
@@ -165,4 +165,4 @@ def test_allowance_limits_bytes_per_second() -> None:
             taken += 300
     assert 10_000 <= taken <= 10_000 + 300
     allowance.fill(1_000_000)
-    assert allowance.bytes <= 250, "what was not used long ago is not saved up"
+    assert allowance.bytes <= 250, "unused allowance must not accumulate"

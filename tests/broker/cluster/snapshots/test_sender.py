@@ -92,7 +92,7 @@ def test_bodies_acknowledged_since_checkpoint_are_not_sent() -> None:
     (_, replied) = giver.node.say(p.Get(90, "q"), p.Get(91, "q"))
     assert isinstance(replied, p.Fetched)
     giver.node.say(p.SettleMessages(92, SHARD, replied.queue, 0, (replied.id,)))
-    assert payloads(giver.pull_all(index)) == [b"a", b"c"], "what is checked out is alive"
+    assert payloads(giver.pull_all(index)) == [b"a", b"c"], "in-flight messages are live"
 
 
 def test_part_size_is_bounded_but_one_body_always_fits() -> None:

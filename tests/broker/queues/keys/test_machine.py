@@ -93,7 +93,7 @@ def test_messages_without_key_share_one_fairness_key() -> None:
     assert queue.turns is None
     queue.publish("a")
     assert queue.work_off() == "--a---"
-    assert queue.turns is None, "the queue is on the quick path again"
+    assert queue.turns is None, "the queue is back on the fast path"
 
 
 def test_workers_are_shared_by_weight() -> None:
@@ -117,7 +117,7 @@ def test_rate_window_opens_when_task_start_is_reported() -> None:
     assert queue.shard.due_ms() == queue.now_ms + 100 + 1000, "the margin, and the window"
     queue.wait(40)
     queue.settle()
-    assert queue.shard.due_ms() == queue.now_ms + 1000, "an end cuts the margin short"
+    assert queue.shard.due_ms() == queue.now_ms + 1000, "finishing cuts the margin short"
     queue.wait(999)
     assert not queue.out
     queue.wait(1)
