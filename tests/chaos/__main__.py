@@ -22,16 +22,16 @@ def main() -> int:
     """Run the selected chaos test and print its report."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
     parser.add_argument("what", choices=["locks", "cache", "tasks"])
-    parser.add_argument("--seconds", type=float, default=600.0, help="of faults")
-    parser.add_argument("--processes", type=int, default=10, help="that take locks")
+    parser.add_argument("--seconds", type=float, default=600.0, help="duration of the run")
+    parser.add_argument("--processes", type=int, default=10, help="number of lock client processes")
     parser.add_argument(
         "--clients",
         type=int,
-        help="that take locks, of all processes together (50); or processes that use caches (20)",
+        help="total number of lock clients (50), or of cache client processes (20)",
     )
-    parser.add_argument("--rate", type=float, default=10.0, help="tasks a second")
-    parser.add_argument("--seed", type=int, default=1, help="of chance, as far as that is ours")
-    parser.add_argument("--keep", type=Path, help="where the logs are to stay")
+    parser.add_argument("--rate", type=float, default=10.0, help="tasks per second")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the workload and faults")
+    parser.add_argument("--keep", type=Path, help="directory in which to keep the logs")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-chaos-") as scratch:
         report = _run(given, given.keep or Path(scratch))

@@ -58,7 +58,7 @@ class Processes:
             if code is None or now_ms() >= self._end_ms:
                 continue
             if code != -9:
-                wrong.append(f"a {self._kind} ended with code {code}; see {self._directory}")
+                wrong.append(f"a {self._kind} exited with code {code}; see {self._directory}")
             self._living[place] = self._spawn()
         return wrong
 
@@ -76,12 +76,12 @@ class Processes:
                 late.append(process)
             else:
                 if code not in (0, -9):
-                    wrong.append(f"a {self._kind} ended with code {code}; see {self._directory}")
+                    wrong.append(f"a {self._kind} exited with code {code}; see {self._directory}")
         said = _said(seen) if late else []  # query first, because a signal may resume a process
         for process in late:
             name = self._names[process.pid]
             lines = [*stacks.ask(process, self._directory / f"{name}.out"), *said]
-            head = f"liveness: {name} still waits {timeout_s:g} s after the end"
+            head = f"liveness: {name} is still running {timeout_s:g} s after the end"
             wrong.append("\n      ".join([head, *lines]))
         self.kill()
         return wrong
@@ -111,6 +111,6 @@ class Processes:
 
 def _said(seen: Callable[[], list[str]]) -> list[str]:
     try:
-        return ["the cluster says:", *(f"  {line}" for line in seen() or ["nothing is in use"])]
+        return ["the cluster reports:", *(f"  {line}" for line in seen() or ["nothing is in use"])]
     except RaftMQError as error:
-        return [f"the cluster gives no answer: {error}"]
+        return [f"the cluster did not respond: {error}"]

@@ -35,20 +35,20 @@ class Report:
         return [
             f"{self.seconds:.0f} s: {self.processes} processes with {self.clients} clients",
             f"  locks                 {verdict.locks}",
-            f"  leases                {len(history.leases)}, of them {lost} lost",
+            f"  leases                {len(history.leases)}, {lost} lost",
             f"  grants                {len(grants)}",
-            f"  hand-overs            {sum(o.queued < NEVER for o in grants)}  (to who had waited)",
+            f"  handovers             {sum(o.queued < NEVER for o in grants)}  (to waiters)",
             f"  deadlocks             {sum(o.end is End.DEADLOCK for o in operations)}",
             f"  acquires              {counts(ends)}",
             f"  conversions           {sum(o.kind is Kind.CONVERT for o in grants)}",
-            f"  writes taken          {writes[True]}, of them {stale} after the writer's deadline",
-            f"  writes refused        {writes[False]}  (by an older token)",
-            f"  longest stop          {stop_s:.1f} s without any grant",
+            f"  writes accepted       {writes[True]}, {stale} after the writer's deadline",
+            f"  writes rejected       {writes[False]}  (stale token)",
+            f"  longest gap           {stop_s:.1f} s without any grant",
             f"  faults                {counts(self.faults)}",
             f"  checked               {verdict.operations} operations, in {verdict.steps} steps",
             f"  violations            {len(self.violations)}",
             *[f"    {violation}" for violation in self.violations],
-            *[f"    given up: {each}" for each in verdict.undecided],
+            *[f"    undecided: {each}" for each in verdict.undecided],
         ]
 
 

@@ -53,7 +53,7 @@ def test_hang_report_shows_stacks_and_holder_for_blocked_locker(
         (text,) = lockers.await_end(0.1, partial(run.holders_and_waiters, cluster))
         assert f"held by session {client.session}," in text
     print(text)
-    assert text.startswith("liveness: locker1 still waits 0.1 s after the end")
+    assert text.startswith("liveness: locker1 is still running 0.1 s after the end")
     assert f"process {pid}, state " in text and "stopped" not in text
     assert " in _take\n" in text and " in _turn\n" in text
     assert "Acquire of ('', 'kept', " in text
@@ -81,4 +81,4 @@ def test_hang_report_shows_state_of_suspended_cache_client(
     print(text)
     assert "state T (stopped)" in text
     assert "caller.py" in text and "client caller1: session " in text
-    assert "the cluster says:" in text and "no answer" not in text
+    assert "the cluster reports:" in text and "did not respond" not in text

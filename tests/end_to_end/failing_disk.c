@@ -1,13 +1,13 @@
-/* A disk that fails once: loaded before libc, it refuses one call on data.mdb or the journal
+/* Simulates one disk error. When preloaded, this library fails one call on data.mdb or the journal
  * with EIO.
  *
- *   FAIL_CALL   sync     fdatasync of data.mdb: the data may be anywhere, or nowhere
+ *   FAIL_CALL   sync     fdatasync of data.mdb: the data may or may not be on disk
  *               data     a write of pages
- *               meta     the write of a meta page, which makes a transaction count
+ *               meta     the write of a meta page, which commits a transaction
  *               append   a write to the journal
  *               journal  fdatasync of the journal
- *   FAIL_WHEN   the call fails once this file exists; the file then goes, and all is well again
- *   FAIL_LOG    each call on the two files from the failed one on is a line in this file
+ *   FAIL_WHEN   the call fails once this file exists; the file is then deleted and later calls succeed
+ *   FAIL_LOG    records the failed call and all later calls on the two files, one per line
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

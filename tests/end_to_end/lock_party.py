@@ -74,7 +74,9 @@ class Party:
         try:
             kind, value = json.loads(self._answers.get(timeout=timeout_s))
         except queue.Empty:
-            raise AssertionError(f"the party has not answered in {timeout_s:g} s") from None
+            raise AssertionError(
+                f"the lock client did not respond within {timeout_s:g} s"
+            ) from None
         if kind != "value":
             raise Failed(kind, value)
         return value
@@ -145,7 +147,7 @@ def main() -> None:
             act, arguments, named = json.loads(line)
             try:
                 answer = ["value", getattr(inside, act)(*arguments, **named)]
-            except Exception as error:  # noqa: BLE001 - whoever told it to is told
+            except Exception as error:  # noqa: BLE001 - reported to the test
                 traceback.print_exc()
                 answer = [type(error).__name__, str(error)]
             print(json.dumps(answer), flush=True)

@@ -1,5 +1,5 @@
-/* A disk that stalls: preloaded into a node, it makes every write and sync wait while the file
- * "stalled" exists in the process's working directory. The file "slow" makes each sync slow.
+/* Simulates a stalled disk. When preloaded, it blocks every write and fsync while the file
+ * "stalled" exists in the process's working directory. The file "slow" delays each fsync.
  *
  *     cc -shared -fPIC -O1 -o stalling_disk.so stalling_disk.c -ldl
  */
@@ -11,7 +11,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* The file "slow" has the milliseconds that each sync takes. */
+/* The file "slow" contains the delay per fsync, in milliseconds. */
 static void sync_slowly(void) {
     FILE *slow = fopen("slow", "r");
     long ms = 0;

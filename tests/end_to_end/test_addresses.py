@@ -29,9 +29,7 @@ def test_client_and_http_ports_resolve_to_each_other(calm_cluster: Cluster) -> N
 
 def test_peer_port_is_rejected_as_node_address(calm_cluster: Cluster) -> None:
     port = calm_cluster.nodes[0].peer_port
-    with pytest.raises(
-        NotReachable, match="neither a node's port for clients nor its port for HTTP"
-    ):
+    with pytest.raises(NotReachable, match="neither the client port nor the HTTP port of a node"):
         http_url_of(f"127.0.0.1:{port}")
 
 

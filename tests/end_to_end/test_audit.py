@@ -54,7 +54,7 @@ def test_diverged_replica_stops_and_logs_recovery_steps(tmp_path: Path) -> None:
         last_words = odd.log()[-2000:]
         shard = cluster.queue("other").shard
         assert f"the state of shard {shard} on node n3 after entry" in last_words
-        assert "keep its directory" in last_words and "under a new name" in last_words
+        assert "Keep its data directory" in last_words and "with a new name" in last_words
         assert [node.id for node in cluster.running] == ["n1", "n2"]
 
         # The node must never start again, because its data cannot be trusted.
@@ -62,5 +62,5 @@ def test_diverged_replica_stops_and_logs_recovery_steps(tmp_path: Path) -> None:
         cluster.restart(odd)
         eventually(lambda: not odd.running, 15, "the odd node to refuse to start")
         assert odd.process.returncode == 1
-        assert "this node must not be started again" in odd.log().splitlines()[-1]
+        assert "this node must not be restarted" in odd.log().splitlines()[-1]
         assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)

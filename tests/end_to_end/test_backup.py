@@ -114,7 +114,7 @@ def test_cluster_is_restored_from_backup_and_from_last_surviving_disk(tmp_path: 
     assert done.returncode == 0, done.stderr
     assert "may be lost" in done.stdout
     started = raftmq(*old.arguments(last)[3:], cwd=tmp_path)
-    assert started.returncode == 1 and "must not be started again" in started.stderr
+    assert started.returncode == 1 and "must not be restarted" in started.stderr
 
     with restored(left, tmp_path / "three", 3) as three:
         three.wait_ready()

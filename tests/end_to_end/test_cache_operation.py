@@ -158,7 +158,7 @@ def test_cache_flush_confirms_counts_and_invalidates_copies(
     assert name not in [each["cache"] for each in read(node, "/caches")["caches"]]
     assert "nonsense" in read(node, page_of(name, nonsense="1"), "DELETE", 400)["error"]
     assert "nonsense" in read(node, "/caches?nonsense=1", status=400)["error"]
-    with pytest.raises(InvalidArgument, match="cache is empty"):
+    with pytest.raises(InvalidArgument, match="cache name is empty"):
         writer.caches.flush("")
 
 
@@ -208,7 +208,7 @@ def test_cache_metrics_of_nodes_add_up_to_cluster_totals(cluster: Cluster) -> No
             total(cluster, "raftmq_cache_round_seconds_bucket", what="clearing", le="100.0") == 30
         )
         text = raftmq(cluster, "cache", "stats", text=True)
-        assert "30 known now, of 1 sessions" in text
+        assert "30 cached by 1 session" in text
         for _ in range(7):
             assert caches[0].get("k0") == 0
     # A client reports its remaining local statistics when it closes.

@@ -176,7 +176,7 @@ def test_node_logs_unreachable_peers_and_keeps_retrying(tmp_path: Path) -> None:
         assert lone.http("/health")[0] == 200
         examined = raftmq("doctor", "--url", lone.address, cwd=tmp_path)
         assert examined.returncode == 1, examined.stderr
-        assert "critical: No node leads shard" in examined.stdout
+        assert "critical: There is no leader for shard" in examined.stdout
         for node in cluster.nodes[1:]:
             cluster.restart(node)
         cluster.wait_ready()
@@ -191,7 +191,7 @@ def test_cli_prints_version_and_help(tmp_path: Path) -> None:
 
 def test_status_fails_when_no_node_responds(tmp_path: Path) -> None:
     result = raftmq("status", "--url", f"http://127.0.0.1:{free_port()}", cwd=tmp_path)
-    assert_refused(result, "no node answers")
+    assert_refused(result, "no node responded")
 
 
 def test_invalid_url_error_lists_supported_schemes(tmp_path: Path) -> None:
@@ -286,7 +286,7 @@ def _kill_and_start_again(dev: subprocess.Popen[str], errors: Path, url: str) ->
     first = status_of(url)
     assert first is not None and first.pid > 0
     os.kill(first.pid, signal.SIGKILL)
-    told = f"n1 | stopped with exit code -9; to start it again: kill -USR1 {dev.pid}\n"
+    told = f"n1 | stopped with exit code -9; to restart it: kill -USR1 {dev.pid}\n"
     eventually(lambda: told in errors.read_text(), LIMIT_S, "how to start it again")
     dev.send_signal(signal.SIGUSR1)
 
@@ -306,7 +306,7 @@ def _assert_makes_no_other_ready(node: ClusterNode, directory: Path) -> None:
         other.nodes[0].process = process
         assert node.http("/ready")[0] == 200
         assert not other.ready
-        assert other.why_not_ready == "n1 does not answer"
+        assert other.why_not_ready == "n1 is not responding"
         assert other.leader_of(0) is None
         process.kill()
 
@@ -319,7 +319,7 @@ def test_stopped_node_is_compacted_and_serves_again(tmp_path: Path) -> None:
         assert_refused(
             raftmq("node", "compact", "--data-dir", str(node.data_dir), cwd=tmp_path),
             str(node.data_dir),
-            "stop it first",
+            "stop that process",
         )
         assert cluster.terminate(node) == 0
         assert f"node {node.id} is stopping" in node.log()

@@ -115,7 +115,7 @@ def test_verify_reports_corrupt_entry_of_stopped_node(tmp_path: Path) -> None:
         node = cluster.node("n2")
         shard = cluster.queue("work").shard
         running = node_command("verify", "--data-dir", str(node.data_dir))
-        assert running.returncode == 2 and "another process uses" in running.stderr
+        assert running.returncode == 2 and "locked by another process" in running.stderr
         cluster.terminate(node)
         code, report = verify(node)
         assert (code, report["damages"]) == (0, [])
@@ -164,7 +164,7 @@ def test_corrupt_node_is_repaired_from_peers_and_serves_again(tmp_path: Path) ->
         node = cluster.node("n2")
         shard = cluster.queue("work").shard
         running = repair(cluster, node)
-        assert running.returncode == 2 and "another process uses" in running.stderr
+        assert running.returncode == 2 and "locked by another process" in running.stderr
 
         cluster.terminate(node)
         healthy = repair(cluster, node)
@@ -184,7 +184,7 @@ def test_corrupt_node_is_repaired_from_peers_and_serves_again(tmp_path: Path) ->
         for other in others:
             cluster.resume(other)
         assert alone.returncode == 1
-        assert "does not answer" in alone.stdout and "run this command again" in alone.stdout
+        assert "is not responding" in alone.stdout and "run this command again" in alone.stdout
         assert verify(node)[1]["damages"] == report["damages"]
 
         cluster.wait_ready(nodes=others)

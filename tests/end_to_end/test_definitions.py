@@ -44,7 +44,7 @@ def test_rabbitmq_definitions_are_imported_and_exported(
     (tmp_path / "own.json").write_text(text.replace('"type": "topic"', '"type": "direct"'))
     wrong = ask("import", "own.json")
     assert wrong.returncode == 1
-    assert "exchange 'events' in '/shop' exists with other settings" in wrong.stdout
+    assert "exchange 'events' in '/shop' already exists with different settings" in wrong.stdout
 
 
 def test_long_nested_and_binary_arguments_survive_export_and_import(

@@ -32,7 +32,7 @@ def test_demo_loses_no_task_and_runs_none_twice(tmp_path: Path) -> None:
     assert table["sent and confirmed"] == str(TASKS)
     assert table["executed"] == str(TASKS)
     assert table["lost"] == table["executed twice"] == "0"
-    assert int(table["longest pause of confirmed publishes, ms"]) > 0
+    assert int(table["longest gap between confirms, ms"]) > 0
     assert re.search(r"^n\d rejoined and caught up +yes$", done.stdout, re.MULTILINE)
     assert "kill -9" in done.stdout
 

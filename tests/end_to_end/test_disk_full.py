@@ -213,7 +213,7 @@ def test_full_single_node_reports_why_it_rejects_messages(tmp_path: Path) -> Non
                     fill()
                 return "are rejected" in raftmq("status", "--url", cluster.url, cwd=tmp_path).stdout
 
-            why = "has no room for new messages, because its data file is near store_bytes_max"
+            why = "has no room for new messages because its data file is near store_bytes_max"
             eventually(stays_full, 20.0, "the node to refuse messages")
             eventually(lambda: f"WARNING raftmq.node: node n1 {why}" in node.log(), 5, "a warning")
             stored = partial(node.metric, "raftmq_stored_bytes", owner="queue")
@@ -222,7 +222,7 @@ def test_full_single_node_reports_why_it_rejects_messages(tmp_path: Path) -> Non
             for command in ("status", "doctor"):
                 done = raftmq(command, "--url", cluster.url, cwd=tmp_path)
                 assert done.returncode == 1 and f"critical: Node n1 {why}" in done.stdout
-                assert "Its largest user is queue 'work'" in done.stdout
+                assert "The largest share is used by queue 'work'" in done.stdout
             assert node.metric("raftmq_pressure_level", resource="store") == 2
             request = Request(f"{node.http_url}/queues/%2F/work/publish", b'{"body": "x"}')
             request.add_header("Content-Type", "application/json")
@@ -235,7 +235,9 @@ def test_full_single_node_reports_why_it_rejects_messages(tmp_path: Path) -> Non
             client.purge_queue("work")
             eventually(lambda: not on_the_page(cluster), 30.0, "room for new messages")
             assert node.metric("raftmq_no_room") == 0
-            eventually(lambda: "accepts new messages again" in node.log(), 5, "a line in the log")
+            eventually(
+                lambda: "is accepting new messages again" in node.log(), 5, "a line in the log"
+            )
             assert "room" not in raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
 
 

@@ -71,14 +71,16 @@ def test_kombu_example_publishes_and_consumes(calm_cluster: Cluster) -> None:
 
 def test_client_api_example_handles_all_orders(calm_cluster: Cluster) -> None:
     printed = run(calm_cluster, "examples/client_api/orders.py")
-    assert "refused: " in printed
-    assert "handled them all; 0 are left" in printed
+    assert "rejected: " in printed
+    assert "handled all orders; 0 are left" in printed
 
 
 def test_lock_example_rejects_stale_fencing_token(calm_cluster: Cluster) -> None:
     printed = run(calm_cluster, "examples/locks/fenced.py").splitlines()
-    assert printed[0] == "counted to 40, by 4 threads in turns"
-    assert "told: lock 'stock/17' with token" in printed[1] and printed[2:] == ["refused"]
+    assert printed[0] == "4 threads counted to 40"
+    assert "lock lost: lock 'stock/17' with token" in printed[1] and printed[2:] == [
+        "stale token rejected"
+    ]
 
 
 def test_election_example_fails_over_to_second_candidate(
@@ -103,14 +105,14 @@ def test_election_example_fails_over_to_second_candidate(
                 output=file,
             )
         # Don't kill the leader earlier, or its lease may expire before the candidate starts.
-        eventually(lambda: "two waits" in log.read_text(), LIMIT_S, "the second candidate")
+        eventually(lambda: "two is waiting" in log.read_text(), LIMIT_S, "the second candidate")
     finally:
         first.kill()
         first.communicate(timeout=10)
     assert two.wait(LIMIT_S) == 0, log.read_text()
-    assert printed[:2] == ["one waits; the leader is None\n", "one leads\n"]
+    assert printed[:2] == ["one is waiting; the leader is None\n", "one is the leader\n"]
     second = log.read_text().splitlines()
-    assert second[:2] == ["two waits; the leader is one", "two leads"]
+    assert second[:2] == ["two is waiting; the leader is one", "two is the leader"]
     assert int(second[2].split()[-1]) > int(printed[2].split()[-1])
 
 
@@ -118,11 +120,11 @@ def test_cache_example_invalidates_and_memoizes(calm_cluster: Cluster) -> None:
     printed = run(calm_cluster, "examples/cache/prices.py").splitlines()
     assert printed.pop(2).startswith("10000 reads took ")
     assert printed == [
-        "the office says 4.2, the shop 4.2",
-        "the office says 4.5, the shop 4.5",
+        "the office set 4.2, the shop read 4.2",
+        "the office set 4.5, the shop read 4.5",
         "computed once",
-        *("makes a label for tea", "tea: 4.5", "tea: 4.5"),
-        *("makes a label for tea", "tea: 4.5"),
+        *("creating a label for tea", "tea: 4.5", "tea: 4.5"),
+        *("creating a label for tea", "tea: 4.5"),
     ]
 
 
@@ -130,7 +132,10 @@ def test_dogpile_example_shares_value_across_processes(
     calm_cluster: Cluster, tmp_path: Path
 ) -> None:
     printed = run(calm_cluster, "examples/cache/regions.py", **python_path(tmp_path))
-    assert printed.splitlines() == ["4 processes have 1 report", "and a new one"]
+    assert printed.splitlines() == [
+        "4 processes computed 1 report",
+        "recomputed after invalidation",
+    ]
 
 
 def test_task_cache_example_computes_value_once(calm_cluster: Cluster, tmp_path: Path) -> None:
@@ -141,7 +146,7 @@ def test_task_cache_example_computes_value_once(calm_cluster: Cluster, tmp_path:
             return set(re.findall(r"succeeded in .*'(\d) tea for \d+'", worker.log()))
 
         eventually(lambda: len(orders()) == 8, 20, "all orders")
-        assert worker.log().count("looks up tea") == 1
+        assert worker.log().count("looking up tea") == 1
 
 
 def test_eta_example_schedules_and_revokes_tasks(calm_cluster: Cluster, tmp_path: Path) -> None:
@@ -198,7 +203,7 @@ def test_singleton_example_completes_all_tasks(calm_cluster: Cluster, tmp_path: 
             return set(re.findall(r"succeeded in .*'(\w+: \d booked)'", worker.log()))
 
         eventually(lambda: len(booked()) == 6, 30, "all bookings")
-        eventually(lambda: "'the report is made'" in worker.log(), 20, "the report")
+        eventually(lambda: "'the report is ready'" in worker.log(), 20, "the report")
 
 
 def test_beat_example_fails_over_without_missed_or_duplicate_runs(
@@ -284,4 +289,4 @@ def test_api_limits_example_stays_within_rate_limit(calm_cluster: Cluster, tmp_p
             printed = run(calm_cluster, "-m", "examples.api_limits.send")
         client.delete_policy("bank")
     assert "ada: 15 payments" in printed and "grace: 15 payments" in printed
-    assert "refused as too fast: 0, as locked: 1" in printed
+    assert "rejected: 0 over the rate limit, 1 while locked" in printed

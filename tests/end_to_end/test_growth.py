@@ -61,7 +61,7 @@ def test_node_added_only_to_node_list_joins_existing_cluster(
         cluster.terminate("n1")
         cluster.restart("n1")  # its node list now includes n2
         cluster.wait_ready(nodes=[cluster.node("n1")])
-        assert cluster.node("n1").log().count("data, which is a new directory") == 1
+        assert cluster.node("n1").log().count("data (new directory)") == 1
         done(cluster, "add", "n2", f"127.0.0.1:{node.peer_port}")
         cluster.wait_ready(nodes=[node])
         assert state_of(cluster, "n2") == "joining"
@@ -80,7 +80,7 @@ def test_node_exits_when_another_cluster_has_taken_its_name(tmp_path: Path) -> N
         cluster.wait_ready(nodes=new)
         cluster.restart(old)
         assert wait_ended(old) == 2
-        assert "n2 and n3 have created another cluster with n1 in its list" in old.log()
+        assert "n2 and n3 created a second cluster that lists n1" in old.log()
         for node in new:
             cluster.terminate(node)
             shutil.rmtree(node.data_dir)
@@ -107,7 +107,9 @@ def test_nodes_with_quorum_keep_running_when_another_cluster_lists_them(
         for node in old:
             cluster.restart(node)
         for node in old:
-            eventually(lambda log=node.log: "another cluster with n" in log(), 20.0, "a warning")  # type: ignore[misc]
+            eventually(
+                lambda log=node.log: "a second cluster that lists n" in log(), 20.0, "a warning"
+            )  # type: ignore[misc]
         cluster.wait_ready(nodes=old)
 
 
@@ -139,7 +141,7 @@ def test_node_keeps_running_when_another_cluster_uses_old_peer_address(tmp_path:
         shop.founders.append(old)
         shop.restart("n1")
         n1 = shop.node("n1")
-        eventually(lambda: "is a node of another cluster" in n1.log(), 20.0, "a warning")
+        eventually(lambda: "belongs to another cluster" in n1.log(), 20.0, "a warning")
         shop.wait_ready(nodes=[n1])
 
 

@@ -126,29 +126,29 @@ def test_failures_are_filtered_by_deploy_marker(shop: Shop) -> None:
     assert shop.json("task", "failures", "--since", "deploy:v1", "--key", "deploy")[0]["count"] == 4
     said = shop.says("task", "failures", "--since", "deploy", "--key", "deploy")
     assert f"raftmq task show {list(failed)[-1]}" in said
-    assert f"task again --since deploy:3f2a1c --key deploy --exact-task {PAY} --cause" in said
+    assert f"task retry --since deploy:3f2a1c --key deploy --exact-task {PAY} --cause" in said
     shop.says("deploy", "mark", "the fix")
     offered = shlex.split(said.splitlines()[-1].partition("raftmq ")[2])
     assert shop.json(*offered, "--dry-run")["sent"] == 3
-    assert "means the last one" in shop.says("task", "again", "--since", "deploy", "--dry-run")
+    assert "means the latest deploy" in shop.says("task", "retry", "--since", "deploy", "--dry-run")
 
 
 def test_history_search_finds_task_by_argument(shop: Shop) -> None:
     ((id, order),) = shop.failed("order").items()
-    said = shop.says("task", "history", order, "--tracebacks")
+    said = shop.says("task", "list", order, "--tracebacks")
     assert id in said and "KeyError: 'currency'" in said and 'raise KeyError("currency")' in said
     (run,) = shop.http("GET", f"/history?text={order}&state=failed,success&task=pay")["runs"]
     assert (run["task_id"], run["traceback"], run["worker"]) == (id, "", "w1@test")
-    assert "the history has the tasks that ended since" in shop.says("task", "history", "nothing")
+    assert "the history covers tasks that finished since" in shop.says("task", "list", "nothing")
     assert shop.http("GET", f"/history?text={order}&vhost=other")["runs"] == []
 
 
 def test_search_without_results_suggests_alternatives(shop: Shop) -> None:
     (order,) = shop.failed("hints").values()
-    assert "so try fewer" in shop.says("task", "history", "order", order)
+    assert "so try fewer" in shop.says("task", "list", "order", order)
     assert f"did you mean --task {PAY}?" in shop.says("task", "failures", "--task", "pays")
-    assert "did you mean" not in shop.says("task", "history", "--task", "pay", "nothing")
-    assert f"`raftmq task history {order}`" in shop.says("task", "show", order, code=1)
+    assert "did you mean" not in shop.says("task", "list", "--task", "pay", "nothing")
+    assert f"`raftmq task list {order}`" in shop.says("task", "show", order, code=1)
 
 
 def test_task_show_reports_what_chord_body_is_waiting_for(shop: Shop) -> None:
@@ -156,7 +156,7 @@ def test_task_show_reports_what_chord_body_is_waiting_for(shop: Shop) -> None:
     body = chord(parts, app=shop.app)(shop.app.signature(SHIP))
     shop.ended(task_id=body.parent.results[0].id)
     said = shop.says("task", "show", body.id, code=1)
-    assert "queue nobody, which has no consumer" in said and f"task story {body.id}" in said
+    assert "queue nobody, which has no consumer" in said and "Chord header: group" in said
 
 
 def test_history_pages_continue_from_cursor(shop: Shop) -> None:
@@ -165,7 +165,7 @@ def test_history_pages_continue_from_cursor(shop: Shop) -> None:
     after = ",".join(map(str, page["next"]))
     rest = shop.http("GET", f"/history?key=pages&after={after}")
     assert [run["task_id"] for run in page["runs"] + rest["runs"]] == newest_first
-    said = shop.says("task", "history", "--key", "pages", "--limit", 2)
+    said = shop.says("task", "list", "--key", "pages", "--limit", 2)
     older = shop.json(*said.splitlines()[-1].partition("raftmq ")[2].split())
     assert older["runs"] == rest["runs"]
 
@@ -180,17 +180,17 @@ def test_task_show_lists_runs_without_stored_result(shop: Shop) -> None:
     assert shop.json("task", "show", id) == seen
     said = shop.says("task", "show", id)
     assert "(17,)" in said and "Traceback" in said and "\x1b" not in said
-    assert "it ended as FAILURE at" in shop.says("task", "find", id, code=1)
+    assert "it finished as FAILURE at" in shop.says("task", "find", id, code=1)
 
 
 def test_task_stats_sorts_by_duration(shop: Shop) -> None:
     shop.failed("slow", 2)
     shop.ended(task_id=shop.app.send_task("shop.reports.make", (0.5,)).id)
-    lines = shop.says("task", "numbers", "--sort", "slow").splitlines()
+    lines = shop.says("task", "stats", "--sort", "slow").splitlines()
     rows = {name: cells for name, *cells in map(str.split, lines[3:])}
     assert rows["shop.reports.make"][:2] == ["1", "0"]
     # On a busy machine any task can be the slowest, so compare with the recorded durations.
-    p95 = {each["task"]: each["ran_p95_s"] or 0 for each in shop.json("task", "numbers")["tasks"]}
+    p95 = {each["task"]: each["ran_p95_s"] or 0 for each in shop.json("task", "stats")["tasks"]}
     assert [p95[name] for name in rows] == sorted(p95.values(), reverse=True)
     numbers = shop.http("GET", "/history/numbers?since=10m&step=1m&task=reports.*")
     (made,) = numbers["tasks"]
@@ -200,10 +200,10 @@ def test_task_stats_sorts_by_duration(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("path", "status", "word"),
     [
-        ("/history?since=soon", 400, "since 'soon' is no time"),
+        ("/history?since=soon", 400, "since 'soon' is not a valid time"),
         ("/history?since=1h&until=2h", 400, "after until"),
-        ("/history?since=deploy:none", 404, "no deploy 'none'"),
-        ("/history?state=running", 400, "is none of failed, success"),
+        ("/history?since=deploy:none", 404, "no deploy marker 'none'"),
+        ("/history?state=running", 400, "is not one of failed, success"),
         ("/history?limit=0", 400, "limit"),
         ("/history?after=1", 400, "after"),
         (f"/history?task={'x' * 300}", 400, "at most 255"),
@@ -225,8 +225,8 @@ def test_invalid_history_query_returns_clear_error(
 def test_concurrent_retries_run_each_failed_task_once(shop: Shop) -> None:
     failed = shop.failed("many", 6)
     shop.mend()
-    choice = ("task", "again", "--key", "many", "--error", "KeyError")
-    assert f"would run 6 tasks again (6 {PAY})" in shop.says(*choice, "--dry-run")
+    choice = ("task", "retry", "--key", "many", "--error", "KeyError")
+    assert f"would retry 6 tasks (6 {PAY})" in shop.says(*choice, "--dry-run")
     assert "--yes" in shop.says(*choice, code=2)
     dry = shop.http("POST", "/history/again", {"key": "many", "dry_run": True})
     assert (dry["sent"], dry["dry_run"]) == (6, True)
@@ -236,7 +236,7 @@ def test_concurrent_retries_run_each_failed_task_once(shop: Shop) -> None:
         answers = list(pool.map(click, shop.cluster.nodes * 2))
     assert sum(each["sent"] for each in answers) == 6
     assert {each["sent"] + each["already"] for each in answers} == {6}
-    assert "nothing to run again: 6 already sent again" in shop.says(*choice, "--yes")
+    assert "nothing to retry: 6 already retried" in shop.says(*choice, "--yes")
     assert [shop.times("paid", order) for order in failed.values()] == [1] * 6
     for pair in dry["tasks"]:
         assert shop.http("GET", f"/tasks/{pair['task_id']}")["again_id"] == pair["new_id"]
@@ -251,11 +251,11 @@ def test_task_is_retried_once_unless_forced(shop: Shop) -> None:
     options = {"headers": {"x-deduplication-id": "pay-1"}, "expires": 3}
     ((id, order),) = shop.failed("one", **options).items()
     shop.mend()
-    new = shop.says("task", "again", id).strip()
+    new = shop.says("task", "retry", id).strip()
     assert shop.http("POST", f"/tasks/{id}/again", {}) == {"task_id": new, "already": True}
-    assert shop.json("task", "again", "--key", "one", "--yes")["already"] == 1
+    assert shop.json("task", "retry", "--key", "one", "--yes")["already"] == 1
     assert shop.times("paid", order) == 1
-    forced = shop.json("task", "again", id, "--force")["task_id"]
+    forced = shop.json("task", "retry", id, "--force")["task_id"]
     assert shop.times("paid", order) == 2
     assert f"as {forced}" in shop.says("task", "show", id)
     records = [each for each in shop.http("GET", "/audit") if each["did"] == "run tasks again"]
@@ -266,7 +266,7 @@ def test_retry_interrupted_before_it_is_recorded_creates_no_duplicate(shop: Shop
     ((_, order),) = shop.failed("died").items()
     shop.mend()
     stale = again.choose(shop.client, TaskFilter(key="died"))
-    (pair,) = shop.json("task", "again", "--key", "died", "--yes")["tasks"]
+    (pair,) = shop.json("task", "retry", "--key", "died", "--yes")["tasks"]
     assert shop.times("paid", order) == 1
     assert shop.client.results.delete(again.SENT_KEY + pair["new_id"])
     assert run_again(shop.client, TaskFilter(key="died"), dry_run=True)["already"] == 1
@@ -287,7 +287,7 @@ def test_task_that_has_since_succeeded_is_not_retried(
     monkeypatch.setattr(again, "SEARCH_US", 1e9 if by == "name" else -1e9)
     chosen = again.choose(shop.client, TaskFilter(key=key))
     assert list(chosen.verdicts.values()) == [again.Verdict.SUCCEEDED]
-    assert "has succeeded since" in shop.says("task", "again", id, code=1)
+    assert "has succeeded since" in shop.says("task", "retry", id, code=1)
     assert shop.times("paid", order) == 1
 
 
@@ -299,7 +299,7 @@ def test_retry_continues_chain_and_repairs_chord(shop: Shop) -> None:
     eventually(whole.failed, LIMIT_S, "the chord's failure")
     shop.ended(2, key="flow")
     shop.mend()
-    assert shop.json("task", "again", "--key", "flow", "--yes")["sent"] == 2
+    assert shop.json("task", "retry", "--key", "flow", "--yes")["sent"] == 2
     (shipped,) = shop.ended(task=SHIP, text=str(first))
     assert (shipped.state, shipped.group_id) == ("success", "")
     shop.ended(task_id=whole.id)
@@ -324,10 +324,10 @@ def test_dry_run_reports_tasks_that_cannot_be_retried(shop: Shop) -> None:
     )
     assert (dry["sent"], dry["without_message"], dry["without_queue"]) == (0, 1, 1)
     assert real == {**dry, "dry_run": False}
-    assert "up to 64 KiB" in shop.says("task", "again", big.id, code=1)
-    assert "there is no queue 'gone'" in shop.says("task", "again", homeless, code=1)
-    assert shop.json("task", "again", homeless, "--queue", "celery")["queue"] == "celery"
-    assert "choose the tasks" in shop.says("task", "again", "--yes", code=2)
+    assert "the limit is 64 KiB" in shop.says("task", "retry", big.id, code=1)
+    assert "there is no queue 'gone'" in shop.says("task", "retry", homeless, code=1)
+    assert shop.json("task", "retry", homeless, "--queue", "celery")["queue"] == "celery"
+    assert "select tasks" in shop.says("task", "retry", "--yes", code=2)
     assert call(shop.cluster.nodes[0], "POST", "/history/again", {"state": "success"})[0] == 400
 
 
@@ -338,7 +338,7 @@ def test_retry_removes_dead_letter_of_task(shop: Shop) -> None:
     answer = shop.http("POST", "/history/again", {"key": "dead"})
     assert ([each["task_id"] for each in answer["tasks"]], answer["already"]) == ([dead], 1)
     assert shop.client.find_tasks([dead]) == {dead: []}
-    assert "is in a queue again" in shop.says("task", "again", waiting, code=1)
+    assert "has been queued or run again" in shop.says("task", "retry", waiting, code=1)
 
 
 def test_dead_letter_redriven_after_selection_is_not_retried_twice(shop: Shop) -> None:
@@ -374,8 +374,8 @@ def test_retry_into_full_queue_sends_remaining_tasks_later(shop: Shop) -> None:
         shop.failed("full", 3, queue="small")
         worker.stop(LIMIT_S)  # a killed worker would be listed as dead in later tests
     shop.says("policy", "set", "small", "^small$", "max-length=1", "overflow=reject-publish")
-    choice = ("task", "again", "--key", "full", "--yes")
-    assert "send only the rest" in shop.says(*choice, code=1)
+    choice = ("task", "retry", "--key", "full", "--yes")
+    assert "to send the rest" in shop.says(*choice, code=1)
     shop.says("policy", "delete", "small", "--yes")
     assert shop.json(*choice)["sent"] == 2
     assert len(shop.client.browse("small").messages) == 3
@@ -395,7 +395,7 @@ def test_task_show_reports_worker_and_revocation_of_running_task(shop: Shop) -> 
     finally:
         shop.says("task", "revoke", id, "--yes")
     shop.ended(task_id=id)
-    assert "FAILURE: it was revoked while it ran" in shop.says("task", "show", id)
+    assert "FAILURE: it was revoked while running" in shop.says("task", "show", id)
 
 
 def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:
@@ -407,8 +407,10 @@ def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:
         worker.kill()
     (gone,) = eventually(lambda: shop.http("GET", "/workers/gone?died=1"), 30, "its absence")
     assert (gone["worker"], [each["task_id"] for each in gone["tasks"]]) == ("w3@test", [id])
-    at = time.strftime("%H:%M:%S", time.gmtime(gone["at_ms"] // 1000))
-    assert f"{at} UTC without a goodbye; 1 task was lost" in shop.says("worker", "gone")
+    day_and_time = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(gone["at_ms"] // 1000))
+    assert f"disconnected unexpectedly at {day_and_time} UTC; 1 task was lost" in shop.says(
+        "worker", "list", "--lost"
+    )
     loss = {"worker": "w3@test", "at_ms": gone["at_ms"]}
     seen = shop.http("GET", f"/tasks/{id}")
     assert (seen["state"], seen["lost"], seen["arguments"]) == ("LOST", loss, "(60,)")
@@ -416,8 +418,8 @@ def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:
     with shop.worker("w4", "doomed"):
         shop.ended(task_id=id)
     assert shop.json("task", "show", id)["lost"] == loss
-    assert id in shop.says("worker", "gone", "--died")
-    assert "1 lost with a worker" in shop.says("task", "again", "--queue", "doomed", "--dry-run")
+    assert id in shop.says("worker", "list", "--lost", "--died")
+    assert "1 lost with a worker" in shop.says("task", "retry", "--queue", "doomed", "--dry-run")
 
 
 def test_history_limits_are_set_and_deletion_needs_confirmation(shop: Shop) -> None:
@@ -430,5 +432,5 @@ def test_history_limits_are_set_and_deletion_needs_confirmation(shop: Shop) -> N
     assert "deletes its" in shop.says(*limits, "--keep", "off", code=2)
     shop.says(*limits, "--keep", "off", "--yes")
     eventually(lambda: not shop.http("GET", "/history/size")["tasks"], LIMIT_S, "no history")
-    assert "the history is off" in shop.says("task", "history")
+    assert "the task history is disabled" in shop.says("task", "list")
     shop.says(*limits, "--keep", "7d")

@@ -72,7 +72,7 @@ def test_message_is_taken_and_acknowledged_by_receipt(calm_cluster: Cluster, que
     receipt = {"receipt": first["receipt"]}
     status, answer = call(other, "POST", f"{queue}/ack", receipt)
     assert status == 409
-    assert f"taken through node {one.id}" in answer["error"]
+    assert f"issued by node {one.id}" in answer["error"]
     done(one, "POST", f"{queue}/ack", receipt)
     assert call(one, "POST", f"{queue}/ack", receipt)[0] == 404
     done(one, "POST", f"{queue}/return", {"receipt": second["receipt"]})
@@ -172,7 +172,7 @@ def test_invalid_request_changes_nothing_and_names_the_field(
         code, answer = call(node, "POST", f"{queue}/{verb}", body)
         assert (code, said in answer["error"]) == (status, True), answer
     status, answer = call(node, "POST", "/queues/%2F/nowhere/publish", {"body": "a"})
-    assert (status, "no queue takes" in answer["error"]) == (404, True)
+    assert (status, "no queue matches" in answer["error"]) == (404, True)
     assert done(node, "GET", queue)["ready"] == 0
 
 
@@ -182,7 +182,7 @@ def test_invalid_request_changes_nothing_and_names_the_field(
 def test_tasks_sent_over_http_run_and_return_results(calm_cluster: Cluster, tmp_path: Path) -> None:
     node, queue = calm_cluster.nodes[0], f"web-{uuid.uuid4().hex[:8]}"
     status, answer = call(node, "POST", "/tasks", {"task": "a", "queue": queue})
-    assert (status, "no queue takes" in answer["error"]) == (404, True)
+    assert (status, "no queue matches" in answer["error"]) == (404, True)
     application = "tests.support.results_app"
     with Worker(
         calm_cluster.url,
@@ -279,7 +279,7 @@ def test_http_lock_is_held_while_it_is_renewed(calm_cluster: Cluster) -> None:
     assert 1 < held["valid"] <= 1.5
     status, answer = call(other, "POST", f"{path}/acquire", {})
     assert status == 409
-    assert answer["error"].endswith(f". GET {path} shows who")
+    assert answer["error"].endswith(f". GET {path} lists the holders")
     assert "client." not in answer["error"]
     token = {"token": held["token"]}
     for _ in range(4):

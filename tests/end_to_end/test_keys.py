@@ -48,8 +48,8 @@ def test_cli_shows_and_configures_fairness_keys(calm_cluster: Cluster) -> None:
         fill(client, "mail", {"customer-17": 920, "customer-4": 70, None: 8, ODD: 2})
         say("policy", "set", "mail", "^mail$", "running-per-key=3", "rate-per-key=60/m")
         said = say("key", "set", "mail", "customer-17", "--weight", 3, "--running", 10)
-        assert said == "key 'customer-17' in queue 'mail' is set: weight=3, running=10\n"
-        assert "waits for 10m" in say("key", "hold", "mail", "customer-4", "10m")
+        assert said == "updated key 'customer-17' in queue 'mail': weight=3, running=10\n"
+        assert "is on hold for 10m" in say("key", "hold", "mail", "customer-4", "10m")
         client.channel().consume("mail")
         eventually(lambda: calm_cluster.queue("mail").checked_out == 15, 10, "the limits")
         table = say("queue", "keys", "mail")
@@ -63,9 +63,9 @@ def test_cli_shows_and_configures_fairness_keys(calm_cluster: Cluster) -> None:
         ]
         assert "1 of 4 keys" in say("queue", "keys", "mail", "--limit", 1)
         assert "raftmq queue keys mail" in say("queue", "show", "mail")
-        assert "is not held" in say("key", "hold", "mail", "customer-4", 0)
+        assert "is not on hold" in say("key", "hold", "mail", "customer-4", 0)
         eventually(lambda: calm_cluster.queue("mail").checked_out == 18, 10, "the end of the hold")
-        assert "no settings of its own" in say("key", "set", "mail", "customer-17")
+        assert "now uses the queue's defaults" in say("key", "set", "mail", "customer-17")
         assert "such as 50/s" in say("key", "set", "mail", "a", "--rate", "fast", code=1)
         assert "not a duration" in say("key", "hold", "mail", "a", "soon", code=2)
         assert "no queue 'post'" in say("queue", "keys", "post", code=1)

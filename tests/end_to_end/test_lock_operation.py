@@ -249,7 +249,7 @@ def test_lock_graph_and_deadlocks_report_waiters_and_blockers(
     }
     assert {step["token"] for step in newest["cycle"]} == set(tokens)
     text = raftmq(calm_cluster, "lock", "deadlocks", text=True)
-    assert f"the wait of session {young.session}, agent 1" in text
+    assert f"aborted the request of session {young.session}, agent 1" in text
     over_http = read(calm_cluster.nodes[1], "/locks/deadlocks?domain=")
     assert over_http["deadlocks"][0] == newest
     status, kind, page = http(calm_cluster.nodes[1], "/locks/deadlocks?format=text")
@@ -280,7 +280,7 @@ def test_lock_graph_reports_cycle_across_two_domains(
     for domain in domains:
         waiting(one, name, 1, domain)
     text = raftmq(calm_cluster, "lock", "graph", text=True)
-    assert f"a circle through the domains '{domains[0]}', '{domains[1]}'" in text
+    assert f"Deadlock across the domains '{domains[0]}', '{domains[1]}'" in text
     assert raftmq(calm_cluster, "lock", "graph", "--dot", text=True).count("color=red") == 2
     # As the output suggests, breaking one lock lets the other waiter continue.
     raftmq(calm_cluster, "lock", "break", name, "--domain", domains[0], "--yes")
@@ -326,7 +326,7 @@ def test_lock_break_confirms_names_holder_and_grants_to_next_waiter(
     again = raftmq(calm_cluster, "lock", "break", name, "--yes")
     assert (again["freed"], again["holders"][0]["token"]) == (1, wait.token)
     free = raftmq(calm_cluster, "lock", "break", name, "--yes", text=True)
-    assert "nobody holds lock" in free
+    assert free.startswith("lock ") and "is not held" in free
 
 
 def test_break_spares_holder_that_acquired_after_inspection(
@@ -373,7 +373,7 @@ def test_http_shows_graphs_and_breaks_locks(
     assert (status, kind) == (200, "text/vnd.graphviz")
     assert text.startswith("digraph waits {")
     for path, code, word in (
-        (path_of("nowhere"), 404, "nobody holds"),
+        (path_of("nowhere"), 404, "has no holders or waiters"),
         ("/locks?limit=0", 400, "limit"),
         ("/locks?limit=many", 400, "limit"),
         ("/locks?waiting=perhaps", 400, "waiting"),
@@ -386,7 +386,7 @@ def test_http_shows_graphs_and_breaks_locks(
         assert word in read(node, path, status=code)["error"], path
     broken = path_of(name, domain=domain, token="1")
     assert "token 1" in read(node, broken, "DELETE", 404)["error"]
-    assert "nobody holds" in read(node, path_of(name), "DELETE", 404)["error"]
+    assert "has no holders or waiters" in read(node, path_of(name), "DELETE", 404)["error"]
     assert lock.check() == token
     freed = read(node, path_of(name, domain=domain, token=str(token)), "DELETE")
     assert (freed["freed"], freed["holders"][0]["token"]) == (1, token)

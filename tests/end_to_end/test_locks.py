@@ -74,7 +74,7 @@ def test_with_block_acquires_and_releases_lock(client: Client, other: Client) ->
     )
     with pytest.raises(NotHolder, match="not held by this thread"):
         lock.check()
-    with pytest.raises(NotHolder, match="Now nobody holds it"):
+    with pytest.raises(NotHolder, match="Currently it has no holder"):
         lock.release()
     with lock as held:
         assert held is lock and lock.held and lock.check() == lock.token > 0
@@ -83,7 +83,7 @@ def test_with_block_acquires_and_releases_lock(client: Client, other: Client) ->
         assert view is not None and [(each.token, each.note) for each in view.holders] == [
             (first, "reindexing")
         ]
-        with pytest.raises(LockTimeout, match="not free"):
+        with pytest.raises(LockTimeout, match="is busy"):
             other.lock("block").acquire(wait=0)
         began = time.monotonic()
         with pytest.raises(LockTimeout, match="other clients hold it"):
@@ -145,7 +145,7 @@ def test_upgrade_precedes_waiters_and_downgrade_keeps_token(client: Client, othe
     with pytest.raises(PreconditionFailed, match="upgrade"):
         client.lock("turn").acquire()
     for wait in (0, 0.2):
-        with pytest.raises(LockTimeout, match="still held in mode shared"):
+        with pytest.raises(LockTimeout, match="still held in shared mode"):
             lock.upgrade(wait)
     assert (lock.check(), lock.mode) == (shared, "shared")
     with ThreadPoolExecutor(1) as pool:
@@ -224,7 +224,7 @@ def test_broken_lock_calls_on_lost_and_raises_lock_lost(client: Client, other: C
         assert other.locks.break_("broken") == 1
         assert told.wait(SOON_S)
         assert [(each.name, state) for each, state, _ in heard] == [("broken", LockState.EXPIRED)]
-        with pytest.raises(LockLost, match="Stop what it protects"):
+        with pytest.raises(LockLost, match="Stop the work it protects"):
             lock.check()
         assert other.lock("broken").acquire(wait=0) > lock.token
     assert len(heard) == 1
@@ -233,7 +233,7 @@ def test_broken_lock_calls_on_lost_and_raises_lock_lost(client: Client, other: C
         eventually(lambda: not mine.held, SOON_S, "it is lost")
         raise ValueError("mine")
     if sys.version_info >= (3, 11):
-        assert "is lost" in caught.value.__notes__[0]
+        assert "was lost" in caught.value.__notes__[0]
 
 
 @pytest.mark.timing
@@ -613,7 +613,7 @@ def test_holder_is_notified_in_time_when_quorum_is_lost(cluster: Cluster) -> Non
         assert time.monotonic() - began < 7.0
         with pytest.raises(LockLost, match="was not renewed"):
             lock.check()
-        with pytest.raises(LockTimeout, match="the cluster has not answered"):
+        with pytest.raises(LockTimeout, match="the cluster did not confirm"):
             client.lock("other", wait=0.5).acquire()
         for node in paused:
             cluster.resume(node)

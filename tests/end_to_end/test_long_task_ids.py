@@ -32,4 +32,4 @@ def test_queued_task_with_long_id_is_not_retried(shop: Shop) -> None:  # noqa: F
     shop.app.send_task(PAY, (1,), task_id=id, countdown=3600)
     assert run_again(shop.client, TaskFilter(key="queued"))["already"] == 1
     assert shop.json("task", "show", id)["task_id"] == id
-    assert "is in a queue again" in shop.says("task", "again", id, code=1)
+    assert "has been queued or run again" in shop.says("task", "retry", id, code=1)

@@ -209,9 +209,9 @@ def test_peek_and_browse_do_not_consume_messages(
     one = raftmq(calm_cluster, "queue", "browse", queue, "--id", ids[4])
     assert [message["task_id"] for message in one["messages"]] == [ids[4]]
     old = raftmq(calm_cluster, "queue", "browse", queue, "--older-than", "2h", text=True)
-    assert "no message matches; looked at 30 messages" in old
+    assert "no matching messages; searched 30 messages" in old
     later = raftmq(calm_cluster, "queue", "browse", queue, "--state", "scheduled", text=True)
-    assert f"`raftmq queue show '{queue}'` counts those in other states" in later
+    assert f"`raftmq queue show '{queue}'` counts the messages in other states" in later
     text = raftmq(calm_cluster, "queue", "browse", queue, "--limit", 2, text=True)
     assert ids[1] in text
     assert "--after" in text
@@ -224,19 +224,19 @@ def test_message_show_reports_timeline_and_holder(
     (task_id,) = publish(client, queue)
     delivery = client.channel().get(queue)
     assert delivery is not None
-    page = raftmq(calm_cluster, "queue", "browse", queue, "--state", "checked_out")
+    page = raftmq(calm_cluster, "queue", "browse", queue, "--state", "in-flight")
     (message,) = page["messages"]
     shown = raftmq(calm_cluster, "message", "show", queue, message["id"])
     assert shown["task_id"] == task_id
     assert shown["holder"]["session"] == client.session
     assert shown["holder"]["host"]
     text = raftmq(calm_cluster, "message", "show", queue, message["id"], text=True)
-    for words in ("timeline", "published", "held by", "fencing token", "[[0], {}]"):
+    for words in ("timeline", "published", "consumer", "fencing token", "[[0], {}]"):
         assert words in text
     delivery.ack()
     eventually(lambda: client.message(queue, message["id"]) is None, LIMIT_S, "the ack")
     gone = raftmq(calm_cluster, "message", "show", queue, message["id"], code=1, text=True)
-    assert "it may have been settled" in gone
+    assert "it may have been acknowledged" in gone
 
 
 def test_purge_removes_only_selected_messages_after_confirmation(
@@ -269,7 +269,7 @@ def test_purge_keeps_scheduled_messages_by_default(
         raftmq(calm_cluster, *purge, text=True, code=2),
     ):
         assert "2 ready messages" in said
-        assert "3 scheduled for later stay" in said
+        assert "3 scheduled for later will be kept" in said
     assert raftmq(calm_cluster, *purge, "--dry-run")["matched"] == 2
     assert raftmq(calm_cluster, *purge, "--yes")["done"] == 2
     assert client.browse(queue).messages == []
@@ -295,10 +295,10 @@ def test_messages_are_moved_and_deleted_individually(
     nowhere = raftmq(
         calm_cluster, "queue", "move", other, "--to", "nowhere", "--yes", code=1, text=True
     )
-    assert "there is no queue" in nowhere
+    assert "destination queue 'nowhere' does not exist" in nowhere
     through = ("queue", "move", other, "--exchange", "amq.direct", "--yes")
     nowhere = raftmq(calm_cluster, *through, "--routing-key", "no-such-key", code=1, text=True)
-    assert "leads 'no-such-key' to no queue" in nowhere
+    assert "routes 'no-such-key' to no queue" in nowhere
     stayed = raftmq(calm_cluster, *through)
     assert (stayed["matched"], stayed["done"], sum(stayed["skipped"].values())) == (3, 0, 3)
     assert len(client.browse(other).messages) == 3
@@ -313,7 +313,9 @@ def test_dry_run_reports_same_outcome_as_real_run(
 ) -> None:
     publish(client, queue, 3)
     move = ("queue", "move", queue, "--to", "nowhere", "--dry-run")
-    assert "there is no queue" in raftmq(calm_cluster, *move, code=1, text=True)
+    assert "destination queue 'nowhere' does not exist" in raftmq(
+        calm_cluster, *move, code=1, text=True
+    )
     body = {"to": "nowhere", "dry_run": True}
     assert http(calm_cluster.nodes[0], f"{path_of(queue)}/move", body)[0] == 404
     held = client.channel().get(queue)
@@ -358,7 +360,7 @@ def test_redrive_returns_dead_letters_to_source_queue_at_given_rate(
     assert client.browse(dead).messages == []
     client.publish(b"no dead letter", routing_key=dead)
     left = raftmq(calm_cluster, "queue", "redrive", dead, "--yes", text=True)
-    assert "not changed: 1 message" in left
+    assert "skipped 1 message" in left
     done = raftmq(calm_cluster, "queue", "redrive", dead, "--to", origin, "--yes")
     assert done["done"] == 1
 
@@ -395,7 +397,7 @@ def test_cli_explains_unroutable_dead_letters_and_skipped_messages(
     eventually(lambda: client.browse(name, "parked").messages, LIMIT_S, "a parked message")
     shown = raftmq(calm_cluster, "queue", "show", name, text=True)
     assert "there is no dead-letter exchange" not in shown
-    assert "1 message died, and no dead-letter exchange led to a queue" in shown
+    assert "1 message dead-lettered and kept here, because no dead-letter exchange routed" in shown
     ready = client.browse(name).messages[0].id
     said = raftmq(calm_cluster, "message", "requeue", name, ready, "--yes")
     assert said["skipped"] == {"it is ready already": 1}
@@ -412,7 +414,7 @@ def test_tasks_are_found_and_revoked(calm_cluster: Cluster, client: Client, queu
     delivery = client.channel().get(queue)
     assert delivery is not None
     said = raftmq(calm_cluster, "task", "find", waiting, later, text=True)
-    assert f"held by {os.getpid()}@" in said and "until 2" in said
+    assert f"delivered to {os.getpid()}@" in said and "until 2" in said
     delivery.requeue()
     eventually(lambda: len(client.browse(queue).messages) == 2, LIMIT_S, "the requeued message")
     revoke = ("task", "revoke", waiting, later)
@@ -434,7 +436,7 @@ def test_task_forget_deletes_result(calm_cluster: Cluster, client: Client) -> No
     assert raftmq(calm_cluster, "task", "show", first, code=1)["state"] == "UNKNOWN"
     assert raftmq(calm_cluster, "task", "show", second)["state"] == "SUCCESS"
     again = raftmq(calm_cluster, "task", "forget", first, "--yes", text=True, code=1)
-    assert f"there is no result of task '{first}'" in again
+    assert f"there is no result for task '{first}'" in again
     path = f"{calm_cluster.nodes[0].http_url}/tasks/{second}/result?vhost=%2F"
     with urllib.request.urlopen(urllib.request.Request(path, method="DELETE")) as answer:
         assert json.load(answer) == {"done": 1}
@@ -449,19 +451,19 @@ def test_failed_task_is_retried_from_its_result(
     result["traceback"] = "Traceback (most recent call last):\n  ...\nKeyError: 'currency'\n"
     client.results.put(f"celery-task-meta-{failed}", json.dumps(result).encode(), ttl=60)
     found = raftmq(calm_cluster, "task", "find", failed, "no-such-task", code=1, text=True)
-    assert f"its result is FAILURE; `raftmq task again {failed}`" in found
+    assert f"its result is FAILURE; `raftmq task retry {failed}`" in found
     assert "not found in any queue: no-such-task" in found
     shown = raftmq(calm_cluster, "task", "show", failed, text=True)
     assert "FAILURE" in shown and "[17]" in shown
-    assert shown.endswith("KeyError: 'currency'\n")
+    assert shown.partition("Timeline: ")[0].rstrip().endswith("KeyError: 'currency'")
     seen = raftmq(calm_cluster, "task", "show", failed)
     assert (seen["state"], seen["result"]["traceback"]) == ("FAILURE", result["traceback"])
     assert raftmq(calm_cluster, "task", "show", "no-such-task", code=1)["state"] == "UNKNOWN"
-    again = raftmq(calm_cluster, "task", "again", failed)["task_id"]
+    again = raftmq(calm_cluster, "task", "retry", failed)["task_id"]
     (message,) = client.browse(queue).messages
     assert (message.task, message.task_id) == (TASK, again)
     assert json.loads(message.body)[:2] == [[17], {"a": 1}]
-    said = raftmq(calm_cluster, "task", "again", "no-such-task", code=1, text=True)
+    said = raftmq(calm_cluster, "task", "retry", "no-such-task", code=1, text=True)
     assert "no readable result of task 'no-such-task'" in said
 
 
@@ -472,7 +474,7 @@ def test_partial_task_name_suggests_full_name(
     part = TASK.rpartition(".")[2]
     for words in (("browse",), ("purge", "--dry-run"), ("redrive", "--yes")):
         said = raftmq(calm_cluster, "queue", words[0], queue, *words[1:], "--task", part, text=True)
-        assert f"--task needs the full name; the queue has {TASK}" in said
+        assert f"--task requires the full name; the queue contains {TASK}" in said
 
 
 def test_slow_command_shows_progress(calm_cluster: Cluster, client: Client, queue: str) -> None:

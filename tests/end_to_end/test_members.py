@@ -182,7 +182,7 @@ def test_node_with_lost_disk_can_only_return_under_new_name(tmp_path: Path) -> N
         assert_each_once(receive(cluster.url, QUEUE, confirmed), confirmed)
         refused = raftmq(cluster, "add", lost.id, "127.0.0.1:9")
         assert refused.returncode == 1
-        assert "cannot be used again" in refused.stderr
+        assert "cannot be reused" in refused.stderr
 
 
 def test_removal_that_would_lose_quorum_is_rejected(tmp_path: Path) -> None:
@@ -203,12 +203,15 @@ def test_removal_that_would_lose_quorum_is_rejected(tmp_path: Path) -> None:
             lambda: not {n.node: n.connected for n in members(cluster).nodes}["n3"], 15.0, "silence"
         )
         unsafe = raftmq(cluster, "check-stop", "n2")
-        assert unsafe.returncode == 1 and "shards 0-1 would stop: n3 is down" in unsafe.stdout
+        assert (
+            unsafe.returncode == 1
+            and "shards 0-1 would become unavailable: n3 is down" in unsafe.stdout
+        )
         asked = raftmq(cluster, "remove", "n2")
         assert asked.returncode == 2
         assert (
-            "2 members are left in cluster 'test' without n2: one more failure stops the cluster"
-            in asked.stderr
+            "2 members will remain in cluster 'test' without n2: "
+            "any further failure will stop the cluster" in asked.stderr
         )
         assert "add --yes" in asked.stderr
         assert "nothing was changed" in raftmq(cluster, "remove", "n3", "--dry-run").stdout

@@ -16,7 +16,7 @@ from hypothesis.errors import Unsatisfiable
 from tests.end_to_end.test_http_programs import done
 from tests.support.cluster import Cluster
 
-schemathesis = pytest.importorskip("schemathesis", reason="it is for development, as in `[dev]`")
+schemathesis = pytest.importorskip("schemathesis", reason="requires the `[dev]` extra")
 
 pytestmark = pytest.mark.long
 

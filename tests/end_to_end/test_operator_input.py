@@ -99,7 +99,7 @@ def test_retry_of_successful_task_is_audited(cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("reruns")
         client.results.put("celery-task-meta-succeeded", json.dumps(result).encode())
-    run(cluster, "task again succeeded")
+    run(cluster, "task retry succeeded")
     record = audit_log(cluster)[0]
     assert (record["did"], record["outcome"]) == ("run tasks again", "done")
     assert record["what"] == {"vhost": "/", "chosen": {"task_id": "succeeded"}, "tasks": 1}
@@ -202,7 +202,7 @@ def test_suggested_retry_command_selects_only_its_failure_cause(
         words = shell.stdout.decode().split("\0")[:-1]
         return json.loads(run(cluster, shlex.join([*words, *more, "--json"])))
 
-    assert [each["task"] for each in paste("list them")["runs"]] == [task, task]
-    assert paste("run them again", "--yes")["names"] == {task: 2}
+    assert [each["task"] for each in paste("list the runs")["runs"]] == [task, task]
+    assert paste("retry the tasks", "--yes")["names"] == {task: 2}
     queued = done(cluster.nodes[0], "GET", f"/queues/%2F/{queue}/messages")["messages"]
     assert [each["task"] for each in queued] == [task, task]

@@ -29,7 +29,7 @@ def test_policy_applies_to_queue_declared_by_application(
             client.publish(b"x", routing_key="tasks.a")
         done = raftmq(*words, cwd=tmp_path, RAFTMQ_URL=calm_cluster.url_of(second))
         assert done.returncode == 0, done.stderr
-        assert done.stdout == "policy 'short' is set: max-length=2, overflow=reject-publish\n"
+        assert done.stdout == "set policy 'short': max-length=2, overflow=reject-publish\n"
 
         def refused() -> bool:
             try:
@@ -152,7 +152,7 @@ def test_cli_lists_exchanges_bindings_and_policies_and_explains_errors(
         ("", "f"),
     ]
     for words, because in (
-        (("p", "q", "max-length"), "is not valid; write setting=value"),
+        (("p", "q", "max-length"), "is not valid; use setting=value"),
         (("p", "q", "max-length=many"), "max-length must be a whole number"),
         (("p", "q", "max-length=1", "max-length=2"), "set twice"),
         (("p", "q", "{"), "settings"),
@@ -226,6 +226,6 @@ def test_queue_pause_survives_full_cluster_restart(cluster: Cluster, tmp_path: P
         channel = client.channel()
         assert channel.get("held back") is None
         shown = ask("show", "held back").stdout
-        assert re.search(r"yes since 2\d{3}-.* UTC: it takes", shown)
+        assert re.search(r"yes since 2\d{3}-.* UTC: it accepts", shown)
         assert json.loads(ask("resume", "held back", "--json").stdout)["paused"] is False
         assert eventually(lambda: channel.get("held back"), 10, "it comes").payload == b"later"

@@ -65,7 +65,7 @@ def test_policy_set_reports_pattern_without_match(node: Cluster) -> None:
 def test_policy_set_omits_conflicts_of_other_policies(node: Cluster, client: Client) -> None:
     client.set_policy("shipping", "dhl|ups", {"rate": "5/s"})
     output = run(node, "policy", "set", "mail", "mail", "delivery-limit=20")
-    assert output == "policy 'mail' is set: delivery-limit=20\n"
+    assert output == "set policy 'mail': delivery-limit=20\n"
 
 
 def test_shadowed_policy_drops_no_messages(node: Cluster, client: Client) -> None:

@@ -69,7 +69,7 @@ def url_of(cluster: Cluster, trust: Trust, login: str = f"admin:{PASSWORD}@") ->
 
 
 def refusals(node: ClusterNode) -> list[str]:
-    return [line for line in node.log().splitlines() if "closed a link from" in line]
+    return [line for line in node.log().splitlines() if "rejected a peer connection from" in line]
 
 
 @pytest.mark.timing
@@ -112,9 +112,9 @@ def test_node_with_wrong_secret_is_rejected(cluster: Cluster, trust: Trust) -> N
     write(n3, "a-secret-of-somebody-else")
     started = time.monotonic()
     cluster.restart(n3)
-    told = "the secrets of both nodes differ: use the same --cluster-secret-file on all nodes"
+    told = "the cluster secrets do not match: use the same --cluster-secret-file on all nodes"
     eventually(lambda: told in n1.log() and told in n2.log(), WAIT_S, "a line in the log")
-    theirs = f"closes the link: {told}"
+    theirs = f"rejected the connection: {told}"
     eventually(lambda: theirs in n3.log(), WAIT_S, "a line in its own log")
     time.sleep(3)
     assert n3.http("/ready")[0] == 503
@@ -161,7 +161,11 @@ def test_new_node_needs_cluster_secret_to_join(cluster: Cluster, trust: Trust) -
     write(node, "a-secret-that-nobody-knows")
     cluster.restart(node)
     eventually(lambda: "cannot join yet" in node.log(), WAIT_S, "a reason")
-    eventually(lambda: "closes the link: the secrets of both" in node.log(), WAIT_S, "the reason")
+    eventually(
+        lambda: "rejected the connection: the cluster secrets do not match" in node.log(),
+        WAIT_S,
+        "the reason",
+    )
     assert not node.data_dir.exists()
     write(node, FIRST)
     eventually(lambda: node.http("/ready")[0] == 200, WAIT_S, "a node that has joined")

@@ -151,7 +151,7 @@ def test_node_serves_clients_after_installing_snapshot_of_shard_zero(
             cluster.kill(other)
         cluster.start()
         cluster.wait_ready(40.0)
-        eventually(lambda: "has shard 0 up to entry" in absent.log(), 20.0, "a snapshot")
+        eventually(lambda: "restored shard 0 from a snapshot" in absent.log(), 20.0, "a snapshot")
         assert b'"queues_max":5000' in absent.http("/cluster/limits")[1].replace(b" ", b"")
 
         move_to(cluster, [worker, asker, late], absent)

@@ -33,7 +33,7 @@ def test_doctor_reports_slow_disk_and_no_other_cause(tmp_path: Path) -> None:
             def is_found() -> bool:
                 examined = raftmq("doctor", "--url", cluster.node("n1").address, cwd=tmp_path)
                 assert "HTTP" not in examined.stdout
-                return "The disk of node n2 takes" in examined.stdout
+                return "Disk writes on node n2 take" in examined.stdout
 
             eventually(is_found, 60.0, "the slow disk to be found")
             examined = raftmq("doctor", "--json", "--url", cluster.url, cwd=tmp_path)
@@ -52,11 +52,11 @@ def test_status_and_metrics_report_slow_and_stalled_disk(tmp_path: Path) -> None
         with Publisher(cluster.url, "work") as traffic:
             traffic.wait_more(20)
             slow_down(slow, SYNC_MS)
-            eventually(lambda: "The disk of node n2 takes" in said(), 30.0, "the slow disk")
+            eventually(lambda: "Disk writes on node n2 take" in said(), 30.0, "the slow disk")
             assert slow.metric(STALLED) == 0
             stall(slow)
             try:
-                text = "critical: The disk of node n2 has not finished a write"
+                text = "critical: A disk write on node n2 has been stalled"
                 eventually(lambda: text in said(), 30.0, "the stalled disk")
                 assert slow.metric(STALLED) >= 3 and asked.metric(STALLED) == 0
                 assert said(slow).count("critical:") == 1
@@ -97,7 +97,7 @@ def test_clients_and_leadership_move_away_from_slow_node(tmp_path: Path) -> None
                 eventually(lambda: client.node != slow.id, 30.0, "the client to move")
             assert cluster.leader_of_queue("work") is not slow
             traffic.wait_more(200, timeout_s=200 * SYNC_MS / 4000)
-        assert "so other nodes take over its shards" in slow.log()
+        assert "so the node is transferring leadership of its shards" in slow.log()
         assert slow.metric("raftmq_thread_commits_total") > 0
 
 
@@ -112,7 +112,7 @@ def test_client_connects_when_all_disks_take_seconds_per_write(tmp_path: Path) -
                     slow_down(node, 2500)
                 for _ in range(3):
                     first.publish(b"", routing_key="work")
-                with pytest.raises(ConnectFailed, match=r"the disks take .* s for a write"):
+                with pytest.raises(ConnectFailed, match=r"disk writes are taking .* s"):
                     Client(cluster.url, connect_timeout=2.0).open()
                 with Client(cluster.url, connect_timeout=15.0) as late:
                     assert late.is_linked
@@ -137,7 +137,7 @@ def test_node_responds_during_disk_stall_and_then_exits_cleanly(tmp_path: Path) 
             )
             stall(hanging)
             eventually(
-                lambda: "has not finished a write" in cluster.status(hanging).reason,
+                lambda: "has been stalled" in cluster.status(hanging).reason,
                 20.0,
                 "the node to name its disk",
             )
@@ -173,7 +173,7 @@ def test_node_exits_on_sigterm_while_write_hangs(tmp_path: Path) -> None:
             assert node.process is not None
             node.process.terminate()
             assert node.process.wait(20) == 1
-            assert "its disk has not finished a write; nothing" in node.log()
+            assert "a disk write still in progress; it has confirmed nothing" in node.log()
             unstall(node)
             cluster.restart(node)
             waiting.wait(30)

@@ -71,7 +71,7 @@ def test_stalled_consumer_uses_bounded_memory_and_its_messages_are_requeued(
                 20,
                 "its session to end and its messages to come back",
             )
-        assert "does not read" in leader.log()
+        assert "is not reading" in leader.log()
         assert leader.running
         assert all(node.running for node in others)
         channel = client.channel()

@@ -44,7 +44,7 @@ def test_rebalance_after_upgrade_completes_despite_killed_node(
         with Publisher(cluster.url, QUEUE) as traffic:
             traffic.wait_more(50)
             plan = raftmq(cluster, "rebalance", "--dry-run").stdout
-            assert "2 shards move: 2 copies, about 0." in plan
+            assert "2 shards will move: 2 replicas, about 0." in plan
             assert copies(cluster) == [2, 2, 3, 4, 4]
 
             done(cluster, "rebalance", "--yes")
@@ -56,7 +56,7 @@ def test_rebalance_after_upgrade_completes_despite_killed_node(
             wait_settled(cluster)
             # A node that has just started may not have learned of all replicas yet.
             eventually(lambda: copies(cluster) == [3, 3, 3, 3, 3], MOVED_S, "as many on each")
-            assert "no copies move" in raftmq(cluster, "rebalance", "--dry-run").stdout
+            assert "no replicas will move" in raftmq(cluster, "rebalance", "--dry-run").stdout
             traffic.wait_more(50)
         confirmed = traffic.confirmed
         assert_each_once(receive(cluster.url, QUEUE, confirmed), confirmed)

@@ -93,9 +93,9 @@ def test_stalled_leader_is_replaced_and_serves_nothing_stale(
     told = [a for a in answers if isinstance(a, protocol.Replied | protocol.Fetched)]
     assert not told, "it told of a queue that was deleted while it slept"
     assert set(refused.values()) <= {404}
-    assert f"no longer leads shard {shard}" in before.log()
+    assert f"is no longer the leader of shard {shard}" in before.log()
     if stop is _stall:  # either the write thread or the event loop was blocked
-        assert "has not finished a write" in before.log() or "a write to its disk" in before.log()
+        assert "has been stalled" in before.log() or "during a disk write" in before.log()
     cluster.wait_level()
     assert before.running
     received = receive(cluster.url, "work", publisher.confirmed + confirmed)

@@ -170,7 +170,7 @@ def test_cli_uses_tls_and_metrics_report_certificate_expiry(cluster: Cluster, us
     place = f"https://localhost:{cluster.nodes[0].http_port}"
     listed = run("queue", "list", "--url", place)
     assert listed.returncode == 2
-    assert "name the CA's file with ?ca=FILE in the URL, or in RAFTMQ_CA" in listed.stderr
+    assert "specify the CA file with ?ca=FILE in the URL or in RAFTMQ_CA" in listed.stderr
     assert run("queue", "list", "--url", place, RAFTMQ_CA=used.ca).returncode == 0
     left_s = cluster.nodes[0].metric("raftmq_certificate_expires_seconds")
     assert 29 * 86_400 < left_s < 30 * 86_400

@@ -99,7 +99,7 @@ def raftmq(url: Urls, tmp_path: Path) -> Callable[..., Result]:
 def test_cli_manages_users_passwords_and_roles(raftmq: Callable[..., Result], url: Urls) -> None:
     added = raftmq("user", "add", "till", "--vhost", "shop")
     first = added.stdout.strip()
-    assert "user 'till' is added: app in shop" in added.stderr
+    assert "added user 'till': app in shop" in added.stderr
     with Client(url(f"till:{first}")) as till:
         till.declare_queue("bills")
         second = raftmq("user", "password", "till", "--keep-old", "7d").stdout.strip()
@@ -125,7 +125,7 @@ def test_cli_manages_users_passwords_and_roles(raftmq: Callable[..., Result], ur
         with pytest.raises(AccessRefused, match="may not use virtual host 'shop'"):
             till.declare_queue("bills")
     place = url("till:of%20my%20own", "other")
-    assert "name another virtual host" in raftmq("queue", "list", "--url", place, code=1).output
+    assert "specify another virtual host" in raftmq("queue", "list", "--url", place, code=1).output
     assert raftmq("user", "show", "till").stdout.split() == ["user", "till", "passwords", "1"]
     assert "nothing was changed" in raftmq("user", "delete", "till", "--dry-run").stdout
     raftmq("user", "delete", "till")
@@ -169,14 +169,17 @@ def test_login_and_tls_errors_are_explained_in_client_and_log(
     admin.add_user("looks", {"shop": "monitor"}, "of who looks")
     faults = {
         url("shop:a-guess"): ("user 'shop' does not exist, or the password is wrong", ""),
-        url("shop"): ("this cluster asks for a user and a password: write them", ""),
+        url("shop"): ("this cluster requires a user and a password: include them", ""),
         url(shop, "other"): ("user 'shop' may not use virtual host 'other': an admin can", ""),
-        url("looks:of%20who%20looks"): ("needs the role app in virtual host 'shop', and", ""),
+        url("looks:of%20who%20looks"): ("needs the role app in virtual host 'shop', but", ""),
         url(shop).replace(authority.ca, stranger.ca): (
-            f"{stranger.ca} has not the CA that signed its certificate: name the CA's file",
-            "does not know the CA",
+            f"{stranger.ca} does not contain the CA that signed its certificate: specify the CA",
+            "does not trust the CA",
         ),
-        named: ("its certificate is not valid for localhost: use a name that", "is not valid: use"),
+        named: (
+            "its certificate is not valid for localhost: connect with a name that",
+            "connects with a name that the certificate covers",
+        ),
     }
 
     def wait_logged(text: str) -> None:
@@ -221,16 +224,16 @@ def test_expired_certificate_is_reported(
     old = authority.issue("old", "127.0.0.1", days=-1)
     with Echo(server_context(old, NAMES)) as port:
         told = sent(f"raftmqs://127.0.0.1:{port.number}//?ca={authority.ca}")
-    assert "its certificate has expired: replace the files" in told
-    assert "finds this node's certificate expired: replace the files" in caplog.text
+    assert "its certificate has expired: replace the --tls-cert and --tls-key files" in told
+    assert "reports that this node's certificate has expired: replace the" in caplog.text
 
 
 def test_tls_connection_to_plaintext_cluster_is_explained(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1) as plain:
         plain.wait_ready()
         told = sent(plain.url.replace("raftmq://", "raftmqs://"))
-        assert "speaks no TLS: give that node a certificate" in told
-        assert "asks for TLS, and this node has no certificate: set" in plain.nodes[0].log()
+        assert "does not use TLS: give it a certificate" in told
+        assert "requested TLS, but this node has no certificate: set" in plain.nodes[0].log()
 
 
 def test_plaintext_from_remote_machine_is_rejected(tmp_path: Path) -> None:
@@ -246,11 +249,11 @@ def test_plaintext_from_remote_machine_is_rejected(tmp_path: Path) -> None:
         cwd=ROOT,
         env=python_environment(),
     )
-    sentence = "this cluster serves other machines with TLS alone: begin the URL with raftmqs://"
+    sentence = "this cluster requires TLS for remote clients: use raftmqs:// instead of raftmq://"
     assert f"AccessRefused: {sentence}" in done.stderr
     assert f"refused: {sentence}" in done.stdout
     assert "(403, b'" in done.stdout
-    assert "begin the address with https:// instead of http://, or with raftmqs://" in done.stdout
+    assert "use https:// instead of http://, or raftmqs://" in done.stdout
     assert PASSWORD not in done.stdout + done.stderr
 
 

@@ -132,5 +132,5 @@ def assert_each_once(received: list[tuple[int, bool]], count: int) -> None:
     missing = sorted(set(range(count)) - set(numbers))
     repeated = sorted({number for number in numbers if numbers.count(number) > 1})
     assert not missing, f"lost {len(missing)} of {count}: {missing[:20]}"
-    assert not repeated, f"{len(repeated)} came twice: {repeated[:20]}"
+    assert not repeated, f"{len(repeated)} received twice: {repeated[:20]}"
     assert numbers == list(range(count)), "out of order"

@@ -93,7 +93,7 @@ class Worker:
     def _is_ready(self) -> bool:
         assert self.process is not None
         if self.process.poll() is not None:
-            raise ClusterError(f"worker {self.name} ended:\n{self.log()}")
+            raise ClusterError(f"worker {self.name} exited:\n{self.log()}")
         return f"{self.name}@test ready." in self.log()
 
     def log(self) -> str:

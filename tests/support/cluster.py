@@ -59,7 +59,9 @@ def eventually(condition: Callable[[], _T], timeout_s: float, what: str) -> _T:
         if value:
             return value
         if time.monotonic() > deadline:
-            raise ClusterError(f"not within {timeout_s:g} s: {what} (last seen: {value!r})")
+            raise ClusterError(
+                f"timed out after {timeout_s:g} s waiting for: {what} (last seen: {value!r})"
+            )
         time.sleep(min(max(POLL_S, (time.monotonic() - began) / 10), POLL_S_MAX))
 
 
@@ -270,7 +272,7 @@ class Cluster:
     def restart(self, node: ClusterNode | str) -> None:
         """Start a stopped node on its existing data, without waiting for it."""
         node = self.node(node)
-        assert not node.running, f"{node.id} still runs"
+        assert not node.running, f"{node.id} is still running"
         self._spawn(node)
 
     # --- status ---------------------------------------------------------------------------
@@ -280,20 +282,20 @@ class Cluster:
     ) -> None:
         """Wait until /ready returns 200 on `nodes`, by default all responsive nodes."""
         waited = self.answering if nodes is None else nodes
-        assert waited, "no node runs"
+        assert waited, "no node is running"
 
         def all_ready() -> bool:
             for node in waited:
                 if not node.running:
                     code = node.process.returncode if node.process else None
-                    raise ClusterError(f"{node.id} ended with code {code}:\n{node.log()[-3000:]}")
+                    raise ClusterError(f"{node.id} exited with code {code}:\n{node.log()[-3000:]}")
             return all(node.http("/ready")[0] == 200 for node in waited)
 
         try:
             eventually(all_ready, timeout_s, "all ready")
         except ClusterError as error:
             said = {node.id: node.http("/ready") for node in waited}
-            raise ClusterError(f"{error}; they say: {said}") from error
+            raise ClusterError(f"{error}; responses: {said}") from error
 
     def status(self, node: ClusterNode | str) -> NodeStatus:
         """Return a node's view of the cluster. Raise `ClusterError` if it does not respond."""

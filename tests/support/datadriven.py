@@ -89,4 +89,4 @@ def _run_one(execute: Callable[[Command], str], command: Command) -> list[str]:
 
 
 def _difference(place: str, actual: list[str], expected: list[str]) -> str:
-    return "\n".join([f"{place}: printed", *actual, "where the script has", *expected])
+    return "\n".join([f"{place}: actual output:", *actual, "expected output:", *expected])

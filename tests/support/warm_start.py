@@ -51,7 +51,7 @@ class Process:
 
     def _read(self) -> str:
         said = self._news.recv(64).decode()
-        assert said, f"nobody tells how {self.args} is: its server was killed"
+        assert said, f"no status for {self.args}: its fork server was killed"
         return said
 
     def poll(self) -> int | None:

@@ -75,11 +75,11 @@ from tests.support import celery_worker  # noqa: E402  after the names that it t
 
 celery_worker.python_environment = _environment_of_workers
 
-EARLY = {"test_a_worker_may_start_before_its_cluster"}
+EARLY = {"test_worker_can_start_before_cluster"}
 """Tests to skip, because their workers would log in before their user exists."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.name in EARLY:
-            item.add_marker(pytest.mark.skip(reason="its worker comes before its user"))
+            item.add_marker(pytest.mark.skip(reason="its worker starts before its user exists"))

@@ -75,12 +75,12 @@ class TaskReport:
     def lines(self) -> list[str]:
         """Return the report as lines of text."""
         times = self.lost_s or [0.0]
-        lost = f"{statistics.median(times):.1f} s in the median, {max(times):.1f} s at most"
+        lost = f"median {statistics.median(times):.1f} s, max {max(times):.1f} s"
         return [
             f"{self.seconds:.0f} s of faults: {counts(self.faults)}",
-            f"  ends        {counts(self.ends)}",
+            f"  outcomes    {counts(self.ends)}",
             f"  get()       waited {self.waited_s:.1f} s at most",
-            f"  lost tasks  heard of after {lost}, from their beginning ({len(self.lost_s)} timed)",
+            f"  lost tasks  time from start to notification: {lost} ({len(self.lost_s)} timed)",
             f"  violations  {len(self.violations)}",
             *[f"    {violation}" for violation in self.violations[:50]],
         ]
@@ -355,16 +355,16 @@ def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, lis
             continue
         ran = (one.first or one).number
         if one.end == states.SUCCESS and (ran not in ended or one.value != ran):
-            report.violations.append(f"{name} has the result {one.value} of no run")
+            report.violations.append(f"{name} has the result {one.value}, which no run returned")
         if begun[one.number] and (one.first or one.end == _REVOKED):
             report.violations.append(f"{name} has run, and is {what}")
         # The worker crashed before the cluster recorded that the task had started.
-        report.ends["early, begun twice"] += one.kind == "early" and begun[one.number] > 1
+        report.ends["early, started twice"] += one.kind == "early" and begun[one.number] > 1
         said = [state for state in rows.get(one.id, ()) if state not in _NOT_FINAL]
         if (one.end, said) == (states.SUCCESS, ["lost"]):
-            report.ends["lost, and its worker finished it after all"] += 1
+            report.ends["lost, but finished by its worker"] += 1
         elif said != ["merged" if one.first else _IN_HISTORY.get(one.end)]:
-            report.violations.append(f"{name} is {what}, and the history says {said}")
+            report.violations.append(f"{name} is {what}, but the history has {said}")
 
 
 def _allowed(one: Sent) -> set[str]:
