@@ -245,11 +245,11 @@ def test_lock_is_released_after_timeout(cache: Any) -> None:
     assert first.acquire() and second.acquire()
     assert not first.owned()
     for call in first.check, first.extend, first.release:
-        with pytest.raises(LockLost, match="timeout"):
+        with pytest.raises(LockLost, match="timed out"):
             call()
     assert second.check() and not first.acquire(blocking=False)
     second.release()
-    with pytest.raises(LockLost, match="timeout"), first:
+    with pytest.raises(LockLost, match="timed out"), first:
         assert second.acquire()
 
 
