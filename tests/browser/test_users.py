@@ -76,7 +76,7 @@ def test_monitor_role_sees_statistics_deploys_and_workers_but_no_runs(
     page = look()
     log_in(page, "guest", "right")
     for place, text in (
-        ("#/", "shop.orders.pay has been failing"),
+        ("#/", re.compile(r"shop\.orders\.pay .* has been failing .*\(100% of runs\)")),
         ("#/", "3f2a1c"),
         ("#/failures", "6 (100%)"),
         ("#/tasks?name=shop.orders.pay", "Runs per minute"),
@@ -136,7 +136,7 @@ def test_enabling_security_lists_clients_that_would_be_locked_out(
     log_in(page, "admin", PASSWORD)
     page.get_by_role("button", name="Turn security off…").click()
     confirm(page, "Turn off")
-    page.get_by_text("Security is off").wait_for()
+    page.get_by_text("Security is off.", exact=True).wait_for()
     with Client(cluster.url, name="old program") as client:
         client.declare_queue("private", passive=True)
         page.get_by_role("button", name="Turn security on…").click()
