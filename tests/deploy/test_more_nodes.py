@@ -1,4 +1,4 @@
-"""Tests that increasing the chart's `nodes` value adds a node, as in docs/install.md.
+"""Tests that increasing the chart's `nodes` value adds a node, as in docs/operations/cluster.md.
 
 Every node then gets a longer RAFTMQ_CLUSTER_NODES: the new node immediately, and the others in a
 rolling restart.

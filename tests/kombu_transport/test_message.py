@@ -228,7 +228,7 @@ def test_encode_error_names_offending_header_or_property(
     ],
 )
 def test_header_and_property_values_are_converted_as_documented(sent: Any, comes: Any) -> None:
-    """Checks the conversion table in docs/celery.md."""
+    """Checks the conversion table in docs/reference/celery.md."""
     message = through("x", {"h": sent}, timestamp=sent)
     for got in (message.headers["h"], message.properties["timestamp"]):
         assert (got, type(got)) == (comes, type(comes))

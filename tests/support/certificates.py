@@ -1,4 +1,4 @@
-"""Creates test certificates with `openssl`, as described in docs/security.md.
+"""Creates test certificates with `openssl`, as described in docs/operations/security.md.
 
 authority = Authority(folder)
 authority.issue("n1", "127.0.0.1", "localhost") --> Trust(ca, cert, key)

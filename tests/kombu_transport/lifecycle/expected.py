@@ -59,7 +59,7 @@ EXPECTED = {
 WITH_LATE_ACK = {
     "base_exception": succeeded("crashed", runs=2),
     "process_killed": succeeded("crashed", runs=2),
-    # Nothing records that a first delivery has started: see docs/compatibility.md.
+    # Nothing records that a first delivery has started: see docs/reference/compatibility.md.
     "worker_killed": succeeded(runs=2),
     "cold_shutdown": succeeded(runs=2),
 }

@@ -79,7 +79,7 @@ IMPOSSIBLE: dict[str, Callable[[Cell], bool]] = {
         cell.start == "fixture" and cell.outcome.endswith("_shutdown")
     ),
 }
-"""docs/compatibility.md lists these reasons."""
+"""docs/reference/compatibility.md lists these reasons."""
 
 Pair = tuple[tuple[int, str], tuple[int, str]]
 

@@ -10,5 +10,5 @@ def test_cover_has_every_possible_pair():
 
 
 def test_compatibility_page_lists_every_impossible_cell():
-    page = (ROOT / "docs" / "compatibility.md").read_text()
+    page = (ROOT / "docs" / "reference" / "compatibility.md").read_text()
     assert [reason for reason in IMPOSSIBLE if reason not in page] == []
