@@ -29,6 +29,7 @@ EMPTY_PARAMETERS: Final = frozenset(
         ("publish", "body"),
         ("publish", "key"),
         ("task history", "after"),
+        ("task list", "after"),
     }
 )
 """Parameters that may be empty in specific commands, as (command, parameter name)."""
