@@ -24,7 +24,7 @@ from tests.histories.search import Found
 
 PLACES_MAX = 200_000
 """Search limit. A valid history needs slightly more positions than it has writes."""
-UNSEEN = "a value that nobody has seen"
+UNSEEN = "an unobserved value"
 
 
 class Verdict(NamedTuple):
@@ -85,7 +85,7 @@ def _strange(calls: list[Call]) -> Iterator[Objection]:
                 newest = before
         version = _version(call, versions)
         if newest is not None and 0 < version < _version(newest, versions):
-            yield Objection("nobody hears of what is older", f"{call}, after {newest}")
+            yield Objection("versions never regress", f"{call}, after {newest}")
 
 
 def _version(call: Call, versions: dict[Value, int]) -> int:

@@ -39,7 +39,7 @@ GOOD = {
     "nothing there": [read(None, 0, 1)],
     "read during the write": [put("a", 0, 9), read(None, 1, 2), read("a", 3, 4)],
     "read by two during the write": [put("a", 0, 9), read("a", 1, 5), read(None, 2, 3, who="s")],
-    "unanswered, done at once": [put("a", 0), read("a", 1, 2)],
+    "unanswered, done immediately": [put("a", 0), read("a", 1, 2)],
     "unanswered, done late": [put("a", 0), put("b", 1, 2), read("b", 3, 4), read("a", 5, 6)],
     "unanswered, never done": [put("a", 0, 1), put("b", 2), read("a", 9, 10)],
     "unanswered delete, done late": [put("a", 0, 1), delete(2), read("a", 3, 4), read(None, 5, 6)],
@@ -121,7 +121,7 @@ def test_long_history_is_checked_in_linear_number_of_steps(seed: int) -> None:
     place = next(i for i in range(3_000, 4_000) if calls[i].did is Did.READ and calls[i].value)
     late = calls[place]._replace(began=calls[place].ended + 500, ended=calls[place].ended + 501)
     rules = [rule for rule, _ in check_calls([*calls, late], 3_000).objections]
-    assert rules[0] == "nobody hears of what is older"
+    assert rules[0] == "versions never regress"
     assert rules[-1].startswith("some order explains all calls")
 
 

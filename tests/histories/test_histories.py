@@ -97,7 +97,7 @@ GOOD = {
         acquire("c", 4, 8, mode=S, end=End.TIMEOUT),
         acquire("c", 10, 11, 12, mode=S),
     ),
-    "nobody gets it in the delay after a lease": history(
+    "no grant during the lock delay": history(
         acquire("a", 0, 1, 10, delay=True),
         acquire("b", 21, 22, end=End.BUSY),
         acquire("b", 40, 41, 11),

@@ -28,7 +28,7 @@ def test_injected_bug_is_detected_within_few_seeds(bug: str) -> None:
         run = Run(seed, bug)
         if check(run.history()).objections or run.register.lost:
             return
-    pytest.fail(f"nobody noticed a lock that {bug}")
+    pytest.fail(f"the bug {bug!r} was not detected")
 
 
 def test_simulation_covers_failures_reentrancy_and_upgrades() -> None:
