@@ -47,19 +47,19 @@ def setting(default: T, help: str, *, is_common: bool = False) -> T:
     return field(default=default, metadata={"help": help, "is_common": is_common})
 
 
-def common(default: T, help: str) -> T:
+def common_setting(default: T, help: str) -> T:
     """Define a commonly used setting, which also appears in `raftmq node --help`."""
     return setting(default, help, is_common=True)
 
 
-def founding(default: int, what: str, more: str = "") -> int:
+def founding_limit(default: int, what: str, more: str = "") -> int:
     """Define a replicated limit. The setting supplies only a new cluster's initial value."""
     return setting(
         default, f"Initial limit on {what}. Change it later with `raftmq cluster limits`.{more}"
     )
 
 
-def secret(help: str) -> str:
+def secret_setting(help: str) -> str:
     """Define a setting that is never displayed. It needs a companion `NAME_file` setting."""
     metadata = {"help": help, "is_common": False, "is_secret": True}
     return field(default="", repr=False, metadata=metadata)
@@ -74,7 +74,7 @@ class Peer:
     peer_port: int
 
 
-def alone(node_id: str = "n1", peer_port: int = PEER_PORT) -> tuple[Peer, ...]:
+def single_node_members(node_id: str = "n1", peer_port: int = PEER_PORT) -> tuple[Peer, ...]:
     """Return the default member list: a single-node cluster on localhost."""
     return (Peer(node_id, "127.0.0.1", peer_port),)
 
@@ -83,61 +83,65 @@ def alone(node_id: str = "n1", peer_port: int = PEER_PORT) -> tuple[Peer, ...]:
 class Config:
     """The settings of a node. An invalid value raises a `ConfigError` that names the option."""
 
-    node_id: str = common("n1", "Name of this node. It must appear in --cluster-nodes.")
-    cluster_nodes: tuple[Peer, ...] = common(
-        alone(),
+    node_id: str = common_setting("n1", "Name of this node. It must appear in --cluster-nodes.")
+    cluster_nodes: tuple[Peer, ...] = common_setting(
+        single_node_members(),
         "All cluster members, as n1:host:peer-port,n2:host:peer-port,... If omitted, this "
         "node forms a single-node cluster.",
     )
-    cluster_name: str = common("raftmq", "Name of the cluster. It must be the same on all nodes.")
-    join: str = common(
+    cluster_name: str = common_setting(
+        "raftmq", "Name of the cluster. It must be the same on all nodes."
+    )
+    join: str = common_setting(
         "",
         "Peer addresses of an existing cluster to join, as host:port,... Used only on the "
         "node's first start.",
     )
-    zone: str = common(
+    zone: str = common_setting(
         "",
         "Name of this node's failure domain, such as its machine, rack or data center. A "
         "shard's replicas are placed in different zones if there are enough.",
     )
-    data_dir: str = common("raftmq-data", "Directory for this node's data.")
+    data_dir: str = common_setting("raftmq-data", "Directory for this node's data.")
 
-    host: str = common("127.0.0.1", "Address to listen on for clients.")
-    port: int = common(PORT, "Port to listen on for clients.")
-    peer_host: str = common("127.0.0.1", "Address to listen on for other nodes.")
-    peer_port: int = common(PEER_PORT, "Port to listen on for other nodes.")
-    http_host: str = common("127.0.0.1", "Address to listen on for HTTP.")
-    http_port: int = common(HTTP_PORT, "Port to listen on for HTTP.")
+    host: str = common_setting("127.0.0.1", "Address to listen on for clients.")
+    port: int = common_setting(PORT, "Port to listen on for clients.")
+    peer_host: str = common_setting("127.0.0.1", "Address to listen on for other nodes.")
+    peer_port: int = common_setting(PEER_PORT, "Port to listen on for other nodes.")
+    http_host: str = common_setting("127.0.0.1", "Address to listen on for HTTP.")
+    http_port: int = common_setting(HTTP_PORT, "Port to listen on for HTTP.")
     http_names: str = setting(
         "",
         "Additional host names that browsers may use, such as a reverse proxy's, as name,name,...",
     )
-    advertise_host: str = common("", "Address to advertise to clients, if different from --host.")
+    advertise_host: str = common_setting(
+        "", "Address to advertise to clients, if different from --host."
+    )
 
-    tls_cert: str = common(
+    tls_cert: str = common_setting(
         "", "PEM file with this node's certificate chain. Enables TLS on all ports."
     )
-    tls_key: str = common("", "PEM file with the certificate's unencrypted private key.")
-    tls_ca: str = common(
+    tls_key: str = common_setting("", "PEM file with the certificate's unencrypted private key.")
+    tls_ca: str = common_setting(
         "", "PEM file with the CA that issued the nodes' certificates. Defaults to the system CAs."
     )
 
-    cluster_secret: str = secret(
+    cluster_secret: str = secret_setting(
         "Shared secret of at least 16 characters that nodes use to authenticate each other. "
         "It must be the same on all nodes. Set it as an environment variable, not as an "
         "option."
     )
-    cluster_secret_file: str = common(
+    cluster_secret_file: str = common_setting(
         "",
         "File containing the cluster secret. If it has several lines, the node uses the first "
         "and accepts any of them.",
     )
-    admin_password: str = secret(
+    admin_password: str = secret_setting(
         "Initial password of the admin user in a new cluster. Set it as an environment "
         "variable, not as an option."
     )
-    admin_password_file: str = common("", "File containing the admin password.")
-    require_security: bool = common(
+    admin_password_file: str = common_setting("", "File containing the admin password.")
+    require_security: bool = common_setting(
         False,
         "Refuse to start without TLS and the secrets that security needs, unless the node "
         "listens only on 127.0.0.1.",
@@ -153,7 +157,7 @@ class Config:
 
     # --- shards and timing -------------------------------------------------------------
 
-    shards: int = common(
+    shards: int = common_setting(
         8, "Number of shards that queues are distributed across. It cannot be changed later."
     )
     replication_factor: int = setting(
@@ -205,7 +209,7 @@ class Config:
     )
 
     # --- limits on client requests ---------------------------------------------------------
-    # Exceeding one rejects the request but keeps the connection. The `founding` limits affect the
+    # Exceeding one rejects the request but keeps the connection. The `founding_limit` limits affect the
     # outcome of `apply`, so they are stored in the replicated log.
 
     frame_bytes_max: int = setting(
@@ -218,20 +222,20 @@ class Config:
     name_bytes_max: int = setting(255, "Maximum length of a name or routing key.")
     key_bytes_max: int = setting(512, "Maximum length of a result, chord or cache key.")
     window_max: int = setting(65_535, "Maximum unacknowledged messages per consumer.")
-    queues_max: int = founding(10_000, "queues")
-    exchanges_max: int = founding(10_000, "exchanges")
-    bindings_max: int = founding(100_000, "bindings")
-    sessions_max: int = founding(
+    queues_max: int = founding_limit(10_000, "queues")
+    exchanges_max: int = founding_limit(10_000, "exchanges")
+    bindings_max: int = founding_limit(100_000, "bindings")
+    sessions_max: int = founding_limit(
         10_000,
         "sessions",
         " With security enabled, a single user can open at most 90% of them, so that is the "
         "effective limit if all clients share a user.",
     )
-    consumers_per_session_max: int = founding(1000, "consumers per session")
-    results_per_shard_max: int = founding(
+    consumers_per_session_max: int = founding_limit(1000, "consumers per session")
+    results_per_shard_max: int = founding_limit(
         1_000_000, "results, counters, chords and chord parts per shard"
     )
-    parts_per_chord_max: int = founding(100_000, "parts per chord")
+    parts_per_chord_max: int = founding_limit(100_000, "parts per chord")
     watched_per_session_max: int = setting(
         100_000, "Maximum results that one client can wait for on this node."
     )
@@ -368,7 +372,7 @@ class Config:
             raise ConfigError(f"{given} requires --tls-cert: specify the certificate file too")
         self._check_numbers()
         self._check_cluster()
-        self._check_fit()
+        self._check_related_settings()
         if self.zone and not NODE_NAME.fullmatch(self.zone):
             raise ConfigError(
                 f"--zone {self.zone!r} is not a valid name: use 1 to 64 letters, digits, dots, "
@@ -466,7 +470,7 @@ class Config:
                     "different ports"
                 )
 
-    def _check_fit(self) -> None:
+    def _check_related_settings(self) -> None:
         """Check pairs of related settings, where the first sets a lower bound on the second."""
         # A frame must hold the largest body plus its headers and routing fields.
         message_bytes = self.body_bytes_max + self.header_bytes_max + FRAME_OVERHEAD_BYTES
@@ -490,7 +494,7 @@ class Config:
                     f"{getattr(self, low)}: set it to at least {least}; {why}"
                 )
 
-    def text_fault(self, field: str, text: str, limit: str) -> str:
+    def length_error(self, field: str, text: str, limit: str) -> str:
         """Return an error message if `text` exceeds the byte limit named `limit`, otherwise ""."""
         most: int = getattr(self, limit)
         # A character takes at most 4 bytes, so most strings need not be encoded.
@@ -526,7 +530,7 @@ class Config:
         return join_address(self.http_host, self.http_port)
 
     @property
-    def page_address(self) -> str:
+    def dashboard_address(self) -> str:
         """The host:port at which a browser can reach the dashboard."""
         if self.http_host not in WILDCARDS:
             return self.http_address
@@ -590,7 +594,7 @@ def parse_cluster_nodes(text: str) -> tuple[Peer, ...]:
             "--cluster-nodes: separate the nodes with commas, not semicolons: "
             "name:host:peer-port,name:host:peer-port"
         )
-    _refuse_login("--cluster-nodes", text)
+    _reject_credentials("--cluster-nodes", text)
     peers = []
     for part in filter(None, re.split(r"[,\s]+", text)):  # YAML may list one node per line
         id, _, address = part.partition(":")
@@ -609,7 +613,7 @@ def parse_cluster_nodes(text: str) -> tuple[Peer, ...]:
 
 def parse_addresses(text: str) -> tuple[Peer, ...]:
     """Parse `host:port,...` into unnamed peers. Raise `ConfigError` for an invalid entry."""
-    _refuse_login("--join", text)
+    _reject_credentials("--join", text)
     peers = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         host, port = split_address(part)
@@ -631,7 +635,7 @@ def _check_name(said: str, name: str) -> None:
         )
 
 
-def _refuse_login(option: str, text: str) -> None:
+def _reject_credentials(option: str, text: str) -> None:
     """Reject credentials in an address list, before an error message can quote a password."""
     if "@" in text:
         raise ConfigError(
@@ -662,7 +666,7 @@ def split_address(text: str) -> tuple[str, int]:
     return (host, number) if number and HOST_NAME.fullmatch(host) else ("", 0)
 
 
-def is_here(host: str) -> bool:
+def is_local_host(host: str) -> bool:
     """Return whether `host` is "localhost" or parses as a loopback IP address."""
     try:
         return ip_address(host).is_loopback

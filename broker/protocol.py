@@ -29,7 +29,7 @@ from broker.wire.commands import AnyAnswer as AnyAnswer
 from broker.wire.keys import *
 from broker.wire.locks import *
 from broker.wire.metadata import *
-from broker.wire.nesting import IS_UNLIMITED, LEVELS_MAX, refuse_deep
+from broker.wire.nesting import IS_UNLIMITED, LEVELS_MAX, check_nesting
 from broker.wire.plain_values import encode_subclass
 from broker.wire.queues import *
 from broker.wire.results import *
@@ -137,14 +137,14 @@ class Content(msgspec.Struct, array_like=True):
     body: bytes
 
 
-class _Parts(msgspec.Struct, array_like=True):
+class _RawContentHead(msgspec.Struct, array_like=True):
     """The undecoded properties and headers of a `Content`, used to measure their sizes."""
 
     properties: msgspec.Raw
     headers: msgspec.Raw
 
 
-class _Headed(msgspec.Struct, array_like=True):
+class _HeadersOnly(msgspec.Struct, array_like=True):
     """A view of `Content` that decodes only the headers, to avoid copying the body."""
 
     properties: msgspec.Raw
@@ -153,15 +153,15 @@ class _Headed(msgspec.Struct, array_like=True):
 
 
 _content = msgspec.msgpack.Decoder(Content)
-_headed = msgspec.msgpack.Decoder(_Headed)
-_parts = msgspec.msgpack.Decoder(_Parts)
+_headed = msgspec.msgpack.Decoder(_HeadersOnly)
+_parts = msgspec.msgpack.Decoder(_RawContentHead)
 
 
 def encode_content(content: Content) -> bytes:
     """Encode a message payload. Raise one of `UNENCODABLE` for an unsupported value."""
     payload = _encoder.encode(content)
     if IS_UNLIMITED and len(payload) - len(content.body) > LEVELS_MAX:
-        refuse_deep((content.properties, content.headers))
+        check_nesting((content.properties, content.headers))
     return payload
 
 

@@ -18,17 +18,17 @@ Columns = Mapping[str, Callable[[Any], Cell]]
 """Maps each column header to a function that returns an item's cell in that column."""
 
 
-WHOLE = 36
+MIN_CELL_WIDTH = 36
 """Minimum width of a truncated cell. It fits a task id and most names."""
-KEPT = 2  #: leading columns that identify the row and are never dropped
-_NOTHING = ("-", "", "0", "0.0", "no")
+KEPT_COLUMNS = 2  #: leading columns that identify the row and are never dropped
+_EMPTY_CELLS = ("-", "", "0", "0.0", "no")
 
 
 def table(
     headers: Sequence[str],
     rows: Sequence[Sequence[Cell]],
     width: int | None = None,
-    kept: int = KEPT,
+    kept: int = KEPT_COLUMNS,
 ) -> str:
     """Format rows as a table, with numeric columns right-aligned.
 
@@ -52,13 +52,13 @@ def table(
     return "\n".join(lines)
 
 
-def table_of(seen: Iterable[Any], columns: Columns, kept: int = KEPT) -> str:
+def format_item_table(seen: Iterable[Any], columns: Columns, kept: int = KEPT_COLUMNS) -> str:
     """Format a table with one row per item. See `table` for `kept`."""
     rows = [[cell(each) for cell in columns.values()] for each in seen]
     return table(tuple(columns), rows, kept=kept)
 
 
-def listed(
+def format_listing(
     seen: Sequence[Any], columns: Columns, total: int, *, numbered: bool = False
 ) -> list[str]:
     """Return a blank line, a table and a count of omitted items, or [] if `seen` is empty."""
@@ -68,7 +68,7 @@ def listed(
         places = count(1)
         columns = {"NEXT": lambda _: next(places), **columns}
     more = [f"... and {total - len(seen):,} more"] if total > len(seen) else []
-    return ["", table_of(seen, columns), *more]
+    return ["", format_item_table(seen, columns), *more]
 
 
 def terminal_width() -> int | None:
@@ -102,13 +102,13 @@ def _fit(columns: list[_Column], width: int, kept: int) -> list[str]:
         return sum(column.width + 2 for column in columns) - 2 - width
 
     for column in sorted(columns, key=lambda column: -column.width):
-        if excess() > 0 and column.width > WHOLE:
-            column.cut(max(WHOLE, column.width - excess()))
+        if excess() > 0 and column.width > MIN_CELL_WIDTH:
+            column.cut(max(MIN_CELL_WIDTH, column.width - excess()))
     order = [column.header for column in columns]
     missing = []
     for says_nothing in (True, False):
         for column in columns[: kept - 1 : -1]:
-            if excess() > 0 and (not says_nothing or set(column.cells) <= set(_NOTHING)):
+            if excess() > 0 and (not says_nothing or set(column.cells) <= set(_EMPTY_CELLS)):
                 columns.remove(column)
                 missing.append(column.header)
     return sorted(missing, key=order.index)

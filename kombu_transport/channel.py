@@ -30,13 +30,13 @@ from broker.client import Client, Consumer, Delivery, Outcome
 from broker.errors import Code, NoRoute, RaftMQError
 from broker.protocol import Content
 from broker.wire.plain_values import plain
-from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translated
+from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translate_error
 from kombu_transport.message import Message, encode_message, to_content
 from kombu_transport.options import BEYOND_GRACE_S, Options
 from kombu_transport.publishing.batch import PublishBatch
 from kombu_transport.publishing.missing_queues import MissingQueues, needs_queue
 from kombu_transport.publishing.revocation import is_control, revoked_tasks
-from kombu_transport.publishing.stream import BLOCK, Sent, Stream
+from kombu_transport.publishing.stream import BLOCK, PublishPipeline, SentMessage
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ CANCEL_TIMEOUT_S = 5.0
 LOCKED_S = BEYOND_GRACE_S
 """Seconds by which a dead client's exclusive queue can outlive the grace period."""
 
-LOCKED_AGAIN_S = 0.25
+LOCKED_RETRY_S = 0.25
 
 CONSUMER_PRIORITY_MAX = (1 << 31) - 1
 
@@ -71,7 +71,7 @@ class ChannelConnection(Protocol):
     def connected(self) -> bool:
         """Whether the connection is usable."""
 
-    def publish_ahead(
+    def publish_async(
         self,
         payload: bytes,
         exchange: str,
@@ -95,7 +95,7 @@ class Channel(StdChannel):
 
     supports_batch_publish = True
 
-    stream: Stream | None = None
+    stream: PublishPipeline | None = None
     """Collects the confirms while a Celery group is being published; otherwise None."""
 
     def __init__(self, connection: ChannelConnection, channel_id: int) -> None:
@@ -159,11 +159,11 @@ class Channel(StdChannel):
         is_task = needs_queue(exchange, options)
         try:
             if not (connection.options.confirm_publish or mandatory):
-                connection.publish_ahead(
+                connection.publish_async(
                     payload, exchange, routing_key or "", priority, options, mandatory=is_task
                 )
-            elif not mandatory and (stream := self._stream_now()) is not None:
-                sent = Sent(message, exchange, routing_key or "")
+            elif not mandatory and (stream := self._current_stream()) is not None:
+                sent = SentMessage(message, exchange, routing_key or "")
                 stream.publish(self._broker, sent, priority, options, payload)
             else:
                 self._broker.publish(
@@ -179,19 +179,19 @@ class Channel(StdChannel):
             if not mandatory:
                 assert options is not None
                 raise self._missing_queues.error(error, options["key"]) from error
-            self._returned(error, exchange, routing_key, message)
+            self._handle_return(error, exchange, routing_key, message)
         except RaftMQError as error:
-            raise translated(error) from error
+            raise translate_error(error) from error
         if self._missing_queues and is_task:
             assert options is not None
-            self._missing_queues.found(options["key"])
+            self._missing_queues.mark_routed(options["key"])
         if is_control(exchange) and isinstance(message, Content):
             self._revoke(message)
 
-    def _stream_now(self) -> Stream | None:
+    def _current_stream(self) -> PublishPipeline | None:
         """Return the stream that collects the caller's confirms, or None outside of a batch."""
         for stream in (self.stream, BLOCK.get()):
-            if stream is not None and stream.is_mine:
+            if stream is not None and stream.accepts_caller:
                 return stream
         return None
 
@@ -213,11 +213,11 @@ class Channel(StdChannel):
                 error,
             )
 
-    def _returned(
+    def _handle_return(
         self, error: RaftMQError, exchange: str, routing_key: str, message: Content | str | bytes
     ) -> None:
         callbacks = self.events["basic_return"]
-        returned = translated(error)
+        returned = translate_error(error)
         if not callbacks:
             raise returned from error
         for callback in list(callbacks):
@@ -233,7 +233,7 @@ class Channel(StdChannel):
         `timeout` is in seconds and defaults to `request_timeout`. Raises a recoverable connection
         error if a message was not confirmed. The application decides whether to republish it.
         """
-        self._open().flush(timeout)
+        self._require_connection().flush(timeout)
 
     # --- declaring ------------------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class Channel(StdChannel):
                 f"exchange {exchange!r}: unsupported exchange type {type!r}; use one of {kinds}",
                 Code.NOT_IMPLEMENTED,
             )
-        self._ask(
+        self._call_broker(
             self._broker.declare_exchange,
             exchange,
             type,
@@ -277,7 +277,7 @@ class Channel(StdChannel):
 
     def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
         """Delete an exchange and its bindings. Do nothing if the exchange does not exist."""
-        self._ask(self._broker.delete_exchange, exchange, if_unused=bool(if_unused))
+        self._call_broker(self._broker.delete_exchange, exchange, if_unused=bool(if_unused))
 
     def exchange_bind(
         self,
@@ -288,7 +288,7 @@ class Channel(StdChannel):
         arguments: dict[str, Any] | None = None,
     ) -> None:
         """Bind two exchanges, so that `source` routes matching messages to `destination`."""
-        self._ask(
+        self._call_broker(
             self._broker.bind_exchange,
             destination,
             source,
@@ -304,7 +304,7 @@ class Channel(StdChannel):
         nowait: bool = False,
         arguments: dict[str, Any] | None = None,
     ) -> None:
-        self._ask(
+        self._call_broker(
             self._broker.unbind_exchange,
             destination,
             source,
@@ -331,10 +331,10 @@ class Channel(StdChannel):
         Before raising 405, an exclusive declaration is retried for `session_grace` plus `LOCKED_S`
         seconds, which is long enough for a dead client's session to expire.
         """
-        ends = time.monotonic() + self._open().options.session_grace + LOCKED_S
+        ends = time.monotonic() + self._require_connection().options.session_grace + LOCKED_S
         while True:
             try:
-                info = self._ask(
+                info = self._call_broker(
                     self._broker.declare_queue,
                     queue or f"amq.gen-{uuid.uuid4().hex}",
                     passive=bool(passive),
@@ -348,7 +348,7 @@ class Channel(StdChannel):
                 # still own.
                 if passive or not exclusive or time.monotonic() >= ends:
                     raise
-                time.sleep(LOCKED_AGAIN_S)
+                time.sleep(LOCKED_RETRY_S)
             else:
                 return queue_declare_ok_t(info.name, info.messages, info.consumers)
 
@@ -360,7 +360,7 @@ class Channel(StdChannel):
         nowait: bool = False,
         arguments: dict[str, Any] | None = None,
     ) -> None:
-        self._ask(
+        self._call_broker(
             self._broker.bind_queue,
             queue,
             exchange,
@@ -376,7 +376,7 @@ class Channel(StdChannel):
         nowait: bool = False,
         arguments: dict[str, Any] | None = None,
     ) -> None:
-        self._ask(
+        self._call_broker(
             self._broker.unbind_queue,
             queue,
             exchange,
@@ -392,7 +392,7 @@ class Channel(StdChannel):
         nowait: bool = False,
     ) -> int:
         """Delete a queue and return the number of messages in it, or 0 if it did not exist."""
-        deleted: int = self._ask(
+        deleted: int = self._call_broker(
             self._broker.delete_queue, queue, if_unused=bool(if_unused), if_empty=bool(if_empty)
         )
         return deleted
@@ -402,7 +402,7 @@ class Channel(StdChannel):
 
         Raises channel error 404 if the queue does not exist.
         """
-        purged: int = self._ask(self._broker.purge_queue, queue)
+        purged: int = self._call_broker(self._broker.purge_queue, queue)
         return purged
 
     # --- consuming ------------------------------------------------------------------------
@@ -415,7 +415,7 @@ class Channel(StdChannel):
         The limit takes effect immediately, including for existing consumers. `prefetch_size` is
         ignored.
         """
-        self._ask(self._channel.set_prefetch, prefetch_count, read_ahead=self._reads_ahead)
+        self._call_broker(self._channel.set_prefetch, prefetch_count, read_ahead=self._reads_ahead)
 
     def basic_consume(
         self,
@@ -436,12 +436,12 @@ class Channel(StdChannel):
         if type(priority) is not int or abs(priority) > CONSUMER_PRIORITY_MAX:
             text = f"argument 'x-priority' must be a 32-bit integer, not {priority!r}"
             raise refusal(text, Code.PRECONDITION_FAILED)
-        self._open().has_consumed = True
-        self._consumers[tag] = self._ask(
+        self._require_connection().has_consumed = True
+        self._consumers[tag] = self._call_broker(
             self._channel.consume,
             queue,
             on_delivery=self._receiver(tag, no_ack, callback or _discard),
-            on_cancel=self._canceller(tag, on_cancel),
+            on_cancel=self._cancel_callback(tag, on_cancel),
             no_ack=no_ack,
             tag=tag,
             exclusive=bool(exclusive),
@@ -486,7 +486,7 @@ class Channel(StdChannel):
 
         return receive
 
-    def _canceller(
+    def _cancel_callback(
         self, tag: str, on_cancel: Callable[[str], Any] | None
     ) -> Callable[[Consumer], None]:
         """Return the callback for when the broker cancels a consumer whose queue was deleted."""
@@ -514,16 +514,16 @@ class Channel(StdChannel):
         consumer = self._consumers.pop(consumer_tag, None)
         if consumer is None:
             return
-        connection = self._open()
+        connection = self._require_connection()
         try:
             self._channel.cancel(consumer, CANCEL_TIMEOUT_S)
         except RaftMQError as error:
-            raise translated(error) from error
+            raise translate_error(error) from error
         connection.on_consumer_cancelled()
 
     def basic_get(self, queue: str = "", no_ack: bool = False) -> Message | None:
         """Fetch one message from a queue, or return None if no message is ready."""
-        delivery = self._ask(self._channel.get, queue, no_ack)
+        delivery = self._call_broker(self._channel.get, queue, no_ack)
         if delivery is None:
             return None
         tag = next(self._tags)
@@ -610,7 +610,7 @@ class Channel(StdChannel):
         self._settle(delivery_tag, multiple, Outcome.REQUEUE if requeue else Outcome.DROP)
 
     def _settle(self, tag: int, multiple: bool, outcome: Outcome) -> None:
-        self._open()
+        self._require_connection()
         unsettled = self._unsettled
         if multiple:
             found = (unsettled.pop(one, None) for one in list(unsettled) if one <= tag or not tag)
@@ -623,13 +623,13 @@ class Channel(StdChannel):
         try:
             self._channel.settle(deliveries, outcome)
         except RaftMQError as error:
-            raise translated(error) from error
+            raise translate_error(error) from error
 
     def basic_recover(self, requeue: bool = False) -> None:
         """Requeue all unacknowledged messages for redelivery."""
-        self._open()
+        self._require_connection()
         self._unsettled.clear()
-        self._ask(self._channel.recover)
+        self._call_broker(self._channel.recover)
 
     # --- flow control and closing ---------------------------------------------------------
 
@@ -653,35 +653,35 @@ class Channel(StdChannel):
             if connection.connected:
                 connection.flush()
         finally:
-            self.forget()
+            self.mark_closed()
             connection.channels.pop(self.channel_id, None)
             if connection.connected:
-                self._ask_closing()
+                self._close_broker_channel()
 
-    def _ask_closing(self) -> None:
+    def _close_broker_channel(self) -> None:
         try:
             self._channel.close(CANCEL_TIMEOUT_S)
         except RaftMQError as error:
-            raise translated(error) from error
+            raise translate_error(error) from error
 
-    def forget(self) -> None:
+    def mark_closed(self) -> None:
         """Mark the channel as closed without notifying the broker, once the connection is gone."""
         self.connection = None
         self._consumers.clear()
         self._unsettled.clear()
 
-    def _open(self) -> ChannelConnection:
+    def _require_connection(self) -> ChannelConnection:
         connection = self.connection
         if connection is None:
             raise BrokerUnavailable("the channel is closed")
         return connection
 
-    def _ask(self, operation: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._open()
+    def _call_broker(self, operation: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._require_connection()
         try:
             return operation(*args, **kwargs)
         except RaftMQError as error:
-            raise translated(error) from error
+            raise translate_error(error) from error
 
 
 def _discard(message: Message) -> None:

@@ -28,30 +28,30 @@ from broker.errors import RaftMQError
 from broker.system.at_exit import at_exit
 from kombu_transport.channel import Channel
 from kombu_transport.contrib.tracing import channel_class
-from kombu_transport.errors import BrokerUnavailable, PublishFailed, translated
+from kombu_transport.errors import BrokerUnavailable, PublishFailed, translate_error
 from kombu_transport.options import Options
-from kombu_transport.results.link import DAY_S, ends_with_program
-from kombu_transport.worker.shutdown import is_handling_signal, is_told
+from kombu_transport.results.link import DAY_S, is_background_thread_at_exit
+from kombu_transport.worker.shutdown import is_handling_signal, is_shutting_down
 
 logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
 """Timeout in seconds for closing a connection, including the wait for confirms."""
 
-NOTHING_TO_COME_S = 0.001
-"""Replacement for timeouts up to `MOMENT_S` on a connection that has never had a consumer.
+IDLE_POLL_S = 0.001
+"""Replacement for timeouts up to `SHORT_TIMEOUT_S` on a connection that has never had a consumer.
 
 No events can arrive on such a connection. Celery's gevent and eventlet workers poll their event
 dispatcher's connection for 0.1 s between messages to keep heartbeats going, which would limit them
 to 10 tasks per second.
 """
 
-MOMENT_S = 0.1
+SHORT_TIMEOUT_S = 0.1
 
-EVENTS_PER_TURN = 100
+EVENTS_PER_ITERATION = 100
 """Maximum number of events dispatched per event loop iteration, so that other callbacks can run."""
 
-TURN_S = 0.001
+ITERATION_BUDGET_S = 0.001
 """Seconds after which a loop iteration stops dispatching events.
 
 The solo pool runs a task while its event is being dispatched. The worker acknowledges the task, and
@@ -87,13 +87,13 @@ class Connection:
         """Whether the worker can finalize tasks that the broker has marked as not to be run."""
         self.is_stopping = False
         """Whether the application is shutting down, so that undispatched messages are requeued."""
-        self.ends_at_once = False
+        self.in_cold_shutdown = False
         """Whether the worker cancelled a consumer during a cold shutdown. No more messages may be
         dispatched, because the solo pool would run the task inside the cancel call.
         """
-        self._ahead = broker.pipeline()
-        self._last_ahead: Pending | None = None
-        self._beginning = threading.Lock()
+        self._pipeline = broker.pipeline()
+        self._last_pending: Pending | None = None
+        self._first_publish_lock = threading.Lock()
         self._loop: Any = None
         self._loop_fd = -1
         _connections.add(self)
@@ -125,7 +125,7 @@ class Connection:
         try:
             channel = self.channels[number] = channel_class()(self, number)
         except RaftMQError as error:
-            raise translated(error) from error
+            raise translate_error(error) from error
         return channel
 
     def drain_events(self, timeout: float | None = None) -> None:
@@ -133,31 +133,31 @@ class Connection:
 
         Args:
             timeout: Seconds to wait; 0 polls and None waits indefinitely. If the connection
-                has never had a consumer, a timeout up to `MOMENT_S` is shortened to
-                `NOTHING_TO_COME_S`.
+                has never had a consumer, a timeout up to `SHORT_TIMEOUT_S` is shortened to
+                `IDLE_POLL_S`.
 
         Raises:
             TimeoutError: No event arrived. This is the same class as `socket.timeout`.
             BrokerUnavailable: The session was lost.
         """
-        if timeout and timeout <= MOMENT_S and not self.has_consumed:
-            timeout = min(timeout, NOTHING_TO_COME_S)
+        if timeout and timeout <= SHORT_TIMEOUT_S and not self.has_consumed:
+            timeout = min(timeout, IDLE_POLL_S)
         if not self._handle_one(timeout):
             raise TimeoutError("no event")
 
     def _handle_one(self, timeout: float | None) -> bool:
         if self._closed:
             self.check()
-        if self.ends_at_once:
+        if self.in_cold_shutdown:
             return False
         try:
             event = self.broker.next_event(timeout)
         except RaftMQError as error:
-            if ends_with_program():
+            if is_background_thread_at_exit():
                 # The process is exiting, so suppress the error to avoid a reconnect.
                 time.sleep(DAY_S if timeout is None else timeout)
                 return False
-            raise translated(error) from error
+            raise translate_error(error) from error
         if event is None:
             return False
         consumer = event.consumer
@@ -172,7 +172,7 @@ class Connection:
         """Dispatch the events that have already arrived, unless the application is stopping."""
         if is_handling_signal():
             # not for a connection that a task uses in another thread
-            self.ends_at_once = self.is_worker
+            self.in_cold_shutdown = self.is_worker
             return
         if self.is_stopping:
             return
@@ -180,14 +180,14 @@ class Connection:
             if not self._handle_one(0):
                 break
 
-    def forget_declared(self) -> None:
+    def clear_declaration_cache(self) -> None:
         """Clear Kombu's declaration cache, so that it redeclares before the next publish."""
         if self.client is not None:
             self.client.declared_entities.clear()
 
     # --- asynchronous publishing ----------------------------------------------------------
 
-    def publish_ahead(
+    def publish_async(
         self,
         payload: bytes,
         exchange: str,
@@ -203,14 +203,14 @@ class Connection:
         outstanding confirms and raises `PublishFailed`. A mandatory message fails if it is
         unroutable.
         """
-        last = self._last_ahead
+        last = self._last_pending
         if last is not None:
             assert last.group is not None
             if last.group.error is not None:
                 self.flush()
         # The first message starts the pipeline, so only one thread may send it.
-        with self._beginning if last is None else _NO_LOCK:
-            self._last_ahead = self._ahead.publish(
+        with self._first_publish_lock if last is None else _NO_LOCK:
+            self._last_pending = self._pipeline.publish(
                 payload,
                 exchange,
                 routing_key,
@@ -225,12 +225,12 @@ class Connection:
         `timeout` is in seconds and defaults to `request_timeout`. Raises `PublishFailed`, a
         recoverable connection error, if a message was not confirmed.
         """
-        if self._last_ahead is None:
+        if self._last_pending is None:
             return
         try:
-            self._ahead.flush(timeout)
+            self._pipeline.flush(timeout)
         except RaftMQError as error:
-            self.forget_declared()  # the queue may have been deleted
+            self.clear_declaration_cache()  # the queue may have been deleted
             text = f"an asynchronously published message was not confirmed: {error}"
             # Kombu retries the publish that raises this error, but not the one that failed.
             logger.error("%s", text)
@@ -239,8 +239,8 @@ class Connection:
     @property
     def unconfirmed(self) -> int:
         """Number of asynchronously published messages that are not yet confirmed."""
-        last = self._last_ahead
-        return 0 if last is None or last.group is None else last.group.under_way
+        last = self._last_pending
+        return 0 if last is None or last.group is None else last.group.unconfirmed
 
     # --- event loop -----------------------------------------------------------------------
 
@@ -263,11 +263,11 @@ class Connection:
 
     def _on_readable(self) -> None:
         # a task may already have run in the worker's first iteration and received the signal
-        if is_told():
+        if is_shutting_down():
             return
         # The descriptor stays readable, so the next iteration dispatches any remaining events.
-        end = time.monotonic() + TURN_S
-        for _ in range(EVENTS_PER_TURN):
+        end = time.monotonic() + ITERATION_BUDGET_S
+        for _ in range(EVENTS_PER_ITERATION):
             if not self._handle_one(0) or time.monotonic() >= end:
                 break
 
@@ -288,7 +288,7 @@ class Connection:
             if self.broker.is_open:
                 self.flush(CLOSE_TIMEOUT_S)
         finally:
-            self._forget()
+            self._mark_closed()
             self.broker.close(max(0.1, deadline - time.monotonic()))
 
     def collect(self) -> None:
@@ -301,14 +301,14 @@ class Connection:
                 "connection was dropped before the broker confirmed them",
                 self.unconfirmed,
             )
-        self._forget()
+        self._mark_closed()
         self.broker.collect()
 
-    def _forget(self) -> None:
+    def _mark_closed(self) -> None:
         self._closed = True
         self.unregister()
         for channel in list(self.channels.values()):
-            channel.forget()
+            channel.mark_closed()
         self.channels.clear()
 
 

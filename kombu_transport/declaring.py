@@ -18,9 +18,9 @@ from kombu.exceptions import KombuError
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import RaftMQError
 
-AT_ONCE: Final = 32
+CONCURRENCY: Final = 32
 """Number of queues that are declared concurrently."""
-MANY: Final = 8
+QUEUES_MIN: Final = 8
 """Minimum number of queues for concurrent declaration. Below it, Kombu declares them as usual."""
 
 log = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ def declare_queues(connection: Connection, queues: Iterable[Queue]) -> None:
             queue(channel).declare()
 
     connection.ensure_connection(max_retries=1)
-    with ThreadPoolExecutor(AT_ONCE, "declare") as pool:
+    with ThreadPoolExecutor(CONCURRENCY, "declare") as pool:
         for done in [pool.submit(declare, queue) for queue in queues]:
             done.result()
 
@@ -50,7 +50,7 @@ def declare_for_worker(instance: Any, **_: Any) -> None:
     the last queue already exists, all queues are assumed to exist and this step is skipped.
     """
     queues = [queue for queue in instance.app.amqp.queues.consume_from.values() if queue.exchange]
-    if len(queues) < MANY:
+    if len(queues) < QUEUES_MIN:
         return
     try:
         with instance.app.connection_for_read() as connection:

@@ -24,9 +24,9 @@ from msgspec.structs import fields
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Cache
 from broker.client.cache.calls import UNKNOWN
-from broker.client.session.checks import KEY_BYTES_MAX, SECONDS_MAX, bounded
+from broker.client.session.checks import KEY_BYTES_MAX, SECONDS_MAX, truncate_with_hash
 from broker.errors import ConfigError, InvalidArgument, NotFound, PreconditionFailed
-from kombu_transport.app.shared_caches import CacheLink, CacheOptions, cache_from
+from kombu_transport.app.shared_caches import CacheLink, CacheOptions, cache_from_settings
 from kombu_transport.contrib.django_lock import CacheLock
 from kombu_transport.results.link import address_of
 
@@ -55,7 +55,9 @@ class RaftMQCache(BaseCache):
             if unknown:
                 known = ", ".join(sorted(OPTIONS))
                 raise ConfigError(f"unknown option {unknown[0]!r}; the options are: {known}")
-            cache = cache_from(address_of(url), options, name="django", serializer="pickle")
+            cache = cache_from_settings(
+                address_of(url), options, name="django", serializer="pickle"
+            )
         except (ConfigError, InvalidArgument) as error:
             raise ImproperlyConfigured(f"CACHES: {error}") from error
         self.raftmq: Cache = cache
@@ -182,7 +184,7 @@ class RaftMQCache(BaseCache):
 
     def key_of(self, key: Any, version: int | None) -> str:
         """Return the cluster key for a cache key, truncating a long key and appending a hash."""
-        return bounded(self.make_and_validate_key(key, version), KEY_BYTES_MAX)
+        return truncate_with_hash(self.make_and_validate_key(key, version), KEY_BYTES_MAX)
 
     def ttl_of(self, timeout: Any) -> float | None:
         """Convert a Django timeout to a TTL in seconds: 0 for no expiry, None if already expired.

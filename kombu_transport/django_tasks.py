@@ -63,7 +63,7 @@ except ImportError:  # before Django 6
 RUN: Final = DJANGO_RUNNER
 """Name of the Celery task that runs Django tasks. It appears in messages and must not change."""
 OPTIONS: Final = frozenset({"app"})
-MIDDLE: Final = 4
+DEFAULT_BROKER_PRIORITY: Final = 4
 """Broker priority that corresponds to Django's priority 0."""
 
 
@@ -153,14 +153,18 @@ class RaftMQBackend(BaseTaskBackend):
         record = decode_record(data)
         result = result_of(str(result_id), task_of(record), record)
         if ended is not None:
-            _add_end(result, backend.decode(ended), record)
+            _apply_celery_result(result, backend.decode(ended), record)
         return result
 
 
 def broker_priority(priority: int) -> int:
     """Map a Django priority (-100 to 100) to a broker priority (0 to 9)."""
     # Round away from zero so that 1 runs before 0, and -1 after it.
-    return MIDDLE - (-priority // 20) if priority > 0 else MIDDLE + priority // 25
+    return (
+        DEFAULT_BROKER_PRIORITY - (-priority // 20)
+        if priority > 0
+        else DEFAULT_BROKER_PRIORITY + priority // 25
+    )
 
 
 def _serializer(app: Any) -> str:
@@ -205,19 +209,19 @@ def result_of(id: str, task: Any, record: TaskRecord) -> Any:
     )
 
 
-def _add_end(result: Any, meta: Mapping[str, Any], record: TaskRecord) -> None:
+def _apply_celery_result(result: Any, meta: Mapping[str, Any], record: TaskRecord) -> None:
     """Update a `TaskResult` with the state and result that Celery stored."""
     status, value = meta["status"], meta["result"]
     if status == states.RETRY:
-        _change(result, status=TaskResultStatus.READY)
+        _set_fields(result, status=TaskResultStatus.READY)
     if status not in states.READY_STATES:
         return
-    _change(result, finished_at=_moment(meta.get("date_done")))
+    _set_fields(result, finished_at=_to_django_time(meta.get("date_done")))
     if status == states.SUCCESS:
-        _change(result, status=TaskResultStatus.SUCCESSFUL, _return_value=value)
+        _set_fields(result, status=TaskResultStatus.SUCCESSFUL, _return_value=value)
         return
     name, trace = record.error_class or _stored_class_path(value), meta.get("traceback") or ""
-    _change(result, status=TaskResultStatus.FAILED)
+    _set_fields(result, status=TaskResultStatus.FAILED)
     result.errors.append(TaskError(exception_class_path=name, traceback=trace))
 
 
@@ -234,13 +238,13 @@ def _class_path(error: object) -> str:
     return f"{type(error).__module__}.{type(error).__qualname__}"
 
 
-def _change(result: Any, **fields: Any) -> None:
+def _set_fields(result: Any, **fields: Any) -> None:
     """Set fields on a frozen `TaskResult`, as Django's own backends do."""
     for name, value in fields.items():
         object.__setattr__(result, name, value)
 
 
-def _moment(stored: str | datetime | None) -> datetime | None:
+def _to_django_time(stored: str | datetime | None) -> datetime | None:
     """Convert a timestamp stored by Celery to an aware or naive datetime, following `USE_TZ`."""
     if stored is None:
         return None
@@ -274,12 +278,12 @@ def run(self: Any, data: dict[str, Any]) -> Any:
         record.error_class, trace = _class_path(error), "".join(format_exception(error))
         store_finished(self.app, request.id, record, time.monotonic() - started)
         result.errors.append(TaskError(exception_class_path=record.error_class, traceback=trace))
-        _change(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
+        _set_fields(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
         request.is_announced = True
         task_finished.send(sender, task_result=result)
         raise
     store_finished(self.app, request.id, record, time.monotonic() - started)
-    _change(
+    _set_fields(
         result,
         status=TaskResultStatus.SUCCESSFUL,
         finished_at=django_time.now(),
@@ -312,5 +316,5 @@ def _announce_failure(request: Any, error: BaseException) -> None:
     result = result_of(request.id, task, record)
     trace = "".join(format_exception(error))
     result.errors.append(TaskError(exception_class_path=_class_path(error), traceback=trace))
-    _change(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
+    _set_fields(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
     task_finished.send(type(task.get_backend()), task_result=result)

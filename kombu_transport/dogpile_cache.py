@@ -22,11 +22,11 @@ from dogpile.cache.region import RegionInvalidationStrategy
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Cache, Lock
-from broker.client.cache.calls import lock_of
-from broker.client.session.checks import KEY_BYTES_MAX, bounded
+from broker.client.cache.calls import compute_lock_arguments
+from broker.client.session.checks import KEY_BYTES_MAX, truncate_with_hash
 from broker.errors import ConfigError, LockError, LockTimeout, Unavailable
-from kombu_transport.app.shared_caches import cache_from
-from kombu_transport.options import parsed
+from kombu_transport.app.shared_caches import cache_from_settings
+from kombu_transport.options import parse_struct
 from kombu_transport.results.link import address_of
 
 OWNERS: Final = 1 << 31
@@ -59,9 +59,9 @@ class RaftMQBackend(BytesBackend):
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
-        self.options = parsed(arguments, BackendOptions)
+        self.options = parse_struct(arguments, BackendOptions)
         said = {**arguments, "serializer": "bytes"}
-        self.cache: Cache = cache_from(address_of(self.options.url), said, name="dogpile")
+        self.cache: Cache = cache_from_settings(address_of(self.options.url), said, name="dogpile")
 
     def get_mutex(self, key: str) -> CacheMutex | None:
         return Mutex(self.cache, key) if self.options.distributed_lock else None
@@ -91,7 +91,7 @@ class RaftMQBackend(BytesBackend):
 
 def key_of(key: str) -> str:
     """Return the cluster key for a region key, truncating a long key and appending a hash."""
-    return bounded(key, KEY_BYTES_MAX)
+    return truncate_with_hash(key, KEY_BYTES_MAX)
 
 
 class Mutex(CacheMutex):
@@ -101,7 +101,7 @@ class Mutex(CacheMutex):
     """
 
     def __init__(self, cache: Cache, key: str) -> None:
-        self._client, self._lock = cache.client, lock_of(cache.name, key)
+        self._client, self._lock = cache.client, compute_lock_arguments(cache.name, key)
         self._held: Lock | None = None
 
     def acquire(self, wait: bool = True) -> bool:

@@ -72,7 +72,7 @@ def envelope_options(
         if eta is not None:
             # A task delivered early would count as running for its fairness key while the worker
             # waits for the `eta`.
-            _hold(eta, 0 if headers.get(KEY) else eta_lead_ms, options)
+            _add_delay(eta, 0 if headers.get(KEY) else eta_lead_ms, options)
         # A retry reuses the headers of the first attempt, but is not a duplicate.
         if headers.get("retries"):
             return options
@@ -101,7 +101,7 @@ def _ttl_ms(expiration: Any) -> int:
     return ttl_ms
 
 
-def _hold(eta: Any, lead_ms: int, options: Options) -> None:
+def _add_delay(eta: Any, lead_ms: int, options: Options) -> None:
     """Add the options that make the broker delay a message until shortly before its `eta`.
 
     The message is delivered immediately if the `eta` is naive, because it then depends on the

@@ -84,7 +84,7 @@ _NAMED = frozenset(
 """Codes whose name prefixes the error message, as in RabbitMQ. Applications match on the prefix."""
 
 
-def translated(error: RaftMQError) -> Exception:
+def translate_error(error: RaftMQError) -> Exception:
     """Return the Kombu exception for a broker error. Callers should raise it `from error`."""
     if isinstance(error, Refused):
         refused: Exception = refusal(error.text, error.code)

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 logger = logging.getLogger(__name__)
 
 
-class Moment(Enum):
+class InstallPhase(Enum):
     """The point at which a patch is installed.
 
     Only the first three also affect applications on other brokers. For those applications, the
@@ -44,7 +44,7 @@ class Moment(Enum):
 
 
 class Patch(NamedTuple):
-    moment: Moment
+    moment: InstallPhase
     target: str
     """`module:attribute`, or `app:attribute` or `consumer:attribute` for per-worker objects."""
     wrapper: str
@@ -65,27 +65,27 @@ _QUORUM_QUEUE_USERS: Final = (
 
 PATCHES: Final = (
     Patch(
-        Moment.FIRST_APP,
+        InstallPhase.FIRST_APP,
         "celery.canvas:group._apply_tasks",
         "publishing.celery_wrappers:publishing_in_batch",
         "Publish a group as one batch instead of waiting for a commit per task.",
     ),
     Patch(
-        Moment.COMMAND_LINE,
+        InstallPhase.COMMAND_LINE,
         "celery.app.utils:maybe_sanitize_url",
         "app.masked_urls:masking_all_nodes",
         "`celery report` cannot parse a URL with several nodes.",
         versions="before 5.7",
     ),
     Patch(
-        Moment.CANCELLATION,
+        InstallPhase.CANCELLATION,
         "celery.worker.control:Panel.data.revoke",
         "worker.cancellation:noting_revocations",
         "A running task must be able to detect that it was revoked.",
     ),
     *(
         Patch(
-            Moment.TRANSPORT,
+            InstallPhase.TRANSPORT,
             f"{module}:detect_quorum_queues",
             "publishing.quorum_queues:without_quorum_queues",
             "Celery would delay an ETA task in a quorum queue a second time.",
@@ -95,13 +95,13 @@ PATCHES: Final = (
         for module in _QUORUM_QUEUE_USERS
     ),
     Patch(
-        Moment.TRANSPORT,
+        InstallPhase.TRANSPORT,
         "celery.app.task:Task.signature_from_request",
         "publishing.celery_wrappers:keeping_arguments_hidden",
         "A retry would reveal arguments that `argsrepr` hides.",
     ),
     Patch(
-        Moment.TRANSPORT,
+        InstallPhase.TRANSPORT,
         "flower.utils.broker:Broker.__new__",
         "contrib.flower:choosing_raftmq",
         "Flower has a fixed list of URL schemes.",
@@ -110,7 +110,7 @@ PATCHES: Final = (
     ),
     *(
         Patch(
-            Moment.WORKER,
+            InstallPhase.WORKER,
             f"celery.app.task:Task.{method}",
             "worker.follow_ups:requeuing_if_unsent",
             "A task must not fail because the broker temporarily cannot accept its next message.",
@@ -118,51 +118,51 @@ PATCHES: Final = (
         for method in ("retry", "on_replace")
     ),
     Patch(
-        Moment.WORKER,
+        InstallPhase.WORKER,
         "app:amqp._retry_publish",
         "worker.follow_ups:retrying_until_sent",
         "Callbacks and the next task of a chain must survive a temporary broker outage.",
         versions="since 5.7",
     ),
     Patch(
-        Moment.WORKER,
+        InstallPhase.WORKER,
         "celery.backends.base:Backend._call_task_errbacks",
         "worker.follow_ups:calling_errbacks_once",
         "Celery can call errbacks twice. Before 5.7, one that raises also stops the others.",
     ),
     Patch(
-        Moment.WORKER,
+        InstallPhase.WORKER,
         "celery.backends.base:Backend.mark_as_failure",
         "worker.workflows:failing_rest_of_chain",
         "After a failure, groups, chords and tasks after an ignored result would stay pending.",
     ),
     Patch(
-        Moment.WORKER,
+        InstallPhase.WORKER,
         "celery.backends.base:Backend.chord_error_from_stack",
         "worker.workflows:failing_whole_body",
         "Record a failed chord's body, and fail the tasks that follow or enclose the chord.",
     ),
     Patch(
-        Moment.CONSUMER,
+        InstallPhase.CONSUMER,
         "app:amqp.Consumer",
         "worker.consumer:with_task_consumer",
         "A message that only needs a final state must not reach a strategy, which would run it.",
     ),
     Patch(
-        Moment.CONSUMER,
+        InstallPhase.CONSUMER,
         "consumer:update_strategies",
         "worker.consumer:preparing_tasks",
         "Tasks that are registered late need the request class too.",
     ),
     Patch(
-        Moment.CONSUMER,
+        InstallPhase.CONSUMER,
         "consumer:pool.apply_async",
         "worker.request:observing_runs",
         "Thread and green pools report a killed task as a success, and some errors not at all.",
     ),
     *(
         Patch(
-            Moment.CONSUMER,
+            InstallPhase.CONSUMER,
             f"consumer:{method}",
             "worker.consumer:finalizing_first",
             "Celery discards such a task without calling errbacks or failing its chain and chord.",
@@ -189,7 +189,7 @@ _installed: set[str] = set()
 """Module-level targets that are already patched. Per-worker objects are tagged with `_MARK`."""
 
 
-def install(moment: Moment, **roots: Any) -> None:
+def install(moment: InstallPhase, **roots: Any) -> None:
     """Install any pending patches for `moment`. `roots` supplies `app` and `consumer`."""
     for patch in PATCHES:
         if patch.moment is not moment or patch.target in _installed:
@@ -216,7 +216,7 @@ def install(moment: Moment, **roots: Any) -> None:
 
 def missing_names(**roots: Any) -> list[str]:
     """Return the names that a RaftMQ worker needs but the installed Celery lacks."""
-    moments = (Moment.WORKER, Moment.CONSUMER)
+    moments = (InstallPhase.WORKER, InstallPhase.CONSUMER)
     targets = [each.target for each in PATCHES if each.moment in moments and each.versions == "all"]
     missing = []
     for target in (*targets, *PRIVATE_NAMES):
@@ -249,7 +249,7 @@ def install_for_apps() -> None:
         from celery import signals
     except ImportError:  # Celery is not installed
         return
-    install(Moment.FIRST_APP)
+    install(InstallPhase.FIRST_APP)
     signals.import_modules.connect(_on_import_modules, weak=False)
     signals.worker_init.connect(_on_worker_init, weak=False)
     signals.worker_process_init.connect(_on_pool_process_init, weak=False)

@@ -27,7 +27,7 @@ from kombu_transport.errors import BrokerUnavailable, Unsendable
 from kombu_transport.publishing.fairness_key import with_key
 from kombu_transport.publishing.header_values import ESCAPED, encodable_headers, restore_headers
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
-from kombu_transport.publishing.revocation import tell_worker
+from kombu_transport.publishing.revocation import mark_revoked_in_worker
 
 _AMQP = (
     *("content_type", "content_encoding", "delivery_mode", "priority", "correlation_id"),
@@ -94,7 +94,7 @@ class Message(KombuMessage):
             if delivery.message.revoked:
                 self.ending = delivery.message.ending or Ending.REVOKED
                 if not channel.connection.finalizes_tasks:
-                    tell_worker(headers["id"])
+                    mark_revoked_in_worker(headers["id"])
             if delivery.message.early and channel.connection.is_worker:
                 headers["eta"] = None  # otherwise the worker would wait for the ETA
         self.channel = channel
@@ -228,12 +228,12 @@ class Message(KombuMessage):
         self._state, self._has_ended = "REQUEUED", True
         self.channel.hold(self.delivery_tag, self._begun, seconds)
 
-    def came_again_as(self, again: Message) -> bool:
+    def is_redelivered_as(self, again: Message) -> bool:
         """Return whether `again` is a redelivery of this running task after a lost session."""
         is_same = self.run_id == again.run_id and self.delivery.queue == again.delivery.queue
         return self._begun is not None and is_same
 
-    def continue_as(self, again: Message) -> None:
+    def adopt_redelivery(self, again: Message) -> None:
         """Adopt the redelivery `again`, so that it is settled when this run finishes.
 
         Another thread may call `end` concurrently.
@@ -300,7 +300,7 @@ def encode_message(
     try:
         payload = encode_content(message)
     except UNENCODABLE:
-        message = _converted(message)
+        message = _make_encodable(message)
         try:
             payload = encode_content(message)
         except UNENCODABLE as error:
@@ -309,7 +309,7 @@ def encode_message(
     return envelope_priority(properties), options, payload
 
 
-def _converted(message: Content) -> Content:
+def _make_encodable(message: Content) -> Content:
     """Return a copy of a message with its unserializable values converted where possible."""
     properties = message.properties
     try:

@@ -80,10 +80,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 _MAY_BE_ZERO = frozenset({"eta_lead", "crash_limit"})
 """Options that accept 0, in addition to those that default to 0."""
 
-_OF_OTHERS = frozenset({"connect_timeout", "ssl"})
+_FOREIGN_OPTIONS = frozenset({"connect_timeout", "ssl"})
 """Options of the result backend and other transports that must not be reported as typos."""
-_ALIKE = 0.85
-_OF_REDIS_PRIORITIES = frozenset({"priority_steps", "queue_order_strategy"})
+_TYPO_SIMILARITY = 0.85
+_REDIS_PRIORITY_OPTIONS = frozenset({"priority_steps", "queue_order_strategy"})
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -91,33 +91,33 @@ T = TypeVar("T", bound=msgspec.Struct)
 def parse(options: Mapping[str, Any] | None) -> Options:
     """Parse transport options, warning about likely typos and Redis priority options.
 
-    See `parsed` for errors.
+    See `parse_struct` for errors.
     """
     for name in options or ():
-        if name not in Options.__struct_fields__ and name not in _OF_OTHERS:
+        if name not in Options.__struct_fields__ and name not in _FOREIGN_OPTIONS:
             _warn_if_mistyped(str(name))
-    return parsed(options, Options)
+    return parse_struct(options, Options)
 
 
 @cache  # warn once per name, not once per connection
 def _warn_if_mistyped(name: str) -> None:
-    if name in _OF_REDIS_PRIORITIES:
+    if name in _REDIS_PRIORITY_OPTIONS:
         logger.warning(
             "the transport option %r is for Redis, where 0 is the highest priority. In "
             "RaftMQ, 9 is the highest: reverse your task priorities and remove the option",
             name,
         )
     typed = name.lower().replace("-", "_")
-    for meant in get_close_matches(typed, Options.__struct_fields__, 1, _ALIKE):
+    for meant in get_close_matches(typed, Options.__struct_fields__, 1, _TYPO_SIMILARITY):
         logger.warning("unknown transport option %r is ignored; did you mean %r?", name, meant)
 
 
 _FILES = {"ca_certs": "ca", "ca_path": "ca", "certfile": "cert", "keyfile": "key"}
 _CHECKS = {"cert_reqs": "CERT_NONE", "check_hostname": "False"}
-_NOT_NEEDED = frozenset({"version", "min_version", "ciphers", "server_hostname"})
+_IGNORED_TLS_KEYS = frozenset({"version", "min_version", "ciphers", "server_hostname"})
 
 
-def encrypted(address: Address, wish: object) -> Address:
+def apply_tls_settings(address: Address, wish: object) -> Address:
     """Return the address with an application's RabbitMQ-style or Redis-style TLS settings applied.
 
     Args:
@@ -142,7 +142,7 @@ def encrypted(address: Address, wish: object) -> Address:
                 )
         elif key in _FILES:
             files[_FILES[key]] = files[_FILES[key]] or str(value or "")
-        elif key not in _NOT_NEEDED:
+        elif key not in _IGNORED_TLS_KEYS:
             raise ConfigError(
                 f"ssl (in Celery: broker_use_ssl): unknown key {name!r}; use ca_certs, "
                 f"certfile and keyfile, or True"
@@ -157,18 +157,20 @@ def _is_off(value: object) -> bool:
     return value is not None and not value
 
 
-def parsed(options: Mapping[str, Any] | None, kind: type[T]) -> T:
+def parse_struct(options: Mapping[str, Any] | None, kind: type[T]) -> T:
     """Build `kind` from the options that it defines. Raises `ConfigError` for an invalid value."""
     known: dict[str, Any] = {}
     for field in msgspec.structs.fields(kind):
         value = (options or {}).get(field.name)
         if value is not None:
             may_be_zero = field.name in _MAY_BE_ZERO or field.default == 0
-            known[field.name] = _checked(field.name, field.type, value, may_be_zero=may_be_zero)
+            known[field.name] = _validate_option(
+                field.name, field.type, value, may_be_zero=may_be_zero
+            )
     return kind(**known)
 
 
-def _checked(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> Any:
+def _validate_option(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> Any:
     try:
         value = msgspec.convert(plain(value), kind)
     except msgspec.ValidationError as error:

@@ -33,7 +33,7 @@ from celery.bin.base import (
 from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
-from kombu_transport.install import Moment, install, install_for_apps
+from kombu_transport.install import InstallPhase, install, install_for_apps
 from kombu_transport.name_collision import collision_message
 from kombu_transport.worker.report import add_worker_options
 
@@ -53,7 +53,7 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
     return fitting([head.upper() for head in heads], cells)
 
 
-def ago(ms: int | None) -> str:
+def format_age(ms: int | None) -> str:
     """Format the time elapsed since a Unix timestamp in milliseconds, using a single unit."""
     if not ms:
         return "-"
@@ -64,7 +64,7 @@ def ago(ms: int | None) -> str:
     return f"{seconds:.0f} s"
 
 
-def clock(ms: int | None) -> str:
+def format_time(ms: int | None) -> str:
     """Format a Unix timestamp in milliseconds as a UTC date and time."""
     if not ms:
         return "-"
@@ -74,7 +74,7 @@ def clock(ms: int | None) -> str:
 PAGE = 500
 """Number of messages fetched per request."""
 
-REMOVED_AT_ONCE = 1000
+REMOVE_BATCH_SIZE = 1000
 
 WAITING = ("ready", "scheduled", "parked")
 """Message states that `purge` can remove."""
@@ -83,7 +83,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 add_worker_options(worker)
 install_for_apps()
-install(Moment.COMMAND_LINE)
+install(InstallPhase.COMMAND_LINE)
 
 
 @click.group(name="raftmq")
@@ -118,10 +118,10 @@ def _command(**settings: Any) -> Callable[[F], click.Command]:
         @wraps(run)  # also copies the click options
         def guarded(ctx: click.Context, **options: Any) -> None:
             from broker.errors import RaftMQError
-            from kombu_transport.app.client import client_of
+            from kombu_transport.app.client import borrow_client
 
             try:
-                with client_of(ctx.obj.app) as client:
+                with borrow_client(ctx.obj.app) as client:
                     run(client, **options)
             except (RaftMQError, KombuError, OSError) as error:
                 raise click.ClickException(str(error)) from error
@@ -132,10 +132,10 @@ def _command(**settings: Any) -> Callable[[F], click.Command]:
 
 
 def _seconds(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
-    from broker.client.session.durations import duration
+    from broker.client.session.durations import parse_duration
 
     try:
-        return None if value is None else duration(value)
+        return None if value is None else parse_duration(value)
     except ValueError as error:
         raise click.BadParameter(f"{value!r} is {error}", ctx, param) from error
 
@@ -208,7 +208,7 @@ def status(client: Client, as_json: bool, **_: Any) -> None:
     names = ("worker", "pool", "slots", "free", "running", "reserved", "prefetch", "node")
     click.echo(table(names, [[one.get(name) for name in names] for one in workers]))
     tasks = [
-        (one["worker"], name, id, ago(begun))
+        (one["worker"], name, id, format_age(begun))
         for one in workers
         for id, name, begun in one.get("tasks", [])
     ]
@@ -285,7 +285,7 @@ def peek(
             m.task_id or str(m.id),
             m.priority,
             m.deliveries,
-            ago(m.published_ms),
+            format_age(m.published_ms),
             "" if m.holder is None else f"{m.holder.host}:{m.holder.pid}",
             _arguments(m),
         ),
@@ -316,7 +316,13 @@ def scheduled(
     _print_messages(
         found,
         ("due", "task", "task id", "queue", "arguments"),
-        lambda m: (clock(m.due_ms), m.task or "-", m.task_id or str(m.id), m.queue, _arguments(m)),
+        lambda m: (
+            format_time(m.due_ms),
+            m.task or "-",
+            m.task_id or str(m.id),
+            m.queue,
+            _arguments(m),
+        ),
         "there are no scheduled messages",
     )
 
@@ -349,7 +355,7 @@ def dead(
         ("reason", "died", "task", "task id", "queue", "from", "arguments"),
         lambda m: (
             m.reason or str(m.deaths[0].get("reason", "")),
-            _died(m),
+            _dead_letter_age(m),
             m.task or "-",
             m.task_id or str(m.id),
             m.queue,
@@ -474,8 +480,8 @@ def _messages(
 
 
 def _remove(client: Client, queue: str, ids: list[int]) -> int:
-    starts = range(0, len(ids), REMOVED_AT_ONCE)
-    return sum(client.remove_messages(queue, ids[at : at + REMOVED_AT_ONCE]) for at in starts)
+    starts = range(0, len(ids), REMOVE_BATCH_SIZE)
+    return sum(client.remove_messages(queue, ids[at : at + REMOVE_BATCH_SIZE]) for at in starts)
 
 
 # --- output -------------------------------------------------------------------------------
@@ -504,7 +510,7 @@ def _arguments(message: MessageView) -> str:
     return shown if len(shown) <= 60 else f"{shown[:57]}..."
 
 
-def _died(message: MessageView) -> str:
+def _dead_letter_age(message: MessageView) -> str:
     """Return the time since a message was dead-lettered. It is unknown for parked messages."""
     moments = [one.at_ms for one in message.timeline if one.what == "died"]
-    return ago(moments[-1]) if moments else "-"
+    return format_age(moments[-1]) if moments else "-"

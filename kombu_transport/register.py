@@ -52,7 +52,7 @@ def register() -> None:
         for scheme in SCHEMES:
             TRANSPORT_ALIASES.setdefault(scheme, _transport)
         for scheme in ("http", "https"):
-            TRANSPORT_ALIASES.setdefault(scheme, _no_broker)
+            TRANSPORT_ALIASES.setdefault(scheme, _reject_http_url)
         install_with_first_app()
         if any(not entry_points(group="celery.result_backends", name=each) for each in SCHEMES):
             _register_with_celery()
@@ -73,7 +73,7 @@ def _transport() -> str | type:
     return BlockedTransport
 
 
-def _no_broker() -> str:
+def _reject_http_url() -> str:
     """Raise a helpful error. Kombu calls this for an http:// or https:// broker URL."""
     problem = "http:// is not a broker URL scheme"
     if collision_message() is not None:

@@ -25,8 +25,8 @@ from celery import current_app
 from kombu.exceptions import OperationalError
 
 import kombu_transport.require_broker  # noqa: F401
-from kombu_transport.publishing.groups import WINDOW, publish_again, recoverable
-from kombu_transport.publishing.stream import BLOCK, Block
+from kombu_transport.publishing.groups import WINDOW, recoverable_errors, republish
+from kombu_transport.publishing.stream import BLOCK, BlockPipeline
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ def publish_together(app: Any = None) -> Iterator[None]:
         app: The Celery application used to republish unconfirmed tasks. Defaults to the
             current application.
     """
-    block = Block(WINDOW)
+    block = BlockPipeline(WINDOW)
     with _within(block):
         try:
             yield
@@ -55,7 +55,7 @@ def publish_together(app: Any = None) -> Iterator[None]:
 
 
 @contextmanager
-def _within(block: Block) -> Iterator[None]:
+def _within(block: BlockPipeline) -> Iterator[None]:
     token = BLOCK.set(block)
     try:
         yield
@@ -63,7 +63,7 @@ def _within(block: Block) -> Iterator[None]:
         BLOCK.reset(token)
 
 
-def _finish_failed(block: Block, app: Any = None) -> None:
+def _finish_failed(block: BlockPipeline, app: Any = None) -> None:
     """Wait for the block's confirms, logging errors so that they do not mask the caller's."""
     try:
         _finish(block, app)
@@ -71,7 +71,7 @@ def _finish_failed(block: Block, app: Any = None) -> None:
         logger.exception("a task was not published")
 
 
-def _finish(block: Block, app: Any = None) -> None:
+def _finish(block: BlockPipeline, app: Any = None) -> None:
     """Wait for the block's confirms, and republish any unconfirmed tasks."""
     block.is_open = False
     lost = block.finish()
@@ -82,8 +82,8 @@ def _finish(block: Block, app: Any = None) -> None:
         producer.connection.declared_entities.clear()  # a queue may have been deleted
         try:
             for sent in lost:
-                publish_again(producer, sent, app, {})
-        except recoverable(producer) as error:
+                republish(producer, sent, app, {})
+        except recoverable_errors(producer) as error:
             raise OperationalError(str(error)) from error
 
 
@@ -104,7 +104,7 @@ def django_middleware(get_response: Callable[[Any], Any]) -> Callable[[Any], Any
         return respond
 
     async def respond_async(request: Any) -> Any:
-        block = Block(WINDOW)
+        block = BlockPipeline(WINDOW)
         with _within(block):
             response = await get_response(request)  # view errors are already responses here
         await asyncio.to_thread(_finish, block)
@@ -144,7 +144,7 @@ class TogetherMiddleware:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        block = Block(WINDOW)
+        block = BlockPipeline(WINDOW)
 
         async def send_later(message: Any) -> None:
             if block.is_open:

@@ -23,11 +23,11 @@ from broker.errors import RaftMQError
 from kombu_transport import options, url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
 from kombu_transport.connection import Connection
-from kombu_transport.errors import LimitReached, translated
-from kombu_transport.install import Moment, install, install_for_apps
+from kombu_transport.errors import LimitReached, translate_error
+from kombu_transport.install import InstallPhase, install, install_for_apps
 from kombu_transport.publishing import quorum_queues
 from kombu_transport.publishing.missing_queues import QueueMissing
-from kombu_transport.worker.shutdown import end_if_told
+from kombu_transport.worker.shutdown import abort_if_shutting_down
 
 if "celery.app.backends" in sys.modules:
     # If the entry points are missing or outdated, `kombu_transport.register` must register the
@@ -40,10 +40,10 @@ if "celery.app.backends" in sys.modules:
 
 logger = logging.getLogger(__name__)
 
-WARN_AGAIN_S = 30.0
+WARN_INTERVAL_S = 30.0
 
 
-class _Failures:
+class _ConnectFailureLog:
     """A throttled warning for consecutive connection failures.
 
     While a worker sends its heartbeat, Kombu retries silently and the worker does nothing else. The
@@ -51,22 +51,22 @@ class _Failures:
     """
 
     def __init__(self) -> None:
-        self._count, self._said = 0, -WARN_AGAIN_S
+        self._count, self._logged_at = 0, -WARN_INTERVAL_S
 
     def add(self, error: RaftMQError) -> None:
         """Count a connection failure, and log it if a warning is due."""
         self._count += 1
         now = time.monotonic()
-        if self._count > 1 and now - self._said >= WARN_AGAIN_S:
-            self._said = now
+        if self._count > 1 and now - self._logged_at >= WARN_INTERVAL_S:
+            self._logged_at = now
             logger.warning("the broker is still unreachable, retrying: %s", error)
 
-    def end(self) -> None:
+    def reset(self) -> None:
         """Reset the count after a successful connection."""
         self._count = 0
 
 
-_failures = _Failures()
+_failures = _ConnectFailureLog()
 
 
 class Transport(base.Transport):
@@ -105,7 +105,7 @@ class Transport(base.Transport):
         super().__init__(client, **kwargs)
         url.tidy(client)
         install_for_apps()
-        install(Moment.TRANSPORT)
+        install(InstallPhase.TRANSPORT)
 
     def driver_version(self) -> str:
         """Return the version of the installed `raftmq` package."""
@@ -142,9 +142,9 @@ class Transport(base.Transport):
         except RaftMQError as error:
             broker.collect()
             _failures.add(error)
-            end_if_told()
-            raise translated(error) from error
-        _failures.end()
+            abort_if_shutting_down()
+            raise translate_error(error) from error
+        _failures.reset()
         return Connection(broker, chosen, client)
 
     def verify_connection(self, connection: Connection) -> bool:

@@ -26,7 +26,7 @@ from msgspec import structs
 
 from broker.client.session.url import PORT, TLS_SCHEME, Address, parse_url
 from broker.errors import ConfigError
-from kombu_transport.options import encrypted
+from kombu_transport.options import apply_tls_settings
 
 SCHEME = "raftmq"
 LOCAL = "127.0.0.1"
@@ -52,10 +52,10 @@ def address_of(connection: Any, *, password: str | None = None) -> Address:
 def _public_address(connection: Any) -> tuple[Address, Any]:
     """Return a connection's address without its password, and the password or its callable."""
     host = _with_port((connection.hostname or "").strip() or LOCAL, connection.port)
-    url = joined([host, *(connection.alt or ())])
+    url = merge_urls([host, *(connection.alt or ())])
     wish = connection.ssl or (connection.transport_options or {}).get("ssl")
     address = structs.replace(
-        encrypted(url, wish or connection.transport_cls == TLS_SCHEME),
+        apply_tls_settings(url, wish or connection.transport_cls == TLS_SCHEME),
         password="",
         vhost=connection.virtual_host or "/" if url.vhost == "/" else url.vhost,
         user=url.user if "@" in host else connection.userid or url.user,
@@ -71,7 +71,7 @@ def _with_port(host: str, port: int | None) -> str:
     return f"{host}:{port}" if port and ":" not in end else host
 
 
-def joined(urls: Iterable[str]) -> Address:
+def merge_urls(urls: Iterable[str]) -> Address:
     """Merge URLs that were split at ';' into the first URL's address with the nodes of all.
 
     Raises `ConfigError` if a URL is invalid, if the ';' was part of a password, or if only some of

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftlog.chance import Chance
 from raftlog.errors import ConfigError
+from raftlog.randomness import RandomSource
 
 
 @dataclass(slots=True, frozen=True)
@@ -77,7 +77,7 @@ class Config:
     applied: int = 0
     #: Random number generator; if None, one is created from `seed`. It must produce a different
     #: sequence after each restart, because it also numbers the reads forwarded to the leader.
-    rng: Chance | None = None
+    rng: RandomSource | None = None
     seed: int = 0
 
     def __post_init__(self) -> None:

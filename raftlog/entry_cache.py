@@ -36,13 +36,13 @@ class EntryCache:
         """Current memory use of the cache, in bytes."""
         return self._bytes
 
-    def of_group(self, group: int) -> dict[int, Entry]:
+    def group_entries(self, group: int) -> dict[int, Entry]:
         """Return the live dict of a group's cached entries by index. Do not modify it."""
         return self._groups.setdefault(group, {})
 
     def add(self, group: int, entry: Entry) -> None:
         """Cache an entry, replacing any at its index. Skip entries larger than the cache."""
-        entries = self.of_group(group)
+        entries = self.group_entries(group)
         size = len(entry.data) + ENTRY_OVERHEAD_BYTES
         if size > self.bytes_max:
             entries.pop(entry.index, None)
@@ -58,9 +58,9 @@ class EntryCache:
             if held.get(old.index) is old:
                 del held[old.index]
 
-    def forget_from(self, group: int, first: int, last: int) -> None:
+    def invalidate_from(self, group: int, first: int, last: int) -> None:
         """Invalidate a group's entries from `first` to the end of its log, `last`."""
-        entries = self.of_group(group)
+        entries = self.group_entries(group)
         if last - first < len(entries):
             for index in range(first, last + 1):
                 entries.pop(index, None)
@@ -68,6 +68,6 @@ class EntryCache:
             for index in [index for index in entries if index >= first]:
                 del entries[index]
 
-    def forget(self, group: int, index: int) -> None:
+    def invalidate(self, group: int, index: int) -> None:
         """Remove an entry whose record has been deleted from the store."""
-        self.of_group(group).pop(index, None)
+        self.group_entries(group).pop(index, None)

@@ -6,7 +6,7 @@ import msgspec
 
 from raftlog.messages import HardState, Membership
 from raftlog.record import NO_CHAIN
-from raftlog.write import Extent, Mark
+from raftlog.write import LogBounds, Mark
 
 FIRST_INCARNATION = 1
 FIRST_EDITION = 1
@@ -57,9 +57,9 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
         )
 
     @property
-    def extent(self) -> Extent:
+    def extent(self) -> LogBounds:
         """The bounds of the log, against which writes are validated."""
-        return Extent(self.before_index, self.last_index, self.hard_state, self.checkpoint_index)
+        return LogBounds(self.before_index, self.last_index, self.hard_state, self.checkpoint_index)
 
 
 def new_state(membership: Membership) -> GroupState:

@@ -24,7 +24,7 @@ from raftlog.log import Log
 from raftlog.low_priority_followers import LowPriorityFollowers
 from raftlog.membership import Change, encode_change, is_voter, members, next_membership
 from raftlog.messages import (
-    NOBODY,
+    NO_NODE,
     AppendReject,
     AppendReply,
     AppendRequest,
@@ -48,7 +48,7 @@ IDLE_AFTER: Final = 3
 
 
 @dataclass(slots=True)
-class Uncommitted:
+class UncommittedSize:
     """Tracks the total size of uncommitted entries, which limits new proposals."""
 
     bytes: int = 0
@@ -112,7 +112,7 @@ class Leader:
         self.send_wanted = False
         self.may_be_idle = False  #: see `RawNode.allow_idle`
         self.idle_heartbeats = 0  #: consecutive heartbeats with all members caught up
-        self.transferee = NOBODY
+        self.transferee = NO_NODE
         self.reads = ReadRounds()
         self.committed_in_term = False
         #: The log may contain a membership change up to this index, so no new change can be
@@ -122,10 +122,10 @@ class Leader:
         if raft.id in self.progress:
             self.progress[raft.id].match = log.stable
             self.progress[raft.id].become_replicate()
-        self.uncommitted = Uncommitted()
+        self.uncommitted = UncommittedSize()
         self._count_uncommitted()
         self.low_priority_followers = LowPriorityFollowers()
-        self._measure_followers()
+        self._restart_follower_ranking()
 
     def _new_progress(self) -> Progress:
         config = self._raft.config
@@ -194,14 +194,14 @@ class Leader:
             self.election_elapsed = 0
             if not self._check_quorum():
                 return
-            self.transferee = NOBODY
+            self.transferee = NO_NODE
             self.leave_joint_if_due()
         if self.heartbeat_elapsed >= config.heartbeat_tick and not self.is_idle():
             self.heartbeat_elapsed = 0
             self.heartbeat_wanted = self.send_wanted = True
-            self.idle_heartbeats = self.idle_heartbeats + 1 if self._is_level() else 0
-            self._measure_followers()
-            self._time_snapshots()
+            self.idle_heartbeats = self.idle_heartbeats + 1 if self._all_caught_up() else 0
+            self._restart_follower_ranking()
+            self._check_snapshot_timeouts()
 
     def idle_ticks(self) -> int:
         """Return the number of upcoming ticks in which no timer expires."""
@@ -219,7 +219,7 @@ class Leader:
         """Return whether heartbeats can be skipped because all members are caught up."""
         return self.may_be_idle and self.idle_heartbeats >= IDLE_AFTER
 
-    def _is_level(self) -> bool:
+    def _all_caught_up(self) -> bool:
         last = self._raft.log.last
         return self._raft.log.committed == last and all(
             progress.match == last for progress in self.progress.values()
@@ -241,10 +241,10 @@ class Leader:
         membership = raft.membership
         if joint_vote(membership.voters, membership.outgoing, active) is VoteResult.WON:
             return True
-        raft.become_follower(raft.term, NOBODY)
+        raft.become_follower(raft.term, NO_NODE)
         return False
 
-    def _time_snapshots(self) -> None:
+    def _check_snapshot_timeouts(self) -> None:
         config = self._raft.config
         for progress in self.progress.values():
             if progress.state is ProgressState.SNAPSHOT:
@@ -261,7 +261,7 @@ class Leader:
         index = reply.index
         assert index <= self._raft.log.last, (reply, self._raft.log.last)
         progress.recent_active = True
-        news = progress.acknowledged(index)
+        news = progress.record_ack(index)
         match progress.state:
             case ProgressState.REPLICATE:
                 progress.inflights.free_to(index)
@@ -277,10 +277,10 @@ class Leader:
                 assert_never(progress.state)
         self.send_wanted = True
         if news:
-            self._note_acknowledged(reply.sender, index)
+            self._rank_follower(reply.sender, index)
             self.commit()
             if reply.sender == self.transferee:
-                self._time_out_transferee()
+                self._maybe_send_timeout_now()
 
     def on_append_reject(self, reject: AppendReject) -> None:
         progress = self.progress.get(reject.sender)
@@ -288,15 +288,15 @@ class Leader:
             return
         progress.recent_active = True
         if reject.rejected == 0:
-            self._join(reject.sender, progress)
+            self._bootstrap_member(reject.sender, progress)
             return
         agree = reject.hint_index
         if reject.hint_term:
-            agree, _ = self._raft.log.agree_at_most(agree, reject.hint_term)
-        if progress.rejected(reject.rejected, agree):
+            agree, _ = self._raft.log.find_conflict_by_term(agree, reject.hint_term)
+        if progress.record_rejection(reject.rejected, agree):
             self.send_wanted = True
 
-    def _join(self, member: int, progress: Progress) -> None:
+    def _bootstrap_member(self, member: int, progress: Progress) -> None:
         """Send a snapshot to a new member, which rejects even index 0 because it has no state."""
         if progress.match == 0 and progress.state is not ProgressState.SNAPSHOT:
             self._send_snapshot(member, progress)
@@ -315,10 +315,10 @@ class Leader:
             progress.read_round = reply.read_round
             self.answer_reads()
 
-    def durable(self, index: int) -> None:
+    def on_durable(self, index: int) -> None:
         """Record that the leader's own log is durable up to `index`, and try to commit."""
         progress = self.progress.get(self._raft.id)
-        if progress is not None and progress.acknowledged(index):
+        if progress is not None and progress.record_ack(index):
             self.commit()
 
     def commit(self) -> None:
@@ -377,12 +377,12 @@ class Leader:
         if self.transferee != target:
             self.transferee = target
             self.election_elapsed = 0
-            self._measure_followers()
+            self._restart_follower_ranking()
             self.progress[target].wants_empty = self.send_wanted = True
-            self._time_out_transferee()
+            self._maybe_send_timeout_now()
         return True
 
-    def _time_out_transferee(self) -> None:
+    def _maybe_send_timeout_now(self) -> None:
         raft = self._raft
         if self.progress[self.transferee].match == raft.log.last:
             raft.messages.append(TimeoutNow(raft.id, self.transferee, raft.term))
@@ -402,18 +402,18 @@ class Leader:
                 # it as inactive.
                 progress.recent_active = True
         if self.transferee and self.transferee not in raft.membership.voters:
-            self.transferee = NOBODY
+            self.transferee = NO_NODE
         self.send_wanted = True
-        self._measure_followers()
+        self._restart_follower_ranking()
         if raft.config.step_down_on_removal and not is_voter(raft.membership, raft.id):
-            raft.become_follower(raft.term, NOBODY)
+            raft.become_follower(raft.term, NO_NODE)
             return
         self.commit()
         self.answer_reads()
 
     # --- sending -------------------------------------------------------------------------
 
-    def unreachable(self, member: int) -> None:
+    def report_unreachable(self, member: int) -> None:
         """Fall back to probing a member because messages to it are being dropped."""
         progress = self.progress.get(member)
         if progress is not None and progress.state is ProgressState.REPLICATE:
@@ -428,7 +428,7 @@ class Leader:
         progress.snapshot_ticks = 0
         return True
 
-    def snapshot_reported(self, member: int, ok: bool) -> None:
+    def report_snapshot(self, member: int, ok: bool) -> None:
         """Record the outcome of a snapshot transfer and return the member to probing.
 
         After a successful transfer, the member's own reply updates its match index.
@@ -447,11 +447,11 @@ class Leader:
         progress.become_probe()
         progress.probe_sent = True  # retry after the next heartbeat reply
 
-    def _measure_followers(self) -> None:
+    def _restart_follower_ranking(self) -> None:
         """Replicate to all followers until the fastest ones have been identified again."""
-        self.low_priority_followers.measure(self._raft.log.last + 1)
+        self.low_priority_followers.restart_ranking(self._raft.log.last + 1)
 
-    def _note_acknowledged(self, member: int, index: int) -> None:
+    def _rank_follower(self, member: int, index: int) -> None:
         """Use an acknowledgment to rank followers by speed.
 
         Skipped in a joint configuration, and if the leader is not a voter.
@@ -463,18 +463,18 @@ class Leader:
             and not raft.membership.outgoing
             and raft.id in voters
         ):
-            self.low_priority_followers.acknowledged(member, index, voters, raft.id)
+            self.low_priority_followers.record_ack(member, index, voters, raft.id)
 
     def flush(self) -> None:
         """Send pending entries to the low-priority followers and rank all followers again."""
         last, waited = self._raft.log.last, self.low_priority_followers.members
-        self.low_priority_followers.measure(last)
+        self.low_priority_followers.restart_ranking(last)
         self.send_wanted = True
         for member, progress in self.progress.items():
             if member in waited and progress.next <= last:
                 progress.wants_empty = True
             elif member != self._raft.id and progress.match == last:
-                self._note_acknowledged(member, last)
+                self._rank_follower(member, last)
 
     def send(self) -> None:
         """Create the heartbeats and appends that the events since the last call require."""
@@ -489,16 +489,16 @@ class Leader:
         for member, progress in self.progress.items():
             if member == own:
                 continue
-            if member in followers.members and self._can_wait(progress):
+            if member in followers.members and self._can_defer(progress):
                 if progress.next <= self._raft.log.last:
-                    followers.lack_entries = True
+                    followers.has_deferred_entries = True
                 continue
             while self._send_append(member, progress):
                 pass
         self._shared = (0, 0, (), 0)
 
     @staticmethod
-    def _can_wait(progress: Progress) -> bool:
+    def _can_defer(progress: Progress) -> bool:
         return progress.state is ProgressState.REPLICATE and not progress.wants_empty
 
     def _send_heartbeats(self) -> None:
@@ -515,7 +515,7 @@ class Leader:
     def _send_append(self, member: int, progress: Progress) -> bool:
         """Send one append to a member if needed. Return True if more entries remain to send."""
         raft = self._raft
-        log, paused = raft.log, progress.paused()
+        log, paused = raft.log, progress.is_paused()
         replicating = progress.state is ProgressState.REPLICATE
         low, last = progress.next, log.last
         carries = low <= last and not paused
@@ -539,7 +539,7 @@ class Leader:
             return False
         if not entries:
             return False
-        progress.sent(entries[-1].index, size)
+        progress.record_sent(entries[-1].index, size)
         return entries[-1].index < last
 
     def _empty_append_due(self, progress: Progress, replicating: bool) -> bool:

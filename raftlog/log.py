@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 from raftlog.errors import Compacted, StorageError, Unavailable
 from raftlog.messages import Entry, Snapshot
-from raftlog.storage import Storage, limited
+from raftlog.storage import Storage, limit_size
 
 ENTRY_OVERHEAD = 64
 """Approximate memory overhead of an entry, in bytes."""
@@ -76,7 +76,7 @@ class Log:
         """Return the term of the last entry, or 0 if the log has always been empty."""
         return self.term(self.last)
 
-    def has(self, index: int, term: int) -> bool:
+    def match_term(self, index: int, term: int) -> bool:
         """Return whether the log has an entry with this index and term."""
         try:
             return self.term(index) == term
@@ -93,7 +93,7 @@ class Log:
         """Return the entries in [low, high), limited to `max_bytes` but at least one."""
         first = self.tail_first
         if low >= first:
-            return limited(self.tail[low - first : high - first], max_bytes)
+            return limit_size(self.tail[low - first : high - first], max_bytes)
         if self.snapshot is not None:
             raise Compacted(
                 f"entry {low} was compacted into the snapshot at index {self.snapshot.index}"
@@ -101,7 +101,7 @@ class Log:
         begin = self.storage.entries(low, min(high, first), max_bytes)
         if high <= first or begin[-1].index < first - 1:
             return begin
-        return limited(begin + self.tail[: high - first], max_bytes)
+        return limit_size(begin + self.tail[: high - first], max_bytes)
 
     def unstable(self) -> list[Entry]:
         """Return the entries that are not durable yet."""
@@ -115,7 +115,7 @@ class Log:
         """
         return (last_term, last_index) >= max((self.last_term(), self.last), self.floor)
 
-    def agree_at_most(self, index: int, term: int) -> tuple[int, int]:
+    def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
         """Return (index, term) of the last entry up to `index` whose term is at most `term`.
 
         Two logs that conflict at `index` cannot match above the returned index. The returned term
@@ -139,37 +139,37 @@ class Log:
         assert self.committed < first <= self.last + 1, (self.committed, first, self.last)
         if first == self.last + 1:
             self.tail.extend(entries)
-            self.tail_bytes += _memory(entries)
+            self.tail_bytes += _memory_size(entries)
         else:
-            self._replace_end(first, entries)
+            self._truncate_and_append(first, entries)
         self.last = entries[-1].index
 
-    def _replace_end(self, first: int, entries: Sequence[Entry]) -> None:
+    def _truncate_and_append(self, first: int, entries: Sequence[Entry]) -> None:
         if first <= self.tail_first:
             self.tail, self.tail_first = list(entries), first
         else:
             self.tail[first - self.tail_first :] = entries
         self.stable = min(self.stable, first - 1)
-        self.tail_bytes = _memory(self.tail)
+        self.tail_bytes = _memory_size(self.tail)
 
-    def follow(self, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> bool:
+    def maybe_append(self, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> bool:
         """Append a leader's entries. Return False if the log does not match at `prev_index`.
 
         The log is truncated only at a conflicting entry, because a stale append must not shorten
         it.
         """
-        if not self.has(prev_index, prev_term):
+        if not self.match_term(prev_index, prev_term):
             return False
-        entries = self._news(entries)
+        entries = self._new_entries(entries)
         if entries:
             self.append(entries)
         return True
 
-    def _news(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+    def _new_entries(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         if entries and entries[0].index == self.last + 1:
             return entries
         for count, entry in enumerate(entries):
-            if not self.has(entry.index, entry.term):
+            if not self.match_term(entry.index, entry.term):
                 return entries[count:]
         return ()
 
@@ -222,5 +222,5 @@ class Log:
             self.tail_bytes = size
 
 
-def _memory(entries: Sequence[Entry]) -> int:
+def _memory_size(entries: Sequence[Entry]) -> int:
     return sum([len(entry.data) for entry in entries]) + ENTRY_OVERHEAD * len(entries)

@@ -1,10 +1,10 @@
 """Thrifty replication: followers that the quorum does not need receive entries in batches.
 
     replicate to all followers --a quorum has acknowledged--> defer the remaining followers
-              ^---- `measure`: on each flush and heartbeat, or if a member is unreachable ----'
+              ^---- `restart_ranking`: on each flush and heartbeat, or if a member is unreachable ----'
 
 An append with ten entries costs a follower about as much as an append with one. The followers that
-acknowledge first keep priority until the next `measure`, so a slow or distant follower does not
+acknowledge first keep priority until the next `restart_ranking`, so a slow or distant follower does not
 delay commits.
 """
 
@@ -22,26 +22,26 @@ class LowPriorityFollowers:
     """
 
     members: frozenset[int] = frozenset()
-    lack_entries: bool = False  #: whether deferred entries are waiting for a flush
+    has_deferred_entries: bool = False  #: whether deferred entries are waiting for a flush
     _mark: int = 0  #: followers are ranked by who acknowledges this index first; 0 when done
-    _quick: set[int] = field(default_factory=set)
+    _fastest: set[int] = field(default_factory=set)
 
-    def measure(self, mark: int, quick: Collection[int] = ()) -> None:
+    def restart_ranking(self, mark: int, quick: Collection[int] = ()) -> None:
         """Restart the ranking: replicate to all followers until a quorum acknowledges `mark`.
 
         `quick` lists the followers that have already acknowledged it.
         """
-        self.members, self.lack_entries = frozenset(), False
-        self._mark, self._quick = mark, set(quick)
+        self.members, self.has_deferred_entries = frozenset(), False
+        self._mark, self._fastest = mark, set(quick)
 
-    def acknowledged(self, member: int, index: int, voters: Collection[int], leader: int) -> None:
+    def record_ack(self, member: int, index: int, voters: Collection[int], leader: int) -> None:
         """Record that a member acknowledged `index`, and finish the ranking at a quorum.
 
         `voters` includes the leader. If it is empty, no follower is deferred.
         """
         if not self._mark or index < self._mark or member not in voters:
             return
-        self._quick.add(member)
-        if len(self._quick) >= len(voters) // 2:
-            self.members = frozenset(voters) - self._quick - {leader}
+        self._fastest.add(member)
+        if len(self._fastest) >= len(voters) // 2:
+            self.members = frozenset(voters) - self._fastest - {leader}
             self._mark = 0

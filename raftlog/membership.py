@@ -92,7 +92,7 @@ def next_membership(current: Membership, change: Change) -> Membership:
     if is_joint(current):
         raise ChangeInvalid("a membership change is running; only its end can be proposed")
     if change.transition is Transition.AUTO and len(change.steps) == 1:
-        return _simple(current, change)
+        return _apply_simple(current, change)
     return _enter_joint(current, change)
 
 
@@ -112,15 +112,15 @@ def validate(membership: Membership) -> None:
         raise ChangeInvalid("the id of a node must be a positive number")
 
 
-def _simple(current: Membership, change: Change) -> Membership:
-    after = _take_steps(current, change.steps)
+def _apply_simple(current: Membership, change: Change) -> Membership:
+    after = _apply_steps(current, change.steps)
     assert len(set(current.voters) ^ set(after.voters)) <= 1
     return after
 
 
 def _enter_joint(current: Membership, change: Change) -> Membership:
     start = msgspec.structs.replace(current, outgoing=current.voters)
-    after = _take_steps(start, change.steps)
+    after = _apply_steps(start, change.steps)
     return msgspec.structs.replace(
         after, auto_leave=change.transition is not Transition.JOINT_EXPLICIT
     )
@@ -135,7 +135,7 @@ def _leave_joint(current: Membership) -> Membership:
     return after
 
 
-def _take_steps(current: Membership, steps: tuple[Step, ...]) -> Membership:
+def _apply_steps(current: Membership, steps: tuple[Step, ...]) -> Membership:
     voters, learners = set(current.voters), set(current.learners)
     later = set(current.learners_next)
     outgoing = set(current.outgoing)

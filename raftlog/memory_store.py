@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftlog.errors import Compacted, SnapshotUnavailable, Unavailable
 from raftlog.messages import Entry, HardState, Membership, Snapshot
-from raftlog.record import HEAD_BYTES, LISTED_PARTS_MAX, SEAL_BYTES, parts_in
-from raftlog.storage import limited
-from raftlog.write import Extent, GroupWrite, Mark, check_write
+from raftlog.record import HEAD_BYTES, LISTED_PARTS_MAX, SEAL_BYTES, count_parts
+from raftlog.storage import limit_size
+from raftlog.write import GroupWrite, LogBounds, Mark, check_write
 
 FIRST_INCARNATION = 1
 
@@ -70,7 +70,7 @@ class MemoryGroup:
             size += len(entry.data)
             if size > max_bytes:
                 break
-        return limited(found, max_bytes)
+        return limit_size(found, max_bytes)
 
     def term(self, index: int) -> int:
         if index == self._before[0]:
@@ -106,14 +106,14 @@ class MemoryGroup:
 
     def kept_entries(self, low: int, limit: int) -> list[int]:
         sizes = self._entries
-        return _listed(self._kept, low, limit, lambda index: HEAD_BYTES + len(sizes[index].data))
+        return _list_page(self._kept, low, limit, lambda index: HEAD_BYTES + len(sizes[index].data))
 
     def body(self, id: int) -> bytes | None:
         return self._bodies.get(id)
 
     def body_ids(self, low: int, limit: int) -> list[int]:
         bodies = self._bodies
-        return _listed(self._body_ids, low, limit, lambda key: SEAL_BYTES + len(bodies[key]))
+        return _list_page(self._body_ids, low, limit, lambda key: SEAL_BYTES + len(bodies[key]))
 
     @property
     def checkpoint(self) -> Mark | None:
@@ -155,7 +155,7 @@ class MemoryGroup:
     def check(self, write: GroupWrite) -> None:
         """Assert that `write` is valid, without applying it."""
         checkpoint = self._checkpoint.index if self._checkpoint is not None else 0
-        check_write(write, Extent(self._before[0], self._last, self._hard_state, checkpoint))
+        check_write(write, LogBounds(self._before[0], self._last, self._hard_state, checkpoint))
         mark = write.mark or write.install
         if mark is not None:
             there = {number for index, number, _ in write.chunks if index == mark.index}
@@ -221,11 +221,11 @@ class MemoryGroup:
 
     # --- dropping the group --------------------------------------------------------------
 
-    def voted(self) -> HardState:
+    def hard_state_after_drop(self) -> HardState:
         """Return the hard state to preserve when this group is dropped."""
         return self._hard_state.after_drop(self.term(self._last), self._last)
 
-    def remember(self, hard_state: HardState) -> None:
+    def restore_hard_state(self, hard_state: HardState) -> None:
         """Restore the hard state that was preserved when this group was dropped."""
         self._hard_state = hard_state
 
@@ -252,14 +252,16 @@ class MemoryStore:
         assert group not in self.storages, group
         self.storages[group] = new = MemoryGroup(membership)
         if group in self._dropped:
-            new.remember(self._dropped.pop(group))
+            new.restore_hard_state(self._dropped.pop(group))
         return new
 
     def drop_group(self, group: int) -> None:
-        self._dropped[group] = self.storages.pop(group).voted()
+        self._dropped[group] = self.storages.pop(group).hard_state_after_drop()
 
 
-def _listed(numbers: list[int], low: int, limit: int, bytes_of: Callable[[int], int]) -> list[int]:
+def _list_page(
+    numbers: list[int], low: int, limit: int, bytes_of: Callable[[int], int]
+) -> list[int]:
     """Return a page of `numbers` starting at `low`, with the on-disk store's page limits."""
     found: list[int] = []
     parts = 0
@@ -267,5 +269,5 @@ def _listed(numbers: list[int], low: int, limit: int, bytes_of: Callable[[int], 
         if len(found) >= limit or parts >= LISTED_PARTS_MAX:
             break
         found.append(numbers[at])
-        parts += parts_in(bytes_of(numbers[at]))
+        parts += count_parts(bytes_of(numbers[at]))
     return found

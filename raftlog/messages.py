@@ -30,7 +30,7 @@ from typing import TypeAlias
 
 import msgspec
 
-NOBODY = 0
+NO_NODE = 0
 """Placeholder node ID that stands for no leader, no vote or no transfer target."""
 
 
@@ -61,7 +61,7 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     term: int = 0
-    vote: int = NOBODY
+    vote: int = NO_NODE
     commit: int = 0
     floor_term: int = 0
     floor_index: int = 0
@@ -73,7 +73,7 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         attributed to its replacement. The new replica therefore starts in the next term.
         """
         floor = max((self.floor_term, self.floor_index), (last_term, last_index))
-        return HardState(self.term + 1, NOBODY, 0, *floor)
+        return HardState(self.term + 1, NO_NODE, 0, *floor)
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):

@@ -24,13 +24,13 @@ from raftlog.errors import (
 )
 from raftlog.leader import Leader
 from raftlog.membership import Change
-from raftlog.messages import NOBODY, Entry, EntryKind, HardState, Membership, Message, Snapshot
+from raftlog.messages import NO_NODE, Entry, EntryKind, HardState, Membership, Message, Snapshot
 from raftlog.progress import Progress, ProgressState
 from raftlog.raft import Raft
 from raftlog.ready import ProgressStatus, ReadState, Ready, Role, SoftState, Status
 from raftlog.storage import Storage
 
-VOUCHED_MAX: Final = 4
+LIVENESS_SIGNALS_MAX: Final = 4
 """Maximum number of consecutive liveness signals that a follower accepts as heartbeats.
 
 An idle leader sends a real heartbeat after every two signals.
@@ -171,7 +171,7 @@ class RawNode:
             commit=log.committed,
             applied=log.applied,
             membership=raft.membership,
-            transferee=leading.transferee if leading else NOBODY,
+            transferee=leading.transferee if leading else NO_NODE,
             uncommitted_bytes=self.uncommitted_bytes,
             pending_reads=leading.reads.count() if leading else 0,
             progress=_progress_status(leading) if leading else {},
@@ -293,7 +293,7 @@ class RawNode:
     def low_priority(self) -> bool:
         """Whether entries for low-priority followers are waiting for a call to `flush`."""
         leading = self._raft.leading
-        return leading is not None and leading.low_priority_followers.lack_entries
+        return leading is not None and leading.low_priority_followers.has_deferred_entries
 
     def flush(self) -> None:
         """Release deferred work.
@@ -304,7 +304,7 @@ class RawNode:
         if self._applies_later:
             self._applies_later = self.quiet = False
         leading = self._raft.leading
-        if leading is not None and leading.low_priority_followers.lack_entries:
+        if leading is not None and leading.low_priority_followers.has_deferred_entries:
             self.quiet = False
             leading.flush()
 
@@ -321,13 +321,13 @@ class RawNode:
         """Allow or forbid this leader to skip heartbeats while the group is idle.
 
         Allow this only if the host regularly announces this node's leadership to all members, which
-        then call `hear`. The leader should still send an occasional heartbeat, because a member may
+        then call `on_liveness_signal`. The leader should still send an occasional heartbeat, because a member may
         have lost track of the leader.
         """
         if self._raft.leading is not None:
             self._raft.leading.may_be_idle = may_be_idle
 
-    def hear(self, member: int, *, leads_in: int) -> None:
+    def on_liveness_signal(self, member: int, *, leads_in: int) -> None:
         """Accept a liveness signal from a member's host in place of a heartbeat or its reply.
 
         `leads_in` is the term in which the member leads this group, or 0 if it is a follower.
@@ -337,24 +337,28 @@ class RawNode:
             progress = raft.leading.progress.get(member)
             if progress is not None and raft.leading.is_idle():
                 progress.recent_active = True
-        elif raft.leader == member and raft.term == leads_in and raft.vouched < VOUCHED_MAX:
-            raft.vouched += 1
+        elif (
+            raft.leader == member
+            and raft.term == leads_in
+            and raft.liveness_signals < LIVENESS_SIGNALS_MAX
+        ):
+            raft.liveness_signals += 1
             raft.election_elapsed = 0
 
     def report_unreachable(self, member: int) -> None:
         """Report that messages to a member were dropped."""
         self.quiet = False
         if self._raft.leading is not None:
-            self._raft.leading.unreachable(member)
+            self._raft.leading.report_unreachable(member)
 
-    def lacks(self, snapshot: Snapshot) -> bool:
+    def needs_snapshot(self, snapshot: Snapshot) -> bool:
         """Return whether stepping this snapshot would replace the local log.
 
         If True, the driver must write all of the snapshot's data to disk before it calls `step`. If
         False, it calls `step` immediately, and the reply informs the leader that no snapshot is
         needed.
         """
-        return self._raft.lacks(snapshot)
+        return self._raft.needs_snapshot(snapshot)
 
     def snapshot_progress(self, member: int) -> bool:
         """Report progress on a snapshot transfer, so that the transfer does not time out.
@@ -366,7 +370,7 @@ class RawNode:
         leading = self._raft.leading
         return leading is not None and leading.snapshot_progress(member)
 
-    def is_sent_snapshot(self, member: int) -> bool:
+    def is_sending_snapshot(self, member: int) -> bool:
         """Return whether this node is the leader and is sending the member a snapshot."""
         leading = self._raft.leading
         progress = leading.progress.get(member) if leading is not None else None
@@ -376,7 +380,7 @@ class RawNode:
         """Report whether the snapshot transfer to a member succeeded."""
         self.quiet = False
         if self._raft.leading is not None:
-            self._raft.leading.snapshot_reported(member, ok)
+            self._raft.leading.report_snapshot(member, ok)
 
     def peer_lost(self, member: int, wait: int | None = None) -> None:
         """Report that the connection to a member was reset, so its process has probably died.
@@ -393,9 +397,9 @@ class RawNode:
         self.quiet = False
         raft = self._raft
         if raft.leading is not None:
-            raft.leading.unreachable(member)
-        elif raft.leader == member and member != NOBODY:
-            raft.doubt_leader(wait)
+            raft.leading.report_unreachable(member)
+        elif raft.leader == member and member != NO_NODE:
+            raft.suspect_leader(wait)
 
     # --- the Ready cycle -----------------------------------------------------------------
 
@@ -403,10 +407,10 @@ class RawNode:
         """Return whether `ready` has work. Always False while a Ready awaits `advance`."""
         if self.quiet or self._outstanding is not None:
             return False
-        self.quiet = not self._has_news()
+        self.quiet = not self._has_updates()
         return not self.quiet
 
-    def _has_news(self) -> bool:
+    def _has_updates(self) -> bool:
         raft = self._raft
         leading, log = raft.leading, raft.log
         if leading is not None and leading.send_wanted:
@@ -526,13 +530,13 @@ class RawNode:
         if ready.committed and ready.committed[-1].index > log.applied:
             log.applied_to(ready.committed[-1].index)
         if ready.must_sync:
-            self._written(ready)
+            self._on_persisted(ready)
         if raft.leading is not None:
             raft.leading.leave_joint_if_due()
         if log.tail_bytes > log.cached_bytes_max:
             log.trim()
 
-    def _written(self, ready: Ready) -> None:
+    def _on_persisted(self, ready: Ready) -> None:
         log = self._raft.log
         if ready.snapshot is not None:
             self._raft.snapshot_applied(ready.snapshot)
@@ -541,7 +545,7 @@ class RawNode:
                 break
         if ready.hard_state is not None:
             self._durable = ready.hard_state
-        self._raft.durable(self._durable.term)
+        self._raft.on_durable(self._durable.term)
 
 
 def _is_normal(entry: Entry) -> bool:
@@ -549,10 +553,10 @@ def _is_normal(entry: Entry) -> bool:
 
 
 def _progress_status(leading: Leader) -> dict[int, ProgressStatus]:
-    return {member: _one_status(progress) for member, progress in leading.progress.items()}
+    return {member: _follower_status(progress) for member, progress in leading.progress.items()}
 
 
-def _one_status(progress: Progress) -> ProgressStatus:
+def _follower_status(progress: Progress) -> ProgressStatus:
     return ProgressStatus(
         match=progress.match,
         next=progress.next,
@@ -560,6 +564,6 @@ def _one_status(progress: Progress) -> ProgressStatus:
         pending_snapshot=progress.pending_snapshot,
         inflight_messages=len(progress.inflights.sent),
         inflight_bytes=progress.inflights.bytes,
-        paused=progress.paused(),
+        paused=progress.is_paused(),
         recent_active=progress.recent_active,
     )

@@ -97,19 +97,19 @@ class Progress:
         self.sent_commit = 0
         self.inflights.clear()
 
-    def paused(self) -> bool:
+    def is_paused(self) -> bool:
         """Return whether flow control currently blocks sending entries."""
         if self.state is ProgressState.REPLICATE:
             return self.inflights.full()
         return self.state is ProgressState.SNAPSHOT or self.probe_sent
 
-    def sent(self, last_index: int, size: int) -> None:
+    def record_sent(self, last_index: int, size: int) -> None:
         """Record that an append of `size` bytes, ending at `last_index`, was sent."""
         if self.state is ProgressState.REPLICATE:
             self.next = last_index + 1
             self.inflights.add(last_index, size)
 
-    def acknowledged(self, index: int) -> bool:
+    def record_ack(self, index: int) -> bool:
         """Advance the match index to `index`. Return False if the acknowledgment is stale."""
         if index <= self.match:
             return False
@@ -118,7 +118,7 @@ class Progress:
             self.next = index + 1
         return True
 
-    def rejected(self, index: int, agree_at_most: int) -> bool:
+    def record_rejection(self, index: int, agree_at_most: int) -> bool:
         """Back off after a rejected append at `index`. Return False if the rejection is stale.
 
         `agree_at_most` is the highest index at which the logs can match, judging by their terms.

@@ -20,14 +20,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-from raftlog.chance import Chance, SeededChance
 from raftlog.config import Config
 from raftlog.errors import DropReason, ReadRefused, assert_never
 from raftlog.leader import Leader
 from raftlog.log import Log
 from raftlog.membership import Change, is_voter, next_membership
 from raftlog.messages import (
-    NOBODY,
+    NO_NODE,
     AppendReject,
     AppendReply,
     AppendRequest,
@@ -48,6 +47,7 @@ from raftlog.messages import (
     VoteRequest,
 )
 from raftlog.quorum import VoteResult, joint_vote
+from raftlog.randomness import RandomSource, SeededRandom
 from raftlog.ready import ReadState, Role
 from raftlog.storage import Storage
 
@@ -57,9 +57,9 @@ class Raft:
 
     __slots__ = (
         "_candidacies",
-        "_chance",
         "_forwarded",
-        "_leader_doubted",
+        "_leader_suspected",
+        "_random",
         "_read_context",
         "_votes",
         "config",
@@ -70,6 +70,7 @@ class Raft:
         "id",
         "leader",
         "leading",
+        "liveness_signals",
         "log",
         "membership",
         "messages",
@@ -78,7 +79,6 @@ class Raft:
         "role",
         "term",
         "vote",
-        "vouched",
     )
 
     def __init__(self, config: Config, storage: Storage) -> None:
@@ -96,23 +96,23 @@ class Raft:
         self.vote = hard_state.vote
         self.durable_term = hard_state.term
         self.role = Role.FOLLOWER
-        self.leader = NOBODY
+        self.leader = NO_NODE
         self.leading: Leader | None = None  #: set only while the role is LEADER
         self.messages: list[Message] = []
         self.messages_after: list[Message] = []
         self.read_states: list[ReadState] = []
         self.election_elapsed = 0
         self.election_timeout = 0
-        self.vouched = 0  #: liveness signals accepted since the leader's last message
+        self.liveness_signals = 0  #: liveness signals accepted since the leader's last message
         self.handed_over = False  #: the last campaign was triggered by a leadership transfer
-        self._chance: Chance = config.rng or SeededChance(config.seed ^ config.id << 32)
+        self._random: RandomSource = config.rng or SeededRandom(config.seed ^ config.id << 32)
         self._votes: dict[int, bool] = {}
-        self._leader_doubted = False  #: the leader is suspected dead, so votes may be granted
+        self._leader_suspected = False  #: the leader is suspected dead, so votes may be granted
         self._candidacies = 0  #: campaigns since this node last had a leader
         self._forwarded: dict[int, bytes | int] = {}  #: reads forwarded to the leader
         # Start at a random value, so that replies to reads sent before a restart cannot match new
         # reads.
-        self._read_context = self._chance.randrange(1 << 48) << 14
+        self._read_context = self._random.randrange(1 << 48) << 14
         self._restart_election_timer()
 
     # --- time ----------------------------------------------------------------------------
@@ -124,7 +124,7 @@ class Raft:
             return
         self.election_elapsed += 1
         if self.election_elapsed >= self.election_timeout:
-            self._time_out()
+            self._on_election_timeout()
 
     def idle_ticks(self) -> int:
         """Return the number of upcoming ticks in which no timer expires."""
@@ -141,50 +141,50 @@ class Raft:
         else:
             self.election_elapsed += count
 
-    def _time_out(self) -> None:
-        if self._may_stand():
+    def _on_election_timeout(self) -> None:
+        if self._can_campaign():
             self.campaign()
             return
         # A learner must forget an unresponsive leader, because it may have been promoted to voter
         # without having learned of it. The elapsed time is deliberately not reset.
-        self.leader = NOBODY
+        self.leader = NO_NODE
         self.election_timeout = self.election_elapsed + self.config.election_tick
 
     def _restart_election_timer(self) -> None:
         self.election_elapsed = 0
-        self._leader_doubted = False
+        self._leader_suspected = False
         base = self.config.election_tick
         # Widen the range after repeated campaigns to make another split vote less likely.
         spread = 2 * base if self._candidacies > 1 else base
-        self.election_timeout = base + self._chance.randrange(spread)
+        self.election_timeout = base + self._random.randrange(spread)
 
-    def doubt_leader(self, wait: int | None) -> None:
+    def suspect_leader(self, wait: int | None) -> None:
         """Mark the leader as suspected dead and schedule an early pre-vote.
 
         `wait` is the delay in ticks. If it is None, a short random delay is used.
         """
-        self._leader_doubted = True
+        self._leader_suspected = True
         if self.config.pre_vote:
-            stagger = wait or 1 + self._chance.randrange(1 + self.config.election_tick // 4)
+            stagger = wait or 1 + self._random.randrange(1 + self.config.election_tick // 4)
             self.election_timeout = min(self.election_timeout, self.election_elapsed + stagger)
 
     # --- role transitions ----------------------------------------------------------------
 
     def become_follower(self, term: int, leader: int) -> None:
-        """Become a follower of `leader` in `term`. Pass `NOBODY` if the leader is unknown."""
-        self._begin(Role.FOLLOWER, term)
+        """Become a follower of `leader` in `term`. Pass `NO_NODE` if the leader is unknown."""
+        self._reset(Role.FOLLOWER, term)
         self.leader = leader
 
-    def _begin(self, role: Role, term: int) -> None:
+    def _reset(self, role: Role, term: int) -> None:
         assert term >= self.term
         if term > self.term:
             self.term = term
-            self.vote = NOBODY
+            self.vote = NO_NODE
             # Unsent votes and acknowledgments from the old term are obsolete, and the log may be
             # truncated before they would be sent.
             self.messages_after = []
         self.role = role
-        self.leader = NOBODY
+        self.leader = NO_NODE
         self.leading = None
         self._votes = {}
         self._forwarded.clear()
@@ -193,7 +193,7 @@ class Raft:
     def _become_leader(self) -> None:
         assert self.role is Role.CANDIDATE and self.durable_term == self.term
         self._candidacies = 0
-        self._begin(Role.LEADER, self.term)
+        self._reset(Role.LEADER, self.term)
         self.leader = self.id
         self.leading = Leader(self)
         # Entries from earlier terms can be committed only together with an entry from this term
@@ -204,14 +204,14 @@ class Raft:
 
     def campaign(self) -> None:
         """Start an election, or a pre-vote if `pre_vote` is set, if this node is eligible."""
-        if not self._may_stand():
+        if not self._can_campaign():
             return
         if self.config.pre_vote:
-            self._ask_first()
+            self._start_pre_vote()
         else:
-            self._stand(transfer=False)
+            self._start_election(transfer=False)
 
-    def _may_stand(self) -> bool:
+    def _can_campaign(self) -> bool:
         log = self.log
         return (
             self.leading is None
@@ -235,21 +235,21 @@ class Raft:
             low = part[-1].index + 1
         return False
 
-    def _ask_first(self) -> None:
+    def _start_pre_vote(self) -> None:
         # A pre-candidate keeps its term and vote, but forgets its leader.
-        self._begin(Role.PRE_CANDIDATE, self.term)
+        self._reset(Role.PRE_CANDIDATE, self.term)
         self._votes[self.id] = True
-        if self._result() is VoteResult.WON:
-            self._stand(transfer=False)
+        if self._tally_votes() is VoteResult.WON:
+            self._start_election(transfer=False)
             return
         last, last_term = self.log.last, self.log.last_term()
         for voter in self._other_voters():
             self.messages.append(PreVoteRequest(self.id, voter, self.term + 1, last, last_term))
 
-    def _stand(self, *, transfer: bool) -> None:
+    def _start_election(self, *, transfer: bool) -> None:
         self._candidacies += 1
         self.handed_over = transfer
-        self._begin(Role.CANDIDATE, self.term + 1)
+        self._reset(Role.CANDIDATE, self.term + 1)
         self.vote = self.id
         last, last_term = self.log.last, self.log.last_term()
         for voter in self._other_voters():
@@ -261,7 +261,7 @@ class Raft:
         membership = self.membership
         return sorted({*membership.voters, *membership.outgoing} - {self.id})
 
-    def _result(self) -> VoteResult:
+    def _tally_votes(self) -> VoteResult:
         return joint_vote(self.membership.voters, self.membership.outgoing, self._votes)
 
     def _count_pre_vote(self, reply: PreVoteReply) -> None:
@@ -270,11 +270,11 @@ class Raft:
         if reply.granted and reply.term != self.term + 1:
             return  # stale reply to an earlier pre-vote
         self._votes.setdefault(reply.sender, reply.granted)
-        match self._result():
+        match self._tally_votes():
             case VoteResult.WON:
-                self._stand(transfer=False)
+                self._start_election(transfer=False)
             case VoteResult.LOST:
-                self.become_follower(self.term, NOBODY)
+                self.become_follower(self.term, NO_NODE)
             case VoteResult.PENDING:
                 pass
 
@@ -282,52 +282,52 @@ class Raft:
         self._votes.setdefault(voter, granted)
         if self.durable_term != self.term:
             # This node's own vote is on disk, or no requests would have been sent, but the driver
-            # has not called `advance` yet. `durable` tallies the votes when it does.
+            # has not called `advance` yet. `on_durable` tallies the votes when it does.
             return
-        match self._result():
+        match self._tally_votes():
             case VoteResult.WON:
                 self._become_leader()
             case VoteResult.LOST:
-                self.become_follower(self.term, NOBODY)
+                self.become_follower(self.term, NO_NODE)
             case VoteResult.PENDING:
                 pass
 
-    def durable(self, term: int) -> None:
+    def on_durable(self, term: int) -> None:
         """Record that `term`, its vote and the log up to `log.stable` are durable."""
         self.durable_term = term
         if self.leading is not None:
-            self.leading.durable(self.log.stable)
+            self.leading.on_durable(self.log.stable)
         elif self.role is Role.CANDIDATE and term == self.term and self.id not in self._votes:
             self._count_vote(self.id, granted=True)
 
-    def _sticks_to_leader(self) -> bool:
+    def _in_leader_lease(self) -> bool:
         """Return whether a recently active leader makes this node ignore elections (§4.2.3)."""
         return (
             self.config.check_quorum
-            and self.leader != NOBODY
-            and not self._leader_doubted
+            and self.leader != NO_NODE
+            and not self._leader_suspected
             and (self.leading is not None or self.election_elapsed < self.config.election_tick)
         )
 
-    def _answer_pre_vote(self, request: PreVoteRequest) -> None:
+    def _handle_pre_vote_request(self, request: PreVoteRequest) -> None:
         granted = (
             request.term > self.term
             and self.log.is_up_to_date(request.last_index, request.last_term)
-            and not self._stands_before(request)
+            and not self._wins_tie_break(request)
         )
         if granted:
             reply = PreVoteReply(self.id, request.sender, request.term, True)
         else:
-            index, term = self._committed()
+            index, term = self._last_committed()
             reply = PreVoteReply(self.id, request.sender, self.term, False, index, term)
         self.messages.append(reply)
 
-    def _committed(self) -> tuple[int, int]:
+    def _last_committed(self) -> tuple[int, int]:
         """Return the index and term of the last entry known to be committed."""
         index = self.log.committed
         return index, self.log.term(index)
 
-    def _hear_refusal(self, reply: PreVoteReply | VoteReply) -> None:
+    def _adopt_commit_from_rejection(self, reply: PreVoteReply | VoteReply) -> None:
         """Adopt the commit index from a vote rejection if this log contains that entry.
 
         A removed leader may reject a vote because its log is longer, and it may be the only node
@@ -341,22 +341,22 @@ class Raft:
         log = self.log
         if reply.commit_index <= log.committed:
             return
-        if log.has(reply.commit_index, reply.commit_term):
+        if log.match_term(reply.commit_index, reply.commit_term):
             log.commit_to(reply.commit_index)
-            if not self._may_stand():
-                self.become_follower(self.term, NOBODY)  # until the membership change is applied
+            if not self._can_campaign():
+                self.become_follower(self.term, NO_NODE)  # until the membership change is applied
 
-    def _stand_instead(self, request: PreVoteRequest) -> None:
+    def _campaign_if_requester_behind(self, request: PreVoteRequest) -> None:
         """Campaign immediately if the leader seems dead and the requester's log is behind.
 
         The requester is typically a low-priority follower. Its pre-vote was rejected, so there is
         no reason to wait for this node's own election timeout.
         """
         asked, own = (request.last_term, request.last_index), (self.log.last_term(), self.log.last)
-        if self._leader_doubted and self.config.pre_vote and asked < own:
+        if self._leader_suspected and self.config.pre_vote and asked < own:
             self.campaign()
 
-    def _stands_before(self, request: PreVoteRequest) -> bool:
+    def _wins_tie_break(self, request: PreVoteRequest) -> bool:
         """Return whether this node wins the tie-break against a simultaneous pre-candidate.
 
         Followers that lose their leader together also start pre-votes together. Granting each
@@ -370,14 +370,14 @@ class Raft:
             and (request.last_index, request.last_term) == (self.log.last, self.log.last_term())
         )
 
-    def _answer_vote(self, request: VoteRequest) -> None:
-        free = self.vote == request.sender or (self.vote == NOBODY and self.leader == NOBODY)
+    def _handle_vote_request(self, request: VoteRequest) -> None:
+        free = self.vote == request.sender or (self.vote == NO_NODE and self.leader == NO_NODE)
         if free and self.log.is_up_to_date(request.last_index, request.last_term):
             self.vote = request.sender
             self.election_elapsed = 0
             reply = VoteReply(self.id, request.sender, self.term, True)
         else:
-            index, term = self._committed()
+            index, term = self._last_committed()
             reply = VoteReply(self.id, request.sender, self.term, False, index, term)
         self.messages_after.append(reply)
 
@@ -388,9 +388,9 @@ class Raft:
         if message.target != self.id:
             return
         if message.term > self.term:
-            if not self._meet_higher_term(message):
+            if not self._handle_higher_term(message):
                 return
-        elif message.term < self.term and not self._meet_lower_term(message):
+        elif message.term < self.term and not self._handle_lower_term(message):
             return
         if self.leading is not None:
             self._step_leader(self.leading, message)
@@ -399,24 +399,24 @@ class Raft:
         else:
             self._step_candidate(message)
 
-    def _meet_higher_term(self, message: Message) -> bool:
+    def _handle_higher_term(self, message: Message) -> bool:
         """Handle a message from a higher term. Return False if it must be ignored."""
         match message:
             case PreVoteRequest():
-                return not self._sticks_to_leader()
+                return not self._in_leader_lease()
             case PreVoteReply(granted=True):
                 return True  # carries the prospective term, not a real one
             case VoteRequest():
-                if self._sticks_to_leader() and not message.transfer:
+                if self._in_leader_lease() and not message.transfer:
                     return False
-                self.become_follower(message.term, NOBODY)
+                self.become_follower(message.term, NO_NODE)
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
                 self.become_follower(message.term, message.sender)
             case _:
-                self.become_follower(message.term, NOBODY)
+                self.become_follower(message.term, NO_NODE)
         return True
 
-    def _meet_lower_term(self, message: Message) -> bool:
+    def _handle_lower_term(self, message: Message) -> bool:
         """Reply to a message from a lower term. Return True if it must still be processed."""
         match message:
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
@@ -424,7 +424,7 @@ class Raft:
                 # reach the leader, and the node could never rejoin.
                 self.messages.append(StaleTerm(self.id, message.sender, self.term))
             case PreVoteRequest():
-                self._answer_pre_vote(message)
+                self._handle_pre_vote_request(message)
             case VoteRequest():
                 self.messages_after.append(
                     VoteReply(self.id, message.sender, self.term, granted=False)
@@ -444,11 +444,11 @@ class Raft:
             case AppendReject():
                 leading.on_append_reject(message)
             case ReadIndexRequest():
-                self._read_for_other(leading, message)
+                self._handle_forwarded_read(leading, message)
             case PreVoteRequest():
-                self._answer_pre_vote(message)
+                self._handle_pre_vote_request(message)
             case VoteRequest():
-                self._answer_vote(message)
+                self._handle_vote_request(message)
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
                 raise AssertionError(f"there are two leaders in term {self.term}: {message}")
             case PreVoteReply() | VoteReply() | StaleTerm() | TimeoutNow() | ReadIndexReply():
@@ -459,22 +459,22 @@ class Raft:
     def _step_follower(self, message: Message) -> None:
         match message:
             case AppendRequest():
-                self._hear_leader(message.sender)
-                self._follow(message)
+                self._record_leader_contact(message.sender)
+                self._handle_append(message)
             case HeartbeatRequest():
-                self._hear_leader(message.sender)
-                self._answer_heartbeat(message)
+                self._record_leader_contact(message.sender)
+                self._handle_heartbeat(message)
             case SnapshotRequest():
-                self._hear_leader(message.sender)
-                self._restore(message)
+                self._record_leader_contact(message.sender)
+                self._handle_snapshot(message)
             case PreVoteRequest():
-                self._answer_pre_vote(message)
-                self._stand_instead(message)
+                self._handle_pre_vote_request(message)
+                self._campaign_if_requester_behind(message)
             case VoteRequest():
-                self._answer_vote(message)
+                self._handle_vote_request(message)
             case TimeoutNow():
-                if self._may_stand():
-                    self._stand(transfer=True)
+                if self._can_campaign():
+                    self._start_election(transfer=True)
             case ReadIndexReply():
                 self._finish_read(message)
             case (
@@ -496,16 +496,16 @@ class Raft:
                 self.become_follower(self.term, message.sender)
                 self._step_follower(message)
             case PreVoteReply():
-                self._hear_refusal(message)
+                self._adopt_commit_from_rejection(message)
                 self._count_pre_vote(message)
             case VoteReply():
-                self._hear_refusal(message)
+                self._adopt_commit_from_rejection(message)
                 if self.role is Role.CANDIDATE:
                     self._count_vote(message.sender, message.granted)
             case PreVoteRequest():
-                self._answer_pre_vote(message)
+                self._handle_pre_vote_request(message)
             case VoteRequest():
-                self._answer_vote(message)
+                self._handle_vote_request(message)
             case (
                 AppendReply()
                 | AppendReject()
@@ -521,14 +521,14 @@ class Raft:
 
     # --- follower ------------------------------------------------------------------------
 
-    def _hear_leader(self, leader: int) -> None:
-        assert self.leader in (NOBODY, leader), f"{leader} and {self.leader} in term {self.term}"
+    def _record_leader_contact(self, leader: int) -> None:
+        assert self.leader in (NO_NODE, leader), f"{leader} and {self.leader} in term {self.term}"
         self.leader = leader
-        self.election_elapsed = self._candidacies = self.vouched = 0
-        if self._leader_doubted:
+        self.election_elapsed = self._candidacies = self.liveness_signals = 0
+        if self._leader_suspected:
             self._restart_election_timer()
 
-    def _follow(self, request: AppendRequest) -> None:
+    def _handle_append(self, request: AppendRequest) -> None:
         log, prev = self.log, request.prev_index
         if not self.membership.voters and log.snapshot is None:
             # A node that joins with an empty log lacks the initial membership to which the log's
@@ -537,12 +537,12 @@ class Raft:
             self.messages_after.append(AppendReject(self.id, request.sender, self.term, prev, 0, 0))
         elif prev < log.committed:
             self._acknowledge(request.sender, log.committed)
-        elif log.follow(prev, request.prev_term, request.entries):
+        elif log.maybe_append(prev, request.prev_term, request.entries):
             last = prev + len(request.entries)
             log.commit_to(min(request.commit, last))
             self._acknowledge(request.sender, last)
         else:
-            hint, term = log.agree_at_most(prev, request.prev_term)
+            hint, term = log.find_conflict_by_term(prev, request.prev_term)
             self.messages_after.append(
                 AppendReject(self.id, request.sender, self.term, prev, hint, term)
             )
@@ -550,7 +550,7 @@ class Raft:
     def _acknowledge(self, leader: int, index: int) -> None:
         self.messages_after.append(AppendReply(self.id, leader, self.term, index))
 
-    def _answer_heartbeat(self, request: HeartbeatRequest) -> None:
+    def _handle_heartbeat(self, request: HeartbeatRequest) -> None:
         self.log.commit_to(request.commit)
         # The reply depends only on the term. If the term is already durable, send the reply
         # immediately so that reads do not wait for entries to be written.
@@ -558,20 +558,20 @@ class Raft:
         messages = self.messages if durable else self.messages_after
         messages.append(HeartbeatReply(self.id, request.sender, self.term, request.read_round))
 
-    def _restore(self, request: SnapshotRequest) -> None:
+    def _handle_snapshot(self, request: SnapshotRequest) -> None:
         snapshot, log = request.snapshot, self.log
-        if self.lacks(snapshot):
+        if self.needs_snapshot(snapshot):
             log.restore(snapshot)
         elif snapshot.index > log.committed:
             log.commit_to(snapshot.index)  # the log already covers the snapshot
         self._acknowledge(request.sender, log.committed)
 
-    def lacks(self, snapshot: Snapshot) -> bool:
+    def needs_snapshot(self, snapshot: Snapshot) -> bool:
         """Return whether restoring a leader's snapshot would replace this log."""
         log = self.log
         if not self.membership.voters and log.snapshot is None:
             return True
-        return snapshot.index > log.committed and not log.has(snapshot.index, snapshot.term)
+        return snapshot.index > log.committed and not log.match_term(snapshot.index, snapshot.term)
 
     def snapshot_applied(self, snapshot: Snapshot) -> None:
         """Adopt the membership of a snapshot that has been persisted and applied.
@@ -589,7 +589,7 @@ class Raft:
         if self.leading is not None:
             self.leading.read(self.id, context)
             return
-        if self.leader == NOBODY:
+        if self.leader == NO_NODE:
             raise ReadRefused(DropReason.NO_LEADER)
         if len(self._forwarded) >= self.config.max_pending_reads:
             # The oldest read was probably lost in transit, which is never reported.
@@ -598,7 +598,7 @@ class Raft:
         self._forwarded[self._read_context] = context
         self.messages.append(ReadIndexRequest(self.id, self.leader, self.term, self._read_context))
 
-    def _read_for_other(self, leading: Leader, request: ReadIndexRequest) -> None:
+    def _handle_forwarded_read(self, leading: Leader, request: ReadIndexRequest) -> None:
         with suppress(ReadRefused):  # the requester has its own timeout
             leading.read(request.sender, request.context)
 

@@ -62,7 +62,7 @@ _CHUNK_KEY = Struct(">HQI")
 _PART = Struct(">H")
 _HEAD = Struct(">BBQI")
 _CRC = Struct(">I")
-_TURN = Struct(">Q")
+_TXN_ID = Struct(">Q")
 _SEAL = Struct(">BI")
 HEAD_BYTES = _HEAD.size + _CRC.size
 SEAL_BYTES = _SEAL.size
@@ -89,7 +89,7 @@ group_key = _GROUP_KEY.pack
 """Pack a group number into a key for the `state` database."""
 
 
-turn_bytes = _TURN.pack
+pack_txn_id = _TXN_ID.pack
 """Pack a transaction ID into the data of the "turn" record in the main database."""
 
 
@@ -101,7 +101,7 @@ class RecordTooNew(ValueError):
     """A record is intact but has a newer format than this version supports."""
 
 
-class OpenRecord(NamedTuple):
+class DecodedRecord(NamedTuple):
     """A decoded entry record with its chain checksums."""
 
     entry: Entry
@@ -116,7 +116,7 @@ def encode_record(key: bytes, entry: Entry, previous: int) -> tuple[bytes, int]:
     return b"".join((head, _CRC.pack(chain), entry.data)), chain
 
 
-def decode_record(key: bytes, index: int, record: bytes) -> OpenRecord:
+def decode_record(key: bytes, index: int, record: bytes) -> DecodedRecord:
     """Verify and decode an entry record, or raise `RecordDamaged` or `RecordTooNew`."""
     if len(record) < HEAD_BYTES:
         raise RecordDamaged(f"it has {len(record)} bytes, but must have at least {HEAD_BYTES}")
@@ -128,22 +128,22 @@ def decode_record(key: bytes, index: int, record: bytes) -> OpenRecord:
         raise RecordDamaged(f"its checksum is {actual:08x}, but should be {chain:08x}")
     if format != FORMAT:
         raise RecordTooNew(f"format {format}")
-    return OpenRecord(Entry(index, term, kind, data), previous, chain)
+    return DecodedRecord(Entry(index, term, kind, data), previous, chain)
 
 
-def open_key(key: bytes) -> tuple[int, int, int]:
+def decode_key(key: bytes) -> tuple[int, int, int]:
     """Unpack an entry or body key into (group, edition or incarnation, index or ID)."""
     group, edition, index = _KEY.unpack_from(key)
     return group, edition, index
 
 
-def open_chunk_key(key: bytes) -> tuple[int, int, int]:
+def decode_chunk_key(key: bytes) -> tuple[int, int, int]:
     """Unpack a chunk key into (group, checkpoint index, number)."""
     group, index, number = _CHUNK_KEY.unpack_from(key)
     return group, index, number
 
 
-def parts_of(key: bytes, record: bytes) -> Iterator[tuple[bytes, bytes | memoryview]]:
+def split_record(key: bytes, record: bytes) -> Iterator[tuple[bytes, bytes | memoryview]]:
     """Split a record into page-sized parts and yield the (key, value) of each."""
     yield key, record[:PART_BYTES]
     view = memoryview(record)
@@ -151,19 +151,19 @@ def parts_of(key: bytes, record: bytes) -> Iterator[tuple[bytes, bytes | memoryv
         yield key + part_number(number), view[at : at + PART_BYTES]
 
 
-def parts_in(record_bytes: int) -> int:
+def count_parts(record_bytes: int) -> int:
     """Return the number of parts needed for a record of the given size."""
     return max(1, -(-record_bytes // PART_BYTES))
 
 
-def named_chains(record: bytes) -> tuple[int, int] | None:
+def stored_chains(record: bytes) -> tuple[int, int] | None:
     """Return an entry record's unverified (previous, chain), or None if it is truncated."""
     if len(record) < HEAD_BYTES:
         return None
     return _HEAD.unpack_from(record)[3], _CRC.unpack_from(record, _HEAD.size)[0]
 
 
-def named_crc(record: bytes) -> int | None:
+def stored_crc(record: bytes) -> int | None:
     """Return a sealed record's unverified checksum field, or None if it is truncated."""
     return None if len(record) < _SEAL.size else int(_SEAL.unpack_from(record)[1])
 

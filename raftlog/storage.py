@@ -184,7 +184,7 @@ class MemoryStorage:
             raise Unavailable(
                 f"entries [{low}, {high}) are out of range (last index {self.last_index()})"
             )
-        return limited(self._entries[low - before - 1 : high - before - 1], max_bytes)
+        return limit_size(self._entries[low - before - 1 : high - before - 1], max_bytes)
 
     def term(self, index: int) -> int:
         before, term = self._before
@@ -261,7 +261,7 @@ class MemoryStorage:
         self._before, self._entries = (snapshot.index, snapshot.term), []
 
 
-def limited(entries: list[Entry], max_bytes: int) -> list[Entry]:
+def limit_size(entries: list[Entry], max_bytes: int) -> list[Entry]:
     """Return the longest prefix of `entries` that fits in `max_bytes`, at least one entry."""
     size = 0
     for count, entry in enumerate(entries):

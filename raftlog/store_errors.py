@@ -19,19 +19,19 @@ from typing import NamedTuple
 
 from raftlog.errors import RaftError
 
-_GO_ON = "Nothing was changed, and the other nodes are not affected."
-_NEVER = (
+_UNCHANGED_NOTE = "Nothing was changed, and the other nodes are not affected."
+_DOUBLE_VOTE_WARNING = (
     "Never start this node with an empty directory or an older copy, because it could vote twice "
     "in one election."
 )
-KEEP = (
-    f"{_GO_ON} `raftmq node verify` lists all damaged records, and `raftmq node repair` replaces "
+CORRUPTION_HINT = (
+    f"{_UNCHANGED_NOTE} `raftmq node verify` lists all damaged records, and `raftmq node repair` replaces "
     "them with copies from other nodes. If some cannot be replaced, remove this node and add one "
-    f"under a new name. {_NEVER}"
+    f"under a new name. {_DOUBLE_VOTE_WARNING}"
 )
-BRING_BACK = (
-    f"{_GO_ON} Restore the file exactly as this node last wrote it. If it is lost, remove this "
-    f"node and add one under a new name. {_NEVER}"
+RESTORE_FILE_HINT = (
+    f"{_UNCHANGED_NOTE} Restore the file exactly as this node last wrote it. If it is lost, remove this "
+    f"node and add one under a new name. {_DOUBLE_VOTE_WARNING}"
 )
 
 
@@ -59,7 +59,7 @@ class StoreCorrupt(StoreError):
     """The contents of the data directory are corrupt."""
 
 
-class Place(NamedTuple):
+class RecordLocation(NamedTuple):
     """The location of a record: its database and its decoded key.
 
     `number` is an entry index in `log`, a message ID in `messages`, or a chunk number in
@@ -92,9 +92,9 @@ class CorruptRecord(StoreCorrupt):
     `group` is None for node metadata, and `index` is None unless the record is a log entry.
     """
 
-    def __init__(self, path: object, place: Place, wrong: str) -> None:
+    def __init__(self, path: object, place: RecordLocation, wrong: str) -> None:
         super().__init__(
-            f"{place} in {path} (database {place.database}) is damaged: {wrong}. {KEEP}"
+            f"{place} in {path} (database {place.database}) is damaged: {wrong}. {CORRUPTION_HINT}"
         )
         self.place = place
         self.group = place.group

@@ -60,7 +60,7 @@ class GroupWrite(NamedTuple):
     install: Mark | None = None
 
 
-class Extent(NamedTuple):
+class LogBounds(NamedTuple):
     """The bounds and hard state of a group's log, against which a write is validated."""
 
     before: int  #: index of the last compacted entry
@@ -69,7 +69,7 @@ class Extent(NamedTuple):
     checkpoint: int  #: index of the complete checkpoint, or 0 if there is none
 
 
-def check_write(write: GroupWrite, extent: Extent) -> None:
+def check_write(write: GroupWrite, extent: LogBounds) -> None:
     """Assert that a write is valid for a log with the given bounds and hard state."""
     before, last, old, checkpoint = extent
     hard_state = write.hard_state or old

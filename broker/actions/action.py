@@ -63,10 +63,10 @@ class Plan(NamedTuple):
     shown: Mapping[str, Any] = {}  #: output for `--dry-run --json`
     report: Report | None = None  #: overrides `Action.report` when only the plan has the details
     is_harmless: bool = False  #: no data is lost, so the command skips the prompt
-    is_needless: bool = False  #: there is nothing to do; `text` gives the reason
+    is_noop: bool = False  #: there is nothing to do; `text` gives the reason
 
 
-class Definition(msgspec.Struct, kw_only=True):
+class ActionDefinition(msgspec.Struct, kw_only=True):
     """Metadata from which an action's command, endpoint and audit record are generated.
 
     Subclasses must set `command`, `method`, `path` and `role`.
@@ -88,16 +88,16 @@ class Definition(msgspec.Struct, kw_only=True):
         return getdoc(cls) or ""
 
     @classmethod
-    def name_for_clients(cls) -> str:
+    def operation_id(cls) -> str:
         kind, verb = cls.command.split()
         return cls.operation_name or verb + kind.capitalize()
 
     @classmethod
-    def name_in_records(cls) -> str:
+    def audit_name(cls) -> str:
         return cls.record or " ".join(reversed(cls.command.split()))
 
 
-class Action(Definition, kw_only=True):
+class Action(ActionDefinition, kw_only=True):
     """An operation that is performed through a client session.
 
     Subclasses must implement `act`, and also `report` unless their plan includes a report.
@@ -141,7 +141,7 @@ class ReadAction(Action):
     on the user.
     """
 
-    def act_in_command(self, client: Client) -> Any:
+    def act_for_cli(self, client: Client) -> Any:
         """Run the action for the CLI, where it may take longer than an HTTP request should."""
         return self.act(client)
 

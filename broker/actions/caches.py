@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report
-from broker.actions.caches_as_text import cached_lines, totals_lines
+from broker.actions.caches_as_text import format_cached_key, totals_lines
 from broker.actions.fields import InCommand
 from broker.cache.totals import CacheTotals, totals
 from broker.errors import NotFound
@@ -74,7 +74,7 @@ class ShowKey(ReadAction):
         return client.caches.show(self.key, self.cache)
 
     def text(self, answer: CachedView) -> str:
-        return cached_lines(answer)
+        return format_cached_key(answer)
 
     def missing(self, client: Client) -> str:
         where = f"cache '{printable(self.cache)}' of virtual host '{client.address.vhost}'"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.cache.totals import CacheTotals
-from broker.tables import Cell, Columns, fields, listed, table_of
+from broker.tables import Cell, Columns, fields, format_item_table, format_listing
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter
 from broker.wire.status import age_text, process_text
 
@@ -17,7 +17,7 @@ _COPIES: Final[Columns] = {
 }
 _CACHE_WAITERS: Final[Columns] = {
     "WAITER": lambda waiter: _cache_waiter(waiter),
-    "OPERATION": lambda waiter: _wanted(waiter),
+    "OPERATION": lambda waiter: _operation_text(waiter),
     "NODE": lambda waiter: waiter.by.node or "-",
 }
 _STATES = {
@@ -29,7 +29,7 @@ _STATES = {
 }
 
 
-def cached_lines(seen: CachedView) -> str:
+def format_cached_key(seen: CachedView) -> str:
     """Format a cache key with its cached copies and waiters."""
     value: Cell = f"{seen.size:,} bytes" if seen.number is None else f"the number {seen.number}"
     if not seen.version:
@@ -48,9 +48,13 @@ def cached_lines(seen: CachedView) -> str:
     lines = fields(known)
     if seen.owner is not None:
         owner = {"OWNER": _COPIES["COPY"], "LEASE": _COPIES["LEASE"], "NODE": _COPIES["NODE"]}
-        lines += ["", table_of([seen.owner], owner), "The owner may have a newer value in memory."]
-    lines += listed(seen.sharers, _COPIES, seen.shared)
-    lines += listed(seen.waiters, _CACHE_WAITERS, seen.waiting, numbered=True)
+        lines += [
+            "",
+            format_item_table([seen.owner], owner),
+            "The owner may have a newer value in memory.",
+        ]
+    lines += format_listing(seen.sharers, _COPIES, seen.shared)
+    lines += format_listing(seen.waiters, _CACHE_WAITERS, seen.waiting, numbered=True)
     return "\n".join(lines)
 
 
@@ -83,7 +87,7 @@ def _cache_waiter(waiter: CacheWaiter) -> str:
     return _session_text(waiter.by) if waiter.by.session else "the leader (the key has expired)"
 
 
-def _wanted(waiter: CacheWaiter) -> str:
+def _operation_text(waiter: CacheWaiter) -> str:
     if not waiter.by.session:
         return "delete"
     return "write" if waiter.writes else "read"

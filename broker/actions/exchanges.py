@@ -17,7 +17,7 @@ from broker.actions.action import (
 )
 from broker.actions.fields import ONLY_COMMAND
 from broker.metadata.routing import PREDECLARED
-from broker.tables import Columns, kind_text, pairs, table_of
+from broker.tables import Columns, format_item_table, kind_text, pairs
 from broker.wire.access import Role
 from broker.wire.status import ExchangeStatus
 
@@ -56,7 +56,7 @@ class ListExchanges(ReadAction):
 
     def text(self, answer: list[ExchangeStatus]) -> str:
         seen = [each for each in answer if self.all or each.name not in PREDECLARED]
-        return table_of(seen, EXCHANGES)
+        return format_item_table(seen, EXCHANGES)
 
 
 class CreateExchange(Action):

@@ -37,7 +37,7 @@ class FieldType(NamedTuple):
     in_command: InCommand
 
 
-def parts_of(annotated: Any) -> FieldType:
+def split_annotation(annotated: Any) -> FieldType:
     """Split an `Annotated` type into its base type, `Meta` and `InCommand`."""
     notes = getattr(annotated, "__metadata__", ())
     return FieldType(

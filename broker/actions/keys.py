@@ -11,11 +11,11 @@ from broker.actions.fields import InCommand
 from broker.actions.queues import QUEUE
 from broker.actions.shell_words import command_line
 from broker.errors import ConfigError
-from broker.tables import Columns, pairs, table_of
+from broker.tables import Columns, format_item_table, pairs
 from broker.wire.access import Role
 from broker.wire.key_limits import RUNNING_MAX
-from broker.wire.keys import KEYS_LISTED_MAX, LARGEST, WEIGHT_MAX, KeysView, KeyView
-from broker.wire.status import age_text, moment_text, printable
+from broker.wire.keys import KEYS_LISTED_MAX, TOP_KEYS, WEIGHT_MAX, KeysView, KeyView
+from broker.wire.status import age_text, printable, timestamp_text
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -32,16 +32,16 @@ COLUMNS: Final[Columns] = {
     "READY": lambda each: each.ready,
     "RUNNING": lambda each: each.running,
     "OLDEST": lambda each: age_text(each.oldest_age_s),
-    "BLOCKED BY": lambda each: _waits_for(each),
+    "BLOCKED BY": lambda each: _blocked_by(each),
     "WEIGHT": lambda each: each.weight,
     "MAX RUNNING": lambda each: each.running_max or "-",
     "RATE": lambda each: each.rate or "-",
 }
 
 
-def _waits_for(key: KeyView) -> str:
+def _blocked_by(key: KeyView) -> str:
     if key.held_until_ms is not None:
-        return f"on hold until {moment_text(key.held_until_ms)}"
+        return f"on hold until {timestamp_text(key.held_until_ms)}"
     return key.waits_for or "-"
 
 
@@ -65,7 +65,7 @@ class ListKeys(ReadAction):
     key: Annotated[str, Meta(description="Show only this fairness key.")] = ""
     limit: Annotated[
         int, Meta(ge=1, le=KEYS_LISTED_MAX, description="Maximum number of keys to list.")
-    ] = LARGEST
+    ] = TOP_KEYS
 
     def act(self, client: Client) -> KeysView:
         return client.queue_keys(self.name, self.limit, key=self.key or None)
@@ -75,7 +75,7 @@ class ListKeys(ReadAction):
 
     def text(self, answer: KeysView) -> str:
         if answer.keys:
-            lines = [table_of(answer.keys, COLUMNS)]
+            lines = [format_item_table(answer.keys, COLUMNS)]
         elif self.key:
             lines = [f"{_key_text(self.key, self.name)} has no messages and no settings"]
         else:
@@ -161,10 +161,10 @@ class HoldKey(Action):
     ]
 
     def _seconds(self) -> float:
-        from broker.client.session.durations import duration  # late, to keep startup fast
+        from broker.client.session.durations import parse_duration  # late, to keep startup fast
 
         try:
-            return duration(str(self.time))
+            return parse_duration(str(self.time))
         except ValueError as error:
             raise ConfigError(f"time {printable(str(self.time))!r} is {error}") from error
 

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
-from broker.actions.locks_as_text import lock_lines
+from broker.actions.locks_as_text import format_lock
 from broker.actions.shell_words import command_line
 from broker.locks.graph import lock_text
 from broker.wire.locks import LockView
@@ -38,7 +38,7 @@ class ShowLock(ReadAction):
     def text(self, answer: LockView) -> str:
         graph = command_line("lock graph", domain=self.domain)
         hint = f"\n\n`{graph}` shows which clients are waiting for each other."
-        return lock_lines(answer) + (hint if answer.waiting else "")
+        return format_lock(answer) + (hint if answer.waiting else "")
 
     def missing(self, client: Client) -> str:
         what = f"lock {lock_text(self.domain, self.name)} in virtual host '{client.address.vhost}'"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from broker.locks.graph import party_text
-from broker.tables import Cell, Columns, fields, listed
+from broker.tables import Cell, Columns, fields, format_listing
 from broker.wire.locks import LockHolder, LockView
-from broker.wire.status import age_text, moment_text
+from broker.wire.status import age_text, timestamp_text
 
 LOCKS: Final[Columns] = {
     "DOMAIN": lambda lock: lock.domain or "-",
@@ -38,7 +38,7 @@ _WAITERS: Final[Columns] = {
 }
 
 
-def lock_lines(lock: LockView) -> str:
+def format_lock(lock: LockView) -> str:
     """Format a lock with its holders and waiters."""
     known: list[tuple[str, Cell]] = [
         ("lock", lock.name),
@@ -50,11 +50,11 @@ def lock_lines(lock: LockView) -> str:
         ("waiting", lock.waiting),
     ]
     if lock.free_at_ms is not None:
-        known.append(("lease lost", f"available again at {moment_text(lock.free_at_ms)}"))
+        known.append(("lease lost", f"available again at {timestamp_text(lock.free_at_ms)}"))
     lines = [
         *fields(known),
-        *listed(lock.holders, _HOLDERS, lock.held),
-        *listed(lock.waiters, _WAITERS, lock.waiting, numbered=True),
+        *format_listing(lock.holders, _HOLDERS, lock.held),
+        *format_listing(lock.waiters, _WAITERS, lock.waiting, numbered=True),
     ]
     return "\n".join(lines)
 
@@ -84,4 +84,4 @@ def _mode(lock: LockView) -> str:
 
 
 def _time(ms: int | None) -> str | None:
-    return None if ms is None else moment_text(ms)
+    return None if ms is None else timestamp_text(ms)

@@ -8,12 +8,12 @@ import msgspec
 
 from broker.tables import Cell, Columns, fields
 from broker.wire.queues import STATE_TEXTS, MessageView, Moment
-from broker.wire.status import age_text, moment_text, printable
+from broker.wire.status import age_text, printable, timestamp_text
 
 
 def state_label(state: str) -> str:
     """Return the name under which a message state is displayed."""
-    return "in flight" if state == "checked_out" else STATE_TEXTS.get(state, state)
+    return STATE_TEXTS.get(state, state)
 
 
 MESSAGES: Final[Columns] = {
@@ -82,7 +82,7 @@ def note_of(message: MessageView) -> str:
         verb = "running on" if message.running else "delivered to"
         return f"{verb} {holder.pid or '?'}@{holder.host or '?'}"
     if message.state == "scheduled" and message.due_ms is not None:
-        return f"until {moment_text(message.due_ms)}"
+        return f"until {timestamp_text(message.due_ms)}"
     if message.revoked or message.lost:
         return "revoked" if message.revoked else "worker lost"
     if message.reason:
@@ -102,4 +102,4 @@ def _json(value: object) -> str:
 
 
 def _time(ms: int | None) -> str | None:
-    return None if ms is None else moment_text(ms)
+    return None if ms is None else timestamp_text(ms)

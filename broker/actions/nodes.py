@@ -14,7 +14,7 @@ from typing import Annotated, Final, NamedTuple, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from broker.actions.action import Definition
+from broker.actions.action import ActionDefinition
 from broker.actions.fields import ONLY_COMMAND, InCommand
 from broker.actions.nodes_as_text import moves_text, removal_text, spread_text
 from broker.errors import ConfigError, NotFound, PreconditionFailed
@@ -25,7 +25,7 @@ from broker.wire.status import ClusterStatus, MemberStatus, ShardMove, decode_cl
 MEMBERS_SAFE: Final = 3
 """The minimum number of members that tolerates the failure of one."""
 
-Ask: TypeAlias = Callable[[str], bytes]
+HttpGet: TypeAlias = Callable[[str], bytes]
 """A function that sends a GET request for a path and returns the response body."""
 NodeName = Annotated[str, InCommand(name="name")]
 
@@ -50,11 +50,11 @@ class NodePlan(NamedTuple):
 
     text: str
     question: str = "Continue?"  #: "" skips the prompt
-    asks_scripts: bool = True  #: if false, --yes is not required without a terminal
+    confirms_without_terminal: bool = True  #: if false, --yes is not required without a terminal
     table: str = ""  #: printed above `text`
 
 
-class NodeAction(Definition, kw_only=True):
+class NodeAction(ActionDefinition, kw_only=True):
     """An operation that a node performs in response to an HTTP request.
 
     Subclasses must set `command` and `path`, and implement `request`.
@@ -63,7 +63,7 @@ class NodeAction(Definition, kw_only=True):
     method = "POST"
     role = Role.ADMIN
 
-    def plan(self, ask: Ask) -> NodePlan | None:
+    def plan(self, ask: HttpGet) -> NodePlan | None:
         """Preview the change, or return None if the command has no --dry-run and --yes."""
         return None
 
@@ -80,11 +80,11 @@ class NodeAction(Definition, kw_only=True):
         return cls.command.split()[1]
 
     @classmethod
-    def name_for_clients(cls) -> str:
+    def operation_id(cls) -> str:
         return cls.operation_name or f"{cls.verb()}Node"
 
     @classmethod
-    def name_in_records(cls) -> str:
+    def audit_name(cls) -> str:
         return cls.record or f"{cls.verb()} node"
 
 
@@ -129,7 +129,7 @@ class RemoveNode(NodeAction):
 
     node: NodeName
 
-    def plan(self, ask: Ask) -> NodePlan:
+    def plan(self, ask: HttpGet) -> NodePlan:
         seen = _cluster(ask)
         states = {node.node: node.state for node in seen.nodes}
         if states.get(self.node) not in ("member", "joining"):
@@ -157,7 +157,7 @@ class DrainNode(NodeAction):
 
     node: NodeName
 
-    def plan(self, ask: Ask) -> NodePlan:
+    def plan(self, ask: HttpGet) -> NodePlan:
         leads = ranges_text(_member(ask, self.node).leads)
         return NodePlan(
             f"{self.node} leads shards {leads}, which other nodes will take over; its clients "
@@ -176,7 +176,7 @@ class UndrainNode(NodeAction):
 
     node: NodeName
 
-    def plan(self, ask: Ask) -> NodePlan:
+    def plan(self, ask: HttpGet) -> NodePlan:
         gets = (
             "will resume leading" if _member(ask, self.node).drained else "is not drained and leads"
         )
@@ -205,7 +205,7 @@ class TransferLeaders(NodeAction, kw_only=True):
         ONLY_COMMAND,
     ] = False
 
-    def plan(self, ask: Ask) -> NodePlan:
+    def plan(self, ask: HttpGet) -> NodePlan:
         if self.all == bool(self.shards):
             raise ConfigError("specify either shard numbers or --all")
         node = _member(ask, self.node)
@@ -234,7 +234,7 @@ class Rebalance(NodeAction):
     operation_name = "rebalance"
     record = "rebalance shards"
 
-    def plan(self, ask: Ask) -> NodePlan:
+    def plan(self, ask: HttpGet) -> NodePlan:
         seen = _cluster(ask)
         text, table = "no replicas will move", ""
         if seen.uneven:
@@ -261,18 +261,18 @@ class FinalizeUpgrade(NodeAction):
     operation_name = "finalizeUpgrade"
     record = "finalize upgrade"
 
-    def plan(self, ask: Ask) -> NodePlan:
+    def plan(self, ask: HttpGet) -> NodePlan:
         return NodePlan("afterward, the nodes cannot be rolled back to an earlier version")
 
     def request(self) -> LeaderChange:
         return LeaderChange()
 
 
-def _cluster(ask: Ask) -> ClusterStatus:
+def _cluster(ask: HttpGet) -> ClusterStatus:
     return decode_cluster(ask("/cluster/members"))
 
 
-def _member(ask: Ask, name: str) -> MemberStatus:
+def _member(ask: HttpGet, name: str) -> MemberStatus:
     nodes = {node.node: node for node in _cluster(ask).nodes}
     if name not in nodes or nodes[name].state == "removed":
         names = ", ".join(each for each, node in nodes.items() if node.state != "removed")

@@ -8,12 +8,12 @@ from msgspec import Meta
 
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report, Settings
 from broker.actions.policy_effects import PolicyEffects, list_policies, predict_effects
-from broker.actions.policy_effects import dropped_at_once as dropped_at_once
+from broker.actions.policy_effects import queues_losing_messages as queues_losing_messages
 from broker.errors import NotFound
 from broker.metadata.policy_conflicts import PolicyConflict
-from broker.tables import Columns, pairs, table_of
+from broker.tables import Columns, format_item_table, pairs
 from broker.wire.access import Role
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.status import PolicyStatus, printable
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class ListPolicies(ReadAction):
         return list_policies(client)
 
     def text(self, answer: list[PolicyStatus]) -> str:
-        return table_of(answer, POLICIES)
+        return format_item_table(answer, POLICIES)
 
 
 class SetPolicy(Action):
@@ -114,7 +114,7 @@ class SetPolicy(Action):
             text += f", which immediately drops messages from {names}{more}"
         if effects.conflicts:
             text += f" ({' '.join(map(str, effects.conflicts))})"
-        shown = {"policy": self.name, "drops_from": losing, **_shown(_result(effects))}
+        shown = {"policy": self.name, "drops_from": losing, **_json_fields(_result(effects))}
         return Plan(text, shown, is_harmless=not losing)
 
     def act(self, client: Client) -> PolicySetView:
@@ -125,17 +125,19 @@ class SetPolicy(Action):
 
     def report(self, client: Client, answer: PolicySetView) -> Report:
         done = f"set policy '{self.name}': {pairs(self.settings)}"
-        return Report("\n".join([done, *answer.warnings]), _shown(answer))
+        return Report("\n".join([done, *answer.warnings]), _json_fields(answer))
 
     def _effects(self, client: Client) -> PolicyEffects:
-        return predict_effects(client, [converted(PolicyStatus, self, vhost=client.address.vhost)])
+        return predict_effects(
+            client, [convert_struct(PolicyStatus, self, vhost=client.address.vhost)]
+        )
 
 
 def _result(effects: PolicyEffects) -> PolicySetView:
     return PolicySetView(conflicts=effects.conflicts, warnings=effects.warnings())
 
 
-def _shown(result: PolicySetView) -> dict[str, Any]:
+def _json_fields(result: PolicySetView) -> dict[str, Any]:
     return {"conflicts": result.conflicts, "warnings": result.warnings}
 
 

@@ -65,7 +65,7 @@ def predict_effects(
     for policy in changed.values():
         governed = {each[:3] for each in resolver.governed_by(policy)}
         own = [each for each in queues if (each.vhost, "queue", each.name) in governed]
-        drops_from += dropped_at_once(own, policy.pattern, policy.settings)
+        drops_from += queues_losing_messages(own, policy.pattern, policy.settings)
     unmatched = [each for each in changed.values() if not resolver.matched_by(each)]
     return PolicyEffects(conflicts, unmatched, drops_from)
 
@@ -101,7 +101,9 @@ def _is_valid(policy: PolicyStatus) -> bool:
     return policy.apply_to in _NOUNS
 
 
-def dropped_at_once(queues: list[QueueStatus], pattern: str, values: dict[str, Any]) -> list[str]:
+def queues_losing_messages(
+    queues: list[QueueStatus], pattern: str, values: dict[str, Any]
+) -> list[str]:
     """Return the queues from which a policy's TTL or length limit would drop messages now."""
     try:
         matches = Pattern(pattern).matches

@@ -10,19 +10,19 @@ from typing import Final
 _LISTENER: Final[ContextVar[Callable[[str], None] | None]] = ContextVar("progress", default=None)
 
 
-def say(text: str) -> None:
+def report_progress(text: str) -> None:
     """Report the current step. This is cheap enough to call in every loop iteration."""
     if (listener := _LISTENER.get()) is not None:
         listener(text)
 
 
-def searching(left: int) -> None:
+def report_search_progress(left: int) -> None:
     """Report the progress of a history search that has `left` runs still to scan."""
-    say(f"searching the history: {left:,} runs remaining")
+    report_progress(f"searching the history: {left:,} runs remaining")
 
 
 @contextmanager
-def told_to(listener: Callable[[str], None]) -> Iterator[None]:
+def progress_listener(listener: Callable[[str], None]) -> Iterator[None]:
     """Send the progress reports of actions in this block to `listener`."""
     token = _LISTENER.set(listener)
     try:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.queues_as_text import messages_text
-from broker.actions.seen_sessions import seen_sessions
+from broker.actions.session_list import list_session_usage
 from broker.errors import NotFound
 from broker.wire import access as wire
 from broker.wire.access import Role
@@ -32,7 +32,7 @@ class EndSession(Action):
     id: int
 
     def plan(self, client: Client) -> Plan:
-        found = next((each for each in seen_sessions(client) if each.id == self.id), None)
+        found = next((each for each in list_session_usage(client) if each.id == self.id), None)
         if found is None:
             raise NotFound(
                 f"there is no session {self.id}; `raftmq session list` lists the sessions"

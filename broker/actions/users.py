@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Final
 
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report
 from broker.errors import NotFound
-from broker.tables import Cell, Columns, fields, table_of
+from broker.tables import Cell, Columns, fields, format_item_table
 from broker.wire.access import Role, UserView
-from broker.wire.status import moment_text
+from broker.wire.status import timestamp_text
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 USER: Final = "/users/{name}"
 
 
-def user_named(client: Client, name: str) -> UserView:
+def find_user(client: Client, name: str) -> UserView:
     """Return the user with this name, or raise `NotFound`."""
     for seen in client.users():
         if seen.name == name:
@@ -29,15 +29,15 @@ def roles_text(seen: UserView) -> str:
     return ", ".join(f"{role} in {vhost}" for vhost, role in seen.grants.items()) or "none"
 
 
-def old_until(seen: UserView) -> str | None:
+def old_password_expiry(seen: UserView) -> str | None:
     """Format the time at which the user's previous password expires, if there is one."""
-    return moment_text(seen.old_until_ms) if seen.old_until_ms else None
+    return timestamp_text(seen.old_until_ms) if seen.old_until_ms else None
 
 
 USERS: Final[Columns] = {
     "NAME": lambda user: user.name,
     "ROLES": roles_text,
-    "OLD PASSWORD UNTIL": old_until,
+    "OLD PASSWORD UNTIL": old_password_expiry,
 }
 
 
@@ -53,7 +53,7 @@ class ListUsers(ReadAction):
         return client.users()
 
     def text(self, answer: list[UserView]) -> str:
-        return table_of(answer, USERS)
+        return format_item_table(answer, USERS)
 
 
 class ShowUser(ReadAction):
@@ -67,11 +67,11 @@ class ShowUser(ReadAction):
     name: str
 
     def act(self, client: Client) -> UserView:
-        return user_named(client, self.name)
+        return find_user(client, self.name)
 
     def text(self, answer: UserView) -> str:
         known: list[tuple[str, Cell]] = [("user", answer.name), ("passwords", answer.passwords)]
-        known.append(("old password until", old_until(answer)))
+        known.append(("old password until", old_password_expiry(answer)))
         known += [(f"in {vhost}", role) for vhost, role in answer.grants.items()]
         return "\n".join(fields(known))
 
@@ -89,7 +89,7 @@ class DeleteUser(Action):
     name: str
 
     def plan(self, client: Client) -> Plan:
-        roles = roles_text(user_named(client, self.name))
+        roles = roles_text(find_user(client, self.name))
         return Plan(f"delete user '{self.name}' ({roles})", {"user": self.name})
 
     def act(self, client: Client) -> DoneView:

@@ -2,7 +2,7 @@
 
     bodies of each shard       the slowest phase
     --> repeated rounds        the state of all shards, and the log entries added since
-    --> the last three rounds  settled | least | until (see `take`)
+    --> the last three rounds  settled | least | until (see `fetch_parts`)
     --> verification           only then is the file renamed to its final name
 
 The source is a running cluster (`broker/cli/commands/backup_source.py`) or the surviving disks of
@@ -16,8 +16,15 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
-from broker.backup.file_format import FORMAT, Backup, BackupEnd, BackupHeader, NewBackup, ShardEnd
-from broker.backup.restored_state import bodies_of, restored
+from broker.backup.file_format import (
+    FORMAT,
+    Backup,
+    BackupEnd,
+    BackupHeader,
+    BackupWriter,
+    ShardEnd,
+)
+from broker.backup.restored_state import bodies_of, rebuild_cluster
 from broker.cluster.backup import (
     BackupAnswer,
     BackupProgress,
@@ -27,7 +34,7 @@ from broker.cluster.backup import (
 )
 from broker.errors import Unavailable
 from broker.wire.plans import TOPOLOGY
-from broker.wire.status import moment_text, printable
+from broker.wire.status import printable, timestamp_text
 
 ROUNDS_MAX: Final = 50
 
@@ -51,16 +58,16 @@ class BackupSummary(NamedTuple):
     losses: str
 
 
-def described(file: Path, kept: BackupSummary) -> str:
+def format_summary(file: Path, kept: BackupSummary) -> str:
     """Format the summary of a complete backup."""
     lost = f"\n{kept.losses}" if kept.losses else ""
     return (
-        f"{file}: cluster '{printable(kept.cluster)}' as of {moment_text(kept.until_ms)}; "
+        f"{file}: cluster '{printable(kept.cluster)}' as of {timestamp_text(kept.until_ms)}; "
         f"{kept.bodies:,} messages and values, {kept.size:,} bytes, verified{lost}"
     )
 
 
-def made(
+def create_backup(
     source: PartSource,
     file: Path,
     say: Callable[[str], None],
@@ -79,17 +86,17 @@ def made(
     info = source.info
     began_ms = time.time_ns() // 1_000_000
     header = BackupHeader(FORMAT, info.cluster, info.shards, info.version, began_ms, losses)
-    with NewBackup(file, header) as new:
-        end = take(source, new.add, say)
+    with BackupWriter(file, header) as new:
+        end = fetch_parts(source, new.add, say)
 
         def verify(path: Path) -> BackupSummary:
             before_verifying()
-            return checked(path, say)
+            return verify_backup(path, say)
 
         return new.finish(end, verify)
 
 
-def checked(file: Path, say: Callable[[str], None]) -> BackupSummary:
+def verify_backup(file: Path, say: Callable[[str], None]) -> BackupSummary:
     """Verify a backup by rebuilding the state of every shard, as `raftmq restore` does.
 
     Raises:
@@ -98,7 +105,7 @@ def checked(file: Path, say: Callable[[str], None]) -> BackupSummary:
         OSError: If the file cannot be read.
     """
     with Backup(file) as opened:
-        cluster = restored(opened)
+        cluster = rebuild_cluster(opened)
         for shard in cluster.shards:
             say(f"verifying shard {shard.number} of {len(cluster.shards)}")
             for _ in bodies_of(opened, shard):
@@ -108,7 +115,9 @@ def checked(file: Path, say: Callable[[str], None]) -> BackupSummary:
         return BackupSummary(header.cluster, end.until_ms, bodies, opened.size, header.losses)
 
 
-def take(source: PartSource, add: Callable[[Any], None], say: Callable[[str], None]) -> BackupEnd:
+def fetch_parts(
+    source: PartSource, add: Callable[[Any], None], say: Callable[[str], None]
+) -> BackupEnd:
     """Fetch all parts of a backup, and return its `BackupEnd`.
 
     Each round catches up with the leaders of all shards, so anything that happened before a round
@@ -118,14 +127,14 @@ def take(source: PartSource, add: Callable[[Any], None], say: Callable[[str], No
         least     entries up to this are always included, even if the leaders' clocks differ
         until     the time between the last two rounds; each shard is restored as of this time
     """
-    taking = NewParts(source, add)
+    taking = PartFetcher(source, add)
     taking.fetch_bodies(say)
     rounds: list[dict[int, BackupProgress]] = []
     for number in range(1, ROUNDS_MAX + 1):
         say(f"fetching the latest changes (round {number})")
         until_ms = taking.now_ms
         taking.fetch_newest()
-        rounds = [*rounds[-2:], dict(taking.has)]
+        rounds = [*rounds[-2:], dict(taking.progress)]
         if len(rounds) == 3 and all(map(taking.has_checkpoints_of, rounds)):
             settled, least, last = rounds
             least[TOPOLOGY] = last[TOPOLOGY]  # other shards may refer to its newest entries
@@ -140,20 +149,20 @@ def take(source: PartSource, add: Callable[[Any], None], say: Callable[[str], No
     )
 
 
-class NewParts:
+class PartFetcher:
     """Fetches the parts of a new backup and tracks the progress of each shard."""
 
     def __init__(self, source: PartSource, add: Callable[[Any], None]) -> None:
         """Prepare to fetch from `source`, passing each part to `add`."""
         self._source, self._add = source, add
-        self.has = dict.fromkeys((*range(1, source.info.shards), TOPOLOGY), BackupProgress())
+        self.progress = dict.fromkeys((*range(1, source.info.shards), TOPOLOGY), BackupProgress())
         """Shard 0 is fetched last, so that it includes everything the others refer to."""
         self.now_ms = 0  #: cluster time in the most recent response
 
     def fetch_bodies(self, say: Callable[[str], None]) -> None:
         """Fetch all bodies up to the checkpoints. These make up most of a backup."""
         found = 0
-        for shard in self.has:
+        for shard in self.progress:
             while True:
                 answer = self._fetch(shard, only_bodies=True)
                 if not isinstance(answer.part, BodiesPart):
@@ -169,18 +178,20 @@ class NewParts:
         """
         reach: dict[int, int] = {}
         while not reach or any(
-            not has.is_whole or has.entry < reach[shard] for shard, has in self.has.items()
+            not has.is_whole or has.entry < reach[shard] for shard, has in self.progress.items()
         ):
-            for shard in self.has:
+            for shard in self.progress:
                 reach.setdefault(shard, self._fetch(shard).applied)
 
     def has_checkpoints_of(self, earlier: Mapping[int, BackupProgress]) -> bool:
         """Return whether every shard still has the same checkpoint as in an earlier round."""
-        return all(has.checkpoint == earlier[shard].checkpoint for shard, has in self.has.items())
+        return all(
+            has.checkpoint == earlier[shard].checkpoint for shard, has in self.progress.items()
+        )
 
     def _fetch(self, shard: int, *, only_bodies: bool = False) -> BackupAnswer:
-        answer = self._source.part(shard, BackupRequest(self.has[shard], only_bodies))
-        self.has[shard], self.now_ms = answer.has, answer.now_ms
+        answer = self._source.part(shard, BackupRequest(self.progress[shard], only_bodies))
+        self.progress[shard], self.now_ms = answer.has, answer.now_ms
         if answer.part is not None:
             self._add(answer.part)
         return answer

@@ -40,7 +40,7 @@ T = TypeVar("T")
 Part = TypeVar("Part", CheckpointPart, BodiesPart, EntriesPart)
 
 
-class BackupBroken(RaftMQError):
+class CorruptBackup(RaftMQError):
     """The file is not a complete, intact backup."""
 
 
@@ -75,7 +75,7 @@ class BackupEnd(msgspec.Struct, frozen=True, array_like=True, tag=9):
     digest: bytes = b""  #: hash of all bytes before this record
 
 
-class NewBackup:
+class BackupWriter:
     """A backup file that is being written. `finish` gives it its final name."""
 
     def __init__(self, path: Path, header: BackupHeader) -> None:
@@ -85,7 +85,7 @@ class NewBackup:
             ConfigError: If `path` exists and is not a backup.
             OSError: If the file cannot be written.
         """
-        if path.exists() and not _begins_like_one(path):
+        if path.exists() and not _has_magic(path):
             raise ConfigError(f"{path} exists and is not a backup: choose another name")
         self.path = path
         _remove_abandoned(path)
@@ -98,7 +98,7 @@ class NewBackup:
         self._write(MAGIC)
         self.add(header)
 
-    def __enter__(self) -> NewBackup:
+    def __enter__(self) -> BackupWriter:
         return self
 
     def __exit__(
@@ -163,7 +163,7 @@ def _lock(file: int) -> bool:
     return True
 
 
-def _begins_like_one(path: Path) -> bool:
+def _has_magic(path: Path) -> bool:
     with path.open("rb") as file:
         return file.read(len(MAGIC)) == MAGIC
 
@@ -192,7 +192,7 @@ class Backup:
     """An open backup file whose checksums have been verified."""
 
     def __init__(self, path: Path) -> None:
-        """Read and check the whole file. Raise `BackupBroken` or `OSError` on failure."""
+        """Read and check the whole file. Raise `CorruptBackup` or `OSError` on failure."""
         self._file: BinaryIO = path.open("rb")
         self._parts: dict[tuple[int, int], list[_Extent]] = {}
         self.size = 0
@@ -222,7 +222,7 @@ class Backup:
 
     def _read(self) -> tuple[BackupHeader, BackupEnd]:
         if self._file.read(len(MAGIC)) != MAGIC:
-            raise BackupBroken("this is not a RaftMQ backup")
+            raise CorruptBackup("this is not a RaftMQ backup")
         digest, self.size = blake2b(MAGIC, digest_size=DIGEST_BYTES), len(MAGIC)
         header: BackupHeader | None = None
         while True:
@@ -230,7 +230,7 @@ class Backup:
             data = self._next(digest)
             try:
                 if header is None:
-                    header = _opened(data)
+                    header = _decode_header(data)
                     continue
                 record = _record.decode(data)
                 if record.tag != _END_TAG:
@@ -239,11 +239,13 @@ class Backup:
                     continue
                 end = _end.decode(data)
             except msgspec.DecodeError as error:
-                raise BackupBroken(
+                raise CorruptBackup(
                     f"a record before byte {self.size} is invalid: {error}"
                 ) from error
             if end.digest != before or self._file.read(1):
-                raise BackupBroken("checksum mismatch: the file has been modified or is incomplete")
+                raise CorruptBackup(
+                    "checksum mismatch: the file has been modified or is incomplete"
+                )
             return header, end
 
     def _next(self, digest: Any) -> bytes:
@@ -251,19 +253,19 @@ class Backup:
         length, sum = _HEAD.unpack(head) if len(head) == _HEAD.size else (0, 0)
         data = self._file.read(length)
         if not length or len(data) < length:
-            raise BackupBroken(f"the file is truncated after {self.size} bytes")
+            raise CorruptBackup(f"the file is truncated after {self.size} bytes")
         if crc32(data) != sum:
-            raise BackupBroken(f"the record at byte {self.size} is damaged")
+            raise CorruptBackup(f"the record at byte {self.size} is damaged")
         digest.update(head)
         digest.update(data)
         self.size += len(head) + length
         return data
 
 
-def _opened(data: bytes) -> BackupHeader:
+def _decode_header(data: bytes) -> BackupHeader:
     head = msgspec.msgpack.decode(data)
     if head[0] == _HEADER_TAG and head[1] > FORMAT:
-        raise BackupBroken(
+        raise CorruptBackup(
             f"the file has format {head[1]}, but this version supports only format {FORMAT}: use "
             "the version of RaftMQ that created it, or a later one"
         )

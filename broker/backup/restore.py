@@ -17,7 +17,7 @@ import msgspec
 
 from broker.backup.file_format import Backup
 from broker.backup.restored_state import RestoredCluster, RestoredShard, bodies_of
-from broker.cluster.members.identity import encode_charter, founding_charter
+from broker.cluster.members.identity import encode_identity, founding_identity
 from broker.cluster.members.membership import NAME
 from broker.config import Config
 from broker.errors import ConfigError
@@ -25,21 +25,21 @@ from broker.server.exposure import OFF, ON, SECURED
 from broker.server.node import RESTORED
 from broker.shard.opening import voters
 from broker.wire.access import AuditRecord
-from broker.wire.status import moment_text
+from broker.wire.status import timestamp_text
 from raftlog.messages import HardState, Membership
 from raftlog.storage import GroupStore
 from raftlog.store.disk_sync import sync_directory
 from raftlog.store.environment import DATA_FILE, take_lock
-from raftlog.store.privacy import DIRECTORY_MODE
+from raftlog.store.permissions import DIRECTORY_MODE
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.write import CHUNK_BYTES_MAX, GroupWrite, Mark
 
-FILLED: Final = "restoring"
+STAGING_DIRECTORY: Final = "restoring"
 WRITE_BYTES: Final = 4 << 20
 """Number of body bytes written per batch."""
 
 
-def fill(
+def restore_data_directory(
     config: Config,
     id: bytes,
     backup: Backup,
@@ -55,7 +55,7 @@ def fill(
     path = Path(config.data_dir)
     path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
     lock = take_lock(path)
-    partial = path / FILLED
+    partial = path / STAGING_DIRECTORY
     try:
         if (path / DATA_FILE).exists():
             raise ConfigError(
@@ -64,13 +64,13 @@ def fill(
             )
         shutil.rmtree(partial, ignore_errors=True)  # left by an earlier attempt that was killed
         charter = msgspec.structs.replace(
-            founding_charter(config), cluster=id, secured=cluster.is_secured
+            founding_identity(config), cluster=id, secured=cluster.is_secured
         )
         with _store_of(config, id, partial) as store:
             write_shards(store, config, backup, cluster, say)
             store.write_meta(RESTORED, msgspec.json.encode(_record(config, backup)))
             store.write_meta(SECURED, ON if cluster.is_secured else OFF)
-            store.write_meta(NAME, encode_charter(charter))
+            store.write_meta(NAME, encode_identity(charter))
         # The data file is moved last, because a directory without it counts as new.
         for name in ("journal", DATA_FILE):
             (partial / name).replace(path / name)
@@ -136,7 +136,7 @@ def _record(config: Config, backup: Backup) -> AuditRecord:
     header = backup.header
     what = {
         "from_cluster": header.cluster,
-        "as_it_was_at": moment_text(backup.end.until_ms),
+        "as_it_was_at": timestamp_text(backup.end.until_ms),
         **({"losses": header.losses} if header.losses else {}),
     }
     return AuditRecord(

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from broker.backup.file_format import Backup, BackupBroken, ShardEnd
+from broker.backup.file_format import Backup, CorruptBackup, ShardEnd
 from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.config import Config
 from broker.errors import FormatTooNew
@@ -76,14 +76,14 @@ class ReplayedShard:
     term: int = 0
 
 
-def restored(backup: Backup) -> RestoredCluster:
-    """Rebuild the state of all shards. Raise `BackupBroken` or `FormatTooNew` on failure."""
+def rebuild_cluster(backup: Backup) -> RestoredCluster:
+    """Rebuild the state of all shards. Raise `CorruptBackup` or `FormatTooNew` on failure."""
     config = Config(shards=backup.header.shards)
     ends = sorted(backup.end.shards, key=lambda end: end.shard)
     if [end.shard for end in ends] != list(range(backup.header.shards)):
-        raise BackupBroken("the backup does not contain all shards")
+        raise CorruptBackup("the backup does not contain all shards")
     try:
-        replays = [_replayed(backup, end, config) for end in ends]
+        replays = [_replay(backup, end, config) for end in ends]
     except (msgspec.DecodeError, BatchError) as error:
         version = backup.header.version
         raise FormatTooNew(
@@ -97,7 +97,7 @@ def restored(backup: Backup) -> RestoredCluster:
             number,
             closed[number],
             replay.term,
-            _of_new_cluster(replay.machine.snapshot(), transfers),
+            _snapshot_for_new_cluster(replay.machine.snapshot(), transfers),
             replay.machine.ids_between(0, last_id(closed[number])),
         )
         for number, replay in enumerate(replays)
@@ -105,7 +105,7 @@ def restored(backup: Backup) -> RestoredCluster:
     return RestoredCluster(shards, replays[TOPOLOGY].machine[MetadataMachine].access.on)
 
 
-def _replayed(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
+def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
     """Load a shard's checkpoint and replay its entries up to the cut-off."""
     number = end.shard
     replay = ReplayedShard(new_machine(config, MACHINES, number), end.checkpoint)
@@ -115,7 +115,7 @@ def _replayed(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
             if part.index == index:
                 chunks[part.number], replay.term = part.data, part.term
         if not chunks or sorted(chunks) != list(range(len(chunks))):
-            raise BackupBroken(f"the state of shard {number} is missing")
+            raise CorruptBackup(f"the state of shard {number} is missing")
         replay.machine.restore(b"".join(chunks[at] for at in range(len(chunks))))
     for entries in backup.parts(EntriesPart, number):
         for entry in entries.entries:
@@ -123,7 +123,7 @@ def _replayed(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
             if at <= replay.index:
                 continue  # already in the checkpoint; stored only for its bodies
             if at != replay.index + 1:
-                raise BackupBroken(f"entry {replay.index + 1} of shard {number} is missing")
+                raise CorruptBackup(f"entry {replay.index + 1} of shard {number} is missing")
             batch = Batch(entry.data) if has_commands(entry) else None
             if at > end.least and batch is not None and batch.now_ms >= backup.end.until_ms:
                 return replay
@@ -131,7 +131,7 @@ def _replayed(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
             if batch is not None:
                 replay.machine.apply(at, batch.now_ms, _commands(batch, at > end.settled))
     if replay.index < end.least:
-        raise BackupBroken(f"entry {replay.index + 1} of shard {number} is missing")
+        raise CorruptBackup(f"entry {replay.index + 1} of shard {number} is missing")
     return replay
 
 
@@ -159,7 +159,7 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
     return indexes
 
 
-def _of_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> bytes:
+def _snapshot_for_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> bytes:
     """Remove the old members from a snapshot, and reconcile its inter-shard sessions.
 
     Args:
@@ -168,13 +168,13 @@ def _of_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> bytes:
     """
     state = _state.decode(snapshot)
     sessions = [
-        _corrected(session, transfers[session.id]) if session.id in transfers else session
+        _reconcile_session(session, transfers[session.id]) if session.id in transfers else session
         for session in state.sessions
     ]
     return msgspec.msgpack.encode(replace(state, sessions=sessions, members=_NO_NODES))
 
 
-def _corrected(session: SessionState, outstanding: range) -> SessionState:
+def _reconcile_session(session: SessionState, outstanding: range) -> SessionState:
     """Adjust deduplication state so that resent transfers and reused numbers are accepted."""
     return replace(
         session,
@@ -185,7 +185,7 @@ def _corrected(session: SessionState, outstanding: range) -> SessionState:
 
 
 def bodies_of(backup: Backup, shard: RestoredShard) -> Iterator[list[tuple[int, bytes]]]:
-    """Yield each body that a shard needs exactly once. Raise `BackupBroken` if one is missing."""
+    """Yield each body that a shard needs exactly once. Raise `CorruptBackup` if one is missing."""
     needed, found = shard.needed, bytearray(len(shard.needed))
 
     def new(bodies: Sequence[tuple[int, Any]]) -> list[tuple[int, bytes]]:
@@ -209,4 +209,4 @@ def bodies_of(backup: Backup, shard: RestoredShard) -> Iterator[list[tuple[int, 
                 yield new([(id, batch.command(id - first)) for id in needed[low:high]])
     missing = found.find(0)
     if missing >= 0:
-        raise BackupBroken(f"message {needed[missing]} of shard {shard.number} is missing")
+        raise CorruptBackup(f"message {needed[missing]} of shard {shard.number} is missing")

@@ -26,7 +26,7 @@ from broker.shard.opening import open_shard
 from broker.shard.shard import Shard, has_commands
 from broker.version import __version__
 from broker.wire.commands import Batch
-from raftlog.chance import SeededChance
+from raftlog.randomness import SeededRandom
 from raftlog.storage import GroupStorage
 from raftlog.store.store import LmdbStore
 
@@ -42,7 +42,7 @@ class Disk(NamedTuple):
     charter: ClusterIdentity
 
 
-class ShardCopy(NamedTuple):
+class ShardReplica(NamedTuple):
     """One disk's replica of a shard. Replicas compare by term and last index; greater is better."""
 
     term: int  #: term of the last entry
@@ -71,18 +71,22 @@ class _StateHead(msgspec.Struct, frozen=True, array_like=True):
     now_ms: int
 
 
-def copies_of(disks: Sequence[Disk]) -> dict[int, list[ShardCopy]]:
+def find_replicas(disks: Sequence[Disk]) -> dict[int, list[ShardReplica]]:
     """Return the replicas of each shard, best first."""
-    copies: dict[int, list[ShardCopy]] = {number: [] for number in range(disks[0].charter.shards)}
+    copies: dict[int, list[ShardReplica]] = {
+        number: [] for number in range(disks[0].charter.shards)
+    }
     for disk in disks:
         for number, group in disk.store.storages.items():
             last, commit = group.last_index(), group.initial_state()[0].commit
             if last:  # skip empty replicas
-                copies[number].append(ShardCopy(group.term(last), last, commit, disk.node, group))
+                copies[number].append(
+                    ShardReplica(group.term(last), last, commit, disk.node, group)
+                )
     return {n: sorted(each, key=lambda c: c[:2], reverse=True) for n, each in copies.items()}
 
 
-def has_majority(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> bool:
+def has_majority(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]) -> bool:
     """Return whether these disks form a quorum for every shard, so that no recovery is needed."""
     here = {raft_id(disk.node) for disk in disks}
     for found in copies.values():
@@ -95,7 +99,7 @@ def has_majority(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> b
 class DiskSource:
     """A backup source that reads from the best replicas instead of from live leaders."""
 
-    def __init__(self, cluster: str, copies: dict[int, list[ShardCopy]]) -> None:
+    def __init__(self, cluster: str, copies: dict[int, list[ShardReplica]]) -> None:
         """Prepare a source for the named cluster. A shard with no replica is backed up as empty."""
         self.info = BackupTicket(cluster, len(copies), __version__, "")
         self._copies = {number: found[0] for number, found in copies.items() if found}
@@ -109,17 +113,17 @@ class DiskSource:
         if shard not in self._copies:
             return BackupAnswer(BackupProgress(checkpoint=0, is_whole=True), 0, self._now_ms, 0)
         if shard not in self._shards:
-            self._shards[shard] = self._opened(shard)
+            self._shards[shard] = self._open_shard(shard)
         return self._reader.answer(self._shards[shard], request, self._now_ms)
 
     def close(self) -> None:
         """Release the shards' memory once all parts have been fetched."""
         self._shards.clear()
 
-    def _opened(self, number: int) -> Shard:
+    def _open_shard(self, number: int) -> Shard:
         """Open a shard and apply its entire log, including uncommitted entries."""
         copy, config = self._copies[number], Config(shards=self.info.shards)
-        shard = open_shard(config, MACHINES, number, copy.group, SeededChance(0), config.node_id)
+        shard = open_shard(config, MACHINES, number, copy.group, SeededRandom(0), config.node_id)
         while shard.applied < copy.last:
             for entry in copy.group.entries(shard.applied + 1, copy.last + 1, READ_BYTES):
                 shard.apply(entry)

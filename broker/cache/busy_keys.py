@@ -131,6 +131,6 @@ class BusyKey:
     waiting: WaitQueue = field(default_factory=WaitQueue)
     since_ms: int = 0  #: when `state` last changed, by the loop iteration's clock
 
-    def is_about(self, name: Name) -> bool:
+    def has_write(self, name: Name) -> bool:
         """Return whether the given write is being replicated or is the next to be proposed."""
         return name in self.beside or (self.write is not None and self.write.name == name)

@@ -35,17 +35,17 @@ from broker.wire import commands as c
 from broker.wire.cache import KEY_STEPS, CacheLease, KeyAction, KeyEvent, KeyState, Read, Renewed
 from broker.wire.commands import encode
 
-TELL_AGAIN_MS: Final = 200
+RESEND_MS: Final = 200
 """Interval after which the leader resends an unacknowledged invalidation."""
 EXPIRED_PER_TICK: Final = 1_000
 """Maximum number of expired keys whose removal starts per shard and tick."""
 RETURNED_WITHIN: Final = 4
 """Time that a live session has to return a recalled key, as a multiple of its lease TTL."""
-LOOKED_AFTER_TICKS: Final = 20
+ORPHAN_CHECK_TICKS: Final = 20
 """Interval, in ticks, between scans for writes that will never reach the log."""
 ANSWER_BYTES: Final = 256 << 10
 """Approximate limit on the size of the values in one response. A single value may exceed it."""
-CROWD_BYTES: Final = 256 << 10
+BATCH_BYTES_MAX: Final = 256 << 10
 """Maximum size of the writes that are batched with a key's first write.
 
 In the shard's inbox, each write still counts against its own session.
@@ -78,13 +78,18 @@ class KeyDirectory:
     ) -> None:
         """Start a directory for the current term.
 
-        `clock` excludes this node's pauses. `tell` sends the result of `news` to the sessions.
+        `clock` excludes this node's pauses. `tell` sends the result of `take_invalidations` to the sessions.
         """
         self.term = shard.raft.term
         self.copies = Copies()
         self.sharers: dict[int, Sharer] = {}
-        self.untold: dict[int, None] = {}  #: sessions with invalidations to send
-        self._shard, self._cluster, self._clock, self._tell = shard, cluster, clock, tell
+        self.pending_notifications: dict[int, None] = {}  #: sessions with invalidations to send
+        self._shard, self._cluster, self._clock, self._send_notifications = (
+            shard,
+            cluster,
+            clock,
+            tell,
+        )
         self._cache = shard.machine[CacheMachine]
         self._counts = cluster.counters.of(CacheCounts)
         self._busy: dict[bytes, BusyKey] = {}  #: keys that are not in here are quiet
@@ -112,7 +117,7 @@ class KeyDirectory:
         if isinstance(item, PendingRead):
             answer = self.read(item.question, item.later, keep=item.keep)
             if not isinstance(answer, DeferredAnswer):
-                item.later.tell(answer)
+                item.later.respond(answer)
             return
         if item.session and not self._cluster.is_open(item.session):
             return
@@ -129,7 +134,7 @@ class KeyDirectory:
         if busy is None:
             busy = next((flush for flush in self._flushes if key.startswith(flush.key)), None)
         if busy is not None:
-            if not busy.is_about(item.name):
+            if not busy.has_write(item.name):
                 busy.waiting.add(item)
             return
         busy = self._busy[key] = BusyKey(key, waiting=WaitQueue() if others is None else others)
@@ -139,7 +144,7 @@ class KeyDirectory:
         busy.write = write
         owner = self._cache.owner(busy.key)
         if owner is not None and owner != write.session:
-            self._turn(busy, KeyEvent.WRITE_OWNED)
+            self._transition(busy, KeyEvent.WRITE_OWNED)
             return
         # The writer keeps its copy unless its write is batched with others; see `_propose`.
         is_crowd = isinstance(write.command, c.CacheChange) and busy.waiting.has_changes
@@ -148,9 +153,9 @@ class KeyDirectory:
             sharer.copies.pop(busy.key, None)
             self._invalidate(busy, sharer, sharer.invalidate(busy.key))
         self._await_unclear(busy)
-        self._turn(busy, KeyEvent.WRITE_SHARED if busy.awaits else KeyEvent.WRITE)
+        self._transition(busy, KeyEvent.WRITE_SHARED if busy.awaits else KeyEvent.WRITE)
 
-    def _turn(self, busy: BusyKey, want: KeyEvent) -> None:
+    def _transition(self, busy: BusyKey, want: KeyEvent) -> None:
         """Apply the transition in `KEY_STEPS` for an event and perform its action."""
         state, action = KEY_STEPS[busy.state, want]
         self._enter(busy, state)
@@ -167,7 +172,7 @@ class KeyDirectory:
     def _enter(self, busy: BusyKey, state: KeyState) -> None:
         if state is not busy.state:
             clock_ms = self._cluster.clock_ms
-            self._counts.turn(busy.state, state, max(0, clock_ms - busy.since_ms))
+            self._counts.count_transition(busy.state, state, max(0, clock_ms - busy.since_ms))
             busy.state, busy.since_ms = state, clock_ms
 
     def _propose(self, busy: BusyKey) -> None:
@@ -185,7 +190,7 @@ class KeyDirectory:
             and self._cache.owner(busy.key) is None
             and next(self.copies.of(busy.key), None) is None
         ):
-            changes = busy.waiting.take_changes(CROWD_BYTES)
+            changes = busy.waiting.take_changes(BATCH_BYTES_MAX)
             others = [other for other in changes if self._cluster.is_open(other.session)]
         for each in (write, *others):
             busy.beside[each.name] = 0
@@ -220,7 +225,7 @@ class KeyDirectory:
     # --- flushes --------------------------------------------------------------------------
 
     def _offer_flush(self, write: PendingWrite, prefix: bytes) -> None:
-        if not any(flush.is_about(write.name) for flush in self._flushes):
+        if not any(flush.has_write(write.name) for flush in self._flushes):
             self._flushes.append(BusyKey(prefix, write=write))
             self._start_flush()
 
@@ -245,7 +250,7 @@ class KeyDirectory:
             if sharer.copies or sharer.former or (node is not None and node.owned):
                 self._invalidate(flush, sharer, sharer.invalidate_prefix(flush.key))
         self._await_unclear(flush)
-        self._turn(flush, KeyEvent.WRITE_SHARED if flush.awaits else KeyEvent.WRITE)
+        self._transition(flush, KeyEvent.WRITE_SHARED if flush.awaits else KeyEvent.WRITE)
 
     def _is_wanted(self, flush: BusyKey) -> bool:
         """Return whether the session that requested a flush is still open.
@@ -254,8 +259,8 @@ class KeyDirectory:
         """
         return flush.write is not None and self._cluster.is_open(flush.write.session)
 
-    def _flushed(self, session: int, seq: int) -> None:
-        if not self._flushes or not self._flushes[0].is_about((session, seq)):
+    def _finish_flush(self, session: int, seq: int) -> None:
+        if not self._flushes or not self._flushes[0].has_write((session, seq)):
             return
         self._end_flush()
         if self._flushes:
@@ -292,7 +297,7 @@ class KeyDirectory:
                 continue
             if busy is None:
                 busy = self._busy[key] = BusyKey(key)
-                self._turn(busy, want)
+                self._transition(busy, want)
             busy.waiting.add(PendingRead(later, question, keep))
             return later
         return self._values(question, keep=keep)
@@ -319,7 +324,7 @@ class KeyDirectory:
                 and not is_owned  # an owner already has a copy, which is recalled instead
                 and self.copies.count < copies_max
             ):
-                self._note(sharer, key)
+                self._record_copy(sharer, key)
                 read = read._replace(keep=True)
             answers.append(read)
         self._counts.reads += len(answers)
@@ -331,18 +336,18 @@ class KeyDirectory:
         A `ttl_ms` of 0 means that the key has expired and will soon be removed.
         """
         shard = self._shard
-        found = shard.machine[CacheMachine].look(key)
+        found = shard.machine[CacheMachine].stored_value(key)
         if found is None:
             return Read(shard.number, self.term, shard.applied, False, 0, None, -1)
         ttl_ms = max(0, found.expires_ms - self._cluster.unix_ms) if found.expires_ms else -1
         value: bytes | int
-        value = shard.stored(found.id).value if found.number is None else found.number
+        value = shard.read_value_command(found.id).value if found.number is None else found.number
         return Read(shard.number, self.term, shard.applied, False, found.version, value, ttl_ms)
 
-    def _note(self, sharer: Sharer, key: bytes) -> None:
-        if self.copies.note(sharer, key, self._cluster.config.cached_per_session_max):
+    def _record_copy(self, sharer: Sharer, key: bytes) -> None:
+        if self.copies.record(sharer, key, self._cluster.config.cached_per_session_max):
             self._counts.invalidations += 1
-            self._news(sharer)
+            self._schedule_notification(sharer)
 
     # --- sessions -------------------------------------------------------------------------
 
@@ -369,18 +374,18 @@ class KeyDirectory:
                 node.lost_keys
             ):  # only an earlier leader knew whether the session was notified of the loss
                 sharer.invalidate_all()
-        self._seen(sharer, question.seen)
+        self._record_acknowledgement(sharer, question.seen)
         if not sharer.fresh:
             sharer.fresh = True
             self._fresh.append(sharer)
-        unseen = sharer.unseen()
+        unseen = sharer.unacknowledged()
         return Renewed(CacheLease.LIVE, self.term, unseen.number, as_of, *unseen[1:])
 
-    def see(self, session: int, number: int) -> None:
+    def acknowledge(self, session: int, number: int) -> None:
         """Record that a session has acknowledged this term's invalidations up to `number`."""
         sharer = self.sharers.get(session)
         if sharer is not None and sharer.cleared:
-            self._seen(sharer, number)
+            self._record_acknowledgement(sharer, number)
 
     def leave(self, session: int) -> None:
         """Release a session's copies and treat its lease as expired."""
@@ -388,9 +393,9 @@ class KeyDirectory:
         if sharer is not None:
             sharer.fresh, sharer.expires_ms = False, 0
             self.copies.forget(sharer)
-            self._lapse(sharer)
+            self._expire_lease(sharer)
 
-    def ended(self, session: int) -> None:
+    def handle_session_end(self, session: int) -> None:
         """Record that a log entry has ended a session.
 
         Its client may not know that yet and may keep reading its copies until the lease expires.
@@ -398,17 +403,17 @@ class KeyDirectory:
         if session in self.sharers:
             self._behind[session] = None
 
-    def _seen(self, sharer: Sharer, number: int) -> None:
+    def _record_acknowledgement(self, sharer: Sharer, number: int) -> None:
         before = sharer.seen
-        sharer.see(number)
+        sharer.acknowledge(number)
         self._counts.heeded += sharer.seen - before
-        self.copies.seen(sharer)
+        self.copies.forget_acknowledged(sharer)
         self._release(sharer, sharer.seen)
 
     def _release(self, sharer: Sharer, number: int) -> None:
         """Unblock the writes that wait for the session's acknowledgement of `number` or lower."""
         for busy in [busy for busy, at in sharer.awaited.items() if at <= number]:
-            self._pass(busy, sharer)
+            self._stop_waiting(busy, sharer)
 
     def _release_late(self, sharer: Sharer, awake_ms: int) -> None:
         """Unblock writes that wait for a session that renews its lease but doesn't acknowledge.
@@ -420,16 +425,16 @@ class KeyDirectory:
         for busy in list(sharer.awaited):
             if 0 < busy.awaits[sharer.session] <= awake_ms:
                 self._counts.lapses += 1
-                self._pass(busy, sharer)
+                self._stop_waiting(busy, sharer)
 
-    def _pass(self, busy: BusyKey, sharer: Sharer) -> None:
+    def _stop_waiting(self, busy: BusyKey, sharer: Sharer) -> None:
         """Stop a write or flush from waiting for this session, and proceed if it was the last."""
         del sharer.awaited[busy]
         busy.awaits.pop(sharer.session, None)
         if not busy.awaits and busy.state is KeyState.CLEARING:
-            self._turn(busy, KeyEvent.CLEARED)
+            self._transition(busy, KeyEvent.CLEARED)
 
-    def _lapse(self, sharer: Sharer) -> None:
+    def _expire_lease(self, sharer: Sharer) -> None:
         """Handle the expiry of a session's lease.
 
         Writes stop waiting for the session, and other sessions can take over the keys that it owns.
@@ -475,7 +480,7 @@ class KeyDirectory:
         self._counts.invalidations += 1
         if sharer.is_live(self._clock.awake_ms):
             self._await(busy, sharer, number)
-            self._news(sharer)
+            self._schedule_notification(sharer)
 
     def _await(self, busy: BusyKey, sharer: Sharer, number: int) -> None:
         busy.awaits[sharer.session] = 0 if sharer.fresh else sharer.expires_ms
@@ -499,11 +504,11 @@ class KeyDirectory:
         self._behind[owner] = None
         self._counts.recalls += 1
         if sharer.is_live(self._clock.awake_ms):
-            self._news(sharer)
+            self._schedule_notification(sharer)
 
     # --- applied entries ------------------------------------------------------------------
 
-    def touched(self, command: c.CacheCommand) -> None:
+    def handle_applied(self, command: c.CacheCommand) -> None:
         """Update the directory after the shard has applied a cache command."""
         match command:
             case c.CacheJoin(session=session):
@@ -511,31 +516,31 @@ class KeyDirectory:
                 if node is not None and session not in self.sharers:
                     self.sharers[session] = Sharer(session, node.ttl_ms, cleared=True)
             case c.CacheFence(session=session):
-                self._fenced(session)
+                self._handle_fence(session)
             case c.CacheExpire(keys=keys):
                 self._counts.expired += len(keys)
                 for key in keys:
                     busy = self._busy.get(key)
                     if busy is not None:
-                        self._applied(busy, OWN)
+                        self._finish_write(busy, OWN)
             case c.CacheFlush(session=session, seq=seq):
                 self._counts.writes += 1
-                self._flushed(session, seq)
+                self._finish_flush(session, seq)
             case _:
                 self._counts.writes += 1
-                self._written(command, command.key)
+                self._handle_write(command, command.key)
 
-    def _written(self, command: c.CacheWrite, key: bytes) -> None:
+    def _handle_write(self, command: c.CacheWrite, key: bytes) -> None:
         sharer = self.sharers.get(command.session)
         is_alone = isinstance(command, c.CacheChange) and not command.crowded
         if is_alone and sharer is not None and sharer.cleared:
-            self._note(sharer, key)  # the writer caches the value that it wrote
-        self._look_at_owner(key)
+            self._record_copy(sharer, key)  # the writer caches the value that it wrote
+        self._check_recall(key)
         busy = self._busy.get(key)
         if busy is not None:
-            self._applied(busy, (command.session, command.seq))
+            self._finish_write(busy, (command.session, command.seq))
 
-    def _look_at_owner(self, key: bytes) -> None:
+    def _check_recall(self, key: bytes) -> None:
         """Proceed with a recalled key if its owner has returned it."""
         busy = self._busy.get(key)
         if busy is None or busy.state is not KeyState.RECALLING:
@@ -543,18 +548,18 @@ class KeyDirectory:
         if self._cache.owner(key) is None:
             if (sharer := self.sharers.get(busy.owner)) is not None:
                 sharer.recalled.pop(key, None)
-            self._turn(busy, KeyEvent.RETURNED)
+            self._transition(busy, KeyEvent.RETURNED)
 
-    def _applied(self, busy: BusyKey, name: Name) -> None:
+    def _finish_write(self, busy: BusyKey, name: Name) -> None:
         """Record that a write was applied or abandoned. After the last one, the key is quiet.
 
         Writes that this directory did not propose are ignored.
         """
         if busy.beside.pop(name, None) is not None and not busy.beside:
             busy.write = None
-            self._turn(busy, KeyEvent.APPLIED)
+            self._transition(busy, KeyEvent.APPLIED)
 
-    def _fenced(self, session: int) -> None:
+    def _handle_fence(self, session: int) -> None:
         sharer = self.sharers.get(session)
         if sharer is None:
             return
@@ -563,19 +568,19 @@ class KeyDirectory:
         if self._cache.node(session) is None:
             self._dismiss(sharer)
         for key in recalled:
-            self._look_at_owner(key)
+            self._check_recall(key)
 
     # --- timers ---------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Update leases, resend unacknowledged invalidations and start removing expired keys."""
-        self._count_leases()
-        self._look_after_sessions()
+        self._start_lease_timers()
+        self._check_sessions()
         self._expire()
-        if self._cluster.is_turn_of(LOOKED_AFTER_TICKS):
-            self._look_after_writes()
+        if self._cluster.is_tick_due(ORPHAN_CHECK_TICKS):
+            self._abandon_orphaned_writes()
 
-    def _count_leases(self) -> None:
+    def _start_lease_timers(self) -> None:
         """Start each renewed lease at the first tick after its renewal, so it never expires
         early.
         """
@@ -588,12 +593,12 @@ class KeyDirectory:
                 for busy in sharer.awaited:
                     busy.awaits[sharer.session] = busy.awaits[sharer.session] or sharer.expires_ms
 
-    def _look_after_sessions(self) -> None:
+    def _check_sessions(self) -> None:
         awake_ms, now_ms = self._clock.awake_ms, self._cluster.now_ms
         for session in list(self._behind):
             sharer = self.sharers[session]
             if not sharer.is_live(awake_ms):
-                self._lapse(sharer)
+                self._expire_lease(sharer)
                 if not sharer.fencing:
                     self._behind.pop(session, None)  # it catches up when it renews
                 continue
@@ -602,8 +607,8 @@ class KeyDirectory:
             if node is not None:
                 self._fence_late(sharer, node.epoch, awake_ms)
             if sharer.is_behind:
-                if now_ms - sharer.told_ms >= TELL_AGAIN_MS:
-                    self._news(sharer)
+                if now_ms - sharer.notified_ms >= RESEND_MS:
+                    self._schedule_notification(sharer)
             elif session not in self._unclear and node is not None and not node.over:
                 del self._behind[session]
 
@@ -616,7 +621,7 @@ class KeyDirectory:
             keys, self._expiring = self._expiring, []
             self._shard.submit(c.CacheExpire(tuple(keys), unix_ms))
 
-    def _look_after_writes(self) -> None:
+    def _abandon_orphaned_writes(self) -> None:
         """Abandon writes whose session ended before they reached the log.
 
         The log never accepts such writes.
@@ -631,32 +636,32 @@ class KeyDirectory:
                 elif shard.applied < lost_at:
                     pass
                 elif busy in self._flushes:
-                    self._flushed(*name)
+                    self._finish_flush(*name)
                 else:
-                    self._applied(busy, name)
+                    self._finish_write(busy, name)
 
     # --- notifications --------------------------------------------------------------------
 
-    def _news(self, sharer: Sharer) -> None:
-        self._behind[sharer.session] = self.untold[sharer.session] = None
-        self._cluster.defer(self._tell)
+    def _schedule_notification(self, sharer: Sharer) -> None:
+        self._behind[sharer.session] = self.pending_notifications[sharer.session] = None
+        self._cluster.defer(self._send_notifications)
 
-    def news(self) -> Iterator[tuple[int, Invalidated]]:
+    def take_invalidations(self) -> Iterator[tuple[int, Invalidated]]:
         """Yield (session, unacknowledged invalidations) for each session that must be notified."""
-        untold, self.untold = self.untold, {}
+        untold, self.pending_notifications = self.pending_notifications, {}
         for session in untold:
             sharer = self.sharers.get(session)
             if sharer is None:
                 continue
-            sharer.told_ms = self._cluster.now_ms
-            number, everything, *names = sharer.unseen()
+            sharer.notified_ms = self._cluster.now_ms
+            number, everything, *names = sharer.unacknowledged()
             shard, as_of = self._shard.number, self._shard.applied
             lists = map(list, names)
             yield session, Invalidated(shard, self.term, number, as_of, everything, *lists)
 
     # --- inspection -----------------------------------------------------------------------
 
-    def look(self, key: bytes) -> KeyActivity:
+    def activity(self, key: bytes) -> KeyActivity:
         """Return a key's state, its waiting sessions and the sessions that may have a copy."""
         sharers = dict.fromkeys(self.copies.of(key))
         busy = self._busy.get(key) or self._flush_under_way(key)
@@ -669,7 +674,7 @@ class KeyDirectory:
         for_ms = max(0, self._cluster.clock_ms - busy.since_ms)
         return KeyActivity(busy.state, for_ms, waiters, list(sharers | busy.awaits))
 
-    def lives_ms(self, session: int) -> int:
+    def lease_left_ms(self, session: int) -> int:
         """Return the remaining time of a session's lease, or 0 if it has expired."""
         sharer = self.sharers.get(session)
         if sharer is None:

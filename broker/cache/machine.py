@@ -21,9 +21,9 @@ import msgspec
 
 from broker.cache.owners import JoinedSession, JoinedSessionState, KeyOwners
 from broker.errors import Code
-from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Owner, Refusal
+from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal, SpaceOwner
 from broker.structures.key_table import KeyEntry, KeyTable
-from broker.structures.sorted_ids import SortedIds, packed_numbers
+from broker.structures.sorted_ids import SortedIds, pack_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.cache import OwnedChange, Written
@@ -78,7 +78,7 @@ class CacheMachine(Machine):
 
     def commands(self) -> dict[type[Command], Apply]:
         return {
-            **dict.fromkeys(self._operations, self._do),
+            **dict.fromkeys(self._operations, self._execute),
             c.CacheExpire: self._expire,
             c.CacheFence: self._fence,
         }
@@ -94,7 +94,7 @@ class CacheMachine(Machine):
         """Whether the shard has any keys or joined sessions."""
         return bool(self._table or self._rights)
 
-    def look(self, key: bytes) -> StoredValue | None:
+    def stored_value(self, key: bytes) -> StoredValue | None:
         """Return a key's value or None. Expired values are returned until they are removed."""
         version, number, expires_ms = self._table.get(key) or _NOTHING
         if not version:
@@ -105,7 +105,7 @@ class CacheMachine(Machine):
         """Return up to `limit` keys with the prefix, in order, starting after `after`."""
         start = prefix if after is None else max(prefix, after + b"\0")
         found = takewhile(lambda key: key.startswith(prefix), self._table.keys_from(start))
-        return list(islice((key for key in found if self.look(key) is not None), limit))
+        return list(islice((key for key in found if self.stored_value(key) is not None), limit))
 
     def counts(self, vhost: str) -> dict[str, int]:
         """Return the number of keys in each cache of a virtual host, including valueless keys."""
@@ -130,18 +130,18 @@ class CacheMachine(Machine):
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
         """Return up to `limit` keys that have expired."""
-        return self._table.due(now_ms, limit)
+        return self._table.expired_keys(now_ms, limit)
 
     def expiry_ms(self) -> int | None:
         """Return the Unix time in ms at which the next key expires, or None."""
-        return self._table.next_ms()
+        return self._table.next_expiry_ms()
 
     def ids_between(self, low: int, high: int) -> array[int]:
         """Return the IDs in [low, high] whose bodies are still needed, in ascending order."""
         return self._alive.between(low, high)
 
-    def owners(self) -> list[Owner]:
-        return [Owner(CACHE, self.count_between, self.ids_between, memory=130 * len(self))]
+    def owners(self) -> list[SpaceOwner]:
+        return [SpaceOwner(CACHE, self.count_between, self.ids_between, memory=130 * len(self))]
 
     def count_between(self, low: int, high: int) -> int:
         return self._alive.count_between(low, high)
@@ -160,15 +160,15 @@ class CacheMachine(Machine):
         for key in command.keys:
             entry = self._table.get(key) or _NOTHING
             if 0 < entry.expires_ms <= command.until_ms:
-                self._rights.end(key)
+                self._rights.revoke(key)
                 self._remove(key, entry)
 
     def _fence(self, command: c.CacheFence) -> None:
         """Revoke all keys that a session owns, unless it is already in a later epoch."""
         for key in self._rights.fence(command.session, command.epoch):
-            self._tidy(key)
+            self._forget_if_unused(key)
 
-    def _do(self, command: c.CacheJoin | c.CacheWrite) -> Answer:
+    def _execute(self, command: c.CacheJoin | c.CacheWrite) -> Answer:
         """Execute a client's command, unless its session has ended."""
         if self._rights.is_over(command.session):
             return Refusal(Code.SESSION_EXPIRED, "the session is over")  # a late command
@@ -184,7 +184,7 @@ class CacheMachine(Machine):
         entry = self._table.get(command.key) or _NOTHING
         if not entry.version or command.expected not in (-1, entry.version):
             return self._written(entry, is_done=False)
-        self._rights.end(command.key)
+        self._rights.revoke(command.key)
         self._remove(command.key, entry)
         return self._written(_NOTHING)
 
@@ -192,8 +192,8 @@ class CacheMachine(Machine):
         entry = self._table.get(command.key) or _NOTHING
         if not entry.version:
             return self._written(entry, is_done=False)
-        self._rights.end(command.key)
-        expires_ms = self._end_of(command.ttl_ms)
+        self._rights.revoke(command.key)
+        expires_ms = self._expiry_for(command.ttl_ms)
         self._table.put(command.key, entry._replace(expires_ms=expires_ms))
         return self._written(entry)
 
@@ -203,10 +203,10 @@ class CacheMachine(Machine):
         entry = before or _NOTHING
         if command.expected not in (-1, entry.version):
             return self._written(entry, is_done=False)
-        if refusal := _too_large(value) or self._full(before):
+        if refusal := _too_large(value) or self._limit_rejection(before):
             return refusal
-        self._rights.end(key)
-        return self._store(key, entry, value, self._end_of(command.ttl_ms))
+        self._rights.revoke(key)
+        return self._store(key, entry, value, self._expiry_for(command.ttl_ms))
 
     def _add(self, command: c.CacheAdd) -> Written | Refusal:
         key = command.key
@@ -219,27 +219,29 @@ class CacheMachine(Machine):
         if number is None:
             return self._written(entry, is_done=False)
         number += command.by
-        if refusal := _too_large(number) or self._full(before):
+        if refusal := _too_large(number) or self._limit_rejection(before):
             return refusal
-        self._rights.end(key)
-        expires_ms = self._end_of(command.ttl_ms) or entry.expires_ms
+        self._rights.revoke(key)
+        expires_ms = self._expiry_for(command.ttl_ms) or entry.expires_ms
         return self._store(key, entry, number, expires_ms)
 
     def _flush(self, command: c.CacheFlush) -> int:
-        gone = self._table.cut(command.prefix)
-        self._rights.end_all(gone.keys_from(b""))
+        gone = self._table.pop_prefix(command.prefix)
+        self._rights.revoke_all(gone.keys_from(b""))
         self._alive = _without(self._alive, gone.plain_versions())
         return len(gone)
 
     def _own(self, command: c.CacheOwn) -> Written | Refusal:
         key, session = command.key, command.session
         before = self._table.get(key)
-        if not self._rights.is_right(key, session, command.epoch):
-            if refusal := self._rights.fault(command, self._context.limits) or self._full(before):
+        if not self._rights.is_owner(key, session, command.epoch):
+            if refusal := self._rights.fault(
+                command, self._context.limits
+            ) or self._limit_rejection(before):
                 return refusal
             if before is None:
                 self._table.put(key, _NOTHING)
-            self._rights.give(key, session)
+            self._rights.set_owner(key, session)
         return self._written(before or _NOTHING)
 
     def _take_back(self, command: c.CacheReturn) -> Written | Refusal:
@@ -249,21 +251,21 @@ class CacheMachine(Machine):
         """
         key, value = command.key, command.value
         entry = self._table.get(key) or _NOTHING
-        if not self._rights.is_right(key, command.session, command.epoch):
+        if not self._rights.is_owner(key, command.session, command.epoch):
             return self._written(entry, is_done=False)
         if refusal := _too_large(value):
             return refusal
         if not command.keep:
-            self._rights.end(key)
+            self._rights.revoke(key)
         if command.change == OwnedChange.VALUE:
-            expires_ms = self._end_of(command.ttl_ms)
+            expires_ms = self._expiry_for(command.ttl_ms)
             if command.ttl_ms < 0:
                 expires_ms = entry.expires_ms
             return self._store(key, entry, value, expires_ms)
         if command.change == OwnedChange.DELETED:
             self._remove(key, entry)
             return self._written(_NOTHING)
-        self._tidy(key)
+        self._forget_if_unused(key)
         return self._written(entry)
 
     # --- keys -----------------------------------------------------------------------------
@@ -283,9 +285,9 @@ class CacheMachine(Machine):
         if entry.version and entry.number is None:
             self._alive.discard(entry.version)
         self._table.put(key, _NOTHING)
-        self._tidy(key)
+        self._forget_if_unused(key)
 
-    def _tidy(self, key: bytes) -> None:
+    def _forget_if_unused(self, key: bytes) -> None:
         """Remove a key from the table if it has neither a value nor an owner."""
         if self._table.get(key) == _NOTHING and self._rights.owner(key) is None:
             self._table.remove(key)
@@ -294,10 +296,10 @@ class CacheMachine(Machine):
         """Build the response to a write. `stands` is the key's entry after the command."""
         return Written(is_done, stands.version, self._context.index, stands.number)
 
-    def _end_of(self, ttl_ms: int) -> int:
+    def _expiry_for(self, ttl_ms: int) -> int:
         return min(self._context.now_ms + ttl_ms, NUMBER_MAX) if ttl_ms > 0 else 0
 
-    def _full(self, before: KeyEntry | None) -> Refusal | None:
+    def _limit_rejection(self, before: KeyEntry | None) -> Refusal | None:
         """Return a rejection if the key is new and the shard is at its key limit, otherwise
         None.
         """
@@ -359,4 +361,4 @@ def _without(ids: SortedIds, gone: array[int]) -> SortedIds:
 
 
 def _sorted_ids(ids: array[int]) -> SortedIds:
-    return SortedIds(packed_numbers([array("Q", sorted(ids))]))
+    return SortedIds(pack_numbers([array("Q", sorted(ids))]))

@@ -18,8 +18,8 @@ from prometheus_client.core import (
     Metric,
 )
 
-from broker.structures.metrics import Durations, filled
-from broker.wire.cache import KEY_STEPS, TOLD, KeyState
+from broker.structures.metrics import DurationHistogram, with_samples
+from broker.wire.cache import CLIENT_COUNTERS, KEY_STEPS, KeyState
 from broker.wire.status import NodeStatus
 
 # --- Cache counters since the node started, for the shards that it leads ---
@@ -31,7 +31,7 @@ BOUNDS_MS: Final = (1, 2, 3, 5, 10, 30, 100, 300, 1_000, 3_000, 10_000, 100_000)
 """Upper bounds of the histogram buckets for durations."""
 
 
-def _no_turns() -> Counter[tuple[KeyState, KeyState]]:
+def _zero_transitions() -> Counter[tuple[KeyState, KeyState]]:
     """Return a zero count for every possible state transition.
 
     If a Prometheus series only appeared with its first event, `rate` would miss that event.
@@ -41,8 +41,10 @@ def _no_turns() -> Counter[tuple[KeyState, KeyState]]:
     )
 
 
-def _no_rounds() -> dict[KeyState, Durations]:
-    return {state: Durations(BOUNDS_MS) for state in (KeyState.CLEARING, KeyState.RECALLING)}
+def _empty_histograms() -> dict[KeyState, DurationHistogram]:
+    return {
+        state: DurationHistogram(BOUNDS_MS) for state in (KeyState.CLEARING, KeyState.RECALLING)
+    }
 
 
 @dataclass(slots=True)
@@ -57,25 +59,25 @@ class CacheCounts:
     recalls: int = 0  #: keys recalled from their owners
     lapses: int = 0  #: leases that expired while a write was waiting for their session
     fencings: int = 0  #: sessions fenced after their lease expired
-    turns: Counter[tuple[KeyState, KeyState]] = field(default_factory=_no_turns)
+    turns: Counter[tuple[KeyState, KeyState]] = field(default_factory=_zero_transitions)
     """State transitions of keys in the directory: (old state, new state) -> count."""
-    rounds: dict[KeyState, Durations] = field(default_factory=_no_rounds)
+    rounds: dict[KeyState, DurationHistogram] = field(default_factory=_empty_histograms)
     """Time that keys spent in CLEARING and RECALLING, in whole ms by the loop iteration's clock.
 
     CLEARING starts with the first invalidation and ends when the last session has acknowledged it
     or that session's lease has expired.
     """
 
-    clients: dict[str, int] = field(default_factory=lambda: dict.fromkeys(TOLD, 0))
+    clients: dict[str, int] = field(default_factory=lambda: dict.fromkeys(CLIENT_COUNTERS, 0))
     """Counters that this node's clients report about their cached copies, across all shards."""
 
-    def tell(self, counts: dict[str, int]) -> None:
+    def add_client_counts(self, counts: dict[str, int]) -> None:
         """Add the counter increments from a client's report."""
         for name, count in counts.items():
             if name in self.clients and count > 0:
                 self.clients[name] += count
 
-    def turn(self, was: KeyState, state: KeyState, ms: int) -> None:
+    def count_transition(self, was: KeyState, state: KeyState, ms: int) -> None:
         """Count a key's state transition. `ms` is the time that it spent in the old state."""
         self.turns[was, state] += 1
         if was in self.rounds:
@@ -106,7 +108,7 @@ def cache_families(counts: CacheCounts, status: NodeStatus) -> Iterator[Metric]:
         value = float(getattr(counts, name))
         yield CounterMetricFamily(f"raftmq_cache_{name}", text, value=value)
     yield from _client_families(counts.clients)
-    yield filled(
+    yield with_samples(
         CounterMetricFamily(
             "raftmq_cache_turns", "State transitions of cache keys.", labels=["was", "is"]
         ),
@@ -121,7 +123,7 @@ def cache_families(counts: CacheCounts, status: NodeStatus) -> Iterator[Metric]:
         rounds.add_metric([state.name.lower()], taken.buckets(), taken.sum_ms / 1000)
     yield rounds
     led = [shard for shard in status.shards if shard.in_service and shard.shard]
-    yield filled(
+    yield with_samples(
         GaugeMetricFamily(
             "raftmq_cache_keys", "Keys in shards that this node leads.", labels=["shard"]
         ),

@@ -21,7 +21,7 @@ from broker.errors import Code
 from broker.shard.contract import Refusal
 from broker.shard.limits import Limits
 from broker.wire import commands as c
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 
 
 @dataclass(slots=True)
@@ -94,25 +94,25 @@ class KeyOwners:
             return Refusal(Code.RESOURCE_EXHAUSTED, text)
         return None
 
-    def give(self, key: bytes, session: int) -> None:
+    def set_owner(self, key: bytes, session: int) -> None:
         """Make a joined session the only owner of the key."""
-        self.end(key)
+        self.revoke(key)
         self._joined[session].owned[key] = None
         self._owners[key] = session
 
-    def end(self, key: bytes) -> None:
+    def revoke(self, key: bytes) -> None:
         """Revoke a key from its owner, if it has one."""
         owner = self._owners.pop(key, None)
         if owner is not None:
             del self._joined[owner].owned[key]
 
-    def end_all(self, keys: Iterable[bytes]) -> None:
+    def revoke_all(self, keys: Iterable[bytes]) -> None:
         """Revoke keys from their owners, and flag the owners as possibly unaware of it."""
         for key in [key for key in keys if key in self._owners]:
             self._joined[self._owners[key]].lost_keys = True
-            self.end(key)
+            self.revoke(key)
 
-    def is_right(self, key: bytes, session: int, epoch: int) -> bool:
+    def is_owner(self, key: bytes, session: int, epoch: int) -> bool:
         """Return whether the session owns the key and `epoch` is its current epoch."""
         return self._owners.get(key) == session and self._joined[session].epoch == epoch
 
@@ -136,7 +136,7 @@ class KeyOwners:
             return []
         lost = list(joined.owned)
         for key in lost:
-            self.end(key)
+            self.revoke(key)
         joined.epoch += 1
         joined.lost_keys = False
         if joined.over:
@@ -147,7 +147,7 @@ class KeyOwners:
 
     def state(self) -> list[JoinedSessionState]:
         joined = self._joined.values()
-        return [converted(JoinedSessionState, each, owned=list(each.owned)) for each in joined]
+        return [convert_struct(JoinedSessionState, each, owned=list(each.owned)) for each in joined]
 
     def load(self, state: list[JoinedSessionState]) -> None:
         """Restore the joined sessions and their keys from a checkpoint."""

@@ -19,7 +19,7 @@ from broker.config import Config
 from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire import plans
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.cache import CacheView, OwnedChange
 from broker.wire.peers import ReplyRecord
 from broker.wire.placement import cache_key, cache_shard
@@ -123,7 +123,7 @@ def check_fields(caller: plans.Caller, operation: CacheOperation, config: Config
             if len(value) > (most := getattr(config, limit)):
                 text = f"value has {len(value)} bytes; the limit is {most} ({limit})"
                 raise plans.OperationRefused(Code.CONTENT_TOO_LARGE, text)
-    plans.refuse_if(_names_fault(caller, operation, config) or _numbers_fault(operation, config))
+    plans.reject_if(_names_fault(caller, operation, config) or _numbers_fault(operation, config))
 
 
 def _names_fault(caller: plans.Caller, operation: CacheOperation, config: Config) -> str:
@@ -134,24 +134,24 @@ def _names_fault(caller: plans.Caller, operation: CacheOperation, config: Config
         return "the cache name must not be empty"
     if "\0" in cache or "\0" in caller.vhost:
         return "cache and virtual host names must not contain a NUL character"
-    if fault := config.text_fault("cache", cache, "name_bytes_max"):
+    if fault := config.length_error("cache", cache, "name_bytes_max"):
         return fault
     if isinstance(operation, p.ReadCache):
         keys = [(f"keys[{at}]", key) for at, key in enumerate(operation.keys)]
     elif isinstance(operation, p.FlushCache | p.CountCaches):
-        return config.text_fault("prefix", operation.prefix, "key_bytes_max")
+        return config.length_error("prefix", operation.prefix, "key_bytes_max")
     else:
         keys = [("key", getattr(operation, "key", ""))]
     for field, key in keys:
         if not key:
             return f"{field} is empty"
-        if fault := config.text_fault(field, key, "key_bytes_max"):
+        if fault := config.length_error(field, key, "key_bytes_max"):
             return fault
     return ""
 
 
 def _numbers_fault(operation: CacheOperation, config: Config) -> str:
-    if fault := plans.number_fault(operation, BOUNDS):
+    if fault := plans.range_error(operation, BOUNDS):
         return fault
     if isinstance(operation, OfShard) and not 0 < operation.shard < config.shards:
         return f"shard {operation.shard} is not between 1 and {config.shards - 1}"
@@ -177,23 +177,23 @@ def cache_plan(caller: plans.Caller, operation: CacheOperation, config: Config) 
         case p.ReadCache():
             return _read_plan(caller, operation, config)
         case p.FlushCache(cache=cache, prefix=prefix):
-            return _flushed(
+            return _flush_saga(
                 caller, operation.seq, cache_key(caller.vhost, cache, prefix), config.shards
             )
         case p.JoinCache(shard=shard):
-            command = converted(c.CacheJoin, operation, caller)
+            command = convert_struct(c.CacheJoin, operation, caller)
             return [plans.Send(shard, c.encode(command))]
         case p.RenewCache(shard=shard):
-            return plans.ask(shard, RENEW, converted(RenewQuestion, operation, caller))
+            return plans.make_query(shard, RENEW, convert_struct(RenewQuestion, operation, caller))
         case p.LeaveCache(shard=shard):
-            return plans.ask(shard, LEAVE, converted(LeaveQuestion, operation, caller))
+            return plans.make_query(shard, LEAVE, convert_struct(LeaveQuestion, operation, caller))
         case p.SeeInvalidated(shard=shard):
-            return plans.ask(shard, SEE, converted(SeeQuestion, operation, caller))
+            return plans.make_query(shard, SEE, convert_struct(SeeQuestion, operation, caller))
         case p.ShowCached(cache=cache, key=key):
             shard = cache_shard(caller.vhost, cache, key, config.shards)
-            return plans.ask(shard, SHOW, converted(ShowQuestion, operation, caller))
+            return plans.make_query(shard, SHOW, convert_struct(ShowQuestion, operation, caller))
         case p.CountCaches(seq=seq):
-            return _count_plan(seq, converted(CountKeysQuestion, operation, caller), config)
+            return _count_plan(seq, convert_struct(CountKeysQuestion, operation, caller), config)
         case _:
             shard = cache_shard(caller.vhost, operation.cache, operation.key, config.shards)
             name = cache_key(caller.vhost, operation.cache, operation.key)
@@ -201,7 +201,7 @@ def cache_plan(caller: plans.Caller, operation: CacheOperation, config: Config) 
             return [plans.Send(shard, c.encode(changed))]
 
 
-def _flushed(caller: plans.Caller, seq: int, prefix: bytes, shards: int) -> plans.Saga:
+def _flush_saga(caller: plans.Caller, seq: int, prefix: bytes, shards: int) -> plans.Saga:
     """Flush the shards one at a time and respond with the total number of keys removed.
 
     If the client retries the operation, no shard is flushed twice.
@@ -211,20 +211,20 @@ def _flushed(caller: plans.Caller, seq: int, prefix: bytes, shards: int) -> plan
     for shard in range(1, shards):
         flushed = yield plans.Send(shard, command)
         if not isinstance(flushed, ReplyRecord) or not isinstance(flushed.value, int):
-            raise plans.used_twice(seq)
+            raise plans.reused_seq_error(seq)
         removed += flushed.value
     return p.Replied(seq, removed)
 
 
 def _read_plan(caller: plans.Caller, operation: p.ReadCache, config: Config) -> plans.Plan:
     keys, vhost, cache = operation.keys, caller.vhost, operation.cache
-    parts = plans.spread(cache_shard(vhost, cache, key, config.shards) for key in keys)
+    parts = plans.group_keys_by_shard(cache_shard(vhost, cache, key, config.shards) for key in keys)
     kind, queries = READ_NEWEST if operation.newest else READ, []
     for shard, places in parts:
         question = ReadQuestion(
             caller.session, [cache_key(vhost, cache, keys[at]) for at in places]
         )
-        queries.append(plans.ask(shard, plans.sized(kind, len(places)), question))
+        queries.append(plans.make_query(shard, plans.kind_for_count(kind, len(places)), question))
     if len(queries) == 1:
         return queries[0]  # a single shard's response is forwarded unchanged
     seq, count = operation.seq, len(keys)
@@ -253,5 +253,5 @@ def _count_plan(seq: int, question: CountKeysQuestion, config: Config) -> plans.
         return p.Replied(seq, views)
 
     return plans.Gather(
-        [plans.ask(shard, COUNT, question) for shard in range(1, config.shards)], join
+        [plans.make_query(shard, COUNT, question) for shard in range(1, config.shards)], join
     )

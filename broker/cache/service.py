@@ -28,14 +28,14 @@ from broker.cache.machine import CacheMachine
 from broker.cache.metrics import CacheCounts
 from broker.cache.views import CacheViews
 from broker.protocol import Confirmed, TellCopies
-from broker.sessions.queries import DeferredAnswer, Questions, View
+from broker.sessions.queries import DeferredAnswer, QueryDispatcher, View
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.shard import Shard
 from broker.wire.base import SessionDown
 from broker.wire.cache import CacheCommand, CacheOperation, CacheWrite, Read, Renewed
 from broker.wire.commands import decode
-from broker.wire.plans import TOPOLOGY, Caller, Plan, many
+from broker.wire.plans import TOPOLOGY, Caller, Plan, bulk_kind
 
 
 class CacheService(Service):
@@ -53,20 +53,20 @@ class CacheService(Service):
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         if type(operation) is TellCopies:
-            self._cluster.counters.of(CacheCounts).tell(operation.counts)
+            self._cluster.counters.of(CacheCounts).add_client_counts(operation.counts)
             return Confirmed((operation.seq,))
         routes.check_fields(caller, operation, self._cluster.config)
         return routes.cache_plan(caller, operation, self._cluster.config)
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         """Register the cache queries.
 
         Ordinary reads don't need a round of heartbeats, because the reader's lease gives the same
         guarantee.
         """
-        for kind, weight in ((routes.READ, 1), (many(routes.READ), 16)):
+        for kind, weight in ((routes.READ, 1), (bulk_kind(routes.READ), 16)):
             questions.register(kind, routes.ReadQuestion, self._read, weight, newest=False)
-        for kind, weight in ((routes.READ_NEWEST, 1), (many(routes.READ_NEWEST), 16)):
+        for kind, weight in ((routes.READ_NEWEST, 1), (bulk_kind(routes.READ_NEWEST), 16)):
             questions.register(kind, routes.ReadQuestion, self._read_newest, weight)
         questions.register(routes.RENEW, routes.RenewQuestion, self._renew)
         questions.register(routes.LEAVE, routes.LeaveQuestion, self._leave, newest=False)
@@ -85,9 +85,9 @@ class CacheService(Service):
 
     def after_log(self, entry: AppliedEntry, command: Any) -> None:
         if type(command) is not SessionDown:
-            self._directory(self._cluster.shards[entry.shard]).touched(command)
+            self._directory(self._cluster.shards[entry.shard]).handle_applied(command)
         elif (directory := self._directories.get(entry.shard)) is not None:
-            directory.ended(command.session)
+            directory.handle_session_end(command.session)
 
     # --- queries --------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class CacheService(Service):
     def _see(self, view: View, question: routes.SeeQuestion) -> None:
         directory = self._directory_in_service(view)
         if directory is not None and question.term == directory.term:
-            directory.see(question.session, question.number)
+            directory.acknowledge(question.session, question.number)
 
     def _leave(self, view: View, question: routes.LeaveQuestion) -> None:
         directory = self._directory_in_service(view)
@@ -128,7 +128,7 @@ class CacheService(Service):
         assert shard.in_service, shard.number
         directory = self._directories.get(shard.number)
         if directory is None or directory.term != shard.raft.term:
-            directory = KeyDirectory(shard, self._cluster, self._clock, self._tell)
+            directory = KeyDirectory(shard, self._cluster, self._clock, self._send_invalidations)
             self._directories[shard.number] = directory
         return directory
 
@@ -153,16 +153,16 @@ class CacheService(Service):
             ):
                 self._directory(shard).tick()
 
-    def _tell(self) -> None:
+    def _send_invalidations(self) -> None:
         """Send each session its unacknowledged invalidations."""
         for directory in self._directories.values():
-            if directory.untold:
-                for session, news in directory.news():
-                    self._relay.tell(session, news)
+            if directory.pending_notifications:
+                for session, news in directory.take_invalidations():
+                    self._relay.notify(session, news)
 
-    def look(self) -> Callable[[], dict[str, Any]]:
+    def capture_status(self) -> Callable[[], dict[str, Any]]:
         view = self._views.directory()
         return lambda: {"cache": view}
 
-    def known(self, what: str) -> dict[str, Any]:
+    def build_report(self, what: str) -> dict[str, Any]:
         return {"caches": {self._cluster.node: self._views.directory()}} if what == "caches" else {}

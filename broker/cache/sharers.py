@@ -36,7 +36,7 @@ class Copies:
         """Return the sessions that may have a copy of the key."""
         return iter(self._by_key.get(key, ()))
 
-    def note(self, sharer: Sharer, key: bytes, most: int) -> bool:
+    def record(self, sharer: Sharer, key: bytes, most: int) -> bool:
         """Record that a session now has a copy of the key.
 
         `most` is the maximum number of copies tracked per session. Return True if it was reached,
@@ -70,7 +70,7 @@ class Copies:
         self.count -= len(others)
         return others
 
-    def seen(self, sharer: Sharer) -> None:
+    def forget_acknowledged(self, sharer: Sharer) -> None:
         """Forget a session's former copies once it has acknowledged dropping them."""
         if sharer.former and sharer.seen >= sharer.cleared_at:
             former, sharer.former = sharer.former, {}
@@ -99,7 +99,7 @@ UNSEEN_MAX: Final = 256
 Names = tuple[tuple[str, str], ...]
 
 
-class Unseen(NamedTuple):
+class PendingInvalidations(NamedTuple):
     """A session's unacknowledged invalidations, as sent in `Invalidated` and `Renewed`.
 
     The session must drop these copies before it relies on its renewed lease.
@@ -125,7 +125,7 @@ class Sharer:
     fresh: bool = False  #: its lease was renewed since the last tick
     expires_ms: int = 0  #: when its lease is guaranteed to have expired
     fencing: bool = False  #: the leader has proposed to fence it
-    told_ms: int = 0
+    notified_ms: int = 0
     number: int = 0
     seen: int = 0
     copies: dict[bytes, None] = field(default_factory=dict)
@@ -180,7 +180,7 @@ class Sharer:
         self._prefixes.clear()
         return self.number
 
-    def see(self, number: int) -> None:
+    def acknowledge(self, number: int) -> None:
         """Record that the session has acknowledged all invalidations up to `number`."""
         if number <= self.seen:
             return
@@ -191,9 +191,9 @@ class Sharer:
             for name in [name for name, at in unseen.items() if at <= self.seen]:
                 del unseen[name]
 
-    def unseen(self) -> Unseen:
+    def unacknowledged(self) -> PendingInvalidations:
         """Return all invalidations that the session has not acknowledged."""
-        return Unseen(
+        return PendingInvalidations(
             self.number,
             bool(self._everything),
             _names(self._keys),

@@ -24,7 +24,9 @@ class CacheTotals(msgspec.Struct, frozen=True, kw_only=True):
     fencings: int
     copies: int
     sessions: int  #: number of sessions that have copies
-    clients: dict[str, int]  #: totals of the clients' counters, keyed by the names in `TOLD`
+    clients: dict[
+        str, int
+    ]  #: totals of the clients' counters, keyed by the names in `CLIENT_COUNTERS`
 
 
 def totals(directories: Iterable[DirectoryView]) -> CacheTotals:

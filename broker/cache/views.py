@@ -10,7 +10,13 @@ from broker.cache.machine import CacheMachine
 from broker.cache.metrics import SUMS, CacheCounts
 from broker.cache.routes import COUNT, COUNTED_MAX, SHOW, CountKeysQuestion, ShowQuestion
 from broker.cluster.cluster import Cluster
-from broker.sessions.queries import WEIGHT_PER_TURN, DeferredAnswer, Questions, View, client_of
+from broker.sessions.queries import (
+    WEIGHT_PER_ITERATION,
+    DeferredAnswer,
+    QueryDispatcher,
+    View,
+    client_of,
+)
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter, Copier, DirectoryView
 from broker.wire.placement import cache_key
 
@@ -30,10 +36,10 @@ class CacheViews:
         """`directories` covers the shards led by this node; `directory_of` finds a view's entry."""
         self._cluster, self._directories, self._directory_of = cluster, directories, directory_of
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         """Register the queries. They read the latest state, so users see their own writes."""
         questions.register(SHOW, ShowQuestion, self._show, 4)
-        questions.register(COUNT, CountKeysQuestion, self._count, WEIGHT_PER_TURN)
+        questions.register(COUNT, CountKeysQuestion, self._count, WEIGHT_PER_ITERATION)
 
     def directory(self) -> DirectoryView:
         """Return the cache statistics for the shards that this node leads."""
@@ -53,19 +59,22 @@ class CacheViews:
         if directory is None:
             return DeferredAnswer()  # leadership has moved, and the new leader will be queried
         key = cache_key(question.vhost, question.cache, question.key)
-        found, owner = shard.machine[CacheMachine].look(key), shard.machine[CacheMachine].owner(key)
-        doings = directory.look(key)
+        found, owner = (
+            shard.machine[CacheMachine].stored_value(key),
+            shard.machine[CacheMachine].owner(key),
+        )
+        doings = directory.activity(key)
         if found is None and owner is None and not doings.sharers and not doings.waiters:
             return None
         size, number, ttl_ms = 0, None, -1
         if found is not None:
             number = found.number
-            size = 8 if number is not None else len(shard.stored(found.id).value)
+            size = 8 if number is not None else len(shard.read_value_command(found.id).value)
             if found.expires_ms:
                 ttl_ms = max(0, found.expires_ms - self._cluster.unix_ms)
 
         def copier(session: int) -> Copier:
-            return Copier(by=self._party(session), lives_ms=directory.lives_ms(session))
+            return Copier(by=self._party(session), lives_ms=directory.lease_left_ms(session))
 
         return CachedView(
             cache=question.cache,

@@ -16,13 +16,13 @@ import click
 import msgspec
 from msgspec import Meta
 
-from broker.actions.action import Action, Arguments, Definition, ReadAction, Settings
-from broker.actions.catalogue import actions_of
-from broker.actions.fields import parts_of
-from broker.actions.progress import told_to
+from broker.actions.action import Action, ActionDefinition, Arguments, ReadAction, Settings
+from broker.actions.catalog import actions_of
+from broker.actions.fields import split_annotation
+from broker.actions.progress import progress_listener
 from broker.cli.commands.completion import exchange_names, node_names, queue_names
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
-from broker.cli.connection import connected, json_option, tell, url_option
+from broker.cli.connection import connected, json_option, print_result, url_option
 from broker.cli.named_values import arguments_from, settings_from
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
@@ -80,7 +80,7 @@ def _command(action: type[Action], verb: str) -> click.Command:
 def show_action(action: ReadAction, url: str, as_json: bool) -> None:
     """Run a read-only action and print its result."""
     with connected(url) as client, progress_of_actions():
-        answer = action.act_in_command(client)
+        answer = action.act_for_cli(client)
         fault = f"{action.missing(client)}; {action.hint()}" if answer is None else ""
         note = "" if fault or as_json else action.note(client, answer)
     if fault and action.ends_if_missing:
@@ -88,7 +88,7 @@ def show_action(action: ReadAction, url: str, as_json: bool) -> None:
     if fault and not as_json:
         echo(fault, err=True)
     else:
-        tell(answer, as_json, lambda: action.text(answer), action.rows(answer))
+        print_result(answer, as_json, lambda: action.text(answer), action.rows(answer))
     if note:
         echo(note, err=True)
     if fault:
@@ -98,7 +98,7 @@ def show_action(action: ReadAction, url: str, as_json: bool) -> None:
 @contextmanager
 def progress_of_actions() -> Iterator[None]:
     """Display the progress of long-running actions in this block."""
-    with ProgressLine() as line, told_to(line):
+    with ProgressLine() as line, progress_listener(line):
         yield
 
 
@@ -107,12 +107,12 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
     with connected(url) as client:
         with progress_of_actions():
             plan = action.plan(client)
-        if plan is not None and plan.is_needless:
-            tell({**plan.shown, "dry_run": dry_run}, as_json, plan.text)
+        if plan is not None and plan.is_noop:
+            print_result({**plan.shown, "dry_run": dry_run}, as_json, plan.text)
             return
         if plan is not None and dry_run:
             text = f"would {plan.text}; nothing was changed"
-            tell({**plan.shown, "dry_run": True}, as_json, text)
+            print_result({**plan.shown, "dry_run": True}, as_json, text)
             return
         if plan is not None and action.asks and not plan.is_harmless:
             question = f"{plan.text[:1].upper()}{plan.text[1:]}?"
@@ -122,25 +122,27 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
         known = None if plan is None else plan.report
         report = known or action.report(client, answer)
     shown = report.shown if plan is None else {**plan.shown, **report.shown, "dry_run": False}
-    tell(shown, as_json, report.text)
+    print_result(shown, as_json, report.text)
 
 
-def parameters(action: type[Definition]) -> list[Decorator]:
+def parameters(action: type[ActionDefinition]) -> list[Decorator]:
     """Return the click arguments and options for an action's fields."""
     made = (_parameter(action, field) for field in msgspec.structs.fields(action))
     return [each for each in made if each is not None]
 
 
-def field_names(action: type[Definition], given: dict[str, Any]) -> dict[str, Any]:
+def field_names(action: type[ActionDefinition], given: dict[str, Any]) -> dict[str, Any]:
     """Map a command's parameter values to the names of the action's fields."""
     fields = msgspec.structs.fields(action)
-    names = {parts_of(each.type).in_command.name: each.name for each in fields}
+    names = {split_annotation(each.type).in_command.name: each.name for each in fields}
     return {names.get(name, name): value for name, value in given.items()}
 
 
-def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> Decorator | None:
+def _parameter(
+    action: type[ActionDefinition], field: msgspec.structs.FieldInfo
+) -> Decorator | None:
     """Return the click argument or option for a field, or None if the field is HTTP-only."""
-    kind, meta, in_command = parts_of(field.type)
+    kind, meta, in_command = split_annotation(field.type)
     if in_command.is_only_http:
         return None
     called, metavar = in_command.name or field.name, in_command.metavar or None
@@ -160,7 +162,7 @@ def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> De
             flag, field.name, callback=_numbers, metavar=metavar, help=meta.description
         )
     if get_origin(kind) is tuple:
-        one, least, _ = parts_of(get_args(kind)[0])
+        one, least, _ = split_annotation(get_args(kind)[0])
         word = field.name.removesuffix("s").upper()
         return click.argument(
             called,

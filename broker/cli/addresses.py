@@ -18,16 +18,16 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from broker.cli.http_view import TIMEOUT_S, NoHttp, NoTls, fetch, is_http_url, refusal_of
-from broker.config import WILDCARDS, is_here, split_address
+from broker.cli.http_client import TIMEOUT_S, NoHttp, NoTls, access_error, fetch, is_http_url
+from broker.config import WILDCARDS, is_local_host, split_address
 from broker.errors import ConfigError, RaftMQError
-from broker.security.tls import Trust
-from broker.system.host_names import NAMES
+from broker.security.tls import TlsFiles
+from broker.system.host_names import RESOLVER
 from broker.wire.status import NodeStatus, decode_status
 
 HTTP_PORT = 7652
 """The default HTTP port, which is tried for older nodes that do not report theirs."""
-TOLD_S = 2.0
+DISCOVERY_TIMEOUT_S = 2.0
 """Timeout for a node to report its HTTP port."""
 _SCHEMES = ("raftmq", "raftmqs")
 _NEXT_URL = re.compile(r"\s+|,(?=[A-Za-z][A-Za-z0-9+.-]*://)")
@@ -56,16 +56,16 @@ def split_urls(texts: Iterable[str]) -> list[str]:
     return urls
 
 
-class HttpSide:
+class HttpEndpoint:
     """The HTTP endpoint of one node. Its port is discovered on the first request."""
 
     def __init__(
         self,
         url: str,
         node: str,
-        trust: Trust | None,
+        trust: TlsFiles | None,
         login: tuple[str, bytes] | None,
-        told_s: float = TOLD_S,
+        told_s: float = DISCOVERY_TIMEOUT_S,
     ) -> None:
         """Create an endpoint without connecting to it.
 
@@ -73,67 +73,69 @@ class HttpSide:
             node: The host:port from the URL.
             told_s: Timeout for the node to report its HTTP port.
         """
-        self.place = url  #: the HTTP URL once it is known, otherwise the given URL
+        self.url = url  #: the HTTP URL once it is known, otherwise the given URL
         self._node, self._trust, self._login = node, trust, login
         self._told_s = told_s
 
-    def ask(
+    def request(
         self, path: str, timeout_s: float = TIMEOUT_S, body: bytes | None = None, method: str = ""
     ) -> tuple[int, bytes]:
         """Send a request and return (HTTP status, body).
 
         Raise `NotReachable`, `NoTls` or another `OSError` if there is no response.
         """
-        if not is_http_url(self.place):
-            self.place = http_url_of(self._node, self._trust, self._told_s)
+        if not is_http_url(self.url):
+            self.url = http_url_of(self._node, self._trust, self._told_s)
         try:
-            return _asked(self.place, path, timeout_s, body, self._trust, self._login, method)
+            return _fetch_checked(self.url, path, timeout_s, body, self._trust, self._login, method)
         except NoHttp:
-            self.place = http_url_of(self._node, self._trust, self._told_s)
-            return _asked(self.place, path, timeout_s, body, self._trust, self._login, method)
+            self.url = http_url_of(self._node, self._trust, self._told_s)
+            return _fetch_checked(self.url, path, timeout_s, body, self._trust, self._login, method)
 
 
 class NodeSearch:
     """Tries an HTTP request on each of several nodes in turn."""
 
-    def __init__(self, texts: Iterable[str], told_s: float = TOLD_S) -> None:
-        """Parse the URLs, or raise `ConfigError`. See `HttpSide` for `told_s`."""
+    def __init__(self, texts: Iterable[str], told_s: float = DISCOVERY_TIMEOUT_S) -> None:
+        """Parse the URLs, or raise `ConfigError`. See `HttpEndpoint` for `told_s`."""
         self._urls, self._told_s = split_urls(texts), told_s
         self._silent: list[str] = []
         self._reasons: list[str] = []
-        self.asked: HttpSide | None = None  #: the node that received the most recent request
+        self.last_endpoint: HttpEndpoint | None = (
+            None  #: the node that received the most recent request
+        )
 
-    def sides(self) -> Iterator[HttpSide]:
+    def endpoints(self) -> Iterator[HttpEndpoint]:
         """Yield the HTTP endpoint of each node, without connecting."""
         from broker.client.session.login import PASSWORD_KEY, Login
         from broker.client.session.url import parse_url
 
         for url in self._urls:
             nodes: Iterable[str] = [_node_of(url)]
-            trust, login = Trust() if url.lower().startswith("https") else None, None
+            trust, login = TlsFiles() if url.lower().startswith("https") else None, None
             if not is_http_url(url):
                 address = parse_url(url)
                 nodes, said = address.nodes, Login(address)()
                 login = said.user, said.credentials.get(PASSWORD_KEY, b"")
-                trust = Trust(address.ca, address.cert, address.key) if address.tls else None
+                trust = TlsFiles(address.ca, address.cert, address.key) if address.tls else None
             for node in nodes:
-                yield HttpSide(url, node, trust, login, self._told_s)
+                yield HttpEndpoint(url, node, trust, login, self._told_s)
 
-    def answers(
+    def responses(
         self, path: str, timeout_s: float = TIMEOUT_S, body: bytes | None = None, method: str = ""
     ) -> Iterator[tuple[int, bytes]]:
         """Yield (HTTP status, body) from each node that responds.
 
         A node is contacted only when the caller requests the next response.
         """
-        for side in self.sides():
-            self.asked = side
+        for side in self.endpoints():
+            self.last_endpoint = side
             try:
-                yield side.ask(path, timeout_s, body, method)
+                yield side.request(path, timeout_s, body, method)
             except (NotReachable, NoTls) as why:
                 self._reasons.append(str(why))
             except OSError:
-                self._silent.append(without_login(side.place))
+                self._silent.append(without_login(side.url))
 
     @property
     def fault(self) -> str:
@@ -142,12 +144,12 @@ class NodeSearch:
         return "; ".join(silent + self._reasons) or "--url does not name a node"
 
 
-def _asked(
+def _fetch_checked(
     url: str,
     path: str,
     timeout_s: float = TIMEOUT_S,
     body: bytes | None = None,
-    trust: Trust | None = None,
+    trust: TlsFiles | None = None,
     login: tuple[str, bytes] | None = None,
     method: str = "",
 ) -> tuple[int, bytes]:
@@ -168,7 +170,9 @@ def _node_of(url: str) -> str:
     return without_login(url).partition("://")[2].partition("/")[0]
 
 
-def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -> str:
+def http_url_of(
+    node: str, trust: TlsFiles | None = None, told_s: float = DISCOVERY_TIMEOUT_S
+) -> str:
     """Return the HTTP URL of the node whose client address is `node` (host:port).
 
     Args:
@@ -182,15 +186,15 @@ def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -
     if not port:
         raise NotReachable("--url: specify a host and port, such as http://192.0.2.1:7652")
     try:
-        NAMES.wait(host, TOLD_S)
-        with socket.create_connection((host, port), TOLD_S) as probe:
+        RESOLVER.wait(host, DISCOVERY_TIMEOUT_S)
+        with socket.create_connection((host, port), DISCOVERY_TIMEOUT_S) as probe:
             reached = str(probe.getpeername()[0])
     except OSError as error:
         raise NotReachable(f"{node} is not reachable ({error.strerror or error})") from error
     if trust is None:
-        told = _told_by(reached, port, told_s)
+        told = _probe_client_port(reached, port, told_s)
     else:
-        told = _told_with_tls(node, trust, told_s)
+        told = _probe_client_port_tls(node, trust, told_s)
     if told is None:
         if _speaks_http(_url(host, port, trust), trust):
             return _url(host, port, trust)
@@ -210,7 +214,7 @@ def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -
     if http_host in WILDCARDS or (trust is not None and http_host == reached):
         return _url(host, http_port, trust)  # use the name; the certificate may not list the IP
     url = _url(http_host, http_port, trust)
-    if is_here(http_host) and not is_here(reached) and _boot_at(url, trust) != boot:
+    if is_local_host(http_host) and not is_local_host(reached) and _boot_at(url, trust) != boot:
         raise NotReachable(
             f"the node at {node} accepts HTTP only from its own machine, at {address}: run this "
             "command there, or start the node with another --http-host"
@@ -239,7 +243,7 @@ def client_url(url: str) -> str:
     raise ConfigError("; ".join(reasons))
 
 
-def at_nodes(url: str, nodes: str) -> str:
+def with_nodes(url: str, nodes: str) -> str:
     """Replace the nodes in a `raftmq://` URL with a comma-separated list of host:port."""
     scheme, _, rest = url.partition("://")
     authority, slash, path = rest.partition("/")
@@ -255,14 +259,14 @@ def http_ports(nodes: Iterable[str]) -> list[str]:
 def _client_addresses(url: str) -> tuple[list[str], bool]:
     """Query a node over HTTP, and return (client addresses of all nodes, whether they use TLS)."""
     try:
-        code, answer = _asked(url, "/status")
-        if why := refusal_of(code, answer):
+        code, answer = _fetch_checked(url, "/status")
+        if why := access_error(code, answer):
             raise NotReachable(f"the node at {url} does not report its client port: {why}")
         status = decode_status(answer)
     except NoHttp as error:
         node = _node_of(url)
         host, port = split_address(node)
-        if port and _told_by(host, port) is not None:
+        if port and _probe_client_port(host, port) is not None:
             return [node], False
         raise NotReachable(
             f"{url} is neither the HTTP port nor the client port of a node"
@@ -289,7 +293,9 @@ def client_addresses(status: NodeStatus) -> list[str]:
     return [_authority(host, port) for host, port in found if port]
 
 
-def _told_by(host: str, port: int, told_s: float = TOLD_S) -> tuple[str, int] | None:
+def _probe_client_port(
+    host: str, port: int, told_s: float = DISCOVERY_TIMEOUT_S
+) -> tuple[str, int] | None:
     """Query a client port for (HTTP address, boot ID). Return None if it is not a client port."""
     # Imported late, because most commands do not need it.
     import zmq
@@ -301,7 +307,7 @@ def _told_by(host: str, port: int, told_s: float = TOLD_S) -> tuple[str, int] | 
         asked = context.socket(zmq.DEALER)
         asked.set(zmq.IPV6, int(":" in host))
         asked.connect(f"tcp://{_authority(host, port)}")
-        asked.send(_question())
+        asked.send(_probe_frame())
         if not asked.poll(int(told_s * 1000)):
             return None
         answers = decode_answers(asked.recv_multipart()[-1])
@@ -313,8 +319,8 @@ def _told_by(host: str, port: int, told_s: float = TOLD_S) -> tuple[str, int] | 
     return (denied.http_address, denied.boot) if denied is not None else None
 
 
-def _told_with_tls(node: str, trust: Trust, told_s: float) -> tuple[str, int] | None:
-    """Like `_told_by`, but over TLS. Raise `NotReachable` if the certificate is invalid."""
+def _probe_client_port_tls(node: str, trust: TlsFiles, told_s: float) -> tuple[str, int] | None:
+    """Like `_probe_client_port`, but over TLS. Raise `NotReachable` if the certificate is invalid."""
     # Imported late, because most commands do not need it.
     from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT
     from broker.client.session.tls_link import TlsLink
@@ -326,9 +332,9 @@ def _told_with_tls(node: str, trust: Trust, told_s: float) -> tuple[str, int] | 
     try:
         while time.monotonic() < ends and not link.down:
             link.wait(50)
-            link.look()
+            link.poll_events()
             if link.up and not asked:
-                asked = link.send(_question())
+                asked = link.send(_probe_frame())
             if frame := link.receive():
                 answers = decode_answers(frame)
                 denied = next((each for each in answers if isinstance(each, Denied)), None)
@@ -342,21 +348,21 @@ def _told_with_tls(node: str, trust: Trust, told_s: float) -> tuple[str, int] | 
     return None
 
 
-def _question() -> bytes:
+def _probe_frame() -> bytes:
     """Return a handshake frame that a node rejects, revealing its HTTP address in the response."""
     from broker.protocol import Hello, encode_operations
 
     return encode_operations(0, [Hello(0, 0, b"", "/", "", {}, 0, {})])
 
 
-def _speaks_http(url: str, trust: Trust | None = None) -> bool:
+def _speaks_http(url: str, trust: TlsFiles | None = None) -> bool:
     try:
         return fetch(url, "/health", trust=trust)[0] == 200
     except OSError:
         return False
 
 
-def _boot_at(url: str, trust: Trust | None = None) -> int:
+def _boot_at(url: str, trust: TlsFiles | None = None) -> int:
     """Return the boot ID of the node at an HTTP URL, or 0 if it is unknown."""
     try:
         return decode_status(fetch(url, "/status", trust=trust)[1]).boot
@@ -375,7 +381,7 @@ def _boot_of_session(node: str) -> int:
         return 0
 
 
-def _url(host: str, port: int, trust: Trust | None = None) -> str:
+def _url(host: str, port: int, trust: TlsFiles | None = None) -> str:
     return f"http{'' if trust is None else 's'}://{_authority(host, port)}"
 
 

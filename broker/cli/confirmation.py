@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 
-from broker.cli.progress import without_line
+from broker.cli.progress import progress_hidden
 from broker.cli.terminal import escape_controls
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -49,7 +49,7 @@ def confirm(question: str, *, yes: bool, alone: bool = False) -> None:
             f"{question} Cannot ask for confirmation without a terminal: add --yes or --dry-run"
         )
     try:
-        with without_line():
+        with progress_hidden():
             agreed = click.confirm(escape_controls(question), err=True)
     except click.Abort:
         click.echo(err=True)  # end the prompt's line
@@ -61,5 +61,5 @@ def confirm(question: str, *, yes: bool, alone: bool = False) -> None:
 def prompt(question: str, **how: Any) -> str:
     """Prompt the user for a string. Keyword arguments are passed to `click.prompt`."""
     ask: Callable[..., Any] = click.prompt
-    with without_line():
+    with progress_hidden():
         return str(ask(escape_controls(question), err=True, **how))

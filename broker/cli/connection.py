@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from broker.cli.addresses import at_nodes, client_url, http_ports
+from broker.cli.addresses import client_url, http_ports, with_nodes
 from broker.cli.confirmation import confirm as confirm
 from broker.cli.confirmation import dry_run_option as dry_run_option
 from broker.cli.confirmation import yes_option as yes_option
 from broker.cli.contexts import address_option
 from broker.cli.output import json_option as json_option
 from broker.cli.output import kept_clients
-from broker.cli.output import tell as tell
+from broker.cli.output import print_result as print_result
 from broker.cli.progress import ProgressLine
 from broker.errors import (
     AccessRefused,
@@ -43,7 +43,7 @@ ADDRESS_HELP = (
 url_option = address_option(DEFAULT_URL, ("RAFTMQ_URL", "RAFTMQ_HTTP_URL"), ADDRESS_HELP)
 
 
-class NoAnswer(click.ClickException):
+class NoResponse(click.ClickException):
     """No node responded. A request that was already sent may or may not have taken effect."""
 
     exit_code = 2
@@ -61,21 +61,21 @@ def connected(url: str) -> Iterator[Client]:
         if client is None:
             with ProgressLine() as say:
                 say("connecting to the cluster")
-                client = _opened(client_url(url))
+                client = _open_client(client_url(url))
         yield client
         if kept is not None:
             kept[url] = client
     except ConfigError:
         raise
     except RaftMQError as error:
-        kind = NoAnswer if isinstance(error, Unavailable) else click.ClickException
+        kind = NoResponse if isinstance(error, Unavailable) else click.ClickException
         raise kind(f"{error}{_advice(error)}") from error
     finally:
         if client is not None and (kept is None or url not in kept):
             client.close()
 
 
-def _opened(url: str) -> Client:
+def _open_client(url: str) -> Client:
     """Return a connected client, discovering the client port if the URL has the HTTP port."""
     # Imported late to keep startup fast.
     from broker.client import Client
@@ -89,13 +89,13 @@ def _opened(url: str) -> Client:
         if not at_http:
             raise
     nodes = client_url(f"http://{at_http[0]}").partition("://")[2].partition("/")[0]
-    return Client(at_nodes(url, nodes), name="raftmq").open()
+    return Client(with_nodes(url, nodes), name="raftmq").open()
 
 
 def _advice(error: RaftMQError) -> str:
     match error:
         case NotFound():
-            return _list_of(str(error))
+            return _listing_hint(str(error))
         case NoRoute():
             return " with `raftmq queue create` and `raftmq queue bind`"
         case ConnectFailed() if " did not open the session" in str(error):
@@ -113,7 +113,7 @@ def _advice(error: RaftMQError) -> str:
             return ""
 
 
-def _list_of(text: str) -> str:
+def _listing_hint(text: str) -> str:
     """Return a hint on how to list the kind of object that an error message mentions."""
     if "to no queue" in text:
         return "; `raftmq exchange bindings` lists the bindings"
@@ -128,10 +128,10 @@ def seconds(text: str | None, option: str = "--older-than") -> float | None:
     """Parse a duration such as 90, 90s, 15m, 1h30m or 1d into seconds."""
     if text is None:
         return None
-    from broker.client.session.durations import duration
+    from broker.client.session.durations import parse_duration
 
     try:
-        value = duration(text)
+        value = parse_duration(text)
     except ValueError as error:
         raise click.BadParameter(f"{text!r} is {error}", param_hint=option) from error
     if value >= AGE_S_MAX:

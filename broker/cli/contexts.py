@@ -24,12 +24,12 @@ import click
 from click.core import ParameterSource
 
 from broker.cli.addresses import split_urls
-from broker.cli.http_view import is_http_url
-from broker.cli.output import Group, RepeatableCommand, json_option, tell
+from broker.cli.http_client import is_http_url
+from broker.cli.output import Group, RepeatableCommand, json_option, print_result
 from broker.errors import ConfigError
 from broker.system.json_errors import json_fault
-from broker.system.text_files import decoded
-from broker.tables import Columns, fields, table_of
+from broker.system.text_files import decode_text
+from broker.tables import Columns, fields, format_item_table
 
 VARIABLE: Final = "RAFTMQ_CONTEXT"
 _URLS: Final = ("RAFTMQ_URL", "RAFTMQ_HTTP_URL")
@@ -74,32 +74,32 @@ def read() -> Contexts:
         return Contexts()
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
-    text = decoded(path, data)
+    text = decode_text(path, data)
     try:
-        said = json.loads(text, object_pairs_hook=_once) if text.strip() else {}
+        said = json.loads(text, object_pairs_hook=_reject_duplicates) if text.strip() else {}
     except json.JSONDecodeError as error:
         raise ConfigError(f"{path} {json_fault(error)}") from error
     except RecursionError as error:
         raise ConfigError(f"{path}: the JSON is nested too deeply") from error
-    except _Twice as error:
+    except _DuplicateKey as error:
         raise ConfigError(f"{path}{_line_of(text, error.name)} appears twice") from error
-    return _checked(path, text, said)
+    return _validate(path, text, said)
 
 
-class _Twice(ValueError):
+class _DuplicateKey(ValueError):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build a JSON object, rejecting duplicate keys, of which `json` would silently keep the
     last.
     """
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found:
-            raise _Twice(name)
+            raise _DuplicateKey(name)
         found[name] = value
     return found
 
@@ -109,7 +109,7 @@ def _line_of(text: str, name: str) -> str:
     return f" line {text.count(chr(10), 0, place) + 1}: {name}" if place >= 0 else f": {name}"
 
 
-def _checked(path: Path, text: str, said: object) -> Contexts:
+def _validate(path: Path, text: str, said: object) -> Contexts:
     if not isinstance(said, dict):
         raise ConfigError(f"{path} line 1: expected {{, because the file is a JSON object")
     for name in said.keys() - set(_FIELDS):
@@ -272,7 +272,7 @@ def add(name: str, url: str) -> None:
         hint = "use up to 64 letters, digits, and any of . _ @ -"
         raise click.BadParameter(hint, param_hint="NAME")
     if url == "-":
-        lines = decoded(Path("standard input"), sys.stdin.buffer.readline()).splitlines()
+        lines = decode_text(Path("standard input"), sys.stdin.buffer.readline()).splitlines()
         url = "".join(lines[:1]).strip()
     _check(url)
     contexts = read()
@@ -310,10 +310,10 @@ def use(name: str) -> None:
     contexts.current = name
     write(contexts)
     click.echo(f"switched to context '{name}'")
-    _warn_of(VARIABLE, *_URLS)
+    _warn_about_overrides(VARIABLE, *_URLS)
 
 
-def _warn_of(*variables: str) -> None:
+def _warn_about_overrides(*variables: str) -> None:
     """Warn about environment variables that override the current context."""
     for variable in variables:
         if os.environ.get(variable):
@@ -325,9 +325,9 @@ def _warn_of(*variables: str) -> None:
 def list_contexts(as_json: bool) -> None:
     """List the contexts, with passwords masked."""
     contexts = read()
-    seen = [_shown(contexts, name) for name in sorted(contexts.urls)]
+    seen = [_context_as_json(contexts, name) for name in sorted(contexts.urls)]
     nothing = "No contexts. Save one with `raftmq context add`."
-    tell(seen, as_json, table_of(seen, CONTEXTS) if seen else nothing)
+    print_result(seen, as_json, format_item_table(seen, CONTEXTS) if seen else nothing)
 
 
 @context.command("show", cls=RepeatableCommand)
@@ -337,18 +337,18 @@ def show(name: str, as_json: bool) -> None:
     """Show context NAME or the current context, with its password masked."""
     contexts = read()
     if not (name or os.environ.get(VARIABLE)):
-        _warn_of(*_URLS)
+        _warn_about_overrides(*_URLS)
     name = name or os.environ.get(VARIABLE, "") or contexts.current
     if not name:
         raise click.ClickException(
             "there is no current context; select one with `raftmq context use`"
         )
-    seen = _shown(contexts, name)
+    seen = _context_as_json(contexts, name)
     known = [("context", name), ("url", seen["url"]), ("file", str(file_path()))]
-    tell(seen, as_json, "\n".join(fields(known)))
+    print_result(seen, as_json, "\n".join(fields(known)))
 
 
-def _shown(contexts: Contexts, name: str) -> dict[str, Any]:
+def _context_as_json(contexts: Contexts, name: str) -> dict[str, Any]:
     url = without_password(contexts.url(name))
     return {"name": name, "url": url, "current": name == contexts.current}
 

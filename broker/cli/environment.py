@@ -15,13 +15,13 @@ from pathlib import Path
 
 import click
 
-from broker.cli.settings.env_file import NO_SETTING, EnvFile, Misread, read_env_file
+from broker.cli.settings.env_file import NO_SETTING, EnvFile, IgnoredSetting, read_env_file
 from broker.cli.settings.names import (
-    ELSEWHERE,
-    FOUNDING,
     JOINING,
+    NON_OPTION_VARIABLES,
+    PERMANENT_SETTINGS,
     PREFIX,
-    is_of_a_service,
+    is_injected_service_variable,
     names_of,
     nearest,
     variables_of,
@@ -39,24 +39,24 @@ DATA_FILE = "data.mdb"
 """The file that marks a data directory as initialized. The name is duplicated here, because
 `raftlog.store.environment` is slow to import.
 """
-_ONE_OF_A_NODE = "RAFTMQ_SHARDS"
+_NODE_ONLY_VARIABLE = "RAFTMQ_SHARDS"
 _SECRETS = {variable(name + end) for name in SECRETS for end in ("", "_file")}
 
-_NAMES_FOR_EVER = ("RAFTMQ_CLUSTER_NAME", "RAFTMQ_DATA_DIR")
+_PERMANENT_NAMES = ("RAFTMQ_CLUSTER_NAME", "RAFTMQ_DATA_DIR")
 _ODD_END = re.compile(r"""[\s"']\Z""")
 """Matches a trailing quote or whitespace, which `docker run --env-file` does not strip."""
 
 
 @dataclass(slots=True)
-class Settled:
+class LoadedSettings:
     """The origin of each loaded setting, and the names that only resemble settings."""
 
     places: dict[str, str] = field(default_factory=dict)  #: file and line, by variable
     #: each with the probably intended name, or ""
-    misread: list[tuple[Misread, str]] = field(default_factory=list)
+    misread: list[tuple[IgnoredSetting, str]] = field(default_factory=list)
     of_services: list[str] = field(default_factory=list)  #: injected by Kubernetes or Docker
 
-    def refuse_founding(self, given: Mapping[str, object], data_dir: Path) -> None:
+    def check_permanent_settings(self, given: Mapping[str, object], data_dir: Path) -> None:
         """Raise `ConfigError` if a typo would leave a new node with a default permanently.
 
         Args:
@@ -67,21 +67,21 @@ class Settled:
         told = JOINING if given.get("join") else ()
         for misread, meant in self.misread:
             setting = meant.removeprefix(PREFIX).lower()
-            if setting in FOUNDING and setting not in given and setting not in told:
+            if setting in PERMANENT_SETTINGS and setting not in given and setting not in told:
                 raise ConfigError(
                     f"{misread.name} ({misread.where}) is not a setting. A new node would keep the "
                     f"default of {option(setting)} permanently: set {meant}, or remove this line"
                 )
 
 
-def sentence(misread: Misread, meant: str) -> str:
+def warning_text(misread: IgnoredSetting, meant: str) -> str:
     """Format the warning for an ineffective setting, without revealing its value."""
     advice = f": did you mean {meant}?" if meant and meant != misread.name else "."
     subject = f"{misread.where}: {misread.name}" if misread.name else misread.where
     return f"{subject} {misread.why}{advice}"
 
 
-def load_settings(root: click.Group, words: Sequence[str]) -> Settled:
+def load_settings(root: click.Group, words: Sequence[str]) -> LoadedSettings:
     """Load a command's valid settings into `os.environ`, and warn about the others.
 
     Args:
@@ -90,20 +90,20 @@ def load_settings(root: click.Group, words: Sequence[str]) -> Settled:
     Raises:
         ConfigError: If the file or one of its settings cannot be read.
     """
-    reads = _read_by(root, words)
+    reads = _variables_read_by(root, words)
     if not reads:
-        return Settled()
+        return LoadedSettings()
     of_services = _without_services(reads)
     found = _load()
     # Child processes inherit the settings, so they must not read the file again.
     os.environ[FILE_NAME] = ""
-    settled = Settled(found.places, of_services=of_services)
-    for one in found.misread + _unknown(names_of(root) | ELSEWHERE, found):
+    settled = LoadedSettings(found.places, of_services=of_services)
+    for one in found.misread + _unknown(names_of(root) | NON_OPTION_VARIABLES, found):
         meant = nearest(one.name, names_of(root))
         # Other unknown names matter only when starting a node, which reads all settings.
-        if meant in reads or (not meant and (not one.name or _ONE_OF_A_NODE in reads)):
+        if meant in reads or (not meant and (not one.name or _NODE_ONLY_VARIABLE in reads)):
             settled.misread.append((one, meant))
-            _warn(sentence(one, meant))
+            _warn(warning_text(one, meant))
     _drop_empty(reads, found)
     return settled
 
@@ -113,7 +113,7 @@ def _without_services(reads: Collection[str]) -> list[str]:
     found = [
         (name, value)
         for name, value in os.environ.items()
-        if name in reads and is_of_a_service(name, value)
+        if name in reads and is_injected_service_variable(name, value)
     ]
     for name, _ in found:
         del os.environ[name]
@@ -127,7 +127,7 @@ def _drop_empty(reads: Mapping[str, click.Option], found: EnvFile) -> None:
         ConfigError: If a secret is empty, because that would leave the node unprotected.
     """
     for name, own in reads.items():
-        if name in _NAMES_FOR_EVER and (odd := _ODD_END.search(os.environ.get(name, ""))):
+        if name in _PERMANENT_NAMES and (odd := _ODD_END.search(os.environ.get(name, ""))):
             where = found.places.get(name, "environment")
             what = "a quote" if odd[0] in "\"'" else "whitespace"
             _warn(f"{where}: {name} ends with {what}, which becomes part of the name")
@@ -148,7 +148,7 @@ def _warn(text: str) -> None:
 def load_env_file(path: Path) -> None:
     """Load a file's RAFTMQ_ settings into the environment, without overriding existing ones."""
     if path.is_file():
-        _take_over(read_env_file(path, os.environ))
+        _merge_into_environment(read_env_file(path, os.environ))
 
 
 def _load() -> EnvFile:
@@ -157,11 +157,11 @@ def _load() -> EnvFile:
     if named == "" or (named is None and not path.is_file()):
         return EnvFile()
     found = read_env_file(path, os.environ)
-    _take_over(found)
+    _merge_into_environment(found)
     return found
 
 
-def _take_over(found: EnvFile) -> None:
+def _merge_into_environment(found: EnvFile) -> None:
     for name, value in found.values.items():
         if name in os.environ:
             found.places.pop(name)
@@ -169,7 +169,7 @@ def _take_over(found: EnvFile) -> None:
             os.environ[name] = value
 
 
-def _read_by(root: click.Group, words: Sequence[str]) -> dict[str, click.Option]:
+def _variables_read_by(root: click.Group, words: Sequence[str]) -> dict[str, click.Option]:
     """Return the options of the invoked command, keyed by their environment variables."""
     command: click.Command = root
     reads: dict[str, click.Option] = {}
@@ -185,15 +185,17 @@ def _read_by(root: click.Group, words: Sequence[str]) -> dict[str, click.Option]
     return reads if is_complete else {}
 
 
-def _unknown(known: Collection[str], found: EnvFile) -> list[Misread]:
+def _unknown(known: Collection[str], found: EnvFile) -> list[IgnoredSetting]:
     """Remove and return unknown RAFTMQ_ variables, so that child processes do not warn again."""
     unknown = [
         name
         for name, value in os.environ.items()
         if name.upper().startswith(PREFIX)
         and name not in known
-        and not is_of_a_service(name, value)
+        and not is_injected_service_variable(name, value)
     ]
     for name in unknown:
         del os.environ[name]
-    return [Misread(name, found.places.get(name, "environment"), NO_SETTING) for name in unknown]
+    return [
+        IgnoredSetting(name, found.places.get(name, "environment"), NO_SETTING) for name in unknown
+    ]

@@ -7,7 +7,7 @@ from typing import Any
 import click
 import msgspec
 
-from broker.wire.nesting import LEVELS_MAX, refuse_deep_json
+from broker.wire.nesting import LEVELS_MAX, check_json_nesting
 
 
 def decode_json(text: str, parameter: str, kind: Any = Any) -> Any:
@@ -19,7 +19,7 @@ def decode_json(text: str, parameter: str, kind: Any = Any) -> Any:
     """
     data = text.encode()
     try:
-        refuse_deep_json(data)
+        check_json_nesting(data)
         return msgspec.json.decode(data, type=kind)
     except RecursionError as error:
         message = f"the JSON is nested more than {LEVELS_MAX} levels deep"

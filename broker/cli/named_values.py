@@ -55,13 +55,13 @@ def _from_json(text: str) -> dict[str, Any]:
 
 def _number(name: str, text: str) -> int:
     """Parse an integer setting. Durations and sizes may have a unit."""
-    from broker.client.session.durations import duration, size
+    from broker.client.session.durations import parse_duration, size
 
     with suppress(ValueError):
         return int(text)
     try:
         if name in DURATIONS:
-            return round(duration(text, 0.001) * 1000)
+            return round(parse_duration(text, 0.001) * 1000)
         if name in SIZES:
             return size(text)
     except ValueError as error:

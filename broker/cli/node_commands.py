@@ -14,7 +14,7 @@ import msgspec
 from broker.actions.nodes import ACTIONS, NodeAction
 from broker.cli.action_commands import field_names, parameters
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
-from broker.cli.node_requests import ask, url_option
+from broker.cli.node_requests import request_any_node, url_option
 from broker.cli.terminal import echo
 from broker.errors import Refused
 
@@ -39,7 +39,7 @@ def _command(action: type[NodeAction]) -> click.Command:
 
 def _run(action: NodeAction, url: str, *, dry_run: bool, yes: bool) -> None:
     try:
-        plan = action.plan(lambda path: ask(url, path))
+        plan = action.plan(lambda path: request_any_node(url, path))
     except Refused as error:
         raise click.ClickException(str(error)) from error
     if plan is not None:
@@ -49,6 +49,8 @@ def _run(action: NodeAction, url: str, *, dry_run: bool, yes: bool) -> None:
             echo(f"{plan.text}; nothing was changed")
             return
         if plan.question:
-            confirm(f"{plan.text}. {plan.question}", yes=yes, alone=not plan.asks_scripts)
-    answer = ask(url, action.path, msgspec.json.encode(action.request()))
+            confirm(
+                f"{plan.text}. {plan.question}", yes=yes, alone=not plan.confirms_without_terminal
+            )
+    answer = request_any_node(url, action.path, msgspec.json.encode(action.request()))
     echo(msgspec.json.decode(answer, type=dict[str, str])["done"])

@@ -7,18 +7,18 @@ import msgspec
 
 from broker.cli.addresses import NodeSearch
 from broker.cli.commands.status import ADDRESSES_HELP, DEFAULT_URLS
-from broker.cli.connection import NoAnswer
+from broker.cli.connection import NoResponse
 from broker.cli.contexts import address_option
 from broker.cli.progress import ProgressLine
 
 DEFAULT_URL = ",".join(DEFAULT_URLS)
-ANSWER_S = 15.0
+RESPONSE_TIMEOUT_S = 15.0
 """Response timeout. It exceeds the node's own timeout."""
 
 url_option = address_option(DEFAULT_URL, ("RAFTMQ_HTTP_URL", "RAFTMQ_URL"), ADDRESSES_HELP)
 
 
-def ask(url: str, path: str, body: bytes | None = None) -> bytes:
+def request_any_node(url: str, path: str, body: bytes | None = None) -> bytes:
     """Return the response body from the first node that responds. With `body`, send a POST.
 
     Raise `click.ClickException` if that node returns an error or no node responds.
@@ -26,11 +26,11 @@ def ask(url: str, path: str, body: bytes | None = None) -> bytes:
     search = NodeSearch([url])
     with ProgressLine() as say:
         say("waiting for the cluster")
-        for code, answer in search.answers(path, ANSWER_S, body):
+        for code, answer in search.responses(path, RESPONSE_TIMEOUT_S, body):
             if code == 200:
                 return answer
             raise click.ClickException(_error(answer, code))
-    raise NoAnswer(search.fault)
+    raise NoResponse(search.fault)
 
 
 def _error(answer: bytes, code: int) -> str:

@@ -5,7 +5,7 @@
     -o jsonl   one line of JSON per list item
     --watch    refresh every 2 seconds; a terminal shows only the latest output
 
-Commands pass their result and its text form to `tell`. Read-only commands use the class
+Commands pass their result and its text form to `print_result`. Read-only commands use the class
 `RepeatableCommand`, which adds --watch.
 """
 
@@ -44,8 +44,8 @@ _EVERY: Final = "broker.cli.output.every"
 _CLIENTS: Final = "broker.cli.output.clients"
 
 
-def _note(place: str) -> Callable[[click.Context, click.Parameter, Any], None]:
-    """Return a callback that stores an option's value in the click context, for `tell` to read."""
+def _store_in_context(place: str) -> Callable[[click.Context, click.Parameter, Any], None]:
+    """Return a callback that stores an option's value in the click context, for `print_result` to read."""
 
     def note(context: click.Context, _: click.Parameter, value: Any) -> None:
         context.meta[place] = value
@@ -71,13 +71,13 @@ def json_option(command: Callable[..., None]) -> Callable[..., None]:
         default="table",
         is_eager=True,  # must be processed before --json
         expose_value=False,
-        callback=_note(_FORMAT),
+        callback=_store_in_context(_FORMAT),
         help="Output format; jsonl prints one line of JSON per item.",
     )
     return output(flag(command))
 
 
-def tell(
+def print_result(
     value: object,
     as_json: bool,
     text: str | Callable[[], str],
@@ -99,13 +99,13 @@ def tell(
         click.echo(msgspec.json.encode(value))
 
 
-def tell_pages(
+def print_pages(
     pages: Iterable[Sequence[object]],
     as_json: bool,
     text: Callable[[Sequence[object]], str],
     nothing: str,
 ) -> None:
-    """Like `tell`, but print one page at a time, for lists that may not fit in memory."""
+    """Like `print_result`, but print one page at a time, for lists that may not fit in memory."""
     in_lines = as_json and click.get_current_context().meta.get(_FORMAT) == "jsonl"
     seen = 0
     for page in pages:
@@ -206,7 +206,7 @@ class RepeatableCommand(click.Command):
             type=_Interval(min=EVERY_S_MIN),
             metavar="[SECONDS]",
             expose_value=False,
-            callback=_note(_EVERY),
+            callback=_store_in_context(_EVERY),
             help=f"Repeat the command every SECONDS (default: {EVERY_S:g}) until Ctrl-C.",
         )
         super().__init__(name, params=[*(params or []), watch], **how)
@@ -261,10 +261,10 @@ class _Interval(click.FloatRange):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str) and value[-1:].isalpha():
-            from broker.client.session.durations import duration  # late, to keep startup fast
+            from broker.client.session.durations import parse_duration  # late, to keep startup fast
 
             with suppress(ValueError):
-                value = duration(value)
+                value = parse_duration(value)
         return super().convert(value, param, ctx)
 
 
@@ -303,11 +303,11 @@ def repeat(
             began = time.monotonic()
             head = [f"{time.strftime('%H:%M:%S')}, every {every_s:g} s"] * (form == "table")
             if screen is not None:
-                screen.draw([*head, *_picture(show, is_first)])
+                screen.draw([*head, *_capture_lines(show, is_first)])
             else:
                 for line in head:
                     echo(line if is_first else f"\n{line}")
-                _shown(show, is_first)
+                _run_once(show, is_first)
                 sys.stdout.flush()
             is_first = False
             wait(max(0.0, began + every_s - time.monotonic()))
@@ -318,7 +318,7 @@ def repeat(
             screen.end()
 
 
-def _shown(show: Callable[[], object], is_first: bool) -> None:
+def _run_once(show: Callable[[], object], is_first: bool) -> None:
     try:
         show()
     except SystemExit:
@@ -337,12 +337,12 @@ class _Terminal(io.TextIOWrapper):
         return True
 
 
-def _picture(show: Callable[[], object], is_first: bool) -> list[str]:
+def _capture_lines(show: Callable[[], object], is_first: bool) -> list[str]:
     """Call `show` and return its captured output as lines."""
     kept = io.BytesIO()
     with _Terminal(kept, "utf-8", errors="surrogateescape", write_through=True) as printed:
         with redirect_stdout(printed), redirect_stderr(printed):
-            _shown(show, is_first)
+            _run_once(show, is_first)
         return kept.getvalue().decode("utf-8", "replace").splitlines()
 
 

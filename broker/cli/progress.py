@@ -23,19 +23,19 @@ import click
 
 from broker.cli.terminal import escape_controls
 
-BEGINS_S: Final = 2.0
+DELAY_S: Final = 2.0
 EVERY_S: Final = 0.5
-REMOVED: Final = "\r\x1b[K"
+ERASE_LINE: Final = "\r\x1b[K"
 _TERMINAL: Final = threading.Lock()
 """Held while the line is being drawn and while a prompt is waiting for input."""
 
 
 @contextmanager
-def without_line() -> Iterator[None]:
+def progress_hidden() -> Iterator[None]:
     """Hide the progress line while a prompt is shown."""
     with _TERMINAL:
         if ProgressLine.is_taken:
-            click.echo(REMOVED, nl=False, err=True)
+            click.echo(ERASE_LINE, nl=False, err=True)
         yield
 
 
@@ -81,7 +81,7 @@ class ProgressLine:
             self._drawer, ProgressLine.is_taken = None, False
 
     def _draw(self) -> None:
-        if self._ended.wait(BEGINS_S):
+        if self._ended.wait(DELAY_S):
             return
         while True:
             past_s = time.monotonic() - self._began
@@ -92,4 +92,4 @@ class ProgressLine:
                 click.echo(line, nl=False, err=True)
             if self._ended.wait(EVERY_S):
                 break
-        click.echo(REMOVED, nl=False, err=True)
+        click.echo(ERASE_LINE, nl=False, err=True)

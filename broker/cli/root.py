@@ -14,7 +14,7 @@ from broker.cli.commands.backup import backup
 from broker.cli.commands.bench import bench
 from broker.cli.commands.cache import cache
 from broker.cli.commands.cluster import cluster
-from broker.cli.commands.completion import COMPLETE, completion, serve_bash
+from broker.cli.commands.completion import COMPLETE, completion, register_bash_completion
 from broker.cli.commands.definitions import definitions
 from broker.cli.commands.deploys import deploy
 from broker.cli.commands.doctor import doctor
@@ -179,7 +179,7 @@ def main() -> None:
     try:
         if COMPLETE in os.environ:
             load_env_file(Path(ENV_FILE))  # may contain the cluster's address
-            serve_bash()
+            register_bash_completion()
         settled = load_settings(cli, move_options(cli, sys.argv[1:]))
         sys.exit(cli.main(prog_name="raftmq", standalone_mode=False, obj=settled))
     except click.UsageError as error:

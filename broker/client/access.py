@@ -16,7 +16,7 @@ import msgspec
 from broker.client.session.checks import check_name, check_number, checked_seconds
 from broker.client.session.session import Session
 from broker.errors import InvalidArgument
-from broker.security.credentials import generated, hashed
+from broker.security.credentials import generate_password, hash_password
 from broker.wire.access import (
     PASSWORD_BYTES,
     ROLES,
@@ -63,7 +63,7 @@ class AccessCalls(Session):
         Raises:
             PreconditionFailed: The user already exists.
         """
-        password = generated() if password is None else password
+        password = generate_password() if password is None else password
         self._set_user(name, password, grants, keep_ms=0, new=True, timeout=timeout)
         return password
 
@@ -133,12 +133,14 @@ class AccessCalls(Session):
         timeout: float | None,
     ) -> None:
         check_name("name", name)
-        numbers = None if grants is None else {v: _number(v, role) for v, role in grants.items()}
-        digest = None if password is None else _hash_of(password)
+        numbers = (
+            None if grants is None else {v: _role_number(v, role) for v, role in grants.items()}
+        )
+        digest = None if password is None else _hash_password(password)
         self.call(lambda seq: SetUser(seq, name, digest, keep_ms, numbers, new), timeout)
 
 
-def _number(vhost: str, role: str | None) -> int:
+def _role_number(vhost: str, role: str | None) -> int:
     check_name("vhost", vhost)
     if role is None:
         return 0
@@ -148,11 +150,11 @@ def _number(vhost: str, role: str | None) -> int:
     return int(number)
 
 
-def _hash_of(password: object) -> PasswordHash:
+def _hash_password(password: object) -> PasswordHash:
     """Validate and hash a new password. Error messages never include the password."""
     if not isinstance(password, str) or not password or not password.isprintable():
         raise InvalidArgument("the password must be a non-empty string of printable characters")
     data = password.encode()
     if len(data) > PASSWORD_BYTES:
         raise InvalidArgument(f"the password has {len(data)} bytes; the limit is {PASSWORD_BYTES}")
-    return hashed(data)
+    return hash_password(data)

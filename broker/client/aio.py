@@ -19,10 +19,10 @@ from typing import Any, TypeVar
 from broker.client.locks.base_lock import BaseLock, Own, Wait
 from broker.client.locks.calls import Hold, OnLoss
 from broker.client.locks.election import BaseLeadership, Candidate
-from broker.client.locks.locking import Locking
+from broker.client.locks.locking import LockFactory
 from broker.client.session.awaiting import WaitStrategy
 from broker.client.session.calls import Call
-from broker.client.session.io_thread import IoThread, no_answer, raise_anew
+from broker.client.session.io_thread import IoThread, raise_copy, timeout_error
 from broker.client.session.session import Session
 from broker.wire.locks import Mode
 
@@ -31,7 +31,7 @@ T = TypeVar("T")
 __all__ = ["AsyncElection", "AsyncLeadership", "AsyncLock", "AsyncLocks"]
 
 
-class _Awaiting(WaitStrategy):
+class _AsyncWaitStrategy(WaitStrategy):
     """Wait strategy that suspends the current task instead of blocking the event loop."""
 
     async def io_thread(self, session: Session, timeout: float | None) -> IoThread:
@@ -47,9 +47,9 @@ class _Awaiting(WaitStrategy):
             if not call.is_done():
                 await asyncio.wait((future,), timeout=timeout)
             if not call.is_done():
-                raise no_answer(timeout)
+                raise timeout_error(timeout)
         if call.error is not None:
-            raise_anew(call.error)
+            raise_copy(call.error)
         return call.value
 
     async def run_blocking(self, function: Callable[[], T]) -> T:
@@ -59,7 +59,7 @@ class _Awaiting(WaitStrategy):
         return await function()
 
 
-AWAITING = _Awaiting()
+ASYNC_WAITS = _AsyncWaitStrategy()
 
 
 class AsyncLock(BaseLock):
@@ -68,7 +68,7 @@ class AsyncLock(BaseLock):
     Methods that block in `Lock` must be awaited here.
     """
 
-    _waits = AWAITING
+    _waits = ASYNC_WAITS
 
     def acquire(self, wait: Wait = Own) -> Coroutine[Any, Any, int]:
         """Acquire the lock and return its fencing token. See `Lock.acquire`.
@@ -77,11 +77,11 @@ class AsyncLock(BaseLock):
         task that calls this method, even if another task awaits the result, as happens with
         `wait_for` and `gather`.
         """
-        return self._acquires(self._agent(), wait)
+        return self._acquire_token(self._agent(), wait)
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock, even if the task is canceled meanwhile. See `Lock.release`."""
-        return self._releases(self._agent())
+        return self._release_and_wait(self._agent())
 
     def upgrade(self, wait: Wait = Own) -> Coroutine[Any, Any, int]:
         """Upgrade a shared lock to exclusive mode. See `Lock.upgrade`.
@@ -96,11 +96,11 @@ class AsyncLock(BaseLock):
 
     def acquired(self, wait: Wait = Own) -> Coroutine[Any, Any, AsyncLock]:
         """Acquire the lock and return a handle for this acquisition. See `Lock.acquired`."""
-        return self._acquires_one(self._agent(), wait)
+        return self._acquire_bound(self._agent(), wait)
 
-    async def _acquires_one(self, agent: int, wait: Wait) -> AsyncLock:
+    async def _acquire_bound(self, agent: int, wait: Wait) -> AsyncLock:
         guard = await self._guarded_acquire(agent, wait)
-        one = self._of(guard.hold)
+        one = self._bound_to(guard.hold)
         guard.kept = True
         return one
 
@@ -111,7 +111,7 @@ class AsyncLock(BaseLock):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Release the lock at the end of the block. See `Lock.__exit__`."""
-        await self._ends_block(error)
+        await self._exit_block(error)
 
     def _listener(self, io: IoThread, on_lost: Callable[..., object]) -> OnLoss:
         """Return a callback that schedules `on_lost` on the running event loop.
@@ -120,7 +120,7 @@ class AsyncLock(BaseLock):
         """
         loop = asyncio.get_running_loop()
         tasks: set[asyncio.Task[Any]] = set()
-        lock_of = self._without_owner()
+        lock_of = self._lost_lock_factory()
 
         def call_on_lost(hold: Hold, reason: str) -> None:
             returned = on_lost(lock_of(hold), reason)
@@ -129,7 +129,7 @@ class AsyncLock(BaseLock):
                 tasks.add(task)
                 task.add_done_callback(tasks.discard)
 
-        return lambda hold, reason: _in_loop(loop, partial(call_on_lost, hold, reason))
+        return lambda hold, reason: _call_in_loop(loop, partial(call_on_lost, hold, reason))
 
 
 class AsyncLeadership(BaseLeadership[AsyncLock]):
@@ -137,14 +137,14 @@ class AsyncLeadership(BaseLeadership[AsyncLock]):
 
     async def resign(self) -> None:
         """Give up leadership. Raise `LockLost` if it had already been lost."""
-        await self._resigns()
+        await self._resign()
 
     async def __aenter__(self) -> AsyncLeadership:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Resign at the end of the block. See `Leadership.__exit__`."""
-        await self._ends_block(error)
+        await self._exit_block(error)
 
 
 class AsyncElection(Candidate[AsyncLock, AsyncLeadership]):
@@ -157,18 +157,18 @@ class AsyncElection(Candidate[AsyncLock, AsyncLeadership]):
 
     async def campaign(self, wait: Wait = Own) -> AsyncLeadership:
         """Wait until this candidate becomes the leader. See `Election.campaign`."""
-        return AsyncLeadership(self._leads() or await self._lock.acquired(wait))
+        return AsyncLeadership(self._current_lock() or await self._lock.acquired(wait))
 
     async def leader(self) -> str | None:
         """Return the current leader's note, or None if there is no leader."""
-        return await asyncio.to_thread(self._leader)
+        return await asyncio.to_thread(self._leader_note)
 
     async def resign(self) -> None:
         """Give up leadership. Do nothing if this candidate is not the leader."""
-        await self._lock._releases_all()
+        await self._lock._release_all()
 
 
-class AsyncLocks(Locking[AsyncLock, AsyncElection]):
+class AsyncLocks(LockFactory[AsyncLock, AsyncElection]):
     """Factory for asyncio locks and elections that belong to a client's session.
 
     `on_lost` may be a coroutine function. It runs on the event loop in which the lock was acquired.
@@ -192,14 +192,14 @@ class _LoopWaiter:
         self._loop, self._future = loop, future
 
     def set(self) -> None:
-        _in_loop(self._loop, self._wake)
+        _call_in_loop(self._loop, self._wake)
 
     def _wake(self) -> None:
         if not self._future.done():
             self._future.set_result(None)
 
 
-def _in_loop(loop: asyncio.AbstractEventLoop, run: Callable[[], None]) -> None:
+def _call_in_loop(loop: asyncio.AbstractEventLoop, run: Callable[[], None]) -> None:
     try:
         loop.call_soon_threadsafe(run)
     except RuntimeError:

@@ -13,12 +13,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from copy import copy
 from typing import Any, ParamSpec, TypeVar
 
-from broker.client.aio import AWAITING, AsyncLocks
+from broker.client.aio import ASYNC_WAITS, AsyncLocks
 from broker.client.cache.cache import Cache, CacheStats
 from broker.client.cache.calls import UNKNOWN, WAIT
-from broker.client.cache.memoized import CallKeys, Decorated, Key
+from broker.client.cache.memoized import BaseMemoized, CallKeys, Key
 from broker.client.cache.plans import Plan
-from broker.client.session.checks import check_key, checked_seconds, checked_wait, takes
+from broker.client.session.checks import check_key, checked_seconds, checked_wait, signature_of
 
 __all__ = ["AsyncCache", "AsyncMemoized"]
 
@@ -35,7 +35,7 @@ class AsyncCache:
     def __init__(self, cache: Cache) -> None:
         self.name = cache.name
         self._cache, self._locks = copy(cache), AsyncLocks(cache.client)
-        self._cache.waits = AWAITING
+        self._cache.waits = ASYNC_WAITS
 
     # --- reading --------------------------------------------------------------------------
 
@@ -44,17 +44,17 @@ class AsyncCache:
         value = self._cache.held(key, default)
         if value is not UNKNOWN:
             return value
-        return await self._cache.reads(key, default, timeout)
+        return await self._cache.read_value(key, default, timeout)
 
     async def get_many(
         self, keys: Iterable[str], *, timeout: float | None = None
     ) -> dict[str, Any]:
         """Return the values of those keys that exist. See `Cache.get_many`."""
-        return await self._cache.reads_many(keys, timeout)
+        return await self._cache.read_values(keys, timeout)
 
     async def look(self, key: str, *, timeout: float | None = None) -> tuple[Any, int] | None:
         """Return the value and version of `key`, or None if it is missing. See `Cache.look`."""
-        return await self._cache.looks(key, timeout)
+        return await self._cache.read_versioned(key, timeout)
 
     # --- writing --------------------------------------------------------------------------
 
@@ -91,7 +91,7 @@ class AsyncCache:
         """Delete several keys and return how many existed. See `Cache.delete_many`."""
         return await self._run(self._cache.plans.delete(keys), timeout)
 
-    @takes(Cache.incr)
+    @signature_of(Cache.incr)
     async def incr(self, *args: Any, timeout: float | None = None, **options: Any) -> int:
         """Increment a counter and return its new value. See `Cache.incr`."""
         return await self._run(self._cache.plans.add(*args, **options), timeout)
@@ -106,13 +106,13 @@ class AsyncCache:
 
     # --- computing ------------------------------------------------------------------------
 
-    @takes(Cache.get_or_compute)
+    @signature_of(Cache.get_or_compute)
     async def get_or_compute(self, *args: Any, **options: Any) -> Any:
         """Return the cached value, computing it on a miss. See `Cache.get_or_compute`.
 
         Here `function` must return an awaitable, such as a coroutine.
         """
-        return await self._cache.computes(self._locks, *args, **options)
+        return await self._cache.read_or_compute(self._locks, *args, **options)
 
     def memoize(
         self, ttl: float = 0.0, *, key: Key = None, name: str = "", wait: float | None = WAIT
@@ -132,14 +132,14 @@ class AsyncCache:
         return self._cache.stats()
 
     async def _run(self, plan: Plan[T], timeout: float | None) -> T:
-        return await self._cache.performs(plan, timeout)
+        return await self._cache.execute_plan(plan, timeout)
 
 
-class AsyncMemoized(Decorated[P, Awaitable[T]]):
+class AsyncMemoized(BaseMemoized[P, Awaitable[T]]):
     """A coroutine function whose results are cached, created by `AsyncCache.memoize`."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        key = self._keys.of(*args, **kwargs)
+        key = self._keys.key_for(*args, **kwargs)
         value: T = await self._cache.get_or_compute(
             key, lambda: self._function(*args, **kwargs), self._ttl, wait=self._wait
         )
@@ -147,4 +147,4 @@ class AsyncMemoized(Decorated[P, Awaitable[T]]):
 
     async def forget(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments. See `Memoized.forget`."""
-        return bool(await self._cache.delete(self._keys.of(*args, **kwargs)))
+        return bool(await self._cache.delete(self._keys.key_for(*args, **kwargs)))

@@ -16,7 +16,7 @@ from broker.client.locks.admin import Locks
 from broker.client.locks.locking import BlockingLocks
 from broker.client.queues.calls import Publishing
 from broker.client.queues.channel import Channel
-from broker.client.queues.consuming import Consuming
+from broker.client.queues.consuming import ConsumerManager
 from broker.client.queues.deliveries import Delivery
 from broker.client.queues.events import Event
 from broker.client.queues.keys import KeyCalls
@@ -26,7 +26,7 @@ from broker.client.results import Results
 from broker.client.session.calls import WINDOW, WINDOW_BYTES, Call
 from broker.client.session.checks import check_sendable, checked_seconds
 from broker.client.session.sender import Build
-from broker.client.session.session import SessionSettings, check_above_0
+from broker.client.session.session import SessionSettings, check_positive
 from broker.client.tasks.calls import Tasks
 from broker.errors import ConfigError, PreconditionFailed
 from broker.protocol import Describe
@@ -75,7 +75,7 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
             ClientCore,
             SessionSettings(timeout, connect_timeout, grace, reconnect, reopens, name),
         )
-        check_above_0(publish_window=publish_window, publish_window_bytes=publish_window_bytes)
+        check_positive(publish_window=publish_window, publish_window_bytes=publish_window_bytes)
         self._publish_window = publish_window
         self._publish_window_bytes = publish_window_bytes
         self._pipeline = self.pipeline()
@@ -86,12 +86,12 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
     def fileno(self) -> int:
         """Return a file descriptor that is readable whenever `next_event` would not block."""
         io = self.io_thread()
-        return io.part(Consuming).events.fileno(io)
+        return io.part(ConsumerManager).events.fileno(io)
 
     @property
     def events_waiting(self) -> int:
         """Number of events that `next_event` can return without blocking."""
-        return len(self.io_thread().part(Consuming).events.queue)
+        return len(self.io_thread().part(ConsumerManager).events.queue)
 
     def next_event(self, timeout: float | None) -> Event | None:
         """Return the next `Delivery` or `ConsumerCancelled` event, or None on timeout.
@@ -102,7 +102,7 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
             timeout: Seconds to wait. 0 returns immediately and None waits indefinitely.
         """
         io = self.io_thread()
-        return io.part(Consuming).events.next(io, timeout)
+        return io.part(ConsumerManager).events.next(io, timeout)
 
     def dispatch(self, timeout: float | None) -> bool:
         """Pass the next event to its consumer's `on_delivery` or `on_cancel` callback.
@@ -155,9 +155,9 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
     @property
     def tasks(self) -> Tasks:
         """Celery task history, task statistics and records of lost workers."""
-        return Tasks(self._call_about_tasks)
+        return Tasks(self._send_task_request)
 
-    def _call_about_tasks(self, build: Build, timeout: float | None) -> Any:
+    def _send_task_request(self, build: Build, timeout: float | None) -> Any:
         core = self.io_thread(timeout).core
         if core.feature is not None and core.feature < Feature.TASK_RECORDS:
             why = f"node {core.node} runs an earlier version of RaftMQ; upgrade the nodes"

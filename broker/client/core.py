@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from broker.client.cache.coherence import CacheCoherence, CopyReports
+from broker.client.cache.coherence import CacheCoherence, CacheStatsReporter
 from broker.client.locks.requests import LockRequests
-from broker.client.queues.consuming import Consuming
+from broker.client.queues.consuming import ConsumerManager
 from broker.client.result_watches import Watches
 from broker.client.session.core import SessionCore
 from broker.client.session.sender import REPEAT_MS, Sender
@@ -30,7 +30,7 @@ class ClientCore(SessionCore):
         lease_clock: Callable[[], int] = lambda: 0,
     ) -> None:
         sender = Sender(repeat_ms, lease_clock)
-        self.consuming = Consuming(sender)
+        self.consuming = ConsumerManager(sender)
         self.watches = Watches(sender)
         self.locks = LockRequests(sender)
         self.cache = CacheCoherence(sender, vhost)
@@ -41,7 +41,7 @@ class ClientCore(SessionCore):
                 self.watches,
                 self.locks,
                 self.cache,
-                CopyReports(sender, self.cache),
+                CacheStatsReporter(sender, self.cache),
                 Revocations(),
             ),
             Hello(VERSION, 0, token, vhost, user, credentials or {}, grace_ms, about or {}),

@@ -24,10 +24,10 @@ from weakref import WeakSet
 from broker import protocol as p
 from broker.client.session.checks import (
     checked_keys,
-    parts,
+    chunked,
 )
-from broker.client.session.core import Part, Takers
-from broker.client.session.io_thread import IoThread, Mailbox, raise_anew
+from broker.client.session.core import MessageHandlers, SessionComponent
+from broker.client.session.io_thread import IoThread, Mailbox, raise_copy
 from broker.client.session.sender import Sender
 from broker.errors import RaftMQError
 
@@ -37,13 +37,13 @@ KEYS_PER_OPERATION = 1_000
 class Listener(Protocol):
     """Receiver of new values and rejections for a set of watched keys."""
 
-    def told(self, key: str, value: bytes) -> None: ...
+    def on_value(self, key: str, value: bytes) -> None: ...
 
-    def refused(self, error: RaftMQError) -> None: ...
+    def on_rejected(self, error: RaftMQError) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
-class _Watched:
+class _WatchedKey:
     """State of a key that has at least one listener."""
 
     key: str
@@ -55,13 +55,13 @@ class _Watched:
     """Shards whose messages may have been lost since the pending `WatchResults` was sent."""
 
 
-class Watches(Part):
+class Watches(SessionComponent):
     """Session component that watches result keys and dispatches new values to listeners."""
 
     def __init__(self, sender: Sender) -> None:
         self.mail: WeakSet[Mailbox[Any]] = WeakSet()  #: one per watcher of the session
         self._sender = sender
-        self._watched: dict[str, _Watched] = {}
+        self._watched: dict[str, _WatchedKey] = {}
         self._wanted: dict[str, None] = {}  #: keys to watch, sent at the end of the iteration
         self._unwanted: dict[str, None] = {}
         self._terms: dict[int, int] = {}
@@ -76,7 +76,7 @@ class Watches(Part):
         for key in keys:
             watched = self._watched.get(key)
             if watched is None:
-                watched = self._watched[key] = _Watched(key)
+                watched = self._watched[key] = _WatchedKey(key)
             watched.listeners[listener] = None
             watched.id = 0
             self._unwanted.pop(key, None)
@@ -93,7 +93,7 @@ class Watches(Part):
                 self._wanted.pop(key, None)
                 self._unwanted[key] = None
 
-    def leave(self, listener: Listener) -> None:
+    def remove_listener(self, listener: Listener) -> None:
         """Unsubscribe a listener from all of its keys."""
         self.discard(
             listener, [k for k, each in self._watched.items() if listener in each.listeners]
@@ -101,7 +101,7 @@ class Watches(Part):
 
     # --- broker messages ------------------------------------------------------------------
 
-    def stored(self, answer: p.Stored) -> None:
+    def on_stored(self, answer: p.Stored) -> None:
         """Handle a notification that a key has a new value."""
         watched = self._watched.get(answer.key)
         if watched is None:
@@ -109,9 +109,9 @@ class Watches(Part):
                 None  # a resent `WatchResults` arrived after `UnwatchResults`
             )
         else:
-            self._tell(watched, answer.id, answer.value)
+            self._notify_listeners(watched, answer.id, answer.value)
 
-    def _answered(self, seq: int, keys: tuple[str, ...], value: Any) -> None:
+    def _on_watch_response(self, seq: int, keys: tuple[str, ...], value: Any) -> None:
         """Handle the response to `WatchResults`, which has each key's shard and current value."""
         for key, (shard, term, id, current) in zip(keys, value, strict=True):
             watched = self._watched.get(key)
@@ -119,7 +119,7 @@ class Watches(Part):
                 continue
             watched.seq, watched.shard = 0, shard
             if isinstance(current, bytes):
-                self._tell(watched, id, current)
+                self._notify_listeners(watched, id, current)
             if (
                 shard in watched.missed
                 or term < self._terms.get(shard, 0)
@@ -127,7 +127,7 @@ class Watches(Part):
             ):
                 self._wanted[key] = None
 
-    def _refused(self, seq: int, keys: tuple[str, ...], error: RaftMQError) -> None:
+    def _on_watch_rejected(self, seq: int, keys: tuple[str, ...], error: RaftMQError) -> None:
         """Handle a rejected `WatchResults` by dropping its keys and notifying their listeners."""
         failed: dict[Listener, None] = {}
         for key in keys:
@@ -137,9 +137,9 @@ class Watches(Part):
                 self._unwanted[key] = None
                 failed.update(watched.listeners)
         for listener in failed:
-            listener.refused(error)
+            listener.on_rejected(error)
 
-    def resynced(self, shard: int, term: int) -> None:
+    def on_resync(self, shard: int, term: int) -> None:
         """Watch a shard's keys again after a leader change or possible message loss."""
         self._terms[shard] = max(term, self._terms.get(shard, 0))
         for key, watched in self._watched.items():
@@ -152,8 +152,8 @@ class Watches(Part):
         """Watch all keys again after a reconnect."""
         self._wanted.update(dict.fromkeys(self._watched))
 
-    def takers(self) -> Takers:
-        return {p.Stored: self.stored}
+    def message_handlers(self) -> MessageHandlers:
+        return {p.Stored: self.on_stored}
 
     def ended(self) -> None:
         for mail in list(self.mail):
@@ -163,28 +163,28 @@ class Watches(Part):
         """Send the subscription changes made during this loop iteration."""
         if self._unwanted:
             keys, self._unwanted = self._unwanted, {}
-            for some in parts(keys, KEYS_PER_OPERATION):
+            for some in chunked(keys, KEYS_PER_OPERATION):
                 self._sender.send(lambda seq, some=some: p.UnwatchResults(seq, some))  # type: ignore[misc]
         if self._wanted:
             keys, self._wanted = self._wanted, {}
-            for some in parts(keys, KEYS_PER_OPERATION):
+            for some in chunked(keys, KEYS_PER_OPERATION):
                 self._watch(some)
 
     def _watch(self, keys: tuple[str, ...]) -> None:
         seq = self._sender.send(
             lambda seq: p.WatchResults(seq, keys),
-            lambda value: self._answered(seq, keys, value),
-            lambda error: self._refused(seq, keys, error),
+            lambda value: self._on_watch_response(seq, keys, value),
+            lambda error: self._on_watch_rejected(seq, keys, error),
         )
         for key in keys:
             self._watched[key].seq, self._watched[key].missed = seq, ()
 
-    def _tell(self, watched: _Watched, id: int, value: bytes) -> None:
+    def _notify_listeners(self, watched: _WatchedKey, id: int, value: bytes) -> None:
         if id <= watched.id:
             return
         watched.id = id
         for listener in watched.listeners:
-            listener.told(watched.key, value)
+            listener.on_value(watched.key, value)
 
 
 class _WatcherMailbox(Mailbox[tuple[str, bytes]]):
@@ -195,12 +195,12 @@ class _WatcherMailbox(Mailbox[tuple[str, bytes]]):
         self.events: deque[tuple[str, bytes]] = deque()
         self.errors: deque[RaftMQError] = deque()
 
-    def told(self, key: str, value: bytes) -> None:
+    def on_value(self, key: str, value: bytes) -> None:
         """Enqueue a new value and wake waiting callers."""
         self.events.append((key, value))
         self.wake()
 
-    def refused(self, error: RaftMQError) -> None:
+    def on_rejected(self, error: RaftMQError) -> None:
         """Enqueue the error for a rejected watch request and wake waiting callers."""
         self.errors.append(error)
         self.wake()
@@ -213,7 +213,7 @@ class _WatcherMailbox(Mailbox[tuple[str, bytes]]):
             return self.events.popleft()
         io.check()
         with suppress(IndexError):
-            raise_anew(self.errors.popleft())
+            raise_copy(self.errors.popleft())
         return None
 
 
@@ -255,7 +255,7 @@ class Watcher:
         """Stop watching all keys. This also happens when the watcher is garbage-collected."""
         io = self._io
         if io.error is None:
-            io.submit(self._watches.leave, self._mail)
+            io.submit(self._watches.remove_listener, self._mail)
 
     def __del__(self) -> None:
         if hasattr(self, "_mail"):

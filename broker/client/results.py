@@ -30,7 +30,7 @@ from broker.client.session.checks import (
     check_number,
     check_sendable,
     checked_keys,
-    takes,
+    signature_of,
     ttl_in_ms,
 )
 from broker.client.session.io_thread import IoThread
@@ -40,7 +40,7 @@ from broker.errors import ContentTooLarge, DeadlineExceeded, InvalidArgument
 
 NUMBER_MAX = (1 << 63) - 1
 SIZE_MAX = 1 << 50
-ASKED_MAX = 1_000
+PENDING_REQUESTS_MAX = 1_000
 """Maximum pending `*_nowait` operations per session. Further calls block on the oldest one."""
 
 T = TypeVar("T")
@@ -106,7 +106,7 @@ class Results:
 
     # --- values ---------------------------------------------------------------------------
 
-    def _put(
+    def _put_request(
         self,
         key: str,
         value: bytes,
@@ -125,7 +125,7 @@ class Results:
             timeout,
         )
 
-    @takes(_put)
+    @signature_of(_put_request)
     def put(self, *args: Any, **options: Any) -> bool:
         """Store a value durably on a majority of replicas.
 
@@ -143,16 +143,16 @@ class Results:
             ContentTooLarge: The value exceeds the cluster's `body_bytes_max`.
             ResourceExhausted: The store is full.
         """
-        return self._answer(self._put(*args, **options))
+        return self._execute(self._put_request(*args, **options))
 
-    @takes(_put)
+    @signature_of(_put_request)
     def put_nowait(self, *args: Any, **options: Any) -> Asked[bool]:
         """Start a `put` and return a future for its result.
 
-        This blocks only while `ASKED_MAX` such operations are pending. Operations may complete out
+        This blocks only while `PENDING_REQUESTS_MAX` such operations are pending. Operations may complete out
         of order.
         """
-        return self._ask(self._put(*args, **options))
+        return self._submit(self._put_request(*args, **options))
 
     def get(self, key: str, *, timeout: float | None = None) -> bytes | None:
         """Return the latest value of a key, or None if it is missing or expired."""
@@ -164,13 +164,16 @@ class Results:
         The read is not atomic: each value was current at some point during the call.
         """
         asked = checked_keys(keys)
-        ends = self._ends(timeout)
+        ends = self._deadline(timeout)
         values: list[bytes | None] = [None] * len(asked)
         left = list(range(len(asked)))
         while left:
             some, left = left[:KEYS_PER_OPERATION], left[KEYS_PER_OPERATION:]
             names = tuple(asked[at] for at in some)
-            answer = self._call(lambda seq, names=names: p.GetResults(seq, names), _until(ends))  # type: ignore[misc]
+            answer = self._call(
+                lambda seq, names=names: p.GetResults(seq, names),  # type: ignore[misc]
+                _seconds_until(ends),
+            )
             later = []
             for at, value in zip(some, answer, strict=True):
                 if value is None or isinstance(value, bytes):
@@ -226,12 +229,12 @@ class Results:
             PreconditionFailed: The chord already has a different size.
         """
         check_key("group", group)
-        count = _size(size)
+        count = _checked_size(size)
         ttl_ms = ttl_in_ms(ttl)
         answer = self._call(lambda seq: p.StartChord(seq, group, count, ttl_ms), timeout)
         return ChordProgress(*answer)
 
-    def _part(
+    def _chord_part_request(
         self,
         group: str,
         part: str,
@@ -248,14 +251,14 @@ class Results:
         if index is not None:
             check_number("index", index, 0, SIZE_MAX)
         place = -1 if index is None else index
-        count, ttl_ms = _size(size), ttl_in_ms(ttl)
+        count, ttl_ms = _checked_size(size), ttl_in_ms(ttl)
         return _Request(
             lambda seq: p.AddChordPart(seq, group, part, value, place, count, ttl_ms),
             ChordProgress._make,
             timeout,
         )
 
-    @takes(_part)
+    @signature_of(_chord_part_request)
     def chord_part(self, *args: Any, **options: Any) -> ChordProgress:
         """Add a part to a chord and return the chord's progress.
 
@@ -267,12 +270,12 @@ class Results:
         adding another part does not. If the caller's session ends before `chord_end`, the claim
         passes to the next caller that adds a part again, as a redelivered task does.
         """
-        return self._answer(self._part(*args, **options))
+        return self._execute(self._chord_part_request(*args, **options))
 
-    @takes(_part)
+    @signature_of(_chord_part_request)
     def chord_part_nowait(self, *args: Any, **options: Any) -> Asked[ChordProgress]:
         """Start a `chord_part` call and return a future for its result. See `put_nowait`."""
-        return self._ask(self._part(*args, **options))
+        return self._submit(self._chord_part_request(*args, **options))
 
     def chord_grow(
         self, group: str, part: str, ttl: float = 0.0, *, timeout: float | None = None
@@ -294,13 +297,13 @@ class Results:
         The list is empty if the chord has ended.
         """
         check_key("group", group)
-        ends = self._ends(timeout)
+        ends = self._deadline(timeout)
         values: list[bytes] = []
         start: int | None = 0
         while start is not None:
             some, start = self._call(
                 lambda seq, start=start: p.GetChordValues(seq, group, start),  # type: ignore[misc]
-                _until(ends),
+                _seconds_until(ends),
             )
             values += some
         return values
@@ -333,17 +336,17 @@ class Results:
         """
         self._session.io_thread().wait_until_sent()
 
-    def _answer(self, request: _Request[T]) -> T:
+    def _execute(self, request: _Request[T]) -> T:
         return request.read(self._call(request.build, request.timeout))
 
-    def _ask(self, request: _Request[T]) -> Asked[T]:
+    def _submit(self, request: _Request[T]) -> Asked[T]:
         build, timeout = request.build, request.timeout
         check_sendable(build(0))
-        io, ends = self._session.io_thread(timeout), self._ends(timeout)
+        io, ends = self._session.io_thread(timeout), self._deadline(timeout)
         asked = Asked(io, request.read, self._session.timeout if timeout is None else timeout)
         under_way = io.asked
-        while len(under_way) >= ASKED_MAX:
-            _wait_for(io, under_way[0], _until(ends))
+        while len(under_way) >= PENDING_REQUESTS_MAX:
+            _wait_for(io, under_way[0], _seconds_until(ends))
             while under_way and under_way[0].done:
                 with suppress(IndexError):  # another thread removed it first
                     under_way.popleft()
@@ -351,7 +354,7 @@ class Results:
         io.submit(io.core.request, asked, build)
         return asked
 
-    def _ends(self, timeout: float | None) -> float:
+    def _deadline(self, timeout: float | None) -> float:
         return time.monotonic() + (self._session.timeout if timeout is None else timeout)
 
     def _check_value(self, value: bytes, timeout: float | None) -> None:
@@ -369,15 +372,15 @@ def _wait_for(io: IoThread, call: Call, timeout: float) -> None:
     waiter = io.platform.waiter()
     call.waiters.append(waiter)
     if not (call.is_done() or waiter.wait(timeout) or call.is_done()):
-        text = f"{ASKED_MAX} operations are still pending, so this one could not be sent"
+        text = f"{PENDING_REQUESTS_MAX} operations are still pending, so this one could not be sent"
         raise DeadlineExceeded(f"{text} within {timeout:g} s")
 
 
-def _until(ends: float) -> float:
+def _seconds_until(ends: float) -> float:
     return max(0.0, ends - time.monotonic())
 
 
-def _size(size: int | None) -> int:
+def _checked_size(size: int | None) -> int:
     if size is None:
         return 0
     check_number("size", size, 1, SIZE_MAX)

@@ -16,13 +16,13 @@ from typing import Final
 import msgspec
 
 from broker.client.results import Results
-from broker.client.session.checks import KEY_BYTES_MAX, bounded
+from broker.client.session.checks import KEY_BYTES_MAX, truncate_with_hash
 
 DOMAIN: Final = "celery-beat"
 NAMES_KEY: Final = "celery-beat:names"
 NAMES_MAX: Final = 1000
 """Maximum number of application names to read. The most recently registered are used."""
-DESCRIBED_S: Final = 30 * 86_400.0
+DESCRIPTION_TTL_S: Final = 30 * 86_400.0
 """Time after which an application with no running scheduler is no longer listed."""
 ENTRIES_MAX: Final = 2000
 """Maximum number of entries in one application's description."""
@@ -67,11 +67,11 @@ class Description(msgspec.Struct, frozen=True):
 
 
 def record_key(name: str, entry: str) -> str:
-    return bounded(f"celery-beat-{name}-{entry}", KEY_BYTES_MAX)
+    return truncate_with_hash(f"celery-beat-{name}-{entry}", KEY_BYTES_MAX)
 
 
 def description_key(name: str) -> str:
-    return bounded(f"celery-beat:entries:{name}", KEY_BYTES_MAX)
+    return truncate_with_hash(f"celery-beat:entries:{name}", KEY_BYTES_MAX)
 
 
 def _name_key(number: int) -> str:
@@ -90,7 +90,7 @@ def described_names(results: Results) -> dict[str, int]:
 def describe(results: Results, name: str, description: Description) -> None:
     """Store or refresh the description of an application's schedule."""
     data = msgspec.json.encode(description)
-    results.put(description_key(name), data, ttl=DESCRIBED_S, unless_final=False)
+    results.put(description_key(name), data, ttl=DESCRIPTION_TTL_S, unless_final=False)
     number = described_names(results).get(name)
-    last = results.increment(NAMES_KEY, int(number is None), ttl=DESCRIBED_S)
-    results.put(_name_key(number or last), name.encode(), ttl=DESCRIBED_S, unless_final=False)
+    last = results.increment(NAMES_KEY, int(number is None), ttl=DESCRIPTION_TTL_S)
+    results.put(_name_key(number or last), name.encode(), ttl=DESCRIPTION_TTL_S, unless_final=False)

@@ -26,7 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.cluster.cluster import Cluster
-from broker.cluster.snapshots.living_bodies import LivingBodies
+from broker.cluster.snapshots.living_bodies import LiveBodyReader
 from broker.errors import Code
 from broker.shard.contract import Refusal
 from broker.shard.shard import Shard
@@ -132,7 +132,7 @@ class ShardReader:
     """Reads a shard for a backup, either on a running leader or from an offline data directory."""
 
     def __init__(self, part_bytes: int = PART_BYTES) -> None:
-        self._bodies = LivingBodies(part_bytes)
+        self._bodies = LiveBodyReader(part_bytes)
 
     def answer(self, shard: Shard, request: BackupRequest, now_ms: int) -> BackupAnswer:
         """Return the next part. `now_ms` is the wall-clock time."""

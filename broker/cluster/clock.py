@@ -29,19 +29,19 @@ from broker.wire.commands import Tick
 
 
 @dataclass(frozen=True, slots=True)
-class _Proposed:
+class _PendingTick:
     """A pending `Tick`: the leader's term and its last log index when the `Tick` was submitted."""
 
     term: int
     index: int
 
 
-class TimeEntries:
+class TickProposer:
     """Proposes a `Tick` when a timer is due in a shard led by this node or in the memory shard."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._proposed: dict[int, _Proposed] = {}
+        self._proposed: dict[int, _PendingTick] = {}
         self.next_ms = NEVER  #: the earliest timer that was not yet due at the last check
 
     def tick(self) -> None:
@@ -50,8 +50,8 @@ class TimeEntries:
         for number, shard in self._cluster.shards.items():
             if not shard.in_service:
                 self._proposed.pop(number, None)
-            elif self._is_due(shard.machine) and not self._is_on_its_way(shard):
-                self._proposed[number] = _Proposed(shard.raft.term, shard.raft.last_index)
+            elif self._is_due(shard.machine) and not self._is_tick_pending(shard):
+                self._proposed[number] = _PendingTick(shard.raft.term, shard.raft.last_index)
                 shard.submit(Tick())
         if self._is_due(self._cluster.memory.machine):
             self._cluster.memory.submit(Tick())
@@ -65,7 +65,7 @@ class TimeEntries:
         self.next_ms = min(self.next_ms, due or NEVER)
         return False
 
-    def _is_on_its_way(self, shard: Shard) -> bool:
+    def _is_tick_pending(self, shard: Shard) -> bool:
         """Return whether the last `Tick` may still be pending: no newer entry has been applied."""
         proposed = self._proposed.get(shard.number)
         if proposed is None or proposed.term != shard.raft.term:
@@ -109,28 +109,28 @@ class Clock:
         self._cluster = cluster
         self._is_doubted = False
 
-    def look(self, unix_ms: int) -> int:
+    def update(self, unix_ms: int) -> int:
         """Record a reading of this node's clock and return the time to use."""
         cluster = self._cluster
-        cluster.clock_ms, cluster.unix_ms = unix_ms, self.judge(unix_ms)
-        if cluster.clocks_told:
-            for peer in cluster.clocks_told:
+        cluster.clock_ms, cluster.unix_ms = unix_ms, self.validate(unix_ms)
+        if cluster.clock_reports:
+            for peer in cluster.clock_reports:
                 peer.clocks_ahead_ms.append(peer.clock_ms - unix_ms)
-            cluster.clocks_told.clear()
+            cluster.clock_reports.clear()
         return cluster.unix_ms
 
-    def judge(self, unix_ms: int) -> int:
+    def validate(self, unix_ms: int) -> int:
         """Return `unix_ms`, or the peers' time if it is too far ahead of the majority."""
         latest = unix_ms - AHEAD_MAX_MS
         cluster = self._cluster
         now_ms, doubts, most = cluster.now_ms, 0, 0
         for peer in cluster.peers.values():
-            told, told_ms = peer.clock_ms, peer.clock_told_ms
-            if told and (said := told + now_ms - told_ms) < latest and cluster.is_heard(peer):
+            told, told_ms = peer.clock_ms, peer.clock_received_ms
+            if told and (said := told + now_ms - told_ms) < latest and cluster.is_reachable(peer):
                 doubts += 1
                 most = max(most, said)
-        if doubts and doubts > len(cluster.listed()) // 2:
-            self._doubt(unix_ms - most)
+        if doubts and doubts > len(cluster.listed_nodes()) // 2:
+            self._log_skew(unix_ms - most)
             return most
         if self._is_doubted:
             self._is_doubted = False
@@ -143,7 +143,7 @@ class Clock:
             )
         return unix_ms
 
-    def _doubt(self, ahead_ms: int) -> None:
+    def _log_skew(self, ahead_ms: int) -> None:
         if not self._is_doubted:
             self._is_doubted = True
             self._cluster.log(

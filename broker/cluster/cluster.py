@@ -10,8 +10,8 @@ from typing import NamedTuple
 from broker.cluster.counters import Counters, MalformedFrames
 from broker.cluster.disk_speed import DiskSpeed
 from broker.cluster.leaders import Leaders
-from broker.cluster.peers import Head, RemoteNode
-from broker.cluster.pressure import Known, Pressure
+from broker.cluster.peers import FrameHeader, RemoteNode
+from broker.cluster.pressure import NodePressure, Pressure
 from broker.cluster.replica_moves import Target
 from broker.config import Config, Peer, join_address, raft_id
 from broker.metadata.machine import MetadataMachine
@@ -33,7 +33,7 @@ STALLED_BYTES_MAX = 1 << 20
 """Limit on internal commands queued at a leader whose disk has stalled. Nodes resend them."""
 
 
-class Kept(NamedTuple):
+class ReplicaSet(NamedTuple):
     """The nodes that hold a group's replicas, as reported by its leader."""
 
     term: int
@@ -80,10 +80,10 @@ class Cluster:
         self.deferred: dict[Callable[[], None], None] = {}  #: work queued by `defer`, in order
         self.idle = False
         """The node had no work, and nothing has arrived since then except `appended`."""
-        self.appended: dict[int, Shard] = {}  #: see `ShortTurns`
+        self.appended: dict[int, Shard] = {}  #: see `FollowerFastPath`
         self.unix_ms = 0  #: validated wall-clock time of this loop iteration; see `Clock`
         self.clock_ms = 0  #: raw wall-clock time of this node
-        self.clocks_told: list[RemoteNode] = []
+        self.clock_reports: list[RemoteNode] = []
         """Peers that have reported their time since this node last read its clock."""
         self.log, self.detail = log, detail
         self.counters = Counters()
@@ -98,7 +98,7 @@ class Cluster:
         self.detours: dict[str, str] = {}  #: peer -> the node that relays frames to it
         self.unreached = False
         """This node receives frames from the leader of shard 0 but cannot reach it."""
-        self.kept: dict[int, Kept] = {}  #: keyed by shard number
+        self.replica_sets: dict[int, ReplicaSet] = {}  #: keyed by shard number
         self.leaving = False  #: this node is shutting down and transferring its leadership
         self.isolated = False
         """This node has lost the leader of shard 0 and is transferring its leadership."""
@@ -130,14 +130,14 @@ class Cluster:
         raft = self.shard_zero.raft
         self.is_founding = not raft.last_index and raft.id in raft.membership.voters
         """This process is creating the cluster, so there is no earlier version to roll back to."""
-        self.head = Head(
+        self.head = FrameHeader(
             self.id,
             self.node,
             boot,
             self.address,
             disk,
             join_address(own.host, own.peer_port),
-            config.page_address,
+            config.dashboard_address,
             config.zone,
             config.hold_upgrades and not self.is_founding,
         )
@@ -167,15 +167,15 @@ class Cluster:
         else:
             work(*args)
 
-    def dropped(self, text: str) -> None:
+    def report_malformed(self, text: str) -> None:
         """Count a malformed frame or record, and log it subject to a rate limit."""
-        self._malformed.dropped(text, self.now_ms)
+        self._malformed.record(text, self.now_ms)
 
-    def listed(self) -> tuple[NodeRecord, ...]:
+    def listed_nodes(self) -> tuple[NodeRecord, ...]:
         """Return the current node list, or the founding nodes if shard 0 has no list yet."""
         return tuple(self.members.present) or self._founding
 
-    def is_turn_of(self, every: int) -> bool:
+    def is_tick_due(self, every: int) -> bool:
         """Return whether work with a period of `every` ticks is due, allowing for skipped ticks."""
         return self.ticks % every < self.passed
 
@@ -196,7 +196,7 @@ class Cluster:
 
     def outdated_node(self, feature: Feature) -> str:
         """Return a message about a node that may lack a feature, or "" if all nodes have it."""
-        for node in self.listed():
+        for node in self.listed_nodes():
             peer = self.peers.get(node.name)
             if node.name == self.node or (peer is not None and peer.features >= feature):
                 continue
@@ -205,7 +205,7 @@ class Cluster:
             return f"node {node.name} runs an earlier version of RaftMQ: upgrade it first"
         return ""
 
-    def uses(self, feature: Feature) -> bool:
+    def use_feature(self, feature: Feature) -> bool:
         """Return whether a feature can be used and, if so, record that in shard 0.
 
         Use this for features that must remain available to a node that starts while another node is
@@ -226,26 +226,26 @@ class Cluster:
 
         The change goes through the log, so all replicas switch at the same entry.
         """
-        if shard.machine.features < feature and self.uses(feature):
+        if shard.machine.features < feature and self.use_feature(feature):
             shard.submit(FeaturesReach(int(feature)))
 
     def target(self, number: int) -> Target:
         """Return the nodes that should hold a group's replicas."""
-        self._follow_list()
+        self._invalidate_placements()
         target = self._targets.get(number)
         if target is None:
             target = self._targets[number] = self._new_target(number)
         return target
 
     def _new_target(self, number: int) -> Target:
-        listed = self.listed()
+        listed = self.listed_nodes()
         nodes = [node.name for node in listed if node.state is NodeState.MEMBER]
         voters = self._leader_first(number, self.replicas(number, nodes))
         joining = [node.name for node in listed if node.state is NodeState.JOINING]
         learners = sorted(joining) if number == TOPOLOGY else []
         return Target(tuple(map(raft_id, voters)), tuple(map(raft_id, learners)))
 
-    def _follow_list(self) -> None:
+    def _invalidate_placements(self) -> None:
         """Invalidate the cached placements if the node list has changed."""
         if self._targets_of != self.members.revision:
             self._targets_of = self.members.revision
@@ -257,9 +257,9 @@ class Cluster:
 
         Each shard maps to its current and its future set of nodes.
         """
-        self._follow_list()
+        self._invalidate_placements()
         if self._pending_moves is None:
-            names = [node.name for node in self.listed() if node.state is NodeState.MEMBER]
+            names = [node.name for node in self.listed_nodes() if node.state is NodeState.MEMBER]
             is_done = self.members.even or len(names) <= self.config.replication_factor
             self._pending_moves = {}
             for number in range(0 if is_done else self.config.shards):
@@ -296,7 +296,7 @@ class Cluster:
         node = self.members.get(name)
         return node is not None and node.drained
 
-    def is_spared(self, name: str) -> bool:
+    def should_offload(self, name: str) -> bool:
         """Return whether a node should be relieved of work because it is drained or has a slow
         disk.
         """
@@ -305,17 +305,19 @@ class Cluster:
 
     def majority_write_us(self, raft: RawNode) -> float:
         """Return the write latency of the fastest majority of a group's voters."""
-        known = {peer.raft_id: peer.write_us for peer in self.peers.values() if self.is_heard(peer)}
+        known = {
+            peer.raft_id: peer.write_us for peer in self.peers.values() if self.is_reachable(peer)
+        }
         known[raft.id] = self.disk_speed.write_us
         times = sorted(known.get(voter, math.inf) for voter in raft.membership.voters)
         return times[len(times) // 2] if times else 0
 
     def live(self) -> set[int]:
         """Return the Raft IDs of this node and of all peers that can participate in a quorum."""
-        live = {peer.raft_id for peer in self.peers.values() if self.takes_part(peer)}
+        live = {peer.raft_id for peer in self.peers.values() if self.counts_for_quorum(peer)}
         return live | {raft_id(self.node)}
 
-    def live_gauges(self) -> list[tuple[str, Known, Gauge]]:
+    def live_gauges(self) -> list[tuple[str, NodePressure, Gauge]]:
         return self.pressure.gauges_of(self.live_nodes())
 
     def live_nodes(self) -> list[str]:
@@ -329,12 +331,12 @@ class Cluster:
             voters.update(shard.raft.membership.voters)
         return [node for node in self.live_nodes() if raft_id(node) in voters]
 
-    def led(self, number: int) -> Shard | None:
+    def led_shard(self, number: int) -> Shard | None:
         """Return the shard if this node is its leader, even if it is not in service yet."""
         shard = self.shards.get(number)
         return shard if shard is not None and shard.raft.role is Role.LEADER else None
 
-    def decided(self) -> list[Shard | MemoryShard]:
+    def served_shards(self) -> list[Shard | MemoryShard]:
         """Return the shards that this node serves as leader, plus its memory shard."""
         return [*(shard for shard in self.shards.values() if shard.in_service), self.memory]
 
@@ -359,7 +361,7 @@ class Cluster:
             self.submit(place, command, session)
         elif place == self.node:
             self.memory.submit(decode(command))
-        elif (peer := self.peers.get(place)) is not None and self.is_heard(peer):
+        elif (peer := self.peers.get(place)) is not None and self.is_reachable(peer):
             peer.forward(MEMORY_SHARD, session, command)
         else:
             return False
@@ -396,29 +398,29 @@ class Cluster:
             return self.names.get(shard.raft.leader, "")
         return self.leaders.node_of(number)
 
-    def is_heard(self, peer: RemoteNode) -> bool:
+    def is_reachable(self, peer: RemoteNode) -> bool:
         """Return whether a frame from the peer has arrived recently, directly or through a
         relay.
         """
         return self.now_ms - peer.heard_ms < self.config.link_lost_ms
 
-    def takes_part(self, peer: RemoteNode) -> bool:
+    def counts_for_quorum(self, peer: RemoteNode) -> bool:
         """Return whether the peer counts toward a quorum: it is reachable and its disk works."""
-        return self.is_heard(peer) and not peer.is_stalled
+        return self.is_reachable(peer) and not peer.is_stalled
 
     def is_connected(self, peer: RemoteNode) -> bool:
         """Return whether the peer should be reported as running.
 
         A link reset counts as down, because that is the only immediate sign of a killed process.
         """
-        return self.is_heard(peer) and peer.heard_ms > peer.reset_ms
+        return self.is_reachable(peer) and peer.heard_ms > peer.reset_ms
 
     def connected(self) -> set[int]:
         """Return the Raft IDs of this node and of all connected peers whose disks work."""
         return {raft_id(self.node)} | {
             peer.raft_id
             for peer in self.peers.values()
-            if self.is_connected(peer) and self.takes_part(peer)
+            if self.is_connected(peer) and self.counts_for_quorum(peer)
         }
 
     def is_linked(self, peer: RemoteNode) -> bool:
@@ -434,16 +436,16 @@ class Cluster:
 
     def can_lead(self, peer: RemoteNode) -> bool:
         """Return whether leadership may be transferred to the peer."""
-        return self.takes_part(peer) and peer.trusted and not peer.leaving
+        return self.counts_for_quorum(peer) and peer.trusted and not peer.leaving
 
     def exists(self) -> bool:
         """Return whether the cluster has finished bootstrapping.
 
         That is the case once it has had a leader, and immediately for a single-node cluster.
         """
-        return self.shard_zero.raft.last_index > 0 or self.decides_alone()
+        return self.shard_zero.raft.last_index > 0 or self.is_only_voter()
 
-    def decides_alone(self) -> bool:
+    def is_only_voter(self) -> bool:
         """Return whether this node is the only voter."""
         membership = self.shard_zero.raft.membership
         return {*membership.voters, *membership.outgoing} == {raft_id(self.node)}

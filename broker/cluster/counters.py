@@ -75,7 +75,7 @@ class MalformedFrames:
         self._began_ms = -MINUTE_MS
         self._lines = self._left_out = 0
 
-    def dropped(self, text: str, now_ms: int) -> None:
+    def record(self, text: str, now_ms: int) -> None:
         """Count a malformed frame. `text` describes the problem."""
         self._counters.malformed_frames += 1
         if now_ms - self._began_ms >= MINUTE_MS:

@@ -57,7 +57,7 @@ class Detours:
         for third in peers:
             if third is peer or third.unheard is None or not self._cluster.reaches(third):
                 continue
-            if self._cluster.is_heard(peer) and peer.unheard is not None:
+            if self._cluster.is_reachable(peer) and peer.unheard is not None:
                 hears = third.node not in peer.unheard
             else:
                 # assume that a link fails in both directions
@@ -85,10 +85,10 @@ class Detours:
                 third.records.append(Detour(node, frame))
             third.parts += [Detour(node, part) for part in peer.part_frames(head, topology)]
             if is_due:
-                probes.append((node, peer.apart(head, topology)))
+                probes.append((node, peer.unsequenced_frame(head, topology)))
         return probes
 
-    def pass_on(self, frame: PeerFrame, record: Detour) -> None:
+    def relay_frame(self, frame: PeerFrame, record: Detour) -> None:
         """Relay a peer's frame to its target over a direct link, or drop it if there is none."""
         peer = self._cluster.peers.get(record.target)
         if peer is None or peer.unheard is None or record.target in self._cluster.detours:

@@ -25,8 +25,8 @@ SLOW_US: Final = 50_000
 SLOWER: Final = 5
 """A disk is slow if writes take at least `SLOW_US` and `SLOWER` times as long as on a peer."""
 SLOW_FOR_MS: Final = 1500
-QUICK_FOR_MS: Final = 30_000
-QUICK_FOR_MS_MAX: Final = 32 * 60_000
+RECOVERY_MS: Final = 30_000
+RECOVERY_MS_MAX: Final = 32 * 60_000
 RELAPSE_MS: Final = 60 * 60_000
 """Period after a recovery in which becoming slow again counts as a relapse."""
 
@@ -53,7 +53,7 @@ class DiskSpeed:
         self._wary_ms = 0  #: remainder of `WARY_MS`
         self._ticked = False  #: a tick has occurred during the current write
         self._since_ms: int | None = None  #: when the latency started to contradict `is_slow`
-        self._quick_for_ms = QUICK_FOR_MS
+        self._quick_for_ms = RECOVERY_MS
         self._recovered_ms: int | None = None
 
     @property
@@ -62,7 +62,7 @@ class DiskSpeed:
         usual = max(1, median_low(self._writes_us)) if len(self._writes_us) == WRITES else 0
         return max(usual, 1000 * self.writing_ms)
 
-    def wrote(self, taken_us: int) -> None:
+    def record_write(self, taken_us: int) -> None:
         """Record the duration of a durable write."""
         self._writes_us.append(taken_us)
         if taken_us >= HICCUP_US:
@@ -70,7 +70,7 @@ class DiskSpeed:
         if self.wants_thread or self._wary_ms or taken_us >= self._thread_us:
             self.wants_thread = bool(self._wary_ms) or self.write_us >= self._thread_us
 
-    def end_wait(self) -> None:
+    def finish_background_write(self) -> None:
         """Record that the background write has finished."""
         self.is_writing = self.is_stalled = self._ticked = False
         self.writing_ms = 0
@@ -87,12 +87,12 @@ class DiskSpeed:
         """Whether the current write has run long enough to be checked for a stall."""
         return not self.is_stalled and self.writing_ms >= STALLED_MS_MIN
 
-    def judge_stall(self, majority_us: float) -> bool:
+    def update_stalled(self, majority_us: float) -> bool:
         """Update and return `is_stalled`, given the majority's latency. Requires `may_stall`."""
         self.is_stalled = self.writing_ms >= min(SLOWER * majority_us / 1000, STALLED_MS_MAX)
         return self.is_stalled
 
-    def judge(self, now_ms: int, others_us: list[int]) -> bool:
+    def update_slow(self, now_ms: int, others_us: list[int]) -> bool:
         """Update `is_slow` from the latencies of eligible leaders. Return whether it changed."""
         limit_us = max(SLOW_US, SLOWER * min(others_us)) if others_us else math.inf
         # Hysteresis keeps a disk near the threshold from flapping.
@@ -108,7 +108,7 @@ class DiskSpeed:
         if not self.is_slow:
             self._recovered_ms = now_ms
         elif self._recovered_ms is not None and now_ms - self._recovered_ms < RELAPSE_MS:
-            self._quick_for_ms = min(2 * self._quick_for_ms, QUICK_FOR_MS_MAX)
+            self._quick_for_ms = min(2 * self._quick_for_ms, RECOVERY_MS_MAX)
         else:
-            self._quick_for_ms = QUICK_FOR_MS
+            self._quick_for_ms = RECOVERY_MS
         return True

@@ -18,7 +18,7 @@ RANK_TICKS = 4
 """Delay, in ticks, between successive candidates."""
 
 
-def waits(cluster: Cluster, dead: str) -> dict[int, int]:
+def campaign_delays(cluster: Cluster, dead: str) -> dict[int, int]:
     """Return how many ticks this node waits before campaigning, keyed by shard.
 
     The result covers every local replica whose leader is the node `dead`.
@@ -33,7 +33,7 @@ def waits(cluster: Cluster, dead: str) -> dict[int, int]:
             continue
         voters = [cluster.names.get(voter, "") for voter in raft.membership.voters]
         order = succession(number, [name for name in voters if name in able and name != dead])
-        order = tuple(sorted(order, key=cluster.is_spared))  # drained and slow nodes come last
+        order = tuple(sorted(order, key=cluster.should_offload))  # drained and slow nodes come last
         rank = order.index(cluster.node) if cluster.node in order else len(order)
         waits[number] = 1 + before[rank] // SHARDS_PER_TICK + rank * RANK_TICKS
         before[rank] += 1
@@ -50,7 +50,7 @@ def waits_for_disks(cluster: Cluster, raft: RawNode) -> bool:
         return cluster.disk_speed.is_writing
     if raft.role is Role.PRE_CANDIDATE:
         return False  # pre-votes are not written to disk
-    return not cluster.is_turn_of(1 + timeouts_for_votes(cluster, raft))
+    return not cluster.is_tick_due(1 + timeouts_for_votes(cluster, raft))
 
 
 def timeouts_for_votes(cluster: Cluster, raft: RawNode) -> int:

@@ -33,7 +33,7 @@ _ISOLATED = "lost contact with the leader of shard 0 and is transferring leaders
 _FOUND = "regained contact with the leader of shard 0"
 
 
-class Leaving:
+class LeadershipHandover:
     """Transfers leadership when this node is stopping, drained, isolated or has a slow disk."""
 
     def __init__(self, cluster: Cluster, leadership: ShardLeadership) -> None:
@@ -52,9 +52,9 @@ class Leaving:
             if not cluster.disk_speed.is_stalled:
                 cluster.log(f"node {cluster.node} {_ISOLATED if isolated else _FOUND}")
             self._leadership.announce()
-        self._judge_disk()
-        if self._must_go() or cluster.is_spared(cluster.node):
-            self.go_on()
+        self._check_disk()
+        if self._must_step_down() or cluster.should_offload(cluster.node):
+            self.transfer_shards()
 
     def _is_isolated(self) -> bool:
         """Return whether shard 0 has been leaderless for longer than slow disks can explain."""
@@ -62,18 +62,18 @@ class Leaving:
         times = (cluster.now_ms - self._led_ms) // cluster.config.link_lost_ms
         return times > 0 and times > timeouts_for_votes(cluster, cluster.shard_zero.raft)
 
-    def _judge_disk(self) -> None:
+    def _check_disk(self) -> None:
         cluster, disk = self._cluster, self._cluster.disk_speed
         others_us = [
             peer.write_us
             for peer in cluster.peers.values()
             if peer.write_us and cluster.can_lead(peer) and not cluster.is_drained(peer.node)
         ]
-        if disk.judge(cluster.now_ms, others_us):
+        if disk.update_slow(cluster.now_ms, others_us):
             takes = f"has a write latency of {disk.write_us / 1000:.0f} ms"
-            cluster.log(f"the disk of node {cluster.node} {takes}, {self._what_follows()}")
+            cluster.log(f"the disk of node {cluster.node} {takes}, {self._describe_reaction()}")
             self._leadership.announce()
-        if disk.may_stall and disk.judge_stall(
+        if disk.may_stall and disk.update_stalled(
             max(cluster.majority_write_us(shard.raft) for shard in cluster.shards.values())
         ):
             cluster.log(
@@ -82,17 +82,17 @@ class Leaving:
             )
             self._leadership.announce()
 
-    def _what_follows(self) -> str:
+    def _describe_reaction(self) -> str:
         """Return a log phrase that describes how the node reacts to its disk speed."""
         cluster = self._cluster
         if not cluster.disk_speed.is_slow:
             return "so the node can lead shards again"
         led = [shard.raft for shard in cluster.shards.values() if shard.raft.role is Role.LEADER]
-        if all(map(self._hands_over, led)):
+        if all(map(self._should_transfer, led)):
             return "so the node is transferring leadership of its shards"
         return "but the node keeps leading the shards whose other replicas are also slow"
 
-    def _must_go(self) -> bool:
+    def _must_step_down(self) -> bool:
         """Return whether any other node would be a better leader than this one."""
         cluster = self._cluster
         return cluster.leaving or cluster.isolated or cluster.disk_speed.is_stalled
@@ -101,24 +101,24 @@ class Leaving:
         """Start a graceful shutdown. From now on, this node must not lead any shard."""
         self._cluster.leaving = True
         self._leadership.announce()
-        self.go_on()
+        self.transfer_shards()
 
-    def go_on(self) -> None:
+    def transfer_shards(self) -> None:
         """Transfer the shards still led by this node. Call repeatedly, since transfers can fail."""
         for shard in self._cluster.shards.values():
             raft = shard.raft
-            if raft.role is not Role.LEADER or not self._hands_over(raft):
+            if raft.role is not Role.LEADER or not self._should_transfer(raft):
                 continue
             if successors := self._successors(shard):
                 raft.transfer_leader(successors[0].raft_id)
 
-    def _hands_over(self, raft: RawNode) -> bool:
+    def _should_transfer(self, raft: RawNode) -> bool:
         """Return whether to transfer a shard.
 
         If a slow disk is the only reason, the election must be fast or the next leader much faster.
         """
         cluster = self._cluster
-        if self._must_go() or cluster.is_drained(cluster.node):
+        if self._must_step_down() or cluster.is_drained(cluster.node):
             return True
         gains = cluster.disk_speed.write_us > 2 * cluster.majority_write_us(raft)
         return gains or not timeouts_for_votes(cluster, raft)
@@ -146,9 +146,9 @@ class Leaving:
         spared = {
             name: peer
             for name, peer in peers.items()
-            if peer.raft_id in stay and not cluster.is_spared(name)
+            if peer.raft_id in stay and not cluster.should_offload(name)
         }
-        if spared or not self._must_go():
+        if spared or not self._must_step_down():
             peers = spared
         progress = status.progress
         if status.transferee in [peer.raft_id for peer in peers.values()]:

@@ -32,7 +32,7 @@ class Leaders:
         """Return the term of a shard's leader, or 0 if it is unknown."""
         return self._terms.get(shard, (0, ""))[0]
 
-    def lead(self, shard: int, term: int, node: str) -> None:
+    def record_leader(self, shard: int, term: int, node: str) -> None:
         """Record that `node` serves a shard as its leader, and resync if the term is new."""
         if term > self.term_of(shard):
             self._terms[shard] = (term, node)

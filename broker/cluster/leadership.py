@@ -3,7 +3,7 @@
 after a crash       `waits` determines the order in which the other nodes campaign
 normal operation    the first voter in `Cluster.target` leads; any other leader returns the shard
                     once that node is healthy (`ShardLeadership.balance`)
-before a shutdown   `Leaving` transfers all shards to other nodes
+before a shutdown   `LeadershipHandover` transfers all shards to other nodes
 
 Elections themselves are implemented in `raftlog.raft`.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from broker.cluster.cluster import Cluster
-from broker.cluster.limits import LimitUpdates
+from broker.cluster.limits import LimitPropagator
 from broker.shard.shard import Shard
 from broker.wire.peers import Leads
 
@@ -27,7 +27,7 @@ class ShardLeadership:
     def __init__(
         self,
         cluster: Cluster,
-        limits: LimitUpdates,
+        limits: LimitPropagator,
         lead: Iterable[Callable[[Shard], None]],
     ) -> None:
         """The callbacks in `lead` are called whenever this node starts to serve a shard."""
@@ -44,9 +44,9 @@ class ShardLeadership:
         cluster.counters.handovers += shard.raft.handed_over
         self._in_service_since[number] = cluster.now_ms
         cluster.log(f"node {cluster.node} is now the leader of shard {number} in term {term}")
-        cluster.leaders.lead(number, term, cluster.node)
-        self._tell([(number, term)])
-        self._limits.bring_in_line(shard)
+        cluster.leaders.record_leader(number, term, cluster.node)
+        self._send_leads([(number, term)])
+        self._limits.sync_shard(shard)
         for lead in self._lead:
             lead(shard)
 
@@ -54,7 +54,7 @@ class ShardLeadership:
         """Announce to all peers which shards this node leads. For `busy_ms`, see `Leads`."""
         shards = self._cluster.shards.items()
         led = [(number, shard.raft.term) for number, shard in shards if shard.in_service]
-        self._tell(led, busy_ms)
+        self._send_leads(led, busy_ms)
 
     def excuse_busy_peers(self) -> None:
         """Treat peers as alive while they are busy with a large frame that they announced."""
@@ -76,12 +76,12 @@ class ShardLeadership:
             settled = cluster.now_ms - since > BALANCE_AFTER_MS
             if peer is None or not settled or not cluster.can_lead(peer) or peer.is_slow:
                 continue
-            if shard.is_level(peer.raft_id):
+            if shard.is_caught_up(peer.raft_id):
                 self._in_service_since[number] = cluster.now_ms
                 shard.raft.transfer_leader(peer.raft_id)
                 return
 
-    def _tell(self, shards: list[tuple[int, int]], busy_ms: int = 0) -> None:
+    def _send_leads(self, shards: list[tuple[int, int]], busy_ms: int = 0) -> None:
         cluster = self._cluster
         leaving = cluster.leaving or cluster.isolated
         disk = cluster.disk_speed

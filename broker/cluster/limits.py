@@ -11,15 +11,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from broker.cluster.cluster import Cluster
-from broker.shard.limits import Limits, limits_fault, values_of
+from broker.shard.limits import Limits, limits_as_dict, validate_limit_changes
 from broker.shard.memory import MemoryShard
-from broker.shard.opening import founding_limits
+from broker.shard.opening import initial_limits
 from broker.shard.shard import Shard
 from broker.wire.commands import SetLimits, encode
 from broker.wire.plans import TOPOLOGY
 
 
-class LimitUpdates:
+class LimitPropagator:
     """Proposes limit changes to the shards that this node leads."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -35,22 +35,22 @@ class LimitUpdates:
 
     def change(self, changes: Mapping[str, int]) -> str:
         """Submit an operator's change of limits to shard 0. Return a validation error, or ""."""
-        if fault := limits_fault(changes):
+        if fault := validate_limit_changes(changes):
             return fault
         self._cluster.submit(TOPOLOGY, encode(SetLimits(dict(changes))))
         return ""
 
     def run(self) -> None:
         """Copy the limits from shard 0 to the shards led by this node and the in-memory queues."""
-        for shard in self._cluster.decided():
-            self.bring_in_line(shard)
+        for shard in self._cluster.served_shards():
+            self.sync_shard(shard)
 
-    def bring_in_line(self, shard: Shard | MemoryShard) -> None:
+    def sync_shard(self, shard: Shard | MemoryShard) -> None:
         """Update the limits of a shard that this node leads, if they are missing or outdated."""
         if shard.number == TOPOLOGY:
             if not self._metadata.limits_index:
-                founding = values_of(founding_limits(self._cluster.config))
+                founding = limits_as_dict(initial_limits(self._cluster.config))
                 shard.submit(SetLimits(founding, founding=True))
         elif shard.machine.limits_index < self._metadata.limits_index:
-            limits, index = values_of(self._metadata.limits), self._metadata.limits_index
+            limits, index = limits_as_dict(self._metadata.limits), self._metadata.limits_index
             shard.submit(SetLimits(limits, topology=index))

@@ -13,22 +13,22 @@ class PeerLog:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._began_ms = cluster.now_ms
-        self._told: list[str] = []
+        self._logged: list[str] = []
         self._detours: dict[str, str] = {}  #: as last logged
         self._unknown = [peer.id for peer in cluster.config.cluster_nodes]
         """Nodes named in the settings that have not yet been checked against the node list."""
 
-    def tell(self) -> None:
+    def log_changes(self) -> None:
         """Log any changes. Unreachable peers are expected just after startup and are not logged."""
         cluster = self._cluster
-        self._tell_detours()
-        self._tell_unknown()
+        self._log_detours()
+        self._log_unknown_nodes()
         others = [peer for peer in cluster.peers.values() if not peer.unlisted]
-        silent = [peer.node for peer in others if not cluster.is_heard(peer)]
+        silent = [peer.node for peer in others if not cluster.is_reachable(peer)]
         starting = cluster.now_ms - self._began_ms < cluster.config.link_lost_ms
-        if silent == self._told or (silent and starting):
+        if silent == self._logged or (silent and starting):
             return
-        self._told = silent
+        self._logged = silent
         known = (cluster.peers[node] for node in silent)
         places = ", ".join(f"{peer.node} at {join_address(peer.host, peer.port)}" for peer in known)
         if not silent:
@@ -42,7 +42,7 @@ class PeerLog:
                 "check their logs: they may be rejecting this node"
             )
 
-    def _tell_unknown(self) -> None:
+    def _log_unknown_nodes(self) -> None:
         """Log once if the settings name nodes that an operator has not added to the cluster."""
         cluster = self._cluster
         is_new = cluster.now_ms - self._began_ms < cluster.config.link_lost_ms
@@ -56,7 +56,7 @@ class PeerLog:
                 f"node: to add it, run `raftmq cluster add {unknown[0]} HOST:PEERPORT`"
             )
 
-    def _tell_detours(self) -> None:
+    def _log_detours(self) -> None:
         cluster = self._cluster
         detours = {
             node: by
@@ -83,4 +83,4 @@ class PeerLog:
         """
         cluster = self._cluster
         by_detour = peer.heard_ms > peer.linked_ms
-        return cluster.is_linked(peer) or (by_detour and cluster.is_heard(peer))
+        return cluster.is_linked(peer) or (by_detour and cluster.is_reachable(peer))

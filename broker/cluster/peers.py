@@ -27,7 +27,7 @@ from broker.wire.peers import (
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class FrameHeader:
     """The header fields of every frame that this node sends."""
 
     cluster: bytes
@@ -90,7 +90,7 @@ class RemoteNode:
     unheard: list[str] | None = None
     """Nodes from which the peer receives nothing directly, or None if it doesn't relay frames."""
     clock_ms: int = 0  #: the peer's last reported wall-clock time, or 0 if unknown
-    clock_told_ms: int = 0  #: when that report arrived
+    clock_received_ms: int = 0  #: when that report arrived
     clocks_ahead_ms: deque[int] = field(default_factory=lambda: deque(maxlen=CLOCKS_KEPT))
     """For each recent report, the peer's wall-clock time minus this node's time on arrival."""
     stopped: str = ""
@@ -113,7 +113,7 @@ class RemoteNode:
     endpoint: str = ""  #: the host:port that the peer advertises to other nodes
     unlisted: bool = False  #: the peer is not in the node list
     trusted: bool = True  #: the peer has the expected disk ID, so its votes and acks count
-    told_ms: int = -1_000_000_000  #: when the peer was last sent `Dismissed`
+    dismissed_ms: int = -1_000_000_000  #: when the peer was last sent `Dismissed`
     records: list[AnyRecord] = field(default_factory=list)
     parts: list[Bodies | State | Detour | Answered] = field(default_factory=list)
     """Snapshot parts and other large records, which are sent over a separate link."""
@@ -158,7 +158,7 @@ class RemoteNode:
         else:
             commands.append((session, command))
 
-    def frame(self, head: Head, topology: int) -> bytes:
+    def frame(self, head: FrameHeader, topology: int) -> bytes:
         """Encode all pending records as one frame. Return b"" if there are none.
 
         Deliveries precede confirms, because a cancel must be confirmed after the last delivery.
@@ -185,19 +185,21 @@ class RemoteNode:
         self.number_out += 1
         return self._encoded(head, self.number_out, topology, records)
 
-    def part_frames(self, head: Head, topology: int) -> list[bytes]:
+    def part_frames(self, head: FrameHeader, topology: int) -> list[bytes]:
         """Encode each pending snapshot part as its own unsequenced frame."""
         parts, self.parts = self.parts, []
         return [self._encoded(head, 0, topology, [part]) for part in parts]
 
-    def apart(self, head: Head, topology: int, *records: AnyRecord) -> bytes:
+    def unsequenced_frame(self, head: FrameHeader, topology: int, *records: AnyRecord) -> bytes:
         """Encode only the given records as an unsequenced frame.
 
         A frame without records serves as a heartbeat.
         """
         return self._encoded(head, 0, topology, list(records))
 
-    def _encoded(self, head: Head, number: int, topology: int, records: list[AnyRecord]) -> bytes:
+    def _encoded(
+        self, head: FrameHeader, number: int, topology: int, records: list[AnyRecord]
+    ) -> bytes:
         return encode_peer_frame(
             head.frame(number, topology, records, self.known_disk, target=self.node)
         )

@@ -100,7 +100,7 @@ def shortage_text(
     return f"{text}. The largest share is used by {owner}: {first}{remedy}"
 
 
-class Known(NamedTuple):
+class NodePressure(NamedTuple):
     """The most recent pressure report from a node."""
 
     report: PressureReport
@@ -112,7 +112,7 @@ class Pressure:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self.known: dict[str, Known] = {node: Known(PressureReport(), 0)}
+        self.known: dict[str, NodePressure] = {node: NodePressure(PressureReport(), 0)}
         self.usage: list[Usage] = []  #: space used in this node's replicas, largest first
         self.admitted = 0  #: total bytes that this node's clients have sent to shards
         self.unchecked_until = 0.0
@@ -165,13 +165,15 @@ class Pressure:
                 due = CHECKPOINT_COPIES * checkpoint
             gauge = replace(gauge, free=max(0, gauge.free - due))
             gauges.append(replace(gauge, level=level_of(gauge, previous.get(gauge.resource, 0))))
-        self.note(self._node, PressureReport(tuple(gauges), unwritten, self._largest(gauges)))
+        self.record_report(
+            self._node, PressureReport(tuple(gauges), unwritten, self._largest(gauges))
+        )
 
-    def note(self, node: str, report: PressureReport) -> None:
-        self.known[node] = Known(report, self.admitted)
+    def record_report(self, node: str, report: PressureReport) -> None:
+        self.known[node] = NodePressure(report, self.admitted)
         self.unchecked_until = 0.0
 
-    def gauges_of(self, nodes: Iterable[str]) -> list[tuple[str, Known, Gauge]]:
+    def gauges_of(self, nodes: Iterable[str]) -> list[tuple[str, NodePressure, Gauge]]:
         """Return the given nodes' gauges that have a reserve and can therefore cause rejections."""
         return [
             (node, known, gauge)

@@ -32,7 +32,7 @@ class RepairSource:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def lend(self, peer: RemoteNode, pull: EntryPull) -> None:
+    def handle_pull(self, peer: RemoteNode, pull: EntryPull) -> None:
         """Send the requested records that this node has, up to `PART_BYTES`."""
         shard = self._cluster.shards.get(pull.group)
         if shard is None:

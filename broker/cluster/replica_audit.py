@@ -55,7 +55,7 @@ class Auditor:
         self._audits: dict[int, _Audits] = {}
         self._hashing: dict[int, Iterator[bool]] = {}  #: shard -> remaining hashing steps
         for shard in cluster.shards.values():
-            self._of(shard)
+            self._audits_of(shard)
 
     def propose(self) -> None:
         """Propose the audits that are due in the shards this node leads. Called on every tick.
@@ -69,17 +69,17 @@ class Auditor:
         if not every_ms:
             return
         for shard in self._cluster.shards.values():
-            audits = self._of(shard)
+            audits = self._audits_of(shard)
             if now_ms >= audits.due_ms and shard.in_service:
                 audits.due_ms = now_ms + every_ms
                 if shard.applied > max(audits.last, shard.machine.audited):
                     shard.submit(Audit())
 
-    def applied(self, shard: Shard) -> None:
+    def start_hashing(self, shard: Shard) -> None:
         """Start hashing a shard's state after it has applied an `Audit`. May raise
         `StateDiffers`.
         """
-        audits = self._of(shard)
+        audits = self._audits_of(shard)
         audits.last = index = shard.applied
         if index <= audits.since:
             return
@@ -100,7 +100,7 @@ class Auditor:
             size += len(piece)
         if cluster.shards.get(shard.number) is not shard:
             return
-        audits = self._of(shard)
+        audits = self._audits_of(shard)
         audits.due_ms = max(audits.due_ms, cluster.now_ms + (MS_PER_MIB * size >> 20))
         own = hasher.digest()
         cluster.counters.audits += 1
@@ -111,7 +111,7 @@ class Auditor:
                 peer.records.append(record)
         self._compare(shard, audits, index, shard.raft.id, own)
 
-    def told(self, peer: RemoteNode, record: StateHash) -> None:
+    def handle_state_hash(self, peer: RemoteNode, record: StateHash) -> None:
         """Compare another replica's state hash with the local one. May raise `StateDiffers`."""
         shard = self._cluster.shards.get(record.group)
         if shard is None or record.format != HASH_FORMAT:
@@ -119,9 +119,9 @@ class Auditor:
         if record.incarnation != shard.storage.incarnation:
             self._cluster.counters.other_incarnation += 1
             return
-        self._compare(shard, self._of(shard), record.index, peer.raft_id, record.hash)
+        self._compare(shard, self._audits_of(shard), record.index, peer.raft_id, record.hash)
 
-    def _of(self, shard: Shard) -> _Audits:
+    def _audits_of(self, shard: Shard) -> _Audits:
         audits = self._audits.get(shard.number)
         if audits is None:
             config = self._cluster.config
@@ -141,9 +141,9 @@ class Auditor:
         news = [hash] if member != shard.raft.id else [*hashes.values()][:-1]
         self._cluster.counters.audits_equal += news.count(own)
         if any(other != own for other in hashes.values()):
-            self._differ(shard, audits, index, own)
+            self._handle_mismatch(shard, audits, index, own)
 
-    def _differ(self, shard: Shard, audits: _Audits, index: int, own: bytes) -> None:
+    def _handle_mismatch(self, shard: Shard, audits: _Audits, index: int, own: bytes) -> None:
         cluster, hashes = self._cluster, audits.hashes.get(index, {})
         names = {member: cluster.names.get(member, str(member)) for member in hashes}
         names[shard.raft.id] = cluster.node

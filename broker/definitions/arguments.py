@@ -13,14 +13,14 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from broker.wire.base import shown
+from broker.wire.base import displayable_table
 from broker.wire.status import WholeArguments
 
 PACKED: Final = "packed_arguments"
 _Key: TypeAlias = "tuple[str, str, tuple[str, ...], bytes]"
 
 
-class WholeTable:
+class FullArgumentIndex:
     """Maps the truncated arguments in a listing to their full values."""
 
     def __init__(self, rows: Iterable[WholeArguments]) -> None:
@@ -29,7 +29,7 @@ class WholeTable:
             key = _key(row.vhost, row.kind, row.names, row.shown)
             self._packed.setdefault(key, []).append(row.packed)
 
-    def of(
+    def lookup(
         self, vhost: str, kind: str, names: tuple[str, ...], seen: dict[str, Any]
     ) -> dict[str, Any]:
         """Return the full arguments of a listed queue, exchange or binding.
@@ -44,16 +44,16 @@ def _key(vhost: str, kind: str, names: tuple[str, ...], seen: Mapping[str, Any])
     return vhost, kind, names, msgspec.json.encode(seen, order="sorted")
 
 
-def for_file(arguments: dict[str, Any]) -> dict[str, Any]:
+def pack_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the argument fields of a file entry, packed only if JSON would lose data."""
     text = msgspec.json.encode(arguments, enc_hook=str)
     if msgspec.json.decode(text) == arguments:
         return {"arguments": arguments}
     packed = b64encode(msgspec.msgpack.encode(arguments)).decode()
-    return {"arguments": shown(arguments), PACKED: packed}
+    return {"arguments": displayable_table(arguments), PACKED: packed}
 
 
-def from_file(entry: dict[str, Any]) -> dict[str, Any]:
+def unpack_arguments(entry: dict[str, Any]) -> dict[str, Any]:
     """Return a file entry with its arguments unpacked. Raise `ValueError` if invalid."""
     packed = entry.get(PACKED)
     if not packed:

@@ -1,7 +1,7 @@
 """Reads definitions files from RaftMQ and RabbitMQ 3.6 to 4.x, and writes RaftMQ's.
 
 Both formats use the same top-level lists. Entries that RaftMQ does not support are reported in
-`FileContents.left_out`.
+`FileContents.untranslatable`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from broker.definitions.arguments import PACKED, for_file, from_file
-from broker.definitions.rabbitmq_patterns import rewritten
+from broker.definitions.arguments import PACKED, pack_arguments, unpack_arguments
+from broker.definitions.rabbitmq_patterns import translate_pattern
 from broker.definitions.rabbitmq_permissions import Permissions
 from broker.metadata.policies import ALTERNATE
 from broker.metadata.routing import KINDS, PREDECLARED
 from broker.system.json_errors import json_fault
-from broker.wire.access import EVERYWHERE, ROLES
+from broker.wire.access import ALL_VHOSTS, ROLES
 from broker.wire.settings import POLICY_SETTINGS, without_unlimited
 
 
@@ -108,11 +108,11 @@ class FileContents(NamedTuple):
     left_out: list[str]  #: unsupported entries and settings, each with the reason
 
 
-class FileFault(ValueError):
+class InvalidDefinitions(ValueError):
     """The definitions file is invalid. The message gives the reason and location."""
 
 
-def written(definitions: Definitions) -> str:
+def dump_definitions(definitions: Definitions) -> str:
     """Serialize definitions as JSON, with one entry per line."""
     lines = []
     for name, part in msgspec.structs.asdict(definitions).items():
@@ -130,7 +130,7 @@ def written(definitions: Definitions) -> str:
 def _entry(definition: Any) -> dict[str, Any]:
     """Convert a definition to a JSON-serializable dict."""
     entry: dict[str, Any] = msgspec.to_builtins(definition)
-    return {**entry, **for_file(definition.arguments)} if entry.get("arguments") else entry
+    return {**entry, **pack_arguments(definition.arguments)} if entry.get("arguments") else entry
 
 
 def read(text: str, vhost: str) -> FileContents:
@@ -141,18 +141,20 @@ def read(text: str, vhost: str) -> FileContents:
     """
     for number, line in enumerate(text.splitlines(), 1):
         if any("\udc80" <= character <= "\udcff" for character in line):
-            raise FileFault(f"invalid UTF-8 on line {number}: save the file as UTF-8")
+            raise InvalidDefinitions(f"invalid UTF-8 on line {number}: save the file as UTF-8")
     if not text.strip():
-        raise FileFault("the file is empty")
+        raise InvalidDefinitions("the file is empty")
     try:
-        table = json.loads(text, parse_constant=_no_number, parse_float=_number)
+        table = json.loads(text, parse_constant=_reject_constant, parse_float=_number)
     except json.JSONDecodeError as error:
-        raise FileFault(json_fault(error)) from error
+        raise InvalidDefinitions(json_fault(error)) from error
     except RecursionError as error:
-        raise FileFault("the JSON is nested too deeply") from error
+        raise InvalidDefinitions("the JSON is nested too deeply") from error
     if not isinstance(table, dict) or not any(key in table for key in _PARTS):
-        raise FileFault(f"no definitions found: expected an object with any of {', '.join(_PARTS)}")
-    return _Reader(table, vhost).found()
+        raise InvalidDefinitions(
+            f"no definitions found: expected an object with any of {', '.join(_PARTS)}"
+        )
+    return _Reader(table, vhost).read_all()
 
 
 _PARTS: Final = ("exchanges", "queues", "bindings", "policies", "users", "limits", "vhosts")
@@ -176,8 +178,8 @@ def _number(text: str) -> int | float:
     return int(number) if number.is_integer() else number
 
 
-def _no_number(text: str) -> object:
-    raise FileFault(f"not valid JSON: {text} is not a number")
+def _reject_constant(text: str) -> object:
+    raise InvalidDefinitions(f"not valid JSON: {text} is not a number")
 
 
 class _Reader:
@@ -189,7 +191,7 @@ class _Reader:
         self._missing: set[tuple[str, str, str]] = set()
         """(kind, virtual host, name) of each skipped exchange and queue."""
 
-    def found(self) -> FileContents:
+    def read_all(self) -> FileContents:
         """Parse all sections and return the definitions and the skipped entries."""
         definitions = Definitions(
             limits=self._limits(),
@@ -199,7 +201,7 @@ class _Reader:
             policies=list(self._policies()),
             users=list(self._users()),
         )
-        self._others()
+        self._report_unsupported()
         return FileContents(definitions, self._left_out)
 
     # --- Entries --------------------------------------------------------------------------
@@ -208,45 +210,47 @@ class _Reader:
         """Yield each entry of a section, with its location for use in error messages."""
         entries = self._table.get(key) or []
         if not isinstance(entries, list):
-            raise FileFault(f"{key} must be a list")
+            raise InvalidDefinitions(f"{key} must be a list")
         for number, entry in enumerate(entries, 1):
             if not isinstance(entry, dict):
-                raise FileFault(f"{key}, entry {number}: expected an object")
+                raise InvalidDefinitions(f"{key}, entry {number}: expected an object")
             yield f"{key}, entry {number}", entry
 
-    def _made(self, kind: type[_T], place: str, entry: dict[str, Any]) -> _T:
+    def _convert(self, kind: type[_T], place: str, entry: dict[str, Any]) -> _T:
         """Convert an entry to a struct, allowing for RabbitMQ writing empty tables as `[]`."""
         entry = {
             key: {} if value == [] else value for key, value in entry.items() if value is not None
         }
         try:
-            entry = from_file(entry)
+            entry = unpack_arguments(entry)
         except (ValueError, msgspec.DecodeError) as error:
-            raise FileFault(f"{place}: invalid {PACKED}: remove it or export again") from error
+            raise InvalidDefinitions(
+                f"{place}: invalid {PACKED}: remove it or export again"
+            ) from error
         try:
             return msgspec.convert({"vhost": self._vhost, **entry}, kind)
         except msgspec.ValidationError as error:
             name = entry.get("name")
             named = f" ('{name}')" if isinstance(name, str) else ""
             text = str(error).replace(" - at `$.", " at `")
-            raise FileFault(f"{place}{named}: {text}") from error
+            raise InvalidDefinitions(f"{place}{named}: {text}") from error
 
-    def _leave_out(self, what: str, why: str) -> None:
+    def _skip(self, what: str, why: str) -> None:
         self._left_out.append(f"{what}: {why}")
 
     def _limits(self) -> dict[str, int]:
         limits = self._table.get("limits") or {}
         if limits and "rabbitmq_version" in self._table:  # a RabbitMQ single-vhost export
-            self._leave_out("limits of the virtual host", "limits apply to the whole cluster")
+            self._skip("limits of the virtual host", "limits apply to the whole cluster")
             return {}
         try:
             return msgspec.convert(limits, dict[str, int])
         except msgspec.ValidationError as error:
-            raise FileFault(f"limits: {error}") from error
+            raise InvalidDefinitions(f"limits: {error}") from error
 
     def _exchanges(self) -> Iterator[ExchangeDefinition]:
         for place, entry in self._entries("exchanges"):
-            each = self._made(ExchangeDefinition, place, entry)
+            each = self._convert(ExchangeDefinition, place, entry)
             if each.name in PREDECLARED:
                 continue
             if each.type in KINDS:
@@ -256,39 +260,39 @@ class _Reader:
             why = f"type '{each.type}' is not supported"
             if each.type == "x-delayed-message":
                 why += "; tasks with an eta or countdown work without it"
-            self._leave_out(f"exchange '{each.name}' in '{each.vhost}'", why)
+            self._skip(f"exchange '{each.name}' in '{each.vhost}'", why)
 
     def _queues(self) -> Iterator[QueueDefinition]:
         for place, entry in self._entries("queues"):
-            each = self._made(QueueDefinition, place, entry)
+            each = self._convert(QueueDefinition, place, entry)
             if "stream" not in (each.arguments.get("x-queue-type"), entry.get("type")):
                 arguments = without_unlimited(each.arguments) or {}
                 yield msgspec.structs.replace(each, arguments=arguments)
                 continue
             self._missing.add(("queue", each.vhost, each.name))
-            self._leave_out(f"queue '{each.name}' in '{each.vhost}'", "streams are not supported")
+            self._skip(f"queue '{each.name}' in '{each.vhost}'", "streams are not supported")
 
     def _bindings(self) -> Iterator[BindingDefinition]:
         for place, entry in self._entries("bindings"):
-            each = self._made(BindingDefinition, place, entry)
+            each = self._convert(BindingDefinition, place, entry)
             if each.destination_type not in ("queue", "exchange"):
-                raise FileFault(f"{place}: destination_type must be queue or exchange")
+                raise InvalidDefinitions(f"{place}: destination_type must be queue or exchange")
             ends = (
                 ("exchange", each.vhost, each.source),
                 (each.destination_type, each.vhost, each.destination),
             )
             if self._missing.intersection(ends):
                 why = "its source or destination was skipped"
-                self._leave_out(f"binding '{each.name}' in '{each.vhost}'", why)
+                self._skip(f"binding '{each.name}' in '{each.vhost}'", why)
             elif each.source:  # the default exchange needs no bindings
                 yield each
 
     def _policies(self) -> Iterator[PolicyDefinition]:
         for place, entry in self._entries("policies"):
-            each = self._made(PolicyDefinition, place, entry)
+            each = self._convert(PolicyDefinition, place, entry)
             what = f"policy '{each.name}' in '{each.vhost}'"
             if each.apply_to == "streams":
-                self._leave_out(what, "streams are not supported")
+                self._skip(what, "streams are not supported")
                 continue
             to = "queues" if each.apply_to.endswith("_queues") else each.apply_to
             known = {ALTERNATE} if to == "exchanges" else _OF_QUEUES
@@ -299,16 +303,16 @@ class _Reader:
                     settings[name] = value
                 elif name not in known:
                     reasons = (why for start, why in _REASONS.items() if name.startswith(start))
-                    self._leave_out(f"{name} of {what}", next(reasons, "unsupported setting"))
+                    self._skip(f"{name} of {what}", next(reasons, "unsupported setting"))
             if settings:
                 if to != each.apply_to:
-                    self._leave_out(
+                    self._skip(
                         f"{each.apply_to} of {what}",
                         "there are no queue types, so it applies to all",
                     )
-                pattern = rewritten(each.pattern)
+                pattern = translate_pattern(each.pattern)
                 if pattern != each.pattern:
-                    self._leave_out(
+                    self._skip(
                         f"pattern '{each.pattern}' of {what}",
                         f"rewritten as '{pattern}', which matches the same names",
                     )
@@ -323,16 +327,16 @@ class _Reader:
         entries, topics = ([entry for _, entry in self._entries(key)] for key in lists)
         permissions = Permissions(entries, topics, self._vhost)
         for place, entry in self._entries("users"):
-            each = self._made(UserDefinition, place, entry)
+            each = self._convert(UserDefinition, place, entry)
             if each.name == _GUEST and _is_guest(entry):
-                self._leave_out("user 'guest'", "its default password is public")
+                self._skip("user 'guest'", "its default password is public")
                 continue
             if entry.get("limits"):
-                self._leave_out(
-                    f"limits of user '{each.name}'", "per-user limits are not supported"
-                )
+                self._skip(f"limits of user '{each.name}'", "per-user limits are not supported")
             if wrong := [role for role in each.grants.values() if role not in ROLES]:
-                raise FileFault(f"{place}: role '{wrong[0]}' is unknown; use {', '.join(ROLES)}")
+                raise InvalidDefinitions(
+                    f"{place}: role '{wrong[0]}' is unknown; use {', '.join(ROLES)}"
+                )
             tags = entry.get("tags") or []
             if isinstance(tags, str):
                 tags = tags.replace(",", " ").split()
@@ -340,20 +344,20 @@ class _Reader:
             grants = dict.fromkeys(permissions.vhosts_of(each.name), role)
             for tag, everywhere in (("monitoring", "monitor"), ("administrator", "admin")):
                 if tag in tags:
-                    grants[EVERYWHERE] = everywhere
+                    grants[ALL_VHOSTS] = everywhere
             yield msgspec.structs.replace(each, grants=each.grants or grants)
-        for what, why in permissions.left_out():
-            self._leave_out(what, why)
+        for what, why in permissions.untranslatable():
+            self._skip(what, why)
 
     # --- RabbitMQ-only sections -----------------------------------------------------------
 
-    def _others(self) -> None:
+    def _report_unsupported(self) -> None:
         for _, entry in self._entries("parameters"):
             kind, name = entry.get("component", "parameter"), entry.get("name", "")
-            self._leave_out(f"{kind} '{name}'", "RaftMQ has no equivalent")
+            self._skip(f"{kind} '{name}'", "RaftMQ has no equivalent")
         for _, entry in self._entries("vhosts"):
             if entry.get("limits"):
-                self._leave_out(
+                self._skip(
                     f"limits of virtual host '{entry.get('name', '')}'",
                     "limits apply to the whole cluster",
                 )

@@ -30,7 +30,7 @@ _SPECIAL: Final = "\\.[]()*+?{}|^$"
 _SPECIAL_IN_BRACKETS: Final = "\\]^-"
 
 
-def rewritten(pattern: str) -> str:
+def translate_pattern(pattern: str) -> str:
     """Return an equivalent RaftMQ pattern, leaving untranslatable parts unchanged."""
     pattern = _ESCAPED.sub(lambda found: _ENDS.get(found[0], found[0]), pattern)
     pattern = _CLASS.sub(lambda found: _CLASSES.get(found[1], found[0]), pattern)
@@ -42,12 +42,12 @@ def _without_lookahead(pattern: str) -> str:
     if found is None or "." in (beginning := found[1]).replace("\\.", ""):
         return pattern
     letters = re.sub(r"\\(\W)", r"\1", beginning)
-    heads = [_quoted(letters[:count], _SPECIAL) for count in range(len(letters))]
-    excluded = [_quoted(letter, _SPECIAL_IN_BRACKETS) for letter in letters]
+    heads = [_escape(letters[:count], _SPECIAL) for count in range(len(letters))]
+    excluded = [_escape(letter, _SPECIAL_IN_BRACKETS) for letter in letters]
     others = "|".join(f"{head}[^{one}]" for head, one in zip(heads, excluded, strict=True))
     shorter = f"|^({'|'.join(heads[1:])})$" if len(heads) > 1 else ""
     return f"^({others}){shorter}"
 
 
-def _quoted(letters: str, special: str) -> str:
+def _escape(letters: str, special: str) -> str:
     return "".join(f"\\{letter}" if letter in special else letter for letter in letters)

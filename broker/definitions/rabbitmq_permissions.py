@@ -18,7 +18,7 @@ _NO_NAMES: Final = ("", "^$")
 _KINDS: Final = ("configure", "write", "read")
 
 
-class UserPlace(NamedTuple):
+class UserVhost(NamedTuple):
     """A (user, virtual host) pair."""
 
     user: str
@@ -32,8 +32,8 @@ class Permissions:
         self, entries: Iterable[Mapping[str, Any]], topics: Iterable[Mapping[str, Any]], vhost: str
     ) -> None:
         """Classify the permissions, using `vhost` for entries that do not specify one."""
-        self._whole: dict[UserPlace, None] = {}
-        self._limited: dict[UserPlace, list[str]] = {}
+        self._whole: dict[UserVhost, None] = {}
+        self._limited: dict[UserVhost, list[str]] = {}
         for entry in entries:
             place, patterns = _place(entry, vhost), _patterns(entry, _KINDS)
             if all(pattern in _ALL_NAMES for pattern in patterns.values()):
@@ -45,7 +45,7 @@ class Permissions:
             if any(pattern not in _ALL_NAMES for pattern in patterns.values()):
                 self._limit(place, patterns, f" for topics of '{entry.get('exchange', '')}'")
 
-    def _limit(self, place: UserPlace, patterns: Mapping[str, str], where: str = "") -> None:
+    def _limit(self, place: UserVhost, patterns: Mapping[str, str], where: str = "") -> None:
         shown = ", ".join(f"{kind} '{pattern}'" for kind, pattern in patterns.items())
         self._limited.setdefault(place, []).append(shown + where)
 
@@ -54,7 +54,7 @@ class Permissions:
         whole = self._whole.keys() - self._limited.keys()
         return sorted(each.vhost for each in whole if each.user == user)
 
-    def left_out(self) -> Iterable[tuple[str, str]]:
+    def untranslatable(self) -> Iterable[tuple[str, str]]:
         """Yield a description and a remedy for each permission that cannot be translated."""
         for (user, vhost), patterns in self._limited.items():
             what = f"permissions of user '{user}' in '{vhost}' ({'; '.join(patterns)})"
@@ -65,8 +65,8 @@ class Permissions:
             )
 
 
-def _place(entry: Mapping[str, Any], vhost: str) -> UserPlace:
-    return UserPlace(str(entry.get("user", "")), str(entry.get("vhost", vhost)))
+def _place(entry: Mapping[str, Any], vhost: str) -> UserVhost:
+    return UserVhost(str(entry.get("user", "")), str(entry.get("vhost", vhost)))
 
 
 def _patterns(entry: Mapping[str, Any], kinds: Iterable[str]) -> dict[str, str]:

@@ -52,9 +52,9 @@ def raftmq_worker(raftmq_url: str) -> Iterator[Callable[..., Any]]:
     with ExitStack() as applications, ExitStack() as workers:
 
         def run(app: Any, **options: Any) -> Any:
-            from broker.testing.celery_worker import running_worker, using
+            from broker.testing.celery_worker import running_worker, use_test_broker
 
-            applications.enter_context(using(app, raftmq_url))
+            applications.enter_context(use_test_broker(app, raftmq_url))
             return workers.enter_context(running_worker(app, **options))
 
         yield run

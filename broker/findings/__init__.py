@@ -1,6 +1,6 @@
 """Cluster health checks, each with advice for operators and usually a Prometheus alert.
 
-    NodeStatus, per-node `Signs`, measurements  --`findings`-->  [Finding, ...]
+    NodeStatus, per-node `Signs`, measurements  --`run_health_checks`-->  [Finding, ...]
 
 The dashboard, `raftmq status` and `raftmq doctor` display the results. `make docs` generates the
 Prometheus alerts (deploy/alerts.yml), the Grafana dashboard and the manual's alert table from the
@@ -19,38 +19,40 @@ from broker.findings import availability, cluster, nodes, queues, tasks, usage
 from broker.findings.rules import (
     CRITICAL,
     REGISTERED,
-    Alarm,
-    Evidence,
+    AlertRule,
+    CheckInput,
+    DoctorMeasurements,
     Finding,
-    Measured,
-    Pair,
+    NodePair,
     Severity,
 )
-from broker.findings.usage import used_of_limits
+from broker.findings.usage import limit_usage
 from broker.wire.status import NodeStatus, Signs
 
 __all__ = [
-    "ALARMS",
-    "Alarm",
+    "ALERTS",
+    "AlertRule",
+    "DoctorMeasurements",
     "Finding",
-    "Measured",
-    "Pair",
+    "NodePair",
     "Severity",
-    "findings",
-    "used_of_limits",
+    "limit_usage",
+    "run_health_checks",
 ]
 
-ALARMS: Final = [
+ALERTS: Final = [
     alert
     for subject in (availability, tasks, nodes, queues, usage, cluster)
     for alert in REGISTERED
-    if alert.look.__module__ == subject.__name__
+    if alert.check.__module__ == subject.__name__
 ]
 """All rules, in the order in which the documentation lists them."""
 
 
-def findings(
-    status: NodeStatus, signs: Mapping[str, Signs] | None = None, measured: Measured | None = None
+def run_health_checks(
+    status: NodeStatus,
+    signs: Mapping[str, Signs] | None = None,
+    measured: DoctorMeasurements | None = None,
 ) -> list[Finding]:
     """Run all health checks and return the problems found, most severe first.
 
@@ -60,7 +62,7 @@ def findings(
         measured: Additional measurements from `raftmq doctor`.
     """
     known = {status.node: status.signs} if signs is None else signs
-    seen = Evidence(status, known, measured or Measured())
+    seen = CheckInput(status, known, measured or DoctorMeasurements())
     found = [
         Finding(
             severity=severity,
@@ -71,7 +73,7 @@ def findings(
             advice=alert.advice,
             about=about[0] if about else {},
         )
-        for alert in ALARMS
-        for severity, text, link, *about in alert.look(seen)
+        for alert in ALERTS
+        for severity, text, link, *about in alert.check(seen)
     ]
     return sorted(found, key=lambda each: each.severity is not CRITICAL)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.findings.rules import CRITICAL, Evidence, Found, rule
+from broker.findings.rules import CRITICAL, CheckInput, CheckResults, rule
 
 _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"
 """`up` exists for every scrape target, so match only those that have exported RaftMQ metrics."""
@@ -27,7 +27,7 @@ _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])
     lasts="1m",
     severity=CRITICAL,
 )
-def _seen_from_outside(seen: Evidence) -> Found:
+def _check_scrape_only(seen: CheckInput) -> CheckResults:
     yield from ()  # alert only: a node that runs this check is evidently up
 
 
@@ -41,7 +41,7 @@ def _seen_from_outside(seen: Evidence) -> Found:
     lasts="30s",
     severity=CRITICAL,
 )
-def _not_ready(seen: Evidence) -> Found:
+def _check_readiness(seen: CheckInput) -> CheckResults:
     if not seen.status.ready and not seen.is_outdated:  # a stalled disk has its own check
         text = f"Node {seen.status.node} cannot serve clients: {seen.status.reason}."
         yield CRITICAL, text, "/ready"
@@ -56,7 +56,7 @@ def _not_ready(seen: Evidence) -> Found:
     "{{ $labels.instance }} is full and rejecting messages; run `raftmq status` for the cause.",
     severity=CRITICAL,
 )
-def _no_room(seen: Evidence) -> Found:
+def _check_full(seen: CheckInput) -> CheckResults:
     for signs in seen.signs.values():
         if why := signs.no_room:
             yield CRITICAL, f"N{why[1:]}.", "/queues"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from broker.findings.rules import (
-    APART_MS,
+    CLOCK_SKEW_MS,
     FILES_SPARE,
     MEMBERS_LEAST,
     ROUND_TRIP_MS,
     WARNING,
-    Evidence,
-    Found,
+    CheckInput,
+    CheckResults,
     rule,
 )
 
@@ -23,7 +23,7 @@ from broker.findings.rules import (
     "Nodes of {{ $labels.job }} have been running different versions for a day.",
     lasts="1d",
 )
-def _versions(seen: Evidence) -> Found:
+def _check_versions(seen: CheckInput) -> CheckResults:
     versions = {node: signs.version for node, signs in seen.signs.items() if signs.version}
     if len(set(versions.values())) > 1:
         each = ", ".join(f"{node} runs {versions[node]}" for node in sorted(versions))
@@ -34,7 +34,7 @@ def _versions(seen: Evidence) -> Found:
     "operations/upgrades.md#roll-back-an-upgrade",
     "Run `raftmq cluster finalize` to keep this version.",
 )
-def _not_finalized(seen: Evidence) -> Found:
+def _check_finalized(seen: CheckInput) -> CheckResults:
     if any(signs.awaits_finalization for signs in seen.signs.values()):
         yield (
             WARNING,
@@ -50,7 +50,7 @@ def _not_finalized(seen: Evidence) -> Found:
     "operations/cluster.md#ports",
     "Make sure its HTTP port is reachable from this machine, then check the node's disk and load.",
 )
-def _silent(seen: Evidence) -> Found:
+def _check_http_reachable(seen: CheckInput) -> CheckResults:
     for node in seen.measured.silent:
         text = f"Node {node} is unreachable over HTTP and was not checked."
         yield WARNING, text, "/cluster/members"
@@ -59,7 +59,7 @@ def _silent(seen: Evidence) -> Found:
 @rule(
     "operations/cluster.md#add-a-node", "Add a node, or remove one if that leaves at least three."
 )
-def _members(seen: Evidence) -> Found:
+def _check_member_count(seen: CheckInput) -> CheckResults:
     count = len(seen.measured.members)
     if 1 < count < MEMBERS_LEAST:  # a single node is assumed to be intentional
         text = f"The cluster has {count} members but needs {MEMBERS_LEAST} to tolerate a failure."
@@ -73,7 +73,7 @@ def _members(seen: Evidence) -> Found:
     "operations/capacity.md#connections",
     "Raise LimitNOFILE= in systemd or --ulimit nofile= for a container, or lower sessions_max.",
 )
-def _clients(seen: Evidence) -> Found:
+def _check_file_limit(seen: CheckInput) -> CheckResults:
     for node, status in sorted(seen.measured.nodes.items()):
         clients = status.limits.get("sessions_max", 0)
         if clients and 0 < status.signs.files_max < clients + FILES_SPARE:
@@ -88,15 +88,15 @@ def _clients(seen: Evidence) -> Found:
     "guides/queues.md#policies",
     "Give the more specific policy the higher priority, and copy the other's settings into it.",
 )
-def _shadowed_policies(seen: Evidence) -> Found:
+def _check_shadowed_policies(seen: CheckInput) -> CheckResults:
     for text in seen.measured.shadowed_policies:
         yield WARNING, text, "/policies"
 
 
 @rule("operations/runbook.md#a-clock-is-wrong", "Synchronize both clocks with NTP.")
-def _clocks(seen: Evidence) -> Found:
+def _check_clock_skew(seen: CheckInput) -> CheckResults:
     for pair in seen.measured.pairs:
-        if abs(pair.clocks_apart_ms) > APART_MS:
+        if abs(pair.clocks_apart_ms) > CLOCK_SKEW_MS:
             behind, before = pair.nodes if pair.clocks_apart_ms > 0 else pair.nodes[::-1]
             text = (
                 f"The clock of node {behind} is {abs(pair.clocks_apart_ms):,} ms behind {before}."
@@ -108,7 +108,7 @@ def _clocks(seen: Evidence) -> Found:
     "operations/runbook.md#publishing-is-slow",
     "Move the nodes closer together, or give them more CPU.",
 )
-def _distances(seen: Evidence) -> Found:
+def _check_round_trips(seen: CheckInput) -> CheckResults:
     for pair in seen.measured.pairs:
         if pair.round_trip_ms > ROUND_TRIP_MS:
             nodes = " and ".join(pair.nodes)

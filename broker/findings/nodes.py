@@ -14,8 +14,8 @@ from broker.findings.rules import (
     THROTTLED,
     WARNING,
     WRITE_MS,
-    Evidence,
-    Found,
+    CheckInput,
+    CheckResults,
     Severity,
     rule,
 )
@@ -34,7 +34,7 @@ from broker.wire.status import age_text
     lasts="10s",
     severity=CRITICAL,
 )
-def _leaderless(seen: Evidence) -> Found:
+def _check_leaders(seen: CheckInput) -> CheckResults:
     shards = [str(shard.shard) for shard in seen.status.shards if not shard.leader]
     if shards and not seen.is_outdated:
         yield CRITICAL, f"There is no leader for {list_text('shard', shards)}.", "/status"
@@ -49,7 +49,7 @@ def _leaderless(seen: Evidence) -> Found:
     "{{ $labels.instance }} cannot reach {{ $labels.peer }}; one more failure may cause an outage.",
     lasts="1m",
 )
-def _away(seen: Evidence) -> Found:
+def _check_peers(seen: CheckInput) -> CheckResults:
     peers = seen.status.peers
     away = [peer for peer in peers if not peer.connected]
     if away:
@@ -73,7 +73,7 @@ def _away(seen: Evidence) -> Found:
     "Disk writes on {{ $labels.instance }} are slow, which can delay publisher confirms.",
     lasts="5m",
 )
-def _slow_disk(seen: Evidence) -> Found:
+def _check_disk_latency(seen: CheckInput) -> CheckResults:
     mean_ms, last_ms = (ONE_MACHINE_MS,) * 2 if seen.is_on_one_machine else (COMMIT_MS, WRITE_MS)
     for node, signs in seen.signs.items():
         if signs.stalled_s:
@@ -105,7 +105,7 @@ def _slow_disk(seen: Evidence) -> Found:
     lasts="10s",
     severity=CRITICAL,
 )
-def _hanging_disk(seen: Evidence) -> Found:
+def _check_disk_stalls(seen: CheckInput) -> CheckResults:
     for node, signs in {**seen.signs, seen.status.node: seen.status.signs}.items():
         if signs.stalled_s:
             text = f"A disk write on node {node} has been stalled for {signs.stalled_s} s"
@@ -121,7 +121,7 @@ def _hanging_disk(seen: Evidence) -> Found:
     "and on (job) min by (job) (raftmq_peer_connected) == 1",
     "Shards of {{ $labels.job }} keep changing leaders even though all nodes are up.",
 )
-def _elections(seen: Evidence) -> Found:
+def _check_elections(seen: CheckInput) -> CheckResults:
     # A node that is down also causes elections, but another check reports that.
     count = sum(signs.elections for signs in seen.signs.values())
     shards = len(seen.status.shards)
@@ -139,7 +139,7 @@ def _elections(seen: Evidence) -> Found:
     "The data directory of {{ $labels.instance }} contains damaged records.",
     severity=CRITICAL,
 )
-def _damaged(seen: Evidence) -> Found:
+def _check_damaged_records(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.damaged_records:
             text = f"Node {node} has found {count_text(signs.damaged_records, 'damaged record')}."
@@ -155,14 +155,14 @@ def _damaged(seen: Evidence) -> Found:
     "Replicas of a shard have diverged; see the log of {{ $labels.instance }} for details.",
     severity=CRITICAL,
 )
-def _different(seen: Evidence) -> Found:
+def _check_replica_divergence(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.audits_different:
             text = f"Node {node} has detected diverged replicas; see its log for details."
             yield CRITICAL, text, "/status"
 
 
-def _severity_of_room(free: float) -> Severity:
+def _severity_for_free_space(free: float) -> Severity:
     return WARNING if free > DISK_FREE / 4 else CRITICAL
 
 
@@ -175,11 +175,11 @@ def _severity_of_room(free: float) -> Severity:
     "The disk of {{ $labels.instance }} is nearly full; new messages will be rejected.",
     lasts="5m",
 )
-def _disks(seen: Evidence) -> Found:
+def _check_disk_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.disk_free is not None and signs.disk_free < DISK_FREE:
             text = f"Node {node} has {signs.disk_free:.0%} of its disk space free."
-            yield _severity_of_room(signs.disk_free), text, "/status"
+            yield _severity_for_free_space(signs.disk_free), text, "/status"
 
 
 @rule(
@@ -191,12 +191,12 @@ def _disks(seen: Evidence) -> Found:
     "The data file of {{ $labels.instance }} has nearly reached `--store-bytes-max`.",
     lasts="5m",
 )
-def _stores(seen: Evidence) -> Found:
+def _check_store_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         free = signs.store_free
         if free is not None and free < DISK_FREE and not signs.no_room:
             text = f"The data file of node {node} has {free:.0%} of store_bytes_max free."
-            yield _severity_of_room(free), text, "/status"
+            yield _severity_for_free_space(free), text, "/status"
 
 
 @rule(
@@ -208,7 +208,7 @@ def _stores(seen: Evidence) -> Found:
     f"{{{{ $labels.instance }}}} will be full within {FULL_SOON_S // 3600} hours at this rate.",
     lasts="15m",
 )
-def _full_soon(seen: Evidence) -> Found:
+def _check_growth(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.full_in_s is not None and signs.full_in_s < FULL_SOON_S and not signs.no_room:
             hours = round(signs.full_in_s / 3600)
@@ -228,7 +228,7 @@ def _full_soon(seen: Evidence) -> Found:
     "{{ $labels.instance }} is being throttled by a CPU limit, which increases latency.",
     lasts="5m",
 )
-def _throttled(seen: Evidence) -> Found:
+def _check_cpu_throttling(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.throttled > THROTTLED:
             share = f"{signs.throttled:.0%} of the last minute"
@@ -245,7 +245,7 @@ def _throttled(seen: Evidence) -> Found:
     "{{ $labels.instance }} is low on memory; new messages will be rejected.",
     lasts="5m",
 )
-def _memory(seen: Evidence) -> Found:
+def _check_memory(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         for gauge in signs.resources:
             if gauge.resource == MEMORY and gauge.level == Level.LOW:
@@ -262,7 +262,7 @@ def _memory(seen: Evidence) -> Found:
     "{{ $labels.instance }} is close to its file descriptor limit.",
     lasts="5m",
 )
-def _files(seen: Evidence) -> Found:
+def _check_open_files(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.files_max and signs.files_open > FILES * signs.files_max:
             text = (

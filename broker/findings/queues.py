@@ -10,8 +10,8 @@ from broker.findings.rules import (
     UNCONSUMED_S,
     WAITS_S,
     WARNING,
-    Evidence,
-    Found,
+    CheckInput,
+    CheckResults,
     rule,
 )
 from broker.findings.text import count_text, is_or_are, queue_link, queue_names
@@ -28,7 +28,7 @@ from broker.wire.status import age_text
     "Messages have been waiting in queue {{ $labels.queue }} for more than an hour.",
     lasts="5m",
 )
-def _waiting(seen: Evidence) -> Found:
+def _check_message_age(seen: CheckInput) -> CheckResults:
     late = [
         queue
         for queue in seen.status.queues
@@ -54,7 +54,7 @@ def _waiting(seen: Evidence) -> Found:
     "There are no consumers for the ready messages in queue {{ $labels.queue }}.",
     lasts="5m",
 )
-def _unconsumed(seen: Evidence) -> Found:
+def _check_consumers(seen: CheckInput) -> CheckResults:
     queues = [
         queue
         for queue in seen.status.queues
@@ -83,7 +83,7 @@ def _unconsumed(seen: Evidence) -> Found:
     "Messages are waiting in queue {{ $labels.queue }} because it is paused.",
     lasts="1h",
 )
-def _paused(seen: Evidence) -> Found:
+def _check_paused(seen: CheckInput) -> CheckResults:
     queues = [
         queue
         for queue in seen.status.queues
@@ -108,7 +108,7 @@ def _paused(seen: Evidence) -> Found:
     "Key {{ $labels.key }} accounts for most of the messages in queue {{ $labels.queue }}.",
     lasts="15m",
 )
-def _floods(seen: Evidence) -> Found:
+def _check_key_floods(seen: CheckInput) -> CheckResults:
     for queue in seen.status.queues:
         for key in queue.largest_keys[:1]:
             is_flood = key.key and key.ready >= max(FLOOD, FLOOD_SHARE * queue.ready)
@@ -126,7 +126,7 @@ def _floods(seen: Evidence) -> Found:
     "> 0",
     "There are dead letters in queue {{ $labels.queue }} that no dead-letter exchange received.",
 )
-def _dead(seen: Evidence) -> Found:
+def _check_dead_letters(seen: CheckInput) -> CheckResults:
     queues = [queue for queue in seen.status.queues if queue.parked]
     if queues:
         count = count_text(sum(queue.parked for queue in queues), "dead letter")
@@ -142,7 +142,7 @@ def _dead(seen: Evidence) -> Found:
     "Messages cannot leave queue {{ $labels.queue }}: their destination shard has no leader.",
     lasts="1m",
 )
-def _departing(seen: Evidence) -> Found:
+def _check_stuck_transfers(seen: CheckInput) -> CheckResults:
     queues = [queue for queue in seen.status.queues if queue.departing]
     if queues and not seen.is_outdated and any(not shard.leader for shard in seen.status.shards):
         count = count_text(sum(queue.departing for queue in queues), "message")

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.config import is_here, split_address
+from broker.config import is_local_host, split_address
 from broker.wire.status import NodeStatus, ShardTasks, Signs
 
 
@@ -45,7 +45,7 @@ ELECTIONS: Final = 3
 LAPSES: Final = 10
 WAITERS: Final = 20
 SNAPSHOTS: Final = 3
-LOST: Final = 0.1
+DISCONNECTED_RATIO: Final = 0.1
 """Fraction of disconnected sessions above which a warning is reported."""
 CERTIFICATE_DAYS: Final = 14
 DISK_FREE: Final = 0.2
@@ -55,7 +55,7 @@ FILES: Final = 0.8
 """Fraction of the file descriptor limit above which a warning is reported."""
 FILES_SPARE: Final = 200
 """Number of file descriptors that a node needs in addition to client connections."""
-NEAR: Final = 0.9
+LIMIT_WARNING_RATIO: Final = 0.9
 """Fraction of a cluster limit at which a warning is reported."""
 UNCONSUMED_S: Final = 30.0
 """Seconds that messages may wait without a consumer, to allow for worker restarts."""
@@ -63,16 +63,16 @@ WAITS_S: Final = 3600
 FLOOD: Final = 1000
 FLOOD_SHARE: Final = 0.8
 """A fairness key floods a queue if it has at least `FLOOD` ready messages and this share."""
-APART_MS: Final = 500
+CLOCK_SKEW_MS: Final = 500
 ROUND_TRIP_MS: Final = 50
 MEMBERS_LEAST: Final = 3
-NAMED: Final = 3
+NAMES_MAX: Final = 3
 """Maximum number of names listed in a message. The rest are summarized as a count."""
 
 CRITICAL, WARNING = Severity.CRITICAL, Severity.WARNING
 
 
-class Pair(msgspec.Struct, frozen=True, kw_only=True):
+class NodePair(msgspec.Struct, frozen=True, kw_only=True):
     """Measurements of the link between two nodes."""
 
     nodes: tuple[str, str]
@@ -80,22 +80,22 @@ class Pair(msgspec.Struct, frozen=True, kw_only=True):
     clocks_apart_ms: int  #: how far the second node's clock is ahead of the first's
 
 
-class Measured(NamedTuple):
+class DoctorMeasurements(NamedTuple):
     """Measurements available only to `raftmq doctor`, which queries every node directly."""
 
     nodes: Mapping[str, NodeStatus] = {}
     members: Sequence[str] = ()
-    pairs: Sequence[Pair] = ()
+    pairs: Sequence[NodePair] = ()
     silent: Sequence[str] = ()  #: nodes that are running but unreachable over HTTP
     shadowed_policies: Sequence[str] = ()  #: one message per unintended policy conflict
 
 
-class Evidence(NamedTuple):
+class CheckInput(NamedTuple):
     """The input to the health checks."""
 
     status: NodeStatus
     signs: Mapping[str, Signs]  #: by node name
-    measured: Measured
+    measured: DoctorMeasurements
 
     @property
     def tasks(self) -> dict[int, ShardTasks]:
@@ -114,31 +114,31 @@ class Evidence(NamedTuple):
         peers = self.status.peers
         # A peer that has never connected has no known address.
         addresses = [self.status.client_address, *filter(None, (p.client_address for p in peers))]
-        return not peers or all(is_here(split_address(each)[0]) for each in addresses)
+        return not peers or all(is_local_host(split_address(each)[0]) for each in addresses)
 
 
-Found = Iterator[tuple[Severity, str, str] | tuple[Severity, str, str, dict[str, str]]]
+CheckResults = Iterator[tuple[Severity, str, str] | tuple[Severity, str, str, dict[str, str]]]
 """The results of a check: (severity, text, link), optionally followed by `Finding.about`."""
 
 
-Look = Callable[[Evidence], Found]
+HealthCheck = Callable[[CheckInput], CheckResults]
 
 
-class Alarm(NamedTuple):
+class AlertRule(NamedTuple):
     """A health check and its Prometheus alert."""
 
     help: str  #: see `Finding`
     advice: str
     name: str  #: alert name; empty if the check has no alert
-    figure: str  #: PromQL expression for the monitored value
+    expression: str  #: PromQL expression for the monitored value
     limit: str  #: alert condition, for example `> 0.02`
     summary: str  #: alert summary, as a Prometheus template
     lasts: str  #: how long the condition must hold, for example `5m`; empty to fire immediately
     severity: Severity  #: severity of the alert
-    look: Look
+    check: HealthCheck
 
 
-REGISTERED: Final[list[Alarm]] = []
+REGISTERED: Final[list[AlertRule]] = []
 
 
 def rule(
@@ -151,11 +151,13 @@ def rule(
     *,
     lasts: str = "",
     severity: Severity = WARNING,
-) -> Callable[[Look], Look]:
-    """Register the decorated function as a health check. See `Alarm` for the arguments."""
+) -> Callable[[HealthCheck], HealthCheck]:
+    """Register the decorated function as a health check. See `AlertRule` for the arguments."""
 
-    def add(look: Look) -> Look:
-        REGISTERED.append(Alarm(help, advice, name, figure, limit, summary, lasts, severity, look))
+    def add(look: HealthCheck) -> HealthCheck:
+        REGISTERED.append(
+            AlertRule(help, advice, name, figure, limit, summary, lasts, severity, look)
+        )
         return look
 
     return add

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from broker.wire.status import (
     FAILING_SHARE,
-    LATELY_MS,
+    RECENT_MS,
     ShardTasks,
     TaskStatus,
     age_text,
@@ -37,7 +37,7 @@ SHOWN_MAX: Final = 5
 """Maximum number of tasks reported per check. The last message counts the remainder."""
 
 
-class Trouble(NamedTuple):
+class TaskWarning(NamedTuple):
     """A warning message and the task history filters that select the affected runs."""
 
     text: str
@@ -72,37 +72,41 @@ def retry_storm_size(task: TaskStatus) -> int:
     return task.retried if task.retried >= max(RETRIES_LEAST, RETRIES_PER_END * task.ended) else 0
 
 
-def crash_loops(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
+def crash_loops(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
     """Return warnings for tasks that keep crashing their process, worst first."""
-    return _repeating(shards, crash_loop_size, "has crashed", "crashed", "keep crashing")
+    return _repeated_event_warnings(
+        shards, crash_loop_size, "has crashed", "crashed", "keep crashing"
+    )
 
 
-def retry_storms(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
+def retry_storms(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
     """Return warnings for tasks that retry far more often than they finish, worst first."""
-    return _repeating(shards, retry_storm_size, "was retried", "retry", "keep retrying")
+    return _repeated_event_warnings(
+        shards, retry_storm_size, "was retried", "retry", "keep retrying"
+    )
 
 
-def _repeating(
+def _repeated_event_warnings(
     shards: Mapping[int, ShardTasks],
     size_of: Callable[[TaskStatus], int],
     predicate: str,
     state: str,
     plural_verb: str,
-) -> list[Trouble]:
-    since, troubles = str(_now_ms(shards) - LATELY_MS), []
-    tasks = _merged(task for task in _tasks(shards) if size_of(task))
+) -> list[TaskWarning]:
+    since, troubles = str(_now_ms(shards) - RECENT_MS), []
+    tasks = _merge_shards(task for task in _tasks(shards) if size_of(task))
     for task in sorted(tasks, key=lambda each: (-size_of(each), each.task)):
-        count = f"{size_of(task):,} times in the last {LATELY_MS // 60_000} minutes"
+        count = f"{size_of(task):,} times in the last {RECENT_MS // 60_000} minutes"
         about = {"vhost": task.vhost, "task": task.task, "since": since, "state": state}
-        troubles.append(Trouble(f"{_name(task)} {predicate} {count}.", about))
-    return _few(troubles, plural_verb)
+        troubles.append(TaskWarning(f"{_name(task)} {predicate} {count}.", about))
+    return _truncate_warnings(troubles, plural_verb)
 
 
-def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
+def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
     """Return warnings for failing tasks, ordered by number of failures."""
     now_ms = _now_ms(shards)
     # Filter before merging, because a task can be healthy in one queue and failing in another.
-    tasks = _merged(task for task in _tasks(shards) if failing_share(task, now_ms))
+    tasks = _merge_shards(task for task in _tasks(shards) if failing_share(task, now_ms))
     troubles = []
     for task in sorted(tasks, key=lambda each: (-each.failed, each.task)):
         since_ms, name = task.failing_since_ms or 0, _name(task)
@@ -119,23 +123,23 @@ def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
         error = excerpt(f"{task.error} {task.message.partition(chr(10))[0]}".strip(), 120)
         about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms), "state": "failed"}
         period = "" if error.endswith(".") else "."  # a truncated excerpt already ends with dots
-        troubles.append(Trouble(f"{what}{when}{share}: {error}{period}", about))
-    return _few(troubles, "are failing")
+        troubles.append(TaskWarning(f"{what}{when}{share}: {error}{period}", about))
+    return _truncate_warnings(troubles, "are failing")
 
 
-def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
+def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
     """Return warnings for tasks that have slowed down, largest slowdown first."""
     now_ms, troubles = _now_ms(shards), []
-    tasks = _merged(task for task in _tasks(shards) if slowdown(task))
+    tasks = _merge_shards(task for task in _tasks(shards) if slowdown(task))
     for task in sorted(tasks, key=lambda each: (-slowdown(each), each.task)):
         deploy = _deploy_before(shards, task.vhost, now_ms)
         when = "recently" if deploy is None else f"since deploy {excerpt(deploy.name)}"
         mean_s, usual_s = task.ran_s / task.timed, task.usual_ran_s / task.usual_timed
         takes = f"has averaged {_seconds(mean_s)} {when}, up from the usual {_seconds(usual_s)}"
         text = f"{_name(task)} {takes}."
-        about = {"vhost": task.vhost, "task": task.task, "since": str(now_ms - LATELY_MS)}
-        troubles.append(Trouble(text, about))
-    return _few(troubles, "are slow")
+        about = {"vhost": task.vhost, "task": task.task, "since": str(now_ms - RECENT_MS)}
+        troubles.append(TaskWarning(text, about))
+    return _truncate_warnings(troubles, "are slow")
 
 
 def gone_workers(shards: Mapping[int, ShardTasks]) -> list[GoneWorker]:
@@ -143,7 +147,9 @@ def gone_workers(shards: Mapping[int, ShardTasks]) -> list[GoneWorker]:
     return merged_workers(each for shard in shards.values() for each in shard.workers)
 
 
-def of_vhosts(shards: Mapping[int, ShardTasks], vhosts: frozenset[str]) -> dict[int, ShardTasks]:
+def filter_by_vhosts(
+    shards: Mapping[int, ShardTasks], vhosts: frozenset[str]
+) -> dict[int, ShardTasks]:
     """Filter the shards' task statistics to the given virtual hosts."""
     return {
         number: ShardTasks(
@@ -164,7 +170,7 @@ def _tasks(shards: Mapping[int, ShardTasks]) -> Iterator[TaskStatus]:
     return (task for shard in shards.values() for task in shard.tasks)
 
 
-def _merged(tasks: Iterable[TaskStatus]) -> list[TaskStatus]:
+def _merge_shards(tasks: Iterable[TaskStatus]) -> list[TaskStatus]:
     """Merge per-shard statistics into one entry per task."""
     known: dict[tuple[str, str], TaskStatus] = {}
     summed: tuple[str, ...] = (
@@ -205,7 +211,7 @@ def _seconds(seconds: float) -> str:
     return f"{seconds:,.0f} s" if seconds >= 10 else f"{max(seconds, 0.001):.2g} s"
 
 
-def _few(troubles: list[Trouble], verb: str) -> list[Trouble]:
+def _truncate_warnings(troubles: list[TaskWarning], verb: str) -> list[TaskWarning]:
     shown, more = troubles[:SHOWN_MAX], len(troubles) - SHOWN_MAX
     if more > 0:
         shown[-1] = shown[-1]._replace(text=f"{shown[-1].text} Other tasks that {verb}: {more}.")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import urlencode
 
-from broker.findings.rules import OF_TASK, WARNING, Evidence, Found, rule
+from broker.findings.rules import OF_TASK, WARNING, CheckInput, CheckResults, rule
 from broker.findings.task_checks import (
     crash_loops,
     failing_tasks,
@@ -26,7 +26,7 @@ from broker.wire.status import excerpt
     "A task is failing frequently: {{ $labels.task }}.",
     lasts="1m",
 )
-def _tasks_fail(seen: Evidence) -> Found:
+def _check_failing_tasks(seen: CheckInput) -> CheckResults:
     for text, about in failing_tasks(seen.tasks):
         yield WARNING, text, f"/history/failures?{urlencode(about)}", about
 
@@ -40,7 +40,7 @@ def _tasks_fail(seen: Evidence) -> Found:
     "A task keeps crashing its process: {{ $labels.task }}.",
     lasts="1m",
 )
-def _crash_loops(seen: Evidence) -> Found:
+def _check_crash_loops(seen: CheckInput) -> CheckResults:
     for text, about in crash_loops(seen.tasks):
         yield WARNING, text, f"/history?{urlencode(about)}", about
 
@@ -54,7 +54,7 @@ def _crash_loops(seen: Evidence) -> Found:
     "A task is retried far more often than it finishes: {{ $labels.task }}.",
     lasts="5m",
 )
-def _retry_storms(seen: Evidence) -> Found:
+def _check_retry_storms(seen: CheckInput) -> CheckResults:
     for text, about in retry_storms(seen.tasks):
         yield WARNING, text, f"/history?{urlencode(about)}", about
 
@@ -68,7 +68,7 @@ def _retry_storms(seen: Evidence) -> Found:
     "A task is taking much longer than usual: {{ $labels.task }}.",
     lasts="5m",
 )
-def _tasks_slower(seen: Evidence) -> Found:
+def _check_slow_tasks(seen: CheckInput) -> CheckResults:
     for text, about in slow_tasks(seen.tasks):
         yield WARNING, text, f"/history?{urlencode(about)}", about
 
@@ -81,13 +81,13 @@ def _tasks_slower(seen: Evidence) -> Found:
     "> 0",
     "{{ $value }} running tasks were lost with their workers in the last hour.",
 )
-def _tasks_lost(seen: Evidence) -> Found:
+def _check_lost_tasks(seen: CheckInput) -> CheckResults:
     gone = [each for each in gone_workers(seen.tasks) if each.lost]
     for vhost in dict.fromkeys(each.vhost for each in gone):
         workers = [each for each in gone if each.vhost == vhost]
         names = list(dict.fromkeys(excerpt(each.worker) for each in workers))
         about = {"vhost": vhost, "since": str(workers[-1].at_ms), "state": "lost"}
-        text = _lost_with(sum(each.lost for each in workers), names)
+        text = _lost_tasks_text(sum(each.lost for each in workers), names)
         yield WARNING, text, f"/workers/gone?{urlencode({'vhost': vhost})}", about
     # Workers running older versions do not report their names to the shards.
     told = [each for signs in seen.signs.values() for each in signs.lost_workers]
@@ -96,10 +96,14 @@ def _tasks_lost(seen: Evidence) -> Found:
     count = sum(signs.tasks_lost for signs in seen.signs.values())
     if count and not gone and (others or not named):
         others.sort(key=lambda worker: -worker.at_ms)
-        yield WARNING, _lost_with(count, list(dict.fromkeys(w.worker for w in others))), "/status"
+        yield (
+            WARNING,
+            _lost_tasks_text(count, list(dict.fromkeys(w.worker for w in others))),
+            "/status",
+        )
 
 
-def _lost_with(count: int, workers: Sequence[str]) -> str:
+def _lost_tasks_text(count: int, workers: Sequence[str]) -> str:
     whose = list_text("worker", workers) if workers else "their workers"
     tasks = "1 running task was" if count == 1 else f"{count:,} running tasks were"
     return f"{tasks} lost with {whose} in the last hour."
@@ -113,8 +117,8 @@ def _lost_with(count: int, workers: Sequence[str]) -> str:
     "> 0",
     "A worker disconnected unexpectedly in the last hour: {{ $labels.worker }}.",
 )
-def _workers_died(seen: Evidence) -> Found:
-    """Report workers that disconnected unexpectedly, unless `_tasks_lost` covers them."""
+def _check_lost_workers(seen: CheckInput) -> CheckResults:
+    """Report workers that disconnected unexpectedly, unless `_check_lost_tasks` covers them."""
     gone = [each for each in gone_workers(seen.tasks) if not each.goodbye and not each.lost]
     for vhost in dict.fromkeys(each.vhost for each in gone):
         workers = [each for each in gone if each.vhost == vhost]

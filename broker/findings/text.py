@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import quote
 
-from broker.findings.rules import NAMED
+from broker.findings.rules import NAMES_MAX
 from broker.wire.status import QueueStatus
 
 
@@ -19,8 +19,8 @@ def is_or_are(count: str) -> str:
 
 def list_text(what: str, names: Sequence[str]) -> str:
     """Format a list of names, such as `shard 3` or `shards 1, 2, 3 and 4 more`."""
-    shown = ", ".join(names[:NAMED])
-    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
+    shown = ", ".join(names[:NAMES_MAX])
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
     return f"{what} {shown}" if len(names) == 1 else f"{what}s {shown}{more}"
 
 

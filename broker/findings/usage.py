@@ -7,14 +7,14 @@ from typing import Final
 from broker.findings.rules import (
     CERTIFICATE_DAYS,
     CRITICAL,
+    DISCONNECTED_RATIO,
     LAPSES,
-    LOST,
-    NEAR,
+    LIMIT_WARNING_RATIO,
     SNAPSHOTS,
     WAITERS,
     WARNING,
-    Evidence,
-    Found,
+    CheckInput,
+    CheckResults,
     rule,
 )
 from broker.findings.text import count_text
@@ -26,14 +26,14 @@ from broker.wire.status import NodeStatus, age_text
     "Check the network between the clients and the nodes.",
     "RaftMQClientsLost",
     'sum by (job) (raftmq_sessions{state="lost"}) / sum by (job) (raftmq_sessions)',
-    f'> {LOST:g} and on (job) sum by (job) (raftmq_sessions{{state="lost"}}) > 1',
+    f'> {DISCONNECTED_RATIO:g} and on (job) sum by (job) (raftmq_sessions{{state="lost"}}) > 1',
     "Many clients of {{ $labels.job }} have lost their connection.",
     lasts="5m",
 )
-def _lost(seen: Evidence) -> Found:
+def _check_disconnected_clients(seen: CheckInput) -> CheckResults:
     sessions = seen.status.sessions
     lost = sum(not session.connected for session in sessions)
-    if lost > 1 and lost > LOST * len(sessions) and not seen.is_outdated:
+    if lost > 1 and lost > DISCONNECTED_RATIO * len(sessions) and not seen.is_outdated:
         text = f"{lost} of {count_text(len(sessions), 'client')} have lost their connection."
         yield WARNING, text, "/sessions"
 
@@ -46,7 +46,7 @@ def _lost(seen: Evidence) -> Found:
     f"< {CERTIFICATE_DAYS} * 86400",
     "The certificate of {{ $labels.instance }} expires in less than two weeks.",
 )
-def _certificates(seen: Evidence) -> Found:
+def _check_certificates(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         left_s = signs.certificate_left_s
         if left_s is not None and left_s < CERTIFICATE_DAYS * 86_400:
@@ -63,7 +63,7 @@ def _certificates(seen: Evidence) -> Found:
     "== 1",
     "Anyone who can reach {{ $labels.instance }} can use it.",
 )
-def _open(seen: Evidence) -> Found:
+def _check_security(seen: CheckInput) -> CheckResults:
     if seen.status.open_to_everybody:
         text = f"Security is off on node {seen.status.node}: {seen.status.open_to_everybody}."
         yield WARNING, text, "/cluster/members"
@@ -77,7 +77,7 @@ def _open(seen: Evidence) -> Found:
     f">= {SNAPSHOTS}",
     "Snapshot transfers from {{ $labels.instance }} are failing.",
 )
-def _snapshots(seen: Evidence) -> Found:
+def _check_snapshots(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.snapshots_failed >= SNAPSHOTS:
             count = count_text(signs.snapshots_failed, "snapshot transfer")
@@ -94,7 +94,7 @@ _LIMITED: Final = {
 """For each limit, the display name of what it counts and the PromQL for current usage."""
 
 
-def used_of_limits(status: NodeStatus) -> dict[str, int]:
+def limit_usage(status: NodeStatus) -> dict[str, int]:
     """Return the current usage of each limit, using the fullest shard for per-shard limits."""
     return {
         "results_per_shard_max": max((shard.results for shard in status.shards), default=0),
@@ -105,7 +105,7 @@ def used_of_limits(status: NodeStatus) -> dict[str, int]:
     }
 
 
-def _used_limits() -> str:
+def _limit_usage_expression() -> str:
     """Return PromQL for the fraction of each limit in use, labeled by `limit`."""
     return " or ".join(
         f'{count} / on (job) group_right max by (job, limit) (raftmq_limit{{limit="{name}"}})'
@@ -117,16 +117,16 @@ def _used_limits() -> str:
     "operations/capacity.md#cluster-limits",
     "Use shorter TTLs, or raise the limit with `raftmq cluster limits`.",
     "RaftMQLimitNear",
-    f"({_used_limits()})",
-    f">= {NEAR:g}",
+    f"({_limit_usage_expression()})",
+    f">= {LIMIT_WARNING_RATIO:g}",
     "{{ $labels.job }} has nearly reached the limit {{ $labels.limit }}.",
     lasts="5m",
 )
-def _limits(seen: Evidence) -> Found:
-    status, used = seen.status, used_of_limits(seen.status)
+def _check_limits(seen: CheckInput) -> CheckResults:
+    status, used = seen.status, limit_usage(seen.status)
     for name, (what, _) in _LIMITED.items():
         limit, most = status.limits.get(name, 0), used[name]
-        if limit and most >= NEAR * limit:
+        if limit and most >= LIMIT_WARNING_RATIO * limit:
             where = " in one shard" if "shard" in name else ""
             text = f"There are {most:,} {what}{where}, and {name} is {limit:,}."
             if what == "results" and any(shard.results_evicted for shard in status.shards):
@@ -142,7 +142,7 @@ def _limits(seen: Evidence) -> Found:
     f">= {WAITERS}",
     "A growing number of clients are waiting for locks in {{ $labels.job }}.",
 )
-def _lock_waits(seen: Evidence) -> Found:
+def _check_lock_waiters(seen: CheckInput) -> CheckResults:
     more = sum(signs.lock_waiters_more for signs in seen.signs.values())
     if more >= WAITERS:
         yield WARNING, f"The number of lock waiters grew by {more} in 5 minutes.", "/locks/waits"
@@ -156,7 +156,7 @@ def _lock_waits(seen: Evidence) -> Found:
     f">= {LAPSES}",
     "Cache writes in {{ $labels.job }} are being delayed by unresponsive clients.",
 )
-def _cache_lapses(seen: Evidence) -> Found:
+def _check_cache_lapses(seen: CheckInput) -> CheckResults:
     count = sum(signs.cache_lapses for signs in seen.signs.values())
     if count >= LAPSES:
         text = f"Unresponsive clients delayed cache writes {count} times in 5 minutes."

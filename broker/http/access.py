@@ -28,18 +28,18 @@ import msgspec
 from aiohttp import web
 
 from broker.errors import AccessRefused, Unavailable
-from broker.http.answers import BadRequest, error, failure, response
-from broker.http.audited import audited
-from broker.http.cookies import COOKIE, Ticket, key_of, opened, signed
-from broker.http.page_clients import EVERYBODY, Asker
+from broker.http.auditing import handle_with_audit
+from broker.http.client_pool import ANONYMOUS_ADMIN, RequestUser
+from broker.http.cookies import COOKIE, Ticket, derive_key, sign_ticket, verify_cookie
+from broker.http.responses import BadRequest, error, exception_response, response
 from broker.metadata.users import UserRecord
-from broker.security.credentials import matches
+from broker.security.credentials import verify_password
 from broker.sessions.logins import Origin
-from broker.wire.access import EVERYWHERE, NODE, AuditRecord, PasswordHash, Role
+from broker.wire.access import ALL_VHOSTS, NODE, AuditRecord, PasswordHash, Role
 
 COOKIE_S: Final = 12 * 3600
 
-IN_CLEAR: Final = (
+PASSWORD_NEEDS_TLS: Final = (
     "passwords cannot be sent over an unencrypted connection: use https:// instead of http://, "
     "or use `raftmq user`"
 )
@@ -49,19 +49,19 @@ HTTPS: Final = (
 )
 NO_LOGIN: Final = "login required: use HTTP Basic authentication, or POST to /login"
 AS_ADMIN: Final = "Log in as an admin: set RAFTMQ_USER and RAFTMQ_PASSWORD_FILE"
-ENDED: Final = "log in again: your login has expired or the account has changed"
-NOT_KNOWN: Final = "this node is starting up and has not loaded the user accounts yet"
+LOGIN_EXPIRED: Final = "log in again: your login has expired or the account has changed"
+USERS_NOT_LOADED: Final = "this node is starting up and has not loaded the user accounts yet"
 
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class Users(Protocol):
+class UserDirectory(Protocol):
     """This node's view of the cluster's user accounts."""
 
     own_key: bytes  #: lets the node's internal clients log in as any user
     get: Callable[[str], UserRecord | None]  #: looks up a user by name
-    note: Callable[[str, str, str, Mapping[str, Any], str], None]  #: see `AuditLog.decided`
+    note: Callable[[str, str, str, Mapping[str, Any], str], None]  #: see `AuditLog.record_action`
 
     async def records(self) -> list[AuditRecord]:
         """Return the most recent audit log records of all nodes, newest first."""
@@ -85,7 +85,7 @@ class Users(Protocol):
         """
 
 
-class LoginNeeded(Exception):
+class LoginRequired(Exception):
     """The request is not authenticated. The message gives the reason."""
 
 
@@ -96,10 +96,10 @@ class Credentials(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     password: str
 
 
-class WebAccess:
+class HttpAuthenticator:
     """Authenticates HTTP requests and records changes in the audit log."""
 
-    def __init__(self, users: Users | None) -> None:
+    def __init__(self, users: UserDirectory | None) -> None:
         """Authenticate against `users`, or allow every request if `users` is None."""
         self._users = users
 
@@ -107,11 +107,11 @@ class WebAccess:
         """Return the most recent audit log records, newest first."""
         return [] if self._users is None else await self._users.records()
 
-    def is_off(self) -> bool:
+    def is_security_off(self) -> bool:
         """Return True if security is known to be off, so that no login is required."""
         return self._users is None or self._users.security() is False
 
-    async def asker(self, request: web.Request) -> Asker:
+    async def authenticate(self, request: web.Request) -> RequestUser:
         """Authenticate a request and return its user.
 
         Raises:
@@ -119,22 +119,22 @@ class WebAccess:
             AccessRefused: The request is unencrypted or is a cross-site write.
             Unavailable: The credentials cannot be verified right now.
         """
-        users = self._needed()
+        users = self._users_if_login_required()
         if users is None:
-            return EVERYBODY
+            return ANONYMOUS_ADMIN
         origin, header = _safe_origin(request), request.headers.get("Authorization")
         if COOKIE in request.cookies:
             # The cookie takes precedence, because the header may carry credentials for a reverse
             # proxy in front of this node.
             try:
-                return _asker(await _owner(users, request.cookies[COOKIE]))
-            except LoginNeeded:
+                return _request_user(await _user_from_cookie(users, request.cookies[COOKIE]))
+            except LoginRequired:
                 if header is None:
                     raise
-        if header is None or (_is_of_page(request.headers) and not _is_basic(header)):
-            raise LoginNeeded(NO_LOGIN)
-        user, password = _basic(header)
-        return _asker(await _checked(users, user, password, origin))
+        if header is None or (_is_browser_script(request.headers) and not _is_basic(header)):
+            raise LoginRequired(NO_LOGIN)
+        user, password = _parse_basic_auth(header)
+        return _request_user(await _verify_password(users, user, password, origin))
 
     def may_see_nodes(self, request: web.Request) -> bool:
         """Return whether the addresses of the other nodes may be disclosed to a browser.
@@ -145,23 +145,23 @@ class WebAccess:
         if self._users is None or self._users.security() is False:
             return True
         cookie = request.cookies.get(COOKIE, "")
-        return opened(cookie, map(key_of, self._users.secrets())) is not None
+        return verify_cookie(cookie, map(derive_key, self._users.secrets())) is not None
 
     async def login(self, request: web.Request, body: Credentials) -> web.Response:
         """Verify the password and return a response that sets the login cookie."""
-        users = self._needed()
+        users = self._users_if_login_required()
         if users is None:
-            return response(_shown(EVERYBODY))
+            return response(_user_json(ANONYMOUS_ADMIN))
         origin = _safe_origin(request)
         password = body.password.encode()
-        record = await _checked(users, body.user, password, origin)
-        used = await asyncio.to_thread(_used, record, password)
-        answer = response(_shown(_asker(record)))
+        record = await _verify_password(users, body.user, password, origin)
+        used = await asyncio.to_thread(_matching_hash, record, password)
+        answer = response(_user_json(_request_user(record)))
         _set_cookie(request, answer, _cookie_for(record, used, users.secrets()[0]), COOKIE_S)
         return answer
 
-    async def answer(
-        self, request: web.Request, asker: Asker, handler: _Handler
+    async def handle_audited(
+        self, request: web.Request, asker: RequestUser, handler: _Handler
     ) -> web.StreamResponse:
         """Handle an authenticated request, and write an audit record if it is a change."""
         users = self._users
@@ -173,70 +173,72 @@ class WebAccess:
         def write(did: str, what: Mapping[str, Any], outcome: str) -> None:
             users.note(asker.user, address, did, what, outcome)
 
-        return await audited(request, lambda: _answer_or_failure(request, handler), write)
+        return await handle_with_audit(request, lambda: _response_or_error(request, handler), write)
 
-    def _needed(self) -> Users | None:
+    def _users_if_login_required(self) -> UserDirectory | None:
         """Return the user accounts, or None if no login is required."""
         if self._users is None or (security := self._users.security()) is False:
             return None
         if security is None:
-            raise Unavailable(NOT_KNOWN)
+            raise Unavailable(USERS_NOT_LOADED)
         return self._users
 
 
-async def _checked(users: Users, name: str, password: bytes, origin: Origin) -> UserRecord:
+async def _verify_password(
+    users: UserDirectory, name: str, password: bytes, origin: Origin
+) -> UserRecord:
     """Verify a user name and password, and return the user's record."""
     if not password:
-        raise LoginNeeded(NO_LOGIN)
+        raise LoginRequired(NO_LOGIN)
     try:
         await users.check(name, password, origin)
     except AccessRefused as wrong:
-        raise LoginNeeded(str(wrong)) from None
+        raise LoginRequired(str(wrong)) from None
     record = users.get(name)
     if record is None:
-        raise LoginNeeded(ENDED)
+        raise LoginRequired(LOGIN_EXPIRED)
     return record
 
 
-async def _owner(users: Users, cookie: str) -> UserRecord:
+async def _user_from_cookie(users: UserDirectory, cookie: str) -> UserRecord:
     """Validate a login cookie and return the record of its user."""
-    ticket = opened(cookie, map(key_of, users.secrets()))
+    ticket = verify_cookie(cookie, map(derive_key, users.secrets()))
     if ticket is None:
-        raise LoginNeeded(ENDED)
+        raise LoginRequired(LOGIN_EXPIRED)
     if ticket.user == NODE:
-        return UserRecord(NODE, [], {EVERYWHERE: Role.MONITOR}, 0)
+        return UserRecord(NODE, [], {ALL_VHOSTS: Role.MONITOR}, 0)
     record = users.get(ticket.user)
     if ticket.changed > (record.changed if record is not None else 0):
         await users.refresh()  # the cookie was issued by a node that is ahead of this one
         record = users.get(ticket.user)
-    if record is None or not _counts(ticket, record):
-        raise LoginNeeded(ENDED)
+    if record is None or not _is_ticket_valid(ticket, record):
+        raise LoginRequired(LOGIN_EXPIRED)
     return record
 
 
 # --- Middleware and handlers --------------------------------------------------------------
 
 
-ACCESS: Final = web.AppKey("access", WebAccess)
-OPEN_ANSWERS: Final = web.AppKey("open_answers", set[Any])
+ACCESS: Final = web.AppKey("access", HttpAuthenticator)
+PUBLIC_HANDLERS: Final = web.AppKey("open_answers", set[Any])
 """Handlers of the routes that require no login."""
-_ASKER: ContextVar[Asker] = ContextVar("asker")
+_CURRENT_USER: ContextVar[RequestUser] = ContextVar("asker")
 
 
 @web.middleware
-async def known_users(request: web.Request, handler: _Handler) -> web.StreamResponse:
+async def require_login(request: web.Request, handler: _Handler) -> web.StreamResponse:
     """Require a login for everything except public routes, including unknown paths."""
     try:
-        if request.match_info.handler in request.app[OPEN_ANSWERS]:
+        if request.match_info.handler in request.app[PUBLIC_HANDLERS]:
             return await handler(request)
-        asker = await request.app[ACCESS].asker(request)
-        token = _ASKER.set(asker)
+        asker = await request.app[ACCESS].authenticate(request)
+        token = _CURRENT_USER.set(asker)
         try:
-            return await request.app[ACCESS].answer(request, asker, handler)
+            return await request.app[ACCESS].handle_audited(request, asker, handler)
         finally:
-            _ASKER.reset(token)
-    except LoginNeeded as needed:
-        return _login_needed(request, str(needed))
+            _CURRENT_USER.reset(token)
+    except LoginRequired as needed:
+        return _unauthorized_response(request, str(needed))
 
 
 async def hide_versions(request: web.Request, answer: web.StreamResponse) -> None:
@@ -244,18 +246,18 @@ async def hide_versions(request: web.Request, answer: web.StreamResponse) -> Non
     answer.headers["Server"] = "RaftMQ"
 
 
-async def _answer_or_failure(request: web.Request, handler: _Handler) -> web.StreamResponse:
+async def _response_or_error(request: web.Request, handler: _Handler) -> web.StreamResponse:
     try:
         return await handler(request)
     except web.HTTPException as fault:
-        return told_as_json(request, fault)
+        return http_error_response(request, fault)
     except Exception as fault:
-        if (answer := failure(fault)) is None:
+        if (answer := exception_response(fault)) is None:
             raise
         return answer
 
 
-def told_as_json(request: web.Request, fault: web.HTTPException) -> web.Response:
+def http_error_response(request: web.Request, fault: web.HTTPException) -> web.Response:
     """Convert an aiohttp exception to the API's JSON error format."""
     answer = error(fault.status, f"{fault.reason}: {request.path}")
     if "Allow" in fault.headers:
@@ -263,21 +265,21 @@ def told_as_json(request: web.Request, fault: web.HTTPException) -> web.Response
     return answer
 
 
-def asker_of_request() -> Asker:
+def current_user() -> RequestUser:
     """Return the user of the current request. Not available on public routes."""
-    return _ASKER.get()
+    return _CURRENT_USER.get()
 
 
-def permit(request: web.Request, role: Role, vhost: str) -> None:
+def require_role(request: web.Request, role: Role, vhost: str) -> None:
     """Raise `AccessRefused` unless the current user has at least `role` in `vhost`.
 
     A `vhost` of `*` requires the role in all virtual hosts.
     """
-    asker = asker_of_request()
+    asker = current_user()
     has = asker.role(vhost)
     if has >= role:
         return
-    where = "all virtual hosts (*)" if vhost == EVERYWHERE else f"virtual host '{vhost}'"
+    where = "all virtual hosts (*)" if vhost == ALL_VHOSTS else f"virtual host '{vhost}'"
     needed = f"{request.method} {request.path} requires the {role.name.lower()} role in {where}"
     actual = f"the {has.name.lower()} role" if has else "no role"
     if asker.user == NODE:
@@ -307,34 +309,34 @@ async def audit(request: web.Request) -> object:
 
 async def me(request: web.Request) -> object:
     """Return the current user and their roles."""
-    return _shown(asker_of_request())
+    return _user_json(current_user())
 
 
 # --- Authentication -----------------------------------------------------------------------
 
 
-def _asker(record: UserRecord) -> Asker:
-    return Asker(record.name, record.grants)
+def _request_user(record: UserRecord) -> RequestUser:
+    return RequestUser(record.name, record.grants)
 
 
-def _shown(asker: Asker) -> dict[str, object]:
+def _user_json(asker: RequestUser) -> dict[str, object]:
     roles = {vhost: Role(role).name.lower() for vhost, role in asker.grants.items()}
-    return {"user": asker.user, "roles": roles, "security": asker is not EVERYBODY}
+    return {"user": asker.user, "roles": roles, "security": asker is not ANONYMOUS_ADMIN}
 
 
-def _login_needed(request: web.Request, text: str) -> web.Response:
+def _unauthorized_response(request: web.Request, text: str) -> web.Response:
     """Return a 401 response.
 
     `WWW-Authenticate` is omitted for requests made by browser scripts, because it would make the
     browser open its own login dialog.
     """
     answer = error(web.HTTPUnauthorized.status_code, text)
-    if not _is_of_page(request.headers):
+    if not _is_browser_script(request.headers):
         answer.headers["WWW-Authenticate"] = 'Basic realm="RaftMQ", charset="UTF-8"'
     return answer
 
 
-def _is_of_page(headers: Mapping[str, str]) -> bool:
+def _is_browser_script(headers: Mapping[str, str]) -> bool:
     """Return whether a browser script sent the request, as opposed to a navigation.
 
     Requests from clients other than browsers also return False.
@@ -352,15 +354,15 @@ def _safe_origin(request: web.Request) -> Origin:
     origin = _origin(request)
     if not origin.is_safe:
         raise AccessRefused(HTTPS)
-    if is_of_another_page(request.method, request.headers):
+    if is_cross_site_write(request.method, request.headers):
         raise AccessRefused("cross-site write requests are not allowed")
     return origin
 
 
-def refuse_clear_text(request: web.Request) -> None:
+def require_encryption(request: web.Request) -> None:
     """Raise `AccessRefused` if the request crossed the network unencrypted."""
     if not _origin(request).is_safe:
-        raise AccessRefused(IN_CLEAR)
+        raise AccessRefused(PASSWORD_NEEDS_TLS)
 
 
 def _origin(request: web.Request) -> Origin:
@@ -378,7 +380,7 @@ def _origin(request: web.Request) -> Origin:
     return Origin("127.0.0.1" if theirs == ours != "?" else theirs, encrypted=request.secure)
 
 
-def is_of_another_page(method: str, headers: Mapping[str, str]) -> bool:
+def is_cross_site_write(method: str, headers: Mapping[str, str]) -> bool:
     """Return whether the request is a cross-site write made by a browser."""
     if method in ("GET", "HEAD"):
         return False
@@ -393,7 +395,7 @@ def _is_basic(header: str) -> bool:
     return header.partition(" ")[0].lower() == "basic"
 
 
-def _basic(header: str) -> tuple[str, bytes]:
+def _parse_basic_auth(header: str) -> tuple[str, bytes]:
     """Parse the user name and password from an HTTP Basic `Authorization` header."""
     coded = header.partition(" ")[2]
     try:
@@ -414,37 +416,39 @@ def _set_cookie(request: web.Request, answer: web.Response, value: str, max_age_
     )
 
 
-def _counting(record: UserRecord) -> list[PasswordHash]:
+def _unexpired_passwords(record: UserRecord) -> list[PasswordHash]:
     """Return the user's unexpired password hashes."""
     unix_ms = time.time() * 1000
     return [kept for kept in record.passwords if not 0 < kept.until_ms <= unix_ms]
 
 
-def _used(record: UserRecord, password: bytes) -> PasswordHash:
+def _matching_hash(record: UserRecord, password: bytes) -> PasswordHash:
     """Return the stored hash that matches a password that has already been verified."""
-    newest, *older = _counting(record) or record.passwords
-    return next((kept for kept in older if matches(password, kept)), newest)
+    newest, *older = _unexpired_passwords(record) or record.passwords
+    return next((kept for kept in older if verify_password(password, kept)), newest)
 
 
-def _mark(password: PasswordHash) -> bytes:
+def _fingerprint(password: PasswordHash) -> bytes:
     return blake2b(password.salt + password.digest, digest_size=8).digest()
 
 
-def _mark_of_all(record: UserRecord) -> bytes:
+def _fingerprint_all(record: UserRecord) -> bytes:
     # Exclude the hashing cost, so that nodes of all versions compute the same fingerprint.
     fields = [(each.salt, each.digest, each.until_ms) for each in record.passwords]
     return blake2b(msgspec.msgpack.encode(fields), digest_size=8).digest()
 
 
-def _counts(ticket: Ticket, record: UserRecord) -> bool:
+def _is_ticket_valid(ticket: Ticket, record: UserRecord) -> bool:
     """Return whether a cookie is still valid for a user. Role changes do not revoke it."""
     if ticket.password:
-        return ticket.password in map(_mark, _counting(record))
-    return (record.changed, _mark_of_all(record)) == (ticket.changed, ticket.mark)
+        return ticket.password in map(_fingerprint, _unexpired_passwords(record))
+    return (record.changed, _fingerprint_all(record)) == (ticket.changed, ticket.mark)
 
 
 def _cookie_for(record: UserRecord, used: PasswordHash, secret: bytes) -> str:
     """Return a new login cookie that is tied to the password hash `used`."""
     ends_s = int(time.time()) + COOKIE_S
-    ticket = Ticket(record.name, ends_s, record.changed, _mark_of_all(record), _mark(used))
-    return signed(ticket, key_of(secret))
+    ticket = Ticket(
+        record.name, ends_s, record.changed, _fingerprint_all(record), _fingerprint(used)
+    )
+    return sign_ticket(ticket, derive_key(secret))

@@ -10,32 +10,32 @@ import msgspec
 from aiohttp import web
 
 from broker.actions.action import Action, ReadAction
-from broker.actions.fields import parts_of
+from broker.actions.fields import split_annotation
 from broker.actions.nodes import LeaderChange, NodeAction, NodeChange
 from broker.actions.tasks.run_filters import FILTER_NAMES, RunFilters
-from broker.client.tasks.numbers import TaskNumbers
 from broker.client.tasks.runs import RunPage
-from broker.http.answers import or_not_found
+from broker.client.tasks.stats import TaskNumbers
+from broker.http.client_pool import UserClient
 from broker.http.endpoints import (
+    BOOLEAN,
     CURSOR,
     ID_MAX,
     IDS,
     TEXT,
     TEXT_OR_EMPTY,
-    YES,
     Body,
     Endpoint,
     Field,
     number,
 )
-from broker.http.node_pages import NodePages
-from broker.http.page_clients import PageClient
-from broker.http.shared_answers import SharedAnswers
+from broker.http.node_handlers import NodeHandlers
+from broker.http.responses import or_not_found
+from broker.http.shared_responses import SharedResponses
 
-_IN_QUERY: Final[dict[Any, Field]] = {str: TEXT, bool: YES, tuple[int, ...]: IDS}
+_IN_QUERY: Final[dict[Any, Field]] = {str: TEXT, bool: BOOLEAN, tuple[int, ...]: IDS}
 _MAY_BE_EMPTY: Final = {"domain": TEXT_OR_EMPTY, "after": CURSOR}
 """Query parameters that may be empty, meaning the default lock domain or the first page."""
-_LATE: Final = {"Client": PageClient, "RunPage": RunPage, "TaskNumbers": TaskNumbers}
+_DEFERRED_TYPES: Final = {"Client": UserClient, "RunPage": RunPage, "TaskNumbers": TaskNumbers}
 """Types that actions reference without importing them, to keep CLI startup fast."""
 _NUMBER: Final = number(ID_MAX)
 _NODE: Final = Body(NodeChange, "send a node name")
@@ -58,16 +58,16 @@ def endpoint(
     sent = [
         each
         for each in told
-        if each not in in_path and not parts_of(each.type).in_command.is_only_command
+        if each not in in_path and not split_annotation(each.type).in_command.is_only_command
     ]
-    numbers = [each.name for each in in_path if parts_of(each.type).kind is int]
+    numbers = [each.name for each in in_path if split_annotation(each.type).kind is int]
     for name in numbers:
         path = path.replace(f"{{{name}}}", rf"{{{name}:\d+}}")
     names = {each.encode_name: each.name for each in told}
     shared_s = action.shared_s if issubclass(action, ReadAction) else 0.0
-    shared = SharedAnswers(shared_s) if shared_s else None
+    shared = SharedResponses(shared_s) if shared_s else None
 
-    def act(client: PageClient, body: msgspec.Struct | None = None, **given: Any) -> Any:
+    def act(client: UserClient, body: msgspec.Struct | None = None, **given: Any) -> Any:
         given = {names.get(name, name): value for name, value in given.items()}
         given |= {name: _NUMBER.read(name, given[name]) for name in numbers}
         wanted = action(**given, **({} if body is None else msgspec.structs.asdict(body)))
@@ -84,32 +84,32 @@ def endpoint(
     if action.asks_for_vhost:
         query["vhost"] = TEXT
     if action.method in ("GET", "DELETE"):
-        query |= {each.encode_name: _in_query(each) for each in sent}
+        query |= {each.encode_name: _query_field(each) for each in sent}
     elif sent:
         filters = FILTER_NAMES if issubclass(action, RunFilters) else ()
-        body = Body(_body_type(action, sent), needed=_needed(sent), filters=filters)
+        body = Body(_body_type(action, sent), needed=_required_fields_hint(sent), filters=filters)
     answer = answer or (act if issubclass(action, ReadAction) else after(act))
     return Endpoint(
         action.method,
         path,
-        action.name_for_clients(),
+        action.operation_id(),
         action.role,
         answer,
         query or None,
         body,
-        view=_view(action),
+        view=_response_type(action),
         about=action.help(),
     )
 
 
-def _in_query(field: msgspec.structs.FieldInfo) -> Field:
-    kind, meta, _ = parts_of(field.type)
+def _query_field(field: msgspec.structs.FieldInfo) -> Field:
+    kind, meta, _ = split_annotation(field.type)
     if kind is int:
         return number(int(meta.le or ID_MAX), int(meta.ge or 0))
     return _MAY_BE_EMPTY.get(field.name) or _IN_QUERY[kind]
 
 
-def node_endpoint(action: type[NodeAction], node: NodePages) -> Endpoint:
+def node_endpoint(action: type[NodeAction], node: NodeHandlers) -> Endpoint:
     """Build the endpoint for a membership or leadership action."""
     is_member_change = get_type_hints(action.request)["return"] is NodeChange
     change = node.change_members if is_member_change else node.change_leaders
@@ -120,7 +120,7 @@ def node_endpoint(action: type[NodeAction], node: NodePages) -> Endpoint:
     return Endpoint(
         action.method,
         action.path,
-        action.name_for_clients(),
+        action.operation_id(),
         action.role,
         answer,
         body=_NODE if is_member_change else _LEADER,
@@ -128,9 +128,9 @@ def node_endpoint(action: type[NodeAction], node: NodePages) -> Endpoint:
     )
 
 
-def _view(action: type[Action]) -> Any:
+def _response_type(action: type[Action]) -> Any:
     """Return the response type of an action, without None, which becomes a 404."""
-    view = get_type_hints(action.act, localns=_LATE)["return"]
+    view = get_type_hints(action.act, localns=_DEFERRED_TYPES)["return"]
     return next((kind for kind in get_args(view) if NoneType in get_args(view)), view)
 
 
@@ -156,7 +156,7 @@ def _default(field: msgspec.structs.FieldInfo) -> Any:
     return field.default
 
 
-def _needed(fields: list[msgspec.structs.FieldInfo]) -> str:
+def _required_fields_hint(fields: list[msgspec.structs.FieldInfo]) -> str:
     """Return an error hint that lists the required fields, or "" if there are none."""
     names = [each.name for each in fields if each.required]
     return f"send {' and '.join(names)}" if names else ""

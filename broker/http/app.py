@@ -26,27 +26,27 @@ from aiohttp import web
 
 from broker.http.access import (
     ACCESS,
-    OPEN_ANSWERS,
-    Users,
-    WebAccess,
+    PUBLIC_HANDLERS,
+    HttpAuthenticator,
+    UserDirectory,
     hide_versions,
-    known_users,
-    told_as_json,
+    http_error_response,
+    require_login,
 )
-from broker.http.answers import error, failure
-from broker.http.audited import ACCEPTED_FIELDS, AcceptedFields
+from broker.http.auditing import ACCEPTED_FIELDS, AcceptedFields
+from broker.http.client_pool import ClientPool
+from broker.http.dashboard import Handler, add_dashboard, serve_dashboard
 from broker.http.dot_segments import unescape_dot_segments
 from broker.http.endpoints import BODY_BYTES_MAX, OPEN
 from broker.http.known_hosts import KnownHosts
 from broker.http.known_hosts import known_hosts as known_hosts
 from broker.http.malformed_requests import requests_logger
-from broker.http.node_pages import DOCUMENT, Documents, EngineView, NodePages
+from broker.http.node_handlers import DOCUMENT, EngineView, LazyOpenApiDocument, NodeHandlers
 from broker.http.openapi import document
-from broker.http.overview import ClusterPages
-from broker.http.page_clients import WebClients
+from broker.http.overview import ClusterHandlers
 from broker.http.request_progress import report_progress
+from broker.http.responses import error, exception_response
 from broker.http.routes import routes
-from broker.http.web_page import Handler, add_page, serve_page
 from broker.wire.status import excerpt
 
 logger = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ async def start_web(
     hosts: KnownHosts | None = None,
     listen: Callable[[Callable[[], asyncio.BaseProtocol]], None] | None = None,
     ca: str | None = None,
-    users: Users | None = None,
+    users: UserDirectory | None = None,
 ) -> web.AppRunner:
     """Start the HTTP server on the running event loop.
 
@@ -91,7 +91,7 @@ async def start_web(
     scheme, query = ("raftmq", "") if ca is None else ("raftmqs", f"?ca={quote(ca)}" if ca else "")
     own_key = users.own_key if users is not None else b""
     made_by = (
-        WebClients(lambda vhost: f"{scheme}://{clients}/{vhost}{query}", own_key)
+        ClientPool(lambda vhost: f"{scheme}://{clients}/{vhost}{query}", own_key)
         if clients
         else None
     )
@@ -115,8 +115,8 @@ async def start_web(
 def application(
     engine_view: EngineView,
     hosts: KnownHosts | None = None,
-    clients: WebClients | None = None,
-    users: Users | None = None,
+    clients: ClientPool | None = None,
+    users: UserDirectory | None = None,
 ) -> web.Application:
     """Build the aiohttp application without binding a socket."""
     app = web.Application(
@@ -125,30 +125,30 @@ def application(
             _json_errors,
             _known_hosts,
             unescape_dot_segments,
-            serve_page,
-            known_users,
+            serve_dashboard,
+            require_login,
             _json_posts,
         ],
         client_max_size=BODY_BYTES_MAX,
     )
-    add_page(app, lambda: engine_view.members())
+    add_dashboard(app, lambda: engine_view.members())
     app[_HOSTS] = hosts or KnownHosts()
-    app[ACCESS] = WebAccess(users)
+    app[ACCESS] = HttpAuthenticator(users)
     app.on_response_prepare.append(hide_versions)
-    app[OPEN_ANSWERS] = set()
+    app[PUBLIC_HANDLERS] = set()
     app[ACCEPTED_FIELDS] = {}
-    cluster = ClusterPages(engine_view)
-    app.on_startup.append(cluster.begin)
-    table = routes(NodePages(engine_view), cluster)
-    app[DOCUMENT] = Documents(lambda: document(table))
+    cluster = ClusterHandlers(engine_view)
+    app.on_startup.append(cluster.bind_loop)
+    table = routes(NodeHandlers(engine_view), cluster)
+    app[DOCUMENT] = LazyOpenApiDocument(lambda: document(table))
     for route in table:
-        if clients is not None or not route.asks_cluster:
+        if clients is not None or not route.needs_client:
             answer = route.handler(clients)
             app.add_routes([web.route(route.method, route.path, answer)])
             accepted = AcceptedFields(tuple(route.query or ()), route.body_fields)
             app[ACCEPTED_FIELDS][answer] = accepted
             if route.role is OPEN:
-                app[OPEN_ANSWERS].add(answer)
+                app[PUBLIC_HANDLERS].add(answer)
     if clients is not None:
         app.on_shutdown.append(clients.close)
     return app
@@ -161,9 +161,9 @@ async def _known_hosts(request: web.Request, handler: Handler) -> web.StreamResp
     With security on, any host name is allowed, because the browser has no login cookie for another
     site's name.
     """
-    if not request.app[ACCESS].is_off():
+    if not request.app[ACCESS].is_security_off():
         return await handler(request)
-    fault = request.app[_HOSTS].fault(request.method, request.path, request.headers)
+    fault = request.app[_HOSTS].rejection_reason(request.method, request.path, request.headers)
     return error(MISDIRECTED, fault) if fault else await handler(request)
 
 
@@ -181,9 +181,9 @@ async def _json_errors(request: web.Request, handler: Handler) -> web.StreamResp
     try:
         return await handler(request)
     except web.HTTPException as fault:
-        return told_as_json(request, fault)
+        return http_error_response(request, fault)
     except Exception as fault:
-        if (told := failure(fault)) is not None:
+        if (told := exception_response(fault)) is not None:
             return told
         if isinstance(fault, OSError) and request.transport is None:
             return error(400, "the connection closed before the request was complete")

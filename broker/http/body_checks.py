@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.http.answers import BadRequest
+from broker.http.responses import BadRequest
 from broker.wire.status import excerpt
 
 _EMPTY_VALUES: Final = ("", ())

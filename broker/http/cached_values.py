@@ -11,7 +11,7 @@ from broker.actions.action import DoneView
 from broker.actions.fields import Seconds
 from broker.client.aio_cache import AsyncCache
 from broker.errors import Code, Refused
-from broker.http.page_clients import PageClient
+from broker.http.client_pool import UserClient
 
 
 class NewValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -30,7 +30,7 @@ class ValueView(msgspec.Struct, frozen=True):
     version: int  #: changes on every write
 
 
-async def read(client: PageClient, cache: str, key: str) -> ValueView:
+async def read(client: UserClient, cache: str, key: str) -> ValueView:
     """Return the cached value of a key."""
     found = await AsyncCache(client.cache(cache)).look(key)
     if found is None:
@@ -38,7 +38,7 @@ async def read(client: PageClient, cache: str, key: str) -> ValueView:
     return ValueView(*found)
 
 
-async def write(client: PageClient, cache: str, key: str, body: NewValue) -> DoneView:
+async def write(client: UserClient, cache: str, key: str, body: NewValue) -> DoneView:
     """Store a value in a cache.
 
     Once the response is received, no client can read an older value.
@@ -57,7 +57,7 @@ async def write(client: PageClient, cache: str, key: str, body: NewValue) -> Don
     return DoneView()
 
 
-async def delete(client: PageClient, cache: str, key: str) -> DoneView:
+async def delete(client: UserClient, cache: str, key: str) -> DoneView:
     """Delete a cached value.
 
     `done` is 0 if the key did not exist.

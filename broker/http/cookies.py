@@ -3,7 +3,7 @@
     32-byte signature | Ticket in MessagePack        encoded as URL-safe base64
 
 The signing key is derived from the cluster secret, so every node accepts every other node's
-cookies. A command that can read the secret gets a cookie from `for_node` and may read node status
+cookies. A command that can read the secret gets a cookie from `node_cookie` and may read node status
 without a user account. Scripts that stop a node therefore need no password and are unaffected by
 password changes.
 """
@@ -22,7 +22,7 @@ from broker.wire.access import NODE
 
 COOKIE: Final = "raftmq"
 NODE_S: Final = 300
-"""Lifetime in seconds of a `for_node` cookie. A new one is created for each request."""
+"""Lifetime in seconds of a `node_cookie` cookie. A new one is created for each request."""
 _KEY_TEXT: Final = b"raftmq cookie 1"
 
 
@@ -39,18 +39,18 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     """
 
 
-def key_of(secret: bytes) -> bytes:
+def derive_key(secret: bytes) -> bytes:
     """Derive the cookie signing key from a cluster secret."""
     return hmac.digest(secret, _KEY_TEXT, "sha256")
 
 
-def signed(ticket: Ticket, key: bytes) -> str:
+def sign_ticket(ticket: Ticket, key: bytes) -> str:
     """Encode and sign a ticket, and return it as a cookie value."""
     said = msgspec.msgpack.encode(ticket)
     return urlsafe_b64encode(hmac.digest(key, said, "sha256") + said).decode().rstrip("=")
 
 
-def opened(cookie: str, keys: Iterable[bytes]) -> Ticket | None:
+def verify_cookie(cookie: str, keys: Iterable[bytes]) -> Ticket | None:
     """Verify and decode a cookie. Return None if it is invalid or has expired."""
     try:
         data = urlsafe_b64decode(cookie + "=" * (-len(cookie) % 4))
@@ -63,6 +63,6 @@ def opened(cookie: str, keys: Iterable[bytes]) -> Ticket | None:
     return ticket if ticket.ends_s > time.time() else None
 
 
-def for_node(secret: bytes) -> str:
+def node_cookie(secret: bytes) -> str:
     """Return a short-lived cookie for a command that has access to the cluster secret."""
-    return signed(Ticket(NODE, int(time.time()) + NODE_S), key_of(secret))
+    return sign_ticket(Ticket(NODE, int(time.time()) + NODE_S), derive_key(secret))

@@ -11,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from broker.http.web_page import Handler
+from broker.http.dashboard import Handler
 
 ESCAPES: Final = {"=.": ".", "=..": ".."}
 

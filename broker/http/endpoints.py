@@ -28,21 +28,21 @@ import msgspec
 from aiohttp import web
 
 from broker.http import access
-from broker.http.answers import BadRequest, response
 from broker.http.body_checks import check_fields, empty_field
-from broker.http.page_clients import WebClients
+from broker.http.client_pool import ClientPool
+from broker.http.responses import BadRequest, response
 from broker.system.text_files import as_utf_8
-from broker.wire.access import EVERYWHERE, NODE, Role
+from broker.wire.access import ALL_VHOSTS, NODE, Role
 from broker.wire.booleans import parse_boolean
-from broker.wire.nesting import IS_UNLIMITED, refuse_deep_json
+from broker.wire.nesting import IS_UNLIMITED, check_json_nesting
 from broker.wire.status import excerpt
 
-LEAST_BYTES: Final = 1400
+COMPRESS_BYTES_MIN: Final = 1400
 """Minimum response size for compression. Smaller responses fit in one packet."""
 LARGE_BYTES: Final = 16 << 10
 """Response size from which compression runs in a thread, off the event loop."""
-REMEMBERED: Final = 8
-REMEMBERED_BYTES_MAX: Final = 1 << 20
+GZIP_CACHE_ENTRIES: Final = 8
+GZIP_CACHE_BYTES_MAX: Final = 1 << 20
 LEVEL: Final = 1
 """The gzip compression level. Higher levels are much slower and save little."""
 
@@ -50,7 +50,7 @@ _compressed: OrderedDict[str, bytes] = OrderedDict()
 _lock = threading.Lock()
 
 
-def compressed(answer: web.Response, asked: Mapping[str, str]) -> web.Response:
+def apply_etag_and_gzip(answer: web.Response, asked: Mapping[str, str]) -> web.Response:
     """Apply ETag validation and gzip compression to a GET response. Thread-safe.
 
     Args:
@@ -66,7 +66,7 @@ def compressed(answer: web.Response, asked: Mapping[str, str]) -> web.Response:
     if headers["ETag"] in known or "*" in known:
         return web.Response(status=304, headers=headers)
     answer.headers.update(headers)
-    if len(body) >= LEAST_BYTES and "gzip" in asked.get("Accept-Encoding", "").lower():
+    if len(body) >= COMPRESS_BYTES_MIN and "gzip" in asked.get("Accept-Encoding", "").lower():
         answer.headers["Content-Encoding"] = "gzip"
         answer.body = _gzipped(tag, body)
     return answer
@@ -80,9 +80,9 @@ def _gzipped(tag: str, body: bytes) -> bytes:
         made = _compressed.pop(tag, None)
         if made is None:
             made = gzip.compress(body, LEVEL, mtime=0)
-        if len(made) <= REMEMBERED_BYTES_MAX:
+        if len(made) <= GZIP_CACHE_BYTES_MAX:
             _compressed[tag] = made
-            if len(_compressed) > REMEMBERED:
+            if len(_compressed) > GZIP_CACHE_ENTRIES:
                 _compressed.popitem(last=False)
         return made
 
@@ -120,7 +120,7 @@ class Field(NamedTuple):
 BODY_BYTES_MAX: Final = 64 << 10
 LARGE_BODY_BYTES_MAX: Final = 8 << 20
 """Body size limit for messages, tasks and cached values."""
-GONE_S: Final = 1.0
+DISCONNECT_POLL_S: Final = 1.0
 """Interval in seconds at which a pending request checks whether its client disconnected."""
 DECODED_BYTES_MAX: Final = 64 << 10
 """Body size above which decoding runs in a thread, off the event loop."""
@@ -194,14 +194,14 @@ class Endpoint(NamedTuple):
         return iscoroutinefunction(self.answer) and "client" in signature(self.answer).parameters
 
     @property
-    def asks_cluster(self) -> bool:
+    def needs_client(self) -> bool:
         """Whether the handler needs a cluster client."""
         return self.awaits_client or not iscoroutinefunction(self.answer)
 
     @property
-    def is_about_nodes(self) -> bool:
+    def is_node_level(self) -> bool:
         """Whether this is a node-level route, which requires its role in all virtual hosts."""
-        return bool(self.role) and not self.asks_cluster
+        return bool(self.role) and not self.needs_client
 
     @property
     def names_vhost(self) -> bool:
@@ -216,52 +216,60 @@ class Endpoint(NamedTuple):
             return ()
         return getattr(self.body.type, "__struct_encode_fields__", None)
 
-    def handler(self, clients: WebClients | None) -> Callable[[web.Request], Any]:
+    def handler(self, clients: ClientPool | None) -> Callable[[web.Request], Any]:
         """Build the aiohttp handler that authorizes, parses and dispatches requests."""
-        awaits_client, asks_cluster = self.awaits_client, self.asks_cluster
+        awaits_client, asks_cluster = self.awaits_client, self.needs_client
         in_body = self.body is not None and hasattr(self.body.type, "vhost")
 
         async def handle(request: web.Request) -> web.Response:
             if self.role and not asks_cluster:
-                access.permit(request, self.role, EVERYWHERE)
+                access.require_role(request, self.role, ALL_VHOSTS)
             given = {**request.match_info, **self._parse_query(request)}
             if clients is None or not asks_cluster:
                 given |= await self._parse_body(request)
-                return await self._sent(request, response(await self.answer(request, **given)))
-            role, asker = self.role or USER, access.asker_of_request()
+                return await self._finish_response(
+                    request, response(await self.answer(request, **given))
+                )
+            role, asker = self.role or USER, access.current_user()
             vhost = given.pop("vhost", None) or "/"
             if not self.names_vhost:
-                vhost = asker.place_for(role)
+                vhost = asker.vhost_with_role(role)
             if not in_body:
-                access.permit(request, role, vhost)
+                access.require_role(request, role, vhost)
             given |= await self._parse_body(request)
             if in_body:
                 vhost = given["body"].vhost
-                access.permit(request, role, vhost)
+                access.require_role(request, role, vhost)
             if self.is_summary and asker.role(vhost) < APP:
                 asker = asker._replace(reader=NODE)
             if awaits_client:
-                answer = clients.await_answer(
+                answer = clients.run_on_loop(
                     vhost, lambda client: self.answer(client, **given), asker
                 )
-                return await self._sent(request, await _while_asked(request, answer))
+                return await self._finish_response(
+                    request, await _cancel_on_disconnect(request, answer)
+                )
 
             def respond(client: Any) -> web.Response:
                 answer = response(self.answer(client, **given))
-                return compressed(answer, request.headers) if request.method == "GET" else answer
+                return (
+                    apply_etag_and_gzip(answer, request.headers)
+                    if request.method == "GET"
+                    else answer
+                )
 
-            return await clients.answer(vhost, respond, asker)
+            return await clients.run_in_thread(vhost, respond, asker)
 
         return handle
 
-    async def _sent(self, request: web.Request, answer: web.Response) -> web.Response:
+    async def _finish_response(self, request: web.Request, answer: web.Response) -> web.Response:
         """Add an ETag to a GET response and compress it, in a thread if it is large."""
         body = answer.body
         if request.method != "GET" or not isinstance(body, bytes):
             return answer
         if len(body) < LARGE_BYTES:
-            return compressed(answer, request.headers)
-        return await asyncio.to_thread(compressed, answer, request.headers)
+            return apply_etag_and_gzip(answer, request.headers)
+        return await asyncio.to_thread(apply_etag_and_gzip, answer, request.headers)
 
     def _parse_query(self, request: web.Request) -> dict[str, Any]:
         """Parse the query string into keyword arguments for `answer`."""
@@ -279,7 +287,7 @@ class Endpoint(NamedTuple):
     async def _parse_body(self, request: web.Request) -> dict[str, Any]:
         """Parse the body into a keyword argument for `answer`, if the route accepts one."""
         if self.body is not None:
-            return {"body": await _read(self.body, request)}
+            return {"body": await _read_body(self.body, request)}
         if request.body_exists:
             try:
                 # Many clients send `{}` or `null` with every request.
@@ -298,14 +306,14 @@ class Endpoint(NamedTuple):
         return f"this route accepts {' and '.join(accepted) or 'no fields'}"
 
 
-async def _while_asked(
+async def _cancel_on_disconnect(
     request: web.Request, answer: Coroutine[Any, Any, web.Response]
 ) -> web.Response:
     """Await a handler, canceling it if the client disconnects."""
     task = asyncio.create_task(answer)
     try:
         while not task.done():
-            await asyncio.wait((task,), timeout=GONE_S)
+            await asyncio.wait((task,), timeout=DISCONNECT_POLL_S)
             if request.transport is None or request.transport.is_closing():
                 task.cancel()
         return task.result()
@@ -313,26 +321,26 @@ async def _while_asked(
         task.cancel()
 
 
-async def _read(body: Body, request: web.Request) -> Any:
+async def _read_body(body: Body, request: web.Request) -> Any:
     if body.is_secret:
-        access.refuse_clear_text(request)
+        access.require_encryption(request)
     if body.bytes_max > BODY_BYTES_MAX:
         request = request.clone(client_max_size=body.bytes_max)
     data = await request.read()
     if len(data) > DECODED_BYTES_MAX:
-        return await asyncio.to_thread(_decoded, body, data)
-    return _decoded(body, data)
+        return await asyncio.to_thread(_decode_body, body, data)
+    return _decode_body(body, data)
 
 
 def _normalize(data: bytes) -> bytes:
     """Convert a body to UTF-8 and strip the byte order mark that Windows editors add."""
     data = as_utf_8(data.removeprefix(BOM_UTF8))
     if IS_UNLIMITED:
-        refuse_deep_json(data)
+        check_json_nesting(data)
     return data
 
 
-def _decoded(body: Body, data: bytes) -> Any:
+def _decode_body(body: Body, data: bytes) -> Any:
     try:
         data = _normalize(data) or (b"" if body.needed else b"{}")
         value = msgspec.json.decode(data, type=body.type)
@@ -400,7 +408,7 @@ def read_seconds(name: str, text: str) -> float:
     return value
 
 
-def read_yes(name: str, text: str) -> bool:
+def read_boolean(name: str, text: str) -> bool:
     value = parse_boolean(text)
     if value is None:
         raise BadRequest(f"{name} '{excerpt(text)}' is not a boolean: send true or false")
@@ -413,4 +421,4 @@ TEXTS: Final = Field(list[str], lambda _, text: [text], lambda _, texts: texts, 
 IDS: Final = Field(list[int], read_ids, read_all_ids)
 CURSOR: Final = IDS._replace(may_be_empty=True)
 SECONDS: Final = Field(Annotated[float, msgspec.Meta(ge=0, le=1e12)], read_seconds)
-YES: Final = Field(bool, read_yes)
+BOOLEAN: Final = Field(bool, read_boolean)

@@ -24,7 +24,7 @@ from broker.errors import (
     Refused,
     Unavailable,
 )
-from broker.http.page_clients import Asker, PageClient
+from broker.http.client_pool import RequestUser, UserClient
 from broker.http.taken_messages import WAIT_S_MAX
 
 TTL_S: Final = 10.0
@@ -65,7 +65,7 @@ class HeldView(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True, eq=False)
 class _HeldLock:
-    client: PageClient
+    client: UserClient
     lock: AsyncLock
     ttl: float
     user: str
@@ -81,7 +81,7 @@ class _HoldKey(NamedTuple):
     token: int
 
 
-class LockCalls:
+class LockHandlers:
     """Tracks the locks that HTTP clients hold through this node. Event loop only."""
 
     def __init__(self, node: Callable[[], str]) -> None:
@@ -90,7 +90,7 @@ class LockCalls:
         self._holds: dict[_HoldKey, _HeldLock] = {}
         self._owners = count(1)
 
-    async def acquire(self, client: PageClient, name: str, body: Acquisition) -> HeldView:
+    async def acquire(self, client: UserClient, name: str, body: Acquisition) -> HeldView:
         """Acquire a lock.
 
         The client must renew or release the lock before its `ttl` expires.
@@ -117,14 +117,14 @@ class LockCalls:
         place = _HoldKey(client.address.vhost, body.domain, name, held.token)
         hold = self._holds[place] = _HeldLock(client, held, body.ttl, client.asker.user)
         client.holding += 1
-        return self._valid(place, hold)
+        return self._restart_expiry(place, hold)
 
-    async def renew(self, client: PageClient, name: str, body: LockToken) -> HeldView:
+    async def renew(self, client: UserClient, name: str, body: LockToken) -> HeldView:
         """Renew a lock for another `ttl` period."""
         place = _HoldKey(client.address.vhost, body.domain, name, body.token)
-        return self._valid(place, self._find(place, client.asker))
+        return self._restart_expiry(place, self._find(place, client.asker))
 
-    async def release(self, client: PageClient, name: str, body: LockToken) -> DoneView:
+    async def release(self, client: UserClient, name: str, body: LockToken) -> DoneView:
         """Release a lock.
 
         The lock is free by the time the response is received.
@@ -135,10 +135,10 @@ class LockCalls:
         try:
             await hold.lock.release()
         except LockError:
-            raise self._lost(place) from None
+            raise self._lost_error(place) from None
         return DoneView()
 
-    def _valid(self, place: _HoldKey, hold: _HeldLock) -> HeldView:
+    def _restart_expiry(self, place: _HoldKey, hold: _HeldLock) -> HeldView:
         """Restart the lock's expiry timer and return how long the lock remains valid."""
         valid = min(hold.ttl, hold.lock.left)
         if hold.lock.state is LockState.JEOPARDY:
@@ -147,7 +147,7 @@ class LockCalls:
             )
         if valid <= 0:
             self._drop(place)
-            raise self._lost(place)
+            raise self._lost_error(place)
         if hold.timer is not None:
             hold.timer.cancel()
         loop = asyncio.get_running_loop()
@@ -159,12 +159,12 @@ class LockCalls:
         if hold is not None:
             hold.lock.abandon()
 
-    def _find(self, place: _HoldKey, asker: Asker) -> _HeldLock:
+    def _find(self, place: _HoldKey, asker: RequestUser) -> _HeldLock:
         """Return a held lock after checking its owner, since lock listings expose tokens."""
         hold = self._holds.get(place)
         # User names are empty while security is off, and it may be toggled while a lock is held.
         if hold is None or (asker.user and hold.user and asker.user != hold.user):
-            raise self._lost(place)
+            raise self._lost_error(place)
         return hold
 
     def _drop(self, place: _HoldKey) -> _HeldLock | None:
@@ -175,7 +175,7 @@ class LockCalls:
                 hold.timer.cancel()
         return hold
 
-    def _lost(self, place: _HoldKey) -> Refused:
+    def _lost_error(self, place: _HoldKey) -> Refused:
         return Refused(
             f"token: you do not hold lock '{place.name}' with token {place.token} through node "
             f"{self._node()}: it was lost, released, or acquired through another node",

@@ -17,7 +17,13 @@ from broker.wire.status import ClusterStatus
 OPEN_PATHS: Final = ("/health", "/ready")
 """Probe paths that accept any host name, because their responses contain no data."""
 
-_OF_BROWSERS: Final = ("Origin", "Referer", "Accept-Language", "Sec-Fetch-Site", "Sec-Fetch-Mode")
+_BROWSER_HEADERS: Final = (
+    "Origin",
+    "Referer",
+    "Accept-Language",
+    "Sec-Fetch-Site",
+    "Sec-Fetch-Mode",
+)
 _PORT: Final = re.compile(r":[0-9]*$")
 
 
@@ -41,24 +47,24 @@ class KnownHosts:
         self._own = self._added.union(name.lower() for name in own)
         self._nodes = nodes
 
-    def fault(self, method: str, path: str, headers: Mapping[str, str]) -> str:
+    def rejection_reason(self, method: str, path: str, headers: Mapping[str, str]) -> str:
         """Return the reason for rejecting a request, or "" if it is allowed."""
-        if path in OPEN_PATHS or not _is_of_browser(headers):
+        if path in OPEN_PATHS or not _is_browser(headers):
             return ""
         authority = headers.get("Host", "").lower()
         host = _host_of(authority)
-        if not self._knows(host):
+        if not self._is_allowed(host):
             return (
                 f"host name {host[:64]!r} is not allowed for browsers and browser-like clients "
                 "such as fetch in Node.js: use the node's IP address, add the name to "
                 "--http-names (RAFTMQ_HTTP_NAMES), or turn security on"
             )
         origin = headers.get("Origin")
-        if origin is None or method in ("GET", "HEAD") or self._is_own(origin, authority):
+        if origin is None or method in ("GET", "HEAD") or self._is_own_origin(origin, authority):
             return ""
         return f"cross-site write requests from {origin[:64]!r} are not allowed"
 
-    def _knows(self, host: str) -> bool:
+    def _is_allowed(self, host: str) -> bool:
         if not host:
             return False
         # Single-label names resolve only on the local network, so no other site can own one.
@@ -66,7 +72,7 @@ class KnownHosts:
             return True
         return host in self._own or host in {node.lower() for node in self._nodes()}
 
-    def _is_own(self, origin: str, authority: str) -> bool:
+    def _is_own_origin(self, origin: str, authority: str) -> bool:
         """Return whether `origin` is this node or a proxy in front of it."""
         asked_from = origin.lower().partition("://")[2]
         return asked_from == authority or _host_of(asked_from) in self._added
@@ -83,9 +89,9 @@ def known_hosts(config: Config, machine: str, members: Callable[[], ClusterStatu
     )
 
 
-def _is_of_browser(headers: Mapping[str, str]) -> bool:
+def _is_browser(headers: Mapping[str, str]) -> bool:
     agent = headers.get("User-Agent", "")
-    return agent.startswith("Mozilla/") or any(name in headers for name in _OF_BROWSERS)
+    return agent.startswith("Mozilla/") or any(name in headers for name in _BROWSER_HEADERS)
 
 
 def _host_of(authority: str) -> str:

@@ -10,7 +10,7 @@ import msgspec
 from broker.actions.locks import ShowLock
 from broker.client import Client
 from broker.errors import Code, Refused
-from broker.http.answers import BadRequest, TextAnswer, or_not_found
+from broker.http.responses import BadRequest, TextResponse, or_not_found
 from broker.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
 from broker.wire.locks import Broken, DeadlockView, LockPage, WaitEdge
 
@@ -51,9 +51,9 @@ def waits(client: Client, domain: str | None = None, format: str = "json") -> ob
     seen = client.locks.waits(domain)
     match format:
         case "dot":
-            return TextAnswer(graph_dot(seen), "text/vnd.graphviz")
+            return TextResponse(graph_dot(seen), "text/vnd.graphviz")
         case "text":
-            return TextAnswer(graph_text(seen) + "\n", "text/plain")
+            return TextResponse(graph_text(seen) + "\n", "text/plain")
     return GraphView(seen.edges, seen.cut)
 
 
@@ -61,7 +61,7 @@ def deadlocks(client: Client, domain: str | None = None, format: str = "json") -
     """List recent deadlocks, as `json` or `text`."""
     found = client.locks.waits(domain).deadlocks
     if format == "text":
-        return TextAnswer("\n\n".join(map(deadlock_text, found)) + "\n", "text/plain")
+        return TextResponse("\n\n".join(map(deadlock_text, found)) + "\n", "text/plain")
     return DeadlocksView(found)
 
 

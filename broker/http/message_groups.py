@@ -8,14 +8,14 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.http.overview import ClusterPages
-from broker.http.page_clients import PageClient
+from broker.http.client_pool import UserClient
+from broker.http.overview import ClusterHandlers
 from broker.wire.queues import FAILED_TASKS, LIMIT_MAX, STATES, MessageView
 from broker.wire.status import BindingStatus, QueueStatus
 
-LOOKED_MAX: Final = 10_000
-LOOK_COST: Final = 100
-"""Minimum number of messages that one page counts for against `LOOKED_MAX`."""
+SCANNED_MAX: Final = 10_000
+PAGE_COST_MIN: Final = 100
+"""Minimum number of messages that one page counts for against `SCANNED_MAX`."""
 QUEUES_MAX: Final = 200
 """Maximum number of queues that one request scans for scheduled messages."""
 BY: Final = ("task", "reason", "origin", "routing_key")
@@ -66,39 +66,41 @@ class ScheduledView(msgspec.Struct, frozen=True):
 
 
 def groups(
-    client: PageClient, name: str, state: str = "ready", by: str = "task,reason", after: str = ""
+    client: UserClient, name: str, state: str = "ready", by: str = "task,reason", after: str = ""
 ) -> GroupsView:
     """Count the messages in a queue by task, reason, origin or routing key."""
-    return _counted(client, [(name, state)], _fields(by), after, dead=False)
+    return _count_groups(client, [(name, state)], _fields(by), after, dead=False)
 
 
 class QueueGroups:
     """Handlers that report on messages across all queues of a virtual host."""
 
-    def __init__(self, cluster: ClusterPages) -> None:
+    def __init__(self, cluster: ClusterHandlers) -> None:
         self._cluster = cluster
 
-    def dead(self, client: PageClient, by: str = "task,reason,origin", after: str = "") -> DeadView:
+    def dead(self, client: UserClient, by: str = "task,reason,origin", after: str = "") -> DeadView:
         """Count the dead letters in all queues by task, reason, origin or routing key.
 
         This includes dead letters parked in their original queue and those in dead-letter queues.
         """
-        queues = self._cluster.seen(client)
+        queues = self._cluster.visible_queues(client)
         own = [queue for queue in queues if queue.vhost == client.address.vhost]
         places = [(queue.name, "parked") for queue in own if queue.parked]
         letters = dead_letter_queues(own, _bindings(client, own)) | {FAILED_TASKS}
         places += [(queue.name, "ready") for queue in own if queue.ready and queue.name in letters]
-        seen = _counted(client, sorted(places), _fields(by), after, dead=True)
+        seen = _count_groups(client, sorted(places), _fields(by), after, dead=True)
         newest = sorted(seen.groups, key=lambda group: group.newest_ms, reverse=True)
         vhosts = sorted({queue.vhost for queue in queues if queue.parked})
         return DeadView(newest, seen.next, seen.looked, vhosts)
 
     def scheduled(
-        self, client: PageClient, limit: int = SCHEDULED, after: str = ""
+        self, client: UserClient, limit: int = SCHEDULED, after: str = ""
     ) -> ScheduledView:
         """List the scheduled messages of all queues, earliest first."""
         vhost = client.address.vhost
-        queues = [q for q in self._cluster.seen(client) if q.vhost == vhost and q.scheduled]
+        queues = [
+            q for q in self._cluster.visible_queues(client) if q.vhost == vhost and q.scheduled
+        ]
         queues.sort(key=lambda queue: queue.scheduled, reverse=True)
         names = [queue.name for queue in queues[:QUEUES_MAX]]
         size = max(1, min(limit, 2 * limit // max(1, len(names))))
@@ -167,7 +169,7 @@ def dead_letter_queues(
     return frozenset(found)
 
 
-def _bindings(client: PageClient, queues: Iterable[QueueStatus]) -> list[BindingStatus]:
+def _bindings(client: UserClient, queues: Iterable[QueueStatus]) -> list[BindingStatus]:
     """Return the virtual host's bindings, or [] if no queue has a dead-letter exchange."""
     if not any(queue.settings.get("dead-letter-exchange") for queue in queues):
         return []
@@ -179,8 +181,8 @@ def _fields(by: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(filter(None, by.split(","))))
 
 
-def _counted(
-    client: PageClient,
+def _count_groups(
+    client: UserClient,
     places: Sequence[tuple[str, str]],
     fields: tuple[str, ...],
     after: str,
@@ -188,7 +190,7 @@ def _counted(
     dead: bool,
 ) -> GroupsView:
     """Count the messages in each (queue, state) pair; only dead letters if `dead` is set."""
-    begin, cursor = _place(after) if after else (("", ""), None)
+    begin, cursor = _decode_cursor(after) if after else (("", ""), None)
     counts: dict[tuple[Any, ...], list[int]] = {}
     looked = spent = 0
     for place in places:
@@ -196,8 +198,8 @@ def _counted(
             continue
         at = cursor if place == begin else None
         while True:
-            if spent >= LOOKED_MAX:
-                return _view(client, fields, counts, _token(place, at), looked)
+            if spent >= SCANNED_MAX:
+                return _view(client, fields, counts, _encode_cursor(place, at), looked)
             page = client.browse(*place, at, LIMIT_MAX, preview=0)
             for message in page.messages:
                 if dead and not (message.deaths or message.reason):
@@ -207,7 +209,7 @@ def _counted(
                 count = counts.setdefault(key, [0, ms, ms])
                 count[:] = count[0] + 1, min(count[1], ms), max(count[2], ms)
             looked += page.looked
-            spent += max(LOOK_COST, page.looked)
+            spent += max(PAGE_COST_MIN, page.looked)
             at = page.next
             if at is None:
                 break
@@ -215,7 +217,7 @@ def _counted(
 
 
 def _view(
-    client: PageClient,
+    client: UserClient,
     fields: tuple[str, ...],
     counts: dict[tuple[Any, ...], list[int]],
     next: str | None,
@@ -251,12 +253,12 @@ _FIELDS: Final[Mapping[str, Callable[[MessageView], str]]] = {
 }
 
 
-def _token(place: tuple[str, str], at: tuple[int, ...] | None) -> str:
+def _encode_cursor(place: tuple[str, str], at: tuple[int, ...] | None) -> str:
     queue, state = place
     return f"{state}:{','.join(map(str, at or ()))}:{queue}"
 
 
-def _place(after: str) -> tuple[tuple[str, str], tuple[int, ...] | None]:
+def _decode_cursor(after: str) -> tuple[tuple[str, str], tuple[int, ...] | None]:
     state, numbers, queue = after.split(":", 2)
     return (queue, state), _cursor(numbers) if numbers else None
 

@@ -10,11 +10,11 @@ from msgspec import Meta
 
 from broker.client import Client
 from broker.client.queues import selection
-from broker.http.answers import BadRequest
+from broker.http.responses import BadRequest
 from broker.wire.queues import STATES, PageView
 from broker.wire.status import excerpt
 
-CHOSEN_MAX: Final = 1000
+SELECTED_MAX: Final = 1000
 """Maximum number of messages changed per request. Use the response's `next` to continue."""
 
 PAGES_MAX: Final = 50
@@ -46,12 +46,12 @@ class MessageChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     task: str | None = None
     task_id: str | None = None
     older_than: Annotated[float, Meta(ge=0, le=1e9)] | None = None  #: minimum age in seconds
-    ids: Annotated[tuple[MessageId, ...], Meta(max_length=CHOSEN_MAX)] = ()
+    ids: Annotated[tuple[MessageId, ...], Meta(max_length=SELECTED_MAX)] = ()
     to: str | None = None  #: the target queue
     exchange: str | None = None
     routing_key: str | None = None
     rate: Annotated[float, Meta(gt=0, lt=1e6)] | None = None  #: messages per second
-    limit: Annotated[int, Meta(ge=1, le=CHOSEN_MAX)] = CHOSEN_MAX
+    limit: Annotated[int, Meta(ge=1, le=SELECTED_MAX)] = SELECTED_MAX
     after: Annotated[tuple[MessageId, ...], Meta(min_length=1, max_length=2)] | None = None
     """The `next` value from the previous response."""
     dry_run: bool = False
@@ -72,7 +72,7 @@ def messages(client: Client, name: str, **chosen: Any) -> PageView:
     """List the messages in a queue, one page at a time."""
     page = client.browse(name, **chosen)
     if "ids" in chosen and "state" in chosen:
-        page = selection.in_state(page, chosen["state"])
+        page = selection.filter_by_state(page, chosen["state"])
     return PageView(**page._asdict())
 
 
@@ -106,7 +106,7 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
     limit = body.limit
     if body.rate is not None:
         limit = max(1, min(limit, int(body.rate * RATE_S)))
-    outcome = selection.act(
+    outcome = selection.apply_action(
         client,
         chosen,
         action,

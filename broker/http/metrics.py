@@ -32,7 +32,7 @@ from broker.cache.metrics import CacheCounts, cache_families
 from broker.cluster.counters import Counters
 from broker.locks.metrics import LockCounts, lock_families
 from broker.queues.metrics import QueueCounts, queue_families
-from broker.structures.metrics import filled
+from broker.structures.metrics import with_samples
 from broker.tasks.metrics import task_families
 from broker.wire.status import NodeStatus, ShardStatus, Signs
 
@@ -118,7 +118,7 @@ def measure(counters: Counters, status: Callable[[], NodeStatus]) -> Measurement
     return Measurement(deepcopy(counters), status)
 
 
-class _Paused(list[Sample]):
+class _ThrottledSamples(list[Sample]):
     """A list of samples that pauses iteration after every `SAMPLES_AT_ONCE` items."""
 
     def __init__(self, samples: Iterable[Sample], rest: Callable[[], None]) -> None:
@@ -132,22 +132,22 @@ class _Paused(list[Sample]):
             yield sample
 
 
-class _PausedCollector(Collector):
+class _ThrottledCollector(Collector):
     def __init__(self, collector: Collector, rest: Callable[[], None]) -> None:
         self._collector, self._rest = collector, rest
 
     def collect(self) -> Iterator[Metric]:
         for metric in self._collector.collect():
-            metric.samples = _Paused(metric.samples, self._rest)
+            metric.samples = _ThrottledSamples(metric.samples, self._rest)
             yield metric
 
 
-def paused_exposition(measurement: Measurement, rest: Callable[[], None]) -> bytes:
+def render_metrics(measurement: Measurement, rest: Callable[[], None]) -> bytes:
     """Render the metrics in the Prometheus text format (`CONTENT_TYPE`).
 
     `rest` is called periodically to let other threads run.
     """
-    return generate_latest(_PausedCollector(NodeCollector(measurement), rest))
+    return generate_latest(_ThrottledCollector(NodeCollector(measurement), rest))
 
 
 _NO_COUNTERS: Final = ("services", "certificate_left_s", "disk_free", "store_free")
@@ -165,13 +165,13 @@ def _counter_families(counters: Counters) -> Iterator[Metric]:
 def _gauge(name: str, text: str, number: float | None) -> Metric:
     """Return a gauge family with one series, or with none if `number` is None."""
     family = GaugeMetricFamily(f"raftmq_{name}", text, labels=[])
-    return filled(family, [] if number is None else [([], float(number))])
+    return with_samples(family, [] if number is None else [([], float(number))])
 
 
 def _gauges(name: str, text: str, label: str, series: Iterable[tuple[str, float]]) -> Metric:
     """Return a gauge family with one series per label value."""
     family = GaugeMetricFamily(f"raftmq_{name}", text, labels=[label])
-    return filled(family, (([value], float(number)) for value, number in series))
+    return with_samples(family, (([value], float(number)) for value, number in series))
 
 
 def _machine_families(counters: Counters) -> Iterator[Metric]:
@@ -228,7 +228,7 @@ def _pressure_families(signs: Signs) -> Iterator[Metric]:
     yield _gauges("stored_bytes", text, "owner", sorted(by_kind.items()))
 
 
-_OF_SHARDS: Final[Mapping[str, tuple[str, Callable[[ShardStatus], float]]]] = {
+_SHARD_GAUGES: Final[Mapping[str, tuple[str, Callable[[ShardStatus], float]]]] = {
     "raft_is_leader": ("1 if this node leads the shard.", lambda shard: shard.role == "leader"),
     "raft_has_leader": ("1 if the shard has a leader.", lambda shard: bool(shard.leader)),
     "raft_term": ("Raft term.", lambda shard: shard.term),
@@ -249,7 +249,7 @@ _OF_SHARDS: Final[Mapping[str, tuple[str, Callable[[ShardStatus], float]]]] = {
 
 
 def _raft_families(shards: list[ShardStatus]) -> Iterator[Metric]:
-    for name, (text, number) in _OF_SHARDS.items():
+    for name, (text, number) in _SHARD_GAUGES.items():
         yield _gauges(name, text, "shard", ((str(each.shard), number(each)) for each in shards))
     text = "Results evicted by this node's replicas because space ran low or the limit was reached."
     evicted = sum(each.results_evicted for each in shards)

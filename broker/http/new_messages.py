@@ -12,15 +12,15 @@ from msgspec import Meta
 
 from broker.actions.fields import Name, Priority, Seconds
 from broker.client import Content
-from broker.client.aio import AWAITING
+from broker.client.aio import ASYNC_WAITS
 from broker.client.queues.calls import check_publish
 from broker.client.session.calls import Call
 from broker.client.session.checks import check_message, check_sendable
 from broker.errors import (
     DeadlineExceeded,
 )
-from broker.http.answers import BadRequest
-from broker.http.page_clients import PageClient
+from broker.http.client_pool import UserClient
+from broker.http.responses import BadRequest
 from broker.protocol import AnyOperation, encode_content
 
 Base64 = Annotated[
@@ -50,19 +50,19 @@ class RoutedMessage(NewMessage, frozen=True, forbid_unknown_fields=True):
     routing_key: Name = ""
 
 
-async def asked(
-    client: PageClient, build: Callable[[int], AnyOperation], timeout: float | None = None
+async def call_operation(
+    client: UserClient, build: Callable[[int], AnyOperation], timeout: float | None = None
 ) -> Any:
     """Send an operation and await its result. The async equivalent of `Client.call`."""
     check_sendable(build(0))
-    io = await AWAITING.io_thread(client, timeout)
+    io = await ASYNC_WAITS.io_thread(client, timeout)
     call = Call()
     io.submit(io.core.request, call, build)
-    return await answer_of(client, call, timeout)
+    return await await_result(client, call, timeout)
 
 
-async def published(
-    client: PageClient,
+async def publish_mandatory(
+    client: UserClient,
     content: Content,
     exchange: str,
     routing_key: str,
@@ -71,18 +71,18 @@ async def published(
 ) -> None:
     """Publish a mandatory message, raising `NoRoute` if it is not routed to any queue."""
     payload = encode_content(content)
-    io = await AWAITING.io_thread(client, None)
+    io = await ASYNC_WAITS.io_thread(client, None)
     check_publish(io, exchange, routing_key, payload)
     check_message(True, priority, options)
     call = Call()
     io.submit(io.core.publish, call, exchange, routing_key, True, priority, options, payload)
-    await answer_of(client, call, None)
+    await await_result(client, call, None)
 
 
-async def answer_of(client: PageClient, call: Call, timeout: float | None) -> Any:
+async def await_result(client: UserClient, call: Call, timeout: float | None) -> Any:
     io = client.io_thread(0)
     try:
-        return await AWAITING.answer(io, call, client.timeout if timeout is None else timeout)
+        return await ASYNC_WAITS.answer(io, call, client.timeout if timeout is None else timeout)
     except DeadlineExceeded:
         if not call.done:
             io.submit(io.core.withdraw, call)
@@ -90,14 +90,14 @@ async def answer_of(client: PageClient, call: Call, timeout: float | None) -> An
 
 
 async def publish_message(
-    client: PageClient, body: NewMessage, exchange: str, routing_key: str
+    client: UserClient, body: NewMessage, exchange: str, routing_key: str
 ) -> None:
-    await published(
-        client, _content(body), exchange, routing_key, body.priority, options_of(body) or None
+    await publish_mandatory(
+        client, _content(body), exchange, routing_key, body.priority, publish_options(body) or None
     )
 
 
-def options_of(body: NewMessage) -> dict[str, Any]:
+def publish_options(body: NewMessage) -> dict[str, Any]:
     """Convert a request body to the options of a `Publish` operation."""
     options: dict[str, Any] = {}
     if body.delay:

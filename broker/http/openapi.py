@@ -1,6 +1,6 @@
 """Generates the OpenAPI document from the route table.
 
-    request and response types --msgspec--> JSON Schema --`plain`--> simplified schemas
+    request and response types --msgspec--> JSON Schema --`simplify_schema`--> simplified schemas
 
 Some client generators support only a subset of JSON Schema, so every integer declares its size,
 every array its item type, and every operation an ID.
@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import web
 
 from broker.http.endpoints import Body, Endpoint, NoFields
-from broker.http.field_texts import structs_in, texts_of
+from broker.http.field_descriptions import field_descriptions, structs_in
 from broker.version import __version__
 from broker.wire.access import Role
 
@@ -43,17 +43,17 @@ def document(table: Iterable[Endpoint]) -> dict[str, Any]:
     types: list[Any] = [ErrorView]
     for route in routes:
         types += [field.type for field in (route.query or {}).values()]
-        types += [view_of(route)]
+        types += [response_type(route)]
         if (body := _body_of(route)) is not None:
             types.append(body.shown or body.type)
     schemas, named = msgspec.json.schema_components(types, ref_template=REFERENCE)
-    in_turn = map(plain, schemas)
+    in_turn = map(simplify_schema, schemas)
     fault = next(in_turn)
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         path = _PARAMETER.sub(r"{\1}", route.path)
         paths.setdefault(path, {})[route.method.lower()] = _operation(route, path, in_turn, fault)
-    components = _with_texts({name: plain(named[name]) for name in named}, types)
+    components = _add_descriptions({name: simplify_schema(named[name]) for name in named}, types)
     for route in routes:
         if route.body is not None:
             _forbid_empty_values(components, route.body)
@@ -86,18 +86,18 @@ def _forbid_empty_values(schemas: dict[str, Any], body: Body) -> None:
                 schema[keyword] = 1
 
 
-def _with_texts(schemas: dict[str, Any], types: Iterable[Any]) -> dict[str, Any]:
+def _add_descriptions(schemas: dict[str, Any], types: Iterable[Any]) -> dict[str, Any]:
     """Add field descriptions to the schemas of `types`, and return the schemas."""
     for kind in structs_in(types):
         fields = schemas[kind.__name__].get("properties", {})
-        for name, text in texts_of(kind).items():
+        for name, text in field_descriptions(kind).items():
             # Some generators copy keywords next to `$ref` or `anyOf` to unrelated fields.
             if name in fields and not {"$ref", "anyOf"} & fields[name].keys():
                 fields[name]["description"] = text
     return schemas
 
 
-def view_of(route: Endpoint) -> Any:
+def response_type(route: Endpoint) -> Any:
     """Return the response type of a route."""
     if route.view is not None:
         return route.view
@@ -153,7 +153,7 @@ def _content(route: Endpoint, answer: dict[str, Any]) -> dict[str, Any]:
 def _schema_of(pattern: str) -> dict[str, Any]:
     """Return the schema of a path parameter."""
     if pattern == NUMBER:
-        return plain({"type": "integer", "minimum": 0, "maximum": (1 << 63) - 1})
+        return simplify_schema({"type": "integer", "minimum": 0, "maximum": (1 << 63) - 1})
     return {"type": "string", "minLength": 1}
 
 
@@ -164,9 +164,9 @@ _SHORT: Final = 1 << 31
 _LONG: Final = 1 << 63
 
 
-def plain(schema: Mapping[str, Any]) -> dict[str, Any]:
+def simplify_schema(schema: Mapping[str, Any]) -> dict[str, Any]:
     """Return an equivalent schema that uses only widely supported keywords."""
-    made = {key: _VALUES.get(key, _kept)(value) for key, value in schema.items()}
+    made = {key: _VALUES.get(key, _identity)(value) for key, value in schema.items()}
     if "enum" in made:
         made.setdefault("type", "string")
     match made.get("type"):
@@ -182,23 +182,25 @@ def plain(schema: Mapping[str, Any]) -> dict[str, Any]:
     return made
 
 
-def _kept(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
-def _each(value: Any) -> Any:
-    return [plain(schema) for schema in value]
+def _simplify_list(value: Any) -> Any:
+    return [simplify_schema(schema) for schema in value]
 
 
-def _by_name(value: Any) -> Any:
-    return {name: plain(schema) for name, schema in value.items()}
+def _simplify_mapping(value: Any) -> Any:
+    return {name: simplify_schema(schema) for name, schema in value.items()}
 
 
 _VALUES: Final[Mapping[str, Any]] = {
-    "anyOf": _each,
-    "prefixItems": _each,
-    "properties": _by_name,
-    "items": lambda value: plain(value or {}),
-    "additionalProperties": lambda value: plain(value) if isinstance(value, dict) else value,
+    "anyOf": _simplify_list,
+    "prefixItems": _simplify_list,
+    "properties": _simplify_mapping,
+    "items": lambda value: simplify_schema(value or {}),
+    "additionalProperties": lambda value: (
+        simplify_schema(value) if isinstance(value, dict) else value
+    ),
 }
 """Functions that simplify nested schemas, keyed by the keyword that contains them."""

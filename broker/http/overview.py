@@ -22,13 +22,13 @@ import msgspec
 from aiohttp import web
 
 from broker.errors import Code, Refused, Unavailable
-from broker.findings import Finding, findings, used_of_limits
-from broker.findings.task_checks import of_vhosts
-from broker.http.cached_page import KEPT_FROM_S, kept_s
+from broker.findings import Finding, limit_usage, run_health_checks
+from broker.findings.task_checks import filter_by_vhosts
+from broker.http.cached_response import SNAPSHOT_CACHE_THRESHOLD_S, cache_time_s
+from broker.http.client_pool import UserClient
 from broker.http.last_hour import LastHour, last_hour
-from broker.http.page_clients import PageClient
 from broker.sessions.combined_status import GatheredStatus
-from broker.wire.access import EVERYWHERE
+from broker.wire.access import ALL_VHOSTS
 from broker.wire.status import QueueStatus, SessionStatus, Signs
 
 ANSWER_S: Final = 10.0
@@ -89,7 +89,7 @@ class NodesView(msgspec.Struct, frozen=True):
     """Current usage of each limit. Per-shard limits report the fullest shard."""
 
 
-class ClusterLook:
+class ClusterSnapshot:
     """A cluster snapshot combined from all nodes, with a cache of values derived from it."""
 
     def __init__(self, asked: float, gathered: GatheredStatus) -> None:
@@ -101,7 +101,7 @@ class ClusterLook:
         self._parts: dict[object, Any] = {}
         self._making = threading.Lock()
 
-    def part(self, key: object, make: Callable[[], T]) -> T:
+    def derive(self, key: object, make: Callable[[], T]) -> T:
         """Return the derived value for `key`, computing it with `make` on first use."""
         with self._making:
             if key not in self._parts:
@@ -110,7 +110,7 @@ class ClusterLook:
             return found
 
 
-class Nodes(Protocol):
+class StatusGatherer(Protocol):
     """The engine interface for querying all nodes."""
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
@@ -118,35 +118,35 @@ class Nodes(Protocol):
         ...
 
 
-class ClusterPages:
+class ClusterHandlers:
     """Handlers for cluster-wide routes. Methods that take a client run in threads."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: StatusGatherer) -> None:
         self._nodes = nodes
         self._asking = threading.Lock()
-        self._look: ClusterLook | None = None
+        self._snapshot: ClusterSnapshot | None = None
         self._kept_s = 0.0
         self._changed = 0.0  #: time of the last write; older snapshots are stale
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    async def begin(self, *_: object) -> None:
+    async def bind_loop(self, *_: object) -> None:
         """Capture the node's event loop. Must be called before the first request."""
         self._loop = asyncio.get_running_loop()
 
-    def look(self) -> ClusterLook:
+    def snapshot(self) -> ClusterSnapshot:
         """Return a cluster snapshot, either fresh or cached for at most one second."""
         wanted = time.monotonic()
         with self._asking:
-            last = self._look
+            last = self._snapshot
             if last is None or last.asked < max(wanted - self._kept_s, self._changed):
-                asked, gathered = time.monotonic(), self._gathered()
+                asked, gathered = time.monotonic(), self._gather_status()
                 began = time.thread_time()
-                last = self._look = ClusterLook(asked, gathered)
+                last = self._snapshot = ClusterSnapshot(asked, gathered)
                 cost_s = 2 * (time.thread_time() - began)  # the event loop spent about as long
-                self._kept_s = kept_s(cost_s, KEPT_FROM_S)
+                self._kept_s = cache_time_s(cost_s, SNAPSHOT_CACHE_THRESHOLD_S)
             return last
 
-    def after(self, change: Callable[..., T]) -> Callable[..., T]:
+    def invalidating(self, change: Callable[..., T]) -> Callable[..., T]:
         """Wrap a write handler so that it invalidates the cached snapshot."""
 
         @wraps(change)
@@ -158,7 +158,7 @@ class ClusterPages:
 
         return changing
 
-    def _gathered(self) -> GatheredStatus:
+    def _gather_status(self) -> GatheredStatus:
         assert self._loop is not None, "begin() must be called first"
         answer: Future[GatheredStatus] = Future()
         self._loop.call_soon_threadsafe(self._nodes.gather, "status", answer.set_result)
@@ -167,31 +167,33 @@ class ClusterPages:
         except LateError:
             raise Unavailable(f"the nodes did not respond within {ANSWER_S:g} s") from None
 
-    def seen(self, client: PageClient) -> list[QueueStatus]:
+    def visible_queues(self, client: UserClient) -> list[QueueStatus]:
         """Return the queues visible to the client's user."""
-        sees = client.asker.sees
-        return [queue for queue in self.look().status.queues if is_seen(sees, queue.vhost)]
+        sees = client.asker.visible_vhosts
+        return [queue for queue in self.snapshot().status.queues if is_visible(sees, queue.vhost)]
 
-    def report_of(self, session: int) -> dict[str, Any]:
+    def session_info(self, session: int) -> dict[str, Any]:
         """Return the status information that a session, such as a Celery worker, reported."""
-        return next((each.info for each in self.look().status.sessions if each.id == session), {})
+        return next(
+            (each.info for each in self.snapshot().status.sessions if each.id == session), {}
+        )
 
     # --- Handlers -------------------------------------------------------------------------
 
-    def queues(self, client: PageClient) -> bytes:
+    def queues(self, client: UserClient) -> bytes:
         """List the queues in all virtual hosts visible to the user."""
-        look, sees = self.look(), client.asker.sees
-        return look.part(
+        look, sees = self.snapshot(), client.asker.visible_vhosts
+        return look.derive(
             ("queues", sees),
             lambda: msgspec.json.encode(
-                [queue for queue in look.status.queues if is_seen(sees, queue.vhost)]
+                [queue for queue in look.status.queues if is_visible(sees, queue.vhost)]
             ),
         )
 
-    def queue(self, client: PageClient, name: str) -> QueueStatus:
+    def queue(self, client: UserClient, name: str) -> QueueStatus:
         """Return the status of a queue."""
-        look, place = self.look(), (client.address.vhost, name)
-        by_place: Mapping[tuple[str, str], QueueStatus] = look.part(
+        look, place = self.snapshot(), (client.address.vhost, name)
+        by_place: Mapping[tuple[str, str], QueueStatus] = look.derive(
             "by place", lambda: {(queue.vhost, queue.name): queue for queue in look.status.queues}
         )
         if place not in by_place:
@@ -199,7 +201,7 @@ class ClusterPages:
             raise Refused(text, Code.NOT_FOUND)
         return by_place[place]
 
-    def load(self, client: PageClient, name: str) -> QueueLoad:
+    def load(self, client: UserClient, name: str) -> QueueLoad:
         """Return the number of worker slots that a queue can keep busy.
 
         This is the metric to use for autoscaling.
@@ -210,49 +212,49 @@ class ClusterPages:
             waiting = 0 if queue.is_paused else queue.ready
         return QueueLoad(waiting, queue.checked_out, waiting + queue.checked_out)
 
-    def sessions(self, client: PageClient) -> bytes:
+    def sessions(self, client: UserClient) -> bytes:
         """List the sessions in all virtual hosts visible to the user."""
-        look, sees = self.look(), client.asker.sees
-        return look.part(
+        look, sees = self.snapshot(), client.asker.visible_vhosts
+        return look.derive(
             ("sessions", sees),
             lambda: msgspec.json.encode(
-                [each for each in look.status.sessions if is_seen(sees, each.vhost)]
+                [each for each in look.status.sessions if is_visible(sees, each.vhost)]
             ),
         )
 
     async def nodes(self, request: web.Request) -> NodesView:
         """Return each node's version, disk and certificate status, and replication lag."""
-        look = await asyncio.to_thread(self.look)
+        look = await asyncio.to_thread(self.snapshot)
         signs = look.known.signs
         leaders = {each.shard: each.leader for each in look.status.shards}
         leaders |= {shard: node for node, own in signs.items() for shard in own.behind}
-        return NodesView(leaders, signs, used_of_limits(look.status))
+        return NodesView(leaders, signs, limit_usage(look.status))
 
-    def overview(self, client: PageClient) -> bytes:
+    def overview(self, client: UserClient) -> bytes:
         """Return health warnings, queue totals and message counts for the last hour.
 
         The response covers only the virtual hosts visible to the user.
         """
-        look, sees = self.look(), client.asker.sees
-        return look.part(("overview", sees), lambda: msgspec.json.encode(_overview(look, sees)))
+        look, sees = self.snapshot(), client.asker.visible_vhosts
+        return look.derive(("overview", sees), lambda: msgspec.json.encode(_overview(look, sees)))
 
 
-def is_seen(sees: frozenset[str], vhost: str) -> bool:
+def is_visible(sees: frozenset[str], vhost: str) -> bool:
     """Return whether `vhost` is in the visible set `sees`, where `*` matches all."""
-    return EVERYWHERE in sees or vhost in sees
+    return ALL_VHOSTS in sees or vhost in sees
 
 
-def _overview(look: ClusterLook, sees: frozenset[str]) -> OverviewView:
-    status, known, whole = look.status, look.known, EVERYWHERE in sees
+def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
+    status, known, whole = look.status, look.known, ALL_VHOSTS in sees
     if not whole:
         status = msgspec.structs.replace(
             status,
-            queues=[queue for queue in status.queues if is_seen(sees, queue.vhost)],
-            sessions=[session for session in status.sessions if is_seen(sees, session.vhost)],
+            queues=[queue for queue in status.queues if is_visible(sees, queue.vhost)],
+            sessions=[session for session in status.sessions if is_visible(sees, session.vhost)],
             shards=[],
             peers=[],
             limits={},
-            tasks=of_vhosts(status.tasks, sees),
+            tasks=filter_by_vhosts(status.tasks, sees),
             open_to_everybody="",
         )
     waiting = [queue for queue in status.queues if queue.oldest_age_s is not None]
@@ -261,7 +263,7 @@ def _overview(look: ClusterLook, sees: frozenset[str]) -> OverviewView:
         cluster=status.cluster,
         node=status.node,
         version=status.version,
-        findings=findings(status, known.signs if whole else {}),
+        findings=run_health_checks(status, known.signs if whole else {}),
         sums=_sums(status.queues, status.sessions),
         oldest=waiting[:OLDEST],
         hour=last_hour(known.hours, known.ended) if whole else None,

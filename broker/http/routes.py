@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.actions import nodes
-from broker.actions.catalogue import actions_of
+from broker.actions.catalog import actions_of
 from broker.actions.tasks.new_task import NewTask
 from broker.actions.tasks.retry import Again
 from broker.cluster.backup import BackupPull
@@ -24,7 +24,7 @@ from broker.http import (
     locks,
     message_groups,
     messages,
-    node_pages,
+    node_handlers,
     tasks,
     topology,
     users,
@@ -33,6 +33,7 @@ from broker.http.action_endpoints import endpoint, node_endpoint
 from broker.http.endpoints import (
     ADMIN,
     APP,
+    BOOLEAN,
     CURSOR,
     IDS,
     LARGE_BODY_BYTES_MAX,
@@ -45,22 +46,21 @@ from broker.http.endpoints import (
     TEXTS,
     TOKEN_MAX,
     USER,
-    YES,
     Body,
     Endpoint,
     number,
     text,
     word,
 )
-from broker.http.held_locks import Acquisition, LockCalls, LockToken
+from broker.http.held_locks import Acquisition, LockHandlers, LockToken
 from broker.http.message_groups import QueueGroups
 from broker.http.new_messages import ONE_BODY, NewMessage, RoutedMessage
-from broker.http.node_pages import PathList
-from broker.http.overview import ClusterPages, OverviewView, QueueLoad
+from broker.http.node_handlers import PathList
+from broker.http.overview import ClusterHandlers, OverviewView, QueueLoad
 from broker.http.taken_messages import (
     ONE_RECEIPT,
     KeptReceipt,
-    MessageCalls,
+    MessageHandlers,
     ReceiptChoice,
     Returned,
     Taking,
@@ -84,7 +84,7 @@ LOCKS: Final = {
     "vhost": TEXT,
     "domain": TEXT_OR_EMPTY,
     "prefix": TEXT_OR_EMPTY,
-    "waiting": YES,
+    "waiting": BOOLEAN,
     "after_domain": TEXT_OR_EMPTY,
     "after": TEXTS,
     "limit": number(LOCKS_MAX, 1),
@@ -94,24 +94,24 @@ DEADLOCKS: Final = {**WAITS, "format": word("json", "text")}
 BREAK: Final = {"domain": TEXT_OR_EMPTY, "token": number(TOKEN_MAX)}
 PREFIX: Final = {"prefix": TEXT_OR_EMPTY}
 OF_VHOST: Final = {"vhost": TEXT}
-GO_ON: Final = "send the value of `next` from the previous response"
+CURSOR_HINT: Final = "send the value of `next` from the previous response"
 BY: Final = text(
     message_groups.BY_PATTERN, f"send a comma-separated list of {', '.join(message_groups.BY)}"
 )
-BEHIND: Final = text(message_groups.PLACE_PATTERN, GO_ON)
-GROUPS: Final = {"state": word(*STATES), "by": BY, "after": BEHIND}
-DEAD: Final = {"vhost": TEXT, "by": BY, "after": BEHIND}
+GROUP_CURSOR: Final = text(message_groups.PLACE_PATTERN, CURSOR_HINT)
+GROUPS: Final = {"state": word(*STATES), "by": BY, "after": GROUP_CURSOR}
+DEAD: Final = {"vhost": TEXT, "by": BY, "after": GROUP_CURSOR}
 SCHEDULED: Final = {
     "vhost": TEXT,
     "limit": number(LIMIT_MAX, 1),
-    "after": text(message_groups.CURSOR_PATTERN, GO_ON),
+    "after": text(message_groups.CURSOR_PATTERN, CURSOR_HINT),
 }
 
-LOG: Final = Body(node_pages.NewLogLevel, "send level")
+LOG: Final = Body(node_handlers.NewLogLevel, "send level")
 LIMITS: Final = Body(
     dict[str, msgspec.Raw], "send an object that maps limit names to integers", shown=dict[str, int]
 )
-CHOSEN: Final = {
+SELECTION_BODIES: Final = {
     verb: Body(messages.MessageChoice, rule=rule, filters=messages.FILTERS)
     for verb, rule in messages.MESSAGE_CHANGES.items()
 }
@@ -138,32 +138,33 @@ CACHE: Final = "/caches/{vhost}/{cache}"
 CACHED: Final = CACHE + "/values/{key}"
 
 
-def routes(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpoint, ...]:
+def routes(node: node_handlers.NodeHandlers, cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
     """Return all routes. The manual merges adjacent routes that share a summary."""
     return (
-        *_of_node(node),
-        *_of_cluster(cluster),
-        *_of_users(cluster),
-        *_of_queues(node, cluster),
-        *_of_tasks(cluster),
-        *_of_locks(node, cluster),
-        *_of_caches(cluster),
+        *_node_routes(node),
+        *_cluster_routes(cluster),
+        *_user_routes(cluster),
+        *_queue_routes(node, cluster),
+        *_task_routes(cluster),
+        *_lock_routes(node, cluster),
+        *_cache_routes(cluster),
     )
 
 
-def _made(
-    cluster: ClusterPages, kind: str, answers: Mapping[str, Callable[..., Any]] = {}
+def _action_routes(
+    cluster: ClusterHandlers, kind: str, answers: Mapping[str, Callable[..., Any]] = {}
 ) -> Iterator[Endpoint]:
     """Return the routes for all actions of one kind.
 
     `answers` overrides the handlers of individual actions, by command name. See `endpoint`.
     """
     return (
-        endpoint(action, cluster.after, answers.get(action.command)) for action in actions_of(kind)
+        endpoint(action, cluster.invalidating, answers.get(action.command))
+        for action in actions_of(kind)
     )
 
 
-def _of_node(node: node_pages.NodePages) -> tuple[Endpoint, ...]:
+def _node_routes(node: node_handlers.NodeHandlers) -> tuple[Endpoint, ...]:
     return (
         Endpoint("GET", "/", "listPaths", USER, node.paths, view=PathList),
         Endpoint("GET", "/openapi.json", "getOpenapi", USER, node.document, view=Any),
@@ -175,7 +176,7 @@ def _of_node(node: node_pages.NodePages) -> tuple[Endpoint, ...]:
         Endpoint("GET", "/me", "getOwnUser", USER, access.me),
         Endpoint("GET", "/status", "getNodeStatus", MONITOR, node.status, view=NodeStatus),
         Endpoint(
-            "GET", "/log", "getLogLevel", MONITOR, node.log_level, view=node_pages.NewLogLevel
+            "GET", "/log", "getLogLevel", MONITOR, node.log_level, view=node_handlers.NewLogLevel
         ),
         Endpoint("PUT", "/log", "setLogLevel", ADMIN, node.change_log, body=LOG),
         Endpoint("GET", "/metrics", "getMetrics", MONITOR, node.metrics, view=str),
@@ -207,23 +208,23 @@ def _of_node(node: node_pages.NodePages) -> tuple[Endpoint, ...]:
     )
 
 
-def _of_cluster(cluster: ClusterPages) -> tuple[Endpoint, ...]:
+def _cluster_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
     listed = list[SessionStatus]
     return (
         Endpoint("GET", "/overview", "getOverview", MONITOR, cluster.overview, view=OverviewView),
         Endpoint("GET", "/cluster/nodes", "listNodes", MONITOR, cluster.nodes),
         Endpoint("GET", "/sessions", "listSessions", MONITOR, cluster.sessions, view=listed),
-        *_made(cluster, "session"),
-        *_made(cluster, "exchange"),
+        *_action_routes(cluster, "session"),
+        *_action_routes(cluster, "exchange"),
         Endpoint("GET", "/bindings", "listBindings", MONITOR, topology.bindings),
-        *_made(cluster, "policy"),
+        *_action_routes(cluster, "policy"),
     )
 
 
-def _of_users(cluster: ClusterPages) -> tuple[Endpoint, ...]:
+def _user_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
     user = "/users/{name}"
     return (
-        *_made(cluster, "user"),
+        *_action_routes(cluster, "user"),
         Endpoint("POST", "/users", "addUser", ADMIN, users.add, body=NEW_USER),
         Endpoint("PUT", user, "changeUser", ADMIN, users.change, body=USER_CHANGE),
         Endpoint("GET", "/security", "getSecurity", ADMIN, users.security),
@@ -231,8 +232,10 @@ def _of_users(cluster: ClusterPages) -> tuple[Endpoint, ...]:
     )
 
 
-def _of_queues(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpoint, ...]:
-    after, every, calls = cluster.after, QueueGroups(cluster), MessageCalls(node.name)
+def _queue_routes(
+    node: node_handlers.NodeHandlers, cluster: ClusterHandlers
+) -> tuple[Endpoint, ...]:
+    after, every, calls = cluster.invalidating, QueueGroups(cluster), MessageHandlers(node.name)
     change = {
         verb: after(partial(messages.change_messages, verb=verb))
         for verb in messages.MESSAGE_CHANGES
@@ -240,11 +243,11 @@ def _of_queues(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpo
     listed = list[QueueStatus]
     return (
         Endpoint("GET", "/queues", "listQueues", MONITOR, cluster.queues, view=listed),
-        *_made(cluster, "queue", {"queue show": cluster.queue}),
-        *_made(cluster, "key"),
+        *_action_routes(cluster, "queue", {"queue show": cluster.queue}),
+        *_action_routes(cluster, "key"),
         Endpoint("GET", f"{QUEUE}/load", "getQueueLoad", MONITOR, cluster.load, view=QueueLoad),
         Endpoint("GET", MESSAGES, "listMessages", APP, messages.messages, PAGE),
-        *_made(cluster, "message"),
+        *_action_routes(cluster, "message"),
         Endpoint(
             "GET",
             f"{QUEUE}/groups",
@@ -265,7 +268,9 @@ def _of_queues(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpo
             is_summary=True,
         ),
         *(
-            Endpoint("POST", f"{QUEUE}/{verb}", f"{verb}Messages", APP, act, body=CHOSEN[verb])
+            Endpoint(
+                "POST", f"{QUEUE}/{verb}", f"{verb}Messages", APP, act, body=SELECTION_BODIES[verb]
+            )
             for verb, act in change.items()
         ),
         Endpoint("POST", f"{QUEUE}/publish", "publishMessage", APP, calls.publish, body=MESSAGE),
@@ -279,13 +284,15 @@ def _of_queues(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpo
         ),
         Endpoint("POST", f"{QUEUE}/take", "takeMessages", APP, calls.take, body=TAKING),
         Endpoint("POST", f"{QUEUE}/ack", "ackMessages", APP, calls.ack, body=RECEIPTS),
-        Endpoint("POST", f"{QUEUE}/return", "returnMessages", APP, calls.give_back, body=RETURNED),
+        Endpoint(
+            "POST", f"{QUEUE}/return", "returnMessages", APP, calls.return_messages, body=RETURNED
+        ),
         Endpoint("POST", f"{QUEUE}/keep", "keepMessage", APP, calls.keep, body=Body(KeptReceipt)),
     )
 
 
-def _of_tasks(cluster: ClusterPages) -> tuple[Endpoint, ...]:
-    show = tasks.TaskPages(cluster.report_of).show
+def _task_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
+    show = tasks.TaskHandlers(cluster.session_info).show
     return (
         Endpoint("POST", "/tasks", "sendTask", APP, tasks.send, body=TASK),
         Endpoint("GET", "/tasks/{id}", "getTask", MONITOR, show, OF_VHOST),
@@ -297,15 +304,17 @@ def _of_tasks(cluster: ClusterPages) -> tuple[Endpoint, ...]:
             tasks.run_again,
             body=Body(Again),
         ),
-        *_made(cluster, "task"),
-        *_made(cluster, "schedule"),
-        *_made(cluster, "deploy"),
-        *_made(cluster, "worker"),
+        *_action_routes(cluster, "task"),
+        *_action_routes(cluster, "schedule"),
+        *_action_routes(cluster, "deploy"),
+        *_action_routes(cluster, "worker"),
     )
 
 
-def _of_locks(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpoint, ...]:
-    calls = LockCalls(node.name)
+def _lock_routes(
+    node: node_handlers.NodeHandlers, cluster: ClusterHandlers
+) -> tuple[Endpoint, ...]:
+    calls = LockHandlers(node.name)
     return (
         Endpoint("GET", "/locks", "listLocks", MONITOR, locks.locks, LOCKS),
         Endpoint(
@@ -326,7 +335,7 @@ def _of_locks(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpoi
             DEADLOCKS,
             view=locks.DeadlocksView,
         ),
-        *_made(cluster, "lock"),
+        *_action_routes(cluster, "lock"),
         Endpoint("DELETE", LOCK, "breakLock", OPERATOR, locks.break_lock, BREAK),
         Endpoint(
             "POST", f"{LOCK}/acquire", "acquireLock", APP, calls.acquire, body=Body(Acquisition)
@@ -336,9 +345,9 @@ def _of_locks(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpoi
     )
 
 
-def _of_caches(cluster: ClusterPages) -> tuple[Endpoint, ...]:
+def _cache_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
     return (
-        *_made(cluster, "cache", {"cache delete": cached_values.delete}),
+        *_action_routes(cluster, "cache", {"cache delete": cached_values.delete}),
         Endpoint("GET", CACHE, "countCachedValues", MONITOR, caches.count_keys, PREFIX),
         Endpoint("GET", CACHED, "getCachedValue", APP, cached_values.read),
         Endpoint("PUT", CACHED, "setCachedValue", APP, cached_values.write, body=VALUE),

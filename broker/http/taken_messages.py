@@ -15,9 +15,9 @@ from msgspec import Meta
 
 from broker.actions.action import DoneView
 from broker.client import Content, Delivery, Outcome
-from broker.client.aio import AWAITING
-from broker.client.queues.consuming import Consuming
-from broker.client.queues.deliveries import FETCHER, Consumer
+from broker.client.aio import ASYNC_WAITS
+from broker.client.queues.consuming import ConsumerManager
+from broker.client.queues.deliveries import FETCH_CONSUMER_ID, Consumer
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
 from broker.errors import (
@@ -27,9 +27,9 @@ from broker.errors import (
     RaftMQError,
     Refused,
 )
-from broker.http.answers import BadRequest
-from broker.http.new_messages import NewMessage, RoutedMessage, asked, publish_message
-from broker.http.page_clients import PageClient
+from broker.http.client_pool import UserClient
+from broker.http.new_messages import NewMessage, RoutedMessage, call_operation, publish_message
+from broker.http.responses import BadRequest
 from broker.protocol import DeclareQueue, ProtocolError
 
 KEEP_S: Final = 60.0
@@ -43,7 +43,7 @@ UNSETTLED_BYTES_MAX: Final = 256 << 20
 
 Further fetches are rejected.
 """
-LOOK_S: Final = (0.05, 1.0)
+POLL_S: Final = (0.05, 1.0)
 """Initial and maximum polling interval in seconds while a request waits for a message."""
 SETTLED_S: Final = 0.002
 
@@ -118,23 +118,23 @@ class SettledView(DoneView, frozen=True):
     """Receipts that were no longer valid because their messages had already been requeued."""
 
 
-async def fetched(client: PageClient, queue: str) -> Delivery | None:
+async def fetch_message(client: UserClient, queue: str) -> Delivery | None:
     """Fetch one message, or None if there is none. The async equivalent of `Channel.get`."""
-    io = await AWAITING.io_thread(client, None)
+    io = await ASYNC_WAITS.io_thread(client, None)
     call = Call()
-    fetcher = Consumer(FETCHER, queue, None, "", ChannelWindow())
-    io.submit(io.part(Consuming).get, call, fetcher)
+    fetcher = Consumer(FETCH_CONSUMER_ID, queue, None, "", ChannelWindow())
+    io.submit(io.part(ConsumerManager).get, call, fetcher)
     try:
-        delivery: Delivery | None = await AWAITING.answer(io, call, client.timeout)
+        delivery: Delivery | None = await ASYNC_WAITS.answer(io, call, client.timeout)
     except (DeadlineExceeded, asyncio.CancelledError) as error:
         gone = error if isinstance(error, DeadlineExceeded) else DeadlineExceeded("canceled")
-        io.submit(io.part(Consuming).abandon, call, gone)
+        io.submit(io.part(ConsumerManager).abandon, call, gone)
         raise
     return delivery
 
 
-async def settled(
-    client: PageClient, deliveries: Iterable[Delivery], outcome: Outcome
+async def settle_deliveries(
+    client: UserClient, deliveries: Iterable[Delivery], outcome: Outcome
 ) -> list[Delivery]:
     """Settle deliveries and wait for the broker's confirmation.
 
@@ -142,10 +142,10 @@ async def settled(
     """
     io = client.io_thread(0)
     held = [each for each in deliveries if each.checkouts.held.get(each.message.id) is each]
-    io.submit(io.part(Consuming).settle, tuple(held), int(outcome))
+    io.submit(io.part(ConsumerManager).settle, tuple(held), int(outcome))
     ends = time() + client.timeout
     waits = held
-    while waits := [each for each in waits if _is_open(each)]:
+    while waits := [each for each in waits if _is_unsettled(each)]:
         io.check()
         if time() > ends:
             raise DeadlineExceeded("timed out; the messages may or may not have been settled")
@@ -153,40 +153,40 @@ async def settled(
     return [each for each in held if not each.checkouts.lost]
 
 
-def _is_open(delivery: Delivery) -> bool:
+def _is_unsettled(delivery: Delivery) -> bool:
     checkouts, id = delivery.checkouts, delivery.message.id
     return checkouts.held.get(id) is delivery or id in checkouts.settling
 
 
 @dataclass(slots=True, eq=False)
-class _Taken:
+class _InFlightMessage:
     """A message in flight to an HTTP client."""
 
-    client: PageClient
+    client: UserClient
     delivery: Delivery
     timer: asyncio.TimerHandle | None = None
 
 
-class MessageCalls:
+class MessageHandlers:
     """Publishes messages and tracks those in flight to HTTP clients. Event loop only."""
 
     def __init__(self, node: Callable[[], str]) -> None:
         """Start with no messages in flight. `node` returns this node's name."""
         self._node = node
-        self._taken: dict[str, _Taken] = {}
+        self._taken: dict[str, _InFlightMessage] = {}
         self._bytes = 0
 
-    async def publish(self, client: PageClient, name: str, body: NewMessage) -> DoneView:
+    async def publish(self, client: UserClient, name: str, body: NewMessage) -> DoneView:
         """Publish a message to a queue."""
         await publish_message(client, body, "", name)
         return DoneView()
 
-    async def publish_to(self, client: PageClient, name: str, body: RoutedMessage) -> DoneView:
+    async def publish_to(self, client: UserClient, name: str, body: RoutedMessage) -> DoneView:
         """Publish a message to an exchange."""
         await publish_message(client, body, name, body.routing_key)
         return DoneView()
 
-    async def take(self, client: PageClient, name: str, body: Taking) -> TakenMessages:
+    async def take(self, client: UserClient, name: str, body: Taking) -> TakenMessages:
         """Fetch messages from a queue.
 
         With `wait`, the request blocks until the first message is available.
@@ -204,47 +204,47 @@ class MessageCalls:
         return TakenMessages(messages)
 
     async def _take(
-        self, client: PageClient, name: str, body: Taking, messages: list[TakenMessage]
+        self, client: UserClient, name: str, body: Taking, messages: list[TakenMessage]
     ) -> None:
         loop = asyncio.get_running_loop()
-        ends, pause = loop.time() + body.wait, LOOK_S[0]
+        ends, pause = loop.time() + body.wait, POLL_S[0]
         while len(messages) < body.max:
             if len(self._taken) >= UNSETTLED_MAX or self._bytes >= UNSETTLED_BYTES_MAX:
                 text = "too many unacknowledged messages on this node: acknowledge some first"
                 raise Refused(text, Code.RESOURCE_EXHAUSTED)
-            delivery = await fetched(client, name)
+            delivery = await fetch_message(client, name)
             if delivery is not None:
-                messages.append(self._keep(client, delivery, body.keep))
+                messages.append(self._track(client, delivery, body.keep))
             elif messages or loop.time() >= ends:
                 break
             else:
-                pause = await _filled(client, name, ends, pause)
+                pause = await _wait_for_messages(client, name, ends, pause)
 
-    async def ack(self, client: PageClient, name: str, body: ReceiptChoice) -> SettledView:
+    async def ack(self, client: UserClient, name: str, body: ReceiptChoice) -> SettledView:
         """Acknowledge messages, removing them from the queue."""
         return await self._settle(client, name, body, Outcome.ACK)
 
-    async def give_back(self, client: PageClient, name: str, body: Returned) -> SettledView:
+    async def return_messages(self, client: UserClient, name: str, body: Returned) -> SettledView:
         """Requeue or dead-letter fetched messages."""
         return await self._settle(
             client, name, body, Outcome.DROP if body.dead else Outcome.REQUEUE
         )
 
-    async def keep(self, client: PageClient, name: str, body: KeptReceipt) -> DoneView:
+    async def keep(self, client: UserClient, name: str, body: KeptReceipt) -> DoneView:
         """Extend the visibility timeout of a fetched message."""
         taken = self._find(client, name, body.receipt)
-        self._time(body.receipt, taken, body.keep)
+        self._restart_timer(body.receipt, taken, body.keep)
         return DoneView()
 
-    def _keep(self, client: PageClient, delivery: Delivery, keep_s: float) -> TakenMessage:
+    def _track(self, client: UserClient, delivery: Delivery, keep_s: float) -> TakenMessage:
         receipt = f"{self._node()}.{secrets.token_urlsafe(16)}"
-        taken = self._taken[receipt] = _Taken(client, delivery)
+        taken = self._taken[receipt] = _InFlightMessage(client, delivery)
         client.holding += 1
         self._bytes += len(delivery.payload)
-        self._time(receipt, taken, keep_s)
-        return _shown(receipt, delivery)
+        self._restart_timer(receipt, taken, keep_s)
+        return _message_view(receipt, delivery)
 
-    def _time(self, receipt: str, taken: _Taken, keep_s: float) -> None:
+    def _restart_timer(self, receipt: str, taken: _InFlightMessage, keep_s: float) -> None:
         if taken.timer is not None:
             taken.timer.cancel()
         loop = asyncio.get_running_loop()
@@ -254,9 +254,9 @@ class MessageCalls:
         taken = self._drop(receipt)
         if taken is not None and taken.client.error is None and taken.client.is_open:
             io = taken.client.io_thread(0)
-            io.submit(io.part(Consuming).settle, (taken.delivery,), int(Outcome.REQUEUE))
+            io.submit(io.part(ConsumerManager).settle, (taken.delivery,), int(Outcome.REQUEUE))
 
-    def _drop(self, receipt: str) -> _Taken | None:
+    def _drop(self, receipt: str) -> _InFlightMessage | None:
         taken = self._taken.pop(receipt, None)
         if taken is not None:
             taken.client.holding -= 1
@@ -265,7 +265,7 @@ class MessageCalls:
                 taken.timer.cancel()
         return taken
 
-    def _find(self, client: PageClient, name: str, receipt: str) -> _Taken:
+    def _find(self, client: UserClient, name: str, receipt: str) -> _InFlightMessage:
         taken = self._taken.get(receipt)
         node, own = receipt.rpartition(".")[0], self._node()
         if taken is None and node and node != own:
@@ -277,55 +277,57 @@ class MessageCalls:
             or taken.client.error is not None
             or (taken.client.address.vhost, taken.delivery.queue) != (vhost, name)
         ):
-            raise _gone(name)
+            raise _invalid_receipt(name)
         return taken
 
     async def _settle(
-        self, client: PageClient, name: str, body: ReceiptChoice, outcome: Outcome
+        self, client: UserClient, name: str, body: ReceiptChoice, outcome: Outcome
     ) -> SettledView:
         if (body.receipt is None) != bool(body.receipts):
             raise BadRequest("receipt, receipts: send exactly one of them")
         receipts = dict.fromkeys(body.receipts or (body.receipt or "",))
-        found: dict[str, _Taken] = {}
+        found: dict[str, _InFlightMessage] = {}
         for receipt in receipts:
             try:
                 found[receipt] = self._find(client, name, receipt)
             except NotFound:  # other errors, such as another node's receipt, abort the batch
                 continue
-        by_client: dict[PageClient, list[Delivery]] = {}
+        by_client: dict[UserClient, list[Delivery]] = {}
         for taken in found.values():
             by_client.setdefault(taken.client, []).append(taken.delivery)
         done: list[Delivery] = []
         for owner, deliveries in by_client.items():
-            done += await settled(owner, deliveries, outcome)
+            done += await settle_deliveries(owner, deliveries, outcome)
         settled_now = set(map(id, done))
         gone = [r for r in receipts if r not in found or id(found[r].delivery) not in settled_now]
         for receipt in found:
             self._drop(receipt)
         if gone and not body.receipts:
-            raise _gone(name)
+            raise _invalid_receipt(name)
         return SettledView(len(done), gone)
 
 
-def _gone(queue: str) -> NotFound:
+def _invalid_receipt(queue: str) -> NotFound:
     text = f"receipt: not valid for queue '{queue}'; the message may already have been requeued"
     return NotFound(text)
 
 
-async def _filled(client: PageClient, queue: str, ends: float, pause: float) -> float:
+async def _wait_for_messages(client: UserClient, queue: str, ends: float, pause: float) -> float:
     """Poll until the queue has messages or the deadline passes. Return the next interval."""
     loop = asyncio.get_running_loop()
     while (left := ends - loop.time()) > 0:
         await asyncio.sleep(min(pause, left))
-        pause = min(2 * pause, LOOK_S[1])
+        pause = min(2 * pause, POLL_S[1])
         # A passive declare is a read, so polling adds no Raft log entries.
-        _, ready, _ = await asked(client, lambda seq: DeclareQueue(seq, queue, passive=True))
+        _, ready, _ = await call_operation(
+            client, lambda seq: DeclareQueue(seq, queue, passive=True)
+        )
         if ready:
-            return LOOK_S[0]
+            return POLL_S[0]
     return pause
 
 
-def _shown(receipt: str, delivery: Delivery) -> TakenMessage:
+def _message_view(receipt: str, delivery: Delivery) -> TakenMessage:
     try:
         content = delivery.content
     except ProtocolError:  # published by something other than Kombu or this API

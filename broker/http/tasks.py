@@ -13,13 +13,13 @@ from typing import Final
 
 import msgspec
 
-from broker.actions.progress import searching
-from broker.actions.tasks.new_task import NewTask, message_of
-from broker.actions.tasks.retry import Again, send_again
-from broker.actions.tasks.show import TaskView, look_up, view_of
+from broker.actions.progress import report_search_progress
+from broker.actions.tasks.new_task import NewTask, build_task_message
+from broker.actions.tasks.retry import Again, retry_task
+from broker.actions.tasks.show import TaskView, lookup_task, view_of
 from broker.client.tasks.lookup import Report
-from broker.http.new_messages import published
-from broker.http.page_clients import PageClient
+from broker.http.client_pool import UserClient
+from broker.http.new_messages import publish_mandatory
 
 LOOKUPS_MAX: Final = 4
 """Maximum number of concurrent message and result lookups. Further requests wait."""
@@ -35,27 +35,27 @@ class SentTask(msgspec.Struct, frozen=True, omit_defaults=True):
     already: bool = False  #: true if the task had already been retried, so nothing new was sent
 
 
-async def send(client: PageClient, body: NewTask) -> SentTask:
+async def send(client: UserClient, body: NewTask) -> SentTask:
     """Send a Celery task.
 
     By the time the response is received, the task is on disk on a majority of nodes.
     """
-    task_id, content, options = message_of(body, "http")
-    await published(client, content, "", body.queue, body.priority, options)
+    task_id, content, options = build_task_message(body, "http")
+    await publish_mandatory(client, content, "", body.queue, body.priority, options)
     return SentTask(task_id)
 
 
-def run_again(client: PageClient, id: str, body: Again) -> SentTask:
+def run_again(client: UserClient, id: str, body: Again) -> SentTask:
     """Retry a finished task.
 
     The new task gets a new ID. Retrying a failed run is idempotent: a repeated request returns the
     same ID.
     """
-    new = send_again(client, id, body, "http")
+    new = retry_task(client, id, body, "http")
     return SentTask(new.task_id, new.already)
 
 
-class TaskPages:
+class TaskHandlers:
     """Handlers that look up individual tasks."""
 
     def __init__(self, report_of: Callable[[int], Report]) -> None:
@@ -64,11 +64,11 @@ class TaskPages:
         self._lookups = asyncio.Semaphore(LOOKUPS_MAX)
         self._searches = asyncio.Semaphore(SEARCHES_MAX)
 
-    async def show(self, client: PageClient, id: str) -> TaskView:
+    async def show(self, client: UserClient, id: str) -> TaskView:
         """Return the state, messages, result and runs of a Celery task."""
         async with self._lookups:
-            found = await asyncio.to_thread(look_up, client, id, self._report_of)
+            found = await asyncio.to_thread(lookup_task, client, id, self._report_of)
         if found.needs_history:
             async with self._searches:
-                await asyncio.to_thread(found.read_history, searching)
+                await asyncio.to_thread(found.read_history, report_search_progress)
         return view_of(found)

@@ -74,7 +74,7 @@ def tenants_of(registry: LockRegistry) -> list[TenantState]:
 
 def domains_of(registry: LockRegistry) -> list[DomainState]:
     return [
-        DomainState(domain.vhost, domain.name, _run(domain.locks.values()))
+        DomainState(domain.vhost, domain.name, _flatten(domain.locks.values()))
         for domain in registry.domains.values()
     ]
 
@@ -89,10 +89,10 @@ def registry_from(state: LocksState) -> LockRegistry:
         for request, outcome, token, cycle in each.ended:
             tenant.ended[request] = (LockOutcome(outcome), token, cycle)
     for domain in state.domains:
-        place = registry.place(domain.vhost, domain.name)
+        place = registry.ensure_domain(domain.vhost, domain.name)
         run = iter(domain.locks)
         for name in run:
-            _enter(registry, place, name, run)
+            _restore_lock(registry, place, name, run)
         place.order = SortedKeys(place.locks)
     return registry
 
@@ -106,7 +106,7 @@ _OF_WAIT = attrgetter(
 )
 
 
-def _run(locks: Iterable[LockEntry]) -> list[int | str]:
+def _flatten(locks: Iterable[LockEntry]) -> list[int | str]:
     run: list[int | str] = []
     for lock in locks:
         waits = lock.waits()
@@ -118,7 +118,7 @@ def _run(locks: Iterable[LockEntry]) -> list[int | str]:
     return run
 
 
-def _enter(registry: LockRegistry, place: Domain, name: Any, run: Iterator[Any]) -> None:
+def _restore_lock(registry: LockRegistry, place: Domain, name: Any, run: Iterator[Any]) -> None:
     """Restore one lock from the flat list, whose name has already been consumed."""
     mode, limit, free_at_ms, held, waiting = islice(run, 5)
     lock = registry.put(place, name, Mode(mode), limit)

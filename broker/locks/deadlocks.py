@@ -27,7 +27,7 @@ from broker.wire.locks import Cycle, CycleMember, Mode
 WaitsOf: TypeAlias = Mapping[Owner, Mapping[int, Wait]]
 
 
-SAID_MAX = 64
+REPORTED_STEPS_MAX = 64
 """Maximum number of steps reported and stored for a cycle, which could include every owner."""
 
 
@@ -38,7 +38,7 @@ class CycleLink(NamedTuple):
     token: int  #: token of the blocking hold, or 0 if the owner is just ahead in the queue
 
 
-def find_circle(owner: Owner, waits: WaitsOf) -> list[CycleLink]:
+def find_cycle(owner: Owner, waits: WaitsOf) -> list[CycleLink]:
     """Return a shortest deadlock cycle through `owner`, youngest owner first, or [] if none.
 
     `waits` holds all of the shard's waits, keyed by owner. No owner may have been stuck before the
@@ -48,12 +48,16 @@ def find_circle(owner: Owner, waits: WaitsOf) -> list[CycleLink]:
     if not search.returns:
         return []
     search.reduce()
-    return [] if owner in search.cleared else _youngest_first(search.circle())
+    return [] if owner in search.cleared else _youngest_first(search.shortest_cycle())
 
 
-def cycle_of(circle: list[CycleLink]) -> Cycle:
+def cycle_report(circle: list[CycleLink]) -> Cycle:
     """Return the report for a cycle. A long cycle is cut to its first steps and its last one."""
-    said = circle if len(circle) <= SAID_MAX else [*circle[: SAID_MAX - 1], circle[-1]]
+    said = (
+        circle
+        if len(circle) <= REPORTED_STEPS_MAX
+        else [*circle[: REPORTED_STEPS_MAX - 1], circle[-1]]
+    )
     return tuple(member_of(wait, wait.mode, token) for wait, token in said)
 
 
@@ -98,10 +102,12 @@ class CycleSearch:
         self.returns = False  #: a reachable owner may be waiting for `owner`
         self.cleared: set[Owner] = set()  # for lookups, never iterated
         self._waits = waits
-        self._scenes: dict[LockEntry, _SearchedLock] = {}
+        self._locks: dict[LockEntry, _SearchedLock] = {}
         self._places: dict[Wait, int] = {}  #: position in the lock's queue
         self._owners: dict[Owner, int] = {}  #: reachable owner -> waits not yet known to finish
-        self._stands: dict[Owner, list[tuple[_SearchedLock, int]]] = {}  #: position -1 is a holder
+        self._positions: dict[
+            Owner, list[tuple[_SearchedLock, int]]
+        ] = {}  #: position -1 is a holder
         self._ends: set[Wait] = set()  #: waits that can finish; never iterated
         self._reach()
 
@@ -112,25 +118,25 @@ class CycleSearch:
         self._owners[self.owner] = len(self._waits[self.owner])
         for owner in todo:
             for wait in self._waits.get(owner, _NONE).values():
-                for other in self._before(wait):
+                for other in self._new_blockers(wait):
                     if other not in self._owners:
                         self._owners[other] = len(self._waits.get(other, _NONE))
                         todo.append(other)
 
-    def _before(self, wait: Wait) -> list[Owner]:
+    def _new_blockers(self, wait: Wait) -> list[Owner]:
         """Return the owners that may block a wait, skipping those already found for its lock."""
         lock, found = wait.lock, []
-        scene = self._scenes.get(lock)
+        scene = self._locks.get(lock)
         if scene is None:
-            scene = self._scenes[lock] = _SearchedLock(lock, iter(lock.waits()), lock.held)
+            scene = self._locks[lock] = _SearchedLock(lock, iter(lock.waits()), lock.held)
             for hold in lock.holds():
                 found.append(hold.owner)
-                self._stands.setdefault(hold.owner, []).append((scene, -1))
+                self._positions.setdefault(hold.owner, []).append((scene, -1))
         if wait not in self._places:
             for each in scene.rest:
                 found.append(each.owner)
                 self._places[each] = at = len(scene.queue)
-                self._stands.setdefault(each.owner, []).append((scene, at))
+                self._positions.setdefault(each.owner, []).append((scene, at))
                 scene.queue.append(each)
                 if each is wait:
                     break
@@ -147,16 +153,16 @@ class CycleSearch:
     def reduce(self) -> None:
         """Add all owners that are not stuck to `cleared`."""
         todo = [owner for owner, waits in self._owners.items() if not waits]
-        for scene in self._scenes.values():
+        for scene in self._locks.values():
             self._advance(scene, todo)
         for owner in todo:
             self.cleared.add(owner)
-            for scene, at in self._stands[owner]:
+            for scene, at in self._positions[owner]:
                 if at < 0:
                     scene.held -= 1
                 elif at < scene.passed:
                     scene.before -= 1
-            for scene, _ in self._stands[owner]:
+            for scene, _ in self._positions[owner]:
                 self._advance(scene, todo)
 
     def _advance(self, scene: _SearchedLock, todo: list[Owner]) -> None:
@@ -167,16 +173,16 @@ class CycleSearch:
                 wait = queue[scene.passed]
                 scene.passed += 1
                 scene.before += wait.owner not in cleared
-                self._end(wait, todo)
+                self._mark_finishable(wait, todo)
             return
         if scene.held == 1 and queue[0].hold is not None and queue[0].owner not in cleared:
-            self._end(queue[0], todo)  # the upgrading owner is the only holder left
+            self._mark_finishable(queue[0], todo)  # the upgrading owner is the only holder left
         while scene.first < len(queue) and queue[scene.first].owner in cleared:
             scene.first += 1
         if not scene.held and scene.first < len(queue):
             wait = queue[scene.first]
             if wait.mode is Mode.EXCLUSIVE:
-                self._end(wait, todo)
+                self._mark_finishable(wait, todo)
         while scene.writer < len(queue) and (
             queue[scene.writer].mode is Mode.SHARED or queue[scene.writer].owner in cleared
         ):
@@ -186,9 +192,9 @@ class CycleSearch:
                 wait = queue[scene.passed]
                 scene.passed += 1
                 if wait.mode is Mode.SHARED:
-                    self._end(wait, todo)
+                    self._mark_finishable(wait, todo)
 
-    def _end(self, wait: Wait, todo: list[Owner]) -> None:
+    def _mark_finishable(self, wait: Wait, todo: list[Owner]) -> None:
         """Mark a wait as able to finish, and clear its owner once all its waits are marked."""
         if wait in self._ends:
             return
@@ -200,7 +206,7 @@ class CycleSearch:
 
     # --- extracting the cycle -------------------------------------------------------------
 
-    def circle(self) -> list[CycleLink]:
+    def shortest_cycle(self) -> list[CycleLink]:
         """Return a shortest cycle through the owner, which must be stuck."""
         came: dict[
             Owner, CycleLink
@@ -210,16 +216,16 @@ class CycleSearch:
             for _, wait in sorted(self._waits[owner].items()):
                 if wait in self._ends:
                     continue
-                for other, token in self._in_the_way(wait):
+                for other, token in self._blockers(wait):
                     if other in came or other in self.cleared:
                         continue
                     came[other] = CycleLink(wait, token)
                     if other == self.owner:
-                        return self._back(came)
+                        return self._trace_back(came)
                     todo.append(other)
         raise AssertionError(f"{self.owner} is stuck, and in no circle")
 
-    def _back(self, came: dict[Owner, CycleLink]) -> list[CycleLink]:
+    def _trace_back(self, came: dict[Owner, CycleLink]) -> list[CycleLink]:
         links: list[CycleLink] = []
         owner = self.owner
         while True:
@@ -232,12 +238,12 @@ class CycleSearch:
         links.reverse()
         return [CycleLink(link.wait, links[at - 1].token) for at, link in enumerate(links)]
 
-    def _in_the_way(self, wait: Wait) -> Iterator[tuple[Owner, int]]:
+    def _blockers(self, wait: Wait) -> Iterator[tuple[Owner, int]]:
         """Yield (owner, token of its hold or 0) for each owner that blocks a wait.
 
         Owners already yielded by earlier calls for the same lock are skipped.
         """
-        lock, scene, at = wait.lock, self._scenes[wait.lock], self._places[wait]
+        lock, scene, at = wait.lock, self._locks[wait.lock], self._places[wait]
         shares = wait.mode is Mode.SHARED
         if not scene.asked and not (shares and lock.mode is Mode.SHARED):
             for hold in lock.holds():

@@ -10,7 +10,7 @@ and snapshots.
 
 from __future__ import annotations
 
-from broker.locks.deadlocks import CycleLink, cycle_of, find_circle, member_of
+from broker.locks.deadlocks import CycleLink, cycle_report, find_cycle, member_of
 from broker.locks.lock import (
     TOKEN_SHIFT,
     DeadlockRecord,
@@ -22,10 +22,10 @@ from broker.locks.lock import (
 )
 from broker.locks.metrics import LockCounts
 from broker.locks.registry import LockRegistry
-from broker.locks.timers import LockTimes
+from broker.locks.timers import LockTimers
 from broker.locks.transitions import HOLDING, MOVES, WAITING, OwnerEvent
 from broker.shard.contract import Context
-from broker.wire.effects import LockTold
+from broker.wire.effects import LockNotification
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 ENDED_MAX = 64
@@ -38,7 +38,7 @@ VICTIMS_MAX = 16
 Beyond it, the new wait's own owner becomes the victim, which bounds the time to apply a log entry.
 """
 
-_TOLD = (
+_NOTIFIED_EVENTS = (
     OwnerEvent.TIMEOUT,
     OwnerEvent.DEADLOCK,
     OwnerEvent.LOSE,
@@ -46,7 +46,7 @@ _TOLD = (
     OwnerEvent.BREAK,
 )
 """Events that end a wait without the client canceling it, so the client must be notified."""
-_TAKEN = (OwnerEvent.LOSE, OwnerEvent.BREAK)
+_REVOKING_EVENTS = (OwnerEvent.LOSE, OwnerEvent.BREAK)
 """Events that revoke a lock from its holder."""
 
 
@@ -56,7 +56,7 @@ class LockGrants:
     def __init__(self, context: Context) -> None:
         self.context = context
         self.registry = LockRegistry()
-        self.times = LockTimes()
+        self.times = LockTimers()
         self.last_token = 0
         self.deadlocks: list[DeadlockRecord] = []
         self.tally = LockCounts()
@@ -68,7 +68,7 @@ class LockGrants:
     ) -> None:
         """Restore the state from a checkpoint. The counters are not reset."""
         self.last_token, self.registry, self.deadlocks = last_token, registry, deadlocks
-        self.times = LockTimes()
+        self.times = LockTimers()
         for lock in registry.in_use():
             if lock.free_at_ms:
                 self.times.delay(lock)
@@ -86,17 +86,17 @@ class LockGrants:
 
     # --- grants ---------------------------------------------------------------------------
 
-    def give(self, hold: LockHold, mode: Mode) -> LockHold:
+    def grant_hold(self, hold: LockHold, mode: Mode) -> LockHold:
         """Grant a lock to an owner that neither holds it nor waits for it."""
         hold.lock.mode, hold.token = mode, self._token()
         self.registry.hold(hold)
         return hold
 
-    def strengthen(self, hold: LockHold, request: int) -> None:
+    def upgrade(self, hold: LockHold, request: int) -> None:
         """Upgrade the lock's only holder to exclusive mode, with a new token."""
         hold.lock.mode = Mode.EXCLUSIVE
         hold.token = self._token()
-        self.registry.rename(hold, request)
+        self.registry.reindex_hold(hold, request)
 
     def advance(self, lock: LockEntry) -> None:
         """Grant a lock to as many waiters at the head of its queue as it now admits."""
@@ -115,14 +115,16 @@ class LockGrants:
         move = MOVES[lock.state_of(wait.owner), OwnerEvent.GRANT]
         self._end(wait)
         if hold is not None:
-            self.strengthen(hold, wait.request)
+            self.upgrade(hold, wait.request)
         else:
             request, delay_ms = wait.request, wait.delay_ms
             hold = LockHold(lock, wait.lease, wait.agent, request, delay_ms, wait.note)
-            self.give(hold, wait.mode)
+            self.grant_hold(hold, wait.mode)
         assert lock.state_of(wait.owner) is move.to and move.outcome is not None
         if wait is not self._asked:
-            told = LockTold(wait.lease.session, wait.request, move.outcome, hold.token, None)
+            told = LockNotification(
+                wait.lease.session, wait.request, move.outcome, hold.token, None
+            )
             self.context.effects.append(told)
 
     def _token(self) -> int:
@@ -138,11 +140,11 @@ class LockGrants:
         self.times.watch(wait)
         if self.registry.is_awaited(wait.owner):
             self._asked = wait
-            self._cut(wait.owner)
+            self._resolve_deadlocks(wait.owner)
             self._asked = None
-        return self.standing(wait.lease.session, wait.request)
+        return self.request_status(wait.lease.session, wait.request)
 
-    def standing(self, session: int, request: int) -> Ended:
+    def request_status(self, session: int, request: int) -> Ended:
         """Return the current status of a request, or its final outcome if that is still known."""
         match self.registry.request(session, request):
             case LockHold(token=token):
@@ -153,34 +155,34 @@ class LockGrants:
         ended = None if tenant is None else tenant.ended.get(request)
         return ended or (LockOutcome.UNKNOWN, 0, None)
 
-    def _cut(self, owner: Owner) -> None:
+    def _resolve_deadlocks(self, owner: Owner) -> None:
         """Abort waits until `owner` is not deadlocked, which implies that no other owner is."""
         waits = self.registry.waits
         victims = 0
-        while owner in waits and (circle := find_circle(owner, waits)):
+        while owner in waits and (circle := find_cycle(owner, waits)):
             if victims >= VICTIMS_MAX:
                 own = next(at for at, link in enumerate(circle) if link.wait.owner == owner)
                 circle = circle[own:] + circle[:own]
             victims += 1
-            self._sacrifice(circle)
+            self._abort_victim(circle)
 
-    def _sacrifice(self, circle: list[CycleLink]) -> None:
+    def _abort_victim(self, circle: list[CycleLink]) -> None:
         """Resolve a deadlock by aborting the first wait of its cycle."""
-        victim, cycle = circle[0].wait, cycle_of(circle)
+        victim, cycle = circle[0].wait, cycle_report(circle)
         lock = victim.lock
-        self.note(lock, victim.request, cycle)
+        self.record_deadlock(lock, victim.request, cycle)
         self.leave(lock, victim.owner, OwnerEvent.DEADLOCK, cycle)
         self.advance(lock)
 
-    def meet(self, hold: LockHold, other: LockHold, request: int) -> Cycle:
+    def record_upgrade_deadlock(self, hold: LockHold, other: LockHold, request: int) -> Cycle:
         """Record the deadlock of two shared holders that both want to upgrade. Return its cycle."""
         lock = hold.lock
         cycle = tuple(member_of(each, Mode.EXCLUSIVE, each.token) for each in (hold, other))
-        self.note(lock, request, cycle)
+        self.record_deadlock(lock, request, cycle)
         self.remember(hold.lease.session, request, (LockOutcome.DEADLOCK, 0, cycle))
         return cycle
 
-    def note(self, lock: LockEntry, request: int, cycle: Cycle) -> None:
+    def record_deadlock(self, lock: LockEntry, request: int, cycle: Cycle) -> None:
         """Record a deadlock and the request that is aborted to resolve it."""
         self.tally.deadlocks += 1
         view = DeadlockRecord(
@@ -206,17 +208,17 @@ class LockGrants:
             self._end(wait)
             self.tally.lost += event is OwnerEvent.LOSE
             self.remember(owner[0], wait.request, (outcome, 0, cycle))
-            if event in _TOLD and wait is not self._asked:
-                self._tell(LockTold(owner[0], wait.request, outcome, 0, cycle))
+            if event in _NOTIFIED_EVENTS and wait is not self._asked:
+                self._notify(LockNotification(owner[0], wait.request, outcome, 0, cycle))
         if hold is not None and move.to not in HOLDING:
             self.registry.release(hold)
-            if event in _TAKEN:
+            if event in _REVOKING_EVENTS:
                 assert outcome is not None
                 self.tally.lost += event is OwnerEvent.LOSE
                 self.tally.broken += event is OwnerEvent.BREAK
                 self.remember(owner[0], hold.request, (outcome, hold.token, None))
-                told = LockTold(owner[0], hold.request, outcome, hold.token, None)
-                self._tell(told)
+                told = LockNotification(owner[0], hold.request, outcome, hold.token, None)
+                self._notify(told)
             if event is OwnerEvent.LOSE and hold.delay_ms > 0:
                 self._delay(lock, self.context.now_ms + hold.delay_ms)
         assert lock.state_of(owner) is move.to
@@ -243,6 +245,6 @@ class LockGrants:
             lock.free_at_ms = free_at_ms
             self.times.delay(lock)
 
-    def _tell(self, told: LockTold) -> None:
+    def _notify(self, told: LockNotification) -> None:
         if not self.registry.tenant(told.session).over:
             self.context.effects.append(told)

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from typing import TypeAlias
 
 from broker.wire.locks import DeadlockView, Party, WaitEdge, Waits
-from broker.wire.status import age_text, moment_text, printable, process_text
+from broker.wire.status import age_text, printable, process_text, timestamp_text
 
 Place: TypeAlias = tuple[int, int]  #: (session, agent)
 
@@ -46,8 +46,8 @@ def graph_text(waits: Waits) -> str:
         lines += [f"  {_blocker_text(edge)}" for edge in edges]
     if waits.cut:
         lines.append("... and more; run `raftmq lock list --waiting` to see all of them")
-    for circle in circles(waits.edges):
-        lines += ["", _circle_text(circle)]
+    for circle in find_cycles(waits.edges):
+        lines += ["", _cycle_text(circle)]
         lines += [
             f"  {party_text(edge.waiter)} waits for {lock_text(edge.domain, edge.name)}"
             for edge in circle
@@ -57,7 +57,9 @@ def graph_text(waits: Waits) -> str:
 
 def deadlock_text(deadlock: DeadlockView) -> str:
     """Format a deadlock: when it was detected, its victim and the steps of its cycle."""
-    lines = [f"{moment_text(deadlock.at_ms)}  aborted the request of {party_text(deadlock.victim)}"]
+    lines = [
+        f"{timestamp_text(deadlock.at_ms)}  aborted the request of {party_text(deadlock.victim)}"
+    ]
     steps = deadlock.cycle
     for at, step in enumerate(steps):
         blocker = steps[(at + 1) % len(steps)]
@@ -76,7 +78,9 @@ def graph_dot(waits: Waits) -> str:
     }
     numbers = {place: number for number, place in enumerate(sorted(parties))}
     circled = {
-        (_place(edge.waiter), edge.request) for circle in circles(waits.edges) for edge in circle
+        (_place(edge.waiter), edge.request)
+        for circle in find_cycles(waits.edges)
+        for edge in circle
     }
     lines = ["digraph waits {", "  rankdir=LR;", "  node [shape=box];"]
     for place, number in numbers.items():
@@ -97,7 +101,7 @@ def graph_dot(waits: Waits) -> str:
     return "\n".join([*lines, "}"])
 
 
-def circles(edges: Iterable[WaitEdge]) -> list[list[WaitEdge]]:
+def find_cycles(edges: Iterable[WaitEdge]) -> list[list[WaitEdge]]:
     """Return the graph's cycles as lists of edges. Each waiter is in at most one cycle."""
     leads: dict[Place, list[WaitEdge]] = {}
     waiters: dict[Place, list[Place]] = {}
@@ -157,7 +161,7 @@ def _blocker_text(edge: WaitEdge) -> str:
     return f"held by {party_text(edge.blocker)}, token {edge.token}"
 
 
-def _circle_text(circle: list[WaitEdge]) -> str:
+def _cycle_text(circle: list[WaitEdge]) -> str:
     domains = sorted({edge.domain for edge in circle})
     if len(domains) > 1:
         named = ", ".join(f"'{printable(domain)}'" for domain in domains)

@@ -11,26 +11,28 @@ from broker.cluster.cluster import Cluster
 from broker.locks import routes
 from broker.locks.lock import SessionLease
 from broker.locks.machine import LockMachine
-from broker.sessions.queries import Questions, View
+from broker.sessions.queries import QueryDispatcher, View
 from broker.shard.shard import Shard
 from broker.wire.commands import LeaseExpire
 from broker.wire.locks import Cycle
-from broker.wire.plans import TOPOLOGY, many
+from broker.wire.plans import TOPOLOGY, bulk_kind
 
 TURNS_MAX: Final = 1_000
 """Maximum number of deadlock cycle steps in one response. The rest are truncated."""
 
 
-def register_requests(questions: Questions) -> None:
+def register_requests(questions: QueryDispatcher) -> None:
     """Register the queries for the status of lock requests.
 
     They must read the latest state, because a stale one may lack a request that has been confirmed.
     """
-    questions.register(routes.ASK, routes.RequestsQuestion, _stand)
-    questions.register(many(routes.ASK), routes.RequestsQuestion, _stand, 32)
+    questions.register(routes.ASK, routes.RequestsQuestion, _request_statuses)
+    questions.register(bulk_kind(routes.ASK), routes.RequestsQuestion, _request_statuses, 32)
 
 
-def _stand(view: View, question: routes.RequestsQuestion) -> list[tuple[int, int, Cycle | None]]:
+def _request_statuses(
+    view: View, question: routes.RequestsQuestion
+) -> list[tuple[int, int, Cycle | None]]:
     locks, left = view.machine[LockMachine], TURNS_MAX
     answers: list[tuple[int, int, Cycle | None]] = []
     for request in question.requests:
@@ -48,7 +50,7 @@ EXPIRED_PER_TICK: Final = 256
 TAKEN_IN_PER_TICK: Final = 1_000
 """Maximum number of leases that a new leader starts timing per tick, at microseconds each."""
 
-LOOKED_PER_TICK: Final = 2_000
+CHECKED_PER_TICK: Final = 2_000
 """Maximum number of leases checked for expiry per shard and tick. The rest expire slightly
 later.
 """
@@ -71,7 +73,7 @@ class _LeaseTimes:
 
 
 @dataclass(slots=True)
-class _Led:
+class _ShardLeases:
     """The lease timers of one shard that this node leads."""
 
     term: int
@@ -93,18 +95,18 @@ class LeaseRenewals:
 
     def __init__(self, cluster: Cluster, clock: AwakeClock) -> None:
         self._cluster, self._clock = cluster, clock
-        self._led: dict[int, _Led] = {}
+        self._led: dict[int, _ShardLeases] = {}
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         """Register the renewal queries. They confirm leadership so that a deposed leader can't
         renew.
         """
         questions.register(routes.RENEW, routes.LeasesQuestion, self._renew)
-        questions.register(many(routes.RENEW), routes.LeasesQuestion, self._renew, 32)
+        questions.register(bulk_kind(routes.RENEW), routes.LeasesQuestion, self._renew, 32)
 
-    def touched(self, number: int, session: int, lease: int) -> None:
+    def mark_changed(self, number: int, session: int, lease: int) -> None:
         """Record that an applied log entry may have opened, renewed or closed a lease."""
-        self._of(self._cluster.shards[number]).fresh.setdefault((session, lease), False)
+        self._leases_of(self._cluster.shards[number]).fresh.setdefault((session, lease), False)
 
     def tick(self) -> None:
         """Propose the expiry of all leases whose TTL has elapsed."""
@@ -115,18 +117,18 @@ class LeaseRenewals:
             if not shard.in_service:
                 self._led.pop(number, None)
             elif number != TOPOLOGY:
-                led = self._of(shard)
+                led = self._leases_of(shard)
                 if led.fresh or led.waiting or led.due:
-                    self._take_in(shard, led)
+                    self._restart_timers(shard, led)
                     self._expire(shard, led)
 
-    def _of(self, shard: Shard) -> _Led:
+    def _leases_of(self, shard: Shard) -> _ShardLeases:
         """Return the lease timers of a shard in service, starting over in each new Raft term."""
         assert shard.in_service, shard.number
         led = self._led.get(shard.number)
         if led is None or led.term != shard.raft.term:
             waiting = [(each.session, each.id) for each in shard.machine[LockMachine].leases()]
-            led = self._led[shard.number] = _Led(shard.raft.term, waiting)
+            led = self._led[shard.number] = _ShardLeases(shard.raft.term, waiting)
         return led
 
     # --- renewals -------------------------------------------------------------------------
@@ -136,10 +138,10 @@ class LeaseRenewals:
         if not shard.in_service:
             # This node confirmed its leadership but was deposed before it could respond.
             return [None] * len(question.leases)
-        led = self._of(shard)
-        return [self._renewed(shard, led, (question.session, each)) for each in question.leases]
+        led = self._leases_of(shard)
+        return [self._renew_lease(shard, led, (question.session, each)) for each in question.leases]
 
-    def _renewed(self, shard: Shard, led: _Led, key: Key) -> bool | None:
+    def _renew_lease(self, shard: Shard, led: _ShardLeases, key: Key) -> bool | None:
         if shard.machine[LockMachine].lease(*key) is None:
             return False
         known = led.known.get(key)
@@ -150,7 +152,7 @@ class LeaseRenewals:
 
     # --- timers ---------------------------------------------------------------------------
 
-    def _take_in(self, shard: Shard, led: _Led) -> None:
+    def _restart_timers(self, shard: Shard, led: _ShardLeases) -> None:
         """Restart the timer of each new or renewed lease with its full TTL."""
         locks, fresh = shard.machine[LockMachine], led.fresh
         led.fresh = {}
@@ -158,27 +160,27 @@ class LeaseRenewals:
             lease = locks.lease(*key)
             if lease is None:
                 led.known.pop(key, None)
-            elif is_renewed or self._counts(led, key, lease):
-                self._begin(led, key, lease)
+            elif is_renewed or self._needs_restart(led, key, lease):
+                self._start_timer(led, key, lease)
         for _ in range(min(TAKEN_IN_PER_TICK, len(led.waiting))):
             key = led.waiting.pop()
             if key not in led.known and (lease := locks.lease(*key)) is not None:
-                self._begin(led, key, lease)
+                self._start_timer(led, key, lease)
 
-    def _counts(self, led: _Led, key: Key, lease: SessionLease) -> bool:
+    def _needs_restart(self, led: _ShardLeases, key: Key, lease: SessionLease) -> bool:
         known = led.known.get(key)
         return known is None or known.renewals != lease.renewals
 
-    def _begin(self, led: _Led, key: Key, lease: SessionLease) -> None:
+    def _start_timer(self, led: _ShardLeases, key: Key, lease: SessionLease) -> None:
         known = led.known.get(key)
         if known is None:
             known = led.known[key] = _LeaseTimes(lease.renewals)
         known.renewals, known.expiring = lease.renewals, False
         known.expires_ms = self._clock.awake_ms + lease.ttl_ms + -(-lease.ttl_ms // 100) + 1
         if not known.listed_ms or known.expires_ms < known.listed_ms:
-            self._list(led, key, known)
+            self._push_timer(led, key, known)
 
-    def _list(self, led: _Led, key: Key, known: _LeaseTimes) -> None:
+    def _push_timer(self, led: _ShardLeases, key: Key, known: _LeaseTimes) -> None:
         known.listed_ms = known.expires_ms
         heappush(led.due, (known.listed_ms, *key))
         if len(led.due) > 2 * len(led.known) + SPARE:
@@ -187,9 +189,9 @@ class LeaseRenewals:
             led.due = [place for place in listed if place[0]]
             heapify(led.due)
 
-    def _expire(self, shard: Shard, led: _Led) -> None:
+    def _expire(self, shard: Shard, led: _ShardLeases) -> None:
         proposed, due = 0, led.due
-        for _ in range(LOOKED_PER_TICK):
+        for _ in range(CHECKED_PER_TICK):
             if not due or due[0][0] > self._clock.awake_ms or proposed >= EXPIRED_PER_TICK:
                 return
             listed_ms, *place = heappop(due)
@@ -198,7 +200,9 @@ class LeaseRenewals:
             if known is None or known.listed_ms != listed_ms:
                 continue
             if known.expires_ms > self._clock.awake_ms:
-                self._list(led, key, known)  # the lease was renewed after this entry was pushed
+                self._push_timer(
+                    led, key, known
+                )  # the lease was renewed after this entry was pushed
                 due = led.due
                 continue
             known.listed_ms, known.expiring = 0, True

@@ -68,7 +68,7 @@ class LockMachine(Machine):
         }
 
     def commands(self) -> dict[type[Command], Apply]:
-        return {**dict.fromkeys(self._operations, self._do), c.LeaseExpire: self._expire}
+        return {**dict.fromkeys(self._operations, self._execute), c.LeaseExpire: self._expire}
 
     def __len__(self) -> int:
         """Return the number of locks that are held, waited for or delayed."""
@@ -98,7 +98,7 @@ class LockMachine(Machine):
         The outcome is GRANTED while the lock is held, WAITING, the request's final outcome, or
         UNKNOWN.
         """
-        return self._grants.standing(session, request)
+        return self._grants.request_status(session, request)
 
     def deadlocks(self) -> list[DeadlockRecord]:
         """Return the last 100 deadlocks, oldest first."""
@@ -119,7 +119,7 @@ class LockMachine(Machine):
 
     # --- time and sessions ----------------------------------------------------------------
 
-    def pass_time(self) -> None:
+    def process_timers(self) -> None:
         """Time out up to `DUE_MAX` waits and delays. Called at the start of each log entry."""
         grants, now_ms, left = self._grants, self._context.now_ms, DUE_MAX
         while left > 0 and (due := grants.times.next_ms) is not None and due <= now_ms:
@@ -147,7 +147,7 @@ class LockMachine(Machine):
             self._end_waits(lease, OwnerEvent.END, left)
             if not lease.holds:
                 del tenant.leases[lease.id]
-        self._tidy(tenant)
+        self._forget_if_unused(tenant)
         for lock in left:
             self._grants.advance(lock)
 
@@ -160,7 +160,7 @@ class LockMachine(Machine):
 
     # --- commands -------------------------------------------------------------------------
 
-    def _do(self, command: c.LockOperation) -> Answer:
+    def _execute(self, command: c.LockOperation) -> Answer:
         """Execute a client's command, unless its session has ended.
 
         A rejected command changes nothing, except that it may renew a lease.
@@ -180,7 +180,7 @@ class LockMachine(Machine):
         lease = tenant.leases.get(command.lease)
         if lease is None:
             if len(tenant.leases) >= self._context.limits.leases_per_session_max:
-                self._tidy(tenant)
+                self._forget_if_unused(tenant)
                 text = f"the session has {len(tenant.leases)} leases here, which is the limit"
                 return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: one serves for many locks")
             lease = SessionLease(command.session, command.lease, command.ttl_ms)
@@ -204,7 +204,7 @@ class LockMachine(Machine):
             left[hold.lock] = None
             grants.leave(hold.lock, hold.owner, event)
         del tenant.leases[lease.id]
-        self._tidy(tenant)
+        self._forget_if_unused(tenant)
         for lock in left:
             grants.advance(lock)
 
@@ -216,7 +216,7 @@ class LockMachine(Machine):
             left[wait.lock] = None
             self._grants.leave(wait.lock, wait.owner, event)
 
-    def _tidy(self, tenant: LockSession) -> None:
+    def _forget_if_unused(self, tenant: LockSession) -> None:
         """Forget a session that has neither leases nor remembered requests."""
         if not tenant.leases and not tenant.ended:
             del self._grants.registry.tenants[tenant.session]

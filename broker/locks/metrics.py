@@ -17,7 +17,7 @@ from prometheus_client.core import (
     Metric,
 )
 
-from broker.structures.metrics import Durations, filled
+from broker.structures.metrics import DurationHistogram, with_samples
 from broker.wire.status import ShardStatus
 
 WAIT_BOUNDS_MS: Final = (10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000)
@@ -46,7 +46,7 @@ class LockCounts:
     expirations: int = 0  #: expired leases
     lost: int = 0  #: holds and waits lost to lease expiry
     broken: int = 0  #: holds that an operator force-released
-    waits: Durations = field(default_factory=partial(Durations, WAIT_BOUNDS_MS))
+    waits: DurationHistogram = field(default_factory=partial(DurationHistogram, WAIT_BOUNDS_MS))
     """Durations of finished waits, regardless of their outcome."""
 
     def add(self, more: LockCounts) -> None:
@@ -69,4 +69,4 @@ def lock_families(counts: LockCounts, shards: list[ShardStatus]) -> Iterator[Met
     led = [shard for shard in shards if shard.in_service]
     for name, text in _SIZES.items():
         family = GaugeMetricFamily(f"raftmq_{name}", text, labels=["shard"])
-        yield filled(family, (([str(shard.shard)], getattr(shard, name)) for shard in led))
+        yield with_samples(family, (([str(shard.shard)], getattr(shard, name)) for shard in led))

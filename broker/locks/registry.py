@@ -23,7 +23,7 @@ from broker.locks.lock import Domain, LockEntry, LockHold, LockSession, Owner, S
 from broker.structures.sorted_ids import SortedKeys
 from broker.wire.locks import Mode
 
-CROWD = 64
+INDEXED_HOLDERS_MAX = 64
 """Maximum number of holders that are indexed individually. A lock with more is *crowded*."""
 
 
@@ -50,13 +50,13 @@ class LockRegistry:
         for domain in self.domains.values():
             yield from domain.locks.values()
 
-    def enter(self, vhost: str, domain: str, name: str, mode: Mode, limit: int) -> LockEntry:
+    def create_lock(self, vhost: str, domain: str, name: str, mode: Mode, limit: int) -> LockEntry:
         """Create and return a lock that was not in use."""
-        place = self.place(vhost, domain)
+        place = self.ensure_domain(vhost, domain)
         place.order.add(name)
         return self.put(place, name, mode, limit)
 
-    def place(self, vhost: str, domain: str) -> Domain:
+    def ensure_domain(self, vhost: str, domain: str) -> Domain:
         """Return a domain, creating it if necessary. The caller must then add a lock to it."""
         found = self.domains.get((vhost, domain))
         if found is None:
@@ -104,7 +104,7 @@ class LockRegistry:
         if lock.queue is not None and lock not in self._crowded:
             self._count(hold.owner, -1)
 
-    def rename(self, hold: LockHold, request: int) -> None:
+    def reindex_hold(self, hold: LockHold, request: int) -> None:
         """Reindex a hold under the request that gave it its current token."""
         holds = hold.lease.holds
         del holds[hold.request]
@@ -116,7 +116,7 @@ class LockRegistry:
         lock, owner = wait.lock, wait.owner
         if lock.queue is None:
             lock.queue = OrderedDict()
-            self._contend(lock, 1)
+            self._update_contention(lock, 1)
         lock.queue[owner] = wait
         if wait.hold is not None:
             lock.queue.move_to_end(owner, last=False)
@@ -132,7 +132,7 @@ class LockRegistry:
         del lock.queue[owner]
         if not lock.queue:
             lock.queue = None
-            self._contend(lock, -1)
+            self._update_contention(lock, -1)
         del wait.lease.waits[wait.request]
         others = self.waits[owner]
         del others[wait.request]
@@ -149,9 +149,9 @@ class LockRegistry:
             return True
         return any(lock.hold_of(owner) is not None for lock in self._crowded)
 
-    def _contend(self, lock: LockEntry, by: int) -> None:
+    def _update_contention(self, lock: LockEntry, by: int) -> None:
         """Update the indexes when a lock gets its first wait or loses its last one."""
-        if by > 0 and lock.held > CROWD:
+        if by > 0 and lock.held > INDEXED_HOLDERS_MAX:
             self._crowded[lock] = None
         elif lock in self._crowded:
             del self._crowded[lock]

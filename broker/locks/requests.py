@@ -21,7 +21,7 @@ from broker.wire.locks import Cycle, LockOutcome, Mode
 _ACQUIRE = (OwnerEvent.ACQUIRE_SHARED, OwnerEvent.ACQUIRE_EXCLUSIVE, OwnerEvent.ACQUIRE_PERMIT)
 _AWAIT = (OwnerEvent.AWAIT_SHARED, OwnerEvent.AWAIT_EXCLUSIVE, OwnerEvent.AWAIT_PERMIT)
 """The events for an acquire request, indexed by mode."""
-FOR_EVER_MS = 1 << 52
+DURATION_MS_MAX = 1 << 52
 """Maximum wait or delay. Longer values are clamped so that timestamps fit in 64 bits."""
 _MODES = {int(mode): mode for mode in Mode}
 
@@ -43,7 +43,7 @@ def acquire(grants: LockGrants, command: LockAcquire) -> Answer | Refusal:
         return Refusal(Code.INVALID_ARGUMENT, text)
     lock = registry.lock(command.vhost, command.domain, command.name)
     if lock is not None and lock.limit != command.limit and (lock.held or lock.queue):
-        return _used_otherwise(lock)
+        return _kind_mismatch(lock)
     owner = (command.session, command.agent)
     state, event = OwnerState.FREE, _ACQUIRE[mode]
     if lock is not None:
@@ -51,26 +51,28 @@ def acquire(grants: LockGrants, command: LockAcquire) -> Answer | Refusal:
         free = lock.queue is None and lock.admits(mode, grants.context.now_ms)
         if state is OwnerState.FREE and not free:
             event = _AWAIT[mode] if command.wait_ms else OwnerEvent.TRY
-    move, delay_ms = MOVES[state, event], min(command.delay_ms, FOR_EVER_MS)
+    move, delay_ms = MOVES[state, event], min(command.delay_ms, DURATION_MS_MAX)
     if move.refusal:
         return _refused(command.name, move)
     if move.outcome is LockOutcome.BUSY:
         return _answer((move.outcome, 0, None), 0)
     if lock is not None and (hold := lock.hold_of(owner)) is not None:
-        return _again(hold, lease)
-    if refusal := _full(grants, move):
+        return _reacquire(hold, lease)
+    if refusal := _limit_rejection(grants, move):
         return refusal
     if lock is None:
-        lock = registry.enter(command.vhost, command.domain, command.name, mode, command.limit)
+        lock = registry.create_lock(
+            command.vhost, command.domain, command.name, mode, command.limit
+        )
     lock.limit = command.limit
     if move.outcome is LockOutcome.GRANTED:
         hold = LockHold(lock, lease, command.agent, request, delay_ms, command.note)
-        return _answer((move.outcome, grants.give(hold, mode).token, None), 1)
+        return _answer((move.outcome, grants.grant_hold(hold, mode).token, None), 1)
     ended = grants.wait(_wait(grants, command, lock, lease, mode, delay_ms, command.note))
     return _answer(ended, int(ended[0] is LockOutcome.GRANTED))
 
 
-def _again(hold: LockHold, lease: SessionLease) -> Answer | Refusal:
+def _reacquire(hold: LockHold, lease: SessionLease) -> Answer | Refusal:
     """Handle a reentrant acquire by incrementing the hold's count."""
     if hold.lease is not lease:
         # Otherwise the hold would end with the first lease while the caller relies on the second.
@@ -88,12 +90,12 @@ def convert(grants: LockGrants, command: LockConvert) -> Answer | Refusal:
     event = OwnerEvent.UPGRADE if command.mode == Mode.EXCLUSIVE else OwnerEvent.DOWNGRADE
     hold = None if lock is None else lock.hold_of((command.session, command.agent))
     if lock is None or hold is None:
-        return _not_yours(command, lock, event)
+        return _not_holder(command, lock, event)
     if ended := grants.registry.tenants[command.session].ended.get(command.seq):
         return _answer(ended, hold.count)  # the cancel arrived before the request
     state = lock.state_of(hold.owner)
     if state is OwnerState.SHARED and event is OwnerEvent.UPGRADE:
-        event = _way_up(grants, lock, command.wait_ms)
+        event = _upgrade_event(grants, lock, command.wait_ms)
     move = MOVES[state, event]
     if move.refusal:
         return _refused(command.name, move)
@@ -101,19 +103,19 @@ def convert(grants: LockGrants, command: LockConvert) -> Answer | Refusal:
         case LockOutcome.DEADLOCK:
             other = lock.upgrading
             assert other is not None and other.hold is not None
-            cycle = grants.meet(hold, other.hold, command.seq)
+            cycle = grants.record_upgrade_deadlock(hold, other.hold, command.seq)
             return _answer((move.outcome, 0, cycle), hold.count)
         case LockOutcome.BUSY:
             return _answer((move.outcome, 0, None), hold.count)
         case LockOutcome.WAITING:
-            if refusal := _full(grants, move):
+            if refusal := _limit_rejection(grants, move):
                 return refusal
             of, delay_ms, note = hold.lease, hold.delay_ms, hold.note
             wait = _wait(grants, command, lock, of, Mode.EXCLUSIVE, delay_ms, note, hold)
             return _answer(grants.wait(wait), hold.count)
     if move.to is not state:
         if move.to is OwnerState.EXCLUSIVE:
-            grants.strengthen(hold, command.seq)
+            grants.upgrade(hold, command.seq)
         else:
             lock.mode = Mode.SHARED
             grants.advance(lock)
@@ -121,7 +123,7 @@ def convert(grants: LockGrants, command: LockConvert) -> Answer | Refusal:
     return _answer((LockOutcome.GRANTED, hold.token, None), hold.count)
 
 
-def _way_up(grants: LockGrants, lock: LockEntry, wait_ms: int) -> OwnerEvent:
+def _upgrade_event(grants: LockGrants, lock: LockEntry, wait_ms: int) -> OwnerEvent:
     if lock.upgrading is not None:
         return OwnerEvent.MEET
     if lock.held == 1 and lock.free_at_ms <= grants.context.now_ms:
@@ -133,7 +135,7 @@ def release(grants: LockGrants, command: LockRelease) -> tuple[int, int] | Refus
     lock = grants.registry.lock(command.vhost, command.domain, command.name)
     hold = None if lock is None else lock.hold_of((command.session, command.agent))
     if lock is None or hold is None:
-        return _not_yours(command, lock, OwnerEvent.RELEASE)
+        return _not_holder(command, lock, OwnerEvent.RELEASE)
     if command.token not in (0, hold.token):
         text = f"{lock.name!r} is held by you with token {hold.token}, not {command.token}"
         return Refusal(Code.PRECONDITION_FAILED, text)
@@ -159,7 +161,7 @@ def cancel(grants: LockGrants, command: LockCancel) -> Answer:
             return _answer((LockOutcome.CANCELLED, hold.token, None), hold.count)
         case LockHold():
             return _answer((LockOutcome.GRANTED, found.token, None), found.count)
-    ended = grants.standing(session, request)
+    ended = grants.request_status(session, request)
     if ended[0] is LockOutcome.UNKNOWN:
         # The request may still arrive, and would then wait although its client has given up.
         grants.remember(session, request, (LockOutcome.CANCELLED, 0, None))
@@ -190,7 +192,7 @@ def _wait(
     hold: LockHold | None = None,
 ) -> Wait:
     now_ms, wait_ms = grants.context.now_ms, command.wait_ms
-    deadline_ms = now_ms + min(wait_ms, FOR_EVER_MS) if wait_ms >= 0 else 0
+    deadline_ms = now_ms + min(wait_ms, DURATION_MS_MAX) if wait_ms >= 0 else 0
     return Wait(
         lock, lease, command.agent, mode, command.seq, now_ms, deadline_ms, delay_ms, note, hold
     )
@@ -205,7 +207,7 @@ def _refused(name: str, move: Transition) -> Refusal:
     return Refusal(Code.PRECONDITION_FAILED, f"{name!r} {move.refusal}")
 
 
-def _not_yours(
+def _not_holder(
     command: LockConvert | LockRelease, lock: LockEntry | None, event: OwnerEvent
 ) -> Refusal:
     """Return the rejection for an owner that doesn't hold the lock, naming the actual holder."""
@@ -221,7 +223,7 @@ def _not_yours(
     return refusal._replace(text=f"{refusal.text} ({who}{others})")
 
 
-def _used_otherwise(lock: LockEntry) -> Refusal:
+def _kind_mismatch(lock: LockEntry) -> Refusal:
     use = "no semaphore"
     if lock.limit:
         use = f"a semaphore with a limit of {lock.limit}"
@@ -229,7 +231,7 @@ def _used_otherwise(lock: LockEntry) -> Refusal:
     return Refusal(Code.PRECONDITION_FAILED, text)
 
 
-def _full(grants: LockGrants, move: Transition) -> Refusal | None:
+def _limit_rejection(grants: LockGrants, move: Transition) -> Refusal | None:
     """Return a rejection if the shard is at its limit of locks or waiters, otherwise None."""
     registry = grants.registry
     if move.to in WAITING and registry.waiters >= grants.context.limits.lock_waiters_per_shard_max:

@@ -24,7 +24,7 @@ from broker.protocol import REQUESTS_MAX
 from broker.wire import commands as c
 from broker.wire import locks as wire
 from broker.wire import plans
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.placement import shard_of
 
 SHARE_MIN: Final = 8
@@ -36,9 +36,9 @@ _waits = msgspec.msgpack.Decoder(wire.Waits)
 
 def _list_plan(caller: plans.Caller, operation: p.ListLocks, config: Config) -> plans.Gather:
     domain, after, limit = operation.domain, operation.after, operation.limit
-    plans.refuse_if(plans.number_fault(operation, (("limit", 1, wire.LOCKS_MAX),)))
+    plans.reject_if(plans.range_error(operation, (("limit", 1, wire.LOCKS_MAX),)))
     if any(len(text.encode()) > config.lock_name_bytes_max for text in after or ()):
-        plans.refuse_if("`after` must be the `next` value of a previous page of locks")
+        plans.reject_if("`after` must be the `next` value of a previous page of locks")
     shards = _shards(caller, domain, config)
     begins = "" if after is None else after[0]
     first = lock_shard(caller.vhost, begins if domain is None else domain, config)
@@ -46,16 +46,18 @@ def _list_plan(caller: plans.Caller, operation: p.ListLocks, config: Config) -> 
     queries = []
     for shard in shards:
         most = limit if shard == first else share
-        question = converted(wire.LocksQuestion, operation, caller, limit=most)
-        queries.append(plans.ask(shard, wire.LIST, question))
+        question = convert_struct(wire.LocksQuestion, operation, caller, limit=most)
+        queries.append(plans.make_query(shard, wire.LIST, question))
 
     def join(answers: list[msgspec.Raw]) -> p.AnyAnswer:
-        return p.Replied(operation.seq, _joined([_page.decode(each) for each in answers], limit))
+        return p.Replied(
+            operation.seq, _merge_pages([_page.decode(each) for each in answers], limit)
+        )
 
     return plans.Gather(queries, join)
 
 
-def _joined(pages: list[wire.LockPage], limit: int) -> wire.LockPage:
+def _merge_pages(pages: list[wire.LockPage], limit: int) -> wire.LockPage:
     """Merge the shards' pages, stopping at the first point where a shard was truncated.
 
     Beyond that point, the next lock in order is unknown.
@@ -158,18 +160,20 @@ def lock_plan(caller: plans.Caller, operation: wire.LocksOperation, config: Conf
     shard = lock_shard(caller.vhost, operation.domain, config)
     match operation:
         case p.ShowLock():
-            return plans.ask(shard, wire.SHOW, converted(wire.LockQuestion, operation, caller))
+            return plans.make_query(
+                shard, wire.SHOW, convert_struct(wire.LockQuestion, operation, caller)
+            )
         case p.RenewLeases(leases=leases):
-            question = converted(LeasesQuestion, operation, caller)
-            return plans.ask(shard, plans.sized(RENEW, len(leases)), question)
+            question = convert_struct(LeasesQuestion, operation, caller)
+            return plans.make_query(shard, plans.kind_for_count(RENEW, len(leases)), question)
         case p.AskLocks(requests=requests):
-            asked = converted(RequestsQuestion, operation, caller)
-            return plans.ask(shard, plans.sized(ASK, len(requests)), asked)
+            asked = convert_struct(RequestsQuestion, operation, caller)
+            return plans.make_query(shard, plans.kind_for_count(ASK, len(requests)), asked)
     send = plans.Send(shard, c.encode(c.command_for(operation, caller)))
-    return _opened(operation.seq, send) if isinstance(operation, p.OpenLease) else [send]
+    return _open_lease_saga(operation.seq, send) if isinstance(operation, p.OpenLease) else [send]
 
 
-def _opened(seq: int, send: plans.Send) -> plans.Saga:
+def _open_lease_saga(seq: int, send: plans.Send) -> plans.Saga:
     """Open a lease and respond with its shard number."""
     yield send
     return p.Replied(seq, send.place)
@@ -188,13 +192,13 @@ def _texts_fault(operation: wire.LocksOperation, config: Config) -> str:
         ("note", "lock_note_bytes_max"),
     ):
         text: str | None = getattr(operation, field, None)
-        if text and (fault := config.text_fault(field, text, limit)):
+        if text and (fault := config.length_error(field, text, limit)):
             return fault
     return ""
 
 
 def _numbers_fault(operation: wire.LocksOperation, config: Config) -> str:
-    if fault := plans.number_fault(operation, BOUNDS):
+    if fault := plans.range_error(operation, BOUNDS):
         return fault
     match operation:
         case p.OpenLease(ttl_ms=ttl_ms):

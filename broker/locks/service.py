@@ -10,14 +10,14 @@ from broker.locks.machine import LockMachine
 from broker.locks.metrics import LockCounts
 from broker.locks.views import LockViews
 from broker.protocol import LockNews
-from broker.sessions.queries import Questions
+from broker.sessions.queries import QueryDispatcher
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.shard import Shard
 from broker.wire.commands import LeaseExpire
-from broker.wire.effects import LockTold
+from broker.wire.effects import LockNotification
 from broker.wire.locks import LeaseClose, LeaseOpen, LockAcquire, LocksOperation
-from broker.wire.plans import Caller, Plan, refuse_if
+from broker.wire.plans import Caller, Plan, reject_if
 
 
 class LockService(Service):
@@ -25,7 +25,7 @@ class LockService(Service):
 
     machine = LockMachine
     operations = get_args(LocksOperation)
-    effects = (LockTold,)
+    effects = (LockNotification,)
     commands = (LockAcquire, LeaseOpen, LeaseClose, LeaseExpire)
     """Commands that may open, renew or close a lease."""
 
@@ -37,20 +37,20 @@ class LockService(Service):
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         config = self._cluster.config
-        refuse_if(routes.lock_fault(operation, config))
+        reject_if(routes.lock_fault(operation, config))
         return routes.lock_plan(caller, operation, config)
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         self.leases.register(questions)
         register_requests(questions)
         self._views.register(questions)
 
-    def carry_out(self, entry: AppliedEntry, effect: LockTold) -> None:
+    def execute_effect(self, entry: AppliedEntry, effect: LockNotification) -> None:
         news = LockNews(entry.shard, effect.request, effect.outcome, effect.token, effect.cycle)
-        self._relay.tell(effect.session, news)
+        self._relay.notify(effect.session, news)
 
     def after_log(self, entry: AppliedEntry, command: Any) -> None:
-        self.leases.touched(entry.shard, command.session, command.lease)
+        self.leases.mark_changed(entry.shard, command.session, command.lease)
 
     def lead(self, shard: Shard) -> None:
         shard.machine[LockMachine].take_counts()  # discard: earlier leaders counted these

@@ -18,7 +18,7 @@ from broker.locks.registry import LockRegistry
 _SLACK = 64
 
 
-class LockTimes:
+class LockTimers:
     """Finds the next lock wait or delay to time out."""
 
     def __init__(self) -> None:

@@ -13,9 +13,9 @@ from broker.cluster.cluster import Cluster
 from broker.locks.lock import DeadlockRecord, LockEntry, LockHold, Wait
 from broker.locks.machine import LockMachine
 from broker.locks.registry import LockRegistry
-from broker.sessions.queries import WEIGHT_PER_TURN, Questions, View, client_of
+from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View, client_of
 from broker.wire import locks as wire
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 
 PAGE_CHARACTERS: Final = 256 << 10
 """Approximate limit on the characters of names and notes in one page."""
@@ -45,33 +45,33 @@ class LockViews:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         """Register the queries. Each can take milliseconds, so only one runs per loop iteration."""
-        questions.register(wire.LIST, wire.LocksQuestion, self.page, WEIGHT_PER_TURN)
-        questions.register(wire.SHOW, wire.LockQuestion, self.show, WEIGHT_PER_TURN)
-        questions.register(wire.WAITS, wire.WaitsQuestion, self.waits, WEIGHT_PER_TURN)
+        questions.register(wire.LIST, wire.LocksQuestion, self.page, WEIGHT_PER_ITERATION)
+        questions.register(wire.SHOW, wire.LockQuestion, self.show, WEIGHT_PER_ITERATION)
+        questions.register(wire.WAITS, wire.WaitsQuestion, self.waits, WEIGHT_PER_ITERATION)
 
     def page(self, view: View, question: wire.LocksQuestion) -> wire.LockPage:
         """Return a page of locks."""
-        return page_of(view.machine[LockMachine].registry, question, self._look(view))
+        return page_of(view.machine[LockMachine].registry, question, self._view_context(view))
 
     def show(self, view: View, question: wire.LockQuestion) -> wire.LockView | None:
         """Return one lock, or None if it is not in use."""
         registry = view.machine[LockMachine].registry
         lock = registry.lock(question.vhost, question.domain, question.name)
-        return None if lock is None else lock_view(lock, wire.SHOWN_MAX, self._look(view))
+        return None if lock is None else lock_view(lock, wire.SHOWN_MAX, self._view_context(view))
 
     def waits(self, view: View, question: wire.WaitsQuestion) -> wire.Waits:
         """Return the shard's part of the wait-for graph and its recent deadlocks."""
         registry = view.machine[LockMachine].registry
-        found = waits_of(registry, question.vhost, question.domain, self._look(view))
+        found = waits_of(registry, question.vhost, question.domain, self._view_context(view))
         return wire.Waits(
             edges=list(islice(found, question.limit)),
             deadlocks=self._deadlocks(view, question),
             cut=next(found, None) is not None,
         )
 
-    def _look(self, view: View) -> ViewContext:
+    def _view_context(self, view: View) -> ViewContext:
         return ViewContext(view.shard, self._cluster.unix_ms, self._party)
 
     def _deadlocks(self, view: View, question: wire.WaitsQuestion) -> list[wire.DeadlockView]:
@@ -91,7 +91,7 @@ class LockViews:
             at_ms=found.at_ms,
             victim=self._party(found.session, found.cycle[0].agent),
             cycle=[
-                converted(
+                convert_struct(
                     wire.CycleStep,
                     turn,
                     by=self._party(turn.session, turn.agent),
@@ -110,7 +110,7 @@ def lock_view(
 ) -> wire.LockView:
     """Return a lock's view with at most `most` holders and `most` waiters, or all if None."""
     first, waits = lock.next, lock.waits()
-    return converted(
+    return convert_struct(
         wire.LockView,
         lock,
         look,
@@ -119,7 +119,7 @@ def lock_view(
         mode=mode_word(lock.mode if first is None or lock.held else first.mode),
         waiting=len(waits),
         holders=[
-            converted(
+            convert_struct(
                 wire.LockHolder,
                 hold,
                 by=look.party(*hold.owner),
@@ -129,7 +129,7 @@ def lock_view(
             for hold in islice(lock.holds(), most)
         ],
         waiters=[
-            converted(
+            convert_struct(
                 wire.LockWaiter,
                 wait,
                 by=look.party(*wait.owner),
@@ -148,7 +148,7 @@ def page_of(
     registry: LockRegistry,
     question: wire.LocksQuestion,
     look: ViewContext = UNNAMED,
-    looks: int = wire.LOCKS_LOOKED_MAX,
+    looks: int = wire.LOCKS_SCANNED_MAX,
 ) -> wire.LockPage:
     """Return the page of locks after `question.after`, ordered by domain and name.
 
@@ -233,7 +233,7 @@ def _edges(lock: LockEntry, look: ViewContext) -> Iterator[wire.WaitEdge]:
 
 
 def _edge(look: ViewContext, wait: Wait, blocker: LockHold | Wait, token: int) -> wire.WaitEdge:
-    return converted(
+    return convert_struct(
         wire.WaitEdge,
         wait,
         waiter=look.party(*wait.owner),

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from broker.wire.base import alike, word_for
+from broker.wire.base import describe_type, strictly_equal
 from broker.wire.commands import Arguments
 
 MATCHES = ("all", "any", "all-with-x", "any-with-x")
@@ -49,7 +49,7 @@ def condition_fault(arguments: Arguments | None) -> str:
     """Return an error for invalid binding arguments, or "" if they are valid."""
     match = (arguments or {}).get("x-match", "all")
     if type(match) is not str:
-        return f"argument 'x-match' must be a string, not {word_for(match)}"
+        return f"argument 'x-match' must be a string, not {describe_type(match)}"
     return "" if match in MATCHES else f"argument 'x-match' must be one of {', '.join(MATCHES)}"
 
 
@@ -59,4 +59,4 @@ def no_headers() -> Mapping[str, object]:
 
 
 def _has(headers: Mapping[str, object], name: str, value: object) -> bool:
-    return name in headers and (value is None or alike(value, headers[name]))
+    return name in headers and (value is None or strictly_equal(value, headers[name]))

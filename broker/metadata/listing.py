@@ -9,7 +9,7 @@ import msgspec
 
 from broker.metadata.topology import Topology
 from broker.wire import commands as c
-from broker.wire.base import converted, shown, word_for
+from broker.wire.base import convert_struct, describe_type, displayable_table
 from broker.wire.status import BindingStatus, ExchangeStatus, PolicyStatus, WholeArguments
 
 FILTERS = {
@@ -27,7 +27,7 @@ def filter_fault(what: str, arguments: c.Arguments | None) -> str:
         if name not in FILTERS[what]:
             return f"argument '{name}' is none of {', '.join(FILTERS[what])}"
         if type(value) is not str:
-            return f"argument '{name}' must be a string, not {word_for(value)}"
+            return f"argument '{name}' must be a string, not {describe_type(value)}"
     return ""
 
 
@@ -52,15 +52,17 @@ def listed(topology: Topology, what: str, arguments: c.Arguments | None) -> list
 
 def _exchanges(topology: Topology, vhost: str) -> Iterator[ExchangeStatus]:
     for record in topology.exchanges(vhost):
-        arguments, policy = shown(record.arguments), topology.policy_of(record)
-        yield converted(ExchangeStatus, record, arguments=arguments, policy=policy)
+        arguments, policy = displayable_table(record.arguments), topology.policy_of(record)
+        yield convert_struct(ExchangeStatus, record, arguments=arguments, policy=policy)
 
 
 def _bindings(topology: Topology, vhost: str) -> Iterator[BindingStatus]:
     for binding in topology.bindings(vhost):
         record = topology.queue_by_id(binding.queue)
         queue = "" if record is None else record.name
-        yield converted(BindingStatus, binding, queue=queue, arguments=shown(binding.arguments))
+        yield convert_struct(
+            BindingStatus, binding, queue=queue, arguments=displayable_table(binding.arguments)
+        )
 
 
 def _whole_arguments(topology: Topology, vhost: str) -> Iterator[WholeArguments]:
@@ -76,11 +78,11 @@ def _whole_arguments(topology: Topology, vhost: str) -> Iterator[WholeArguments]
         ends = each.exchange, each.routing_key, record.name if record else "", each.destination
         declared.append(("binding", ends, each.arguments))
     for kind, names, arguments in declared:
-        seen = shown(arguments)
+        seen = displayable_table(arguments)
         if seen != (arguments or {}):
             packed = msgspec.msgpack.encode(arguments)
             yield WholeArguments(vhost=vhost, kind=kind, names=names, shown=seen, packed=packed)
 
 
 def _policies(topology: Topology, vhost: str) -> Iterator[PolicyStatus]:
-    return (converted(PolicyStatus, policy) for policy in topology.policies(vhost))
+    return (convert_struct(PolicyStatus, policy) for policy in topology.policies(vhost))

@@ -36,7 +36,7 @@ from broker.metadata.sessions import Registry, SessionRecord
 from broker.metadata.topology import Topology
 from broker.metadata.users import Access, AccessState
 from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal
-from broker.shard.sessions import DoneAnswer as Remembered
+from broker.shard.sessions import CachedResponse as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
@@ -79,7 +79,7 @@ class MetadataMachine(Machine):
             c.UserPut: access.put,
             c.UserDelete: access.delete,
             c.SecuritySet: access.set_security,
-            c.AccessFound: access.found,
+            c.AccessFound: access.initialize_admin,
         }
 
     def commands(self) -> dict[type[Command], Apply]:
@@ -91,11 +91,11 @@ class MetadataMachine(Machine):
             c.SessionResume: self._resume_session,
             c.SessionClose: self._close_session,
             c.SessionEnd: self._end_session,
-            c.ClusterFound: members.found,
+            c.ClusterFound: members.initialize,
             c.NodeAdd: members.add,
             c.NodePromote: members.promote,
             c.NodeRemove: members.remove,
-            c.NodeSeen: members.seen,
+            c.NodeSeen: members.record_contact,
             c.ClusterSettle: members.settle,
             c.NodeDrain: members.drain,
             c.LeadersChoose: members.choose_leaders,
@@ -103,7 +103,7 @@ class MetadataMachine(Machine):
             c.CopiesSpread: members.spread_copies,
             c.QueueRemove: self._remove_queue,
             **dict.fromkeys(self._declarations, self._declare),
-            **dict.fromkeys(self._permissions, self._permit),
+            **dict.fromkeys(self._permissions, self._apply_access_command),
         }
 
     # --- sessions -------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class MetadataMachine(Machine):
 
     # --- users and topology ---------------------------------------------------------------
 
-    def _permit(self, command: Command) -> Refusal | None:
+    def _apply_access_command(self, command: Command) -> Refusal | None:
         """Apply a command that changes users or turns security on or off."""
         changed = self.access.changed
         refusal = self._permissions[type(command)](command)
@@ -147,7 +147,7 @@ class MetadataMachine(Machine):
             self._context.effects.append(fx.AccessChanged())
         return refusal
 
-    def answer_again(self, command: Any, answer: Remembered) -> Remembered | None:
+    def replay_response(self, command: Any, answer: Remembered) -> Remembered | None:
         """Return the remembered response to a repeated command, or None to execute it again.
 
         A `QueueDeclare` is executed again if its queue was removed before the client could use it.

@@ -82,7 +82,7 @@ class Members:
 
     # --- commands -------------------------------------------------------------------------
 
-    def found(self, command: c.ClusterFound) -> None:
+    def initialize(self, command: c.ClusterFound) -> None:
         """Initialize the list with the founding nodes, unless it already exists."""
         if self.version:
             return
@@ -90,7 +90,7 @@ class Members:
             self._nodes[name] = NodeRecord(
                 name, host, port, NodeState.MEMBER, founder=True, changed=1
             )
-        self._next()
+        self._bump_version()
 
     def add(self, command: c.NodeAdd) -> None:
         if (
@@ -106,7 +106,7 @@ class Members:
                 NodeState.JOINING,
                 changed=self.version + 1,
             )
-            self._next()
+            self._bump_version()
 
     def promote(self, command: c.NodePromote) -> None:
         node = self._nodes.get(command.name)
@@ -118,7 +118,7 @@ class Members:
             and node.disk
         ):
             self.even = self.even or command.even
-            self._turn(node, NodeState.MEMBER)
+            self._set_state(node, NodeState.MEMBER)
 
     def remove(self, command: c.NodeRemove) -> None:
         node = self._nodes.get(command.name)
@@ -126,9 +126,9 @@ class Members:
             return
         others = [other for other in self.in_state(NodeState.MEMBER) if other is not node]
         if node.state in (NodeState.JOINING, NodeState.MEMBER) and others:
-            self._turn(node, NodeState.LEAVING)
+            self._set_state(node, NodeState.LEAVING)
 
-    def seen(self, command: c.NodeSeen) -> None:
+    def record_contact(self, command: c.NodeSeen) -> None:
         """Record a node's disk ID on first contact, and update its address on later contacts.
 
         A contact with a different disk ID is ignored.
@@ -175,13 +175,13 @@ class Members:
             node = self._nodes.get(name)
             if node is not None:
                 self._nodes[name] = msgspec.structs.replace(node, zone=zone)
-        self._next()
+        self._bump_version()
 
     def spread_copies(self, command: c.CopiesSpread) -> None:
         """Switch to even replica placement."""
         if command.version == self.version and (self.is_settled() or self.version == 1):
             self.even = True
-            self._next()
+            self._bump_version()
 
     # --- checkpoints ----------------------------------------------------------------------
 
@@ -198,12 +198,12 @@ class Members:
 
     # --- helpers --------------------------------------------------------------------------
 
-    def _turn(self, node: NodeRecord, state: NodeState) -> None:
+    def _set_state(self, node: NodeRecord, state: NodeState) -> None:
         self._nodes[node.name] = msgspec.structs.replace(
             node, state=state, changed=self.version + 1
         )
-        self._next()
+        self._bump_version()
 
-    def _next(self) -> None:
+    def _bump_version(self) -> None:
         self.version += 1
         self.revision += 1

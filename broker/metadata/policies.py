@@ -14,10 +14,10 @@ import msgspec
 
 from broker.metadata.pattern import Pattern, PatternFault
 from broker.metadata.records import PolicyRecord
-from broker.wire.base import word_for
+from broker.wire.base import describe_type
 from broker.wire.commands import Arguments, PolicySet
 from broker.wire.key_limits import KEY_SETTINGS, limits_of
-from broker.wire.settings import NAME_SHOWN, NUMBER_MAX, QueueSettings, setting_fault, settings_of
+from broker.wire.settings import NAME_SHOWN, NUMBER_MAX, QueueSettings, setting_error, settings_of
 from broker.wire.status import PolicyStatus
 
 QUEUES, EXCHANGES, ALL = "queues", "exchanges", "all"
@@ -108,7 +108,7 @@ def policy_fault(command: PolicySet) -> str:
 
 def alternate_fault(value: object) -> str:
     """Return an error for an invalid alternate exchange name, or "" if it is valid."""
-    return "" if type(value) is str else f"must be a string, not {word_for(value)}"
+    return "" if type(value) is str else f"must be a string, not {describe_type(value)}"
 
 
 def settings_under(
@@ -145,4 +145,4 @@ def _setting_fault(apply_to: str, name: str, value: object) -> str:
     if apply_to == EXCHANGES:
         shown = name[:NAME_SHOWN]
         return f"setting '{shown}' is none that a policy can give an exchange, only {ALTERNATE}"
-    return setting_fault(name, value)
+    return setting_error(name, value)

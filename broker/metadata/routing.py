@@ -123,12 +123,12 @@ class Exchange:
     def route(self, key: str, headers: Headers) -> Route:
         """Return the destinations that this exchange's own bindings select for a message."""
         if self.conditions:
-            return _sorted_out(self._find_by_headers(headers))
+            return _split_destinations(self._find_by_headers(headers))
         route = self.routes.get(key)
         if route is None:
             if len(self.routes) >= ROUTES_MAX:
                 self.routes.clear()
-            route = self.routes[key] = _sorted_out(self._find(key))
+            route = self.routes[key] = _split_destinations(self._find(key))
         return route
 
     def _find(self, key: str) -> dict[Destination, None]:
@@ -153,7 +153,7 @@ class Exchange:
         }
 
 
-def _sorted_out(destinations: dict[Destination, None]) -> Route:
+def _split_destinations(destinations: dict[Destination, None]) -> Route:
     """Split destinations into queues and exchanges, preserving their order."""
     return Route(
         tuple(each for each in destinations if not isinstance(each, str)),
@@ -179,7 +179,7 @@ PREDECLARED = {
 }
 
 
-class Governed(NamedTuple):
+class EffectiveSettings(NamedTuple):
     """A queue's effective settings, from its arguments and its policy."""
 
     policy: str  #: name of the policy that applies, or ""
@@ -195,7 +195,9 @@ class VirtualHost:
     policies: Policies = field(default_factory=Policies)
     bound: dict[Destination, dict[tuple[str, str], None]] = field(default_factory=dict)
     """Reverse index of the bindings: destination -> (exchange, key). Has no empty entries."""
-    governed: dict[str, Governed] = field(default_factory=dict)  #: cached results of `govern`
+    governed: dict[str, EffectiveSettings] = field(
+        default_factory=dict
+    )  #: cached results of `effective_settings`
     #: cached results of `alternate`
     alternates: dict[str, str | None] = field(default_factory=dict)
     paused: set[str] = field(default_factory=set)  #: queue names; for lookups, never iterated
@@ -300,7 +302,7 @@ class VirtualHost:
 
     # --- policies -------------------------------------------------------------------------
 
-    def govern(self, record: QueueRecord, *, has_limits: bool) -> Governed:
+    def effective_settings(self, record: QueueRecord, *, has_limits: bool) -> EffectiveSettings:
         """Return a queue's effective settings, from its arguments and its policy."""
         governed = self.governed.get(record.name)
         if governed is None:
@@ -309,7 +311,7 @@ class VirtualHost:
             settings = settings_under(record.arguments, policy, has_limits=has_limits)
             if record.name in self.paused:
                 settings = msgspec.structs.replace(settings, paused=True)
-            governed = Governed(name, settings)
+            governed = EffectiveSettings(name, settings)
             self.governed[record.name] = governed
         return governed
 

@@ -11,7 +11,7 @@ from broker.errors import Code
 from broker.shard.contract import Context
 from broker.wire import commands as c
 from broker.wire import effects as fx
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 
 
 class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -81,13 +81,13 @@ class Registry:
                 return _moved(record)
             if record.resumed or _is_late(record, command):
                 return _refused(command, 0, Code.SESSION_EXPIRED, "the session has moved on")
-            return _moved(self._at(record, command))
+            return _moved(self._move(record, command))
         if len(self._records) >= self._context.limits.sessions_max:
             text = f"there are {self._context.limits.sessions_max} sessions, which is the limit"
             return _refused(command, 0, Code.RESOURCE_EXHAUSTED, text)
         id, now_ms = self._context.id, self._context.now_ms
-        record = converted(SessionRecord, command, id=id, epoch=1, opened_ms=now_ms)
-        self._keep(record)
+        record = convert_struct(SessionRecord, command, id=id, epoch=1, opened_ms=now_ms)
+        self._store(record)
         return _moved(record)
 
     def resume(self, command: c.SessionResume) -> fx.SessionMoved | fx.SessionRefused:
@@ -100,9 +100,11 @@ class Registry:
             text = "the client has gone to another node since it asked this one"
             return _refused(command, command.session, Code.COMMAND_INVALID, text)
         # A duplicate resume increments the epoch again, which voids an expiry proposed in between.
-        return _moved(self._at(record, command))
+        return _moved(self._move(record, command))
 
-    def _at(self, record: SessionRecord, command: c.SessionOpen | c.SessionResume) -> SessionRecord:
+    def _move(
+        self, record: SessionRecord, command: c.SessionOpen | c.SessionResume
+    ) -> SessionRecord:
         """Move a session to the command's node with a new epoch, and return the updated record."""
         record = msgspec.structs.replace(
             record,
@@ -113,7 +115,7 @@ class Registry:
             resumed=isinstance(command, c.SessionResume),
             turn=command.turn,
         )
-        self._keep(record)
+        self._store(record)
         return record
 
     def close(self, session: int, epoch: int) -> bool:
@@ -138,9 +140,9 @@ class Registry:
         self._by_node.clear()
         self._by_user.clear()
         for record in records:
-            self._keep(record)
+            self._store(record)
 
-    def _keep(self, record: SessionRecord) -> None:
+    def _store(self, record: SessionRecord) -> None:
         if (old := self._records.get(record.id)) is not None:
             del self._by_node[old.node][old.id]
         else:

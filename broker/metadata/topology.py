@@ -29,7 +29,7 @@ from broker.metadata.records import (
 )
 from broker.shard.contract import Context, Refusal
 from broker.wire import commands as c
-from broker.wire.base import converted, equivalent
+from broker.wire.base import convert_struct, equivalent
 from broker.wire.settings import NAME_SHOWN, settings_of
 
 _RESERVED = "amq."
@@ -95,9 +95,9 @@ class Topology:
         found = self._vhosts.get(vhost)
         return [] if found is None else list(found.policies)
 
-    def governed(self, record: QueueRecord) -> routing.Governed:
+    def effective_settings(self, record: QueueRecord) -> routing.Governed:
         """Return an existing queue's effective settings, from its arguments and its policy."""
-        return self._vhosts[record.vhost].govern(record, has_limits=self.has_limits)
+        return self._vhosts[record.vhost].effective_settings(record, has_limits=self.has_limits)
 
     @property
     def has_paused(self) -> bool:
@@ -150,7 +150,7 @@ class Topology:
                 record = self.queue_named(vhost, name)
                 return record is not None and self._declare_again(record, command) is record
             case c.Bind() | c.ExchangeBind():
-                ends = self._ends(vhost, command)
+                ends = self._binding_endpoints(vhost, command)
                 if isinstance(ends, Refusal):
                     return False
                 source, target = ends
@@ -183,7 +183,7 @@ class Topology:
         if count >= self._context.limits.exchanges_max:
             return _exhausted("exchanges", self._context.limits.exchanges_max)
         self._add_exchange(
-            converted(ExchangeRecord, command, vhost=vhost, arguments=arguments or None)
+            convert_struct(ExchangeRecord, command, vhost=vhost, arguments=arguments or None)
         )
         self.version += 1
         return None
@@ -198,7 +198,7 @@ class Topology:
             return None
         if command.if_unused and exchange.bindings:
             return Refusal(Code.PRECONDITION_FAILED, f"exchange '{name}' has bindings")
-        self._gone(vhost, self._vhosts[vhost].remove(name))
+        self._drop_bindings(vhost, self._vhosts[vhost].remove(name))
         self.version += 1
         return None
 
@@ -252,20 +252,20 @@ class Topology:
         del self._queues[queue], vhost.queues[record.name]
         vhost.governed.pop(record.name, None)
         if self.is_paused(record):
-            self._mark(record, paused=False)
+            self._set_paused(record, paused=False)
         if record.owner:
             owned = self._owned[record.owner]
             del owned[queue]
             if not owned:
                 del self._owned[record.owner]
-        self._gone(record.vhost, vhost.remove((record.shard, queue)))
+        self._drop_bindings(record.vhost, vhost.remove((record.shard, queue)))
         self.version += 1
         return record
 
     # --- bindings -------------------------------------------------------------------------
 
     def bind(self, vhost: str, command: c.Bind | c.ExchangeBind) -> Refusal | None:
-        found = self._ends(vhost, command)
+        found = self._binding_endpoints(vhost, command)
         if isinstance(found, Refusal):
             return found
         source, target = found
@@ -286,7 +286,7 @@ class Topology:
 
     def unbind(self, vhost: str, command: c.Unbind | c.ExchangeUnbind) -> Refusal | None:
         """Remove a binding. A missing binding, exchange or queue is not an error."""
-        found = self._ends(vhost, command)
+        found = self._binding_endpoints(vhost, command)
         if isinstance(found, Refusal):
             return None if found.code == Code.NOT_FOUND else found
         source, target = found
@@ -294,7 +294,7 @@ class Topology:
             return None
         name, key = source.record.name, command.routing_key
         if gone := self._vhosts[vhost].unbind(name, target, key, command.arguments):
-            self._gone(vhost, gone)
+            self._drop_bindings(vhost, gone)
             self.version += 1
         return None
 
@@ -306,7 +306,7 @@ class Topology:
             return refusal
         if fault := policy_fault(command):
             return Refusal(Code.INVALID_ARGUMENT, f"policy '{command.name}': {fault}")
-        record = converted(PolicyRecord, command, vhost=vhost)
+        record = convert_struct(PolicyRecord, command, vhost=vhost)
         found = self._vhosts.get(vhost)
         there = None if found is None else found.policies.get(command.name)
         if there == record:
@@ -340,7 +340,7 @@ class Topology:
         if refusal := _locked(record, command.session):
             return refusal
         if command.paused != self.is_paused(record):
-            self._mark(record, paused=command.paused)
+            self._set_paused(record, paused=command.paused)
             self._policies_changed()
         return None
 
@@ -393,7 +393,7 @@ class Topology:
             self._vhost(policy.vhost).put_policy(policy)
         self._paused = None if state.paused is None else set()
         for id in state.paused or ():
-            self._mark(self._queues[id], paused=True)
+            self._set_paused(self._queues[id], paused=True)
         self.policies_index, self.has_limits = state.policies_index, state.has_limits
         self.version = state.version
 
@@ -417,7 +417,7 @@ class Topology:
     def _add_exchange(self, record: ExchangeRecord) -> None:
         self._vhost(record.vhost).exchanges[record.name] = routing.Exchange(record)
 
-    def _gone(self, vhost: str, bindings: int) -> None:
+    def _drop_bindings(self, vhost: str, bindings: int) -> None:
         """Account for removed bindings, and drop the virtual host if it is now empty."""
         self._binding_count -= bindings
         self._forget_if_empty(vhost)
@@ -428,7 +428,7 @@ class Topology:
         if record.owner:
             self._owned.setdefault(record.owner, {})[record.id] = None
 
-    def _mark(self, record: QueueRecord, *, paused: bool) -> None:
+    def _set_paused(self, record: QueueRecord, *, paused: bool) -> None:
         """Set whether a queue is paused individually."""
         vhost, marked = self._vhosts[record.vhost], self._paused or set()
         (marked.add if paused else marked.discard)(record.id)
@@ -451,7 +451,7 @@ class Topology:
                 return _inequivalent("queue", record.name, field_name, has, wants)
         return _other_arguments("queue", record, command) or record
 
-    def _ends(
+    def _binding_endpoints(
         self, vhost: str, command: c.Bind | c.Unbind | c.ExchangeBind | c.ExchangeUnbind
     ) -> tuple[routing.Exchange, routing.Destination] | Refusal:
         """Return the source and the target of a binding."""

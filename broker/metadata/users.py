@@ -79,13 +79,15 @@ class Access:
         if user is None and len(self._users) >= USERS_MAX:
             return Refusal(Code.RESOURCE_EXHAUSTED, f"there are {USERS_MAX} users, the limit")
         grants = {**(user.grants if user is not None else {}), **(command.grants or {})}
-        grants = {vhost: _known(vhost, role) for vhost, role in sorted(grants.items()) if role > 0}
+        grants = {
+            vhost: _capped_role(vhost, role) for vhost, role in sorted(grants.items()) if role > 0
+        }
         if fault := self._last_admin(name, grants):
             return fault
         passwords = user.passwords if user is not None else []
         if command.password is not None:
-            passwords = self._with(passwords, command.password, command.keep_ms)
-        self._keep(name, passwords, grants)
+            passwords = self._rotate_passwords(passwords, command.password, command.keep_ms)
+        self._store(name, passwords, grants)
         return None
 
     def delete(self, command: wire.UserDelete) -> Refusal | None:
@@ -107,7 +109,7 @@ class Access:
             self.on, self.changed = command.on, self._context.index
         return None
 
-    def found(self, command: wire.AccessFound) -> None:
+    def initialize_admin(self, command: wire.AccessFound) -> None:
         """Create the initial `admin` user, or reset its lost password."""
         if self.changed and not command.again:
             return
@@ -116,9 +118,9 @@ class Access:
             return  # a duplicate command
         grants = {
             **(user.grants if user is not None else {}),
-            wire.EVERYWHERE: int(wire.Role.ADMIN),
+            wire.ALL_VHOSTS: int(wire.Role.ADMIN),
         }
-        self._keep(wire.ADMIN_NAME, [command.password], dict(sorted(grants.items())))
+        self._store(wire.ADMIN_NAME, [command.password], dict(sorted(grants.items())))
         self.on = self.on or command.on
 
     # --- checkpoints ----------------------------------------------------------------------
@@ -133,11 +135,11 @@ class Access:
 
     # --- helpers --------------------------------------------------------------------------
 
-    def _keep(self, name: str, passwords: list[wire.PasswordHash], grants: dict[str, int]) -> None:
+    def _store(self, name: str, passwords: list[wire.PasswordHash], grants: dict[str, int]) -> None:
         self.changed = self._context.index
         self._users[name] = UserRecord(name, passwords, grants, self.changed)
 
-    def _with(
+    def _rotate_passwords(
         self, old: list[wire.PasswordHash], new: wire.PasswordHash, keep_ms: int
     ) -> list[wire.PasswordHash]:
         if not keep_ms or not old:
@@ -160,16 +162,16 @@ class Access:
 
 def role_in(grants: Mapping[str, int], vhost: str) -> wire.Role:
     """Return the role that the given grants confer in a virtual host."""
-    return wire.Role(max(grants.get(wire.EVERYWHERE, 0), grants.get(vhost, 0)))
+    return wire.Role(max(grants.get(wire.ALL_VHOSTS, 0), grants.get(vhost, 0)))
 
 
-def _known(vhost: str, role: int) -> int:
+def _capped_role(vhost: str, role: int) -> int:
     """Cap a role at operator unless it is granted for all virtual hosts."""
-    return min(role, wire.Role.ADMIN if vhost == wire.EVERYWHERE else wire.Role.OPERATOR)
+    return min(role, wire.Role.ADMIN if vhost == wire.ALL_VHOSTS else wire.Role.OPERATOR)
 
 
 def _is_admin(grants: Mapping[str, int]) -> bool:
-    return grants.get(wire.EVERYWHERE) == wire.Role.ADMIN
+    return grants.get(wire.ALL_VHOSTS) == wire.Role.ADMIN
 
 
 def _no_user(name: str) -> Refusal:

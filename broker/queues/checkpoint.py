@@ -12,19 +12,19 @@ import msgspec
 from broker.queues.consumers import (
     ConsumerState,
     Subscription,
-    consumer_from,
     consumer_state,
+    restore_consumer,
 )
-from broker.queues.finalize.pending import ShardEnds
-from broker.queues.keys.checkpoint import TurnsState, turns_state
+from broker.queues.finalize.pending import ShardFinalizations
+from broker.queues.keys.checkpoint import FairSchedulerState, scheduler_state
 from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.message_attributes import AttributesState, attributes_from, attributes_state
+from broker.queues.message_attributes import AttributesState, attributes_state, restore_attributes
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
-from broker.queues.ready_ids import ready_ids_from
+from broker.queues.ready_ids import restore_ready_ids
 from broker.shard.contract import Context
-from broker.structures.due_times import DueQueues
-from broker.wire.base import converted
+from broker.structures.due_times import QueueTimers
+from broker.wire.base import convert_struct
 from broker.wire.commands import Arguments
 from broker.wire.settings import QueueSettings
 
@@ -58,10 +58,10 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     retired: bool = False
     ends_tasks: bool = False
-    turns: TurnsState | None = None  #: None: the queue has no fairness keys or limits
+    turns: FairSchedulerState | None = None  #: None: the queue has no fairness keys or limits
 
 
-_ALIKE: Final = (
+_COPIED_FIELDS: Final = (
     *("id", "flags", "arguments", "settings", "settings_index", "used", "touched_ms", "told"),
     *("vhost", "name", "retired", "ends_tasks"),
 )
@@ -72,7 +72,7 @@ def queue_state(queue: Queue) -> QueueState:
     """Return a queue's checkpoint state, which does not depend on the queue's history."""
     counts = sorted(queue.counts.items())
     active = queue.rotation.active
-    return converted(
+    return convert_struct(
         QueueState,
         queue,
         by_priority=[
@@ -89,16 +89,16 @@ def queue_state(queue: Queue) -> QueueState:
         rotation=[(consumer.session, consumer.id) for consumer in queue.rotation],
         attributes=attributes_state(queue.attributes),
         active=None if active is None else (active.session, active.id),
-        turns=turns_state(queue.turns) if isinstance(queue, KeyedQueue) else None,
+        turns=scheduler_state(queue.turns) if isinstance(queue, KeyedQueue) else None,
     )
 
 
-def queue_from(
+def restore_queue(
     state: QueueState,
     context: Context,
     transfers: PendingTransfers,
-    due_queues: DueQueues,
-    ends: ShardEnds,
+    due_queues: QueueTimers,
+    ends: ShardFinalizations,
 ) -> tuple[Queue, list[Subscription]]:
     """Restore a queue from a checkpoint, and return it with its former consumers.
 
@@ -110,21 +110,21 @@ def queue_from(
         transfers=transfers,
         due_queues=due_queues,
         ends=ends,
-        attributes=attributes_from(state.attributes),
-        **{name: getattr(state, name) for name in _ALIKE},
+        attributes=restore_attributes(state.attributes),
+        **{name: getattr(state, name) for name in _COPIED_FIELDS},
     )
     for ready_ids in state.by_priority:
-        queue.by_priority[ready_ids.priority] = ready_ids_from(ready_ids.packed)
+        queue.by_priority[ready_ids.priority] = restore_ready_ids(ready_ids.packed)
         queue.filled |= 1 << ready_ids.priority
         queue.counts.update(ready_ids.counts)
     for each in state.consumers:
-        queue.consumers[each.session, each.id] = consumer_from(each, queue.id)
-    former_consumers = [consumer_from(each, queue.id) for each in state.former_consumers]
+        queue.consumers[each.session, each.id] = restore_consumer(each, queue.id)
+    former_consumers = [restore_consumer(each, queue.id) for each in state.former_consumers]
     for holder in (*queue.consumers.values(), *former_consumers):
         queue.checked_out.update(dict.fromkeys(holder.held, holder))
     if state.active is not None:
         queue.rotation.active = queue.consumers[state.active]
     for key in state.rotation:
         queue.rotation.join(queue.consumers[key])
-    due_queues.plan(queue.id, queue.next_due())
+    due_queues.schedule(queue.id, queue.next_due())
     return queue, former_consumers

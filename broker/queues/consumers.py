@@ -18,7 +18,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import Arguments
 from broker.wire.settings import QueueSettings
 
@@ -33,7 +33,7 @@ of deliveries.
 """
 
 
-def count_in(held: int) -> int:
+def delivery_count_of(held: int) -> int:
     """Extract the delivery count from a packed `Held` value."""
     return held >> COUNT_SHIFT & COUNT_MAX
 
@@ -77,10 +77,10 @@ def consumer_state(consumer: Subscription) -> ConsumerState:
         counts = list(consumer.held.values())
     else:
         counts = [consumer.held[id] for id in held]
-    return converted(ConsumerState, consumer, held=held, counts=counts)
+    return convert_struct(ConsumerState, consumer, held=held, counts=counts)
 
 
-def consumer_from(state: ConsumerState, queue: int) -> Subscription:
+def restore_consumer(state: ConsumerState, queue: int) -> Subscription:
     session, id, window, exclusive, priority, arguments, ids, counts = msgspec.structs.astuple(
         state
     )
@@ -122,9 +122,9 @@ class Rotation:
         consumer.waiting = False
         self.ranks[consumer.priority].remove(consumer)
         if not self.first:
-            self.choose()
+            self.select_next_rank()
 
-    def choose(self) -> None:
+    def select_next_rank(self) -> None:
         """Select the highest non-empty rank after the current rank has become empty."""
         if len(self.ranks) < 2:
             return
@@ -135,7 +135,7 @@ class Rotation:
             del self.ranks[priority]
         self.first = deque()
 
-    def appoint(self, consumers: Iterable[Subscription]) -> None:
+    def choose_active_consumer(self, consumers: Iterable[Subscription]) -> None:
         """Choose the single active consumer, if the queue uses that mode and has none.
 
         `consumers` must contain all of the queue's consumers, oldest first.
@@ -150,7 +150,7 @@ class Rotation:
         if active is not None and len(active.held) < active.window:
             self.join(active)
 
-    def dismiss(self, consumer: Subscription) -> None:
+    def remove_consumer(self, consumer: Subscription) -> None:
         """Remove a canceled consumer, which also stops being the active consumer."""
         if consumer.waiting:
             self.leave(consumer)
@@ -169,7 +169,7 @@ class Rotation:
         everybody = list(consumers)
         for consumer in everybody:
             consumer.waiting = False
-        self.appoint(everybody)
+        self.choose_active_consumer(everybody)
         for consumer in everybody:
             if not consumer.waiting and len(consumer.held) < consumer.window:
                 self.join(consumer)

@@ -33,8 +33,13 @@ from broker.wire.queues import DEATHS, Enqueue, Reason, Transfer
 AUTOMATIC: Final = (Reason.EXPIRED, Reason.MAXLEN)
 """Dead-letter reasons that involve no consumer, and so could make a message cycle forever."""
 
-_SPENT_BY_MOVING = ("dedup_id", "dedup_ms", "dedup_task", "died_in")
-_SPENT = ("ttl_ms", "dead_ttl_ms", "not_before_ms", *_SPENT_BY_MOVING)
+_OPTIONS_DROPPED_ON_MOVE = ("dedup_id", "dedup_ms", "dedup_task", "died_in")
+_OPTIONS_DROPPED_ON_DEAD_LETTER = (
+    "ttl_ms",
+    "dead_ttl_ms",
+    "not_before_ms",
+    *_OPTIONS_DROPPED_ON_MOVE,
+)
 
 
 class _DeathTable(msgspec.Struct):
@@ -45,15 +50,18 @@ class _DeathTable(msgspec.Struct):
     count: Annotated[int, msgspec.Meta(ge=1, le=1 << 53)] = 1
 
 
-def moved(message: Enqueue) -> Enqueue:
+def as_moved(message: Enqueue) -> Enqueue:
     """Return a moved message, without its deduplication and cycle-detection options."""
-    return replace(message, options=_without(message.options, _SPENT_BY_MOVING))
+    return replace(message, options=_without_options(message.options, _OPTIONS_DROPPED_ON_MOVE))
 
 
 def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
     """Return the message as a dead letter, with this event added to its `x-death` list."""
     options = message.options
-    kept, content = _without(options, _SPENT), _content_of(message.payload)
+    kept, content = (
+        _without_options(options, _OPTIONS_DROPPED_ON_DEAD_LETTER),
+        _content_of(message.payload),
+    )
     if death.reason in AUTOMATIC:
         queues = [] if death.count else _died_in(options)
         kept = {**(kept or {}), "died_in": [*dict.fromkeys((*queues, death.name))]}
@@ -74,7 +82,7 @@ def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
     return replace(message, options=kept, payload=payload)
 
 
-def goes_round(message: Enqueue, death: Transfer) -> bool:
+def is_cycling(message: Enqueue, death: Transfer) -> bool:
     """Return whether the message is cycling between queues without reaching a consumer.
 
     This is the case if the same queue dead-lettered it before without delivering it, and every
@@ -95,7 +103,7 @@ def _death_list(
 ) -> list[object]:
     tables = list(old) if isinstance(old, list) else []
     for position, table in enumerate(tables):
-        earlier = _read(table)
+        earlier = _parse_death(table)
         if earlier is not None and (earlier.queue, earlier.reason) == (death.name, death.reason):
             del tables[position]
             return [{**table, "count": earlier.count + 1}, *tables]
@@ -112,7 +120,7 @@ def _death_list(
     return [newest, *tables]
 
 
-def _read(table: object) -> _DeathTable | None:
+def _parse_death(table: object) -> _DeathTable | None:
     try:
         return msgspec.convert(table, _DeathTable)
     except msgspec.ValidationError:
@@ -126,7 +134,9 @@ def _content_of(payload: bytes) -> Content | None:
         return None
 
 
-def _without(options: dict[str, Any] | None, names: tuple[str, ...]) -> dict[str, Any] | None:
+def _without_options(
+    options: dict[str, Any] | None, names: tuple[str, ...]
+) -> dict[str, Any] | None:
     if options is None:
         return None
     return {name: value for name, value in options.items() if name not in names} or None

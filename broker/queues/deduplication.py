@@ -9,10 +9,10 @@ from uuid import UUID
 
 import msgspec
 
-from broker.structures.due_times import NEVER, DueTimes, due_times_from
+from broker.structures.due_times import NEVER, DueTimes, restore_due_times
 from broker.structures.sorted_ids import SortedPairs
 
-_FORGOTTEN_MAX = 1_000
+_EXPIRED_PER_STEP_MAX = 1_000
 """Maximum number of expired deduplication ids removed in one step.
 
 This is more than a step adds, so the cleanup always catches up.
@@ -67,7 +67,7 @@ class FirstCalls:
 
 
 @dataclass(slots=True)
-class SeenIds:
+class DeduplicationIndex:
     """The hashes of the deduplication ids that a queue has seen."""
 
     times: DueTimes = field(default_factory=DueTimes)
@@ -82,10 +82,10 @@ class SeenIds:
 
         As a side effect, remove a bounded number of expired ids.
         """
-        forgotten = self.times.pop_due(now, _FORGOTTEN_MAX)
+        forgotten = self.times.pop_due(now, _EXPIRED_PER_STEP_MAX)
         for old in forgotten if len(self.firsts.messages) else ():
             self.firsts.remove(old)
-        self.firsts.merged.pop_due(now, _FORGOTTEN_MAX)
+        self.firsts.merged.pop_due(now, _EXPIRED_PER_STEP_MAX)
         until = self.times.due_of(hash)
         return until is not None and until > now
 
@@ -131,8 +131,8 @@ def first_calls_state(firsts: FirstCalls) -> FirstCallsState | None:
     return FirstCallsState(pairs, sorted(firsts.others.items()), firsts.merged.packed())
 
 
-def first_calls_from(state: FirstCallsState | None) -> FirstCalls:
+def restore_first_calls(state: FirstCallsState | None) -> FirstCalls:
     if state is None:
         return FirstCalls()
     messages, highs, lows = (SortedPairs(*each) for each in state.pairs)
-    return FirstCalls(messages, highs, lows, dict(state.others), due_times_from(state.merged))
+    return FirstCalls(messages, highs, lows, dict(state.others), restore_due_times(state.merged))

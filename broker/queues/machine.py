@@ -8,29 +8,29 @@ from itertools import chain, repeat
 from typing import Any
 
 from broker.errors import Code
-from broker.queues.consumers import Subscription, count_in
-from broker.queues.finalize.pending import WAITING_MAX, Unended, cause_at
-from broker.queues.keys.commands import TOO_MANY_KEYS, KeyCommands, has_room_for
+from broker.queues.consumers import Subscription, delivery_count_of
+from broker.queues.finalize.pending import WAITING_MAX, PendingFinalizations, cause_at
+from broker.queues.keys.commands import TOO_MANY_KEYS, KeyCommands, can_track_key
 from broker.queues.keys.demand import demand_of
 from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.turns import Turns
-from broker.queues.pages import browse, held_count, seen, tally
-from broker.queues.queue import ENDINGS, Queue
-from broker.queues.state import SessionHolders, ShardQueues
+from broker.queues.keys.scheduler import FairScheduler
+from broker.queues.pages import browse, describe_message, in_flight_count, tally
+from broker.queues.queue import ENDING_BY_REASON, Queue
+from broker.queues.state import SessionConsumers, ShardQueues
 from broker.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
 from broker.shard.contract import (
     Answer,
     Apply,
     Context,
-    Held,
-    Last,
+    InFlightMessage,
     Machine,
     MachineState,
-    Owner,
     Refusal,
+    ReplyAfterEffects,
+    SpaceOwner,
 )
 from broker.shard.machine import MISROUTED
-from broker.shard.sessions import DoneAnswer as Remembered
+from broker.shard.sessions import CachedResponse as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
@@ -60,7 +60,7 @@ from broker.wire.task_ends import NAME_MAX
 DUE_MAX = 4_000
 """Maximum number of due messages processed per log entry."""
 
-USE_MS = 60_000
+USE_RECORD_INTERVAL_MS = 60_000
 """Minimum interval at which counting a queue is recorded in the log as a use."""
 
 _OUTCOMES = tuple(int(outcome) for outcome in c.Outcome)
@@ -97,26 +97,26 @@ class QueueMachine(Machine):
             c.Configure: self._configure,
             c.Retire: self._retire,
             c.Transferred: self._transferred,
-            c.EndsBegin: self._begin_ends,
-            c.EndsSort: self._change_unended,
-            c.EndsWake: self._change_unended,
-            c.EndsForget: self._change_unended,
+            c.EndsBegin: self._enable_finalization,
+            c.EndsSort: self._update_finalizations,
+            c.EndsWake: self._update_finalizations,
+            c.EndsForget: self._update_finalizations,
             **KeyCommands(self._state).commands(),
         }
 
     # --- time -----------------------------------------------------------------------------
 
-    def pass_time(self) -> None:
+    def process_timers(self) -> None:
         if self._state.due_queues.next <= self._context.now_ms:
-            self._state.pass_time(DUE_MAX)
+            self._state.process_due(DUE_MAX)
 
     def end_entry(self, ids_between: Callable[[int, int], array[int]]) -> None:
         """Run incremental cleanup of finalization state, fairness keys and task keys."""
         if self._state.ends.by_name:
-            self._state.ends.tidy()
+            self._state.ends.prune_empty()
         if self._state.keyed:
             self._state.end_entry()
-        if self._state.keys.overgrown:
+        if self._state.keys.needs_compaction:
             self._state.keys.compact(ids_between)
 
     def due_ms(self) -> int | None:
@@ -130,7 +130,7 @@ class QueueMachine(Machine):
 
     # --- views ----------------------------------------------------------------------------
 
-    def knows(self, queue: int) -> bool:
+    def has_queue(self, queue: int) -> bool:
         return queue in self._state.queues
 
     def queues(self) -> Iterator[int]:
@@ -138,7 +138,7 @@ class QueueMachine(Machine):
         return iter(self._state.queues)
 
     def bodiless_count(self) -> int:
-        return sum(queue.seen_count for queue in self._state.queues.values())
+        return sum(queue.dedup_id_count for queue in self._state.queues.values())
 
     def settings(self, queue: int) -> tuple[QueueSettings, int]:
         """Return an existing queue's settings and the metadata shard index they come from."""
@@ -150,7 +150,7 @@ class QueueMachine(Machine):
         found = self._state.queues.get(queue)
         if found is None:
             return 0, 0, 0
-        return found.ready, held_count(found), len(found.consumers)
+        return found.ready, in_flight_count(found), len(found.consumers)
 
     def count(self, queue: int, now_ms: int) -> tuple[int, int] | None:
         """Return a queue's (ready, consumers) counts, or None if a `Count` command is needed.
@@ -162,7 +162,7 @@ class QueueMachine(Machine):
         found = self._state.queues.get(queue)
         if found is None or found.retired or found.expires_at() is not None:
             return None
-        if not found.consumers and now_ms - found.touched_ms >= USE_MS:
+        if not found.consumers and now_ms - found.touched_ms >= USE_RECORD_INTERVAL_MS:
             return None
         return found.ready, len(found.consumers)
 
@@ -173,7 +173,7 @@ class QueueMachine(Machine):
             return False
         if found.filled and not found.settings.paused:
             return True
-        unended = found.unended if found.ends.by_name else None
+        unended = found.pending_finalizations if found.ends.by_name else None
         return unended is not None and bool(unended.waiting or unended.marked)
 
     def has_workers(self, queue: int) -> bool:
@@ -182,18 +182,22 @@ class QueueMachine(Machine):
         return found is not None and found.ends_tasks
 
     @property
-    def ends_all(self) -> bool:
+    def finalization_enabled(self) -> bool:
         """Whether the shard has applied `EndsBegin`."""
         return self._state.ends.is_on
 
     @property
-    def unended(self) -> Mapping[tuple[str, str], Unended]:
+    def pending_finalizations(self) -> Mapping[tuple[str, str], PendingFinalizations]:
         """The pending finalizations, by (virtual host, queue name)."""
         return self._state.ends.by_name
 
     def find_removed(self, key: int, vhost: str) -> list[tuple[str, int, int, str]]:
         """Return (queue name, id, `Ending`, detail) of each removed message with this task key."""
-        here = [(name, each) for (host, name), each in self.unended.items() if host == vhost]
+        here = [
+            (name, each)
+            for (host, name), each in self.pending_finalizations.items()
+            if host == vhost
+        ]
         ids = self._state.keys.find_any((key & ~AWAITED, key | AWAITED)) if here else []
         return [
             (name, id, *ending)
@@ -212,7 +216,7 @@ class QueueMachine(Machine):
         found = self._state.queues.get(queue)
         return 0 if found is None else demand_of(found, now_ms)
 
-    def turns(self, queue: int) -> Turns | None:
+    def scheduler_of(self, queue: int) -> FairScheduler | None:
         """Return a queue's scheduler for reading, or None if it has no fairness keys or limits."""
         found = self._state.queues.get(queue)
         return found.turns if isinstance(found, KeyedQueue) else None
@@ -224,10 +228,10 @@ class QueueMachine(Machine):
         found = self._state.queues.get(queue)
         return ([], None) if found is None else browse(found, state, after, limit)
 
-    def seen(self, queue: int, id: int) -> Seen | None:
+    def message_state(self, queue: int, id: int) -> Seen | None:
         """Return the state of a message, or None if it is not in this queue."""
         found = self._state.queues.get(queue)
-        return None if found is None else seen(found, id)
+        return None if found is None else describe_message(found, id)
 
     def find(self, key: int) -> list[tuple[int, int, MessageState]]:
         """Return (queue, id, state) of each message with this task key, by id and then queue."""
@@ -236,7 +240,7 @@ class QueueMachine(Machine):
             (queue, id, found.state)
             for id in self._state.keys.find_any((key & ~AWAITED, key | AWAITED))
             for queue in sorted(queues)
-            if (found := seen(queues[queue], id)) is not None
+            if (found := describe_message(queues[queue], id)) is not None
         ]
 
     def pending_transfers(self, after: int, limit: int) -> list[Transfer]:
@@ -294,7 +298,7 @@ class QueueMachine(Machine):
         messages.
         """
         parts = self._queued_between(low, high)
-        for unended in self.unended.values():
+        for unended in self.pending_finalizations.values():
             unended.between(low, high, parts)
         if len(parts) == 1:
             return parts[0]
@@ -305,7 +309,9 @@ class QueueMachine(Machine):
         """Count the messages in [low, high], once per queue. Cheaper than `ids_between`."""
         state = self._state
         queued = sum(queue.count_between(low, high) for queue in state.queues.values())
-        queued += sum(unended.count_between(low, high) for unended in self.unended.values())
+        queued += sum(
+            unended.count_between(low, high) for unended in self.pending_finalizations.values()
+        )
         return queued + state.transfers.count_between(low, high)
 
     def removed_between(self, low: int, high: int) -> set[int]:
@@ -314,19 +320,23 @@ class QueueMachine(Machine):
         This excludes messages that are also in another queue, parked or being transferred. It also
         excludes merged calls, because their workflows continue.
         """
-        waiting = (ids for each in self.unended.values() for _, ids in each.waiting.groups)
+        waiting = (
+            ids for each in self.pending_finalizations.values() for _, ids in each.waiting.groups
+        )
         removed = {id for ids in waiting for id in ids.between(low, high)}
         if removed:
             removed.difference_update(*self._queued_between(low, high))
-            for each in self.unended.values():
+            for each in self.pending_finalizations.values():
                 removed -= (each.marked.keys() & removed) | (each.merged.keys() & removed)
         return removed
 
-    def owners(self) -> Iterator[Owner]:
+    def owners(self) -> Iterator[SpaceOwner]:
         for queue in list(self._state.queues.values()):
-            yield Owner.of_parts(QUEUE, queue.count_between, queue.between, queue.vhost, queue.name)
-        for unended in list(self.unended.values()):
-            yield Owner.of_parts(REMOVED_TASKS, unended.count_between, unended.between)
+            yield SpaceOwner.of_parts(
+                QUEUE, queue.count_between, queue.between, queue.vhost, queue.name
+            )
+        for unended in list(self.pending_finalizations.values()):
+            yield SpaceOwner.of_parts(REMOVED_TASKS, unended.count_between, unended.between)
 
     def _queued_between(self, low: int, high: int) -> list[array[int]]:
         parts: list[array[int]] = []
@@ -335,7 +345,7 @@ class QueueMachine(Machine):
         self._state.transfers.between(low, high, parts)
         return parts
 
-    def checkouts(self, session: int) -> list[tuple[int, int, int]]:
+    def in_flight_messages(self, session: int) -> list[tuple[int, int, int]]:
         """Return (queue, consumer, message id) of every message in flight to a session.
 
         Consumer -1 means that the message was fetched, and -2 that its task has started.
@@ -353,7 +363,7 @@ class QueueMachine(Machine):
             return False
         return holder.held[delivery.id] >> SINCE_SHIFT == delivery.token
 
-    def held_by(self, session: int) -> list[tuple[int, bool]]:
+    def in_flight_counts(self, session: int) -> list[tuple[int, bool]]:
         """Return (in-flight count, started) for each of a session's consumers.
 
         `started` means that the tasks are running and will not be redelivered.
@@ -382,7 +392,7 @@ class QueueMachine(Machine):
 
     # --- commands -------------------------------------------------------------------------
 
-    def answer_again(self, command: Any, answer: Remembered) -> Remembered:
+    def replay_response(self, command: Any, answer: Remembered) -> Remembered:
         """Replay a stored response, unless it is a fetched message that is no longer in flight.
 
         The message may have been settled or deleted with its queue in the meantime.
@@ -415,14 +425,14 @@ class QueueMachine(Machine):
         )
         queue.touch()
         if queue.settings.limits is not None:
-            state.with_keys(queue)
+            state.as_keyed_queue(queue)
 
     def _configure(self, command: c.Configure) -> None:
         """Change a queue's settings, unless its current settings are at least as recent."""
         queue = self._state.queues.get(command.queue)
         if queue is not None and command.topology > queue.settings_index:
             if command.settings.limits is not None:
-                queue = self._state.with_keys(queue)
+                queue = self._state.as_keyed_queue(queue)
             queue.configure(command.settings, command.topology)
             queue.deliver()
 
@@ -438,59 +448,59 @@ class QueueMachine(Machine):
         transfers, queues = self._state.transfers, self._state.queues
         for number in command.done:
             transfer = transfers.remove(number)
-            self._note_dead(transfer)
+            self._track_dead_letter(transfer)
             if transfer is not None and isinstance(left := queues.get(transfer.queue), KeyedQueue):
-                left.may_have_left(transfer.id)
+                left.record_possible_departure(transfer.id)
         for number in command.unroutable:
             transfer = transfers.remove(number)
             if transfer is not None and transfer.queue in queues:
-                queues[transfer.queue].take_in(transfer)
+                queues[transfer.queue].restore_unroutable(transfer)
             else:
-                self._note_dead(transfer)
+                self._track_dead_letter(transfer)
 
-    def _note_dead(self, transfer: Transfer | None) -> None:
+    def _track_dead_letter(self, transfer: Transfer | None) -> None:
         """Schedule finalization for a task that was dead-lettered without reaching a worker."""
-        if transfer is not None and transfer.reason in ENDINGS:
-            cause = cause_at(self._context.now_ms, ENDINGS[transfer.reason], DEAD_LETTER)
-            self._state.ends.note(transfer.vhost, transfer.name, transfer.id, cause)
+        if transfer is not None and transfer.reason in ENDING_BY_REASON:
+            cause = cause_at(self._context.now_ms, ENDING_BY_REASON[transfer.reason], DEAD_LETTER)
+            self._state.ends.track_removed(transfer.vhost, transfer.name, transfer.id, cause)
 
-    def _begin_ends(self, command: c.EndsBegin) -> None:
+    def _enable_finalization(self, command: c.EndsBegin) -> None:
         self._state.ends.is_on = True
         for queue in self._state.queues.values():
             for consumer in queue.consumers.values():  # it may have subscribed before the upgrade
-                queue.note_worker(consumer)
+                queue.detect_worker(consumer)
 
-    def _change_unended(self, command: c.EndsSort | c.EndsWake | c.EndsForget) -> None:
+    def _update_finalizations(self, command: c.EndsSort | c.EndsWake | c.EndsForget) -> None:
         vhost, name = command.vhost, command.name
-        unended = self.unended.get((vhost, name))
+        unended = self.pending_finalizations.get((vhost, name))
         if unended is None:
             return
         marked: list[int] = []  # marked messages that may be discarded
         match command:
             case c.EndsSort():
-                self._sort(command, unended)
+                self._classify_removed(command, unended)
             case c.EndsWake():
                 for id in command.ids:
                     unended.wake(id, self._context.now_ms)
             case c.EndsForget():
                 marked = [] if command.has_queue else list(unended.marked)
-                unended.forget_before(command.before_ms, has_queue=command.has_queue)
+                unended.discard_before(command.before_ms, has_queue=command.has_queue)
         for queue in self._state.queues.values():
             if queue.name == name and queue.vhost == vhost:
                 if isinstance(queue, KeyedQueue):
                     for id in marked:
-                        queue.may_have_left(id)
+                        queue.record_possible_departure(id)
                 queue.deliver()
 
-    def _sort(self, command: c.EndsSort, unended: Unended) -> None:
+    def _classify_removed(self, command: c.EndsSort, unended: PendingFinalizations) -> None:
         """Classify removed tasks and record them in the history, skipping any already handled."""
         self._context.freed_bytes += command.message_bytes
         awaited, room = frozenset(command.awaited), WAITING_MAX - len(unended.waiting)
         for id, end in zip(command.ids, command.ends, strict=False):
-            if unended.sort(id, is_awaited=id in awaited, has_room=room > 0):
+            if unended.classify(id, is_awaited=id in awaited, has_room=room > 0):
                 room -= id in awaited
                 if end:
-                    self._context.ledger.ended(command.vhost, command.name, id, end)
+                    self._context.ledger.record_run_end(command.vhost, command.name, id, end)
 
     def _enqueue(self, command: c.Enqueue) -> Answer:
         state, options, id = self._state, command.options, self._context.id
@@ -510,10 +520,10 @@ class QueueMachine(Machine):
                 if not queue.plain:
                     special = True
         if special:
-            return self._enqueue_specially(command, queues)
+            return self._enqueue_slow_path(command, queues)
         for queue in queues:
             if queue.filled and queue.ready >= self._context.limits.ready_per_queue_max:
-                return Refusal(Code.RESOURCE_EXHAUSTED, _full(queue.ready))
+                return Refusal(Code.RESOURCE_EXHAUSTED, _queue_full_message(queue.ready))
         if key is not None:
             state.keys.append(id, key)
         priority = command.priority
@@ -523,7 +533,7 @@ class QueueMachine(Machine):
             queue.put(id, priority)
         return None
 
-    def _enqueue_specially(self, command: c.Enqueue, queues: list[Queue]) -> Answer:
+    def _enqueue_slow_path(self, command: c.Enqueue, queues: list[Queue]) -> Answer:
         """Enqueue a message on the slow path, which handles options and queue settings.
 
         A message transferred from another shard has a negative session. That shard already accepted
@@ -538,15 +548,15 @@ class QueueMachine(Machine):
         task_id, others = "", []
         if command.session >= 0:
             if options.dedup_hash is not None:
-                others = [each for each in queues if each.has_seen(options.dedup_hash)]
+                others = [each for each in queues if each.is_duplicate(options.dedup_hash)]
                 queues = [each for each in queues if each not in others]
                 if options.key is not None and self._state.ends.is_on:
                     task_id = _task_id(command.options)
             for queue in queues:
-                text = self._refusal(queue, options)
+                text = self._rejection_reason(queue, options)
                 if text:
-                    if queue.refusal() and queue.keeps_refused:
-                        self._give_key(queue, options).take_refused(id, priority)
+                    if queue.overflow_error() and queue.dead_letters_rejected:
+                        self._assign_key(queue, options).dead_letter_rejected(id, priority)
                     return Refusal(Code.RESOURCE_EXHAUSTED, text)
         merged = []
         if task_id and options.dedup_hash is not None and options.key is not None:
@@ -555,41 +565,44 @@ class QueueMachine(Machine):
             self._state.keys.append(id, options.key)
         for queue in queues:
             if command.session >= 0 and options.dedup_hash is not None:
-                queue.remember(options.dedup_hash, options.dedup_ms, task_id)
+                queue.record_dedup_id(options.dedup_hash, options.dedup_ms, task_id)
             if options.key_name:
-                queue = self._give_key(queue, options)
+                queue = self._assign_key(queue, options)
             elif options.is_exempt and isinstance(queue, KeyedQueue):
                 queue.turns.exempt(id)
             ttl_ms = _ttl_ms(options, queue)
             if queue.plain and options.due_ms is None and ttl_ms is None:
                 queue.put(id, priority)
             else:
-                queue.enter(id, priority, due_ms=options.due_ms, ttl_ms=ttl_ms, size=size)
+                queue.enqueue(id, priority, due_ms=options.due_ms, ttl_ms=ttl_ms, size=size)
         return None
 
-    def _give_key(self, queue: Queue, options: MessageOptions) -> Queue:
+    def _assign_key(self, queue: Queue, options: MessageOptions) -> Queue:
         """Assign the incoming message's fairness key, and return the queue to use from now on."""
-        if not (options.key_name and has_room_for(queue, options.key_name)):
+        if not (options.key_name and can_track_key(queue, options.key_name)):
             return queue
-        keyed = self._state.with_keys(queue)
-        keyed.turns.name(self._context.id, options.key_name, self._context.now_ms)
+        keyed = self._state.as_keyed_queue(queue)
+        keyed.turns.assign_key(self._context.id, options.key_name, self._context.now_ms)
         return keyed
 
-    def _refusal(self, queue: Queue, options: MessageOptions) -> str:
+    def _rejection_reason(self, queue: Queue, options: MessageOptions) -> str:
         """Return why the queue rejects a message, or "" if it accepts the message."""
         limits = self._context.limits
         if (waiting := queue.ready + queue.scheduled) >= limits.ready_per_queue_max:
-            return _full(waiting)
-        if options.dedup_hash is not None and queue.seen_count >= limits.dedup_ids_per_queue_max:
+            return _queue_full_message(waiting)
+        if (
+            options.dedup_hash is not None
+            and queue.dedup_id_count >= limits.dedup_ids_per_queue_max
+        ):
             return (
-                f"{queue.seen_count} deduplication ids are remembered, which is the limit of a "
+                f"{queue.dedup_id_count} deduplication ids are remembered, which is the limit of a "
                 "queue: shorten their window (x-deduplication-window), or send fewer"
             )
-        if options.key_name and not has_room_for(queue, options.key_name):
+        if options.key_name and not can_track_key(queue, options.key_name):
             return TOO_MANY_KEYS
         if options.due_ms is not None and options.due_ms > self._context.now_ms:
             return ""  # the queue's own limits apply to ready messages only
-        return queue.refusal()
+        return queue.overflow_error()
 
     def _settle(self, command: c.Settle) -> Refusal | None:
         if command.outcome not in _OUTCOMES:
@@ -599,25 +612,25 @@ class QueueMachine(Machine):
         if queue is None:
             return None  # the queue was deleted along with its messages
         if command.outcome == _BEGUN:
-            self._begin(command, queue)
+            self._mark_started(command, queue)
         else:
             if command.ends:
-                self._note_ends(command, queue)
+                self._record_runs(command, queue)
             outcome = _ACK if command.outcome == _ENDED else command.outcome
             queue.settle(holder, outcome, command.ids)
             if self._context.released is not None:
                 self._context.release(command.ids)
         session = state.sessions.get(holder)
         if session is not None and session.former_consumers:
-            session.forget_former_consumers()
+            session.prune_former_consumers()
         queue.deliver()
         if not queue.plain:
             queue.drop_beyond_limits()
         return None
 
-    def _note_ends(self, command: c.Settle, queue: Queue) -> None:
+    def _record_runs(self, command: c.Settle, queue: Queue) -> None:
         """Record one run in the ledger for each message that is still in flight to the session."""
-        ended, checked_out = self._context.ledger.ended, queue.checked_out
+        ended, checked_out = self._context.ledger.record_run_end, queue.checked_out
         is_final = command.outcome == _DROP and self._context.features >= Feature.FAIR_SHARES
         for id, end in dict(zip(command.ids, command.ends, strict=False)).items():
             holder = checked_out.get(id)
@@ -628,30 +641,30 @@ class QueueMachine(Machine):
                 if is_final and queue.attributes is not None and id in queue.attributes.revoked:
                     queue.settle(command.session, _ACK, (id,))  # too late to count as revoked
 
-    def _begin(self, command: c.Settle, queue: Queue) -> None:
+    def _mark_started(self, command: c.Settle, queue: Queue) -> None:
         session = self._state.session(command.session)
         key = (queue.id, WORKER_ID)
         worker = session.former_consumers.get(key) or Subscription(
             session.id, WORKER_ID, queue.id, window=0
         )
-        queue.begin(worker, command.ids)
+        queue.mark_started(worker, command.ids)
         if worker.held:
             self._state.sessions[session.id] = session
             session.former_consumers[key] = worker
 
     # --- consumers ------------------------------------------------------------------------
 
-    def _usable(self, queue: int) -> Queue | None:
+    def _usable_queue(self, queue: int) -> Queue | None:
         """Return a queue that clients may use, or None if it is deleted or retired."""
         found = self._state.queues.get(queue)
         return None if found is None or found.retired else found
 
     def _subscribe(self, command: c.Subscribe) -> Answer:
-        queue = self._usable(command.queue)
+        queue = self._usable_queue(command.queue)
         if queue is None:
             return MISROUTED
         session = self._state.session(command.session)
-        if refusal := self._subscribe_refusal(command, session, queue):
+        if refusal := self._validate_subscribe(command, session, queue):
             return refusal
         consumer = Subscription(
             session=session.id,
@@ -666,20 +679,22 @@ class QueueMachine(Machine):
         session.consumers[consumer.id] = consumer
         match command.arguments:
             case {c.WORKER_LOGGED: [str(worker), str(host), str(pid)]}:
-                self._context.ledger.worker_came(session.id, queue.vhost, worker, host, pid)
+                self._context.ledger.record_worker_connected(
+                    session.id, queue.vhost, worker, host, pid
+                )
         queue.add(consumer)
         queue.deliver()
         return self._context.shard, queue.id
 
-    def _subscribe_refusal(
-        self, command: c.Subscribe, session: SessionHolders, queue: Queue
+    def _validate_subscribe(
+        self, command: c.Subscribe, session: SessionConsumers, queue: Queue
     ) -> Refusal | None:
         id, limit = command.consumer, self._context.limits.consumers_per_session_max
         if id < 0:
             return Refusal(Code.INVALID_ARGUMENT, f"consumer {id} is below 0")
         if id in session.consumers or any(id == kept for _, kept in session.former_consumers):
             return Refusal(Code.NOT_ALLOWED, f"consumer {id} has been used in this session")
-        if queue.taken:
+        if queue.has_exclusive_consumer:
             return Refusal(Code.ACCESS_REFUSED, "the queue has an exclusive consumer")
         if command.exclusive and queue.consumers:
             text = "the queue has consumers, so none can have it to itself"
@@ -716,7 +731,13 @@ class QueueMachine(Machine):
         held = frozenset(command.held)  # only for lookups, because set order is not deterministic
         # Resend in the original delivery order: by entry, priority and age.
         missing = [
-            (packed >> SINCE_SHIFT, -(packed & PRIORITY_MASK), id, holder, count_in(packed))
+            (
+                packed >> SINCE_SHIFT,
+                -(packed & PRIORITY_MASK),
+                id,
+                holder,
+                delivery_count_of(packed),
+            )
             for holder in session.all()
             if holder.id >= 0  # fetched messages are resent when their Fetch is retried
             for id, packed in holder.held.items()
@@ -725,7 +746,11 @@ class QueueMachine(Machine):
         missing.sort(key=lambda item: (*item[:3], item[3].queue))
         for since, _, id, holder, count in missing:
             queue = self._state.queues[holder.queue]
-            removed = None if queue.unended is None else queue.unended.ending_of(id)
+            removed = (
+                None
+                if queue.pending_finalizations is None
+                else queue.pending_finalizations.ending_of(id)
+            )
             ending = removed or (queue.ending_of(id), "")
             self._context.effects.append(
                 fx.Deliver(session.id, holder.id, holder.queue, id, count, since, *ending)
@@ -735,10 +760,10 @@ class QueueMachine(Machine):
             for consumer in command.consumers
             if consumer not in session.consumers
         ]
-        return Last(None)
+        return ReplyAfterEffects(None)
 
     def _fetch(self, command: c.Fetch) -> Answer:
-        queue = self._usable(command.queue)
+        queue = self._usable_queue(command.queue)
         if queue is None:
             return MISROUTED
         queue.touch()
@@ -749,25 +774,25 @@ class QueueMachine(Machine):
         )
         taken = queue.fetch(former_consumer)
         if taken is None:
-            return Last(fx.Reply(session.id, command.seq, None))
+            return ReplyAfterEffects(fx.Reply(session.id, command.seq, None))
         self._state.sessions[session.id] = session
         session.former_consumers[key] = former_consumer
         id, count = taken
         token = self._context.index
-        return Last(
+        return ReplyAfterEffects(
             fx.MessageFetched(session.id, command.seq, queue.id, id, count, queue.ready, token)
         )
 
     # --- queue-wide commands --------------------------------------------------------------
 
     def _purge(self, command: c.Purge) -> Answer:
-        queue = self._usable(command.queue)
+        queue = self._usable_queue(command.queue)
         if queue is None:
             return MISROUTED
         return queue.purge(command.by)
 
     def _count(self, command: c.Count) -> Answer:
-        queue = self._usable(command.queue)
+        queue = self._usable_queue(command.queue)
         if queue is None:
             return MISROUTED
         queue.touch()
@@ -793,9 +818,9 @@ class QueueMachine(Machine):
         awaited = self._state.keys.find_any([key | AWAITED for key in command.keys])
         removed = marked = 0
         for queue in self._state.queues.values() if ids or awaited else ():
-            if queue.is_bare or command.vhost not in (None, queue.vhost):
+            if queue.is_surely_empty or command.vhost not in (None, queue.vhost):
                 continue
-            for waited, held in (queue.revoke(ids, command.by), queue.void(awaited)):
+            for waited, held in (queue.revoke(ids, command.by), queue.mark_revoked(awaited)):
                 removed, marked = removed + waited, marked + held
             queue.deliver()
         return removed, marked
@@ -811,13 +836,13 @@ class QueueMachine(Machine):
         if command.if_empty and count:
             text = f"the queue has {count} messages"
             return Refusal(Code.PRECONDITION_FAILED, text)
-        queue.note_waiting(Ending.QUEUE_DELETED, command.by)
-        if (unended := queue.unended) is not None:
+        queue.schedule_finalization_of_waiting(Ending.QUEUE_DELETED, command.by)
+        if (unended := queue.pending_finalizations) is not None:
             for id in [id for id in unended.out if id in queue.checked_out]:
                 del unended.out[id]  # its worker finalizes the task but cannot settle the message
                 unended.forget(id)
         if command.session:
-            self._state.queues[queue.id] = queue.emptied()
+            self._state.queues[queue.id] = queue.retired_replacement()
         else:
             del self._state.queues[queue.id]
         for consumer in queue.consumers.values():
@@ -827,7 +852,7 @@ class QueueMachine(Machine):
             del self._state.sessions[former_consumer.session].former_consumers[
                 queue.id, former_consumer.id
             ]
-        return Last(count)
+        return ReplyAfterEffects(count)
 
     def end_session(self, session_id: int) -> None:
         """Remove a session's consumers and requeue its in-flight messages."""
@@ -837,11 +862,11 @@ class QueueMachine(Machine):
         left = {consumer.queue for consumer in session.consumers.values()}  # only for lookups
         holders = session.all()
         self._withdraw_deliveries(session_id, holders)
-        self._note_held(session_id, holders)
+        self._record_in_flight(session_id, holders)
         for consumer in session.consumers.values():
             self._state.queues[consumer.queue].remove(consumer)
         for holder in holders:
-            self._state.queues[holder.queue].take_back(holder)
+            self._state.queues[holder.queue].reclaim_messages(holder)
         for uid in dict.fromkeys(holder.queue for holder in holders):
             queue = self._state.queues[uid]
             queue.deliver()
@@ -849,14 +874,14 @@ class QueueMachine(Machine):
             if uid in left and queue.auto_delete and not queue.consumers:
                 self._context.effects.append(fx.QueueUnused(uid))
 
-    def _note_held(self, session: int, holders: tuple[Subscription, ...]) -> None:
+    def _record_in_flight(self, session: int, holders: tuple[Subscription, ...]) -> None:
         """Record in the ledger which of a closing session's messages are requeued or lost."""
-        returned: list[Held] = []
-        lost: list[Held] = []
+        returned: list[InFlightMessage] = []
+        lost: list[InFlightMessage] = []
         for each in holders:
             name = self._state.queues[each.queue].name
             (lost if each.id == WORKER_ID else returned).extend(zip(each.held, repeat(name)))
-        self._context.ledger.worker_had(session, returned, lost)
+        self._context.ledger.record_worker_in_flight(session, returned, lost)
 
     def _withdraw_deliveries(self, session: int, holders: tuple[Subscription, ...]) -> None:
         """Cancel the deliveries that the current entry made to a closing session.
@@ -891,5 +916,5 @@ def _ttl_ms(options: MessageOptions, queue: Queue) -> int | None:
     )
 
 
-def _full(count: int) -> str:
+def _queue_full_message(count: int) -> str:
     return f"{count} messages are waiting, which is the limit of a queue"

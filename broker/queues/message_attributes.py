@@ -24,20 +24,20 @@ from typing import NamedTuple
 import msgspec
 
 from broker.queues.deduplication import (
+    DeduplicationIndex,
     FirstCallsState,
-    SeenIds,
-    first_calls_from,
     first_calls_state,
+    restore_first_calls,
 )
 from broker.queues.delays import ScheduledMessages
-from broker.structures.due_times import NEVER, DueTimes, due_times_from
+from broker.structures.due_times import NEVER, DueTimes, restore_due_times
 from broker.structures.sorted_ids import SortedPairs
 from broker.wire.queues import Ending, Reason
 
 _REVOKED = int(Ending.REVOKED)
 
 
-class Parked(NamedTuple):
+class ParkedMessage(NamedTuple):
     """The state of a parked message."""
 
     priority: int
@@ -46,17 +46,17 @@ class Parked(NamedTuple):
 
 
 @dataclass(slots=True)
-class Attributes(ScheduledMessages):
+class MessageAttributes(ScheduledMessages):
     """The attributes of one queue's messages."""
 
     expiries: DueTimes = field(default_factory=DueTimes)
     out: dict[int, int] = field(default_factory=dict)
     sizes: SortedPairs = field(default_factory=SortedPairs)
     ready_bytes: int = 0  #: total size of the ready messages whose size is known
-    parked: dict[int, Parked] = field(default_factory=dict)
+    parked: dict[int, ParkedMessage] = field(default_factory=dict)
     revoked: dict[int, None] = field(default_factory=dict)
     voided: dict[int, int] = field(default_factory=dict)
-    seen: SeenIds = field(default_factory=SeenIds)
+    seen: DeduplicationIndex = field(default_factory=DeduplicationIndex)
 
     def next_due(self) -> int | None:
         """Return when the next message becomes due or expires, or None."""
@@ -91,9 +91,11 @@ class Attributes(ScheduledMessages):
             self.voided.pop(id, None)
         self.forget_size(id)
 
-    def of_checked_out(self, ids: Collection[int]) -> Attributes:
+    def after_purge(self, ids: Collection[int]) -> MessageAttributes:
         """Return the attributes that remain after a purge, given the in-flight message `ids`."""
-        left = Attributes(out=self.out, parked=self.parked, revoked=self.revoked, seen=self.seen)
+        left = MessageAttributes(
+            out=self.out, parked=self.parked, revoked=self.revoked, seen=self.seen
+        )
         left.voided = {id: ending for id, ending in self.voided.items() if id in ids}
         if len(self.sizes):
             for id in ids:
@@ -137,7 +139,7 @@ class Attributes(ScheduledMessages):
 
 
 class AttributesState(msgspec.Struct, frozen=True, array_like=True):
-    """The checkpoint state of `Attributes`."""
+    """The checkpoint state of `MessageAttributes`."""
 
     scheduled: list[tuple[int, bytes]]  #: (priority, due times)
     expiries: bytes
@@ -152,7 +154,7 @@ class AttributesState(msgspec.Struct, frozen=True, array_like=True):
     firsts: FirstCallsState | None = None
 
 
-def attributes_state(attributes: Attributes | None) -> AttributesState | None:
+def attributes_state(attributes: MessageAttributes | None) -> AttributesState | None:
     """Return the checkpoint state of the attributes, or None if they are empty.
 
     Empty attributes and absent attributes have the same state.
@@ -178,31 +180,31 @@ def attributes_state(attributes: Attributes | None) -> AttributesState | None:
         endings=endings if any(each != _REVOKED for each in endings) else [],
         firsts=first_calls_state(attributes.seen.firsts),
     )
-    return None if state == _NOTHING else state
+    return None if state == _EMPTY_STATE else state
 
 
-_NOTHING = AttributesState([], b"", [], (b"", b""), 0, [], [], b"")
+_EMPTY_STATE = AttributesState([], b"", [], (b"", b""), 0, [], [], b"")
 
 
-def attributes_from(state: AttributesState | None) -> Attributes | None:
+def restore_attributes(state: AttributesState | None) -> MessageAttributes | None:
     """Restore attributes from their checkpoint state."""
     if state is None:
         return None
-    attributes = Attributes(
-        expiries=due_times_from(state.expiries),
+    attributes = MessageAttributes(
+        expiries=restore_due_times(state.expiries),
         out=dict(zip(state.out[::2], state.out[1::2], strict=True)),
         sizes=SortedPairs(*state.sizes),
         ready_bytes=state.ready_bytes,
         parked={
-            id: Parked(priority, deliveries, reason)
+            id: ParkedMessage(priority, deliveries, reason)
             for id, priority, deliveries, reason in state.parked
         },
         revoked=dict.fromkeys(state.revoked),
         voided=dict(
             zip(state.voided, state.endings or len(state.voided) * [_REVOKED], strict=True)
         ),
-        seen=SeenIds(due_times_from(state.seen), first_calls_from(state.firsts)),
+        seen=DeduplicationIndex(restore_due_times(state.seen), restore_first_calls(state.firsts)),
     )
     for priority, packed in state.scheduled:
-        attributes.scheduled[priority] = due_times_from(packed)
+        attributes.scheduled[priority] = restore_due_times(packed)
     return attributes

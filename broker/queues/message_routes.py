@@ -17,13 +17,13 @@ from broker.protocol import task_key
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import queues as wire
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import command_for, encode
 from broker.wire.peers import ReplyRecord
 from broker.wire.task_ends import KEPT_BYTES_MAX
 
-Selecting: TypeAlias = p.RemoveMessages | p.WakeMessages | p.MoveMessages
-OfMessages: TypeAlias = Selecting | p.Browse | p.FindTasks | p.RevokeTasks
+SelectionOperation: TypeAlias = p.RemoveMessages | p.WakeMessages | p.MoveMessages
+MessageOperation: TypeAlias = SelectionOperation | p.Browse | p.FindTasks | p.RevokeTasks
 
 KEYS_PER_QUESTION: Final = 4
 """Task keys per query. It is low because one lookup in a million messages takes milliseconds."""
@@ -31,36 +31,40 @@ TASK_ID_MAX: Final = KEPT_BYTES_MAX
 """Maximum length of a task id in a search. It must cover any message that the history keeps."""
 
 
-class MessagePlans:
+class MessagePlanner:
     """Plans operations on queued messages, using only the local copy of the topology."""
 
     def __init__(self, topology: Topology, limits: Config) -> None:
         self._topology, self._limits = topology, limits
 
-    def fault(self, operation: OfMessages) -> str:
+    def validation_error(self, operation: MessageOperation) -> str:
         """Validate an operation's own fields. Return the first error message, or ""."""
-        name_fault = partial(self._limits.text_fault, limit="name_bytes_max")
+        name_fault = partial(self._limits.length_error, limit="name_bytes_max")
         match operation:
             case p.Browse(task=task, task_id=id):
-                fault = _browse_fault(operation) or name_fault("task", task)
+                fault = _browse_error(operation) or name_fault("task", task)
                 return fault or name_fault("task_id", id)
             case p.FindTasks(task_ids=ids):
-                return _too_many("task_ids", ids, wire.TASKS_MAX) or _too_long(ids)
+                return _too_many_error("task_ids", ids, wire.TASKS_MAX) or _too_long_error(ids)
             case p.RevokeTasks(keys=keys):
-                return _too_many("keys", keys, wire.REVOKED_MAX) or _not_ids("keys", keys)
+                return _too_many_error("keys", keys, wire.REVOKED_MAX) or _invalid_id_error(
+                    "keys", keys
+                )
             case _:
                 chosen = operation.ids
-                return _too_many("ids", chosen, wire.CHOSEN_MAX) or _not_ids("ids", chosen)
+                return _too_many_error("ids", chosen, wire.SELECTED_MAX) or _invalid_id_error(
+                    "ids", chosen
+                )
 
     def browse(self, operation: p.Browse, record: QueueRecord, place: plans.Place) -> plans.Query:
         """Return the `Browse` query for the queue's shard."""
-        question = converted(wire.BrowseQuestion, operation, queue=record.id, name=record.name)
-        return plans.ask(place, wire.BROWSE, question)
+        question = convert_struct(wire.BrowseQuestion, operation, queue=record.id, name=record.name)
+        return plans.make_query(place, wire.BROWSE, question)
 
     def select(
         self,
         caller: plans.Caller,
-        operation: Selecting,
+        operation: SelectionOperation,
         record: QueueRecord,
         place: plans.Place,
         fresh: bool,
@@ -68,7 +72,9 @@ class MessagePlans:
     ) -> plans.Plan:
         """Plan a remove, wake or move. If no ids are given, only validate the operation."""
         if isinstance(operation, p.MoveMessages):
-            missing = self._missing(caller.vhost, operation.exchange, operation.routing_key)
+            missing = self._missing_destination_error(
+                caller.vhost, operation.exchange, operation.routing_key
+            )
             if missing and not fresh:
                 return plans.STALE
             if missing:
@@ -88,7 +94,7 @@ class MessagePlans:
         vhost = caller.vhost if operation.removed else None
         parts = [wire.FindQuestion(keys[at : at + each], vhost) for at in range(0, len(keys), each)]
         queries = [
-            plans.ask(shard, wire.FIND, part)
+            plans.make_query(shard, wire.FIND, part)
             for part in parts
             for shard in range(1, self._limits.shards)
         ]
@@ -109,7 +115,7 @@ class MessagePlans:
     def revoke(self, caller: plans.Caller, operation: p.RevokeTasks, by: str) -> plans.Saga:
         """Revoke tasks shard by shard. Each shard deduplicates retries of the command."""
         removed = marked = 0
-        command = converted(c.Revoke, operation, caller, by=by)
+        command = convert_struct(c.Revoke, operation, caller, by=by)
         for shard in range(1, self._limits.shards):
             result = yield plans.Send(shard, encode(command))
             match result:
@@ -117,17 +123,17 @@ class MessagePlans:
                     removed, marked = removed + here, marked + held
         return p.Replied(operation.seq, (removed, marked))
 
-    def _missing(self, vhost: str, exchange: str, key: str | None) -> str:
+    def _missing_destination_error(self, vhost: str, exchange: str, key: str | None) -> str:
         """Return an error message if a move's destination is not in the local topology, or ""."""
         if exchange and self._topology.exchange(vhost, exchange) is None:
             return f"exchange '{exchange}' does not exist in vhost '{vhost}'"
-        if key is None or self._leads(vhost, exchange, key):
+        if key is None or self._is_routable(vhost, exchange, key):
             return ""
         if exchange:
             return f"routing_key: exchange '{exchange}' routes '{key}' to no queue"
         return f"destination queue '{key}' does not exist in vhost '{vhost}'"
 
-    def _leads(self, vhost: str, exchange: str, key: str) -> bool:
+    def _is_routable(self, vhost: str, exchange: str, key: str) -> bool:
         """Return whether a routing key reaches a queue, or may do so depending on headers."""
         asked = False
 
@@ -139,7 +145,7 @@ class MessagePlans:
         return bool(self._topology.route(vhost, exchange, key, headers)) or asked
 
 
-class _Found(msgspec.Struct, frozen=True, array_like=True):
+class _FoundRow(msgspec.Struct, frozen=True, array_like=True):
     """A row in the response to a `FindQuestion`."""
 
     key: int
@@ -151,10 +157,10 @@ class _Found(msgspec.Struct, frozen=True, array_like=True):
     detail: str = ""
 
 
-_found = msgspec.msgpack.Decoder(list[_Found])
+_found = msgspec.msgpack.Decoder(list[_FoundRow])
 
 
-def _browse_fault(operation: p.Browse) -> str:
+def _browse_error(operation: p.Browse) -> str:
     if operation.state not in wire.STATES:
         return f"state '{operation.state}' is not one of {', '.join(wire.STATES)}"
     bounds = (
@@ -162,28 +168,30 @@ def _browse_fault(operation: p.Browse) -> str:
         ("preview", 0, wire.PREVIEW_MAX),
         ("older_ms", 0, 1 << 53),
     )
-    if fault := plans.number_fault(operation, bounds):
+    if fault := plans.range_error(operation, bounds):
         return fault
     after = operation.after
     length = 2 if operation.state in (wire.MessageState.READY, wire.MessageState.SCHEDULED) else 1
-    if after is not None and (len(after) != length or _not_ids("after", after)):
+    if after is not None and (len(after) != length or _invalid_id_error("after", after)):
         return f"after must be the `next` cursor from a page of {operation.state} messages"
-    return _too_many("ids", operation.ids, wire.LIMIT_MAX) or _not_ids("ids", operation.ids)
+    return _too_many_error("ids", operation.ids, wire.LIMIT_MAX) or _invalid_id_error(
+        "ids", operation.ids
+    )
 
 
-def _too_long(task_ids: Sequence[str]) -> str:
+def _too_long_error(task_ids: Sequence[str]) -> str:
     longest = max(map(len, task_ids), default=0)
     if longest <= TASK_ID_MAX:
         return ""
     return f"task_ids has an id of {longest} characters; at most {TASK_ID_MAX} are allowed"
 
 
-def _too_many(field: str, items: Sequence[object], limit: int) -> str:
+def _too_many_error(field: str, items: Sequence[object], limit: int) -> str:
     if len(items) <= limit:
         return ""
     return f"{field} has {len(items)} items; at most {limit} are allowed at a time"
 
 
-def _not_ids(field: str, numbers: tuple[Any, ...]) -> str:
+def _invalid_id_error(field: str, numbers: tuple[Any, ...]) -> str:
     wrong = next((number for number in numbers if not 0 <= number < 1 << 64), None)
     return "" if wrong is None else f"{field} contains {wrong}, which is not between 0 and 2^64 - 1"

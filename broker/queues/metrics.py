@@ -8,7 +8,7 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from broker.wire.keys import LARGEST
+from broker.wire.keys import TOP_KEYS
 from broker.wire.queues import Reason
 from broker.wire.status import QueueStatus
 
@@ -17,7 +17,7 @@ QUEUES_MAX = 1000
 counted.
 """
 
-_TEXTS: Final = {
+_HELP_TEXTS: Final = {
     "published": "Messages published by clients to the shards that this node leads.",
     "published_in_memory": "Messages published to memory queues, such as events and replies.",
     "delivered": "Messages delivered to consumers by this node as leader.",
@@ -37,14 +37,14 @@ _TEXTS: Final = {
 }
 
 
-def _no_deaths() -> dict[str, int]:
+def _zero_dead_letter_counts() -> dict[str, int]:
     """Return a zero count per reason, because `rate()` misses a new series' first event."""
     return {reason.value: 0 for reason in Reason if reason is not Reason.MOVED}
 
 
 @dataclass(slots=True)
 class QueueCounts:
-    """Message counters since the node started. `_TEXTS` describes each field."""
+    """Message counters since the node started. `_HELP_TEXTS` describes each field."""
 
     published: int = 0
     published_in_memory: int = 0
@@ -61,7 +61,7 @@ class QueueCounts:
     moved: int = 0
     parked: int = 0
     unroutable: int = 0
-    dead_lettered: dict[str, int] = field(default_factory=_no_deaths)
+    dead_lettered: dict[str, int] = field(default_factory=_zero_dead_letter_counts)
 
     def count_arrived(self, reason: Reason) -> None:
         """Count a moved or dead-lettered message that has reached its destination."""
@@ -73,11 +73,13 @@ class QueueCounts:
 
 def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[Metric]:
     """Yield metrics for the node's counters and the queues it leads or keeps in memory."""
-    for name, text in _TEXTS.items():
+    for name, text in _HELP_TEXTS.items():
         if name != "dead_lettered":
             value = float(getattr(counts, name))
             yield CounterMetricFamily(f"raftmq_{name}", text, value=value)
-    dead = CounterMetricFamily("raftmq_dead_lettered", _TEXTS["dead_lettered"], labels=["reason"])
+    dead = CounterMetricFamily(
+        "raftmq_dead_lettered", _HELP_TEXTS["dead_lettered"], labels=["reason"]
+    )
     for reason, count in counts.dead_lettered.items():
         dead.add_metric([reason], float(count))
     yield dead
@@ -117,11 +119,11 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
     )
     of_keys = GaugeMetricFamily(
         "raftmq_key_messages",
-        f"Ready and running messages of each queue's {LARGEST} keys with the largest backlog.",
+        f"Ready and running messages of each queue's {TOP_KEYS} keys with the largest backlog.",
         labels=["vhost", "queue", "key", "state"],
     )
     permanent = [queue for queue in queues if not _is_temporary(queue)]
-    for queue in _most_telling(permanent):
+    for queue in _deepest_queues(permanent):
         labels = [queue.vhost, queue.name]
         for state in ("ready", "scheduled", "checked_out", "parked", "departing"):
             messages.add_metric([*labels, state], getattr(queue, state))
@@ -166,7 +168,7 @@ def _is_temporary(queue: QueueStatus) -> bool:
     return queue.exclusive or (queue.auto_delete and not queue.durable)
 
 
-def _most_telling(queues: list[QueueStatus]) -> list[QueueStatus]:
+def _deepest_queues(queues: list[QueueStatus]) -> list[QueueStatus]:
     """Return the `QUEUES_MAX` deepest queues, because each series costs Prometheus memory."""
     if len(queues) <= QUEUES_MAX:
         return queues

@@ -18,7 +18,7 @@ from typing import Final
 from broker.cluster.cluster import Cluster
 from broker.protocol import MEMORY_SHARD, Resync
 from broker.queues.machine import QueueMachine
-from broker.sessions.notices import SessionNotices
+from broker.sessions.notices import SessionNotifier
 from broker.shard.applied_entry import AppliedEntry
 from broker.wire.effects import Deliver
 
@@ -34,7 +34,7 @@ Send = Callable[[AppliedEntry, Deliver, float], int | None]
 
 
 class DeliveryPacer:
-    def __init__(self, cluster: Cluster, relay: SessionNotices, send: Send) -> None:
+    def __init__(self, cluster: Cluster, relay: SessionNotifier, send: Send) -> None:
         self._cluster, self._relay, self._send = cluster, relay, send
         self._left = TICK_BYTES_MAX
         self._congested: set[bytes | str] = set()  #: see `Cluster.unsent_bytes`
@@ -61,14 +61,14 @@ class DeliveryPacer:
         is_repeated = effect.token < entry.index and key not in waiting
         if is_repeated and self._behind.get(target, entry.index) < entry.index:
             del self._behind[target]  # the client has attached again
-        if target in self._behind or (is_repeated and not self._try(entry, effect)):
+        if target in self._behind or (is_repeated and not self._try_send(entry, effect)):
             self._behind.setdefault(target, entry.index)
             self._waiting.pop(target, None)  # queued deliveries must not overtake the skipped one
             self._to_resync.add(target)
-        elif not is_repeated and (waiting or not self._try(entry, effect)):
+        elif not is_repeated and (waiting or not self._try_send(entry, effect)):
             self._waiting.setdefault(target, waiting)[key] = effect
 
-    def _try(self, entry: AppliedEntry, effect: Deliver) -> bool:
+    def _try_send(self, entry: AppliedEntry, effect: Deliver) -> bool:
         beyond = self._beyond.get(effect.session, 0)
         is_limited = self._left <= 0 or self._relay.link_of(effect.session) in self._congested
         size_max = SESSION_BYTES - beyond if is_limited else math.inf
@@ -97,14 +97,14 @@ class DeliveryPacer:
         if self._to_resync and cluster.now_ms >= self._resync_ms:
             self._resync_ms = cluster.now_ms + RESYNC_MS
             for number, session in sorted(self._to_resync):
-                self._relay.tell(session, Resync(number, cluster.shards[number].serving_term))
+                self._relay.notify(session, Resync(number, cluster.shards[number].serving_term))
             self._to_resync.clear()
         for target in [key for key in self._behind if key[1] not in cluster.registry]:
             del self._behind[target]
         for target in list(self._waiting):
-            self._continue(target)
+            self._send_queued(target)
 
-    def _continue(self, target: tuple[int, int]) -> None:
+    def _send_queued(self, target: tuple[int, int]) -> None:
         """Send a session's queued deliveries, and move it to the back if some remain."""
         waiting, shard = self._waiting[target], self._cluster.shards[target[0]]
         if not shard.in_service:
@@ -113,7 +113,7 @@ class DeliveryPacer:
         entry = AppliedEntry(shard.number, shard.raft.term, 0, [], [], True, shard.message)
         done = []
         for key, effect in waiting.items():
-            if queues.is_current(effect) and not self._try(entry, effect):
+            if queues.is_current(effect) and not self._try_send(entry, effect):
                 break
             done.append(key)
         for key in done:

@@ -7,18 +7,20 @@ from heapq import nsmallest
 from typing import TypeAlias
 
 from broker.queues.consumers import (
-    count_in,
+    delivery_count_of,
 )
 from broker.queues.queue import Queue
 from broker.queues.waiting import PRIORITY_MASK, SINCE_SHIFT
 from broker.wire.queues import Ending, MessageState, QueueTally, Seen
 from broker.wire.settings import PRIORITY_MAX
 
-After: TypeAlias = "tuple[int, ...] | None"
+Cursor: TypeAlias = "tuple[int, ...] | None"
 """The cursor at which the previous page ended, or None for the first page; see `browse`."""
 
 
-def browse(queue: Queue, state: MessageState, after: After, limit: int) -> tuple[list[Seen], After]:
+def browse(
+    queue: Queue, state: MessageState, after: Cursor, limit: int
+) -> tuple[list[Seen], Cursor]:
     """Return up to `limit` messages in a state, and the next page's cursor or None.
 
     state         order            cursor
@@ -34,29 +36,29 @@ def browse(queue: Queue, state: MessageState, after: After, limit: int) -> tuple
         case MessageState.SCHEDULED:
             ids = _scheduled(queue, after, limit)
         case MessageState.CHECKED_OUT:
-            out = _removed_out(queue)
+            out = _removed_in_flight(queue)
             ids = _lowest((id for id in queue.checked_out if id not in out), after, limit)
         case MessageState.PARKED:
             ids = _lowest({} if queue.attributes is None else queue.attributes.parked, after, limit)
         case MessageState.DEPARTING:
             page = queue.transfers.page(queue.id, after[0] if after else -1, limit)
             ids = [each.id for each in page]
-    shown = [found for id in ids if (found := seen(queue, id)) is not None]
+    shown = [found for id in ids if (found := describe_message(queue, id)) is not None]
     return shown, None if len(shown) < limit else shown[-1].cursor
 
 
-def seen(queue: Queue, id: int) -> Seen | None:
+def describe_message(queue: Queue, id: int) -> Seen | None:
     """Return the state of a message, or None if it is not in this queue."""
     attributes, transfers = queue.attributes, queue.transfers
     if (holder := queue.checked_out.get(id)) is not None:
-        if id in _removed_out(queue):
+        if id in _removed_in_flight(queue):
             return None
         packed = holder.held[id]
         return Seen(
             id,
             MessageState.CHECKED_OUT,
             packed & PRIORITY_MASK,
-            count_in(packed),
+            delivery_count_of(packed),
             expires_ms=None if attributes is None else attributes.out.get(id),
             session=holder.session,
             consumer=holder.id,
@@ -84,7 +86,9 @@ def seen(queue: Queue, id: int) -> Seen | None:
     if (number := transfers.number_of(queue.id, id)) is not None:
         left = transfers.by_number[number]
         return Seen(id, MessageState.DEPARTING, left.priority, left.count, reason=left.reason)
-    if (unended := queue.unended) is not None and (marked := unended.marked.get(id)) is not None:
+    if (unended := queue.pending_finalizations) is not None and (
+        marked := unended.marked.get(id)
+    ) is not None:
         revoked = marked.ending == Ending.REVOKED
         state = MessageState.READY
         return Seen(
@@ -98,26 +102,28 @@ def tally(queue: Queue) -> QueueTally:
     return QueueTally(
         ready=queue.ready,
         scheduled=queue.scheduled,
-        checked_out=held_count(queue),
+        checked_out=in_flight_count(queue),
         parked=queue.parked,
         departing=queue.transfers.count(queue.id),
         consumers=len(queue.consumers),
         oldest_id=min((ready_ids.first for ready_ids in queue.by_priority if ready_ids), default=0),
         ready_bytes=None if queue.settings.bytes_max is None else queue.ready_bytes,
-        unended=0 if queue.unended is None else len(queue.unended) + len(queue.unended.out),
+        unended=0
+        if queue.pending_finalizations is None
+        else len(queue.pending_finalizations) + len(queue.pending_finalizations.out),
     )
 
 
-def held_count(queue: Queue) -> int:
+def in_flight_count(queue: Queue) -> int:
     """Return the number of in-flight messages, excluding removed tasks being finalized."""
-    return len(queue.checked_out) - sum(id in queue.checked_out for id in _removed_out(queue))
+    return len(queue.checked_out) - sum(id in queue.checked_out for id in _removed_in_flight(queue))
 
 
-def _removed_out(queue: Queue) -> Collection[int]:
-    return () if queue.unended is None else queue.unended.out
+def _removed_in_flight(queue: Queue) -> Collection[int]:
+    return () if queue.pending_finalizations is None else queue.pending_finalizations.out
 
 
-def _ready(queue: Queue, after: After, limit: int) -> list[int]:
+def _ready(queue: Queue, after: Cursor, limit: int) -> list[int]:
     priority_max, above = after if after is not None and len(after) == 2 else (PRIORITY_MAX, -1)
     found: list[int] = []
     for priority in range(min(priority_max, PRIORITY_MAX), -1, -1):
@@ -127,13 +133,13 @@ def _ready(queue: Queue, after: After, limit: int) -> list[int]:
     return found
 
 
-def _scheduled(queue: Queue, after: After, limit: int) -> list[int]:
+def _scheduled(queue: Queue, after: Cursor, limit: int) -> list[int]:
     place = (after[0], after[1]) if after is not None and len(after) == 2 else None
     columns = () if queue.attributes is None else queue.attributes.scheduled
     found = [item for each in columns if each is not None for item in each.page(place, limit)]
     return [id for _, id in sorted(found)[:limit]]
 
 
-def _lowest(ids: Iterable[int], after: After, limit: int) -> list[int]:
+def _lowest(ids: Iterable[int], after: Cursor, limit: int) -> list[int]:
     above = after[0] if after else -1
     return nsmallest(limit, (id for id in ids if id > above))

@@ -13,20 +13,20 @@ from broker.shard.shard import Shard
 from broker.wire import plans
 
 
-class Places:
+class QueueLocator:
     """Locates queues using this node's replica of the metadata shard."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._topology, self._registry = cluster, cluster.topology, cluster.registry
 
-    def of(self, record: QueueRecord) -> plans.Place | None:
+    def locate(self, record: QueueRecord) -> plans.Place | None:
         """Return a queue's location, or None for a memory queue whose session is closed."""
         if record.shard != MEMORY_SHARD:
             return record.shard
         owner = self._registry.get(record.owner)
         return owner.node if owner is not None else None
 
-    def by_place(self, targets: Iterable[Target]) -> dict[plans.Place, tuple[int, ...]]:
+    def group_by_place(self, targets: Iterable[Target]) -> dict[plans.Place, tuple[int, ...]]:
         """Group queues by location, omitting memory queues whose session is closed."""
         found: dict[plans.Place, list[int]] = {}
         for shard, queue in targets:
@@ -34,15 +34,15 @@ class Places:
                 found.setdefault(shard, []).append(queue)
                 continue
             record = self._topology.queue_by_id(queue)
-            place = self.of(record) if record is not None else None
+            place = self.locate(record) if record is not None else None
             if place is not None:
                 found.setdefault(place, []).append(queue)
         return {place: tuple(queues) for place, queues in found.items()}
 
-    def decided(self, record: QueueRecord) -> Shard | MemoryShard | None:
+    def led_shard_of(self, record: QueueRecord) -> Shard | MemoryShard | None:
         """Return a queue's shard if this node leads it or hosts the queue in memory."""
         cluster = self._cluster
         if record.shard == MEMORY_SHARD:
-            return cluster.memory if self.of(record) == cluster.node else None
+            return cluster.memory if self.locate(record) == cluster.node else None
         shard = cluster.shards.get(record.shard)
         return shard if shard is not None and shard.in_service else None

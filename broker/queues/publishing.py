@@ -8,26 +8,26 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.protocol import content_fault, headers_of
-from broker.queues.first_calls import with_task_id
-from broker.queues.keys.limited_tasks import LimitedTasks
-from broker.queues.keys.routes import KeyPlans
+from broker.queues.dedup_task_id import with_task_id
+from broker.queues.keys.limited_tasks import LimitedTaskAdjuster
+from broker.queues.keys.routes import KeyPlanner
 from broker.queues.metrics import QueueCounts
-from broker.queues.places import Places
+from broker.queues.places import QueueLocator
 from broker.sessions.checks import NESTING_MAX, check_fields, nests_deeper
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.commands import encode
-from broker.wire.settings import options_fault
+from broker.wire.settings import options_error
 
 _SCALARS = frozenset({int, str, bytes, float, bool, type(None)})
 
 
-class PublishPlans:
+class PublishPlanner:
     """Plans the commands for published messages, using the local copy of the topology."""
 
-    def __init__(self, cluster: Cluster, places: Places, keys: KeyPlans) -> None:
+    def __init__(self, cluster: Cluster, places: QueueLocator, keys: KeyPlanner) -> None:
         self._topology, self._places, self._keys = cluster.topology, places, keys
-        self._tasks = LimitedTasks(cluster)
+        self._tasks = LimitedTaskAdjuster(cluster)
         self._limits, self._counters = cluster.config, cluster.counters.of(QueueCounts)
 
     def plan(self, caller: plans.Caller, operation: p.Publish, fresh: bool) -> plans.Plan:
@@ -43,13 +43,13 @@ class PublishPlans:
             # Hot path: nearly every task has options, and they are not nested.
             flat = _SCALARS.issuperset(map(type, operation.options.values()))
             if not flat and nests_deeper(operation.options, NESTING_MAX):
-                plans.refuse_if(f"message options are nested more than {NESTING_MAX} levels deep")
-            if wrong := options_fault(operation.options, limits.name_bytes_max):
-                plans.refuse_if(wrong)
+                plans.reject_if(f"message options are nested more than {NESTING_MAX} levels deep")
+            if wrong := options_error(operation.options, limits.name_bytes_max):
+                plans.reject_if(wrong)
             if "dedup_id" in operation.options:
                 operation = with_task_id(operation)
         if not 0 <= operation.priority <= 9:
-            plans.refuse_if(f"priority {operation.priority} is not between 0 and 9")
+            plans.reject_if(f"priority {operation.priority} is not between 0 and 9")
         exchange, payload = operation.exchange, operation.payload
         if exchange:
             source = self._topology.exchange(caller.vhost, exchange)
@@ -62,11 +62,11 @@ class PublishPlans:
         options = self._tasks.adjust(self._keys.logged_options(operation), payload, targets)
         sends = [
             plans.Send(place, self._enqueue(caller, operation, queues, options))
-            for place, queues in self._places.by_place(targets).items()
+            for place, queues in self._places.group_by_place(targets).items()
         ]
         if sends and len(sends[0].command) - len(operation.payload) > limits.header_bytes_max:
             most = limits.header_bytes_max
-            plans.refuse_if(f"message options exceed {most} bytes (header_bytes_max)")
+            plans.reject_if(f"message options exceed {most} bytes (header_bytes_max)")
         if not sends:
             self._counters.unroutable += 1
             return p.Confirmed((seq,))

@@ -27,17 +27,17 @@ from array import array
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from broker.queues.consumers import COUNT_SHIFT, Rotation, Subscription, count_in
+from broker.queues.consumers import COUNT_SHIFT, Rotation, Subscription, delivery_count_of
 from broker.queues.deduplication import FirstCall
 from broker.queues.finalize.delivery import deliver_marked, deliver_removed, settle_removed
 from broker.queues.finalize.pending import (
+    IN_FLIGHT_MAX,
     MERGED_MAX,
-    OUT_MAX,
     OVERTAKING_MAX,
     OVERTAKING_MS,
-    Marked,
-    ShardEnds,
-    Unended,
+    MarkedMessage,
+    PendingFinalizations,
+    ShardFinalizations,
     cause_at,
 )
 from broker.queues.pending_transfers import PendingTransfers
@@ -47,12 +47,12 @@ from broker.queues.waiting import (
     SINCE_SHIFT,
     WORKER_ID,
     WaitingMessages,
-    Withdrawn,
+    WithdrawnMessage,
 )
 from broker.shard.contract import Context
-from broker.structures.due_times import NEVER, DueQueues
+from broker.structures.due_times import NEVER, QueueTimers
 from broker.wire.commands import Arguments, Outcome, QueueFlag
-from broker.wire.effects import Deliver, QueueExpired, TransferBegun
+from broker.wire.effects import Deliver, QueueExpired, TransferStarted
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, REMOVED, Ending, Reason, Transfer
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
 
@@ -60,9 +60,9 @@ _ACK, _DROP, _RELEASE = int(Outcome.ACK), int(Outcome.DROP), int(Outcome.RELEASE
 _REVOKED, _LOST = int(Ending.REVOKED), int(Ending.LOST)
 _UNDELIVERABLE = int(Ending.UNDELIVERABLE)
 _LATEST = NEVER - 1
-ENDINGS = {Reason.EXPIRED: Ending.EXPIRED, Reason.MAXLEN: Ending.DROPPED}
+ENDING_BY_REASON = {Reason.EXPIRED: Ending.EXPIRED, Reason.MAXLEN: Ending.DROPPED}
 """The `Ending` for each dead-letter reason that occurs without a worker to finalize the task."""
-DEATHS_MAX = 4_000
+REMOVALS_PER_STEP_MAX = 4_000
 """Maximum number of expired or overflowing messages removed in one step.
 
 Later steps remove the rest, and delivery is suspended in the meantime.
@@ -84,8 +84,8 @@ class Queue(WaitingMessages):
     settings: QueueSettings
     context: Context  #: this and the next three fields are shared with the state machine
     transfers: PendingTransfers
-    due_queues: DueQueues
-    ends: ShardEnds
+    due_queues: QueueTimers
+    ends: ShardFinalizations
     consumers: dict[tuple[int, int], Subscription] = field(default_factory=dict)
     """Keyed by (session, consumer id). An exclusive consumer is always the only entry."""
     checked_out: dict[int, Subscription] = field(default_factory=dict)
@@ -119,7 +119,7 @@ class Queue(WaitingMessages):
         ready_ids.ids.append(id)
         self.filled |= 1 << priority
 
-    def enter(
+    def enqueue(
         self, id: int, priority: int, *, due_ms: int | None, ttl_ms: int | None, size: int
     ) -> None:
         """Add a message that becomes ready at `due_ms` and expires `ttl_ms` after that."""
@@ -128,7 +128,7 @@ class Queue(WaitingMessages):
         if ttl_ms is None or (settings.ttl_ms is not None and settings.ttl_ms < ttl_ms):
             ttl_ms = settings.ttl_ms
         if settings.bytes_max is not None:
-            self.made_attributes().sizes.add(id, size)
+            self.ensure_attributes().sizes.add(id, size)
         later = due_ms is not None and due_ms > start
         if due_ms is not None and later:
             start = min(due_ms, _LATEST)
@@ -136,10 +136,10 @@ class Queue(WaitingMessages):
         if later:
             self._schedule(id, priority, start, expires)
         else:
-            self._arrive(id, priority, 0, expires)
+            self._deliver_or_queue(id, priority, 0, expires)
             self.drop_beyond_limits()
 
-    def refusal(self) -> str:
+    def overflow_error(self) -> str:
         """Return why the queue's length limits reject a new message, or "" if they allow it."""
         settings = self.settings
         if settings.overflow == Overflow.DROP_HEAD or (self.rotation.first and not self.filled):
@@ -151,83 +151,85 @@ class Queue(WaitingMessages):
         return ""
 
     @property
-    def seen_count(self) -> int:
+    def dedup_id_count(self) -> int:
         """The number of deduplication ids that the queue tracks."""
         return 0 if self.attributes is None else len(self.attributes.seen)
 
-    def has_seen(self, hash: int) -> bool:
+    def is_duplicate(self, hash: int) -> bool:
         """Return whether this deduplication id was seen and its window is still open."""
         return self.attributes is not None and self.attributes.seen.is_duplicate(
             hash, self.context.now_ms
         )
 
-    def remember(self, hash: int, window_ms: int | None, task_id: str = "") -> None:
+    def record_dedup_id(self, hash: int, window_ms: int | None, task_id: str = "") -> None:
         """Record the incoming message's deduplication id and task id."""
         window_ms = self.settings.dedup_ms if window_ms is None else window_ms
         if window_ms:
             first = FirstCall(self.context.id, task_id) if task_id else None
-            self.made_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
+            self.ensure_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
 
     def merge(self, hash: int, task_id: str, key: int) -> bool:
         """Track the incoming duplicate as a merged call, if it is a distinct call.
 
         Return whether it was tracked.
         """
-        context, unended = self.context, self.unended
+        context, unended = self.context, self.pending_finalizations
         if unended is not None and len(unended.merged) >= MERGED_MAX:
             return False
         most = context.limits.dedup_ids_per_queue_max
-        first = self.made_attributes().seen.merge(hash, task_id, key, most)
+        first = self.ensure_attributes().seen.merge(hash, task_id, key, most)
         if first is None:
             return False
-        unended = self.ends.made(self.vhost, self.name)
+        unended = self.ends.get_or_create(self.vhost, self.name)
         unended.merged[context.id] = first
         unended.unsorted.add(context.id, cause_at(context.now_ms, Ending.MERGED))
         return True
 
     @property
-    def keeps_refused(self) -> bool:
+    def dead_letters_rejected(self) -> bool:
         """Whether messages that the queue's length limits reject are dead-lettered."""
         is_wanted = self.settings.overflow == Overflow.REJECT_PUBLISH_DLX
         return is_wanted and self.settings.dead_exchange is not None
 
-    def take_refused(self, id: int, priority: int) -> None:
+    def dead_letter_rejected(self, id: int, priority: int) -> None:
         """Dead-letter a message that was rejected on publish."""
-        assert self.keeps_refused
+        assert self.dead_letters_rejected
         self._dead_letter(id, min(priority, self.settings.priority_max), 0, Reason.MAXLEN)
 
     def _schedule(self, id: int, priority: int, due: int, expires: int | None) -> None:
-        attributes = self.made_attributes()
+        attributes = self.ensure_attributes()
         attributes.schedule(id, priority, due)
         if expires is not None:
             attributes.expiries.add(id, expires)
-        self.due_queues.plan(self.id, due)
+        self.due_queues.schedule(self.id, due)
 
-    def _arrive(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
+    def _deliver_or_queue(
+        self, id: int, priority: int, deliveries: int, expires: int | None
+    ) -> None:
         """Deliver a newly ready message, or queue it until a consumer has capacity."""
-        if self._may_pass(id):
+        if self._can_deliver_directly(id):
             if expires is not None:
-                self.made_attributes().out[id] = expires
+                self.ensure_attributes().out[id] = expires
             self._check_out(id, priority, deliveries + 1)
         elif expires is not None and expires <= self.context.now_ms and self._removals_left():
             self._dead_letter(id, priority, deliveries, Reason.EXPIRED)
         else:
             self._make_ready(id, priority, deliveries, expires)
 
-    def _may_pass(self, id: int) -> bool:
+    def _can_deliver_directly(self, id: int) -> bool:
         """Return whether a message can be delivered immediately without overtaking another."""
         return bool(self.rotation.first) and not self.filled
 
     def _make_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
         self.add_ready(id, priority, deliveries, expires)
         if expires is not None:
-            self.due_queues.plan(self.id, expires)
+            self.due_queues.schedule(self.id, expires)
 
     # --- deliveries -----------------------------------------------------------------------
 
     def deliver(self) -> None:
         """Deliver ready messages and pending finalizations while consumers have capacity."""
-        unended = self.unended if self.ends.by_name else None
+        unended = self.pending_finalizations if self.ends.by_name else None
         if unended is None:
             self._deliver_ready()
             return
@@ -237,17 +239,20 @@ class Queue(WaitingMessages):
             if self.rotation.first and self.context.now_ms >= unended.renewed_ms + OVERTAKING_MS:
                 unended.overtaking, unended.renewed_ms = OVERTAKING_MAX, self.context.now_ms
             self._deliver_ready()
-        deliver_removed(self, unended, OUT_MAX)
+        deliver_removed(self, unended, IN_FLIGHT_MAX)
 
     def _deliver_ready(self) -> None:
-        rotation, room = self.rotation, self._removals_left() if self._has_expired() else DEATHS_MAX
+        rotation, room = (
+            self.rotation,
+            self._removals_left() if self._has_expired() else REMOVALS_PER_STEP_MAX,
+        )
         while self.filled and rotation.first:
             if not room and self._has_expired():
                 return
             if (taken := self.take()) is None:
                 return
             id, priority = taken
-            if self.attributes is not None and self._is_dead(id, priority):
+            if self.attributes is not None and self._dead_letter_if_expired(id, priority):
                 room -= 1
                 continue
             self._check_out(id, priority, self.counts.pop(id, 0) + 1)
@@ -259,14 +264,14 @@ class Queue(WaitingMessages):
         """
         if self.rotation.paused:
             return None
-        room = self._removals_left() if self._has_expired() else DEATHS_MAX
+        room = self._removals_left() if self._has_expired() else REMOVALS_PER_STEP_MAX
         while self.filled:
             if not room and self._has_expired():
                 return None
             if (taken := self.take()) is None:
                 return None
             id, priority = taken
-            if self.attributes is not None and self._is_dead(id, priority):
+            if self.attributes is not None and self._dead_letter_if_expired(id, priority):
                 room -= 1
                 continue
             count = self.counts.pop(id, 0) + 1
@@ -287,20 +292,20 @@ class Queue(WaitingMessages):
             del checked_out[id]
             packed = self._take_from(consumer, id)
             if outcome != _ACK:
-                self._put_back(id, packed, outcome)
-                if outcome == _RELEASE and (unended := self.unended) is not None:
-                    unended.note_release(id, session)
+                self._requeue_or_dead_letter(id, packed, outcome)
+                if outcome == _RELEASE and (unended := self.pending_finalizations) is not None:
+                    unended.record_release(id, session)
             elif attributes is not None:
                 ending = attributes.voided.get(id, 0)
                 if ending >= REMOVED:
-                    settle_removed(self, id, count_in(packed), _ACK)
+                    settle_removed(self, id, delivery_count_of(packed), _ACK)
                 elif ending == _UNDELIVERABLE:
                     self._dead_letter(
-                        id, packed & PRIORITY_MASK, count_in(packed), Reason.DELIVERY_LIMIT
+                        id, packed & PRIORITY_MASK, delivery_count_of(packed), Reason.DELIVERY_LIMIT
                     )
                 attributes.forget(id)
 
-    def begin(self, worker: Subscription, ids: Iterable[int]) -> None:
+    def mark_started(self, worker: Subscription, ids: Iterable[int]) -> None:
         """Mark the listed in-flight messages as started. Call `deliver` afterward.
 
         The messages move to `worker`, the pseudo-consumer for the session's started tasks in this
@@ -322,10 +327,10 @@ class Queue(WaitingMessages):
             self.rotation.join(consumer)
         return packed
 
-    def _is_dead(self, id: int, priority: int) -> bool:
+    def _dead_letter_if_expired(self, id: int, priority: int) -> bool:
         """Dead-letter a just-dequeued message if it has expired, and return whether it had."""
         attributes = self.attributes
-        expires = None if attributes is None else self.unlist(attributes, id)
+        expires = None if attributes is None else self.untrack_ready(attributes, id)
         if attributes is None or expires is None:
             return False
         if expires <= self.context.now_ms:
@@ -349,18 +354,18 @@ class Queue(WaitingMessages):
         else:
             consumer.waiting = False
             if not rotation.first:
-                rotation.choose()
+                rotation.select_next_rank()
 
-    def _put_back(self, id: int, packed: int, outcome: int) -> None:
+    def _requeue_or_dead_letter(self, id: int, packed: int, outcome: int) -> None:
         """Requeue, dead-letter or drop a message that was settled without acknowledgement."""
-        priority, count, expires = packed & PRIORITY_MASK, count_in(packed), None
+        priority, count, expires = packed & PRIORITY_MASK, delivery_count_of(packed), None
         if self.attributes is not None:
             if self.ending_of(id) >= REMOVED:
                 settle_removed(self, id, count, outcome)
                 return
             expires = self.attributes.out.pop(id, None)
             if id in self.attributes.revoked:
-                self._note_removed(id, Ending.WITHDRAWN)
+                self._schedule_finalization(id, Ending.WITHDRAWN)
                 self.attributes.forget(id)
                 return
         limit = self.settings.delivery_limit
@@ -369,45 +374,47 @@ class Queue(WaitingMessages):
         elif expires is not None and expires <= self.context.now_ms:
             self._dead_letter(id, priority, count, Reason.EXPIRED)
         elif outcome == _RELEASE:
-            self._wait_again(id, priority, count - 1, expires)
+            self._requeue(id, priority, count - 1, expires)
         elif limit is not None and count > limit and self.ending_of(id) != _LOST:
             if self.ends_tasks and not self.ending_of(id):
-                self.made_attributes().voided[id] = _UNDELIVERABLE
-                self._wait_again(id, priority, count, None)
+                self.ensure_attributes().voided[id] = _UNDELIVERABLE
+                self._requeue(id, priority, count, None)
             else:
                 self._dead_letter(id, priority, count, Reason.DELIVERY_LIMIT)
         else:
-            self._wait_again(id, priority, count, expires)
+            self._requeue(id, priority, count, expires)
 
     # --- finalization ---------------------------------------------------------------------
 
     @property
-    def unended(self) -> Unended | None:
+    def pending_finalizations(self) -> PendingFinalizations | None:
         """The pending finalizations, including those of a deleted queue with the same name."""
         return self.ends.by_name.get((self.vhost, self.name))
 
     @property
-    def _keeps_marked_apart(self) -> bool:
+    def _reserves_voided_for_workers(self) -> bool:
         """Whether voided messages are reserved for Celery workers.
 
         In a queue without workers, ordinary consumers receive them with their mark.
         """
         return self.ends.is_on and self.ends_tasks
 
-    def _wait_again(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
+    def _requeue(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
         """Make a message ready again, or set it aside for a worker if it is voided."""
-        if not (self.ending_of(id) and self._keeps_marked_apart):
+        if not (self.ending_of(id) and self._reserves_voided_for_workers):
             self._make_ready(id, priority, deliveries, expires)
             return
-        marked = Marked(self.ending_of(id), priority, deliveries, self.context.now_ms)
-        self.made_attributes().forget(id)
-        self.ends.made(self.vhost, self.name).marked[id] = marked
+        marked = MarkedMessage(self.ending_of(id), priority, deliveries, self.context.now_ms)
+        self.ensure_attributes().forget(id)
+        self.ends.get_or_create(self.vhost, self.name).marked[id] = marked
 
-    def _note_removed(self, id: int, ending: Ending, by: str = "") -> None:
+    def _schedule_finalization(self, id: int, ending: Ending, by: str = "") -> None:
         """Schedule finalization for a message that has been removed or parked."""
-        self.ends.note(self.vhost, self.name, id, cause_at(self.context.now_ms, ending, by))
+        self.ends.track_removed(
+            self.vhost, self.name, id, cause_at(self.context.now_ms, ending, by)
+        )
 
-    def note_waiting(self, ending: Ending, by: str) -> None:
+    def schedule_finalization_of_waiting(self, ending: Ending, by: str) -> None:
         """Schedule finalization for all ready and scheduled messages.
 
         The id sets are handed over without copying, so the caller must stop using them.
@@ -419,11 +426,11 @@ class Queue(WaitingMessages):
         cause = cause_at(self.context.now_ms, ending, by)
         for ids in (*self.by_priority, *later):
             if ids is not None:
-                self.ends.note_all(self.vhost, self.name, ids, cause)
+                self.ends.track_all_removed(self.vhost, self.name, ids, cause)
 
-    def _spare(self, id: int, gone: Withdrawn) -> None:
+    def _cancel_finalization(self, id: int, gone: WithdrawnMessage) -> None:
         """Cancel the pending finalization of a parked message that is being reactivated."""
-        if gone.parked is not None and (unended := self.unended) is not None:
+        if gone.parked is not None and (unended := self.pending_finalizations) is not None:
             unended.cancel(id)
 
     # --- outgoing messages ----------------------------------------------------------------
@@ -431,8 +438,8 @@ class Queue(WaitingMessages):
     def _removals_left(self) -> int:
         """Return how many messages may expire or be dropped now."""
         if self.settings.dead_exchange is None:
-            return DEATHS_MAX
-        return min(DEATHS_MAX, max(0, TRANSFERS_MAX - len(self.transfers)))
+            return REMOVALS_PER_STEP_MAX
+        return min(REMOVALS_PER_STEP_MAX, max(0, TRANSFERS_MAX - len(self.transfers)))
 
     def _has_expired(self) -> bool:
         """Return whether the queue still contains an expired message."""
@@ -460,19 +467,19 @@ class Queue(WaitingMessages):
             if ending == _UNDELIVERABLE:
                 reason = Reason.DELIVERY_LIMIT
             elif ending is not None:  # a voided task must not run in any queue
-                if reason in ENDINGS:
-                    self._note_removed(id, ENDINGS[reason])
+                if reason in ENDING_BY_REASON:
+                    self._schedule_finalization(id, ENDING_BY_REASON[reason])
                 return
         if settings.dead_exchange is not None:
-            gone = Withdrawn(priority, deliveries)
+            gone = WithdrawnMessage(priority, deliveries)
             self._transfer(id, gone, reason, settings.dead_exchange, settings.dead_key)
         elif reason is Reason.DELIVERY_LIMIT:
             self.park(id, priority, deliveries, reason)
-        elif reason in ENDINGS and self.ends.is_on:
-            self._note_removed(id, ENDINGS[reason])
+        elif reason in ENDING_BY_REASON and self.ends.is_on:
+            self._schedule_finalization(id, ENDING_BY_REASON[reason])
 
     def _transfer(
-        self, id: int, gone: Withdrawn, reason: Reason, exchange: str, key: str | None
+        self, id: int, gone: WithdrawnMessage, reason: Reason, exchange: str, key: str | None
     ) -> None:
         number = self.transfers.next
         transfer = Transfer(
@@ -492,18 +499,18 @@ class Queue(WaitingMessages):
             name=self.name,
         )
         self.transfers.add(transfer)
-        self.context.effects.append(TransferBegun(number))
+        self.context.effects.append(TransferStarted(number))
 
     # --- operator requests ----------------------------------------------------------------
 
     def purge(self, by: str = "") -> int:
         """Remove all ready and scheduled messages on behalf of `by`, and return the count."""
-        self.note_waiting(Ending.PURGED, by)
+        self.schedule_finalization_of_waiting(Ending.PURGED, by)
         return self.clear(self.checked_out)
 
     def remove_waiting(self, ids: Iterable[int], by: str = "") -> int:
         """Remove the listed messages that are waiting, and return the count."""
-        count, unended = 0, self.unended
+        count, unended = 0, self.pending_finalizations
         for id in ids:
             gone = self.withdraw(id)
             if gone is None and (unended is None or unended.marked.pop(id, None) is None):
@@ -512,7 +519,7 @@ class Queue(WaitingMessages):
             if self.attributes is not None:
                 self.attributes.voided.pop(id, None)
             if gone is None or gone.parked is None:  # a parked task is already finalized
-                self._note_removed(id, Ending.DELETED, by)
+                self._schedule_finalization(id, Ending.DELETED, by)
         return count
 
     def wake(self, ids: Iterable[int]) -> int:
@@ -520,13 +527,13 @@ class Queue(WaitingMessages):
         attributes = self.attributes
         if attributes is None:
             return 0
-        woken: list[tuple[int, int, int, Withdrawn]] = []
+        woken: list[tuple[int, int, int, WithdrawnMessage]] = []
         for id in ids:
             if attributes.holds(id):
                 size = attributes.size_of(id)
                 gone = self.withdraw(id)
                 assert gone is not None
-                self._spare(id, gone)
+                self._cancel_finalization(id, gone)
                 woken.append((-gone.priority, id, size, gone))
         for _, id, size, gone in sorted(woken, key=lambda item: item[:2]):
             expires = gone.expires_ms
@@ -536,7 +543,7 @@ class Queue(WaitingMessages):
                 attributes.sizes.add(id, size)
             # Reset the delivery count so that the message gets further attempts. A count of 1 keeps
             # it marked as redelivered.
-            self._arrive(id, gone.priority, min(gone.deliveries, 1), expires)
+            self._deliver_or_queue(id, gone.priority, min(gone.deliveries, 1), expires)
         self.drop_beyond_limits()
         return len(woken)
 
@@ -549,16 +556,16 @@ class Queue(WaitingMessages):
         for id in ids:
             gone = None if self.ending_of(id) else self.withdraw(id)
             if gone is not None:
-                self._spare(id, gone)
+                self._cancel_finalization(id, gone)
                 self._transfer(id, gone, Reason.MOVED, exchange, key)
         return self.transfers.next - before
 
     @property
-    def is_bare(self) -> bool:
+    def is_surely_empty(self) -> bool:
         """A fast emptiness check: true only if the queue is certain to contain no messages."""
         return not self.filled and not self.checked_out and self.attributes is None
 
-    def void(self, ids: Iterable[int]) -> tuple[int, int]:
+    def mark_revoked(self, ids: Iterable[int]) -> tuple[int, int]:
         """Mark messages as revoked, so that their next consumer finalizes them.
 
         Return the numbers of waiting and of in-flight messages marked. Call `deliver` afterward.
@@ -568,17 +575,17 @@ class Queue(WaitingMessages):
             if self.ending_of(id):
                 continue
             if id in self.checked_out:
-                self.made_attributes().out.pop(id, None)  # it must not expire before delivery
-                self.made_attributes().voided[id] = _REVOKED
+                self.ensure_attributes().out.pop(id, None)  # it must not expire before delivery
+                self.ensure_attributes().voided[id] = _REVOKED
                 marked += 1
-            elif self._keeps_marked_apart and (gone := self.withdraw(id)) is not None:
-                self._spare(id, gone)
-                self.made_attributes().voided[id] = _REVOKED
-                self._wait_again(id, gone.priority, gone.deliveries, None)
+            elif self._reserves_voided_for_workers and (gone := self.withdraw(id)) is not None:
+                self._cancel_finalization(id, gone)
+                self.ensure_attributes().voided[id] = _REVOKED
+                self._requeue(id, gone.priority, gone.deliveries, None)
                 waited += 1
                 continue
-            elif self.waits(id):
-                self.made_attributes().voided[id] = _REVOKED
+            elif self.is_waiting(id):
+                self.ensure_attributes().voided[id] = _REVOKED
                 self._expedite(id)
                 waited += 1
         return waited, marked
@@ -592,10 +599,10 @@ class Queue(WaitingMessages):
         size = 0 if self.attributes is None else self.attributes.size_of(id)
         gone = self.withdraw(id)
         assert gone is not None
-        self._spare(id, gone)
+        self._cancel_finalization(id, gone)
         if size:
-            self.made_attributes().sizes.add(id, size)
-        has_room = self._has_room(1, size)
+            self.ensure_attributes().sizes.add(id, size)
+        has_room = self._fits_limits(1, size)
         if gone.due_ms is not None and not has_room:
             self._schedule(id, gone.priority, gone.due_ms, None)
         elif gone.parked is not None and not has_room:
@@ -618,21 +625,21 @@ class Queue(WaitingMessages):
             if ending >= REMOVED or (ending and id not in self.checked_out):
                 continue
             if id in self.checked_out:
-                self.made_attributes().revoked[id] = None
+                self.ensure_attributes().revoked[id] = None
                 marked += 1
             elif (gone := self.withdraw(id)) is not None:
                 removed += 1
                 if gone.parked is None:
-                    self._note_removed(id, Ending.WITHDRAWN, by)
+                    self._schedule_finalization(id, Ending.WITHDRAWN, by)
         return removed, marked
 
-    def take_in(self, transfer: Transfer) -> None:
+    def restore_unroutable(self, transfer: Transfer) -> None:
         """Take back an unroutable message: restore a moved message, or park a dead letter."""
         id, priority, count = transfer.id, transfer.priority, transfer.count
         if transfer.reason is not Reason.MOVED:
             self.park(id, priority, count, transfer.reason)
-            if transfer.reason in ENDINGS:
-                self._note_removed(id, ENDINGS[transfer.reason])
+            if transfer.reason in ENDING_BY_REASON:
+                self._schedule_finalization(id, ENDING_BY_REASON[transfer.reason])
         elif transfer.parked is not None:
             self.park(id, priority, count, transfer.parked)
         elif transfer.due_ms is not None and transfer.due_ms > self.context.now_ms:
@@ -640,7 +647,7 @@ class Queue(WaitingMessages):
         elif transfer.expires_ms is not None and transfer.expires_ms <= self.context.now_ms:
             self._dead_letter(id, priority, count, Reason.EXPIRED)
         else:
-            self._arrive(id, priority, count, transfer.expires_ms)
+            self._deliver_or_queue(id, priority, count, transfer.expires_ms)
             self.drop_beyond_limits()
 
     # --- time and limits ------------------------------------------------------------------
@@ -653,7 +660,7 @@ class Queue(WaitingMessages):
         expires = None if self.told else self.expires_at()
         return min((time for time in (due, expires) if time is not None), default=None)
 
-    def pass_time(self, limit: int) -> int:
+    def process_due(self, limit: int) -> int:
         """Process up to `limit` messages that are due or expired, and return the count."""
         now, attributes, done = self.context.now_ms, self.attributes, 0
         if attributes is not None:
@@ -668,7 +675,7 @@ class Queue(WaitingMessages):
                     else:
                         self._make_ready(id, priority, 0, expires)
                 else:
-                    self._arrive(id, priority, 0, expires)
+                    self._deliver_or_queue(id, priority, 0, expires)
                 done += 1
             for id in attributes.expiries.pop_due(now, min(limit - done, self._removals_left())):
                 self._remove_dead(id, Reason.EXPIRED)
@@ -684,7 +691,7 @@ class Queue(WaitingMessages):
     def touch(self) -> None:
         """Record a use of the queue, which restarts its idle expiry."""
         self.touched_ms, self.told = self.context.now_ms, False
-        self.due_queues.plan(self.id, self.expires_at())
+        self.due_queues.schedule(self.id, self.expires_at())
 
     @property
     def is_expired(self) -> bool:
@@ -701,7 +708,7 @@ class Queue(WaitingMessages):
         """Reject all further use of the queue, as if it had been deleted."""
         self.retired, self.plain = True, False
 
-    def emptied(self) -> Queue:
+    def retired_replacement(self) -> Queue:
         """Return the empty, retired queue that replaces a queue that a client has deleted.
 
         The replacement remains until the metadata shard has removed the queue. It must be unusable,
@@ -740,7 +747,7 @@ class Queue(WaitingMessages):
         if settings.bytes_max is None and self.attributes is not None:
             self.attributes.forget_sizes()
         self.told = False
-        self.due_queues.plan(self.id, self.next_due())
+        self.due_queues.schedule(self.id, self.next_due())
 
     def drop_beyond_limits(self) -> int:
         """Drop a bounded number of overflowing messages, and return the count.
@@ -752,7 +759,7 @@ class Queue(WaitingMessages):
         done, room = 0, self._removals_left()
         while self._is_beyond_limits():
             if done == room:
-                self.due_queues.plan(self.id, 0)
+                self.due_queues.schedule(self.id, 0)
                 break
             self._remove_dead(self._first_to_drop(), Reason.MAXLEN)
             done += 1
@@ -761,7 +768,7 @@ class Queue(WaitingMessages):
     def _first_to_drop(self) -> int:
         return self.ready_ids((self.filled & -self.filled).bit_length() - 1).first
 
-    def _has_room(self, messages: int, size: int) -> bool:
+    def _fits_limits(self, messages: int, size: int) -> bool:
         """Return whether the limits allow `messages` more ready messages totaling `size` bytes."""
         length_max, bytes_max = self.settings.length_max, self.settings.bytes_max
         if length_max is not None and self.ready + messages > length_max:
@@ -771,7 +778,7 @@ class Queue(WaitingMessages):
     def _is_beyond_limits(self) -> bool:
         if self.plain or not self.filled or self.settings.overflow != Overflow.DROP_HEAD:
             return False
-        return not self._has_room(0, 0)
+        return not self._fits_limits(0, 0)
 
     # --- consumers ------------------------------------------------------------------------
 
@@ -780,7 +787,7 @@ class Queue(WaitingMessages):
         return bool(self.flags & QueueFlag.AUTO_DELETE)
 
     @property
-    def taken(self) -> bool:
+    def has_exclusive_consumer(self) -> bool:
         """Whether the queue has an exclusive consumer."""
         for first in self.consumers.values():
             return first.exclusive  # an exclusive consumer is always the only consumer
@@ -790,18 +797,18 @@ class Queue(WaitingMessages):
         """Add a consumer. Call `deliver` afterward."""
         key = (consumer.session, consumer.id)
         assert key not in self.consumers
-        assert not self.taken and not (consumer.exclusive and self.consumers)
+        assert not self.has_exclusive_consumer and not (consumer.exclusive and self.consumers)
         self.consumers[key] = consumer
         self.used = True
-        self.note_worker(consumer)
+        self.detect_worker(consumer)
         self.touch()
         rotation = self.rotation
         if rotation.single and rotation.active is None:
-            rotation.appoint(self.consumers.values())
+            rotation.choose_active_consumer(self.consumers.values())
         else:
             self.set_window(consumer, consumer.window)
 
-    def note_worker(self, consumer: Subscription) -> None:
+    def detect_worker(self, consumer: Subscription) -> None:
         """Mark the queue as having Celery workers if this consumer can finalize tasks."""
         said = consumer.arguments or {}
         if said.get(ENDS_TASKS_LOGGED) or (self.ends.is_on and said.get(ENDS_REMOVED)):
@@ -823,11 +830,11 @@ class Queue(WaitingMessages):
         """Unsubscribe a consumer, leaving its messages in flight. Call `deliver` afterward."""
         del self.consumers[consumer.session, consumer.id]
         consumer.window = 0
-        self.rotation.dismiss(consumer)
-        self.rotation.appoint(self.consumers.values())
+        self.rotation.remove_consumer(consumer)
+        self.rotation.choose_active_consumer(self.consumers.values())
         self.touch()
 
-    def take_back(self, holder: Subscription) -> None:
+    def reclaim_messages(self, holder: Subscription) -> None:
         """Take back all in-flight messages of a closed session's consumer.
 
         Started tasks are marked as lost, and other messages are requeued for redelivery. Call
@@ -840,25 +847,27 @@ class Queue(WaitingMessages):
             del self.checked_out[id]
             packed = holder.held[id]
             if holder.id == WORKER_ID and self.ending_of(id) < REMOVED:
-                self._lose(id, packed)
+                self._mark_lost(id, packed)
                 continue
             # A delivery made by the current entry never reached the session, so another worker must
             # finalize the task.
             unseen = packed >> SINCE_SHIFT == self.context.index
             unended = unseen and self.ending_of(id) == _UNDELIVERABLE
-            self._put_back(id, packed, Outcome.RELEASE if unended else Outcome.REQUEUE)
+            self._requeue_or_dead_letter(
+                id, packed, Outcome.RELEASE if unended else Outcome.REQUEUE
+            )
         holder.held.clear()
 
-    def _lose(self, id: int, packed: int) -> None:
+    def _mark_lost(self, id: int, packed: int) -> None:
         """Mark a started task as lost, so that another consumer finalizes it."""
-        attributes = self.made_attributes()
+        attributes = self.ensure_attributes()
         attributes.out.pop(id, None)  # it must not expire before delivery
         # A task that was revoked while running may still have finished with another outcome. The
         # consumer checks for that only if the task is marked as lost.
         attributes.revoked.pop(id, None)
         if attributes.voided.get(id) != _UNDELIVERABLE:
             attributes.voided[id] = _LOST
-        self._wait_again(id, packed & PRIORITY_MASK, count_in(packed), None)
+        self._requeue(id, packed & PRIORITY_MASK, delivery_count_of(packed), None)
 
     def former_consumers(self) -> list[Subscription]:
         """Return the unsubscribed consumers that have in-flight messages, by session and id."""
@@ -872,7 +881,7 @@ class Queue(WaitingMessages):
 
     def holds(self, id: int) -> bool:
         """Return whether a message is waiting or in flight in this queue."""
-        return id in self.checked_out or self.waits(id)
+        return id in self.checked_out or self.is_waiting(id)
 
     def messages(self) -> Iterator[int]:
         """Yield the ids of all waiting and in-flight messages, in no particular order."""
@@ -892,10 +901,10 @@ class Queue(WaitingMessages):
 
     def check(self) -> None:
         """Assert the invariants that hold between two commands. This scans all messages."""
-        assert not (self.rotation.first and self.has_turn()) or self._is_behind()
+        assert not (self.rotation.first and self.has_deliverable()) or self._is_behind()
         self.check_waiting()
         for id, holder in self.checked_out.items():
-            assert id in holder.held and not self.waits(id)
+            assert id in holder.held and not self.is_waiting(id)
         former_consumers = self.former_consumers()
         holders = [*self.consumers.values(), *former_consumers]
         assert sum(len(holder.held) for holder in holders) == len(self.checked_out)
@@ -905,9 +914,12 @@ class Queue(WaitingMessages):
         assert self.due_queues.covers(self.id, self.next_due())
         if (attributes := self.attributes) is not None:
             assert all(id in self.checked_out for id in (*attributes.out, *attributes.revoked))
-            assert all(id in self.checked_out or self.waits(id) for id in attributes.voided)
+            assert all(id in self.checked_out or self.is_waiting(id) for id in attributes.voided)
             removed = {id for id, ending in attributes.voided.items() if ending >= REMOVED}
-            assert not removed or (self.unended is not None and removed <= self.unended.out.keys())
+            assert not removed or (
+                self.pending_finalizations is not None
+                and removed <= self.pending_finalizations.out.keys()
+            )
             assert self.settings.bytes_max is not None or not len(attributes.sizes)
 
 

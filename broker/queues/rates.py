@@ -28,7 +28,7 @@ class Rate(NamedTuple):
     acked: float = 0.0
 
 
-STILL: Final = Rate()
+IDLE_RATE: Final = Rate()
 
 
 class _Slice(NamedTuple):
@@ -59,11 +59,11 @@ class Rates:
             self._past.append(_Slice(now_ms - self.since_ms, self._now))
             self._now, self.since_ms = {}, now_ms
 
-    def of(self, queue: int) -> Rate:
+    def rate_of_queue(self, queue: int) -> Rate:
         """Return a queue's rates over the completed slices."""
         rows = [row for slice in self._past if (row := slice.rows.get(queue)) is not None]
         if not rows:
-            return STILL  # the common case
+            return IDLE_RATE  # the common case
         duration_ms = sum(slice.ms for slice in self._past)
         sums = (sum(column) for column in zip(*rows, strict=True))
         return Rate(*(round(count * 1000 / duration_ms, 1) for count in sums))

@@ -19,13 +19,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from broker.structures.sorted_ids import SortedIds, numbers_from, packed_numbers
+from broker.structures.sorted_ids import SortedIds, pack_numbers, unpack_numbers
 
 _COMPACT_MIN = 1024  #: minimum number of consumed ids before the array is compacted
 _MOVED_MAX = 4096  #: maximum number of ids shifted to close a gap
 
 
-def _no_ids() -> array[int]:
+def _empty_ids() -> array[int]:
     return array("Q")
 
 
@@ -33,7 +33,7 @@ def _no_ids() -> array[int]:
 class ReadyIds:
     """A sorted set of the ids of ready messages."""
 
-    ids: array[int] = field(default_factory=_no_ids)
+    ids: array[int] = field(default_factory=_empty_ids)
     """Ascending ids. A new message is appended, because its id exceeds all earlier ids."""
     head: int = 0
     returned: SortedIds | None = None  #: None when empty
@@ -104,7 +104,7 @@ class ReadyIds:
             if len(ids) - at <= _MOVED_MAX:
                 del ids[at]
                 return True
-            self._join()
+            self._move_to_returned()
         returned = self.returned
         if returned is None or not returned.discard(id):
             return False
@@ -141,18 +141,18 @@ class ReadyIds:
         """Return the ids in order, 8 bytes each, little-endian."""
         ids = self.ids[self.head :]
         if self.returned is None:
-            return packed_numbers([ids])
-        return packed_numbers([_merged(numbers_from(self.returned.packed()), ids)])
+            return pack_numbers([ids])
+        return pack_numbers([_merged(unpack_numbers(self.returned.packed()), ids)])
 
-    def _join(self) -> None:
+    def _move_to_returned(self) -> None:
         """Move all of `ids` into `returned`.
 
         If `returned` is empty, this is a bulk copy. Otherwise the ids of the smaller set are
         inserted individually into the larger set.
         """
         ids, before = self.ids[self.head :], self.returned
-        self.ids, self.head = _no_ids(), 0
-        joint = self.returned = SortedIds(packed_numbers([ids]))
+        self.ids, self.head = _empty_ids(), 0
+        joint = self.returned = SortedIds(pack_numbers([ids]))
         if before is None:
             return
         if len(before) > len(ids):
@@ -168,6 +168,6 @@ def _merged(one: array[int], other: array[int]) -> array[int]:
     return other + one if other[-1] < one[0] else array("Q", sorted((*one, *other)))
 
 
-def ready_ids_from(packed: bytes) -> ReadyIds:
+def restore_ready_ids(packed: bytes) -> ReadyIds:
     """Restore a set from the output of `ReadyIds.packed`."""
-    return ReadyIds(numbers_from(packed))
+    return ReadyIds(unpack_numbers(packed))

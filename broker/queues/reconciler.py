@@ -24,11 +24,11 @@ from broker.cluster.cluster import Cluster
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
 from broker.queues.machine import QueueMachine
-from broker.queues.places import Places
+from broker.queues.places import QueueLocator
 from broker.shard.memory import MemoryShard
 from broker.shard.shard import Shard
 from broker.wire import commands as c
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import encode, index_of
 from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY
@@ -37,7 +37,7 @@ from broker.wire.plans import TOPOLOGY
 class QueueReconciler:
     """Keeps the queues that this node leads consistent with the metadata shard."""
 
-    def __init__(self, cluster: Cluster, places: Places) -> None:
+    def __init__(self, cluster: Cluster, places: QueueLocator) -> None:
         self._cluster, self._topology, self._places = cluster, cluster.topology, places
         self._unused: set[int] = set()  #: queues to remove unless they are used again
 
@@ -47,12 +47,12 @@ class QueueReconciler:
         On a replicated shard the creation has low priority, and is batched with the first such
         command.
         """
-        shard, topology = self._places.decided(record), self._topology
+        shard, topology = self._places.led_shard_of(record), self._topology
         if shard is None:
             return
-        self._begin_ends(shard)
-        settings, index = topology.governed(record).settings, topology.policies_index
-        create = converted(
+        self._enable_finalization(shard)
+        settings, index = topology.effective_settings(record).settings, topology.policies_index
+        create = convert_struct(
             c.QueueCreate, record, queue=record.id, settings=settings, topology=index
         )
         if isinstance(shard, Shard) and self._cluster.config.batch_delay_ms:
@@ -61,30 +61,30 @@ class QueueReconciler:
         else:
             shard.submit(create)
 
-    def _begin_ends(self, shard: Shard | MemoryShard) -> None:
+    def _enable_finalization(self, shard: Shard | MemoryShard) -> None:
         """Enable finalization of removed tasks on a shard, once all nodes support it."""
-        if shard.number == MEMORY_SHARD or shard.machine[QueueMachine].ends_all:
+        if shard.number == MEMORY_SHARD or shard.machine[QueueMachine].finalization_enabled:
             return
-        if self._cluster.uses(Feature.ALL_ENDS):
+        if self._cluster.use_feature(Feature.ALL_ENDS):
             shard.submit(c.EndsBegin())
 
-    def gone(self, queue: int, number: int) -> None:
+    def drop_queue(self, queue: int, number: int) -> None:
         """Drop a queue from shard `number`, because it was removed from the topology."""
         self._unused.discard(queue)
         memory, shard = self._cluster.memory, self._cluster.shards.get(number)
         if number == MEMORY_SHARD:
-            if memory.waiting or memory.machine[QueueMachine].knows(queue):
+            if memory.waiting or memory.machine[QueueMachine].has_queue(queue):
                 memory.submit(c.QueueDrop(0, 0, 0, queue))
         elif shard is not None and shard.in_service:
             shard.submit(c.QueueDrop(0, 0, 0, queue))
 
-    def moved(self, session: int, *, here: bool) -> None:
+    def on_session_moved(self, session: int, *, here: bool) -> None:
         """Create or drop the memory queues of a session that moved to or from this node."""
         for record in self._topology.owned_by(session):
             if here:
                 self.create(record)
             elif record.shard == MEMORY_SHARD:
-                self.gone(record.id, MEMORY_SHARD)
+                self.drop_queue(record.id, MEMORY_SHARD)
 
     def reconcile(self, shard: Shard | MemoryShard) -> None:
         """Reconcile the queues of a shard that this node leads with the topology.
@@ -94,21 +94,21 @@ class QueueReconciler:
         """
         queues, newest = shard.machine[QueueMachine], self._cluster.shard_zero.applied
         if next(queues.queues(), None) is not None:
-            self._begin_ends(shard)
+            self._enable_finalization(shard)
         for queue in list(queues.queues()):
             record = self._topology.queue_by_id(queue)
-            is_here = record is not None and self._places.decided(record) is shard
+            is_here = record is not None and self._places.led_shard_of(record) is shard
             if not is_here and index_of(queue) <= newest:
                 shard.submit(c.QueueDrop(0, 0, 0, queue))
         for record in self._topology.queues():
-            if record.shard == shard.number and not queues.knows(record.id):
+            if record.shard == shard.number and not queues.has_queue(record.id):
                 self.create(record)
         self.configure(shard)
         self._unused.update(queues.unused_queues())
 
     def reconcile_all(self) -> None:
         """Reconcile all shards that this node leads, and advance the removal of unused queues."""
-        for shard in self._cluster.decided():
+        for shard in self._cluster.served_shards():
             self.reconcile(shard)
         for queue in sorted(self._unused):
             self._remove(queue)
@@ -117,7 +117,7 @@ class QueueReconciler:
 
     def configure_all(self) -> None:
         """Update the settings of all queues whose policy has changed."""
-        for shard in self._cluster.decided():
+        for shard in self._cluster.served_shards():
             self.configure(shard)
 
     def configure(self, shard: Shard | MemoryShard) -> None:
@@ -131,15 +131,19 @@ class QueueReconciler:
             return  # no policy has ever existed, so no settings have changed
         queues = shard.machine[QueueMachine]
         for record in topology.queues():
-            if record.shard != shard.number or self._places.decided(record) is not shard:
+            if record.shard != shard.number or self._places.led_shard_of(record) is not shard:
                 continue
-            settings, index = queues.settings(record.id) if queues.knows(record.id) else (None, 0)
-            if index < newest and settings != (wanted := topology.governed(record).settings):
+            settings, index = (
+                queues.settings(record.id) if queues.has_queue(record.id) else (None, 0)
+            )
+            if index < newest and settings != (
+                wanted := topology.effective_settings(record).settings
+            ):
                 shard.submit(c.Configure(record.id, wanted, newest))
 
     # --- unused queues --------------------------------------------------------------------
 
-    def unused(self, queue: int) -> None:
+    def remove_unused(self, queue: int) -> None:
         """Start or continue the removal of an unused or retired queue."""
         self._unused.add(queue)
         self._remove(queue)
@@ -147,7 +151,7 @@ class QueueReconciler:
     def _remove(self, queue: int) -> None:
         """Advance a queue's removal by one step, or cancel it if the queue is in use again."""
         record = self._topology.queue_by_id(queue)
-        shard = None if record is None else self._places.decided(record)
+        shard = None if record is None else self._places.led_shard_of(record)
         if shard is None:
             self._unused.discard(queue)
         elif shard.machine[QueueMachine].is_retired(queue):

@@ -16,16 +16,16 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
-from broker.queues.keys.routes import KeyPlans
-from broker.queues.message_routes import MessagePlans, OfMessages, Selecting
-from broker.queues.places import Places
+from broker.queues.keys.routes import KeyPlanner
+from broker.queues.message_routes import MessageOperation, MessagePlanner, SelectionOperation
+from broker.queues.places import QueueLocator
 from broker.sessions.checks import check_fields
 from broker.sessions.queries import client_of
 from broker.sessions.service import Host
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import queues as wire
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import QueueFlag, command_for, encode, index_of
 from broker.wire.features import Feature
 from broker.wire.peers import ConfirmRecord, ReplyRecord
@@ -34,39 +34,41 @@ from broker.wire.rate_spellings import canonical_rate, with_canonical_rates
 from broker.wire.settings import without_unlimited
 from broker.wire.task_ends import NAME_MAX, decode_end
 
-_OF_WORKERS = frozenset({ENDS_TASKS, WORKER, WORKER_LOGGED})
+_WORKER_ARGUMENTS = frozenset({ENDS_TASKS, WORKER, WORKER_LOGGED})
 """Consumer arguments that are rewritten before they reach the log."""
 
 
 class QueueRoutes:
     """Plans operations on queues, their consumers and their messages."""
 
-    def __init__(self, host: Host, places: Places, keys: KeyPlans) -> None:
+    def __init__(self, host: Host, places: QueueLocator, keys: KeyPlanner) -> None:
         cluster, self._keys = host.cluster, keys
         self._cluster, self._sessions, self._places = cluster, host.sessions, places
         self._topology, self._limits = cluster.topology, cluster.config
-        self._messages = MessagePlans(cluster.topology, cluster.config)
+        self._messages = MessagePlanner(cluster.topology, cluster.config)
 
     def plan(self, caller: plans.Caller, operation: Any, fresh: bool) -> plans.Plan:
         """Return the plan for any operation except a publish."""
         seq, floor = operation.seq, caller.floor
-        if type(operation) is p.SettleMessages:  # hot path: faster than `converted`
-            ends = self._ends(operation) if operation.ends else ()
+        if type(operation) is p.SettleMessages:  # hot path: faster than `convert_struct`
+            ends = self._valid_run_records(operation) if operation.ends else ()
             settle = c.Settle(
                 caller.session, seq, floor, operation.queue, operation.outcome, operation.ids, ends
             )
-            return self._at(caller, operation, settle)
+            return self._send_to_shard(caller, operation, settle)
         check_fields(operation, self._limits)
-        if isinstance(operation, OfMessages):
-            plans.refuse_if(self._messages.fault(operation))
+        if isinstance(operation, MessageOperation):
+            plans.reject_if(self._messages.validation_error(operation))
         match operation:
-            case p.AttachSession(shard=shard) if self._holds_too_often(caller.session, shard):
+            case p.AttachSession(shard=shard) if self._is_attach_throttled(caller.session, shard):
                 return []  # throttled because each can resend a full window; the client retries
             case p.CreditConsumer() | p.Cancel() | p.AttachSession():
                 command = command_for(operation, caller)
-                return self._at(caller, operation, command)
+                return self._send_to_shard(caller, operation, command)
             case p.StartMessage() | p.HoldMessage():
-                return self._at(caller, operation, self._keys.of_consumer(caller, operation))
+                return self._send_to_shard(
+                    caller, operation, self._keys.consumer_command(caller, operation)
+                )
             case p.DeclareQueue() | p.DeleteQueue() | p.PurgeQueue() if not operation.name:
                 raise plans.OperationRefused(
                     Code.INVALID_ARGUMENT, "the queue name must not be empty"
@@ -77,26 +79,28 @@ class QueueRoutes:
                 return self.plan(caller, rewritten, fresh)
             case p.DeclareQueue() if self._keys.has_limits(caller, operation):
                 return self._declare(caller, operation, has_limits=True)
-            case p.DeclareQueue() if floor < seq or not self._is_there(caller, operation):
+            case p.DeclareQueue() if floor < seq or not self._is_noop_declaration(
+                caller, operation
+            ):
                 # Earlier operations of the session may still change the answer.
                 return self._declare(caller, operation)
             case p.FindTasks():
                 return self._messages.find(caller, operation)
             case p.RevokeTasks():
-                return self._messages.revoke(caller, operation, self._who(caller))
+                return self._messages.revoke(caller, operation, self._caller_label(caller))
             case _:
-                return self._on_queue(caller, operation, fresh)
+                return self._plan_queue_operation(caller, operation, fresh)
 
-    def _holds_too_often(self, session: int, shard: int) -> bool:
+    def _is_attach_throttled(self, session: int, shard: int) -> bool:
         """Return whether to ignore an `AttachSession` because the previous one was too recent.
 
         No state is stored for shards that do not exist.
         """
         known = shard == MEMORY_SHARD or 0 <= shard < self._limits.shards
         local = self._sessions.by_session[session]
-        return known and not local.may_hold(shard, self._cluster.now_ms)
+        return known and not local.allow_attach(shard, self._cluster.now_ms)
 
-    def _on_queue(
+    def _plan_queue_operation(
         self,
         caller: plans.Caller,
         operation: p.Consume
@@ -108,7 +112,7 @@ class QueueRoutes:
         | p.SetKey
         | p.HoldKey
         | p.ListKeys
-        | Selecting,
+        | SelectionOperation,
         fresh: bool,
     ) -> plans.Plan:
         if isinstance(operation, p.DeclareQueue | p.DeleteQueue | p.PurgeQueue):
@@ -117,52 +121,54 @@ class QueueRoutes:
             name = operation.queue
         seq = operation.seq
         record = self._topology.queue_named(caller.vhost, name)
-        place = self._places.of(record) if record is not None else None
+        place = self._places.locate(record) if record is not None else None
         if record is None or place is None:
             if not fresh:
                 return plans.STALE
             if isinstance(operation, p.DeleteQueue):
                 return p.Replied(seq, 0)
-            raise _no_queue(caller.vhost, name)
+            raise _queue_not_found(caller.vhost, name)
         if isinstance(operation, p.Browse):
             # read-only, so allowed for any owner
             return self._messages.browse(operation, record, place)
         if isinstance(operation, p.SetKey | p.HoldKey | p.ListKeys):
-            return self._keys.on_queue(caller, operation, record.id, place)
+            return self._keys.plan_key_operation(caller, operation, record.id, place)
         if record.owner and record.owner != caller.session:
             text = f"queue '{name}' is exclusive to another connection"
             raise plans.OperationRefused(Code.RESOURCE_LOCKED, text)
         match operation:
             case p.RemoveMessages() | p.WakeMessages() | p.MoveMessages():
                 return self._messages.select(
-                    caller, operation, record, place, fresh, self._who(caller)
+                    caller, operation, record, place, fresh, self._caller_label(caller)
                 )
             case p.DeclareQueue():
-                question = plans.ask(place, wire.COUNT, wire.CountQuestion(record.id, name))
+                question = plans.make_query(place, wire.COUNT, wire.CountQuestion(record.id, name))
                 # Fall back to a command if the shard lacks the queue or does not support the query.
                 return plans.Attempt(question, partial(self._declare, caller, operation))
             case p.DeleteQueue():
-                drop = converted(
-                    c.QueueDrop, operation, caller, queue=record.id, by=self._who(caller)
+                drop = convert_struct(
+                    c.QueueDrop, operation, caller, queue=record.id, by=self._caller_label(caller)
                 )
-                remove = converted(c.QueueRemove, operation, caller, queue=record.id)
+                remove = convert_struct(c.QueueRemove, operation, caller, queue=record.id)
                 return _delete(
                     plans.Send(place, encode(drop)), plans.Send(plans.TOPOLOGY, encode(remove)), seq
                 )
             case p.PurgeQueue():
-                command = command_for(operation, caller, queue=record.id, by=self._who(caller))
+                command = command_for(
+                    operation, caller, queue=record.id, by=self._caller_label(caller)
+                )
                 return [plans.Send(place, encode(command))]
-            case p.Consume(arguments=arguments) if arguments and not _OF_WORKERS.isdisjoint(
+            case p.Consume(arguments=arguments) if arguments and not _WORKER_ARGUMENTS.isdisjoint(
                 arguments
             ):
-                logged = self._logged(caller.session, arguments, record)
+                logged = self._logged_arguments(caller.session, arguments, record)
                 command = command_for(operation, caller, queue=record.id, arguments=logged)
                 return [plans.Send(place, encode(command))]
             case _:
                 command = command_for(operation, caller, queue=record.id)
                 return [plans.Send(place, encode(command))]
 
-    def _who(self, caller: plans.Caller) -> str:
+    def _caller_label(self, caller: plans.Caller) -> str:
         """Return the caller's user and host, which are recorded on the tasks that it removes."""
         record = self._cluster.registry.get(caller.session)
         if record is None:
@@ -172,39 +178,39 @@ class QueueRoutes:
         said = (record.user, record.client.get("hostname", ""))
         return "@".join(filter(None, said))[:NAME_MAX]
 
-    def _logged(
+    def _logged_arguments(
         self, session: int, arguments: c.Arguments, queue: QueueRecord
     ) -> c.Arguments | None:
         """Return a worker's consumer arguments in the form that is written to the log."""
         cluster = self._cluster
-        logged = {name: value for name, value in arguments.items() if name not in _OF_WORKERS}
+        logged = {name: value for name, value in arguments.items() if name not in _WORKER_ARGUMENTS}
         if arguments.get(ENDS_TASKS) and not cluster.lacks(Feature.TASK_ENDS):
             logged[ENDS_TASKS_LOGGED] = True
         worker = arguments.get(WORKER)
         if (
             isinstance(worker, str)
             and queue.shard != MEMORY_SHARD
-            and cluster.uses(Feature.TASK_RECORDS)
+            and cluster.use_feature(Feature.TASK_RECORDS)
         ):
             client = client_of(cluster, session)
             said = (worker, client.get("host", ""), client.get("pid", ""))
             logged[WORKER_LOGGED] = [text[:NAME_MAX] for text in said]
         return logged or None
 
-    def _ends(self, operation: p.SettleMessages) -> tuple[bytes, ...]:
+    def _valid_run_records(self, operation: p.SettleMessages) -> tuple[bytes, ...]:
         """Return the run records to log. Invalid records are blanked so that settling proceeds."""
-        if operation.shard == MEMORY_SHARD or not self._cluster.uses(Feature.TASK_RECORDS):
+        if operation.shard == MEMORY_SHARD or not self._cluster.use_feature(Feature.TASK_RECORDS):
             return ()
         ends = operation.ends[: len(operation.ids)]
         return tuple([end if decode_end(end) is not None else b"" for end in ends])
 
-    def _is_there(self, caller: plans.Caller, operation: p.DeclareQueue) -> bool:
+    def _is_noop_declaration(self, caller: plans.Caller, operation: p.DeclareQueue) -> bool:
         """Return whether a declaration is a no-op, so that only the queue's counts are needed."""
         if operation.passive:
             return True
-        if self._sessions.by_session[caller.session].may_be_done(operation.seq):
+        if self._sessions.by_session[caller.session].may_be_applied(operation.seq):
             return False  # an earlier attempt could otherwise recreate the queue after a delete
-        return self._topology.has(caller.vhost, _command(caller, operation))
+        return self._topology.has(caller.vhost, _declare_command(caller, operation))
 
     def _with_canonical_rates(
         self, caller: plans.Caller, operation: p.DeclareQueue | p.SetKey
@@ -228,24 +234,26 @@ class QueueRoutes:
     ) -> plans.Saga:
         """Declare a queue through the log. This is also the fallback for a failed count query."""
         seq = operation.seq
-        declare = msgspec.structs.replace(_command(caller, operation), has_limits=has_limits)
+        declare = msgspec.structs.replace(
+            _declare_command(caller, operation), has_limits=has_limits
+        )
         while True:
             declared = yield plans.Send(plans.TOPOLOGY, encode(declare))
             if not isinstance(declared, ReplyRecord):
-                raise plans.used_twice(seq)
+                raise plans.reused_seq_error(seq)
             record = QueueRecord(*declared.value)
-            place = self._places.of(record)
+            place = self._places.locate(record)
             if place is None:
-                raise _no_queue(caller.vhost, operation.name)
+                raise _queue_not_found(caller.vhost, operation.name)
             if self._is_new(record, declared.index):
                 return p.Replied(seq, (operation.name, 0, 0))
-            count = converted(c.Count, operation, caller, queue=record.id)
+            count = convert_struct(c.Count, operation, caller, queue=record.id)
             counted = yield plans.Send(place, encode(count))
             match counted:
                 case ReplyRecord(value=(ready, consumers)):
                     return p.Replied(seq, (operation.name, ready, consumers))
                 case ReplyRecord() | ConfirmRecord():
-                    raise plans.used_twice(seq)
+                    raise plans.reused_seq_error(seq)
             # The queue has not been created on its shard yet, or has just been deleted there.
             declare = msgspec.structs.replace(declare, gone=record.id)
 
@@ -257,11 +265,11 @@ class QueueRoutes:
         """
         return (
             index_of(record.id) == index
-            and self._topology.governed(record).settings.limits is None
+            and self._topology.effective_settings(record).settings.limits is None
             and not self._cluster.lacks(Feature.LATE_CREATES)
         )
 
-    def _at(
+    def _send_to_shard(
         self,
         caller: plans.Caller,
         operation: p.SettleMessages
@@ -276,18 +284,18 @@ class QueueRoutes:
         if shard == MEMORY_SHARD:
             return [plans.Send(caller.node, encode(command))]
         if not 0 <= shard < self._limits.shards:
-            plans.refuse_if(f"shard {shard} does not exist; there are {self._limits.shards}")
+            plans.reject_if(f"shard {shard} does not exist; there are {self._limits.shards}")
         return [plans.Send(shard, encode(command))]
 
 
-def _command(caller: plans.Caller, operation: p.DeclareQueue) -> c.QueueDeclare:
+def _declare_command(caller: plans.Caller, operation: p.DeclareQueue) -> c.QueueDeclare:
     flags = (
         (QueueFlag.DURABLE if operation.durable else 0)
         | (QueueFlag.EXCLUSIVE if operation.exclusive else 0)
         | (QueueFlag.AUTO_DELETE if operation.auto_delete else 0)
     )
     arguments = without_unlimited(operation.arguments)
-    return converted(c.QueueDeclare, operation, caller, flags=int(flags), arguments=arguments)
+    return convert_struct(c.QueueDeclare, operation, caller, flags=int(flags), arguments=arguments)
 
 
 def _delete(drop: plans.Send, remove: plans.Send, seq: int) -> plans.Saga:
@@ -297,7 +305,7 @@ def _delete(drop: plans.Send, remove: plans.Send, seq: int) -> plans.Saga:
     return p.Replied(seq, dropped.value if isinstance(dropped, ReplyRecord) else 0)
 
 
-def _no_queue(vhost: str, name: str) -> plans.OperationRefused:
+def _queue_not_found(vhost: str, name: str) -> plans.OperationRefused:
     return plans.OperationRefused(
         Code.NOT_FOUND, f"there is no queue '{name}' in virtual host '{vhost}'"
     )

@@ -8,27 +8,27 @@ from typing import Any, get_args
 from broker import protocol as p
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
-from broker.queues.finalize.leader import EndSorting
-from broker.queues.keys.routes import KeyPlans
+from broker.queues.finalize.leader import FinalizationProposer
+from broker.queues.keys.routes import KeyPlanner
 from broker.queues.keys.views import largest_keys
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.queues.pacing import DeliveryPacer
-from broker.queues.places import Places
-from broker.queues.publishing import PublishPlans
+from broker.queues.places import QueueLocator
+from broker.queues.publishing import PublishPlanner
 from broker.queues.rates import Rates
 from broker.queues.reconciler import QueueReconciler
 from broker.queues.routes import QueueRoutes
 from broker.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
 from broker.queues.views import QueueViews
 from broker.sessions.combined_status import Counts, queue_status
-from broker.sessions.queries import Questions
+from broker.sessions.queries import QueryDispatcher
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire import effects as fx
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import command_id, decode
 from broker.wire.features import Feature
 from broker.wire.keys import KeyOperation
@@ -53,7 +53,7 @@ class QueueService(Service):
         fx.QueueUnused,
         fx.QueueExpired,
         fx.Retired,
-        fx.TransferBegun,
+        fx.TransferStarted,
     )
     commands = (c.Enqueue, c.Settle, c.Transferred, c.EndsSort, c.EndsWake, c.EndsForget)
 
@@ -64,15 +64,15 @@ class QueueService(Service):
             cluster.counters.of(QueueCounts),
             host.relay,
         )
-        self._places = places = Places(cluster)
+        self._places = places = QueueLocator(cluster)
         routes = TransferRoutes(cluster.topology, places)
-        keys = KeyPlans(cluster)
-        self._publishing = PublishPlans(cluster, places, keys)
+        keys = KeyPlanner(cluster)
+        self._publishing = PublishPlanner(cluster, places, keys)
         self._routes = QueueRoutes(host, places, keys)
         self._views, self.queues = QueueViews(cluster), QueueReconciler(cluster, places)
         self._transfers = TransferSender(cluster, routes, host.reads)
         self._memory_transfers = MemoryTransfers(cluster, routes)
-        self._sorting = EndSorting(cluster)
+        self._sorting = FinalizationProposer(cluster)
         self._pacer = DeliveryPacer(cluster, host.relay, self._deliver)
         self._rates = Rates(cluster.now_ms)
         self._know_ends = False  #: all nodes support `Outcome.BEGUN`
@@ -83,7 +83,7 @@ class QueueService(Service):
             return self._publishing.plan(caller, operation, fresh)
         return self._routes.plan(caller, operation, fresh)
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         self._views.register(questions)
 
     def before_log(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
@@ -102,7 +102,7 @@ class QueueService(Service):
                 return
         shard.inbox.add(session, command, topology)
 
-    def carry_out(self, entry: AppliedEntry, effect: Any) -> None:
+    def execute_effect(self, entry: AppliedEntry, effect: Any) -> None:
         if type(effect) is fx.Deliver:
             self._pacer.deliver(entry, effect)
             return
@@ -110,17 +110,19 @@ class QueueService(Service):
             case fx.MessageFetched(session=session):
                 self._count_delivery(entry.shard, effect)
                 message = entry.message(effect.id)
-                self._relay.tell(session, converted(p.Fetched, effect, message, shard=entry.shard))
+                self._relay.notify(
+                    session, convert_struct(p.Fetched, effect, message, shard=entry.shard)
+                )
             case fx.ConsumerEnded(session=session, consumer=consumer):
-                self._relay.tell(session, p.Cancelled(consumer))
+                self._relay.notify(session, p.Cancelled(consumer))
             case (
                 fx.QueueUnused(queue=queue) | fx.QueueExpired(queue=queue) | fx.Retired(queue=queue)
             ):
-                self.queues.unused(queue)
-            case fx.TransferBegun() if entry.shard == MEMORY_SHARD:
+                self.queues.remove_unused(queue)
+            case fx.TransferStarted() if entry.shard == MEMORY_SHARD:
                 self._cluster.defer(self._memory_transfers.run)
-            case fx.TransferBegun():
-                self._transfers.added(entry.shard)
+            case fx.TransferStarted():
+                self._transfers.on_added(entry.shard)
 
     def _count_delivery(self, shard: int, effect: fx.Deliver | fx.MessageFetched) -> None:
         counters = self._counters
@@ -148,7 +150,7 @@ class QueueService(Service):
         sent_ms = 0
         if options is not None and is_stored:
             sent_ms = self._cluster.shards[entry.shard].time_of(effect.id)
-        self._relay.tell(
+        self._relay.notify(
             effect.session,
             p.MessageDelivery(
                 entry.shard,
@@ -169,16 +171,16 @@ class QueueService(Service):
                 sent_ms,
                 effect.detail,
                 self._know_keys,
-                self._is_counted(entry, effect),
+                self._needs_start_report(entry, effect),
             ),
         )
         return size
 
-    def _is_counted(self, entry: AppliedEntry, effect: fx.Deliver) -> bool:
+    def _needs_start_report(self, entry: AppliedEntry, effect: fx.Deliver) -> bool:
         """Return whether a rate limit needs to be notified when this delivery's task starts."""
         cluster = self._cluster
         shard = cluster.memory if entry.shard == MEMORY_SHARD else cluster.shards[entry.shard]
-        turns = shard.machine[QueueMachine].turns(effect.queue)
+        turns = shard.machine[QueueMachine].scheduler_of(effect.queue)
         running = None if turns is None else turns.running.get(effect.id)
         return running is not None and running.is_open
 
@@ -211,7 +213,7 @@ class QueueService(Service):
         elif type(command) is c.Transferred:
             counters.parked += len(command.unroutable)
         else:
-            self._sorting.applied(entry.shard)
+            self._sorting.on_applied(entry.shard)
 
     def lead(self, shard: Shard) -> None:
         shard.machine[QueueMachine].take_expired()  # previous leaders have counted these
@@ -231,9 +233,11 @@ class QueueService(Service):
         for effect in applied.effects:
             match effect:
                 case fx.SessionMoved(session=session, node=node, boot=boot):
-                    queues.moved(session, here=(node, boot) == (cluster.node, cluster.boot))
+                    queues.on_session_moved(
+                        session, here=(node, boot) == (cluster.node, cluster.boot)
+                    )
                 case fx.QueueGone(queue=queue, shard=number):
-                    queues.gone(queue, number)
+                    queues.drop_queue(queue, number)
                 case _:
                     pass
         for offset, command in enumerate(applied.commands):
@@ -248,17 +252,17 @@ class QueueService(Service):
         self.queues.reconcile_all()
 
     def transferred(self, source: int, place: Place, numbers: list[int]) -> None:
-        self._transfers.arrived(source, place, numbers)
+        self._transfers.on_arrived(source, place, numbers)
 
     def misrouted(self, source: int, place: Place, numbers: list[int]) -> None:
-        self._transfers.misrouted(source, place, numbers)
+        self._transfers.on_misrouted(source, place, numbers)
 
     def resynced(self, number: int) -> None:
         self._transfers.resync(number)
 
     def tick(self) -> None:
         self._pacer.tick()
-        for shard in self._cluster.decided():
+        for shard in self._cluster.served_shards():
             self._counters.expired += shard.machine[QueueMachine].take_expired()
         self._counters.overflowed = self._cluster.memory.dropped
         self._rates.tick(self._cluster.now_ms)
@@ -267,34 +271,38 @@ class QueueService(Service):
         self._transfers.tick()
         self._sorting.tick()
 
-    def holds(self, session: int) -> bool:
+    def pins_session(self, session: int) -> bool:
         """Return whether the session's exclusive queues have messages in this node's memory."""
         counts = self._cluster.memory.machine[QueueMachine].counts
         owned = self._cluster.topology.owned_by(session)
         return any(any(counts(record.id)[:2]) for record in owned)
 
-    def held(self, session: int) -> list[tuple[int, bool]]:
+    def in_flight_counts(self, session: int) -> list[tuple[int, bool]]:
         shards = self._cluster.shards.values()
-        return [each for shard in shards for each in shard.machine[QueueMachine].held_by(session)]
+        return [
+            each
+            for shard in shards
+            for each in shard.machine[QueueMachine].in_flight_counts(session)
+        ]
 
-    def look_after(self) -> None:
+    def run_maintenance(self) -> None:
         self.queues.reconcile_all()
 
     # --- message counts by state ----------------------------------------------------------
 
-    def look(self) -> Callable[[], dict[str, Any]]:
+    def capture_status(self) -> Callable[[], dict[str, Any]]:
         topology = self._cluster.topology
         queues = [
-            (record, topology.governed(record), self._counts(record))
+            (record, topology.effective_settings(record), self._counts(record))
             for record in topology.queues()
         ]
         return lambda: {"queues": [queue_status(*queue) for queue in queues]}
 
-    def known(self, what: str) -> dict[str, Any]:
+    def build_report(self, what: str) -> dict[str, Any]:
         """Return the counts of the queues that this node leads or hosts in memory."""
         if what not in ("queues", "status"):
             return {}
-        records, decided = self._cluster.topology.queues(), self._places.decided
+        records, decided = self._cluster.topology.queues(), self._places.led_shard_of
         return {"counts": {each.id: self._counts(each) for each in records if decided(each)}}
 
     def _counts(self, record: QueueRecord) -> Counts:
@@ -303,12 +311,12 @@ class QueueService(Service):
         if shard is None and not in_memory:
             return Counts()
         machine = self._cluster.memory.machine if shard is None else shard.machine
-        tally, rate = machine[QueueMachine].tally(record.id), self._rates.of(record.id)
+        tally, rate = machine[QueueMachine].tally(record.id), self._rates.rate_of_queue(record.id)
         age_s = None
         if tally.oldest_id:
             age_s = max(0, self._cluster.unix_ms - machine.time_of(tally.oldest_id)) / 1000
-        turns = machine[QueueMachine].turns(record.id)
-        return converted(
+        turns = machine[QueueMachine].scheduler_of(record.id)
+        return convert_struct(
             Counts,
             tally,
             oldest_age_s=age_s,

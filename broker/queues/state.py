@@ -7,23 +7,27 @@ from typing import Any
 
 import msgspec
 
-from broker.queues.checkpoint import QueueState, queue_from, queue_state
+from broker.queues.checkpoint import QueueState, queue_state, restore_queue
 from broker.queues.consumers import (
     Subscription,
 )
-from broker.queues.finalize.pending import ShardEnds, ends_from, ends_state
-from broker.queues.keys.checkpoint import turns_from
+from broker.queues.finalize.pending import (
+    ShardFinalizations,
+    finalizations_state,
+    restore_finalizations,
+)
+from broker.queues.keys.checkpoint import restore_scheduler
 from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
-from broker.queues.task_keys import KeyLog, keylog_from
+from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
 from broker.shard.contract import Context, MachineState
-from broker.structures.due_times import DueQueues
+from broker.structures.due_times import QueueTimers
 from broker.wire.key_limits import NO_LIMITS
 
 
 @dataclass(slots=True)
-class SessionHolders:
+class SessionConsumers:
     """The active and former consumers of one session."""
 
     id: int  #: session id
@@ -35,7 +39,7 @@ class SessionHolders:
         """Return the active and the former consumers."""
         return (*self.consumers.values(), *self.former_consumers.values())
 
-    def forget_former_consumers(self) -> None:
+    def prune_former_consumers(self) -> None:
         """Remove the former consumers that no longer have in-flight messages."""
         for key in [
             key
@@ -51,26 +55,26 @@ class ShardQueues:
 
     context: Context
     transfers: PendingTransfers = field(default_factory=PendingTransfers)
-    due_queues: DueQueues = field(default_factory=DueQueues)
-    keys: KeyLog = field(default_factory=KeyLog)
-    ends: ShardEnds = field(init=False)
+    due_queues: QueueTimers = field(default_factory=QueueTimers)
+    keys: TaskKeyLog = field(default_factory=TaskKeyLog)
+    ends: ShardFinalizations = field(init=False)
     queues: dict[int, Queue] = field(default_factory=dict)
-    sessions: dict[int, SessionHolders] = field(default_factory=dict)
+    sessions: dict[int, SessionConsumers] = field(default_factory=dict)
     keyed: dict[int, None] = field(default_factory=dict)
     """Ids of the keyed queues that the current entry has changed."""
 
     def __post_init__(self) -> None:
-        self.ends = ShardEnds(self.keys)
+        self.ends = ShardFinalizations(self.keys)
 
-    def session(self, id: int) -> SessionHolders:
+    def session(self, id: int) -> SessionConsumers:
         """Return a session's consumers, without adding the session to `sessions`.
 
         A session is added only with its first consumer or fetched message. The metadata shard has
         neither, and it does not notify this state when a session closes.
         """
-        return self.sessions.get(id) or SessionHolders(id)
+        return self.sessions.get(id) or SessionConsumers(id)
 
-    def with_keys(self, queue: Queue) -> KeyedQueue:
+    def as_keyed_queue(self, queue: Queue) -> KeyedQueue:
         """Convert a queue to a `KeyedQueue` if needed. The argument must not be used afterward."""
         if not isinstance(queue, KeyedQueue):
             queue = self.queues[queue.id] = KeyedQueue(queue, self.keyed)
@@ -83,7 +87,7 @@ class ShardQueues:
                 self.queues[uid] = queue.end_entry()
         self.keyed.clear()
 
-    def pass_time(self, limit: int) -> None:
+    def process_due(self, limit: int) -> None:
         """Process about `limit` messages that are due. Any others remain due."""
         due_queues, now = self.due_queues, self.context.now_ms
         due: list[tuple[int, int]] = []
@@ -96,8 +100,8 @@ class ShardQueues:
         for at, uid in sorted(due):
             queue = self.queues[uid]
             if at <= now and limit > 0:
-                limit -= queue.pass_time(limit)
-            due_queues.plan(uid, queue.next_due())
+                limit -= queue.process_due(limit)
+            due_queues.schedule(uid, queue.next_due())
 
     def next_due_of(self, uid: int) -> int | None:
         """Return a queue's next due time, or None if nothing is due or the queue is gone."""
@@ -113,7 +117,7 @@ class ShardQueues:
             "transfers": list(self.transfers.by_number.values()),
             "next_transfer": self.transfers.next,
             "keys": self.keys.packed(),
-            "ends": ends_state(self.ends),
+            "ends": finalizations_state(self.ends),
         }
 
     def save_session(self, session: int) -> dict[str, Any]:
@@ -128,19 +132,19 @@ class ShardQueues:
         """Replace the state in place with the contents of a checkpoint."""
         self.transfers.load(saved.next_transfer, saved.transfers)
         self.due_queues.clear()
-        self.keys = keylog_from(saved.keys) if saved.keys else KeyLog()
-        self.ends = ends_from(saved.ends, self.keys)
+        self.keys = restore_task_key_log(saved.keys) if saved.keys else TaskKeyLog()
+        self.ends = restore_finalizations(saved.ends, self.keys)
         self.queues.clear()
         self.sessions.clear()
         former_consumers: dict[tuple[int, int, int], Subscription] = {}
         for state in _decoder.decode(saved.queues):
-            queue, kept = queue_from(
+            queue, kept = restore_queue(
                 state, self.context, self.transfers, self.due_queues, self.ends
             )
             if state.turns is not None:
-                turns = turns_from(state.turns, queue.settings.limits or NO_LIMITS)
+                turns = restore_scheduler(state.turns, queue.settings.limits or NO_LIMITS)
                 queue = KeyedQueue(queue, self.keyed, turns)
-                self.due_queues.plan(queue.id, queue.next_due())
+                self.due_queues.schedule(queue.id, queue.next_due())
             self.queues[state.id] = queue
             former_consumers.update(
                 {
@@ -150,7 +154,7 @@ class ShardQueues:
             )
         for each in saved.sessions:
             if each.consumers or each.former_consumers:
-                session = self.sessions[each.id] = SessionHolders(each.id)
+                session = self.sessions[each.id] = SessionConsumers(each.id)
                 for uid, id in each.consumers:
                     session.consumers[id] = self.queues[uid].consumers[each.id, id]
                 for uid, id in each.former_consumers:

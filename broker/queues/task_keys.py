@@ -6,14 +6,14 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Collection
 
-from broker.structures.sorted_ids import numbers_from, packed_numbers
+from broker.structures.sorted_ids import pack_numbers, unpack_numbers
 
 STEP = 4096  #: entries examined per call of `compact`
-_OVERGROWN_MIN = 2 * STEP
-_FEW = 16  #: up to this many keys, separate searches are faster than a full scan
+_COMPACTION_MIN = 2 * STEP
+_SEPARATE_SEARCH_MAX = 16  #: up to this many keys, separate searches are faster than a full scan
 
 
-class KeyLog:
+class TaskKeyLog:
     """A log of ascending message ids and their task keys (0 to 2^64 - 1)."""
 
     __slots__ = ("_going", "_ids", "_kept", "_keys", "_read", "_room")
@@ -24,13 +24,13 @@ class KeyLog:
         self._going = False  #: a compaction is in progress; otherwise there is no gap
         self._kept = 0  #: number of entries before the gap
         self._read = 0  #: first entry after the gap
-        self._room = _OVERGROWN_MIN  #: length at which the next compaction starts
+        self._room = _COMPACTION_MIN  #: length at which the next compaction starts
 
     def __len__(self) -> int:
         return len(self._ids) - (self._read - self._kept)
 
     @property
-    def overgrown(self) -> bool:
+    def needs_compaction(self) -> bool:
         """Whether `compact` should be called, for example once per entry of the Raft log."""
         return self._going or len(self._ids) >= self._room
 
@@ -58,11 +58,11 @@ class KeyLog:
     def find_any(self, keys: Collection[int]) -> list[int]:
         """Return the ids with any of these keys, ascending. Some messages may no longer exist."""
         wanted = set(keys)
-        if len(wanted) <= _FEW:
+        if len(wanted) <= _SEPARATE_SEARCH_MAX:
             return sorted(id for key in wanted for id in self.find(key))
         found: list[int] = []
         for low, high in ((0, self._kept), (self._read, len(self._ids))):
-            here = numbers_from(memoryview(self._keys)[8 * low : 8 * high])
+            here = unpack_numbers(memoryview(self._keys)[8 * low : 8 * high])
             found += [self._ids[low + at] for at, key in enumerate(here) if key in wanted]
         return found
 
@@ -88,13 +88,13 @@ class KeyLog:
             return
         del ids[kept:], keys[8 * kept :]
         self._going, self._kept, self._read = False, 0, 0
-        self._room = max(_OVERGROWN_MIN, 2 * kept)
+        self._room = max(_COMPACTION_MIN, 2 * kept)
 
     def packed(self) -> bytes:
         """Serialize `_going`, `_kept`, `_room`, the ids and the keys as little-endian u64s."""
         kept, read, view = self._kept, self._read, memoryview(self._keys)
-        head = packed_numbers([array("Q", (int(self._going), kept, self._room))])
-        ids = packed_numbers([self._ids[:kept], self._ids[read:]])
+        head = pack_numbers([array("Q", (int(self._going), kept, self._room))])
+        ids = pack_numbers([self._ids[:kept], self._ids[read:]])
         return b"".join((head, ids, view[: 8 * kept], view[8 * read :]))
 
     def _search(self, sought: bytes, low: int, high: int) -> list[int]:
@@ -109,14 +109,14 @@ class KeyLog:
         return found
 
 
-def keylog_from(packed: bytes) -> KeyLog:
-    """Restore a log from the output of `KeyLog.packed`."""
+def restore_task_key_log(packed: bytes) -> TaskKeyLog:
+    """Restore a log from the output of `TaskKeyLog.packed`."""
     assert len(packed) % 16 == 8, f"{len(packed)} bytes are no log of keys"
     view = memoryview(packed)
-    going, kept, room = numbers_from(view[:24])
+    going, kept, room = unpack_numbers(view[:24])
     half = 24 + (len(packed) - 24) // 2
-    log = KeyLog()
-    log._ids = numbers_from(view[24:half])
+    log = TaskKeyLog()
+    log._ids = unpack_numbers(view[24:half])
     log._keys = bytearray(view[half:])
     log._kept = log._read = kept
     log._going, log._room = bool(going), room

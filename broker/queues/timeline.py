@@ -13,27 +13,27 @@ from typing import Any
 import msgspec
 
 from broker.wire import queues as wire
-from broker.wire.status import moment_text
+from broker.wire.status import timestamp_text
 
 
 def timeline_of(
     shown: wire.MessageView, options: Mapping[str, Any], now_ms: int
 ) -> wire.MessageView:
     """Return the message view with its timeline. `options` are the message's publish options."""
-    moments = [_death(table) for table in reversed(shown.deaths)]
+    moments = [_death_event(table) for table in reversed(shown.deaths)]
     to = f"exchange '{shown.exchange}'" if shown.exchange else "the default exchange"
     text = f"to {to} with routing key '{shown.routing_key}'"
     moments.append(wire.Moment(what="published", at_ms=shown.published_ms, text=text))
     due_ms = shown.due_ms or options.get("not_before_ms")
     if isinstance(due_ms, int) and due_ms > shown.published_ms:
-        text = f"until {moment_text(due_ms)}"
+        text = f"until {timestamp_text(due_ms)}"
         moments.append(wire.Moment(what="scheduled", at_ms=shown.published_ms, text=text))
         if shown.state != "scheduled" and due_ms <= now_ms:
             moments.append(wire.Moment(what="due", at_ms=due_ms))
-    moments += _deliveries(shown)
+    moments += _delivery_events(shown)
     if shown.reason and shown.reason != "moved":
         moments.append(wire.Moment(what="died", text=REASONS.get(shown.reason, shown.reason)))
-    now = wire.Moment(what=shown.state, at_ms=now_ms, text=_now(shown), is_now=True)
+    now = wire.Moment(what=shown.state, at_ms=now_ms, text=_current_state_text(shown), is_now=True)
     moments.append(now)
     return msgspec.structs.replace(shown, timeline=moments)
 
@@ -46,7 +46,7 @@ REASONS = {
 }
 
 
-def _death(table: dict[str, Any]) -> wire.Moment:
+def _death_event(table: dict[str, Any]) -> wire.Moment:
     """Convert an entry of the untrusted `x-death` list to a timeline event."""
     reason, time, count = table.get("reason"), table.get("time"), table.get("count")
     text = f"in queue '{table.get('queue')}': {REASONS.get(str(reason), reason)}"
@@ -56,7 +56,7 @@ def _death(table: dict[str, Any]) -> wire.Moment:
     return wire.Moment(what="died", at_ms=at_ms, text=text)
 
 
-def _deliveries(shown: wire.MessageView) -> list[wire.Moment]:
+def _delivery_events(shown: wire.MessageView) -> list[wire.Moment]:
     holder = shown.holder
     returned = shown.deliveries - (holder is not None)
     moments = []
@@ -71,12 +71,12 @@ def _deliveries(shown: wire.MessageView) -> list[wire.Moment]:
     return moments
 
 
-def _now(shown: wire.MessageView) -> str:
+def _current_state_text(shown: wire.MessageView) -> str:
     match shown.state:
         case "ready":
             text = "waiting for a consumer"
         case "scheduled":
-            text = f"waiting until {moment_text(shown.due_ms or 0)}"
+            text = f"waiting until {timestamp_text(shown.due_ms or 0)}"
         case "checked_out":
             text = "in flight to a consumer"
         case "parked":
@@ -84,5 +84,5 @@ def _now(shown: wire.MessageView) -> str:
         case _:
             text = "being transferred to another queue"
     if shown.expires_ms is not None and shown.state in ("ready", "scheduled"):
-        text += f"; expires {moment_text(shown.expires_ms)}"
+        text += f"; expires {timestamp_text(shown.expires_ms)}"
     return text

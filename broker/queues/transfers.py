@@ -28,10 +28,10 @@ from typing import Final, TypeAlias
 from broker.cluster.cluster import Cluster
 from broker.metadata.topology import Topology
 from broker.protocol import MEMORY_SHARD, headers_of
-from broker.queues.dead_letters import dead_letter, goes_round, moved
+from broker.queues.dead_letters import as_moved, dead_letter, is_cycling
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
-from broker.queues.places import Places
+from broker.queues.places import QueueLocator
 from broker.sessions.topology_reads import TopologyReads
 from broker.shard.shard import Shard
 from broker.wire.commands import Enqueue, Transferred, encode
@@ -44,10 +44,10 @@ Sends: TypeAlias = dict[Place, Enqueue]
 class TransferRoutes:
     """Routes transfers to their destination queues, using the local copy of the topology."""
 
-    def __init__(self, topology: Topology, places: Places) -> None:
+    def __init__(self, topology: Topology, places: QueueLocator) -> None:
         self._topology, self._places = topology, places
 
-    def sends(
+    def commands_for(
         self, transfer: Transfer, message: Enqueue, *, session: int, seq: int, floor: int
     ) -> Sends | None:
         """Return a transfer's commands by destination, or {} if no queue matches.
@@ -55,8 +55,8 @@ class TransferRoutes:
         Return None if the message is cycling between queues without reaching a consumer.
         """
         if transfer.reason is Reason.MOVED:
-            message = moved(message)
-        elif goes_round(message, transfer):
+            message = as_moved(message)
+        elif is_cycling(message, transfer):
             return None
         else:
             message = dead_letter(message, transfer)
@@ -76,11 +76,11 @@ class TransferRoutes:
                 message.options,
                 message.payload,
             )
-            for place, queues in self._places.by_place(targets or ()).items()
+            for place, queues in self._places.group_by_place(targets or ()).items()
         }
 
 
-AT_A_TIME = 1000
+BATCH_MAX = 1000
 
 
 class MemoryTransfers:
@@ -92,10 +92,10 @@ class MemoryTransfers:
 
     def run(self) -> None:
         """Send a batch of pending transfers, without waiting for confirmation."""
-        transfers = self._queues.pending_transfers(0, AT_A_TIME)
+        transfers = self._queues.pending_transfers(0, BATCH_MAX)
         if not transfers:
             return
-        if len(transfers) == AT_A_TIME:
+        if len(transfers) == BATCH_MAX:
             self._cluster.defer(self.run)
         done: list[int] = []
         back: list[int] = []
@@ -108,7 +108,7 @@ class MemoryTransfers:
         """Send a transfer and return whether any queue matched, which counts as arrival."""
         cluster = self._cluster
         message = cluster.memory.message(transfer.id)
-        sends = self._routes.sends(transfer, message, session=0, seq=0, floor=0) or {}
+        sends = self._routes.commands_for(transfer, message, session=0, seq=0, floor=0) or {}
         for place, enqueue in sends.items():
             if place == cluster.node:
                 cluster.memory.submit(enqueue)
@@ -129,13 +129,13 @@ SPAN_MAX: Final = 100_000
 """Maximum distance from the lowest pending transfer number to any number that is sent. This bounds
 the deduplication state on destination shards.
 """
-AGAIN_MS: Final = 300
-SILENT_MS: Final = 1000
+RETRY_CHECK_MS: Final = 300
+RESEND_TIMEOUT_MS: Final = 1000
 """Timeout after which an unconfirmed transfer is resent."""
 
 
 @dataclass(slots=True)
-class _Sending:
+class _ActiveTransfer:
     """A transfer in progress."""
 
     transfer: Transfer
@@ -155,7 +155,7 @@ class _Progress:
     term: int
     started: int  #: highest transfer number sent
     size: int = 0  #: total bytes in progress
-    under_way: dict[int, _Sending] = field(default_factory=dict)
+    under_way: dict[int, _ActiveTransfer] = field(default_factory=dict)
     misrouted: dict[int, None] = field(default_factory=dict)
     done: list[int] = field(default_factory=list)
     unroutable: list[int] = field(default_factory=list)
@@ -176,13 +176,13 @@ class TransferSender:
         """Start sending all pending transfers of a shard that this node now leads."""
         floor = shard.machine[QueueMachine].transfer_floor
         self._by_shard[shard.number] = _Progress(shard.raft.term, floor - 1)
-        self._change(shard.number)
+        self._schedule_run(shard.number)
 
-    def added(self, number: int) -> None:
+    def on_added(self, number: int) -> None:
         """Handle a new transfer on shard `number`, which this node leads."""
-        self._change(number)
+        self._schedule_run(number)
 
-    def arrived(self, source: int, place: Place, numbers: list[int]) -> None:
+    def on_arrived(self, source: int, place: Place, numbers: list[int]) -> None:
         """Record that a destination has enqueued these transfers from shard `source`."""
         progress = self._by_shard.get(source)
         if progress is None:
@@ -193,7 +193,7 @@ class TransferSender:
                 outgoing.arrived.add(place)
                 self._finish(source, progress, number, outgoing)
 
-    def misrouted(self, source: int, place: Place, numbers: list[int]) -> None:
+    def on_misrouted(self, source: int, place: Place, numbers: list[int]) -> None:
         """Schedule transfers for rerouting, because their queue does not exist at `place`.
 
         Rerouting is deferred to `tick`. Otherwise transfers would bounce back and forth while a
@@ -216,7 +216,7 @@ class TransferSender:
 
     # --- sending --------------------------------------------------------------------------
 
-    def _change(self, number: int) -> None:
+    def _schedule_run(self, number: int) -> None:
         self._changed.add(number)
         self._cluster.defer(self._run)
 
@@ -227,11 +227,11 @@ class TransferSender:
             progress = self._by_shard.get(number)
             if progress is None:
                 continue
-            shard = self._led(number, progress)
+            shard = self._shard_if_leader(number, progress)
             if shard is None:
                 del self._by_shard[number]
                 continue
-            self._start_some(shard, progress)
+            self._fill_window(shard, progress)
             if progress.done or progress.unroutable:
                 shard.submit(Transferred(tuple(progress.done), tuple(progress.unroutable)))
                 progress.done, progress.unroutable = [], []
@@ -239,30 +239,30 @@ class TransferSender:
     def tick(self) -> None:
         """Retry stalled transfers a few times per second."""
         if self._cluster.now_ms >= self._again_ms:
-            self._again_ms = self._cluster.now_ms + AGAIN_MS
-            self._send_again()
+            self._again_ms = self._cluster.now_ms + RETRY_CHECK_MS
+            self._retry_stalled()
 
-    def _send_again(self) -> None:
+    def _retry_stalled(self) -> None:
         """Resend transfers that timed out, and reroute those that were misrouted.
 
         This also drops the state of shards that this node no longer leads.
         """
         cluster = self._cluster
         for number, progress in list(self._by_shard.items()):
-            shard = self._led(number, progress)
+            shard = self._shard_if_leader(number, progress)
             if shard is None:
                 del self._by_shard[number]
                 continue
             for seq in progress.misrouted:
-                self._reads.wait(partial(self._route_again, number, progress, seq))
+                self._reads.wait(partial(self._reroute, number, progress, seq))
             progress.misrouted.clear()
             for seq, outgoing in list(progress.under_way.items()):
-                if cluster.now_ms - outgoing.sent_ms < SILENT_MS:
+                if cluster.now_ms - outgoing.sent_ms < RESEND_TIMEOUT_MS:
                     continue
                 for place in tuple(outgoing.sends):
                     self._send(number, seq, outgoing, place)
 
-    def _start_some(self, shard: Shard, progress: _Progress) -> None:
+    def _fill_window(self, shard: Shard, progress: _Progress) -> None:
         machine = shard.machine
         span = machine[QueueMachine].transfer_floor + SPAN_MAX
         while (room := WINDOW - len(progress.under_way)) > 0:
@@ -276,17 +276,19 @@ class TransferSender:
                 return
 
     def _start(self, shard: Shard, progress: _Progress, transfer: Transfer) -> None:
-        number, sends = transfer.number, self._routed(shard, transfer)
+        number, sends = transfer.number, self._route(shard, transfer)
         if sends is None:
             progress.unroutable.append(number)
             return
-        outgoing = _Sending(transfer)
+        outgoing = _ActiveTransfer(transfer)
         progress.under_way[number] = outgoing
-        self._begin(shard.number, progress, outgoing, sends)
+        self._send_to_all(shard.number, progress, outgoing, sends)
         if not sends:
-            self._reads.wait(partial(self._route_again, shard.number, progress, number))
+            self._reads.wait(partial(self._reroute, shard.number, progress, number))
 
-    def _begin(self, source: int, progress: _Progress, outgoing: _Sending, sends: Sends) -> None:
+    def _send_to_all(
+        self, source: int, progress: _Progress, outgoing: _ActiveTransfer, sends: Sends
+    ) -> None:
         outgoing.sends = {place: encode(enqueue) for place, enqueue in sends.items()}
         size = sum(map(len, outgoing.sends.values()))
         progress.size += size - outgoing.size
@@ -294,13 +296,15 @@ class TransferSender:
         for place in sends:
             self._send(source, outgoing.transfer.number, outgoing, place)
 
-    def _send(self, source: int, number: int, outgoing: _Sending, place: Place) -> None:
+    def _send(self, source: int, number: int, outgoing: _ActiveTransfer, place: Place) -> None:
         """Send a transfer to the leader at `place`. If it is lost, `tick` resends it."""
         outgoing.sent_ms = self._cluster.now_ms
         if not self._cluster.send(place, outgoing.sends[place], -source - 1):
-            self.arrived(source, place, [number])
+            self.on_arrived(source, place, [number])
 
-    def _finish(self, source: int, progress: _Progress, number: int, outgoing: _Sending) -> None:
+    def _finish(
+        self, source: int, progress: _Progress, number: int, outgoing: _ActiveTransfer
+    ) -> None:
         """Complete a transfer and free its slot, if no destination is still outstanding."""
         if outgoing.sends:
             return
@@ -311,29 +315,29 @@ class TransferSender:
             self._cluster.counters.of(QueueCounts).count_arrived(outgoing.transfer.reason)
         else:
             progress.unroutable.append(number)
-        self._change(source)
+        self._schedule_run(source)
 
-    def _route_again(self, source: int, progress: _Progress, number: int) -> None:
+    def _reroute(self, source: int, progress: _Progress, number: int) -> None:
         """Reroute a transfer with the latest topology, skipping confirmed destinations."""
-        shard, outgoing = self._led(source, progress), progress.under_way.get(number)
+        shard, outgoing = self._shard_if_leader(source, progress), progress.under_way.get(number)
         if shard is None or outgoing is None:
             return
-        sends = self._routed(shard, outgoing.transfer) or {}
+        sends = self._route(shard, outgoing.transfer) or {}
         left = {place: sends[place] for place in sends if place not in outgoing.arrived}
-        self._begin(source, progress, outgoing, left)
+        self._send_to_all(source, progress, outgoing, left)
         if not left:
             self._finish(source, progress, number, outgoing)
 
-    def _led(self, number: int, progress: _Progress) -> Shard | None:
+    def _shard_if_leader(self, number: int, progress: _Progress) -> Shard | None:
         """Return the shard if this node still leads it in the same term, otherwise None."""
         shard = self._cluster.shards.get(number)
         if shard is None or not shard.in_service or shard.raft.term != progress.term:
             return None
         return shard
 
-    def _routed(self, shard: Shard, transfer: Transfer) -> Sends | None:
-        """Return a transfer's commands by destination; see `TransferRoutes.sends`."""
-        return self._routes.sends(
+    def _route(self, shard: Shard, transfer: Transfer) -> Sends | None:
+        """Return a transfer's commands by destination; see `TransferRoutes.commands_for`."""
+        return self._routes.commands_for(
             transfer,
             shard.message(transfer.id),
             session=-shard.number - 1,

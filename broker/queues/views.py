@@ -17,10 +17,10 @@ from broker.queues.keys.views import keys_view
 from broker.queues.machine import QueueMachine
 from broker.queues.timeline import timeline_of
 from broker.queues.waiting import WORKER_ID
-from broker.sessions.queries import WEIGHT_PER_TURN, Questions, View, client_of
+from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View, client_of
 from broker.shard.contract import Refusal
 from broker.wire import queues as wire
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import Enqueue, command_id
 from broker.wire.keys import KEYS, KeysQuestion, KeysView
 from broker.wire.queues import DEATHS
@@ -42,12 +42,12 @@ READ_MAX: Final = 4 << 20
 SHOWN_MAX: Final = 256 << 10
 """Approximate maximum number of characters on one page."""
 
-ROOM: Final = 8 << 10
-ROOM_ALONE: Final = 64 << 10
+HEADER_BUDGET: Final = 8 << 10
+HEADER_BUDGET_BY_ID: Final = 64 << 10
 """Maximum characters of headers and properties per message: in a listing, and in a lookup by id."""
 
 DEPTH_MAX: Final = 8
-CUT: Final = "…"
+ELLIPSIS: Final = "…"
 
 
 class QueueViews:
@@ -56,29 +56,29 @@ class QueueViews:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         """Register the query handlers. Expensive queries are limited to one per loop iteration."""
-        questions.register(wire.BROWSE, wire.BrowseQuestion, self.browse, WEIGHT_PER_TURN)
-        questions.register(wire.FIND, wire.FindQuestion, self.find, WEIGHT_PER_TURN)
+        questions.register(wire.BROWSE, wire.BrowseQuestion, self.browse, WEIGHT_PER_ITERATION)
+        questions.register(wire.FIND, wire.FindQuestion, self.find, WEIGHT_PER_ITERATION)
         questions.register(wire.COUNT, wire.CountQuestion, self.count)
-        questions.register(KEYS, KeysQuestion, self.keys, WEIGHT_PER_TURN)
+        questions.register(KEYS, KeysQuestion, self.keys, WEIGHT_PER_ITERATION)
 
     def browse(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         """Return a page of a queue's messages."""
         if question.ids:
-            return self._chosen(view, question)
+            return self._browse_by_id(view, question)
         state, cursor = wire.MessageState(question.state), question.after
         page = _PageBuilder(view, question.limit)
         while True:
             # In-flight and parked messages need a full scan, so one large batch costs no more.
-            batch_max = BATCH if state in _ORDERED else wire.LOOKED_MAX
-            count = min(batch_max, wire.LOOKED_MAX - page.looked)
+            batch_max = BATCH if state in _ORDERED else wire.SCANNED_MAX
+            count = min(batch_max, wire.SCANNED_MAX - page.looked)
             batch, following = view.machine[QueueMachine].browse(
                 question.queue, state, cursor, count
             )
             for place, seen in enumerate(batch, start=1):
                 cursor = seen.cursor
-                page.look(self._shown(view, question, seen))
+                page.add_scanned(self._message_view(view, question, seen))
                 if page.is_full():
                     more = following is not None or place < len(batch)
                     return page.view(cursor if more else None)
@@ -107,22 +107,22 @@ class QueueViews:
 
     def keys(self, view: View, question: KeysQuestion) -> KeysView:
         """Return a view of a queue's fairness keys."""
-        turns = view.machine[QueueMachine].turns(question.queue)
+        turns = view.machine[QueueMachine].scheduler_of(question.queue)
         if turns is None:
             return KeysView()
         now_ms = max(self._cluster.unix_ms, view.machine.now_ms)
         return keys_view(turns, question, now_ms, view.machine.time_of)
 
-    def _chosen(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
+    def _browse_by_id(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         page = _PageBuilder(view, len(question.ids))
         for id in question.ids:
-            seen = view.machine[QueueMachine].seen(question.queue, id)
-            page.look(self._shown(view, question, seen) if seen is not None else None)
+            seen = view.machine[QueueMachine].message_state(question.queue, id)
+            page.add_scanned(self._message_view(view, question, seen) if seen is not None else None)
             if page.is_full():
                 break
         return page.view(None)
 
-    def _shown(
+    def _message_view(
         self, view: View, question: wire.BrowseQuestion, seen: wire.Seen
     ) -> wire.MessageView | None:
         """Return the view of a message, or None if the filters exclude it."""
@@ -137,9 +137,9 @@ class QueueViews:
             question.task_id and question.task_id != task_id
         ):
             return None
-        room = _CharactersLeft(ROOM_ALONE if question.ids else ROOM)
+        room = _CharacterBudget(HEADER_BUDGET_BY_ID if question.ids else HEADER_BUDGET)
         deaths = _deaths(content, command, room)
-        shown = converted(
+        shown = convert_struct(
             wire.MessageView,
             seen,
             command,
@@ -155,12 +155,12 @@ class QueueViews:
             task=task,
             task_id=task_id,
             headers={
-                room.text(key): room.plain(value)
+                room.truncate(key): room.to_json(value)
                 for key, value in content.headers.items()
                 if key != DEATHS
             },
             properties={
-                room.text(key): room.plain(value) for key, value in content.properties.items()
+                room.truncate(key): room.to_json(value) for key, value in content.properties.items()
             },
             body=_preview(content.body, question.preview),
             body_bytes=len(content.body),
@@ -191,18 +191,18 @@ class _PageBuilder:
         self._shown = 0
         self._messages: list[wire.MessageView] = []
 
-    def look(self, shown: wire.MessageView | None) -> None:
+    def add_scanned(self, shown: wire.MessageView | None) -> None:
         """Count a scanned message, and add it to the page unless it was filtered out (None)."""
         self.looked += 1
         if shown is not None:
             self._messages.append(shown)
-            self._shown += _weight(shown)
+            self._shown += _display_size(shown)
 
     def is_full(self) -> bool:
         """Return whether the page has reached any of its limits."""
         return (
             len(self._messages) >= self._limit
-            or self.looked >= wire.LOOKED_MAX
+            or self.looked >= wire.SCANNED_MAX
             or self._shown >= SHOWN_MAX
             or self._view.bytes_read() - self._read_before >= READ_MAX
         )
@@ -216,7 +216,7 @@ class _PageBuilder:
 
 
 @dataclass(slots=True)
-class _CharactersLeft:
+class _CharacterBudget:
     """The remaining character budget for displaying a message.
 
     A budget is needed because application headers can have any size and depth.
@@ -224,37 +224,37 @@ class _CharactersLeft:
 
     left: int
 
-    def plain(self, value: object, depth: int = 0) -> Any:
+    def to_json(self, value: object, depth: int = 0) -> Any:
         """Return a JSON-compatible copy of a value, truncated to the remaining budget."""
         self.left -= 8
         match value:
             case None | bool() | int() | float():
                 return value
             case str():
-                return self.text(value)
+                return self.truncate(value)
             case bytes():
                 cut = value[: max(0, self.left) + 1]
-                return self.text(cut.decode(errors="backslashreplace"))
+                return self.truncate(cut.decode(errors="backslashreplace"))
             case datetime():
                 return value.isoformat()
             case dict() | list() | tuple() if depth >= DEPTH_MAX or self.left <= 0:
-                return CUT
+                return ELLIPSIS
             case dict():
                 return {
-                    self.text(_key(key)): self.plain(inner, depth + 1)
+                    self.truncate(_key(key)): self.to_json(inner, depth + 1)
                     for key, inner in value.items()
                     if self.left > 0
                 }
             case list() | tuple():
-                return [self.plain(inner, depth + 1) for inner in value if self.left > 0]
+                return [self.to_json(inner, depth + 1) for inner in value if self.left > 0]
             case _:
                 return f"({type(value).__name__})"
 
-    def text(self, text: str) -> str:
+    def truncate(self, text: str) -> str:
         """Return a string truncated to the remaining budget."""
         room = max(0, self.left)
         self.left -= len(text)
-        return text if len(text) <= room else text[:room] + CUT
+        return text if len(text) <= room else text[:room] + ELLIPSIS
 
 
 def _key(key: object) -> str:
@@ -270,13 +270,13 @@ def _content(payload: bytes) -> Content:
         return Content({}, {}, payload)
 
 
-def _deaths(content: Content, command: Enqueue, room: _CharactersLeft) -> list[dict[str, Any]]:
+def _deaths(content: Content, command: Enqueue, room: _CharacterBudget) -> list[dict[str, Any]]:
     tables = content.headers.get(DEATHS)
     if tables is None:
         tables = (command.options or {}).get(DEATHS)
     if not isinstance(tables, list | tuple):
         return []
-    return [room.plain(table) for table in tables if isinstance(table, dict) and room.left > 0]
+    return [room.to_json(table) for table in tables if isinstance(table, dict) and room.left > 0]
 
 
 def _text(value: object) -> str:
@@ -288,5 +288,5 @@ def _preview(body: bytes, characters: int) -> str:
     return body[: 4 * characters].decode(errors="backslashreplace")[:characters]
 
 
-def _weight(shown: wire.MessageView) -> int:
+def _display_size(shown: wire.MessageView) -> int:
     return 1000 + len(shown.body) + len(repr((shown.headers, shown.properties, shown.deaths)))

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from broker.queues.consumers import COUNT_MAX
-from broker.queues.message_attributes import Attributes, Parked
+from broker.queues.message_attributes import MessageAttributes, ParkedMessage
 from broker.queues.ready_ids import ReadyIds
 from broker.wire.queues import Reason
 from broker.wire.settings import PRIORITY_MAX
@@ -31,11 +31,11 @@ PRIORITY_MASK = 0xF
 SINCE_SHIFT = 24
 
 
-def _no_priorities() -> list[ReadyIds | None]:
+def _empty_priorities() -> list[ReadyIds | None]:
     return [None] * (PRIORITY_MAX + 1)
 
 
-class Withdrawn(NamedTuple):
+class WithdrawnMessage(NamedTuple):
     """The state of a waiting message that was removed from its queue."""
 
     priority: int
@@ -50,11 +50,11 @@ class WaitingMessages:
     """The waiting messages of a queue. `Queue` adds consumers and deliveries."""
 
     by_priority: list[ReadyIds | None] = field(
-        default_factory=_no_priorities
+        default_factory=_empty_priorities
     )  #: each set is created on first use
     filled: int = 0  #: bit p is set when messages of priority p are ready
     counts: dict[int, int] = field(default_factory=dict)  #: message id -> nonzero delivery count
-    attributes: Attributes | None = None  #: created on first use
+    attributes: MessageAttributes | None = None  #: created on first use
 
     @property
     def ready(self) -> int:
@@ -87,9 +87,9 @@ class WaitingMessages:
             ready_ids = self.by_priority[priority] = ReadyIds()
         return ready_ids
 
-    def made_attributes(self) -> Attributes:
+    def ensure_attributes(self) -> MessageAttributes:
         if self.attributes is None:
-            self.attributes = Attributes()
+            self.attributes = MessageAttributes()
         return self.attributes
 
     def add_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
@@ -99,15 +99,15 @@ class WaitingMessages:
         if deliveries:
             self.counts[id] = min(deliveries, COUNT_MAX - 1)
         if expires is not None:
-            self.made_attributes().expiries.add(id, expires)
+            self.ensure_attributes().expiries.add(id, expires)
         if self.attributes is not None:
             self.attributes.ready_bytes += self.attributes.size_of(id)
 
     def park(self, id: int, priority: int, deliveries: int, reason: Reason) -> None:
         """Park a dead letter that has no destination."""
-        self.made_attributes().parked[id] = Parked(priority, deliveries, reason)
+        self.ensure_attributes().parked[id] = ParkedMessage(priority, deliveries, reason)
 
-    def has_turn(self) -> bool:
+    def has_deliverable(self) -> bool:
         """Return whether a ready message is waiting only for consumer capacity."""
         return self.filled != 0
 
@@ -124,7 +124,7 @@ class WaitingMessages:
             self.filled ^= 1 << priority
         return id, priority
 
-    def unlist(self, attributes: Attributes, id: int) -> int | None:
+    def untrack_ready(self, attributes: MessageAttributes, id: int) -> int | None:
         """Update the accounting for a message that is no longer ready. Return its expiry time."""
         attributes.ready_bytes -= attributes.size_of(id)
         if not len(attributes.expiries):
@@ -134,7 +134,7 @@ class WaitingMessages:
             attributes.expiries.remove(id)
         return expires
 
-    def withdraw(self, id: int) -> Withdrawn | None:
+    def withdraw(self, id: int) -> WithdrawnMessage | None:
         """Remove a ready, scheduled or parked message. Return None if it is not waiting."""
         attributes = self.attributes
         for priority, ready_ids in enumerate(self.by_priority):
@@ -143,32 +143,32 @@ class WaitingMessages:
                     self.filled ^= 1 << priority
                 expires = None
                 if attributes is not None:
-                    expires = self.unlist(attributes, id)
+                    expires = self.untrack_ready(attributes, id)
                     attributes.forget_size(id)
-                return Withdrawn(priority, self.counts.pop(id, 0), None, expires)
+                return WithdrawnMessage(priority, self.counts.pop(id, 0), None, expires)
         if attributes is None:
             return None
         if found := attributes.unschedule(id):
             expires = attributes.expiries.due_of(id)
             attributes.expiries.remove(id)
             attributes.forget_size(id)
-            return Withdrawn(found[0], 0, found[1], expires)
+            return WithdrawnMessage(found[0], 0, found[1], expires)
         if parked := attributes.parked.pop(id, None):
-            return Withdrawn(parked.priority, parked.deliveries, parked=parked.reason)
+            return WithdrawnMessage(parked.priority, parked.deliveries, parked=parked.reason)
         return None
 
     def clear(self, out: Collection[int]) -> int:
         """Remove all ready and scheduled messages and return the count. `out` is in flight."""
         count = self.ready + self.scheduled
-        self.by_priority, self.filled = _no_priorities(), 0
+        self.by_priority, self.filled = _empty_priorities(), 0
         self.counts.clear()
         if self.attributes is not None:
-            self.attributes = self.attributes.of_checked_out(out)
+            self.attributes = self.attributes.after_purge(out)
         return count
 
     # --- all waiting messages -------------------------------------------------------------
 
-    def waits(self, id: int) -> bool:
+    def is_waiting(self, id: int) -> bool:
         """Return whether a message is ready, scheduled or parked."""
         if any(id in ready_ids for ready_ids in self.by_priority if ready_ids is not None):
             return True

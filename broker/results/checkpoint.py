@@ -8,7 +8,7 @@ import msgspec
 
 from broker.results.archive.blocks import Block
 from broker.results.records import KEY_BYTES, RECORD_BYTES
-from broker.shard.pieces import array_header, joined_as_binary
+from broker.shard.pieces import array_header, encode_binary_pieces
 
 
 class ResultsState(msgspec.Struct, frozen=True, array_like=True):
@@ -40,11 +40,11 @@ def encode_state(
     `chords` and `blocks` are already encoded. Empty `blocks` produce checkpoint format 1.
     """
     yield array_header(5 if blocks else 4)
-    yield from joined_as_binary(keys, KEY_BYTES)
-    yield from joined_as_binary(records, RECORD_BYTES)
+    yield from encode_binary_pieces(keys, KEY_BYTES)
+    yield from encode_binary_pieces(records, RECORD_BYTES)
     yield from chords
     yield array_header(len(buckets))
     for expires_ms, digests in buckets:
         yield array_header(2) + msgspec.msgpack.encode(expires_ms)
-        yield from joined_as_binary(digests, KEY_BYTES)
+        yield from encode_binary_pieces(digests, KEY_BYTES)
     yield blocks

@@ -75,7 +75,7 @@ class ChordState(msgspec.Struct, frozen=True, array_like=True):
     grown: bytes = b""  #: concatenated digests
 
 
-def place_of(index: int, id: int) -> bytes:
+def part_sort_key(index: int, id: int) -> bytes:
     """Return a part's sort key. Parts without an index (-1) sort last."""
     at = index if 0 <= index <= INDEX_MAX else _NO_INDEX
     return at.to_bytes(_INDEX_BYTES, "big") + id.to_bytes(8, "big")

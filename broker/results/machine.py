@@ -32,7 +32,7 @@ from broker.errors import Code
 from broker.results.archive.blocks import Block, Blocks
 from broker.results.archive.index import TABLE_BYTES
 from broker.results.checkpoint import decode_state, encode_state
-from broker.results.chords import Chord, ChordTable, place_of
+from broker.results.chords import Chord, ChordTable, part_sort_key
 from broker.results.records import (
     COUNTER,
     ENDED,
@@ -50,9 +50,9 @@ from broker.results.records import (
     split,
     unpack,
 )
-from broker.shard.contract import Apply, Context, Machine, MachineState, Owner, Refusal
-from broker.shard.pieces import Deferred, encoded_as_array
-from broker.structures.sorted_ids import SortedIds, packed_numbers
+from broker.shard.contract import Apply, Context, Machine, MachineState, Refusal, SpaceOwner
+from broker.shard.pieces import Deferred, encode_array_pieces
+from broker.structures.sorted_ids import SortedIds, pack_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.effects import Reply, ValueStored
@@ -187,9 +187,9 @@ class ResultMachine(Machine):
     def evictable_count(self) -> int:
         return len(self._records) + len(self._large) + self.blocks.count
 
-    def owners(self) -> list[Owner]:
-        def owner(kind: str, ids: SortedIds, items: int, memory: int) -> Owner:
-            return Owner(kind, ids.count_between, ids.between, "", "", items, memory)
+    def owners(self) -> list[SpaceOwner]:
+        def owner(kind: str, ids: SortedIds, items: int, memory: int) -> SpaceOwner:
+            return SpaceOwner(kind, ids.count_between, ids.between, "", "", items, memory)
 
         recent, blocks = len(self._records) + len(self._large), self.blocks
         pinned = len(self) - recent
@@ -219,7 +219,7 @@ class ResultMachine(Machine):
 
     # --- time and sessions ----------------------------------------------------------------
 
-    def pass_time(self) -> None:
+    def process_timers(self) -> None:
         """Remove expired results at the start of a log entry, up to `EXPIRED_MAX`."""
         left, now_ms = EXPIRED_MAX, self._context.now_ms
         while left > 0 and (due := self._next_bucket()) is not None and due <= now_ms:
@@ -263,7 +263,7 @@ class ResultMachine(Machine):
         if record is None and (refusal := self._make_space(is_evictable=command.is_of_task)):
             return refusal
         flags = FINAL if command.final else 0
-        if self._evicts():
+        if self._eviction_enabled():
             flags |= EVICTABLE if command.is_of_task else PROTECTED
         self._set(command.key, self._context.id, flags, self._expiry(command.ttl_ms))
         self._context.effects.append(ValueStored(command.key, self._context.id, None))
@@ -282,7 +282,7 @@ class ResultMachine(Machine):
         expires_ms = record.expires_ms if record is not None else 0
         if command.ttl_ms:
             expires_ms = self._expiry(command.ttl_ms)
-        flags = COUNTER | PROTECTED if self._evicts() else COUNTER
+        flags = COUNTER | PROTECTED if self._eviction_enabled() else COUNTER
         self._set(command.key, number, flags, expires_ms)
         self._context.effects.append(ValueStored(command.key, self._context.id, number))
         return number
@@ -292,7 +292,7 @@ class ResultMachine(Machine):
     def _chord_start(self, command: c.ChordStart) -> Progress | Refusal:
         if self._get(command.group) is not None:
             self._drop(command.group)  # restart a chord that has ended
-        chord = self._begun(command.group, command.size, command.ttl_ms)
+        chord = self._get_or_create_chord(command.group, command.size, command.ttl_ms)
         if not isinstance(chord, Chord):
             return chord
         return self._progress(command.group, chord, command.session, b"")
@@ -300,13 +300,13 @@ class ResultMachine(Machine):
     def _chord_part(self, command: c.ChordPart) -> Progress | Refusal:
         group, known = command.group, self._chord(command.group)
         is_new = known is None or command.part not in known.parts
-        if is_new and (refusal := self._make_space() or self._too_many(known)):
+        if is_new and (refusal := self._make_space() or self._check_part_limit(known)):
             return refusal
-        chord = self._begun(group, command.size, command.ttl_ms)
+        chord = self._get_or_create_chord(group, command.size, command.ttl_ms)
         if not isinstance(chord, Chord):
             return chord
         if command.part not in chord.parts:
-            chord.parts[command.part] = place_of(command.index, self._context.id)
+            chord.parts[command.part] = part_sort_key(command.index, self._context.id)
             self._parts += 1
             self._pinned_ids.add(self._context.id)
         return self._progress(group, chord, command.session, command.part)
@@ -314,9 +314,9 @@ class ResultMachine(Machine):
     def _chord_grow(self, command: c.ChordGrow) -> Progress | Refusal:
         group, known = command.group, self._chord(command.group)
         is_new = known is None or command.part not in known.grown
-        if is_new and (refusal := self._make_space() or self._too_many(known)):
+        if is_new and (refusal := self._make_space() or self._check_part_limit(known)):
             return refusal
-        chord = self._begun(group, 0, command.ttl_ms)
+        chord = self._get_or_create_chord(group, 0, command.ttl_ms)
         if not isinstance(chord, Chord):
             return chord
         if command.part not in chord.grown:
@@ -337,7 +337,9 @@ class ResultMachine(Machine):
         self._set(group, size, ENDED, expires_ms or self._expiry(ENDED_MS))
         return done
 
-    def _begun(self, group: bytes, size: int, ttl_ms: int) -> Chord | Progress | Refusal:
+    def _get_or_create_chord(
+        self, group: bytes, size: int, ttl_ms: int
+    ) -> Chord | Progress | Refusal:
         """Return the open chord, creating it if necessary, or its progress if it has ended."""
         ended = self._get(group)
         if ended is not None:
@@ -353,9 +355,9 @@ class ResultMachine(Machine):
             return Refusal(Code.PRECONDITION_FAILED, text)
         chord.size = size or chord.size
         if ttl_ms:
-            self._unlist(chord.expires_ms, group)
+            self._cancel_expiry(chord.expires_ms, group)
             chord.expires_ms = self._expiry(ttl_ms)
-            self._list(chord.expires_ms, group)
+            self._schedule_expiry(chord.expires_ms, group)
         return chord
 
     def _progress(self, group: bytes, chord: Chord, session: int, part: bytes) -> Progress:
@@ -373,7 +375,7 @@ class ResultMachine(Machine):
 
     def _drop_chord(self, group: bytes) -> int:
         chord = self._chords.pop(group)
-        self._unlist(chord.expires_ms, group)
+        self._cancel_expiry(chord.expires_ms, group)
         if chord.claimed:
             claims = self._claims[chord.claimed]
             del claims[group]
@@ -457,12 +459,12 @@ class ResultMachine(Machine):
             if not old.flags & IS_NUMBER:
                 self._ids_of(old.flags).discard(old.place)
             if old.expires_ms != expires_ms:
-                self._unlist(old.expires_ms, key)
-                self._list(expires_ms, key)
-            if self._evicts() or old.flags & (LARGE | PROTECTED):
+                self._cancel_expiry(old.expires_ms, key)
+                self._schedule_expiry(expires_ms, key)
+            if self._eviction_enabled() or old.flags & (LARGE | PROTECTED):
                 del self._table_of(old.flags)[key]  # move the key to the end of the eviction order
         else:
-            self._list(expires_ms, key)
+            self._schedule_expiry(expires_ms, key)
         if not flags & IS_NUMBER:
             self._ids_of(flags).add(place)
         self._table_of(flags)[key] = pack(place, flags, expires_ms)
@@ -484,12 +486,12 @@ class ResultMachine(Machine):
         if packed is None:
             return 0
         record = unpack(packed)
-        self._unlist(record.expires_ms, key)
+        self._cancel_expiry(record.expires_ms, key)
         if not record.flags & IS_NUMBER:
             self._ids_of(record.flags).discard(record.place)
         return 1
 
-    def _evicts(self) -> bool:
+    def _eviction_enabled(self) -> bool:
         return self._context.features >= Feature.RESULT_EVICTION
 
     def _evict(self, wanted: int) -> None:
@@ -520,7 +522,7 @@ class ResultMachine(Machine):
         if len(self) < limit:
             return None
         evictable, kept = len(self._records) + len(self._large), min(limit // 8, KEPT_MAX)
-        if self._evicts() and (is_evictable or len(self) - evictable < limit):
+        if self._eviction_enabled() and (is_evictable or len(self) - evictable < limit):
             wanted = max(1, min(limit // 1000, EVICTED_MAX))
             if evictable > kept and self._large:
                 self._evict_keys(list(islice(self._large, wanted)))
@@ -532,7 +534,7 @@ class ResultMachine(Machine):
         text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
         return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: give them a ttl, or forget some")
 
-    def _too_many(self, chord: Chord | None) -> Refusal | None:
+    def _check_part_limit(self, chord: Chord | None) -> Refusal | None:
         """Return a rejection if the chord has reached its part limit, otherwise None."""
         if chord is None or chord.weight < self._context.limits.parts_per_chord_max:
             return None
@@ -547,7 +549,7 @@ class ResultMachine(Machine):
         width = min(1 << max(0, ttl_ms.bit_length() - 7), WIDTH_MAX)
         return -(-(self._context.now_ms + ttl_ms) // width) * width
 
-    def _list(self, expires_ms: int, key: bytes) -> None:
+    def _schedule_expiry(self, expires_ms: int, key: bytes) -> None:
         if not expires_ms:
             return
         bucket = self._buckets.get(expires_ms)
@@ -556,7 +558,7 @@ class ResultMachine(Machine):
             heappush(self._times, expires_ms)
         bucket[key] = None
 
-    def _unlist(self, expires_ms: int, key: bytes) -> None:
+    def _cancel_expiry(self, expires_ms: int, key: bytes) -> None:
         bucket = self._buckets.get(expires_ms)
         if bucket is not None:
             bucket.pop(key, None)
@@ -576,7 +578,7 @@ class ResultMachine(Machine):
         pieces = encode_state(
             [*self._records, *self._protected, *self._large],
             [*self._records.values(), *self._protected.values(), *self._large.values()],
-            encoded_as_array(self._chords.encoded(), len(self._chords)),
+            encode_array_pieces(self._chords.encoded(), len(self._chords)),
             [(at, list(self._buckets[at])) for at in sorted(self._buckets)],
             msgspec.msgpack.encode(list(self.blocks.by_id.values())) if is_archived else b"",
         )
@@ -604,11 +606,14 @@ class ResultMachine(Machine):
             self._parts += chord.weight
             if chord.claimed:
                 self._claims.setdefault(chord.claimed, {})[group] = None
-        self._evictable_ids, self._pinned_ids = self._living()
+        self._evictable_ids, self._pinned_ids = self._compute_live_ids()
 
     def check(self) -> None:
         """Assert the invariants that must hold between commands."""
-        assert [*map(list, self._living())] == [list(self._evictable_ids), list(self._pinned_ids)]
+        assert [*map(list, self._compute_live_ids())] == [
+            list(self._evictable_ids),
+            list(self._pinned_ids),
+        ]
         assert self.blocks.count == sum(block.count for block in self.blocks.by_id.values())
         assert list(self.blocks.ids) == list(self.blocks.by_id)
         assert self._parts == sum(chord.weight for chord in self._chords.values())
@@ -623,7 +628,7 @@ class ResultMachine(Machine):
         claims = {(chord.claimed, group) for group, chord in self._chords.items() if chord.claimed}
         assert claims == {(session, group) for session, of in self._claims.items() for group in of}
 
-    def _living(self) -> tuple[SortedIds, SortedIds]:
+    def _compute_live_ids(self) -> tuple[SortedIds, SortedIds]:
         """Recompute the sets of evictable and pinned ids from the records and chords."""
         parts = [id for chord in self._chords.values() for id in chord.ids()]
         evictable = _ids_in(self._records) + _ids_in(self._large)
@@ -636,4 +641,4 @@ def _ids_in(table: dict[bytes, bytes]) -> list[int]:
 
 
 def _sorted(ids: list[int]) -> SortedIds:
-    return SortedIds(packed_numbers([array("Q", sorted(ids))]))
+    return SortedIds(pack_numbers([array("Q", sorted(ids))]))

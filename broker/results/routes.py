@@ -30,7 +30,7 @@ Lookup: TypeAlias = p.GetResults | p.WatchResults | p.UnwatchResults
 
 GATHERED_BYTES: Final = 4 << 20
 """Maximum size of the values in one operation's response. At least one value is always returned."""
-LATER: Final = 0
+DEFERRED_VALUE: Final = 0
 """Placeholder for a value that did not fit in the response."""
 
 GET: Final = "result.get"
@@ -100,14 +100,16 @@ def result_shard(vhost: str, key: str, config: Config) -> int:
     return 1 + shard_of(vhost, key, config.shards - 1)
 
 
-def _is_of_task(key: str) -> bool:
+def _is_task_key(key: str) -> bool:
     """Return whether a key stores a task's state, allowing for any `global_keyprefix`."""
     return RESULT_KEY in key or key.startswith("django-task-")
 
 
 def _check_key(field: str, key: str, config: Config) -> None:
     """Reject a key, group or part name that is empty or too long."""
-    plans.refuse_if(config.text_fault(field, key, "key_bytes_max") if key else f"{field} is empty")
+    plans.reject_if(
+        config.length_error(field, key, "key_bytes_max") if key else f"{field} is empty"
+    )
 
 
 def _check_fields(operation: ResultOperation, config: Config) -> None:
@@ -116,7 +118,7 @@ def _check_fields(operation: ResultOperation, config: Config) -> None:
         name = getattr(operation, field, None)
         if name is not None:
             _check_key(field, name, config)
-    plans.refuse_if(plans.number_fault(operation, BOUNDS))
+    plans.reject_if(plans.range_error(operation, BOUNDS))
     value = getattr(operation, "value", b"")
     if len(value) > config.body_bytes_max:
         text = f"the value is {len(value)} bytes; the limit is {config.body_bytes_max}"
@@ -138,7 +140,7 @@ def result_plan(
     match operation:
         case p.GetChordValues(group=name, start=start, progress=progress):
             question = ChordQuestion(group_digest(vhost, name), start, progress)
-            return plans.ask(result_shard(vhost, name, config), CHORD_VALUES, question)
+            return plans.make_query(result_shard(vhost, name, config), CHORD_VALUES, question)
         case p.StartChord(group=name) | p.EndChord(group=name):
             fields = {"group": group_digest(vhost, name)}
         case p.AddChordPart(group=name, part=part) | p.GrowChord(group=name, part=part):
@@ -147,7 +149,7 @@ def result_plan(
             name = operation.key
             fields = {"key": key_digest(vhost, name)}
     if isinstance(operation, p.PutResult):
-        fields["is_of_task"] = _is_of_task(name)
+        fields["is_of_task"] = _is_task_key(name)
     command = c.command_for(operation, caller, **fields)
     return [plans.Send(result_shard(vhost, name, config), c.encode(command))]
 
@@ -159,7 +161,7 @@ def _lookup_plan(
     seq, keys = operation.seq, operation.keys
     for at, key in enumerate(keys):
         _check_key(f"keys[{at}]", key, config)
-    parts = plans.spread(result_shard(caller.vhost, key, config) for key in keys)
+    parts = plans.group_keys_by_shard(result_shard(caller.vhost, key, config) for key in keys)
 
     def join(answers: list[msgspec.Raw]) -> p.AnyAnswer:
         if isinstance(operation, p.UnwatchResults):
@@ -171,9 +173,9 @@ def _lookup_plan(
         left = GATHERED_BYTES
         for at, each in enumerate(found):
             if isinstance(operation, p.GetResults):
-                found[at], left = fitting(each, left)
+                found[at], left = fit_to_budget(each, left)
             else:
-                value, left = fitting(each[3], left)
+                value, left = fit_to_budget(each[3], left)
                 found[at] = (*each[:3], value)
         return p.Replied(seq, found)
 
@@ -206,11 +208,11 @@ def _lookup(
             kind, question = WATCH, WatchQuestion(caller.session, epoch, caller.node, seq, named)
         case p.UnwatchResults(seq=seq):
             kind, question = UNWATCH, UnwatchQuestion(caller.session, seq, digests)
-    return plans.ask(shard, plans.sized(kind, len(keys)), question)
+    return plans.make_query(shard, plans.kind_for_count(kind, len(keys)), question)
 
 
-def fitting(value: bytes | int | None, left: int) -> tuple[bytes | int | None, int]:
-    """Return the value, or `LATER` if the size budget is used up, and the remaining budget.
+def fit_to_budget(value: bytes | int | None, left: int) -> tuple[bytes | int | None, int]:
+    """Return the value, or `DEFERRED_VALUE` if the size budget is used up, and the remaining budget.
 
     The value that exceeds the budget is still returned and exhausts it, so values of any size can
     be sent.
@@ -218,5 +220,5 @@ def fitting(value: bytes | int | None, left: int) -> tuple[bytes | int | None, i
     if not isinstance(value, bytes):
         return value, left
     if left <= 0:
-        return LATER, left
+        return DEFERRED_VALUE, left
     return value, left - len(value)

@@ -11,7 +11,7 @@ from broker.results.archive.archiver import Archiver
 from broker.results.machine import Progress, ResultMachine
 from broker.results.records import ENDED
 from broker.results.watchers import Watchers, WatchingSession
-from broker.sessions.queries import DeferredAnswer, Questions, View
+from broker.sessions.queries import DeferredAnswer, QueryDispatcher, View
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.contract import Refusal
@@ -19,7 +19,7 @@ from broker.shard.shard import Shard
 from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.features import Feature
-from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, many
+from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, bulk_kind
 from broker.wire.pressure import MEMORY, Level
 from broker.wire.results import ResultCommand, ResultOperation, ResultsSeal
 
@@ -55,10 +55,10 @@ def _value(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
         return (0, None) if archived is None else (archived.record.place, archived.value)
     if found.number is not None:
         return 0, b"%d" % found.number
-    return found.id, shard.stored(found.id).value
+    return found.id, shard.read_value_command(found.id).value
 
 
-def _standing(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
+def _watch_value(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
     """Return a key's id and value for a watch response.
 
     The client compares ids to order this value against notifications, so a counter gets the highest
@@ -112,16 +112,16 @@ class ResultService(Service):
         epoch = self._sessions.by_session[caller.session].epoch
         return routes.result_plan(caller, epoch, operation, self._cluster.config)
 
-    def carry_out(self, entry: AppliedEntry, effect: ValueStored) -> None:
+    def execute_effect(self, entry: AppliedEntry, effect: ValueStored) -> None:
         """Notify the sessions that are watching a key of its new value."""
         number = entry.shard
         if not self.watchers.is_watched(number, entry.term, effect.key):
             return
         if effect.number is not None:
-            self.watchers.tell(number, effect.key, effect.id, b"%d" % effect.number)
+            self.watchers.notify(number, effect.key, effect.id, b"%d" % effect.number)
         else:
-            command = self._cluster.shards[number].stored(effect.id)
-            self.watchers.tell(number, effect.key, effect.id, command.value)
+            command = self._cluster.shards[number].read_value_command(effect.id)
+            self.watchers.notify(number, effect.key, effect.id, command.value)
 
     def tick(self) -> None:
         cluster = self._cluster
@@ -136,7 +136,11 @@ class ResultService(Service):
 
     def _index(self) -> None:
         """Index a batch of blocks for one shard, preferring shards that this node leads."""
-        behind = [each for each in self._current() if not (each.is_indexed or each.shard.receiving)]
+        behind = [
+            each
+            for each in self._current_archivers()
+            if not (each.is_indexed or each.shard.receiving)
+        ]
         for archiver in sorted(behind, key=lambda each: not each.shard.in_service):
             if archiver.index_blocks(INDEXED_PER_STEP):
                 archiver.resume()
@@ -145,9 +149,13 @@ class ResultService(Service):
 
     def _seal(self) -> None:
         """Perform one step of building a block, and defer the next to the loop's next phase."""
-        due = [each for each in self._current() if each.can_seal]
-        if due and not self._is_disk_critical() and self._cluster.uses(Feature.RESULT_ARCHIVE):
-            max(due, key=lambda each: each.backlog).seal_some()
+        due = [each for each in self._current_archivers() if each.can_seal]
+        if (
+            due
+            and not self._is_disk_critical()
+            and self._cluster.use_feature(Feature.RESULT_ARCHIVE)
+        ):
+            max(due, key=lambda each: each.backlog).seal_step()
             self._cluster.defer(self._seal)
 
     def _is_disk_critical(self) -> bool:
@@ -158,7 +166,7 @@ class ResultService(Service):
         gauges = self._cluster.live_gauges()
         return any(each.level >= Level.CRITICAL and each.resource != MEMORY for *_, each in gauges)
 
-    def _current(self) -> list[Archiver]:
+    def _current_archivers(self) -> list[Archiver]:
         shards, archivers = self._cluster.shards, self._archivers.values()
         return [each for each in archivers if shards.get(each.shard.number) is each.shard]
 
@@ -172,36 +180,41 @@ class ResultService(Service):
     def metadata_changed(self, applied: AppliedEntry) -> None:
         for effect in applied.effects:
             if type(effect) is SessionGone:
-                self.watchers.gone(effect.session)
+                self.watchers.drop_session(effect.session)
 
     def metadata_restored(self) -> None:
-        self.watchers.look_again()
+        self.watchers.drop_ended_sessions()
 
     # --- queries --------------------------------------------------------------------------
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         """Register the query handlers.
 
         Reads require the latest state. Watches use `newest=False`, because any leader that is in
         service may accept them.
         """
-        get, watch = partial(self._indexed, self._get), partial(self._indexed, self._watch)
-        for of, weight in ((str, 2), (many, 32)):
+        get, watch = (
+            partial(self._run_when_indexed, self._get),
+            partial(self._run_when_indexed, self._watch),
+        )
+        for of, weight in ((str, 2), (bulk_kind, 32)):
             questions.register(of(routes.GET), routes.GetQuestion, get, weight)
             questions.register(of(routes.WATCH), routes.WatchQuestion, watch, weight, newest=False)
             questions.register(
                 of(routes.UNWATCH), routes.UnwatchQuestion, self._unwatch, weight, newest=False
             )
-        chord_values = partial(self._indexed, self._chord_values)
+        chord_values = partial(self._run_when_indexed, self._chord_values)
         questions.register(routes.CHORD_VALUES, routes.ChordQuestion, chord_values, 32)
 
-    def _indexed(self, handler: Callable[[View, Any], object], view: View, question: Any) -> object:
+    def _run_when_indexed(
+        self, handler: Callable[[View, Any], object], view: View, question: Any
+    ) -> object:
         """Run a query handler, deferring it until the shard's archive index is complete."""
         archiver = self._archiver(view.shard)
         if archiver.is_ready():
             return handler(view, question)
         answer = DeferredAnswer()
-        archiver.wait(lambda: answer.tell(handler(view, question)))
+        archiver.wait(lambda: answer.respond(handler(view, question)))
         return answer
 
     def _get(self, view: View, question: routes.GetQuestion) -> list[bytes | int | None]:
@@ -210,8 +223,10 @@ class ResultService(Service):
         values: list[bytes | int | None] = []
         for key in question.keys:
             is_full = left <= 0 or archiver.blocks_read >= read_max
-            value: bytes | int | None = routes.LATER if is_full else _value(archiver, key)[1]
-            value, left = routes.fitting(value, left)
+            value: bytes | int | None = (
+                routes.DEFERRED_VALUE if is_full else _value(archiver, key)[1]
+            )
+            value, left = routes.fit_to_budget(value, left)
             values.append(value)
         return values
 
@@ -230,8 +245,8 @@ class ResultService(Service):
         read_max = archiver.blocks_read + BLOCKS_READ_MAX
         for _, key in question.keys:
             is_full = left <= 0 or archiver.blocks_read >= read_max
-            id, value = (0, routes.LATER) if is_full else _standing(archiver, key)
-            value, left = routes.fitting(value, left)
+            id, value = (0, routes.DEFERRED_VALUE) if is_full else _watch_value(archiver, key)
+            value, left = routes.fit_to_budget(value, left)
             told.append((view.shard, term, id, value))
         return told
 
@@ -251,7 +266,7 @@ class ResultService(Service):
         ids = shard.machine[ResultMachine].part_ids(question.group)
         values: list[bytes] = []
         for id in ids[question.start : question.start + KEYS_PER_QUESTION]:
-            command = shard.stored(id)
+            command = shard.read_value_command(id)
             if values and len(command.value) > left:
                 break
             left -= len(command.value)

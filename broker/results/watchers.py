@@ -51,7 +51,7 @@ class Watchers:
         self._cluster, self._sessions = cluster, sessions
         self._terms: dict[int, int] = {}  #: shard -> term in which its watches were added
         self._watched: dict[int, dict[bytes, _WatchedKey]] = {}  #: by shard, then key digest
-        self._interests: dict[int, dict[tuple[int, bytes], None]] = {}
+        self._by_session: dict[int, dict[tuple[int, bytes], None]] = {}
         self._count = 0
 
     def __len__(self) -> int:
@@ -63,16 +63,16 @@ class Watchers:
         """Subscribe a session to the given keys. Return a rejection if a limit is reached."""
         if self._has_ended(watcher.session):
             return None
-        watched, limits = self._of(shard, term), self._cluster.config
-        mine = self._interests.setdefault(watcher.session, {})
+        watched, limits = self._watches_for_term(shard, term), self._cluster.config
+        mine = self._by_session.setdefault(watcher.session, {})
         for key, digest in keys:
             if (shard, digest) not in mine:
                 if len(mine) >= limits.watched_per_session_max:
                     text = f"the session is waiting for {len(mine)} results on this node"
-                    return _full(f"{text}, which is the limit (watched_per_session_max)")
+                    return _limit_rejection(f"{text}, which is the limit (watched_per_session_max)")
                 if self._count >= limits.watched_max:
                     text = f"clients are waiting for {self._count} results on this node"
-                    return _full(f"{text}, which is the limit (watched_max)")
+                    return _limit_rejection(f"{text}, which is the limit (watched_max)")
                 mine[shard, digest] = None
                 self._count += 1
             each = watched.get(digest)
@@ -90,13 +90,13 @@ class Watchers:
             each = watched.get(digest)
             known = each.by_session.get(session) if each is not None else None
             if known is not None and known.seq < seq:
-                self._forget(shard, digest, session)
+                self._remove_watch(shard, digest, session)
 
     def is_watched(self, shard: int, term: int, digest: bytes) -> bool:
         """Return whether any session is watching a key in the given term."""
         return self._terms.get(shard) == term and digest in self._watched[shard]
 
-    def tell(self, shard: int, digest: bytes, id: int, value: bytes) -> None:
+    def notify(self, shard: int, digest: bytes, id: int, value: bytes) -> None:
         """Send a key's new value to all sessions that are watching it."""
         cluster, each = self._cluster, self._watched[shard][digest]
         answer = encode_answer(Stored(shard, each.key, id, value))
@@ -108,29 +108,29 @@ class Watchers:
                 continue
             local = self._sessions.by_session.get(watcher.session)
             if local is not None and local.link is not None and local.since <= watcher.epoch:
-                local.pass_on((answer,))
+                local.respond_encoded((answer,))
 
     def drop(self, shard: int) -> None:
         """Drop all watches on a shard, because this node's term as its leader has ended."""
         for digest, each in self._watched.get(shard, {}).items():
             for session in each.by_session:
-                self._leave(shard, digest, session)
+                self._remove_from_session(shard, digest, session)
         self._watched.pop(shard, None)
         self._terms.pop(shard, None)
 
-    def gone(self, session: int) -> None:
+    def drop_session(self, session: int) -> None:
         """Drop all watches of a session that has ended."""
-        for shard, digest in list(self._interests.get(session, ())):
-            self._forget(shard, digest, session)
-        self._interests.pop(session, None)
+        for shard, digest in list(self._by_session.get(session, ())):
+            self._remove_watch(shard, digest, session)
+        self._by_session.pop(session, None)
 
-    def look_again(self) -> None:
+    def drop_ended_sessions(self) -> None:
         """Drop the watches of ended sessions after the metadata shard was restored."""
-        for session in list(self._interests):
+        for session in list(self._by_session):
             if self._has_ended(session):
-                self.gone(session)
+                self.drop_session(session)
 
-    def _of(self, shard: int, term: int) -> dict[bytes, _WatchedKey]:
+    def _watches_for_term(self, shard: int, term: int) -> dict[bytes, _WatchedKey]:
         if self._terms.get(shard) != term:
             self.drop(shard)
             self._terms[shard] = term
@@ -146,21 +146,21 @@ class Watchers:
         known = index_of(session) <= cluster.shard_zero.applied
         return known and cluster.registry.get(session) is None
 
-    def _forget(self, shard: int, digest: bytes, session: int) -> None:
+    def _remove_watch(self, shard: int, digest: bytes, session: int) -> None:
         watched = self._watched[shard]
         each = watched[digest]
         del each.by_session[session]
         if not each.by_session:
             del watched[digest]
-        self._leave(shard, digest, session)
+        self._remove_from_session(shard, digest, session)
 
-    def _leave(self, shard: int, digest: bytes, session: int) -> None:
-        mine = self._interests[session]
+    def _remove_from_session(self, shard: int, digest: bytes, session: int) -> None:
+        mine = self._by_session[session]
         del mine[shard, digest]
         self._count -= 1
         if not mine:
-            del self._interests[session]
+            del self._by_session[session]
 
 
-def _full(text: str) -> Refusal:
+def _limit_rejection(text: str) -> Refusal:
     return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: stop waiting for results that are not needed")

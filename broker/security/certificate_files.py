@@ -20,7 +20,7 @@ from shlex import quote
 from typing import Final, NamedTuple
 
 from broker.errors import ConfigError
-from broker.system.text_files import decoded
+from broker.system.text_files import decode_text
 
 CERTIFICATE: Final = "certificate"
 KEY: Final = "private key"
@@ -78,7 +78,7 @@ def load_chain(context: ssl.SSLContext, certificates: list[str], key: str) -> bo
         others = certificates[:number] + certificates[number + 1 :]
         if number == len(others):
             others.reverse()  # the file starts with the root certificate
-        with _file_with("".join((key, own, *others))) as path:
+        with _temporary_file("".join((key, own, *others))) as path:
             try:
                 context.load_cert_chain(path, password=lambda: "")
             except ssl.SSLError as error:
@@ -90,7 +90,7 @@ def load_chain(context: ssl.SSLContext, certificates: list[str], key: str) -> bo
 
 
 @contextmanager
-def _file_with(text: str) -> Iterator[str]:
+def _temporary_file(text: str) -> Iterator[str]:
     """Yield the path of a private temporary file, in memory on Linux; `ssl` only loads from
     files.
     """
@@ -155,7 +155,7 @@ _COMMANDS: Final = {
 
 def _text(data: bytes) -> str:
     with suppress(ConfigError):
-        return decoded(Path(), data)
+        return decode_text(Path(), data)
     return ""
 
 

@@ -34,14 +34,16 @@ from broker.config import (
 )
 from broker.errors import ConfigError
 from broker.security.tls import WatchedFiles
-from broker.system.text_files import decoded, expanded
+from broker.system.text_files import decode_text, expand_home
 from broker.wire.access import PASSWORD_COST, PasswordHash, ScryptCost
 
 SALT_BYTES: Final = 16
 GENERATED_BYTES: Final = 18
 
 
-def hashed(password: bytes, salt: bytes = b"", cost: ScryptCost = PASSWORD_COST) -> PasswordHash:
+def hash_password(
+    password: bytes, salt: bytes = b"", cost: ScryptCost = PASSWORD_COST
+) -> PasswordHash:
     """Hash a password with scrypt. If `salt` is empty, a random salt is generated."""
     salt = salt or secrets.token_bytes(SALT_BYTES)
     digest = hashlib.scrypt(
@@ -50,20 +52,21 @@ def hashed(password: bytes, salt: bytes = b"", cost: ScryptCost = PASSWORD_COST)
     return PasswordHash(salt, digest, cost=cost)
 
 
-def matches(password: bytes, kept: PasswordHash) -> bool:
+def verify_password(password: bytes, kept: PasswordHash) -> bool:
     """Return whether a password matches a stored hash, using a constant-time comparison.
 
     A password read from a file may have trailing whitespace or be encoded in Windows-1252, so its
     normalized form is accepted too.
     """
-    typed = _as_typed(password)
+    typed = _normalized(password)
     tries = (password,) if typed in (password, b"") else (password, typed)
     return any(
-        compare_digest(hashed(each, kept.salt, kept.cost).digest, kept.digest) for each in tries
+        compare_digest(hash_password(each, kept.salt, kept.cost).digest, kept.digest)
+        for each in tries
     )
 
 
-def _as_typed(password: bytes) -> bytes:
+def _normalized(password: bytes) -> bytes:
     try:
         password.decode()
     except UnicodeDecodeError:
@@ -72,7 +75,7 @@ def _as_typed(password: bytes) -> bytes:
     return password.rstrip()
 
 
-def generated() -> str:
+def generate_password() -> str:
     """Return a new random password that is safe to use in a URL."""
     return secrets.token_urlsafe(GENERATED_BYTES)
 
@@ -84,12 +87,12 @@ BYTES_MAX: Final = 1024
 """Maximum size of a password or secret. A longer one is a mistake, such as the wrong file."""
 
 
-def own_user() -> str:
+def user_from_environment() -> str:
     """Return the user name from the environment, or "" if none is set."""
     return os.environ.get(USER, "").rstrip("\r\n")
 
 
-def own_password() -> bytes:
+def password_from_environment() -> bytes:
     """Return the password from the environment, or b"" if none is set.
 
     Raise `ConfigError` if it cannot be read.
@@ -114,7 +117,7 @@ def password_in(text: str, place: str) -> bytes:
     return _secrets_in(text, place)[0]
 
 
-def without_blanks_behind(text: str) -> str:
+def strip_trailing_blanks(text: str) -> str:
     """Strip trailing spaces and tabs from a new password.
 
     They are invisible in a file and users wouldn't type them. A login that includes them still
@@ -125,11 +128,11 @@ def without_blanks_behind(text: str) -> str:
 
 def _read(path: str, place: str) -> str:
     try:
-        with open(expanded(path), "rb") as file:
+        with open(expand_home(path), "rb") as file:
             data = file.read((BYTES_MAX + 2) * LINES_MAX * 4)
     except OSError as error:
         raise ConfigError(f"{place} cannot be read ({error.strerror})") from error
-    return decoded(Path(path), data)
+    return decode_text(Path(path), data)
 
 
 def _secrets_in(text: str, place: str, least: int = 1, most: int = 1) -> tuple[bytes, ...]:
@@ -157,7 +160,7 @@ def _secrets_in(text: str, place: str, least: int = 1, most: int = 1) -> tuple[b
     return found
 
 
-LEAST: Final = {"cluster_secret": 16, "admin_password": 8}
+MIN_LENGTHS: Final = {"cluster_secret": 16, "admin_password": 8}
 """Minimum length of each secret, in characters."""
 LINES_MAX: Final = 10
 
@@ -174,11 +177,11 @@ class Secret:
         self._files = WatchedFiles(self._path)
         self.lines = self._read()  #: the first is sent and all are accepted; empty if unset
 
-    def look(self) -> bool:
+    def reload_if_changed(self) -> bool:
         """Reload the file if it has been replaced. Return whether the secrets changed."""
         before = self.lines
         kept = "cannot reload the secrets; keeping the previous ones: %s"
-        self._files.look(self._load, lambda error: log.error(kept, error))
+        self._files.reload_if_changed(self._load, lambda error: log.error(kept, error))
         return self.lines != before
 
     def _load(self) -> None:
@@ -192,13 +195,13 @@ class Secret:
         elif not text:
             return ()
         if self._name != "cluster_secret":
-            return _secrets_in(without_blanks_behind(text), place, LEAST[self._name])
+            return _secrets_in(strip_trailing_blanks(text), place, MIN_LENGTHS[self._name])
         # surrounding whitespace is never intended
         text = "\n".join(map(str.strip, text.splitlines()))
-        return _secrets_in(text, place, LEAST[self._name], LINES_MAX)
+        return _secrets_in(text, place, MIN_LENGTHS[self._name], LINES_MAX)
 
 
-def own_cluster_secret() -> bytes:
+def cluster_secret_from_environment() -> bytes:
     """Return the cluster secret from the environment, or b"" if it is unset or unreadable."""
     said, path = (
         os.environ.get(variable(name), "") for name in ("cluster_secret", "cluster_secret_file")
@@ -209,7 +212,7 @@ def own_cluster_secret() -> bytes:
     return b""
 
 
-def own_nodes() -> frozenset[str]:
+def node_hosts_from_environment() -> frozenset[str]:
     """Return the host names of the cluster's nodes that are configured in the environment."""
     own = (os.environ.get(variable(name), "") for name in ("advertise_host", "http_host", "host"))
     found = {host.lower() for host in own if host}

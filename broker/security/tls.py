@@ -1,7 +1,7 @@
 """Sans-I/O TLS for clients and nodes.
 
-    received bytes  --`open`-->  plaintext; `take` returns any bytes to send back
-    plaintext       --`seal`-->  bytes to send; buffered until the handshake completes
+    received bytes  --`decrypt`-->  plaintext; `pending_output` returns any bytes to send back
+    plaintext       --`encrypt`-->  bytes to send; buffered until the handshake completes
 
 A failed handshake raises `TlsFault`. Clients and nodes each have their own message for each
 `Fault`.
@@ -26,7 +26,7 @@ from broker.security.certificate_files import (
     is_clean,
     load_chain,
 )
-from broker.system.text_files import expanded
+from broker.system.text_files import expand_home
 
 HANDSHAKE: Final = 0x16
 """First byte of a TLS connection. ZeroMQ starts with 0xFF, and HTTP with a letter."""
@@ -69,7 +69,7 @@ class TlsFault(Exception):
         self.fault, self.told = fault, told
 
 
-_FOUND: Final = {
+_VERIFY_FAULTS: Final = {
     **dict.fromkeys((2, 18, 19, 20, 21, 27), Fault.UNKNOWN_CA),
     **dict.fromkeys((62, 64), Fault.WRONG_NAME),
     9: Fault.NOT_YET_VALID,
@@ -77,7 +77,7 @@ _FOUND: Final = {
 }
 """OpenSSL's X509_V_ERR_* codes for certificates that this side rejected."""
 
-_TOLD: Final = {
+_ALERT_FAULTS: Final = {
     "UNKNOWN_CA": Fault.UNKNOWN_CA,
     "BAD_CERTIFICATE": Fault.REFUSED,
     "CERTIFICATE_EXPIRED": Fault.EXPIRED,
@@ -92,13 +92,13 @@ _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH
 def fault_of(error: ssl.SSLError) -> TlsFault:
     """Convert an `ssl.SSLError` to a `TlsFault`."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return TlsFault(_FOUND.get(error.verify_code, Fault.OTHER), error.verify_message)
+        return TlsFault(_VERIFY_FAULTS.get(error.verify_code, Fault.OTHER), error.verify_message)
     reason = error.reason or str(error)
     if reason in _NO_TLS:
         return TlsFault(Fault.CLEAR_TEXT, "the other side does not use TLS")
     if "_ALERT_" in reason:
         alert = reason.partition("_ALERT_")[2]
-        return TlsFault(_TOLD.get(alert, Fault.OTHER), _words(alert), told=True)
+        return TlsFault(_ALERT_FAULTS.get(alert, Fault.OTHER), _words(alert), told=True)
     return TlsFault(Fault.OTHER, _words(reason))
 
 
@@ -124,12 +124,12 @@ class Tls:
         self._early: list[bytes] = []  #: plaintext buffered until the handshake completes
         self.ready = False  #: the handshake has completed
         if host is not None:
-            self._shake()
+            self._do_handshake()
 
-    def open(self, data: bytes) -> bytes:
+    def decrypt(self, data: bytes) -> bytes:
         """Decrypt received bytes and return the plaintext.
 
-        Raise `TlsFault` on failure; `take` then returns the alert to send to the other side.
+        Raise `TlsFault` on failure; `pending_output` then returns the alert to send to the other side.
         """
         if not self._begun:
             if data[0] not in (HANDSHAKE, ALERT):
@@ -137,10 +137,10 @@ class Tls:
             self._begun = True
         if len(data) > PIECE_BYTES:
             pieces = range(0, len(data), PIECE_BYTES)
-            return b"".join([self.open(data[at : at + PIECE_BYTES]) for at in pieces])
+            return b"".join([self.decrypt(data[at : at + PIECE_BYTES]) for at in pieces])
         incoming, tls, buffer = self._incoming, self._object, self._buffer
         incoming.write(data)
-        if not self.ready and not self._shake():
+        if not self.ready and not self._do_handshake():
             return b""
         at, whole = 0, b""
         # OpenSSL consumes all input, even an incomplete record.
@@ -161,7 +161,7 @@ class Tls:
         said = bytes(buffer[:at])
         return whole + said if whole else said
 
-    def seal(self, *data: bytes) -> bytes:
+    def encrypt(self, *data: bytes) -> bytes:
         """Encrypt data for sending. Until the handshake completes, buffer it and return b""."""
         if not self.ready:
             self._early += data
@@ -179,7 +179,7 @@ class Tls:
             return self._outgoing.read()
         return b"".join((*sealed, self._outgoing.read()))
 
-    def take(self) -> bytes:
+    def pending_output(self) -> bytes:
         """Return pending protocol bytes to send, such as handshake messages."""
         return self._outgoing.read() if self._outgoing.pending else b""
 
@@ -187,7 +187,7 @@ class Tls:
         """Return the other side's certificate, or {} if it was not verified."""
         return self._object.getpeercert() or {}  # type: ignore[return-value]
 
-    def _shake(self) -> bool:
+    def _do_handshake(self) -> bool:
         try:
             self._object.do_handshake()
         except ssl.SSLWantReadError:
@@ -204,7 +204,7 @@ class Tls:
 # --- Contexts: certificates to present and CAs to trust -----------
 
 
-class Trust(NamedTuple):
+class TlsFiles(NamedTuple):
     """The paths of one side's TLS files. Each is "" if unset."""
 
     ca: str = ""  #: PEM file or directory of trusted CAs; "" for the system's CAs
@@ -212,7 +212,7 @@ class Trust(NamedTuple):
     key: str = ""  #: the private key; "" if it is in the certificate file
 
 
-def client_context(trust: Trust, names: Trust) -> ssl.SSLContext:
+def client_context(trust: TlsFiles, names: TlsFiles) -> ssl.SSLContext:
     """Return a context for outgoing connections. Raise `ConfigError` if a file is unusable.
 
     `names` holds the name of each file's setting, for error messages.
@@ -224,15 +224,15 @@ def client_context(trust: Trust, names: Trust) -> ssl.SSLContext:
     if os.path.isdir(trust.ca):
         context.load_verify_locations(capath=trust.ca)
     elif trust.ca:
-        _believe(context, trust.ca, names.ca)
+        _load_ca_file(context, trust.ca, names.ca)
     else:
         context.load_default_certs()
     if trust.cert:
-        show(context, trust, names)
+        load_certificate(context, trust, names)
     return context
 
 
-def _believe(context: ssl.SSLContext, path: str, name: str) -> None:
+def _load_ca_file(context: ssl.SSLContext, path: str, name: str) -> None:
     """Load the trusted CAs from a file."""
     data = _read(path, name)
     certificates = blocks_in(data).certificates
@@ -250,12 +250,12 @@ def _believe(context: ssl.SSLContext, path: str, name: str) -> None:
         ) from error
 
 
-def server_context(trust: Trust, names: Trust) -> ssl.SSLContext:
+def server_context(trust: TlsFiles, names: TlsFiles) -> ssl.SSLContext:
     """Return a context for incoming connections. Raise `ConfigError` if a file is unusable."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _set_up(context)
     context.num_tickets = 0  # session resumption is not used
-    show(context, trust, names)
+    load_certificate(context, trust, names)
     return context
 
 
@@ -265,7 +265,7 @@ def _set_up(context: ssl.SSLContext) -> None:
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
 
 
-def show(context: ssl.SSLContext, trust: Trust, names: Trust) -> None:
+def load_certificate(context: ssl.SSLContext, trust: TlsFiles, names: TlsFiles) -> None:
     """Load a certificate and key into a context. Raise `ConfigError` if a file is unusable."""
     cert = _read(trust.cert, names.cert)
     key = _read(trust.key, names.key) if trust.key else cert
@@ -319,11 +319,11 @@ def _check(path: str, name: str, data: bytes, wanted: str) -> None:
 # --- Client contexts --------
 
 
-NAMES_IN_URL: Final = Trust("URL option ca:", "URL option cert:", "URL option key:")
-_contexts: dict[Trust, tuple[object, ssl.SSLContext]] = {}
+NAMES_IN_URL: Final = TlsFiles("URL option ca:", "URL option cert:", "URL option key:")
+_contexts: dict[TlsFiles, tuple[object, ssl.SSLContext]] = {}
 
 
-def context_for(trust: Trust) -> ssl.SSLContext:
+def context_for(trust: TlsFiles) -> ssl.SSLContext:
     """Return the process-wide client context for these files, reloading them if they changed.
 
     If the files are unusable, return the previous context, or raise `ConfigError` if there is none.
@@ -331,8 +331,8 @@ def context_for(trust: Trust) -> ssl.SSLContext:
     names = NAMES_IN_URL
     if not trust.ca and os.environ.get(CA_VARIABLE):
         trust, names = trust._replace(ca=os.environ[CA_VARIABLE]), names._replace(ca=CA_VARIABLE)
-    trust = Trust(*map(expanded, trust))
-    state = state_of(trust)
+    trust = TlsFiles(*map(expand_home, trust))
+    state = file_signature(trust)
     known = _contexts.get(trust)
     if known is not None and known[0] == state:
         return known[1]
@@ -346,7 +346,7 @@ def context_for(trust: Trust) -> ssl.SSLContext:
     return context
 
 
-def state_of(paths: Iterable[str]) -> object:
+def file_signature(paths: Iterable[str]) -> object:
     """Return a value that changes when any of the files is replaced. Empty paths are ignored."""
     found: list[object] = []
     for path in filter(None, paths):
@@ -361,9 +361,9 @@ class WatchedFiles:
 
     def __init__(self, *paths: str) -> None:
         self._paths = paths
-        self._state = self._failed = self._told = state_of(paths)
+        self._state = self._failed = self._reported = file_signature(paths)
 
-    def look(
+    def reload_if_changed(
         self,
         load: Callable[[], None],
         complain: Callable[[ConfigError], None],
@@ -377,14 +377,14 @@ class WatchedFiles:
         immediately. Loading is retried on every call, because permissions may change or a
         certificate may become valid.
         """
-        state = state_of(self._paths)
+        state = file_signature(self._paths)
         if state == self._state:
             return False
         try:
             load()
         except ConfigError as error:
-            if at_once or (state == self._failed and state != self._told):
-                self._told = state
+            if at_once or (state == self._failed and state != self._reported):
+                self._reported = state
                 complain(error)
             self._failed = state
             return False
@@ -397,7 +397,7 @@ def expected_name(host: str) -> str:
     return host.partition("%")[0].rstrip(".")
 
 
-def sentence(texts: Mapping[Fault, str], fault: TlsFault, *, told: bool, **names: str) -> str:
+def fault_message(texts: Mapping[Fault, str], fault: TlsFault, *, told: bool, **names: str) -> str:
     """Return the message in `texts` for a fault, falling back to the one for `OTHER`.
 
     `told` is true if `texts` describes faults that the other side detected, and false if it
@@ -436,7 +436,7 @@ def client_fault(fault: TlsFault, host: str, *, ca: str = "") -> str:
     """Return a client's error message for a TLS failure. `ca` is the CA file that it trusts."""
     ca = ca or os.environ.get(CA_VARIABLE, "")
     unknown = f"{ca} does not contain the CA" if ca else "this system does not trust the CA"
-    text = sentence(
+    text = fault_message(
         _FOR_CLIENTS, fault, told=False, host=host, unknown=unknown, variable=CA_VARIABLE
     )
     return f"reachable, but {text}"

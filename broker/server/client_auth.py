@@ -7,9 +7,9 @@ import secrets
 from typing import Final
 
 from broker.config import Config
-from broker.security.credentials import admin_password, hashed
-from broker.server.audit_lines import AuditLines
-from broker.server.exposure import OF_FOUNDERS, is_local
+from broker.security.credentials import admin_password, hash_password
+from broker.server.audit_writer import AuditWriter
+from broker.server.exposure import ADMIN_PASSWORD_OPTION, is_local
 from broker.server.net.router_socket import Port
 from broker.sessions.logins import ClientAuth, Origin
 
@@ -17,19 +17,19 @@ OWN_KEY_BYTES: Final = 32
 log = logging.getLogger("raftmq.node")
 
 
-def client_auth(config: Config, clients: Port, audit: AuditLines, *, founds: bool) -> ClientAuth:
+def client_auth(config: Config, clients: Port, audit: AuditWriter, *, founds: bool) -> ClientAuth:
     """Return the settings and callbacks that the engine needs to authenticate clients."""
     admin = admin_password(config)
     return ClientAuth(
         origin=lambda identity: Origin(*clients.origin(identity)),
         own_key=secrets.token_bytes(OWN_KEY_BYTES),
-        admin=hashed(admin) if admin else None,
+        admin=hash_password(admin) if admin else None,
         is_safe=not config.missing_security,
         founds=founds and not config.missing_security,
         audit=audit.write,
         recorded=audit.records,
         resets_admin=config.reset_admin,
-        lacks=tuple(name for name in config.missing_security if name != OF_FOUNDERS),
+        lacks=tuple(name for name in config.missing_security if name != ADMIN_PASSWORD_OPTION),
         is_alone=is_local(config.peer_host),
         warn=log.warning,
         handshakes_waiting=clients.handshakes_waiting,

@@ -15,9 +15,9 @@ The engine receives frames and ticks, and returns frames to send and data to wri
       end()        apply, effects
       peer_frames(), part_frames(), client_frames()          -> sent last
 
-If `is_short` is true after `begin`, there is nothing to send before `promise` or after `end`.
+If `is_short` is true after `begin`, there is nothing to send before `acknowledge_writes` or after `end`.
 
-The steps are implemented in `turns.py`. `node.py` and the simulation drive the engine in the same
+The steps are implemented in `iteration.py`. `node.py` and the simulation drive the engine in the same
 way.
 """
 
@@ -30,30 +30,35 @@ import msgspec
 from broker.cluster import election_order
 from broker.cluster.clock import Clock
 from broker.cluster.cluster import Cluster
-from broker.cluster.handover import Leaving
+from broker.cluster.handover import LeadershipHandover
 from broker.cluster.leaders import Leaders
 from broker.cluster.leadership import ShardLeadership
-from broker.cluster.limits import LimitUpdates
-from broker.cluster.members.changes import Changes
-from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, decode_ask, encode_join
+from broker.cluster.limits import LimitPropagator
+from broker.cluster.members.changes import MembershipChanges
+from broker.cluster.members.identity import (
+    ClusterIdentity,
+    JoinAnswer,
+    decode_join_request,
+    encode_join,
+)
 from broker.config import Config, Peer
 from broker.metadata.users import UserRecord
 from broker.protocol import MEMORY_SHARD
 from broker.queues.machine import QueueMachine
-from broker.server.peer_frames import PeerRecords
-from broker.server.pressure_updates import PressureUpdates
+from broker.server.fast_path import FollowerFastPath
+from broker.server.iteration import IterationRunner
+from broker.server.peer_frames import PeerDispatcher
+from broker.server.periodic import PeriodicWork
+from broker.server.pressure_updates import PressureUpdater
 from broker.server.services import MACHINES, OBSERVERS, SERVICES
-from broker.server.short_turns import ShortTurns
-from broker.server.turns import Turns
-from broker.server.upkeep import Upkeep
 from broker.sessions.audit_log import AuditLog
 from broker.sessions.clients import Clients
 from broker.sessions.combined_status import GatheredStatus
-from broker.sessions.logins import LOCAL, Check, ClientAuth, Logins
+from broker.sessions.logins import LOCAL, Authenticator, Check, ClientAuth
 from broker.sessions.metadata_changes import MetadataChanges
-from broker.sessions.queries import BackupQuestions
+from broker.sessions.queries import BackupQueries
 from broker.sessions.sessions import LocalSessions
-from broker.shard.limits import values_of
+from broker.shard.limits import limits_as_dict
 from broker.shard.maintenance import Maintenance
 from broker.shard.memory import MemoryShard
 from broker.shard.opening import new_machine, open_shard, open_shards
@@ -63,13 +68,13 @@ from broker.wire.features import Feature
 from broker.wire.peers import Leads
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import ClusterStatus, NodeStatus
-from raftlog.chance import Chance
 from raftlog.messages import Membership
+from raftlog.randomness import RandomSource
 from raftlog.storage import GroupStore
 
 IDLE_HEARTBEAT_TICKS = 16
 """Heartbeat interval of idle shards, in ticks."""
-TICKS_AT_ONCE = 4
+IDLE_TICKS_MAX = 4
 """Maximum number of ticks that an idle node may process in one call."""
 
 STOPPED_CHARACTERS_MAX = 300
@@ -88,7 +93,7 @@ class Engine:
         boot: int,
         now_ms: int,
         store: GroupStore,
-        random: Chance,
+        random: RandomSource,
         cluster_id: bytes = b"",
         first_nodes: Sequence[Peer] = (),
         log: Callable[[str], None] = lambda text: None,
@@ -130,7 +135,7 @@ class Engine:
             now_ms=now_ms,
             shards=self.shards,
             memory=MemoryShard(memory, memory[QueueMachine], config.volatile_messages_max),
-            leaders=Leaders(homes.tell_all),
+            leaders=Leaders(homes.broadcast),
             log=log,
             detail=detail,
             id=cluster_id,
@@ -140,31 +145,31 @@ class Engine:
         cluster.unsent_bytes = unsent_bytes
         self.counters = cluster.counters
         self.disk = cluster.disk_speed
-        self.wrote = self.disk.wrote
+        self.record_write = self.disk.record_write
         """Call after each write with its duration in microseconds."""
         self._clients = clients = Clients(cluster, homes, (*SERVICES, *OBSERVERS), auth)
-        self.backups = BackupQuestions(clients.questions, config.shards, wake)
-        self._peers = peers = PeerRecords(cluster, clients, self._open_group)
+        self.backups = BackupQueries(clients.questions, config.shards, wake)
+        self._peers = peers = PeerDispatcher(cluster, clients, self._open_group)
         self._sender, self._receiver = peers.sender, peers.receiver
-        self._limiter = limiter = LimitUpdates(cluster)
+        self._limiter = limiter = LimitPropagator(cluster)
         handshake, expiry, services = clients.handshake, clients.expiry, clients.services
         self._metadata = MetadataChanges(handshake, expiry, limiter, services)
-        lead = (clients.first_admin.lead, expiry.end_in, *services.lead)
+        lead = (clients.first_admin.lead, expiry.remove_closed_sessions_in, *services.lead)
         self._leadership = ShardLeadership(cluster, limiter, lead)
-        self._leaving = Leaving(cluster, self._leadership)
-        self._upkeep = Upkeep(cluster, clients, peers, self._leadership, limiter)
-        self._housekeeping = Maintenance(config, self.shards)
+        self._leaving = LeadershipHandover(cluster, self._leadership)
+        self._upkeep = PeriodicWork(cluster, clients, peers, self._leadership, limiter)
+        self._maintenance = Maintenance(config, self.shards)
         self.pressure = cluster.pressure
-        self.note_resources = PressureUpdates(cluster, self._housekeeping, self._leadership).update
+        self.note_resources = PressureUpdater(cluster, self._maintenance, self._leadership).update
         self._clock = Clock(cluster)
-        self._short_turns = ShortTurns(cluster)
-        self._turns = turns = Turns(
+        self._short_turns = FollowerFastPath(cluster)
+        self._turns = turns = IterationRunner(
             cluster,
             store,
             clients,
             peers,
             clock=self._clock,
-            housekeeping=self._housekeeping,
+            housekeeping=self._maintenance,
             leadership=self._leadership,
             metadata=self._metadata,
             short_turns=self._short_turns,
@@ -172,9 +177,9 @@ class Engine:
         # Bind the steps directly, because wrapper methods would add calls to every loop iteration.
         self.has_work, self.begin = turns.has_work, turns.begin
         self.apply_durable = turns.apply_durable
-        self.wait_for_disk, self.meanwhile = turns.wait_for_disk, turns.meanwhile
-        self.promise, self.end = turns.promise, turns.end
-        self._metadata.restored()
+        self.wait_for_disk, self.run_during_write = turns.wait_for_disk, turns.run_during_write
+        self.acknowledge_writes, self.end = turns.acknowledge_writes, turns.end
+        self._metadata.on_snapshot_restored()
 
     @property
     def node(self) -> str:
@@ -191,19 +196,19 @@ class Engine:
     def client_frame(self, identity: bytes, frame: bytes) -> None:
         """Process a frame from a client."""
         self._cluster.idle = False
-        self._clients.take(identity, frame)
+        self._clients.handle_frame(identity, frame)
 
-    def checks(self) -> list[Check]:
+    def password_checks(self) -> list[Check]:
         """Return the password checks to run outside the engine. Report results with `checked`."""
-        return self.logins.checks()
+        return self.logins.take_checks()
 
-    def checked(self, number: int, right: PasswordHash | None) -> None:
+    def finish_password_check(self, number: int, right: PasswordHash | None) -> None:
         """Record the result of a password check. `right` is the hash that matched, if any."""
         self._cluster.idle = False
-        self.logins.checked(number, right)
+        self.logins.on_check_result(number, right)
 
     @property
-    def logins(self) -> Logins:
+    def logins(self) -> Authenticator:
         """The component that authenticates users."""
         return self._clients.handshake.logins
 
@@ -227,7 +232,7 @@ class Engine:
 
     def client_lost(self, identity: bytes) -> None:
         """Drop the link to a client that the transport can no longer reach."""
-        self._clients.lost(identity)
+        self._clients.on_connection_lost(identity)
 
     def peer_frame(self, data: bytes) -> None:
         """Process a frame from a peer."""
@@ -242,12 +247,12 @@ class Engine:
             peer.leaving = True  # until the peer reports otherwise
             peer.reset_ms = self.now_ms
             peer.busy_until_ms = 0
-            waits = election_order.waits(self._cluster, node)
+            waits = election_order.campaign_delays(self._cluster, node)
             for number, shard in self.shards.items():
                 shard.raft.peer_lost(peer.raft_id, waits.get(number))
-            self._sender.lost(node)
+            self._sender.fail_offers_to(node)
 
-    def expect(self, frame_bytes: int) -> bool:
+    def prepare_for_frame(self, frame_bytes: int) -> bool:
         """Prepare to process a frame of the given size. Return whether to send peer frames first.
 
         On a busy machine, processing a large frame can take longer than the followers' election
@@ -270,9 +275,9 @@ class Engine:
             unix_ms = self._cluster.clock_ms + now_ms - self._cluster.now_ms
         self._cluster.now_ms = now_ms
         self.flush()
-        self._clock.look(unix_ms)
+        self._clock.update(unix_ms)
         self.disk.tick(ticks * self._config.tick_ms)
-        is_writing = self._turns.keeps_house_later = self.disk.is_writing
+        is_writing = self._turns.maintenance_deferred = self.disk.is_writing
         if not is_writing:
             self._turns.drop_groups()
         self._leadership.excuse_busy_peers()
@@ -284,8 +289,8 @@ class Engine:
                 for _ in range(ticks):
                     raft.tick()
             shard.full = False
-        if not is_writing and not (ticks > 1 and self._housekeeping.can_wait(now_ms)):
-            self._housekeeping.tick(now_ms)
+        if not is_writing and not (ticks > 1 and self._maintenance.can_wait(now_ms)):
+            self._maintenance.tick(now_ms)
         if self._peers.detours.tick():
             self._leadership.announce()
         self._upkeep.tick()
@@ -305,7 +310,7 @@ class Engine:
     def pass_time(self, unix_ms: int) -> None:
         """Make the next loop iteration run shard timers that expired since the last tick."""
         self._cluster.idle = False
-        self._clock.look(unix_ms)
+        self._clock.update(unix_ms)
         self._upkeep.timekeeper.tick()
 
     def _pass_ticks(self, ticks: int) -> bool:
@@ -316,7 +321,7 @@ class Engine:
         """
         cluster = self._cluster
         cluster.ticks, cluster.passed = cluster.ticks + ticks, ticks
-        heartbeat_due = cluster.is_turn_of(IDLE_HEARTBEAT_TICKS)
+        heartbeat_due = cluster.is_tick_due(IDLE_HEARTBEAT_TICKS)
         return not heartbeat_due and not cluster.lacks(Feature.FEWER_HEARTBEATS)
 
     def idle_ticks(self) -> int:
@@ -329,7 +334,7 @@ class Engine:
         shards = [shard.machine for shard in self.shards.values() if shard.in_service]
         due_ms = [due for machine in (*shards, cluster.memory.machine) if (due := machine.due_ms())]
         left_ms = min(due_ms, default=cluster.unix_ms + 1_000_000) - cluster.unix_ms
-        return max(1, min(TICKS_AT_ONCE, left_ms // self._config.tick_ms))
+        return max(1, min(IDLE_TICKS_MAX, left_ms // self._config.tick_ms))
 
     @property
     def low_priority(self) -> bool:
@@ -370,7 +375,7 @@ class Engine:
 
     @property
     def is_short(self) -> bool:
-        """See `Turns.is_short`."""
+        """See `IterationRunner.is_short`."""
         return self._turns.is_short
 
     def peer_frames(self) -> list[tuple[str, bytes]]:
@@ -397,13 +402,14 @@ class Engine:
                 frames += [(node, frame) for frame in parts]
         return frames
 
-    def last_frames(self, why: str) -> list[tuple[str, bytes]]:
+    def shutdown_frames(self, why: str) -> list[tuple[str, bytes]]:
         """Return the frames that notify peers why this node is stopping permanently."""
         cluster = self._cluster
         said = Leads([], leaving=True, passes_on=True, stopped=why[:STOPPED_CHARACTERS_MAX])
         topology = cluster.shard_zero.applied
         return [
-            (node, peer.apart(cluster.head, topology, said)) for node, peer in cluster.peers.items()
+            (node, peer.unsequenced_frame(cluster.head, topology, said))
+            for node, peer in cluster.peers.items()
         ]
 
     def client_frames(self) -> list[tuple[bytes, bytes]]:
@@ -418,26 +424,26 @@ class Engine:
         return self._cluster.dismissed
 
     @property
-    def changes(self) -> Changes:
+    def changes(self) -> MembershipChanges:
         """The membership changes that operators have requested."""
         return self._peers.changes
 
-    def join_answer(self, frame: bytes, charter: ClusterIdentity) -> bytes:
+    def handle_join_request(self, frame: bytes, charter: ClusterIdentity) -> bytes:
         """Return the response to a new node's join request."""
         try:
-            ask = decode_ask(frame)
+            ask = decode_join_request(frame)
         except msgspec.DecodeError as error:
             self.counters.malformed_frames += 1
             return encode_join(JoinAnswer(f"malformed join request: {error}"))
-        return encode_join(self._peers.roster.answer(ask, charter))
+        return encode_join(self._peers.roster.handle_join_request(ask, charter))
 
     def cluster_exists(self) -> bool:
         """See `Cluster.exists`."""
         return self._cluster.exists()
 
-    def decides_alone(self) -> bool:
-        """See `Cluster.decides_alone`."""
-        return self._cluster.decides_alone()
+    def is_only_voter(self) -> bool:
+        """See `Cluster.is_only_voter`."""
+        return self._cluster.is_only_voter()
 
     def endpoints(self) -> dict[str, tuple[str, int]]:
         """Return the (host, port) of every node that this node may send frames to."""
@@ -455,7 +461,7 @@ class Engine:
 
     def limits(self) -> dict[str, int]:
         """Return the cluster's limits by name, from this node's replica of the metadata."""
-        return values_of(self._limiter.limits)
+        return limits_as_dict(self._limiter.limits)
 
     def change_limits(self, changes: Mapping[str, int]) -> str:
         """Request a change of limits. Return the reason if it is rejected, otherwise "".
@@ -470,21 +476,21 @@ class Engine:
 
     def status(self) -> NodeStatus:
         """Return this node's full status."""
-        return self.look()()
+        return self.capture_status()()
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
         """Query all nodes and call `then` with the combined responses within about a second."""
         open_to = self._open_to_everybody()
 
         def told(gathered: GatheredStatus) -> None:
-            make = gathered.look
+            make = gathered.build_local_status
             look = lambda: msgspec.structs.replace(make(), open_to_everybody=open_to)  # noqa: E731
-            then(gathered._replace(look=look))
+            then(gathered._replace(build_local_status=look))
 
         self._clients.inspector.gather(what, told)
         self._wake()
 
-    def look(self) -> Callable[[], NodeStatus]:
+    def capture_status(self) -> Callable[[], NodeStatus]:
         """Capture the node's state and return a thread-safe function that builds its `status`."""
-        make, open_to = self._clients.status.look(), self._open_to_everybody()
+        make, open_to = self._clients.status.capture_status(), self._open_to_everybody()
         return lambda: msgspec.structs.replace(make(), open_to_everybody=open_to)

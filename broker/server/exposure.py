@@ -23,13 +23,13 @@ from raftlog.store.peek import peek
 SECURED: Final = "secured"
 """Store key that records the last known security state, on or off."""
 ON, OFF = b"1", b"0"
-SURE_S: Final = 10.0
+CONFIRM_OFF_S: Final = 10.0
 """How long an up-to-date node must see security turned off before it stores that state."""
 
 OPEN: Final = "anyone who can reach this node has full access without logging in"
 
 
-OF_FOUNDERS: Final = "--admin-password-file"
+ADMIN_PASSWORD_OPTION: Final = "--admin-password-file"
 """The option that creates the first user. A cluster that already has users doesn't need it."""
 
 
@@ -55,23 +55,23 @@ def is_local(host: str) -> bool:
     return all(ip_address(str(place[0]).partition("%")[0]).is_loopback for *_, place in found)
 
 
-def listens_to_others(config: Config) -> bool:
+def is_remotely_reachable(config: Config) -> bool:
     """Return whether any of the node's ports is reachable from another machine."""
     return not all(map(is_local, {config.host, config.peer_host, config.http_host}))
 
 
-def open_text(config: Config) -> str:
+def exposure_warning(config: Config) -> str:
     """Return the warning for an unsecured node, including how to secure it."""
     missing = ", ".join(config.missing_security)
     return f"{OPEN}: {f'set {missing}' if missing else 'run `raftmq security on`'}"
 
 
-def refuse_open(config: Config) -> str:
+def check_exposure(config: Config) -> str:
     """Check the security settings and return a description of who can use the node.
 
     Raise `ConfigError` if `require_security` is set and a required setting is missing.
     """
-    if not listens_to_others(config):
+    if not is_remotely_reachable(config):
         return "only this machine can reach the node"
     stored = peek(Path(config.data_dir), SECURED)
     is_new = stored is None
@@ -80,14 +80,14 @@ def refuse_open(config: Config) -> str:
     if config.require_security:
         # A joining node learns from the cluster whether users exist.
         needs_none = is_on or (is_new and bool(config.join))
-        lacks = [name for name in missing if not (needs_none and name == OF_FOUNDERS)]
+        lacks = [name for name in missing if not (needs_none and name == ADMIN_PASSWORD_OPTION)]
         if lacks:
             raise ConfigError(
                 f"--require-security: {OPEN}: set {', '.join(lacks)}, or listen only on 127.0.0.1"
             )
     if is_on or (is_new and not missing):
         return "clients must log in"
-    return f"warning: {open_text(config)}"
+    return f"warning: {exposure_warning(config)}"
 
 
 class Exposure:
@@ -104,7 +104,7 @@ class Exposure:
     ) -> None:
         """Load the stored security state, or initialize it.
 
-        `is_secured` and `is_ready` are not called before the first `look`, `is_on` or `text`.
+        `is_secured` and `is_ready` are not called before the first `persist_state`, `is_on` or `warning`.
 
         Args:
             config: The node's settings.
@@ -117,42 +117,42 @@ class Exposure:
         self._config, self._kept = config, kept
         self._secured, self._is_ready = is_secured, is_ready
         stored = kept.read_meta(SECURED)
-        self._believed = secured if stored is None else stored == ON
+        self._stored_on = secured if stored is None else stored == ON
         if stored is None:
             kept.write_meta(SECURED, ON if secured else OFF)
         self._off_since: float | None = None
-        self._listens = listens_to_others(config)
+        self._listens = is_remotely_reachable(config)
         self._is_alone = is_local(config.peer_host)
 
     @property
     def is_expected(self) -> bool:
         """Whether security was last known to be on, or will be on in a new cluster."""
-        return self._believed
+        return self._stored_on
 
-    def look(self) -> None:
+    def persist_state(self) -> None:
         """Persist the security state, which the next start needs before it reaches any peer."""
         now = self._secured()
-        if now == self._believed or not (now or self._is_ready()):
+        if now == self._stored_on or not (now or self._is_ready()):
             self._off_since = None
             return
         if not now:
             self._off_since = self._off_since or time.monotonic()
-            if time.monotonic() - self._off_since < SURE_S:
+            if time.monotonic() - self._off_since < CONFIRM_OFF_S:
                 return
-        self._believed, self._off_since = now, None
+        self._stored_on, self._off_since = now, None
         self._kept.write_meta(SECURED, ON if now else OFF)
 
     def is_on(self) -> bool:
         """Return whether security is on. Just after a restart, the stored state applies."""
-        return self._believed or self._secured()
+        return self._stored_on or self._secured()
 
-    def asks_proofs(self) -> bool:
+    def requires_peer_auth(self) -> bool:
         """Return whether peers must authenticate with the cluster secret."""
         lacks = not (self._config.tls_cert and self._config.has_secret("cluster_secret"))
         return self.is_on() and not (lacks and self._is_alone)
 
-    def text(self) -> str:
+    def warning(self) -> str:
         """Return a warning if other machines can use the node without logging in, otherwise ""."""
         if not self._listens or self.is_on():
             return ""
-        return open_text(self._config)
+        return exposure_warning(self._config)

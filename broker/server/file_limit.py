@@ -25,7 +25,7 @@ def raise_limit() -> int:
     return soft
 
 
-def shortage(limit: int, sessions_max: int) -> str:
+def file_limit_warning(limit: int, sessions_max: int) -> str:
     """Return a warning if the open file limit is too low for `sessions_max`, otherwise ""."""
     if limit == resource.RLIM_INFINITY or limit >= sessions_max + SPARE:
         return ""

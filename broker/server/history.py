@@ -3,7 +3,7 @@
     cumulative counters --every 10 s, minus the previous values--> row --after an hour--> dropped
 
 Each node counts only the work it does as a leader, so the sum over all nodes is the cluster total.
-A restarted node starts empty, and its peers report its earlier rows (`ended_hours.py`). Use
+A restarted node starts empty, and its peers report its earlier rows (`peer_statistics.py`). Use
 Prometheus for longer periods.
 """
 
@@ -20,16 +20,16 @@ from broker.cache.metrics import CacheCounts
 from broker.cluster.cluster import Cluster
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
-from broker.server.ended_hours import HOURS, ROW_MS, ROWS, EndedHours
+from broker.server.peer_statistics import HOURS, ROW_MS, ROWS, PeerStatistics
 from broker.sessions.inspector import COPIES
 from broker.sessions.lost_clients_log import LostWorkers
 from broker.sessions.service import Host, Service
-from broker.shard.limits import values_of
+from broker.shard.limits import limits_as_dict
 from broker.version import __version__
 from broker.wire.status import Hour, Signs
 from raftlog.ready import Status
 
-LATELY: Final = 30
+RECENT_ROWS: Final = 30
 """Number of rows that `Signs` treats as recent (5 minutes)."""
 MINUTE: Final = 60_000 // ROW_MS
 
@@ -67,7 +67,7 @@ class History:
         """Return whether a row has ended or the clock was set back."""
         return unix_ms // ROW_MS != self.newest
 
-    def note(self, unix_ms: int, totals: dict[str, int]) -> None:
+    def complete_row(self, unix_ms: int, totals: dict[str, int]) -> None:
         """Complete a row. `totals` has every column; those in `SUMS` are cumulative."""
         now = unix_ms // ROW_MS
         steps = now - self.newest
@@ -89,14 +89,14 @@ class History:
         published, delivered, acked, ready = (self._columns[name].tolist() for name in SHOWN)
         return Hour(self.newest, published, delivered, acked, ready, boot)
 
-    def lately(self, name: str, rows: int = LATELY) -> int:
+    def recent_sum(self, name: str, rows: int = RECENT_ROWS) -> int:
         """Return the sum of a column over the most recent rows."""
         return sum(self._columns[name][-rows:])
 
     def growth(self, name: str) -> int:
         """Return how much a gauge has grown in 5 minutes, or 0 if there are too few rows."""
         column = self._columns[name]
-        return max(0, column[-1] - column[-LATELY]) if len(column) >= LATELY else 0
+        return max(0, column[-1] - column[-RECENT_ROWS]) if len(column) >= RECENT_ROWS else 0
 
 
 class HistoryService(Service):
@@ -105,39 +105,44 @@ class HistoryService(Service):
     def __init__(self, host: Host) -> None:
         self._cluster = host.cluster
         self._history = History()
-        self._ended = EndedHours(host.cluster, host.ask_nodes)
+        self._ended = PeerStatistics(host.cluster, host.ask_nodes)
         self._files = (0, 0)
 
-    def look_after(self) -> None:
-        self._ended.look_after()
+    def run_maintenance(self) -> None:
+        self._ended.poll_nodes()
         if self._history.is_due(self._cluster.unix_ms):
-            self._history.note(self._cluster.unix_ms, _totals(self._cluster))
-            self._files = files()
+            self._history.complete_row(self._cluster.unix_ms, _totals(self._cluster))
+            self._files = open_file_usage()
 
-    def look(self) -> Callable[[], dict[str, Any]]:
-        seen = {"signs": self.signs(), "limits": values_of(self._cluster.shard_zero.machine.limits)}
+    def capture_status(self) -> Callable[[], dict[str, Any]]:
+        seen = {
+            "signs": self.signs(),
+            "limits": limits_as_dict(self._cluster.shard_zero.machine.limits),
+        }
         return lambda: seen
 
-    def known(self, what: str) -> dict[str, Any]:
+    def build_report(self, what: str) -> dict[str, Any]:
         if what == COPIES:
             return {"ended": self._ended.copies()}
         if what not in ("status", HOURS):
             return {}
         node = self._cluster.node
         hours = {node: self._history.hour(self._cluster.boot)}
-        known: dict[str, Any] = {"hours": hours, "ended": self._ended.told()}
+        known: dict[str, Any] = {"hours": hours, "ended": self._ended.unreachable_copies()}
         return known if what == HOURS else {**known, "signs": {node: self.signs()}}
 
     def signs(self) -> Signs:
         """Return this node's health indicators."""
         history, counters, pressure = self._history, self._cluster.counters, self._cluster.pressure
         (files_open, files_max), disk = self._files, self._cluster.disk_speed
-        commits, since_ms = history.lately("commits"), self._cluster.unix_ms - DAY_MS
+        commits, since_ms = history.recent_sum("commits"), self._cluster.unix_ms - DAY_MS
         return Signs(
-            commit_ms=round(history.lately("commit_us") / commits / 1000, 1) if commits else 0.0,
-            elections=history.lately("elections"),
-            cache_lapses=history.lately("cache_lapses"),
-            snapshots_failed=history.lately("snapshots_failed", ROWS),
+            commit_ms=round(history.recent_sum("commit_us") / commits / 1000, 1)
+            if commits
+            else 0.0,
+            elections=history.recent_sum("elections"),
+            cache_lapses=history.recent_sum("cache_lapses"),
+            snapshots_failed=history.recent_sum("snapshots_failed", ROWS),
             lock_waiters_more=history.growth("lock_waiters"),
             damaged_records=counters.damaged_records,
             audits_different=counters.audits_different,
@@ -145,7 +150,7 @@ class HistoryService(Service):
             disk_free=counters.disk_free,
             version=__version__,
             behind={
-                number: self._lacks(shard.raft.status())
+                number: self._follower_lag(shard.raft.status())
                 for number, shard in self._cluster.shards.items()
                 if shard.in_service
             },
@@ -154,18 +159,18 @@ class HistoryService(Service):
             write_ms=round(disk.write_us / 1000, 1),
             files_open=files_open,
             files_max=files_max,
-            tasks_lost=history.lately("tasks_lost", ROWS),
+            tasks_lost=history.recent_sum("tasks_lost", ROWS),
             lost_workers=[each for each in counters.of(LostWorkers).last if each.at_ms > since_ms],
             no_room=pressure.rejection,
             store_free=counters.store_free,
             resources=list(pressure.report.gauges),
             usage=pressure.usage,
-            throttled=min(1.0, round(history.lately("throttled_ms", MINUTE) / 60_000, 2)),
+            throttled=min(1.0, round(history.recent_sum("throttled_ms", MINUTE) / 60_000, 2)),
             awaits_finalization=self._cluster.awaits_finalization,
             full_in_s=pressure.full_in_s,
         )
 
-    def _lacks(self, led: Status) -> dict[str, int]:
+    def _follower_lag(self, led: Status) -> dict[str, int]:
         """Return how many log entries each lagging follower of a shard is missing."""
         return {
             self._cluster.names.get(id, "?"): led.last_index - follower.match
@@ -197,7 +202,7 @@ def _totals(cluster: Cluster) -> dict[str, int]:
     }
 
 
-def files(folder: str = "/proc/self/fd") -> tuple[int, int]:
+def open_file_usage(folder: str = "/proc/self/fd") -> tuple[int, int]:
     """Return the number of open file descriptors and the limit for this process.
 
     A value is 0 if it is unknown or unlimited. `folder` has one entry per descriptor.

@@ -19,8 +19,8 @@ import msgspec
 from broker.cluster.members.identity import (
     ClusterIdentity,
     JoinAsk,
-    decode_answer,
-    decode_charter,
+    decode_identity,
+    decode_join_response,
     encode_join,
 )
 from broker.cluster.members.membership import NAME
@@ -28,16 +28,16 @@ from broker.config import Config, Peer, parse_addresses
 from broker.errors import ConfigError
 from broker.security.credentials import Secret
 from broker.server.net.certificates import peer_context
-from broker.server.net.dealer_socket import Outgoing
-from broker.server.net.proofs import Proofs
-from broker.server.net.watch import Watch
+from broker.server.net.dealer_socket import PeerLink
+from broker.server.net.peer_auth import PeerAuthenticator
+from broker.server.net.socket_watcher import SocketWatcher
 from raftlog.store.peek import peek
 
 ASK_S = 1.0
 LOOK_S = 0.05
 SILENT_MAX = 5
 """Number of requests without a sign of life after which the link is reconnected."""
-SAY_EVERY = 15
+LOG_EVERY = 15
 """Number of identical responses after which the response is logged again."""
 log = logging.getLogger("raftmq.node")
 
@@ -62,7 +62,7 @@ def stored_owner(path: Path) -> Owner | None:
     if found is None:
         return None
     identity, value = found
-    charter = decode_charter(value) if value is not None else None
+    charter = decode_identity(value) if value is not None else None
     return Owner(identity.node, identity.cluster, charter)
 
 
@@ -74,19 +74,19 @@ async def join(
     Return None if the process was signaled to stop. Raise `ConfigError` if the cluster permanently
     rejects these settings.
     """
-    with watched() as (watch, stopped):
-        charter = await _ask_all(watch, config, stopped)
-    return None if charter is None else (joined(config, charter, given), charter)
+    with startup_context() as (watch, stopped):
+        charter = await _request_join(watch, config, stopped)
+    return None if charter is None else (config_from_identity(config, charter, given), charter)
 
 
 @contextmanager
-def watched() -> Iterator[tuple[Watch, asyncio.Event]]:
+def startup_context() -> Iterator[tuple[SocketWatcher, asyncio.Event]]:
     """Yield a socket watcher and an event set by SIGTERM or SIGINT, for use before the node
     runs.
     """
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
-    watch = Watch(loop)
+    watch = SocketWatcher(loop)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
     try:
@@ -97,7 +97,9 @@ def watched() -> Iterator[tuple[Watch, asyncio.Event]]:
         watch.close()
 
 
-def joined(config: Config, charter: ClusterIdentity, given: Collection[str] = ()) -> Config:
+def config_from_identity(
+    config: Config, charter: ClusterIdentity, given: Collection[str] = ()
+) -> Config:
     """Return the node's settings, completed with the values from the cluster identity.
 
     `given` names the settings that the operator set explicitly.
@@ -123,17 +125,21 @@ def joined(config: Config, charter: ClusterIdentity, given: Collection[str] = ()
     )
 
 
-def proofs_of(config: Config) -> Proofs:
+def proofs_of(config: Config) -> PeerAuthenticator:
     """Return the peer authenticator for a node that is not running yet."""
-    return Proofs(Secret(config, "cluster_secret"), lambda: config.require_security)
+    return PeerAuthenticator(Secret(config, "cluster_secret"), lambda: config.require_security)
 
 
-def link_to(
-    peer: Peer, watch: Watch, config: Config, proofs: Proofs, on_answer: Callable[[bytes], None]
-) -> Outgoing:
+def connect_to_peer(
+    peer: Peer,
+    watch: SocketWatcher,
+    config: Config,
+    proofs: PeerAuthenticator,
+    on_answer: Callable[[bytes], None],
+) -> PeerLink:
     """Open a link to a peer for sending join requests."""
     context = peer_context(config) if config.tls_cert else None
-    return Outgoing(
+    return PeerLink(
         watch,
         peer.host,
         peer.peer_port,
@@ -145,30 +151,32 @@ def link_to(
     )
 
 
-async def _ask_all(watch: Watch, config: Config, stopped: asyncio.Event) -> ClusterIdentity | None:
+async def _request_join(
+    watch: SocketWatcher, config: Config, stopped: asyncio.Event
+) -> ClusterIdentity | None:
     answers: list[bytes] = []
     proofs = proofs_of(config)
     peers = parse_addresses(config.join)
-    links = [link_to(peer, watch, config, proofs, answers.append) for peer in peers]
+    links = [connect_to_peer(peer, watch, config, proofs, answers.append) for peer in peers]
     ask, said, count = encode_join(JoinAsk(config.node_id)), "", 0
     log.info("node %s is joining the cluster through %s", config.node_id, config.join)
     try:
         while not stopped.is_set():
             text = ""
-            proofs.look()
+            proofs.reload_if_changed()
             for link in links:
-                link.beat(SILENT_MAX)
+                link.heartbeat(SILENT_MAX)
                 link.send(ask)
             for _ in range(int(ASK_S / LOOK_S)):
                 await asyncio.sleep(LOOK_S)
                 while answers:
-                    answer = _answer(answers.pop(0))
+                    answer = _parse_response(answers.pop(0))
                     if isinstance(answer, ClusterIdentity):
                         return answer
                     text = answer or text
             faults = dict.fromkeys(link.fault for link in links if link.fault)
             text = text or "; ".join(["no node is responding", *faults])
-            if text != said or count % SAY_EVERY == 0:
+            if text != said or count % LOG_EVERY == 0:
                 log.info("node %s cannot join yet: %s", config.node_id, text)
             said, count = text, count + 1 if text == said else 1
         return None
@@ -178,13 +186,13 @@ async def _ask_all(watch: Watch, config: Config, stopped: asyncio.Event) -> Clus
         await asyncio.sleep(0)  # let the canceled tasks finish
 
 
-def _answer(frame: bytes) -> ClusterIdentity | str:
+def _parse_response(frame: bytes) -> ClusterIdentity | str:
     """Decode a join response into the cluster identity, or the reason to wait ("" if malformed).
 
     Raise `ConfigError` if the rejection is final.
     """
     try:
-        answer = decode_answer(frame)
+        answer = decode_join_response(frame)
     except msgspec.DecodeError:
         return ""
     if answer.charter is not None:

@@ -33,8 +33,8 @@ from broker.cluster.disk_speed import STALLED_MS_MIN
 from broker.cluster.members.identity import (
     JOIN_BYTE,
     ClusterIdentity,
-    encode_charter,
-    founding_charter,
+    encode_identity,
+    founding_identity,
 )
 from broker.cluster.members.membership import NAME
 from broker.cluster.members.own_membership import WIPED_CODE
@@ -42,23 +42,23 @@ from broker.config import WILDCARDS, Config, join_address
 from broker.errors import FormatTooNew, StateDiffered, StateDiffers
 from broker.http.aiohttp_version import aiohttp_warning
 from broker.security.credentials import Secret
-from broker.server.audit_lines import AuditLines
+from broker.server.audit_writer import AuditWriter
+from broker.server.bootstrap import bootstrap_cluster
 from broker.server.client_auth import client_auth
 from broker.server.engine import Engine
-from broker.server.exposure import Exposure, refuse_open
-from broker.server.founding import found
+from broker.server.exposure import Exposure, check_exposure
 from broker.server.joining import join, stored_owner
-from broker.server.log_lines import SESSIONS, LimitedLog
+from broker.server.log_format import SESSIONS, RateLimitedLog
 from broker.server.net.certificates import LOOK_S, Certificates
 from broker.server.net.http_port import HttpPort
-from broker.server.net.proofs import Proofs
+from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.transport import Transport
 from broker.server.network_disk import remote_file_system
-from broker.server.other_cluster import other_cluster
+from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
-from broker.server.sighup import TERMINAL, take_hangups
+from broker.server.sighup import TERMINAL, install_startup_handler
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
@@ -71,7 +71,7 @@ from raftlog.store_errors import StoreError
 
 if TYPE_CHECKING:
     from aiohttp.web import AppRunner
-from broker.server.file_limit import raise_limit, shortage
+from broker.server.file_limit import file_limit_warning, raise_limit
 
 FRAMES_PER_TURN = 2000
 CLIENTS_PER_TURN_S = 0.01
@@ -110,12 +110,12 @@ class Node:
         self._certificates = Certificates(config) if config.tls_cert else None
         secret = Secret(config, "cluster_secret")
         # `_exposure` needs the store, but no peer is served until the store is open.
-        proofs = Proofs(secret, lambda: self._exposure.asks_proofs())
+        proofs = PeerAuthenticator(secret, lambda: self._exposure.requires_peer_auth())
         self._transport = Transport(config, self._certificates, proofs)
         try:
             self._is_new = stored_owner(Path(config.data_dir)) is None
             self._store = _open_store(config, charter)
-            _refuse_what_differed(self._store)
+            _reject_diverged_state(self._store)
             self._exposure = Exposure(
                 config,
                 self._store,
@@ -128,7 +128,7 @@ class Node:
             self._transport.close()
             raise
         self._charter = charter
-        self._audit = AuditLines(Path(config.data_dir))
+        self._audit = AuditWriter(Path(config.data_dir))
         if restored := self._store.read_meta(RESTORED):
             self._audit.write(msgspec.json.decode(restored, type=AuditRecord))
         self._auth = client_auth(
@@ -142,10 +142,10 @@ class Node:
             cluster_id=charter.cluster,
             first_nodes=charter.first_nodes(config),
             random=random.Random(),
-            log=LimitedLog(log, logging.INFO),
-            detail=LimitedLog(SESSIONS, logging.DEBUG),
+            log=RateLimitedLog(log, logging.INFO),
+            detail=RateLimitedLog(SESSIONS, logging.DEBUG),
             auth=self._auth,
-            open_to_everybody=self._exposure.text,
+            open_to_everybody=self._exposure.warning,
             wake=self._wake,
             unsent_bytes=self._transport.unsent_bytes,
         )
@@ -178,36 +178,36 @@ class Node:
         self._endpoints: dict[str, tuple[str, int]] = {}
         self._exit: asyncio.Future[int] | None = None
         self._http_port: HttpPort | None = None
-        self._guard = _Guard(self._end_on)
+        self._guard = _Guard(self._stop_on_error)
 
     async def run(self) -> int:
         """Serve until SIGTERM or SIGINT (exit code 0), or a disk or internal error (1)."""
         self._loop = loop = asyncio.get_running_loop()
         self._exit = loop.create_future()
-        self._thread = WriteThread(loop, self._end_wait, self._end_on)
+        self._thread = WriteThread(loop, self._finish_background_write, self._stop_on_error)
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._leave)
-        loop.add_signal_handler(signal.SIGHUP, self._hear_hangup)
+            loop.add_signal_handler(number, self._start_shutdown)
+        loop.add_signal_handler(signal.SIGHUP, self._handle_sighup)
         await self._check_http_port()
         transport = self._transport
         transport.serve(
             loop,
             on_frames=self._wake,
-            on_reset=self._hear_of_reset,
+            on_reset=self._handle_peer_reset,
             serves=self.engine.serves,
             cluster=self._charter.cluster,
         )
-        self._follow()
+        self._update_peers()
         if self._certificates is not None:
             self._watch_certificate(self._certificates)
-        _calm_garbage_collector()
+        _tune_garbage_collector()
         self._next_tick = self._ticked = loop.time()
         self._timer = loop.call_soon(self._tick)
         web: AppRunner | None = None
-        looking = loop.create_task(self._look_for_other_cluster())
+        looking = loop.create_task(self._detect_other_cluster())
         try:
             web = await self._start_web()
-            self._say_that_it_serves()
+            self._log_startup()
             return await self._exit
         finally:
             looking.cancel()
@@ -217,11 +217,11 @@ class Node:
                 await web.cleanup()
             self._transport.close()
             if not self._thread.close(LAST_WRITE_S):
-                self._end_without_disk()
+                self._exit_during_write()
             self._store.close()
             self._audit.close()
 
-    def _end_without_disk(self) -> NoReturn:
+    def _exit_during_write(self) -> NoReturn:
         """Exit without closing the store, which an unfinished write is still using."""
         log.error(
             "node %s is exiting with a disk write still in progress; it has confirmed nothing "
@@ -230,13 +230,13 @@ class Node:
         )
         os._exit(1)
 
-    async def _look_for_other_cluster(self) -> None:
+    async def _detect_other_cluster(self) -> None:
         exists = self.engine.cluster_exists()
-        other = await other_cluster(self.config, self._charter, exists=exists)
+        other = await find_other_cluster(self.config, self._charter, exists=exists)
         if other is None:
             return
-        if other.has_this_node and self.engine.decides_alone():
-            self._end_dismissed(WIPED_CODE, other.text)
+        if other.has_this_node and self.engine.is_only_voter():
+            self._stop_dismissed(WIPED_CODE, other.text)
         else:
             log.warning("%s", other.text)
 
@@ -266,7 +266,7 @@ class Node:
             config.tls_ca if self._certificates is not None else None,
             self._web_users,
         )
-        _calm_garbage_collector()
+        _tune_garbage_collector()
         return web
 
     def _listen_http(self, serve: Callable[[], asyncio.BaseProtocol]) -> None:
@@ -276,20 +276,20 @@ class Node:
 
     def _watch_certificate(self, certificates: Certificates) -> None:
         self._loop.call_later(LOOK_S, self._watch_certificate, certificates)
-        certificates.look()
+        certificates.reload_if_changed()
         self.engine.counters.certificate_left_s = certificates.left_s
 
-    def _hear_hangup(self) -> None:
+    def _handle_sighup(self) -> None:
         if TERMINAL.has_closed():
             if self._leave_by is None:  # the shell may send a second SIGHUP
-                self._leave()
+                self._start_shutdown()
         elif self._certificates is None:
             log.info("ignoring SIGHUP: this node has no certificate to reload")
         else:
-            self._certificates.look(at_once=True)
+            self._certificates.reload_if_changed(at_once=True)
             self.engine.counters.certificate_left_s = self._certificates.left_s
 
-    def _say_that_it_serves(self) -> None:
+    def _log_startup(self) -> None:
         log.info(
             "node %s is serving clients on %s, peers on port %d, HTTP on port %d, data in %s%s",
             self.config.node_id,
@@ -299,10 +299,10 @@ class Node:
             Path(self.config.data_dir).absolute(),
             " (new directory)" if self._is_new else "",
         )
-        if text := self._exposure.text():
+        if text := self._exposure.warning():
             log.warning("%s", text)
 
-    def _leave(self) -> None:
+    def _start_shutdown(self) -> None:
         """Transfer leadership of all shards and stop. On a second signal, stop immediately."""
         if self._leave_by is not None:
             self._stop(0)
@@ -337,16 +337,16 @@ class Node:
                 self.engine.pressure.buffer_bytes / 2,
                 entries=sum(shard.applied for shard in self.engine.shards.values()),
             )
-        self._follow()
+        self._update_peers()
         self._ticks += 1
         if self._ticks % RESIDENCE_TICKS == 0:
             self._resident_memory.limit()
-        self._turn()
+        self._run_iteration()
         with self._guard:
             self._passwords.run(self._loop)
             self._scrub()
-            self._keep_store()
-            self._audit.look()
+            self._maintain_store()
+            self._audit.flush_due()
             if self._quiet_ticks > ABSORB_TICKS:
                 self._idle_ticks = self.engine.idle_ticks()
         due = min(self._next_tick, now)  # a frame may have ended the idle period early
@@ -359,7 +359,7 @@ class Node:
                 self.engine.pass_time(_unix_ms())
             self._wake()
 
-    def _keep_store(self) -> None:
+    def _maintain_store(self) -> None:
         """Collect the store's garbage or merge its journal if nothing was written since the last
         tick.
 
@@ -370,15 +370,15 @@ class Node:
         if self.engine.disk.is_writing:
             self._quiet_ticks = 0
             return
-        self._exposure.look()
+        self._exposure.persist_state()
         commits, store = self.engine.counters.commits, self._store
         self._quiet_ticks = self._quiet_ticks + 1 if commits == self._commits else 0
         self._commits = commits
         write = store.start_collecting() if self._quiet_ticks else None
         if write is None and self._quiet_ticks == ABSORB_TICKS:
-            write = store.start_absorbing()
+            write = store.start_journal_merge()
         if write is not None and self.engine.disk.wants_thread:
-            self._wait_for(write, is_of_turn=False)
+            self._start_background_write(write, is_of_turn=False)
         elif write is not None:
             write.run()
 
@@ -399,14 +399,14 @@ class Node:
         counters.scrubbed_bytes = self._scrubber.bytes
         counters.scrub_passes = self._scrubber.passes
 
-    def _follow(self) -> None:
+    def _update_peers(self) -> None:
         """Update the peer links to match the current cluster membership."""
         endpoints = self.engine.endpoints()
         if endpoints != self._endpoints:
             self._endpoints = endpoints
-            self._transport.follow(endpoints)
+            self._transport.update_peers(endpoints)
 
-    def _hear_of_reset(self, node: str) -> None:
+    def _handle_peer_reset(self, node: str) -> None:
         self.engine.peer_reset(node)
         self._wake()
 
@@ -418,9 +418,9 @@ class Node:
     def _run_scheduled(self) -> None:
         # Clear the flag only here. If ticks cleared it, each would add a callback to a busy loop.
         self._scheduled = False
-        self._turn()
+        self._run_iteration()
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         """Run one loop iteration. Frames that arrive during it are handled by the next one."""
         if self._exit is None or self._exit.done():
             return
@@ -435,7 +435,9 @@ class Node:
                 return
             has_work = True
             for _ in range(ROUNDS_PER_TURN):
-                has_work = self._meanwhile() if self.engine.disk.is_writing else self._round()
+                has_work = (
+                    self._run_during_write() if self.engine.disk.is_writing else self._run_round()
+                )
                 if not has_work or time.monotonic() > end:
                     break
             if self._leave_by is not None and (
@@ -454,14 +456,14 @@ class Node:
             self.engine.flush()
             self._wake()
 
-    def _end_on(self, error: Exception) -> None:
+    def _stop_on_error(self, error: Exception) -> None:
         if isinstance(error, StateDiffers):
-            self._say_last(error)
+            self._announce_failure(error)
             with contextlib.suppress(StoreError):
                 self._thread.close()
                 self._store.write_meta(DIFFERED, str(error).encode())
         elif isinstance(error, StoreError | FormatTooNew):
-            self._say_last(error)  # disk failure, or a corrupt or too new record
+            self._announce_failure(error)  # disk failure, or a corrupt or too new record
         else:
             # This is a bug in the broker. Stopping is safer than continuing with incorrect state.
             log.error(
@@ -471,15 +473,15 @@ class Node:
             )
             self._stop(1)
 
-    def _say_last(self, error: Exception) -> None:
-        frames = self.engine.last_frames(str(error))
+    def _announce_failure(self, error: Exception) -> None:
+        frames = self.engine.shutdown_frames(str(error))
         others = " (the other nodes continue)" if frames else ""
         log.error("node %s is stopping%s: %s", self.config.node_id, others, error)
         for node, frame in frames:
             self._transport.send_peer(node, frame)
         self._stop(1)
 
-    def _end_dismissed(self, code: int, why: str) -> None:
+    def _stop_dismissed(self, code: int, why: str) -> None:
         """Stop this node because it is not, or is no longer, a member of the cluster."""
         log.log(
             logging.ERROR if code else logging.WARNING,
@@ -494,39 +496,39 @@ class Node:
         for identity, frame in islice(transport.peers.take(), FRAMES_PER_TURN):
             if frame[:1] == JOIN_BYTE:
                 charter = replace(self._charter, secured=self._exposure.is_on())
-                transport.answer_stranger(identity, engine.join_answer(frame, charter))
+                transport.send_join_response(identity, engine.handle_join_request(frame, charter))
             else:
-                self._expect(frame)
+                self._prepare_for_frame(frame)
                 engine.peer_frame(frame)
         if engine.dismissed is not None:
-            self._end_dismissed(*engine.dismissed)
+            self._stop_dismissed(*engine.dismissed)
             return
         if transport.clients:
             end = time.monotonic() + CLIENTS_PER_TURN_S
             for identity, frame in islice(transport.clients.take(), FRAMES_PER_TURN):
-                self._expect(frame)
+                self._prepare_for_frame(frame)
                 engine.client_frame(identity, frame)
                 if time.monotonic() > end:
                     break  # the remaining frames are handled in the next iteration
             self._passwords.run(self._loop)
 
-    def _expect(self, frame: bytes) -> None:
-        if self.engine.expect(len(frame)):
-            self._send()
+    def _prepare_for_frame(self, frame: bytes) -> None:
+        if self.engine.prepare_for_frame(len(frame)):
+            self._send_to_peers()
 
-    def _round(self) -> bool:
+    def _run_round(self) -> bool:
         """Run one round of the engine, or start its background write. Return whether work
         remains.
         """
         engine = self.engine
         writes = engine.begin(_unix_ms())
-        self._send()
+        self._send_to_peers()
         if writes:
             if engine.apply_durable():
-                self._send()
-            self._answer()
+                self._send_to_peers()
+            self._send_to_clients()
             if engine.disk.wants_thread:
-                self._wait_for(self._store.start(writes), is_of_turn=True)
+                self._start_background_write(self._store.start(writes), is_of_turn=True)
                 return True
             start = time.perf_counter()
             self._store.write(writes)
@@ -543,24 +545,24 @@ class Node:
         return not engine.is_idle and engine.has_work()
 
     def _end_round(self) -> None:
-        if self.engine.promise():
-            self._send()
+        if self.engine.acknowledge_writes():
+            self._send_to_peers()
         self.engine.end()
-        self._send()
-        self._answer()
+        self._send_to_peers()
+        self._send_to_clients()
 
-    def _wait_for(self, write: PendingWrite, *, is_of_turn: bool) -> None:
+    def _start_background_write(self, write: PendingWrite, *, is_of_turn: bool) -> None:
         self._is_of_turn = is_of_turn
         self.engine.wait_for_disk()
         self._thread.hand_over(write)
 
-    def _meanwhile(self) -> bool:
-        has_work = self.engine.meanwhile(_unix_ms())
-        self._send()
-        self._answer()
+    def _run_during_write(self) -> bool:
+        has_work = self.engine.run_during_write(_unix_ms())
+        self._send_to_peers()
+        self._send_to_clients()
         return has_work
 
-    def _end_wait(self, taken_s: float) -> None:
+    def _finish_background_write(self, taken_s: float) -> None:
         if self._exit is None or self._exit.done():
             return
         with self._guard:
@@ -568,15 +570,15 @@ class Node:
             if self._is_of_turn:
                 self.engine.counters.thread_commits += 1
                 self._count_write(taken_s)
-            self._exposure.look()  # under load, every tick may find a write in progress
-        self._turn()
+            self._exposure.persist_state()  # under load, every tick may find a write in progress
+        self._run_iteration()
 
-    def _answer(self) -> None:
+    def _send_to_clients(self) -> None:
         for identity, frame in self.engine.client_frames():
             if not self._transport.send_client(identity, frame):
                 self.engine.client_lost(identity)
 
-    def _send(self) -> None:
+    def _send_to_peers(self) -> None:
         for node, frame in self.engine.peer_frames():
             self._transport.send_peer(node, frame)
         for node, frame in self.engine.part_frames():
@@ -585,7 +587,7 @@ class Node:
     def _count_write(self, taken_s: float) -> None:
         counters = self.engine.counters
         taken_s = self._resources.without_throttling(taken_s)
-        self.engine.wrote(int(taken_s * 1_000_000))
+        self.engine.record_write(int(taken_s * 1_000_000))
         counters.commits += 1
         counters.commit_seconds += taken_s
         counters.journaled = self._store.journaled
@@ -613,14 +615,14 @@ def _open_store(config: Config, charter: ClusterIdentity) -> LmdbStore:
     try:
         charter.check(config)
         if store.read_meta(NAME) is None:
-            store.write_meta(NAME, encode_charter(charter))
+            store.write_meta(NAME, encode_identity(charter))
     except BaseException:
         store.close()
         raise
     return store
 
 
-def _refuse_what_differed(store: LmdbStore) -> None:
+def _reject_diverged_state(store: LmdbStore) -> None:
     """Raise `StateDiffered` if a consistency audit has found that this node's state diverged.
 
     Restarting does not repair the state.
@@ -671,7 +673,7 @@ class _Guard:
         return True
 
 
-def _calm_garbage_collector() -> None:
+def _tune_garbage_collector() -> None:
     """Freeze all existing objects and make garbage collections less frequent.
 
     The existing objects are long-lived and cycles are rare, while a full collection would stall the
@@ -690,17 +692,17 @@ def run_node(config: Config, given: Collection[str] = ()) -> int:
     """
     import uvloop
 
-    take_hangups()
-    for fault in _faults_of_system(config):
+    install_startup_handler()
+    for fault in _environment_warnings(config):
         log.warning("%s", fault)
     return uvloop.run(_run(config, given))
 
 
-def _faults_of_system(config: Config) -> Iterator[str]:
+def _environment_warnings(config: Config) -> Iterator[str]:
     """Raise the open file limit and yield warnings about the environment."""
     if warning := aiohttp_warning():
         yield warning
-    too_few = shortage(raise_limit(), config.sessions_max)
+    too_few = file_limit_warning(raise_limit(), config.sessions_max)
     if too_few:
         yield too_few
     kind = remote_file_system(Path(config.data_dir))
@@ -713,12 +715,12 @@ def _faults_of_system(config: Config) -> Iterator[str]:
 
 
 async def _run(config: Config, given: Collection[str]) -> int:
-    refuse_open(config)
+    check_exposure(config)
     owner = stored_owner(Path(config.data_dir))
     kept = owner.charter if owner is not None else None
     if kept is not None and kept.name == config.cluster_name:
         return await Node(config, kept).run()
     if owner is not None and not config.join:
-        return await Node(config, founding_charter(config)).run()
-    told = await (join if config.join else found)(config, given)
+        return await Node(config, founding_identity(config)).run()
+    told = await (join if config.join else bootstrap_cluster)(config, given)
     return 0 if told is None else await Node(*told).run()

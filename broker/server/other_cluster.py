@@ -22,12 +22,12 @@ from broker.cluster.members.identity import (
     ClusterIdentity,
     JoinAnswer,
     JoinAsk,
-    decode_answer,
+    decode_join_response,
     encode_join,
 )
 from broker.config import Config, Peer, join_address
-from broker.server.joining import link_to, proofs_of
-from broker.server.net.watch import Watch
+from broker.server.joining import connect_to_peer, proofs_of
+from broker.server.net.socket_watcher import SocketWatcher
 
 ASK_S = 0.5
 ASKS = 20
@@ -41,7 +41,7 @@ class OtherCluster(NamedTuple):
     has_this_node: bool  #: listed at this node's address; otherwise it is a different node
 
 
-async def other_cluster(
+async def find_other_cluster(
     config: Config, own: ClusterIdentity, *, exists: bool
 ) -> OtherCluster | None:
     """Return the second cluster that nodes in `--cluster-nodes` belong to, or None.
@@ -54,9 +54,10 @@ async def other_cluster(
     if not unknown:
         return None
     answers: dict[str, JoinAnswer] = {}
-    watch, proofs = Watch(asyncio.get_running_loop()), proofs_of(config)
+    watch, proofs = SocketWatcher(asyncio.get_running_loop()), proofs_of(config)
     links = [
-        link_to(peer, watch, config, proofs, partial(_take, answers, peer.id)) for peer in unknown
+        connect_to_peer(peer, watch, config, proofs, partial(_record_response, answers, peer.id))
+        for peer in unknown
     ]
     ask, found = encode_join(JoinAsk(config.node_id, own, exists=exists)), None
     try:
@@ -65,7 +66,7 @@ async def other_cluster(
                 link.send(ask)
             await asyncio.sleep(ASK_S)
             is_over = len(answers) == len(unknown) and all(map(_is_decided, answers.values()))
-            found = _found(answers, config, own)
+            found = _evaluate_responses(answers, config, own)
             if is_over or (found is not None and found.has_this_node):
                 break
         return found
@@ -75,9 +76,9 @@ async def other_cluster(
         watch.close()
 
 
-def _take(answers: dict[str, JoinAnswer], node: str, frame: bytes) -> None:
+def _record_response(answers: dict[str, JoinAnswer], node: str, frame: bytes) -> None:
     try:
-        answers[node] = decode_answer(frame)
+        answers[node] = decode_join_response(frame)
     except msgspec.DecodeError:
         return
 
@@ -87,7 +88,7 @@ def _is_decided(answer: JoinAnswer) -> bool:
     return answer.founds is None or answer.exists
 
 
-def _found(
+def _evaluate_responses(
     answers: dict[str, JoinAnswer], config: Config, own: ClusterIdentity
 ) -> OtherCluster | None:
     here = config.peer(config.node_id)

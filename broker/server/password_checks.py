@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from broker.security.credentials import matches
+from broker.security.credentials import verify_password
 from broker.server.allocator import return_large_blocks
 from broker.server.engine import Engine
 from broker.sessions.logins import Check
@@ -21,15 +21,15 @@ class PasswordChecks:
 
     def run(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the pending password checks."""
-        for check in self._engine.checks():
+        for check in self._engine.password_checks():
             loop.create_task(self._check(check))
 
     async def _check(self, check: Check) -> None:
         return_large_blocks()
         right = await asyncio.to_thread(_matching, check)
-        self._engine.checked(check.number, right)
+        self._engine.finish_password_check(check.number, right)
         self._wake()
 
 
 def _matching(check: Check) -> PasswordHash | None:
-    return next((kept for kept in check.kept if matches(check.password, kept)), None)
+    return next((kept for kept in check.kept if verify_password(check.password, kept)), None)

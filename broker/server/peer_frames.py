@@ -9,9 +9,9 @@ from typing import Any, Final, get_args
 from broker.cluster.backup import QUESTION, BackupRequest, BackupSource
 from broker.cluster.cluster import Cluster
 from broker.cluster.detours import Detours
-from broker.cluster.members.changes import Changes
+from broker.cluster.members.changes import MembershipChanges
 from broker.cluster.members.membership import NodeList
-from broker.cluster.members.rebalance import Rebalance
+from broker.cluster.members.rebalance import Rebalancer
 from broker.cluster.peers import RemoteNode
 from broker.cluster.repair_source import RepairSource
 from broker.cluster.replica_audit import Auditor
@@ -19,10 +19,10 @@ from broker.cluster.snapshots.receiver import SnapshotReceiver
 from broker.cluster.snapshots.sender import SnapshotSender
 from broker.errors import Code
 from broker.protocol import MEMORY_SHARD
-from broker.server.short_turns import ShortTurns
+from broker.server.fast_path import FollowerFastPath
 from broker.sessions.clients import Clients
 from broker.sessions.operations import FULL
-from broker.sessions.queries import WEIGHT_PER_TURN
+from broker.sessions.queries import WEIGHT_PER_ITERATION
 from broker.shard.shard import Shard
 from broker.wire import peers as wire
 from broker.wire.access import AccessCommand
@@ -49,13 +49,13 @@ TOPOLOGY_ONLY: Final = frozenset(
 """Commands that only the metadata shard can apply."""
 
 
-LEADS: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest)
+LEADER_MESSAGES: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest)
 """Messages that only a leader sends."""
-ASKS: Final = (*LEADS, PreVoteRequest, VoteRequest)
+RAFT_REQUESTS: Final = (*LEADER_MESSAGES, PreVoteRequest, VoteRequest)
 """Raft requests. Untrusted peers may send these, because only responses promise durability."""
 
 
-class PeerRecords:
+class PeerDispatcher:
     """Dispatches peer frames and owns the components that communicate with peers.
 
     Gaps in the frames' sequence numbers reveal lost frames.
@@ -75,22 +75,22 @@ class PeerRecords:
             QUESTION,
             BackupRequest,
             lambda view, request: backup.answer(view.shard, request),
-            WEIGHT_PER_TURN,
+            WEIGHT_PER_ITERATION,
         )
         self.sender, self.receiver = SnapshotSender(cluster), SnapshotReceiver(cluster)
-        self.roster, self.changes = NodeList(cluster), Changes(cluster)
-        self.mover = Rebalance(cluster, self.roster)
+        self.roster, self.changes = NodeList(cluster), MembershipChanges(cluster)
+        self.mover = Rebalancer(cluster, self.roster)
         self.detours, self._unpacking = Detours(cluster), False
         self._parts: dict[type[wire.Record], Callable[[RemoteNode, Any], None]] = {
-            wire.Groups: self.mover.told,
-            wire.Change: self.changes.asked,
+            wire.Groups: self.mover.handle_groups,
+            wire.Change: self.changes.handle_request,
             wire.PullBodies: self.sender.pull_bodies,
             wire.PullState: self.sender.pull_state,
-            wire.Bodies: partial(cluster.between_writes, self.receiver.bodies),
-            wire.State: partial(cluster.between_writes, self.receiver.state),
-            wire.StateHash: self.auditor.told,
-            wire.EntryPull: RepairSource(cluster).lend,
-            wire.Question: self._questions.asked,
+            wire.Bodies: partial(cluster.between_writes, self.receiver.handle_bodies),
+            wire.State: partial(cluster.between_writes, self.receiver.handle_state),
+            wire.StateHash: self.auditor.handle_state_hash,
+            wire.EntryPull: RepairSource(cluster).handle_pull,
+            wire.Question: self._questions.on_peer_query,
         }
         """Handlers for the record types that need no preprocessing."""
 
@@ -99,34 +99,34 @@ class PeerRecords:
         try:
             frame = wire.decode_peer_frame(data)
         except wire.PeerProtocolError as error:
-            self._cluster.dropped(f"dropped a malformed peer frame: {error}")
+            self._cluster.report_malformed(f"dropped a malformed peer frame: {error}")
             return
         peer = self.roster.admit(frame)
         if peer is not None:
-            self._take(peer, frame, detoured=detoured)
+            self._dispatch_frame(peer, frame, detoured=detoured)
 
     def _detour(self, frame: wire.PeerFrame, record: wire.Detour) -> None:
         if record.target != self._cluster.node:
-            self.detours.pass_on(frame, record)
+            self.detours.relay_frame(frame, record)
         elif not self._unpacking:
             # A frame is relayed at most once, so nested detours are ignored.
             self._unpacking = True
             self.take(record.frame, detoured=True)
             self._unpacking = False
 
-    def _take(self, peer: RemoteNode, frame: wire.PeerFrame, *, detoured: bool) -> None:
+    def _dispatch_frame(self, peer: RemoteNode, frame: wire.PeerFrame, *, detoured: bool) -> None:
         """Process a frame, unless it is out of order and was therefore already treated as lost."""
         if not detoured:
             peer.linked_ms = self._cluster.now_ms
-        if not self._number(peer, frame):
+        if not self._track_sequence(peer, frame):
             return
         cluster = self._cluster
         for record in frame.records:
             if type(record) is not wire.RaftRecord:
                 cluster.idle = False
-            self._record(peer, frame, record)
+            self._dispatch_record(peer, frame, record)
 
-    def _number(self, peer: RemoteNode, frame: wire.PeerFrame) -> bool:
+    def _track_sequence(self, peer: RemoteNode, frame: wire.PeerFrame) -> bool:
         """Track sequence numbers to detect lost frames. Return False if the frame is out of order.
 
         After a reconnect, the remainder of the old connection may be read after the first frame of
@@ -153,51 +153,53 @@ class PeerRecords:
             peer.records.append(wire.Lost())
         return True
 
-    def _record(self, peer: RemoteNode, frame: wire.PeerFrame, record: wire.AnyRecord) -> None:
+    def _dispatch_record(
+        self, peer: RemoteNode, frame: wire.PeerFrame, record: wire.AnyRecord
+    ) -> None:
         match record:
             case wire.RaftRecord(group=group, incarnation=incarnation, message=message):
                 self._step(peer, group, incarnation, message)
             case wire.Forward(shard=number, commands=commands):
-                self._forwarded(peer, number, commands, frame.topology)
+                self._handle_forward(peer, number, commands, frame.topology)
             case wire.Relay(session=session, answers=answers, epoch=epoch):
                 local = self._sessions.by_session.get(session)
                 # Dropping responses is safe: a client that reconnects reports the deliveries it
                 # holds, and the shard resends the rest.
                 if local is not None and local.link is not None and not 0 < epoch < local.since:
-                    local.pass_on(answers)
+                    local.respond_encoded(answers)
             case wire.ConfirmRecord():
-                self._answers.done(peer.node, record)
+                self._answers.on_confirms(peer.node, record)
             case wire.ReplyRecord() | wire.RefuseRecord():
-                self._answers.result(peer.node, record)
+                self._answers.on_result(peer.node, record)
             case wire.MisroutedRecord(shard=number, session=session, seq=seq):
-                self._operations.misrouted(session, seq, place_of(number, peer.node))
+                self._operations.on_misrouted(session, seq, place_of(number, peer.node))
             case wire.Leads(shards=shards, leaving=leaving, unix_ms=unix_ms):
                 peer.leaving = leaving
                 peer.unheard = record.unheard if record.passes_on else None
                 peer.stopped, peer.is_stalled = record.stopped, record.is_stalled
                 peer.crowded = record.crowded
-                self._cluster.pressure.note(peer.node, record.pressure)
+                self._cluster.pressure.record_report(peer.node, record.pressure)
                 peer.write_us, peer.is_slow = record.write_us, record.is_slow
                 busy_ms = min(record.busy_ms, self._cluster.config.link_lost_ms)
                 peer.busy_until_ms = max(peer.busy_until_ms, self._cluster.now_ms + busy_ms)
-                peer.clock_ms, peer.clock_told_ms = unix_ms, self._cluster.now_ms
-                self._cluster.clocks_told.append(peer)
+                peer.clock_ms, peer.clock_received_ms = unix_ms, self._cluster.now_ms
+                self._cluster.clock_reports.append(peer)
                 for number, term in shards:
-                    self._cluster.leaders.lead(number, term, peer.node)
+                    self._cluster.leaders.record_leader(number, term, peer.node)
                 if peer.trusted and not self._cluster.disk_speed.is_stalled:
                     terms = dict(shards)
                     for number, shard in self._cluster.shards.items():
-                        shard.raft.hear(peer.raft_id, leads_in=terms.get(number, 0))
+                        shard.raft.on_liveness_signal(peer.raft_id, leads_in=terms.get(number, 0))
             case wire.Lost():
                 self._cluster.leaders.resync_led_by(peer.node)
-            case wire.Ask(number=number, what=what):
-                peer.records.append(wire.Told(number, self._inspector.answer(what)))
+            case wire.PeerRequest(number=number, what=what):
+                peer.records.append(wire.PeerResponse(number, self._inspector.build_reply(what)))
             case wire.Changed():
-                self.changes.told(record)
+                self.changes.handle_response(record)
             case wire.Dismissed():
-                self.roster.own.told(peer.node, record)
-            case wire.Told(number=number, value=value):
-                self._inspector.told(number, peer.node, value)
+                self.roster.own.handle_dismissal(peer.node, record)
+            case wire.PeerResponse(number=number, value=value):
+                self._inspector.on_reply(number, peer.node, value)
             case wire.TransferAnswers(source=source, shard=number, seqs=seqs, misrouted=misrouted):
                 place = place_of(number, peer.node)
                 for handler in self._services.transferred:
@@ -205,7 +207,7 @@ class PeerRecords:
                 for handler in self._services.misrouted:
                     handler(source, place, misrouted)
             case wire.Answered():
-                self._questions.answered(record)
+                self._questions.on_response(record)
             case wire.Detour():
                 self._detour(frame, record)
             case wire.EntryPart():
@@ -222,14 +224,18 @@ class PeerRecords:
         try:
             opened = decode_message(message)
         except MessageInvalid as error:
-            cluster.dropped(f"dropped a malformed Raft message from node {peer.node}: {error}")
+            cluster.report_malformed(
+                f"dropped a malformed Raft message from node {peer.node}: {error}"
+            )
             return
         if opened.sender != peer.raft_id or opened.target != cluster.shard_zero.raft.id:
             return
-        if not peer.trusted and not isinstance(opened, ASKS):
+        if not peer.trusted and not isinstance(opened, RAFT_REQUESTS):
             return
         shard = cluster.shards.get(group)
-        opens = shard is None and isinstance(opened, LEADS) and self.mover.keeps(group)
+        opens = (
+            shard is None and isinstance(opened, LEADER_MESSAGES) and self.mover.should_hold(group)
+        )
         if cluster.disk_speed.is_writing and (opens or isinstance(opened, SnapshotRequest)):
             cluster.between_writes(self._step, peer, group, incarnation, bytes(message))
             return
@@ -241,28 +247,28 @@ class PeerRecords:
             cluster.counters.other_incarnation += 1
         elif isinstance(opened, SnapshotRequest):
             cluster.idle = False
-            self.receiver.offered(peer, shard, opened)
+            self.receiver.handle_offer(peer, shard, opened)
         else:
             shard.raft.step(opened)
-            if type(opened) is AppendRequest and ShortTurns.takes(shard):
+            if type(opened) is AppendRequest and FollowerFastPath.is_eligible(shard):
                 cluster.appended[group] = shard
             else:
                 cluster.idle = False
 
-    def _forwarded(
+    def _handle_forward(
         self, peer: RemoteNode, number: int, commands: list[tuple[int, bytes]], topology: int
     ) -> None:
         cluster = self._cluster
         if number == MEMORY_SHARD:
             for session, data in commands:
-                if cluster.is_open(session) and (command := self._opened(number, data)):
+                if cluster.is_open(session) and (command := self._decode_command(number, data)):
                     cluster.memory.submit(command)
             return
         shard = cluster.shards.get(number)
         if shard is None or shard.raft.role is not Role.LEADER:
             return
         for session, data in commands:
-            command = self._opened(number, data)
+            command = self._decode_command(number, data)
             if command is None:
                 continue
             if (
@@ -273,9 +279,9 @@ class PeerRecords:
                 code = Code.RESOURCE_EXHAUSTED
                 peer.records.append(wire.RefuseRecord(number, 0, session, command.seq, code, FULL))
             else:
-                self._operations.take(shard, session, data, topology)
+                self._operations.submit_to_shard(shard, session, data, topology)
 
-    def _opened(self, number: int, data: bytes) -> AnyCommand | None:
+    def _decode_command(self, number: int, data: bytes) -> AnyCommand | None:
         """Decode a forwarded command. Return None if this shard cannot apply it.
 
         If such a command reached the log, every replica would crash, and crash again on each
@@ -289,5 +295,5 @@ class PeerRecords:
             if number == TOPOLOGY or type(command) not in TOPOLOGY_ONLY:
                 return command
             text = f"{type(command).__name__} is not valid for shard {number}"
-        self._cluster.dropped(f"dropped a forwarded command: {text}")
+        self._cluster.report_malformed(f"dropped a forwarded command: {text}")
         return None

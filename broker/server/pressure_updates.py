@@ -16,11 +16,11 @@ LOGS_SHARE: Final = 0.75
 URGENT_RESERVES: Final = 2
 """Multiple of the reserve below which freeing space is urgent."""
 EXPEDITE_RESERVES: Final = 0.75
-NEWS_SHARE: Final = 8
-"""Peers are notified immediately if free space changes by 1/`NEWS_SHARE` of the reserve."""
+ANNOUNCE_SHARE: Final = 8
+"""Peers are notified immediately if free space changes by 1/`ANNOUNCE_SHARE` of the reserve."""
 
 
-class PressureUpdates:
+class PressureUpdater:
     def __init__(
         self, cluster: Cluster, maintenance: Maintenance, leadership: ShardLeadership
     ) -> None:
@@ -47,7 +47,9 @@ class PressureUpdates:
             max(map(self._urgency, gauges), default=Urgency.NONE),
             min((each.free for each in measured if each.resource != MEMORY), default=math.inf),
         )
-        if len(gauges) != len(self._announced) or any(map(_is_news, gauges, self._announced)):
+        if len(gauges) != len(self._announced) or any(
+            map(_is_significant_change, gauges, self._announced)
+        ):
             self._announced = gauges
             self._leadership.announce()
 
@@ -63,8 +65,8 @@ class PressureUpdates:
         return Urgency.EARLY_CHECKPOINTS if gauge.free < for_logs else Urgency.NONE
 
 
-def _is_news(gauge: Gauge, before: Gauge) -> bool:
+def _is_significant_change(gauge: Gauge, before: Gauge) -> bool:
     if gauge.level != before.level:
         return True
     is_near = gauge.free < 16 * gauge.reserve
-    return is_near and abs(gauge.free - before.free) > gauge.reserve / NEWS_SHARE
+    return is_near and abs(gauge.free - before.free) > gauge.reserve / ANNOUNCE_SHARE

@@ -24,7 +24,7 @@ from broker.system.process_limits import (
     throttling_files,
 )
 from broker.wire.pressure import DISK, MEMORY, STORE, Gauge, Level, bytes_text
-from raftlog.store.room import FileUsage
+from raftlog.store.capacity import FileUsage
 from raftlog.store.store import LmdbStore
 
 DISK_SHARE: Final = 10

@@ -19,14 +19,14 @@ class Terminal:
 
     def __init__(self) -> None:
         # `nohup` ignores the signal, which means that the process should outlive the terminal.
-        self._was_there = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN and _is_there()
+        self._was_there = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN and _has_terminal()
 
     def has_closed(self) -> bool:
         """Return whether the process had a terminal that has since closed."""
-        return self._was_there and not _is_there()
+        return self._was_there and not _has_terminal()
 
 
-def _is_there() -> bool:
+def _has_terminal() -> bool:
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
@@ -37,7 +37,7 @@ def _is_there() -> bool:
 TERMINAL = Terminal()
 
 
-def take_hangups() -> None:
+def install_startup_handler() -> None:
     """Install a SIGHUP handler for startup, when there are no files to reload yet."""
 
     def hear(_: int, __: FrameType | None) -> None:

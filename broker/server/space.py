@@ -22,7 +22,7 @@ from broker.results.machine import ResultMachine
 from broker.sessions.service import Host, Service
 from broker.shard.shard import Shard
 from broker.shard.usage import estimate_usage
-from broker.tasks.upkeep import trim
+from broker.tasks.maintenance import trim
 from broker.wire.commands import EndsForget, ResultsEvict
 from broker.wire.features import Feature
 from broker.wire.pressure import HISTORY, MEMORY, QUEUE, REMOVED, RESULTS, Gauge, Level, Usage
@@ -169,7 +169,7 @@ class SpaceService(Service):
         ]
         if not led:
             return
-        if RESULTS in shares and cluster.uses(Feature.PRESSURE):
+        if RESULTS in shares and cluster.use_feature(Feature.PRESSURE):
             counts = {shard.number: shard.machine[ResultMachine].evictable_count for shard in led}
             self._evictions.update(_apportioned(shares[RESULTS], counts))
         if HISTORY in shares:
@@ -203,7 +203,7 @@ def _apportioned(share: float, counts: dict[int, int]) -> Iterator[tuple[int, in
 
 
 def _forget_removed(shard: Shard) -> None:
-    for name, unended in shard.machine[QueueMachine].unended.items():
+    for name, unended in shard.machine[QueueMachine].pending_finalizations.items():
         if unended.waiting:
             until_ms = max(cause.until_ms for cause, _ in unended.waiting.groups)
             shard.submit(EndsForget(*name, until_ms))

@@ -11,12 +11,12 @@ from broker.errors import AccessRefused, Code, ResourceExhausted, Unavailable
 from broker.security.credentials import Secret
 from broker.server.engine import Engine
 from broker.server.exposure import Exposure
-from broker.sessions.audit_log import RECORDS, newest
+from broker.sessions.audit_log import RECORDS, merge_recent_records
 from broker.sessions.combined_status import GatheredStatus
 from broker.sessions.logins import Origin
 from broker.wire.access import AuditRecord
 
-ANSWER_S: Final = 45.0
+AUTH_TIMEOUT_S: Final = 45.0
 """Maximum time that an HTTP request waits for authentication if the cluster doesn't respond."""
 
 _Refusal = tuple[type[Exception], str]
@@ -28,7 +28,7 @@ in memory until the next garbage collection.
 
 
 class WebUsers:
-    """The node's implementation of `broker.http.access.Users`."""
+    """The node's implementation of `broker.http.access.UserDirectory`."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class WebUsers:
         wake: Callable[[], None],
     ) -> None:
         """For `own_key`, see `ClientAuth`. `wake` schedules a loop iteration."""
-        self.get, self.note = engine.user, engine.audit.decided
+        self.get, self.note = engine.user, engine.audit.record_action
         self._engine, self._exposure, self._secret = engine, exposure, secret
         self.own_key, self._wake = own_key, wake
 
@@ -65,13 +65,13 @@ class WebUsers:
 
         self._engine.gather(RECORDS, tell)
         self._wake()
-        return newest((await told).known.records)
+        return merge_recent_records((await told).known.records)
 
     async def refresh(self) -> None:
         """Wait until this node has applied all committed changes to users."""
         known: asyncio.Future[_Refusal | None] = asyncio.get_running_loop().create_future()
         self._engine.logins.refresh(partial(_settle, known))
-        await self._answer(known)
+        await self._await_result(known)
 
     async def check(self, user: str, password: bytes, origin: Origin) -> None:
         """Verify a user's password.
@@ -87,15 +87,17 @@ class WebUsers:
             kind = AccessRefused if code == Code.ACCESS_REFUSED else ResourceExhausted
             _settle(told, (kind, text))
 
-        self._engine.logins.ask(user, password, origin, lambda _: _settle(told), deny)
-        await self._answer(told)
+        self._engine.logins.authenticate_user(user, password, origin, lambda _: _settle(told), deny)
+        await self._await_result(told)
 
-    async def _answer(self, told: asyncio.Future[_Refusal | None]) -> None:
+    async def _await_result(self, told: asyncio.Future[_Refusal | None]) -> None:
         self._wake()
         try:
-            refusal = await asyncio.wait_for(told, ANSWER_S)
+            refusal = await asyncio.wait_for(told, AUTH_TIMEOUT_S)
         except asyncio.TimeoutError:
-            text = f"authentication timed out: the cluster did not respond within {ANSWER_S:g} s"
+            text = (
+                f"authentication timed out: the cluster did not respond within {AUTH_TIMEOUT_S:g} s"
+            )
             raise Unavailable(text) from None
         if refusal is not None:
             kind, text = refusal

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
-from broker.cluster.pressure import Known, low_mark, scarcity, shortage_text
+from broker.cluster.pressure import NodePressure, low_mark, scarcity, shortage_text
 from broker.wire.base import ClientOperation
 from broker.wire.plans import Send
 from broker.wire.pressure import MEMORY, Gauge, Level
@@ -31,7 +31,7 @@ MEMORY_COPIES: Final = 4
 _NEVER: Final = max(Level) + 1
 
 
-class Purpose(NamedTuple):
+class AdmissionClass(NamedTuple):
     rejected_at: int  #: the `Level` at which operations are rejected
     floor: float
     """Fraction of the disk reserve that must remain free.
@@ -42,19 +42,19 @@ class Purpose(NamedTuple):
     """Fraction of the memory reserve that must remain free; loading a checkpoint needs half."""
 
 
-CACHE_WRITE: Final = Purpose(Level.FULL, 2, 2)
+CACHE_WRITE: Final = AdmissionClass(Level.FULL, 2, 2)
 """Cache writes, which stop before the reserve is reached.
 
 Workers cannot drain a cache, so it must never block tasks.
 """
-NEW_MESSAGE: Final = Purpose(Level.FULL, 3 / 4, 3 / 4)
-DRAINING: Final = Purpose(_NEVER, 1 / 4, 5 / 8)
+NEW_MESSAGE: Final = AdmissionClass(Level.FULL, 3 / 4, 3 / 4)
+DRAINING: Final = AdmissionClass(_NEVER, 1 / 4, 5 / 8)
 """Results, and messages that a worker publishes on behalf of a task.
 
 No level rejects these, because the level's hysteresis would wait for space that only the blocked
 workers can free.
 """
-SMALL: Final = Purpose(_NEVER, 1 / 8, 1 / 2)
+SMALL: Final = AdmissionClass(_NEVER, 1 / 8, 1 / 2)
 """Small results and follow-up tasks, and control traffic between workers."""
 
 ADDS_DATA: Final[dict[type, str]] = {
@@ -67,7 +67,7 @@ ADDS_DATA: Final[dict[type, str]] = {
 """The operations subject to admission control, and the name of their data in error messages."""
 
 
-def purpose_of(operation: ClientOperation, size: int) -> Purpose:
+def classify_operation(operation: ClientOperation, size: int) -> AdmissionClass:
     if isinstance(operation, p.OnCache):
         return CACHE_WRITE
     if isinstance(operation, p.Publish) and not _is_from_worker(operation):
@@ -87,7 +87,7 @@ def _is_from_worker(publish: p.Publish) -> bool:
     return bool(headers.get("parent_id") or headers.get("retries") or headers.get(DEATHS))
 
 
-def expedited(publish: p.Publish) -> p.Publish:
+def prioritize_workflow_step(publish: p.Publish) -> p.Publish:
     """Raise a workflow step to top priority. Retries are excluded: they free no space."""
     headers = p.headers_of(publish.payload)
     is_step = headers.get("parent_id") and not (headers.get("retries") or headers.get(DEATHS))
@@ -115,7 +115,7 @@ class Admission:
         if size and pressure.admitted + size > pressure.unchecked_until:
             pressure.unchecked_until = self._safe_until()
             if pressure.admitted + size > pressure.unchecked_until:
-                purpose = SMALL if is_repeated else purpose_of(operation, size)
+                purpose = SMALL if is_repeated else classify_operation(operation, size)
                 if why := self._shortage(purpose, size, sends, ADDS_DATA[type(operation)], vhost):
                     return why
         pressure.admitted += size
@@ -127,7 +127,7 @@ class Admission:
         return min((_limit(CACHE_WRITE, *each[1:]) for each in gauges), default=math.inf)
 
     def _shortage(
-        self, purpose: Purpose, size: int, sends: list[Send], what: str, vhost: str
+        self, purpose: AdmissionClass, size: int, sends: list[Send], what: str, vhost: str
     ) -> str:
         cluster, wanted = self._cluster, self._pressure.admitted + size
         shards = [place for place, _ in sends if type(place) is int]
@@ -143,7 +143,7 @@ class Admission:
         return shortage_text(node, gauge, known.report.largest, what, vhost)
 
 
-def _limit(purpose: Purpose, known: Known, gauge: Gauge) -> float:
+def _limit(purpose: AdmissionClass, known: NodePressure, gauge: Gauge) -> float:
     """Return the `Pressure.admitted` value up to which a resource admits `purpose`."""
     if gauge.level >= purpose.rejected_at:
         return 0

@@ -2,7 +2,7 @@
 
     operation --> response is sent                   --> record with the outcome
               --> client disconnects before that     --> record: "not answered"
-    HTTP request, see `broker.http.audited`          --> record
+    HTTP request, see `broker.http.auditing`          --> record
     rejected login or operation                      --> record, at most 20 per second
 
 Routine application traffic (declaring, publishing, consuming, locking and caching) is not recorded.
@@ -20,11 +20,17 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.sessions.logins import ClientAuth
 from broker.sessions.sessions import LocalSession, LocalSessions
-from broker.wire.access import DONE_KEPT, REFUSED_KEPT, AuditRecord, PasswordHash, Role
-from broker.wire.base import shown
+from broker.wire.access import (
+    AUDIT_ACTIONS_KEPT,
+    AUDIT_REJECTIONS_KEPT,
+    AuditRecord,
+    PasswordHash,
+    Role,
+)
+from broker.wire.base import displayable_table
 from broker.wire.task_ends import RESULT_KEY
 
-DECISIONS: Final[Mapping[type, str]] = {
+ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.SetUser: "set user",
     p.DeleteUser: "delete user",
     p.SetSecurity: "set security",
@@ -49,12 +55,12 @@ DECISIONS: Final[Mapping[type, str]] = {
 }
 """The administrative operations, and the action name under which each is recorded."""
 
-AUDITED: Final = {**DECISIONS, p.DeleteResult: "forget task"}
+AUDITED: Final = {**ADMIN_ACTIONS, p.DeleteResult: "forget task"}
 """All audited operations. Result deletion is routine, so it is recorded only for the CLI."""
 COMMAND_NAME: Final = "raftmq"
 """The client name that the `raftmq` CLI reports."""
 
-CHECKS: Final = (p.RemoveMessages, p.WakeMessages, p.MoveMessages)
+DRY_RUN_OPERATIONS: Final = (p.RemoveMessages, p.WakeMessages, p.MoveMessages)
 """Operations that are only a dry run when they list no message IDs."""
 
 REFUSALS_PER_SECOND: Final = 20
@@ -71,9 +77,9 @@ class AuditLog:
         """Audited operations that are awaiting a response: session -> seq -> record."""
         self._second = self._refusals = 0
 
-    def asked(self, local: LocalSession, operation: Any) -> None:
+    def track_operation(self, local: LocalSession, operation: Any) -> None:
         """Start tracking an audited operation. It is recorded once its outcome is known."""
-        if _is_of_http(local) or not self._is_decision(local, operation):
+        if _is_http_session(local) or not self._is_audited(local, operation):
             return
         session, cluster = local.caller.session, self._cluster
         registered = cluster.registry.get(session)
@@ -85,16 +91,16 @@ class AuditLog:
         )
         self.waiting.setdefault(session, {})[operation.seq] = record
 
-    def _is_decision(self, local: LocalSession, operation: Any) -> bool:
+    def _is_audited(self, local: LocalSession, operation: Any) -> bool:
         kind = type(operation)
-        if kind in DECISIONS:
-            return kind not in CHECKS or bool(operation.ids)
+        if kind in ADMIN_ACTIONS:
+            return kind not in DRY_RUN_OPERATIONS or bool(operation.ids)
         if kind is not p.DeleteResult or not operation.key.startswith(RESULT_KEY):
             return False
         session = self._cluster.registry.get(local.caller.session)
         return session is not None and session.client.get("name") == COMMAND_NAME
 
-    def answered(self, local: LocalSession, frame: bytes) -> None:
+    def record_outcomes(self, local: LocalSession, frame: bytes) -> None:
         """Record the outcomes of the audited operations that an outgoing frame responds to."""
         asked = self.waiting.get(local.caller.session)
         if asked is None:
@@ -115,7 +121,7 @@ class AuditLog:
         if not asked:
             del self.waiting[local.caller.session]
 
-    def look_after(self) -> None:
+    def record_abandoned(self) -> None:
         """Record the operations whose client disconnected before the response was sent."""
         for session, asked in list(self.waiting.items()):
             local = self._sessions.by_session.get(session)
@@ -124,24 +130,26 @@ class AuditLog:
                 for record in asked.values():
                     self._write(record, NOT_ANSWERED)
 
-    def decided(
+    def record_action(
         self, user: str, address: str, did: str, what: Mapping[str, Any], outcome: str
     ) -> None:
         """Record an administrative action that was not submitted as a client operation."""
-        self._write(self._record(user, address, did, shown(what)), outcome)
+        self._write(self._record(user, address, did, displayable_table(what)), outcome)
 
-    def login_refused(self, user: str, address: str, vhost: str, why: str) -> None:
+    def record_rejected_login(self, user: str, address: str, vhost: str, why: str) -> None:
         """Record a rejected login."""
-        self._refused(user, address, vhost, LOGIN, why)
+        self._record_rejection(user, address, vhost, LOGIN, why)
 
-    def role_missing(self, local: LocalSession, user: str, operation: Any, why: str) -> None:
+    def record_permission_error(
+        self, local: LocalSession, user: str, operation: Any, why: str
+    ) -> None:
         """Record a permission error for an operation that is not otherwise audited."""
-        is_recorded = type(operation) in DECISIONS or self._is_decision(local, operation)
-        if not is_recorded and not _is_of_http(local):
+        is_recorded = type(operation) in ADMIN_ACTIONS or self._is_audited(local, operation)
+        if not is_recorded and not _is_http_session(local):
             address = self._auth.origin(local.link.identity).address if local.link else ""
-            self._refused(user, address, local.caller.vhost, type(operation).__name__, why)
+            self._record_rejection(user, address, local.caller.vhost, type(operation).__name__, why)
 
-    def _refused(self, user: str, address: str, vhost: str, did: str, why: str) -> None:
+    def _record_rejection(self, user: str, address: str, vhost: str, did: str, why: str) -> None:
         self._write(self._record(user, address, did, {"vhost": vhost}), f"refused: {why}")
 
     def _record(self, user: str, address: str, did: str, what: dict[str, Any]) -> AuditRecord:
@@ -167,7 +175,7 @@ class AuditLog:
         self._auth.audit(record)
 
 
-def _is_of_http(local: LocalSession) -> bool:
+def _is_http_session(local: LocalSession) -> bool:
     """Return whether a session belongs to this node's HTTP server.
 
     The HTTP server writes its own audit records, because only it has the requesting user and
@@ -182,7 +190,7 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     Passwords are redacted, lists are replaced with their length, and long strings are truncated.
     """
     if isinstance(operation, p.DeleteResult):
-        return shown({"id": operation.key.removeprefix(RESULT_KEY)})
+        return displayable_table({"id": operation.key.removeprefix(RESULT_KEY)})
     fields: dict[str, Any] = {}
     for name in operation.__struct_fields__:
         value = getattr(operation, name)
@@ -195,17 +203,17 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
         elif name == "grants":
             value = {vhost: Role(role).name.lower() for vhost, role in value.items()}
         fields[name] = value
-    return shown(fields)
+    return displayable_table(fields)
 
 
 RECORDS: Final = "audit"
 """The inspection kind that requests a node's recent audit records."""
 
 
-def newest(records: Mapping[str, Iterable[AuditRecord]]) -> list[AuditRecord]:
+def merge_recent_records(records: Mapping[str, Iterable[AuditRecord]]) -> list[AuditRecord]:
     """Merge the recent audit records of several nodes, newest first."""
     both = [record for of_node in records.values() for record in of_node]
     both.sort(key=lambda record: record.at, reverse=True)
-    done = [record for record in both if not record.is_refused][:DONE_KEPT]
-    refused = [record for record in both if record.is_refused][:REFUSED_KEPT]
+    done = [record for record in both if not record.is_refused][:AUDIT_ACTIONS_KEPT]
+    refused = [record for record in both if record.is_refused][:AUDIT_REJECTIONS_KEPT]
     return sorted(done + refused, key=lambda record: record.at, reverse=True)

@@ -9,7 +9,7 @@ from broker.config import Config
 from broker.wire.base import ClientOperation
 from broker.wire.commands import Arguments, encode_arguments
 from broker.wire.plans import (
-    refuse_if,
+    reject_if,
 )
 
 NESTING_MAX: Final = 32
@@ -38,19 +38,19 @@ def check_fields(operation: ClientOperation, limits: Config) -> None:
     for field in _names_of(type(operation)):
         text = getattr(operation, field)
         if isinstance(text, str):
-            refuse_if(limits.text_fault(field, text, "name_bytes_max"))
+            reject_if(limits.length_error(field, text, "name_bytes_max"))
     window = getattr(operation, "window", 0)
     if not 0 <= window <= limits.window_max:
-        refuse_if(f"window {window} is not between 0 and {limits.window_max} (window_max)")
+        reject_if(f"window {window} is not between 0 and {limits.window_max} (window_max)")
     for table in ("arguments", "settings"):
         arguments: Arguments | None = getattr(operation, table, None)
         if arguments is None:
             continue
         if nests_deeper(arguments, NESTING_MAX):
-            refuse_if(f"{table} are nested more than {NESTING_MAX} levels deep")
+            reject_if(f"{table} are nested more than {NESTING_MAX} levels deep")
         size, most = len(encode_arguments(arguments)), limits.header_bytes_max
         if size > most:
-            refuse_if(f"{table} take {size} bytes; the limit is {most} (header_bytes_max)")
+            reject_if(f"{table} take {size} bytes; the limit is {most} (header_bytes_max)")
 
 
 @cache

@@ -10,11 +10,10 @@ from broker.cluster.clock import AwakeClock
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.sessions.affinity import Affinity
-from broker.sessions.answers import ShardAnswers
 from broker.sessions.audit_log import AUDITED, AuditLog
-from broker.sessions.combined_status import Known
-from broker.sessions.effects import Effects
-from broker.sessions.expiry import Expiry
+from broker.sessions.combined_status import NodeReport
+from broker.sessions.effects import EffectExecutor
+from broker.sessions.expiry import SessionExpiry
 from broker.sessions.first_admin import FirstAdmin
 from broker.sessions.grace_clock import GraceClock
 from broker.sessions.handshake import Handshakes
@@ -23,10 +22,11 @@ from broker.sessions.inspector import Inspector
 from broker.sessions.logins import ClientAuth
 from broker.sessions.lost_clients_log import LostClients
 from broker.sessions.node_status import StatusReporter
-from broker.sessions.notices import SessionNotices
+from broker.sessions.notices import SessionNotifier
 from broker.sessions.operations import Operations
-from broker.sessions.queries import Questions
-from broker.sessions.roles import LEAST, AccessRules, refusal
+from broker.sessions.queries import QueryDispatcher
+from broker.sessions.responses import ShardResponses
+from broker.sessions.roles import MINIMUM_ROLE, AccessRules, permission_error_message
 from broker.sessions.router import Router
 from broker.sessions.service import Host, Service, Services
 from broker.sessions.sessions import LocalSession, LocalSessions
@@ -47,11 +47,11 @@ class Clients:
     ) -> None:
         """Create the components. `services` are the service classes to instantiate."""
         self.sessions, self._cluster = sessions, cluster
-        relay, self.reads = SessionNotices(cluster, sessions), TopologyReads(cluster.shard_zero)
+        relay, self.reads = SessionNotifier(cluster, sessions), TopologyReads(cluster.shard_zero)
         self._awake_clock = AwakeClock(cluster)
         host = Host(cluster, sessions, relay, self.reads, self._awake_clock, self._ask_nodes)
         self.services = used = Services(service(host) for service in services)
-        self.questions = Questions(cluster, sessions)
+        self.questions = QueryDispatcher(cluster, sessions)
         for service in used.all:
             service.register(self.questions)
         access = AccessRules(cluster, sessions)
@@ -64,31 +64,33 @@ class Clients:
         self.operations = Operations(
             cluster, sessions, router, self.inspector, self.questions, self.reads, used, access
         )
-        self.effects = Effects(cluster, sessions, self.operations, relay, used)
-        self.answers = ShardAnswers(cluster, sessions, self.operations)
+        self.effects = EffectExecutor(cluster, sessions, self.operations, relay, used)
+        self.answers = ShardResponses(cluster, sessions, self.operations)
         self._grace_clock = GraceClock(cluster, self.handshake.waiting)
-        self.expiry = Expiry(cluster, sessions, LostClients(cluster, used.held), self._grace_clock)
+        self.expiry = SessionExpiry(
+            cluster, sessions, LostClients(cluster, used.in_flight_counts), self._grace_clock
+        )
         self.affinity = Affinity(cluster, used)
         self.heartbeats = Heartbeats(cluster, sessions, self.handshake, self.affinity)
 
-    def _ask_nodes(self, what: str, then: Callable[[Known], None]) -> None:
-        self.inspector.ask(what, then)
+    def _ask_nodes(self, what: str, then: Callable[[NodeReport], None]) -> None:
+        self.inspector.query_nodes(what, then)
 
-    def take(self, identity: bytes, frame: bytes) -> None:
+    def handle_frame(self, identity: bytes, frame: bytes) -> None:
         """Process a frame from a client. An invalid frame affects only that client."""
         self._cluster.counters.client_frames += 1
         try:
             opened = p.decode_operations(frame)
         except p.ProtocolError as error:
-            self._malformed(identity, error)
+            self._reject_malformed_frame(identity, error)
             return
         link = self.sessions.by_identity.get(identity)
         if link is not None:
             link.unread = 0
-        by_session, operate, least = self.sessions.by_session, self.operations.operate, LEAST
+        by_session, operate, least = self.sessions.by_session, self.operations.operate, MINIMUM_ROLE
         for operation in opened.operations:
             if isinstance(operation, p.Hello):
-                self.handshake.hello(identity, operation)
+                self.handshake.on_hello(identity, operation)
                 link = self.sessions.by_identity.get(identity)
                 continue
             local = by_session.get(link.session) if link is not None else None
@@ -100,16 +102,16 @@ class Clients:
             if opened.floor > local.caller.floor:
                 caller = local.caller
                 local.caller = Caller(caller.session, caller.vhost, opened.floor, caller.node)
-                local.retire(opened.floor)
+                local.discard_below(opened.floor)
             if not isinstance(operation, p.Goodbye):
                 seq = operation.seq
-                if seq > local.asked:
-                    local.asked = seq
+                if seq > local.highest_seq:
+                    local.highest_seq = seq
                 else:
                     local.repeated.add(seq)
             kind = type(operation)
             if kind in AUDITED:
-                self.audit.asked(local, operation)
+                self.audit.track_operation(local, operation)
             if local.role < least[kind]:
                 self._refuse(local, operation)
                 continue
@@ -119,17 +121,17 @@ class Clients:
         """Reject an operation that the role of the session's user does not permit."""
         record = self._cluster.registry.get(local.caller.session)
         user = record.user if record is not None else ""
-        text = refusal(operation, user, Role(local.role), local.caller.vhost)
+        text = permission_error_message(operation, user, Role(local.role), local.caller.vhost)
         self._cluster.counters.refused += 1
-        self.audit.role_missing(local, user, operation, text)
-        local.say(p.RefusedAnswer(operation.seq, Code.ACCESS_REFUSED, text))
+        self.audit.record_permission_error(local, user, operation, text)
+        local.respond(p.RefusedAnswer(operation.seq, Code.ACCESS_REFUSED, text))
 
     def serves(self, identity: bytes) -> bool:
         """Return whether the connection with this identity has a session on this node."""
         link = self.sessions.by_identity.get(identity)
         return link is not None and link.session != 0
 
-    def lost(self, identity: bytes) -> None:
+    def on_connection_lost(self, identity: bytes) -> None:
         """Drop the connection of a client that the transport can no longer reach."""
         link = self.sessions.by_identity.get(identity)
         if link is not None:
@@ -144,7 +146,7 @@ class Clients:
             if frame is None or link is None:
                 continue
             if is_audited:
-                self.audit.answered(local, frame)
+                self.audit.record_outcomes(local, frame)
             # ZeroMQ limits only the number of frames queued for a client that is not reading, so
             # limit their total size here.
             link.unread += len(frame)
@@ -158,8 +160,8 @@ class Clients:
                 frames.append((link.identity, frame))
         return frames
 
-    def _malformed(self, identity: bytes, error: p.ProtocolError) -> None:
-        self._cluster.dropped(f"dropped a malformed frame from a client: {error}")
+    def _reject_malformed_frame(self, identity: bytes, error: p.ProtocolError) -> None:
+        self._cluster.report_malformed(f"dropped a malformed frame from a client: {error}")
         answer = p.RefusedAnswer(0, Code.MALFORMED_FRAME, f"malformed frame: {error}")
         self.handshake.denied.append((identity, p.join_answers([p.encode_answer(answer)])))
 
@@ -174,17 +176,17 @@ class Clients:
         for tick in self.services.tick:
             tick()
 
-    def ask_again(self) -> None:
+    def retry_requests(self) -> None:
         """Retry requests to peers that have had no response."""
-        self.handshake.ask_again()
-        self.operations.ask_again()  # also retries the topology reads that logins wait for
+        self.handshake.retry_requests()
+        self.operations.retry_requests()  # also retries the topology reads that logins wait for
 
-    def look_after(self) -> None:
+    def run_maintenance(self) -> None:
         """Run the once-per-second maintenance, which catches work that events have missed."""
         self.first_admin.run()
-        self.audit.look_after()
-        self.expiry.end_all()
-        for look_after in self.services.look_after:
+        self.audit.record_abandoned()
+        self.expiry.remove_closed_sessions()
+        for look_after in self.services.run_maintenance:
             look_after()
         self._cluster.memory.sweep()
         self.expiry.run()

@@ -10,14 +10,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from broker.metadata.records import QueueRecord
-from broker.metadata.routing import Governed
+from broker.metadata.routing import EffectiveSettings
 from broker.sessions.pauses import PauseDecision, with_pauses
 from broker.wire.access import AuditRecord
-from broker.wire.base import shown
+from broker.wire.base import displayable_table
 from broker.wire.cache import DirectoryView
 from broker.wire.commands import QueueFlag
 from broker.wire.keys import KeyCount
-from broker.wire.settings import described
+from broker.wire.settings import settings_as_arguments
 from broker.wire.status import (
     Hour,
     NodeStatus,
@@ -52,7 +52,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     unfinalized: int = 0
 
 
-class Known(msgspec.Struct, array_like=True):
+class NodeReport(msgspec.Struct, array_like=True):
     """The data for which a node is authoritative: its share of a cluster-wide status."""
 
     counts: dict[int, Counts] = {}  #: by queue, for the queues that the node leads or hosts
@@ -75,7 +75,7 @@ class Known(msgspec.Struct, array_like=True):
     tasks: dict[int, ShardTasks] = {}  #: by shard, for the shards that the node leads
 
 
-def queue_status(record: QueueRecord, governed: Governed, counts: Counts) -> QueueStatus:
+def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Counts) -> QueueStatus:
     """Build a `QueueStatus` from a queue's record, effective settings and statistics."""
     return QueueStatus(
         vhost=record.vhost,
@@ -85,22 +85,22 @@ def queue_status(record: QueueRecord, governed: Governed, counts: Counts) -> Que
         exclusive=bool(record.flags & _EXCLUSIVE),
         auto_delete=bool(record.flags & _AUTO_DELETE),
         **msgspec.structs.asdict(counts),
-        arguments=shown(record.arguments),
+        arguments=displayable_table(record.arguments),
         policy=governed.policy,
-        settings=described(governed.settings),
+        settings=settings_as_arguments(governed.settings),
     )
 
 
 class GatheredStatus(NamedTuple):
     """The local status and the peers' replies, ready to be merged in any thread."""
 
-    look: Callable[[], NodeStatus]  #: builds the requesting node's own status
-    known: Known
+    build_local_status: Callable[[], NodeStatus]  #: builds the requesting node's own status
+    known: NodeReport
     ids: dict[tuple[str, str], int]  #: (vhost, queue name) -> queue ID
 
     def status(self) -> NodeStatus:
         """Return the local status updated with the authoritative statistics from all nodes."""
-        status, known = self.look(), self.known
+        status, known = self.build_local_status(), self.known
         queues = []
         for queue in status.queues:
             counts = known.counts.get(self.ids.get((queue.vhost, queue.name), 0))
@@ -124,20 +124,20 @@ class Inspection:
 
     asked_ms: int
     missing: set[str]
-    known: Known
-    then: Callable[[Known], None]
+    known: NodeReport
+    then: Callable[[NodeReport], None]
 
     def add(self, node: str, value: object) -> bool:
         """Merge a node's reply. Return True once all nodes have replied."""
         self.missing.discard(node)
         with suppress(msgspec.ValidationError):  # ignore the reply of an incompatible version
-            told = msgspec.convert(value, Known)
-            for name in Known.__struct_fields__:
+            told = msgspec.convert(value, NodeReport)
+            for name in NodeReport.__struct_fields__:
                 getattr(self.known, name).update(getattr(told, name))
         return not self.missing
 
 
-def report(what: str, known: Known, status: NodeStatus) -> Any:
+def report(what: str, known: NodeReport, status: NodeStatus) -> Any:
     """Return the requested part of a status, or all of it, as plain data for a client."""
     if what == "security":
         cut_off = [

@@ -8,7 +8,7 @@ goes to the leader of the sending shard.
 from __future__ import annotations
 
 from broker.cluster.cluster import Cluster
-from broker.sessions.notices import SessionNotices
+from broker.sessions.notices import SessionNotifier
 from broker.sessions.operations import Operations
 from broker.sessions.service import Services
 from broker.sessions.sessions import LocalSessions
@@ -18,7 +18,7 @@ from broker.wire.peers import ConfirmRecord, MisroutedRecord, RefuseRecord, Repl
 from broker.wire.plans import place_of
 
 
-class Effects:
+class EffectExecutor:
     """Executes the effects of the shards that this node leads, and of its memory shard."""
 
     def __init__(
@@ -26,7 +26,7 @@ class Effects:
         cluster: Cluster,
         sessions: LocalSessions,
         operations: Operations,
-        relay: SessionNotices,
+        relay: SessionNotifier,
         services: Services,
     ) -> None:
         # Cache these attributes to save a lookup per message.
@@ -35,10 +35,10 @@ class Effects:
         self._sessions, self._operations = sessions, operations
         self._peer_of, self._services = relay.peer_of, services
 
-    def carry_out(self, entry: AppliedEntry) -> None:
+    def execute(self, entry: AppliedEntry) -> None:
         """Send an entry's responses to clients and pass its other effects to the services."""
         shard, index, services = entry.shard, entry.index, self._services
-        carry_out, after_log = services.carry_out, services.after_log
+        carry_out, after_log = services.execute_effect, services.after_log
         for effect in entry.effects:
             if type(effect) is fx.Confirm:
                 self._confirm(shard, index, effect.session, effect.seq)
@@ -63,7 +63,7 @@ class Effects:
             case fx.Misrouted(session=session, seq=seq):
                 peer = self._peer_of(session)
                 if peer is None:
-                    self._operations.misrouted(session, seq, place_of(shard, self._node))
+                    self._operations.on_misrouted(session, seq, place_of(shard, self._node))
                 else:
                     peer.records.append(MisroutedRecord(shard, session, seq))
             case _:
@@ -84,8 +84,8 @@ class Effects:
         if local is not None:
             if local.missing or local.sagas:
                 place = place_of(shard, self._node)
-                self._operations.answered(local, place, ConfirmRecord(shard, index, []), seq)
-            elif seq <= local.asked:
+                self._operations.on_response(local, place, ConfirmRecord(shard, index, []), seq)
+            elif seq <= local.highest_seq:
                 local.confirm((seq,))
 
     def _answer_session(self, session: int, seq: int, result: ReplyRecord | RefuseRecord) -> None:
@@ -94,7 +94,7 @@ class Effects:
             peer.records.append(result)
         elif (local := self._sessions.by_session.get(session)) is not None:
             place = place_of(result.shard, self._node)
-            self._operations.answered(local, place, result, seq)
+            self._operations.on_response(local, place, result, seq)
 
     def _answer_shard(self, shard: int, session: int, seq: int, *, misrouted: bool) -> None:
         """Send a response to the leader of the shard that sent the command."""

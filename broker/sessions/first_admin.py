@@ -16,7 +16,7 @@ from broker.wire.plans import TOPOLOGY
 
 START_MS: Final = 60_000
 """Time after the first client connects during which a new cluster can still start secured."""
-LEFT_OPEN: Final = (
+SECURITY_OFF_WARNING: Final = (
     f"created the first user, '{p.ADMIN_NAME}', but security is off: anyone who can reach a node "
     "has full access. Run `raftmq security status` to see which clients would be locked out, then "
     "`raftmq security on` to enable it"
@@ -34,13 +34,13 @@ class FirstAdmin:
     def __init__(self, cluster: Cluster, auth: ClientAuth, reads: TopologyReads) -> None:
         self._cluster, self._auth, self._reads = cluster, auth, reads
         self._is_reset = False  #: the password reset is done, so later changes are not undone
-        self._is_asking = False  #: a read of the current users is in progress
+        self._is_reading = False  #: a read of the current users is in progress
         self._leaves_open = False  #: the admin was created without enabling security
 
     def lead(self, shard: Shard) -> None:
         """Create the admin user when this node becomes the leader of a new metadata shard."""
         if shard.number == TOPOLOGY and not shard.machine.limits_index:
-            self._found(on=self._auth.is_safe)
+            self._create_admin(on=self._auth.is_safe)
 
     def run(self) -> None:
         """Create the admin user or reset its password if necessary. Called once a second."""
@@ -50,22 +50,22 @@ class FirstAdmin:
         if self._leaves_open and cluster.access.changed:
             self._leaves_open = False
             if not cluster.access.on:
-                self._auth.warn(LEFT_OPEN)
+                self._auth.warn(SECURITY_OFF_WARNING)
         if self._auth.resets_admin and not self._is_reset:
             user = cluster.access.get(p.ADMIN_NAME)
             self._is_reset = user is not None and admin in user.passwords
             if not self._is_reset:
-                self._found(on=False, again=True)
-        elif not cluster.access.changed and not self._is_asking:
+                self._create_admin(on=False, again=True)
+        elif not cluster.access.changed and not self._is_reading:
             # This node's replica may be stale, and the cluster may already have users and clients.
-            self._is_asking = True
-            self._reads.wait(self._found_if_missing)
+            self._is_reading = True
+            self._reads.wait(self._create_admin_if_missing)
             self._reads.begin()
 
-    def _found_if_missing(self) -> None:
-        self._is_asking = False
+    def _create_admin_if_missing(self) -> None:
+        self._is_reading = False
         if not self._cluster.access.changed:
-            self._found(on=self._auth.founds and not self._is_used())
+            self._create_admin(on=self._auth.founds and not self._is_used())
 
     def _is_used(self) -> bool:
         """Return whether any client has been connected for longer than `START_MS`.
@@ -79,7 +79,7 @@ class FirstAdmin:
             for record in self._cluster.registry
         )
 
-    def _found(self, *, on: bool, again: bool = False) -> None:
+    def _create_admin(self, *, on: bool, again: bool = False) -> None:
         cluster, admin = self._cluster, self._auth.admin
         if admin is None or (not on and cluster.lacks(Feature.USERS)):
             return

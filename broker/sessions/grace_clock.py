@@ -7,7 +7,7 @@ A disconnected client may be queued behind a thousand others, so grace periods a
     this node cannot serve        the metadata shard has no leader, or the process was suspended
 
 New sessions alone never cause a pause, however many there are, because short-lived publishers
-connect all the time. `Expiry` limits the total pause of each grace period to `grace_pause_ms_max`.
+connect all the time. `SessionExpiry` limits the total pause of each grace period to `grace_pause_ms_max`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from typing import Final
 from broker.cluster.clock import PAUSE_MS
 from broker.cluster.cluster import Cluster
 
-CROWD: Final = 20
-"""Number of clients waiting at one node, or resuming within `CROWD_MS`, in a reconnect storm."""
-CROWD_MS: Final = 1000
+STORM_CLIENTS: Final = 20
+"""Number of clients waiting at one node, or resuming within `STORM_WINDOW_MS`, in a reconnect storm."""
+STORM_WINDOW_MS: Final = 1000
 """Detection window for a reconnect storm, and how long a node keeps reporting one to its peers."""
 
 
@@ -33,27 +33,29 @@ class GraceClock:
         self._cluster, self._waiting = cluster, waiting
         self.paused_ms = 0  #: total since this node started
         self._ticked_ms = cluster.now_ms
-        self._crowded_until_ms = 0
-        self._came_ms: deque[int] = deque(maxlen=CROWD)  #: times of the most recent resumes
+        self._storm_until_ms = 0
+        self._resumed_ms: deque[int] = deque(
+            maxlen=STORM_CLIENTS
+        )  #: times of the most recent resumes
 
-    def came_back(self) -> None:
+    def record_resume(self) -> None:
         """Record that a session was resumed on any node."""
-        self._came_ms.append(self._cluster.now_ms)
+        self._resumed_ms.append(self._cluster.now_ms)
 
     def tick(self) -> None:
         """Add the time since the last tick to `paused_ms` if grace periods are paused."""
         cluster = self._cluster
         gap_ms, self._ticked_ms = cluster.now_ms - self._ticked_ms, cluster.now_ms
-        if self._waiting() >= CROWD:
-            self._crowded_until_ms = cluster.now_ms + CROWD_MS
-        cluster.crowded = cluster.now_ms < self._crowded_until_ms
-        if gap_ms > PAUSE_MS or not cluster.serving() or self._has_crowd():
+        if self._waiting() >= STORM_CLIENTS:
+            self._storm_until_ms = cluster.now_ms + STORM_WINDOW_MS
+        cluster.crowded = cluster.now_ms < self._storm_until_ms
+        if gap_ms > PAUSE_MS or not cluster.serving() or self._has_reconnect_storm():
             self.paused_ms += gap_ms
 
-    def _has_crowd(self) -> bool:
-        cluster, came_ms = self._cluster, self._came_ms
+    def _has_reconnect_storm(self) -> bool:
+        cluster, came_ms = self._cluster, self._resumed_ms
         return (
             cluster.crowded
-            or (len(came_ms) == CROWD and cluster.now_ms - came_ms[0] < CROWD_MS)
-            or any(peer.crowded and cluster.is_heard(peer) for peer in cluster.peers.values())
+            or (len(came_ms) == STORM_CLIENTS and cluster.now_ms - came_ms[0] < STORM_WINDOW_MS)
+            or any(peer.crowded and cluster.is_reachable(peer) for peer in cluster.peers.values())
         )

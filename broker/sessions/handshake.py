@@ -21,14 +21,14 @@ from broker.metadata.sessions import SessionRecord
 from broker.protocol import VERSION, Beat, Denied, Hello, Welcome, encode_answer, join_answers
 from broker.sessions.audit_log import AuditLog
 from broker.sessions.logins import (
-    IN_CLEAR,
     NO_PASSWORD,
     OWN_KEY,
+    TLS_REQUIRED,
+    Authenticator,
     ClientAuth,
-    Logins,
     Origin,
-    no_role,
-    no_user,
+    bad_credentials_message,
+    no_role_message,
 )
 from broker.sessions.node_addresses import NodeAddresses
 from broker.sessions.roles import AccessRules
@@ -37,7 +37,7 @@ from broker.sessions.sessions import ClientLink, LocalSession, LocalSessions
 from broker.sessions.topology_reads import TopologyReads
 from broker.wire import effects as fx
 from broker.wire.access import Role
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import (
     SessionDown,
     SessionOpen,
@@ -58,7 +58,7 @@ TOKEN_BYTES = range(16, 65)
 Shorter tokens could collide between clients, and every node stores the token for the life of the
 session.
 """
-ASK_AGAIN_MS = 1000
+RETRY_MS = 1000
 """Interval before a request is resent to the same metadata shard leader.
 
 Each copy of a resume is applied and gets a response, so retrying sooner would add load just when
@@ -69,7 +69,7 @@ SLOW_WRITE_US = 500_000
 
 
 @dataclass(slots=True)
-class _Asked:
+class _PendingHandshake:
     """A connection that is waiting for the metadata shard to grant its session."""
 
     link: ClientLink
@@ -92,24 +92,32 @@ class Handshakes:
         self.denied: list[tuple[bytes, bytes]] = []
         """Outgoing (identity, frame) pairs for clients that have no session on this node."""
         self._cluster, self._sessions, self._access = cluster, sessions, access
-        self._asked: dict[int, _Asked] = {}  #: by link number; the link may have been lost
+        self._pending: dict[
+            int, _PendingHandshake
+        ] = {}  #: by link number; the link may have been lost
         self._has_welcomed = False  #: whether a `Welcome` was sent since the last heartbeat
         self.addresses = NodeAddresses(cluster)
-        self.logins = Logins(cluster, reads, auth, self._let_in, self.deny, audit.login_refused)
+        self.logins = Authenticator(
+            cluster, reads, auth, self._request_session, self.deny, audit.record_rejected_login
+        )
 
-    def hello(self, identity: bytes, hello: Hello) -> None:
+    def on_hello(self, identity: bytes, hello: Hello) -> None:
         """Handle a client's `Hello` by starting to open or resume its session."""
-        refusal = self._refusal(hello)
+        refusal = self._validate_hello(hello)
         if refusal is not None:
             self.deny(identity, *refusal)
         else:
-            self.logins.hello(identity, replace(hello, client=_short(hello.client)))
+            self.logins.authenticate_client(
+                identity, replace(hello, client=_truncate_properties(hello.client))
+            )
 
-    def _let_in(self, identity: bytes, hello: Hello, origin: Origin, logged_in: bool) -> None:
+    def _request_session(
+        self, identity: bytes, hello: Hello, origin: Origin, logged_in: bool
+    ) -> None:
         """Request a session from the metadata shard for a client that has passed login."""
         record = self._cluster.registry.get(hello.session)
         if self._cluster.access.on and record is not None and record.user != hello.user:
-            self.deny(identity, Code.ACCESS_REFUSED, _not_of(hello.user))
+            self.deny(identity, Code.ACCESS_REFUSED, _wrong_user_message(hello.user))
             return
         if record is None and (why := too_many_sessions(self._cluster, hello.user)):
             self.deny(identity, Code.RESOURCE_EXHAUSTED, why)
@@ -117,13 +125,13 @@ class Handshakes:
         link = self._sessions.open_link(identity, self._cluster.now_ms)
         link.user, link.logged_in, link.is_safe = hello.user, logged_in, origin.is_safe
         link.is_own = logged_in and OWN_KEY in hello.credentials
-        link.hello = self._question(link, hello)
+        link.hello = self._build_request(link, hello)
         if hello.session:
             link.others = hello.seq or SEQ_MAX
-        self._asked[link.number] = asked = _Asked(link)
-        self._ask(asked)
+        self._pending[link.number] = asked = _PendingHandshake(link)
+        self._send_request(asked)
 
-    def _ask(self, asked: _Asked) -> None:
+    def _send_request(self, asked: _PendingHandshake) -> None:
         cluster = self._cluster
         assert asked.link.hello is not None
         asked.term = cluster.leaders.term_of(TOPOLOGY) if cluster.serving() else 0
@@ -132,13 +140,13 @@ class Handshakes:
 
     def waiting(self) -> int:
         """Return the number of clients waiting here for a TLS handshake or for a session."""
-        return self.logins.auth.handshakes_waiting() + len(self._asked)
+        return self.logins.auth.handshakes_waiting() + len(self._pending)
 
-    def _still_asking(self) -> list[_Asked]:
+    def _prune_pending(self) -> list[_PendingHandshake]:
         """Return the connections that are waiting for a session, and discard lost ones."""
         links = self._sessions.by_number
-        self._asked = {number: each for number, each in self._asked.items() if number in links}
-        return list(self._asked.values())
+        self._pending = {number: each for number, each in self._pending.items() if number in links}
+        return list(self._pending.values())
 
     def deny(self, identity: bytes, code: int, text: str) -> None:
         """Send a client a `Denied` response, meaning that it has no session on this node."""
@@ -160,7 +168,7 @@ class Handshakes:
             return join_address(ANY_HOST, config.http_port)
         return config.http_address
 
-    def ask_again(self) -> None:
+    def retry_requests(self) -> None:
         """Resend pending session requests after a leader change or a timeout.
 
         A node that has no contact with the leader does not resend them. Its messages may still
@@ -168,15 +176,15 @@ class Handshakes:
         """
         cluster = self._cluster
         now_ms, term = cluster.now_ms, cluster.leaders.term_of(TOPOLOGY)
-        for asked in self._still_asking():
+        for asked in self._prune_pending():
             if now_ms - asked.link.asked_ms > cluster.config.hello_ms_max:
                 self._sessions.drop_link(asked.link, now_ms)
             elif not cluster.serving():
                 asked.term = 0
-            elif asked.term != term or now_ms - asked.sent_ms >= ASK_AGAIN_MS:
-                self._ask(asked)
+            elif asked.term != term or now_ms - asked.sent_ms >= RETRY_MS:
+                self._send_request(asked)
 
-    def tell_waiting(self, beat: Beat) -> None:
+    def send_beat_to_waiting(self, beat: Beat) -> None:
         """Send a heartbeat to the clients that are still waiting for a session.
 
         A heartbeat from a serving node keeps the client waiting, so it is sent only while other
@@ -184,12 +192,12 @@ class Handshakes:
         eventually, whereas on another node it would have to start over.
         """
         has_welcomed, self._has_welcomed = self._has_welcomed, False
-        if not self._asked:
+        if not self._pending:
             return
         why = beat.why or self._why_slow()
         if has_welcomed or why:
             frame = join_answers([encode_answer(replace(beat, why=why))])
-            self.denied += [(asked.link.identity, frame) for asked in self._still_asking()]
+            self.denied += [(asked.link.identity, frame) for asked in self._prune_pending()]
 
     def _why_slow(self) -> str:
         """Return a message if slow disks on a quorum, not just here, delay sessions, or ""."""
@@ -199,12 +207,12 @@ class Handshakes:
             return ""
         return f"disk writes are taking {write_us / 1_000_000:.1f} s"
 
-    def tell_undecided(self, answer: bytes) -> None:
+    def send_to_pending_logins(self, answer: bytes) -> None:
         """Send an encoded response to all clients whose login is still pending."""
         frame = join_answers([answer])
-        self.denied += [(identity, frame) for identity in self.logins.undecided()]
+        self.denied += [(identity, frame) for identity in self.logins.pending_identities()]
 
-    def refused(self, refused: fx.SessionRefused) -> None:
+    def on_session_refused(self, refused: fx.SessionRefused) -> None:
         """Notify a client that the metadata shard has rejected its session request."""
         link = self._sessions.by_number.get(refused.link)
         node, boot = self._cluster.node, self._cluster.boot
@@ -212,7 +220,7 @@ class Handshakes:
             self.deny(link.identity, refused.code, refused.text)
             self._sessions.drop_link(link, self._cluster.now_ms)
 
-    def moved(self, moved: fx.SessionMoved) -> None:
+    def on_session_moved(self, moved: fx.SessionMoved) -> None:
         """Handle the assignment of a session to this node or to another one."""
         session = moved.session
         if moved.node != self._cluster.node or moved.boot != self._cluster.boot:
@@ -223,9 +231,9 @@ class Handshakes:
         if record is None:
             return  # the same entry also ended the session
         link = self._sessions.by_number.get(moved.link)
-        local = self._local(record, moved, link)
+        local = self._attach_session(record, moved, link)
         # Security may have been enabled since this client passed login.
-        if link is not None and not self._cut(local):
+        if link is not None and not self._close_if_denied(local):
             told = " ".join(record.client.values())
             self._cluster.detail(f"session {session} of user {record.user!r} connected: {told}")
             self._welcome(local, link, record, moved)
@@ -234,15 +242,15 @@ class Handshakes:
         """Refresh the roles of all local sessions, and close those that have lost access."""
         for local in list(self._sessions.by_session.values()):
             before = local.role
-            self._permit(local)
-            if not self._cut(local) and local.role < Role.APP <= before:
+            self._update_role(local)
+            if not self._close_if_denied(local) and local.role < Role.APP <= before:
                 # It may have consumers, which would keep receiving messages that it can no longer
                 # acknowledge.
                 local.closing = "its user may only look at the virtual host from now on"
 
-    def _cut(self, local: LocalSession) -> bool:
+    def _close_if_denied(self, local: LocalSession) -> bool:
         """Close a session that fails the access rules, and return whether it was closed."""
-        why = self.why_cut(local)
+        why = self.denial_reason(local)
         if local.link is None or not why:
             return False
         self.deny(local.link.identity, Code.ACCESS_REFUSED, why)
@@ -250,7 +258,7 @@ class Handshakes:
         local.closing = "its client may not use the cluster any more"
         return True
 
-    def why_cut(self, local: LocalSession, *, on: bool = False) -> str:
+    def denial_reason(self, local: LocalSession, *, on: bool = False) -> str:
         """Return the reason a session must be disconnected, or "" if it may continue.
 
         With `on`, evaluate the session as if security were already enabled.
@@ -259,25 +267,29 @@ class Handshakes:
         if link is None or not (on or access.on):
             return ""
         if not (link.is_own or link.is_safe):
-            return IN_CLEAR
+            return TLS_REQUIRED
         if not link.logged_in:
             return NO_PASSWORD
         if link.user != self._user_of(local):
-            return _not_of(link.user)
+            return _wrong_user_message(link.user)
         if access.on and local.role == Role.NOBODY:
             user = self._user_of(local)
             has_gone = access.get(user) is None
-            return no_user(user) if has_gone else no_role(user, local.caller.vhost)
+            return (
+                bad_credentials_message(user)
+                if has_gone
+                else no_role_message(user, local.caller.vhost)
+            )
         return ""
 
-    def _permit(self, local: LocalSession) -> None:
+    def _update_role(self, local: LocalSession) -> None:
         local.role = self._access.role(local.caller.session, local.caller.vhost)
 
     def _user_of(self, local: LocalSession) -> str:
         record = self._cluster.registry.get(local.caller.session)
         return record.user if record is not None else ""
 
-    def gone(self, session: int, reason: str) -> None:
+    def on_session_ended(self, session: int, reason: str) -> None:
         """Remove a session that has ended, and notify its client."""
         local = self._sessions.drop_session(session)
         if local is not None:
@@ -291,7 +303,7 @@ class Handshakes:
         elif session in self._cluster.memory.machine.sessions:
             self._cluster.memory.submit(SessionDown(session))
 
-    def look_again(self) -> None:
+    def reconcile_sessions(self) -> None:
         """Reconcile local sessions with the registry after it was restored from a snapshot.
 
         No events were emitted for the skipped entries. Connections that are still waiting for a
@@ -300,14 +312,14 @@ class Handshakes:
         for session, local in list(self._sessions.by_session.items()):
             record = self._cluster.registry.get(session)
             if record is None:
-                self.gone(session, "it ended while this node was catching up")
+                self.on_session_ended(session, "it ended while this node was catching up")
             elif (record.node, record.boot) != (self._cluster.node, self._cluster.boot):
                 self._sessions.drop_session(session)
                 self._cluster.memory.submit(SessionDown(session, moved=True))
             else:
                 local.epoch = record.epoch
 
-    def _refusal(self, hello: Hello) -> tuple[int, str] | None:
+    def _validate_hello(self, hello: Hello) -> tuple[int, str] | None:
         """Validate a `Hello` locally. Return an error (code, message), or None if it is valid."""
         config = self._cluster.config
         if hello.version != VERSION:
@@ -322,16 +334,16 @@ class Handshakes:
             return Code.INVALID_ARGUMENT, text
         return None
 
-    def _question(self, link: ClientLink, hello: Hello) -> SessionOpen | SessionResume:
+    def _build_request(self, link: ClientLink, hello: Hello) -> SessionOpen | SessionResume:
         cluster = self._cluster
         here: dict[str, Any] = {"node": cluster.node, "boot": cluster.boot, "link": link.number}
         if hello.session:
-            return converted(SessionResume, hello, **here)
+            return convert_struct(SessionResume, hello, **here)
         wished = max(hello.grace_ms, 0) or cluster.config.grace_ms
         grace_ms = min(wished, cluster.config.grace_ms_max)
-        return converted(SessionOpen, hello, **here, grace_ms=grace_ms)
+        return convert_struct(SessionOpen, hello, **here, grace_ms=grace_ms)
 
-    def _local(
+    def _attach_session(
         self, record: SessionRecord, moved: fx.SessionMoved, link: ClientLink | None
     ) -> LocalSession:
         """Create or update the `LocalSession` of a session and attach it to `link`."""
@@ -352,7 +364,7 @@ class Handshakes:
             link.session, local.others = moved.session, link.others
             local.rejected.clear()
         local.lost_ms = now_ms
-        self._permit(local)
+        self._update_role(local)
         return local
 
     def _welcome(
@@ -366,20 +378,20 @@ class Handshakes:
         else:
             cluster.counters.sessions_resumed += 1
         link.hello, self._has_welcomed = None, True
-        self._asked.pop(link.number, None)
+        self._pending.pop(link.number, None)
         link.nodes = []  # the client relies on the node list in the latest `Welcome`
-        nodes = self.addresses.news(link, self.addresses.known())
-        welcome = converted(
+        nodes = self.addresses.take_update(link, self.addresses.current())
+        welcome = convert_struct(
             Welcome, moved, cluster.config, grace_ms=record.grace_ms, nodes=nodes, feature=NEWEST
         )
-        local.say(welcome)
+        local.respond(welcome)
 
 
-def _not_of(user: str) -> str:
+def _wrong_user_message(user: str) -> str:
     return f"the session does not belong to user '{user}'"
 
 
-def _short(client: dict[str, str]) -> dict[str, str]:
+def _truncate_properties(client: dict[str, str]) -> dict[str, str]:
     """Truncate client properties to `CLIENT_BYTES_MAX` in total, dropping those beyond it."""
     left, short = CLIENT_BYTES_MAX, {}
     for name, value in client.items():

@@ -15,7 +15,7 @@ from broker.sessions.affinity import Affinity
 from broker.sessions.handshake import Handshakes
 from broker.sessions.sessions import LocalSession, LocalSessions
 
-BEATS_AT_ONCE: Final = 100
+BEATS_PER_TICK: Final = 100
 """Heartbeats sent per tick, unless more are needed to send them all within `beat_ms`."""
 
 
@@ -32,7 +32,7 @@ class Heartbeats:
         self._cluster, self._sessions = cluster, sessions
         self._handshake, self._affinity = handshake, affinity
         self._left: list[LocalSession] = []  #: sessions still due in this round, as a stack
-        self._each_tick = BEATS_AT_ONCE
+        self._each_tick = BEATS_PER_TICK
 
     def send(self) -> None:
         """Start a round of heartbeats.
@@ -42,10 +42,12 @@ class Heartbeats:
         """
         self._send_next(len(self._left))
         config, beat = self._cluster.config, self._beat()
-        self._handshake.tell_waiting(beat)
-        self._handshake.tell_undecided(p.encode_answer(beat))  # prevents a failover
+        self._handshake.send_beat_to_waiting(beat)
+        self._handshake.send_to_pending_logins(p.encode_answer(beat))  # prevents a failover
         self._left = list(reversed(self._sessions.by_session.values()))
-        self._each_tick = max(BEATS_AT_ONCE, len(self._left) * config.tick_ms // config.beat_ms + 1)
+        self._each_tick = max(
+            BEATS_PER_TICK, len(self._left) * config.tick_ms // config.beat_ms + 1
+        )
         self._send_next(self._each_tick)
 
     def tick(self) -> None:
@@ -60,14 +62,14 @@ class Heartbeats:
         if not self._left:
             return
         beat, addresses = self._beat(), self._handshake.addresses
-        common, known = p.encode_answer(beat), addresses.known()
+        common, known = p.encode_answer(beat), addresses.current()
         for _ in range(min(count, len(self._left))):
             local = self._left.pop()
             if local.link is None or local.caller.session not in self._sessions.by_session:
                 continue
-            nearer = "" if local.link.is_own else self._affinity.better(local)
-            news = addresses.news(local.link, known)
+            nearer = "" if local.link.is_own else self._affinity.find_better_node(local)
+            news = addresses.take_update(local.link, known)
             if nearer or news:
-                local.say(p.Beat(beat.serving, nearer, beat.why, tuple(news)))
+                local.respond(p.Beat(beat.serving, nearer, beat.why, tuple(news)))
             else:
-                local.pass_on((common,))
+                local.respond_encoded((common,))

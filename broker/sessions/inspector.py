@@ -10,11 +10,11 @@ from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.metadata.listing import FILTERS
 from broker.protocol import Inspect, RefusedAnswer, Replied
-from broker.sessions.combined_status import GatheredStatus, Inspection, Known, report
+from broker.sessions.combined_status import GatheredStatus, Inspection, NodeReport, report
 from broker.sessions.node_status import StatusReporter
-from broker.sessions.roles import OF_ADMINS, AccessRules
+from broker.sessions.roles import ADMIN_INSPECT_KINDS, AccessRules
 from broker.sessions.sessions import LocalSession, LocalSessions
-from broker.wire.peers import Ask
+from broker.wire.peers import PeerRequest
 from broker.wire.status import (
     NodeStatus,
 )
@@ -41,14 +41,14 @@ class Inspector:
 
     def inspect(self, local: LocalSession, operation: Inspect) -> None:
         """Start handling a client's `Inspect` request."""
-        if operation.what not in (*KINDS, *OF_ADMINS):
-            names = ", ".join((*KINDS, *FILTERS, *OF_ADMINS))
+        if operation.what not in (*KINDS, *ADMIN_INSPECT_KINDS):
+            names = ", ".join((*KINDS, *FILTERS, *ADMIN_INSPECT_KINDS))
             text = f"cannot inspect '{operation.what}'; choose one of {names}"
             self._cluster.counters.refused += 1
-            local.say(RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, text))
+            local.respond(RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, text))
             return
         session, seq, what = local.caller.session, operation.seq, operation.what
-        self.gather(what, lambda gathered: self._tell(session, seq, what, gathered))
+        self.gather(what, lambda gathered: self._respond(session, seq, what, gathered))
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
         """Query all nodes, and call `then` once with their replies and the local status.
@@ -56,63 +56,66 @@ class Inspector:
         The callback runs within about a second, or immediately if no peer is reachable.
         """
 
-        def told(known: Known) -> None:
+        def told(known: NodeReport) -> None:
             ids = {(r.vhost, r.name): r.id for r in self._cluster.topology.queues()}
-            then(GatheredStatus(self._status.look(), known, ids))
+            then(GatheredStatus(self._status.capture_status(), known, ids))
 
-        self.ask(what, told)
+        self.query_nodes(what, told)
 
-    def ask(self, what: str, then: Callable[[Known], None]) -> None:
-        """Query all nodes like `gather`, but pass `then` only the merged `Known`."""
+    def query_nodes(self, what: str, then: Callable[[NodeReport], None]) -> None:
+        """Query all nodes like `gather`, but pass `then` only the merged `NodeReport`."""
         self._count += 1
         number = self._count
         peers = self._cluster.peers.values()
-        heard = [peer for peer in peers if self._cluster.is_heard(peer) and not peer.unlisted]
+        heard = [peer for peer in peers if self._cluster.is_reachable(peer) and not peer.unlisted]
         self._inspections[number] = Inspection(
-            self._cluster.now_ms, {peer.node for peer in heard}, self._status.known(what), then
+            self._cluster.now_ms,
+            {peer.node for peer in heard},
+            self._status.build_report(what),
+            then,
         )
         for peer in heard:
-            peer.records.append(Ask(number, what))
+            peer.records.append(PeerRequest(number, what))
         if not heard:
-            self._conclude(number)
+            self._complete(number)
 
-    def answer(self, what: str) -> object:
+    def build_reply(self, what: str) -> object:
         """Return this node's reply to a peer's inspection, empty if the kind is unknown."""
-        return self._status.known(what)
+        return self._status.build_report(what)
 
-    def told(self, number: int, node: str, value: object) -> None:
+    def on_reply(self, number: int, node: str, value: object) -> None:
         """Handle a peer's reply to an inspection."""
         inspection = self._inspections.get(number)
         if inspection is not None and inspection.add(node, value):
-            self._conclude(number)
+            self._complete(number)
 
     def expire(self) -> None:
         """Complete timed-out inspections with the replies received so far."""
         for number, inspection in list(self._inspections.items()):
             if self._cluster.now_ms - inspection.asked_ms > INSPECTION_MS:
-                self._conclude(number)
+                self._complete(number)
 
-    def _conclude(self, number: int) -> None:
+    def _complete(self, number: int) -> None:
         inspection = self._inspections.pop(number)
         known = inspection.known
         if inspection.missing:
-            known.ended = self._status.known(COPIES).ended | known.ended
+            known.ended = self._status.build_report(COPIES).ended | known.ended
         inspection.then(known)
 
-    def _tell(self, session: int, seq: int, what: str, gathered: GatheredStatus) -> None:
+    def _respond(self, session: int, seq: int, what: str, gathered: GatheredStatus) -> None:
         local = self._sessions.by_session.get(session)
         if local is None:
             return
-        plain = report(what, gathered.known, self._seen_by(session, gathered.status()))
+        plain = report(what, gathered.known, self._filter_visible(session, gathered.status()))
         if what == "security":
             plain["on"] = self._cluster.access.on
-        local.say(Replied(seq, plain))
+        local.respond(Replied(seq, plain))
 
-    def _seen_by(self, session: int, status: NodeStatus) -> NodeStatus:
+    def _filter_visible(self, session: int, status: NodeStatus) -> NodeStatus:
         """Return `status` without the virtual hosts that the session's user cannot access."""
         if not self._cluster.access.on:
             return status
-        sees = self._access.sees
+        sees = self._access.can_view
         return msgspec.structs.replace(
             status,
             queues=[each for each in status.queues if sees(session, each.vhost)],

@@ -3,12 +3,12 @@
     Hello --> security is off and there is no password to check   --> accept
           --> these credentials were already verified here        --> accept
           --> these credentials recently failed                   --> reject
-          --> the user is being throttled (`guesses.py`)          --> reject immediately
+          --> the user is being throttled (`login_throttle.py`)          --> reject immediately
           --> otherwise verify the password in a worker thread    --> correct: accept
                                                                   --> wrong: reject
 
-Hashing a password takes 0.1 s, so the engine never does it. `checks` returns the passwords to
-verify, and the node's event loop reports each result through `checked`. Clients with the same
+Hashing a password takes 0.1 s, so the engine never does it. `take_checks` returns the passwords to
+verify, and the node's event loop reports each result through `on_check_result`. Clients with the same
 credentials share one check, so a thousand workers that connect together cost a single hash.
 """
 
@@ -27,18 +27,18 @@ from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.metadata.users import UserRecord
 from broker.protocol import Hello
-from broker.sessions.guesses import Guesses
+from broker.sessions.login_throttle import LoginThrottle
 from broker.sessions.topology_reads import TopologyReads
 from broker.wire.access import PASSWORD_BYTES, PASSWORD_COST, AuditRecord, PasswordHash, Role
 
-CHECKS_AT_ONCE: Final = 2
+CONCURRENT_CHECKS_MAX: Final = 2
 CHECKS_WAITING_MAX: Final = 64
-CHECKS_OF_ADDRESS_MAX: Final = 16
+CHECKS_PER_ADDRESS_MAX: Final = 16
 """Maximum number of queued password checks per address, which leaves capacity for others."""
 REFUSED_AFTER_MS: Final = 1000
 """Delay from `Hello` to a failed login's rejection, so timing does not reveal which users exist."""
-TOO_MANY: Final = "too many pending logins: try again later"
-UNDECIDED_MAX: Final = 10_000
+TOO_MANY_LOGINS: Final = "too many pending logins: try again later"
+PENDING_LOGINS_MAX: Final = 10_000
 """Maximum number of pending logins.
 
 Without a quorum, users cannot be looked up, and retrying clients would accumulate indefinitely.
@@ -46,7 +46,7 @@ Without a quorum, users cannot be looked up, and retrying clients would accumula
 OWN_KEY: Final = "node"
 """Name of the credential with which this node's HTTP server opens sessions for its users."""
 
-_NOBODY: Final = (PasswordHash(bytes(16), b"", cost=PASSWORD_COST),)
+_DUMMY_HASHES: Final = (PasswordHash(bytes(16), b"", cost=PASSWORD_COST),)
 """Dummy hash that is verified for unknown users, so that their logins take equally long."""
 
 
@@ -117,7 +117,7 @@ class _PasswordCheck:
     attempts: list[LoginAttempt] = field(default_factory=list)
 
 
-class Logins:
+class Authenticator:
     """Authenticates this node's clients."""
 
     def __init__(
@@ -138,24 +138,24 @@ class Logins:
         self._cluster, self._reads, self.auth = cluster, reads, auth
         self._access = cluster.access
         self._let_in, self._deny, self._note_refused = let_in, deny, note_refused
-        self._undecided: dict[bytes, None] = {}  #: identities of clients with a pending login
+        self._pending: dict[bytes, None] = {}  #: identities of clients with a pending login
         self._waiting: dict[bytes, _PasswordCheck] = {}  #: queued checks by credential digest, FIFO
         self._running: dict[int, _PasswordCheck] = {}  #: running checks by number
         self._count = 0
-        self._right: dict[str, dict[bytes, bytes]] = {}
+        self._verified: dict[str, dict[bytes, bytes]] = {}
         """Verified passwords: user -> credential digest -> the stored hash that it matched.
 
         An entry stays valid as long as the user has that password, even if the user changes in
         other ways.
         """
-        self._guesses = Guesses()
+        self._throttle = LoginThrottle()
         self._denials: list[tuple[LoginAttempt, str]] = []
 
-    def hello(self, identity: bytes, hello: Hello) -> None:
+    def authenticate_client(self, identity: bytes, hello: Hello) -> None:
         """Authenticate a client, possibly asynchronously, ignoring repeats in the meantime."""
-        if identity in self._undecided:
+        if identity in self._pending:
             return
-        self._undecided[identity] = None
+        self._pending[identity] = None
         own_key = hello.credentials.get(OWN_KEY)
         # Drop the credentials to keep the state of a waiting client small.
         short = {} if own_key is None else {OWN_KEY: b""}
@@ -163,11 +163,11 @@ class Logins:
         origin = self.auth.origin(identity)  # `let_in` capturing `attempt` would create a cycle
 
         def let_in(logged_in: bool) -> None:
-            del self._undecided[identity]
+            del self._pending[identity]
             self._let_in(identity, kept, origin, logged_in)
 
         def deny(code: int, text: str) -> None:
-            del self._undecided[identity]
+            del self._pending[identity]
             self._deny(identity, code, text)
 
         attempt = LoginAttempt(
@@ -180,13 +180,13 @@ class Logins:
             deny,
         )
         if own_key is None or not self.auth.own_key:
-            self._judge(attempt, fresh=False)
+            self._evaluate(attempt, fresh=False)
         elif compare_digest(own_key, self.auth.own_key):
             attempt.let_in(True)
         else:
             self._refuse(attempt, "this node has restarted")
 
-    def ask(
+    def authenticate_user(
         self,
         user: str,
         password: bytes,
@@ -195,11 +195,13 @@ class Logins:
         deny: Callable[[int, str], None],
     ) -> None:
         """Authenticate a user without opening a session. See `LoginAttempt` for the callbacks."""
-        if fault := self._cluster.config.text_fault("user", user, "name_bytes_max"):
+        if fault := self._cluster.config.length_error("user", user, "name_bytes_max"):
             deny(Code.ACCESS_REFUSED, fault)
             return
         now_ms = self._cluster.now_ms
-        self._judge(LoginAttempt(user, password, None, origin, now_ms, let_in, deny), fresh=False)
+        self._evaluate(
+            LoginAttempt(user, password, None, origin, now_ms, let_in, deny), fresh=False
+        )
 
     def refresh(self, then: Callable[[], None]) -> None:
         """Call `then` once this node's copy of the users is up to date as of this call."""
@@ -208,13 +210,13 @@ class Logins:
 
     # --- password checks outside the engine -----------------------------------------------
 
-    def checks(self) -> list[Check]:
-        """Return the next passwords to verify. Report each result with `checked`."""
+    def take_checks(self) -> list[Check]:
+        """Return the next passwords to verify. Report each result with `on_check_result`."""
         checks: list[Check] = []
         if not self._waiting:
             return checks
         for login in list(self._waiting.values()):
-            if len(self._running) >= CHECKS_AT_ONCE:
+            if len(self._running) >= CONCURRENT_CHECKS_MAX:
                 break
             del self._waiting[login.key]
             self._count += 1
@@ -222,20 +224,20 @@ class Logins:
             checks.append(Check(self._count, login.password, login.kept))
         return checks
 
-    def checked(self, number: int, right: PasswordHash | None) -> None:
+    def on_check_result(self, number: int, right: PasswordHash | None) -> None:
         """Handle the result of a password check. `right` is the matching hash, or None."""
         login = self._running.pop(number)
         if right is not None:
             hashes = self._hashes(self._access.get(login.user))
-            known = self._right.get(login.user, {})
+            known = self._verified.get(login.user, {})
             kept = {key: each for key, each in known.items() if each in hashes}
-            self._right[login.user] = {**kept, login.key: right.salt + right.digest}
+            self._verified[login.user] = {**kept, login.key: right.salt + right.digest}
             for attempt in login.attempts:
-                self._judge(attempt, fresh=False)
+                self._evaluate(attempt, fresh=False)
             return
-        self.refresh(partial(self._was_wrong, login))
+        self.refresh(partial(self._on_wrong_password, login))
 
-    def _was_wrong(self, login: _PasswordCheck) -> None:
+    def _on_wrong_password(self, login: _PasswordCheck) -> None:
         """Handle a failed password check after refreshing the users.
 
         If the user has changed in the meantime, the password may be the new one and is checked
@@ -244,16 +246,16 @@ class Logins:
         user = self._access.get(login.user)
         if login.changed != (0 if user is None else user.changed):
             for attempt in login.attempts:
-                self._judge(attempt, fresh=True)
+                self._evaluate(attempt, fresh=True)
             return
         who = login.user, login.address
-        self._guesses.note(login.key, login.changed, *who, self._cluster.now_ms)
+        self._throttle.record_failure(login.key, login.changed, *who, self._cluster.now_ms)
         for attempt in login.attempts:
-            self._answer_wrong(attempt)
+            self._handle_failed_login(attempt)
 
-    def _answer_wrong(self, attempt: LoginAttempt) -> None:
+    def _handle_failed_login(self, attempt: LoginAttempt) -> None:
         if self._access.on:
-            self._denials.append((attempt, no_user(attempt.user)))
+            self._denials.append((attempt, bad_credentials_message(attempt.user)))
             return
         self._cluster.log(
             f"wrong password for user '{attempt.user}' from {attempt.origin.address}: this client "
@@ -261,9 +263,9 @@ class Logins:
         )
         attempt.let_in(False)
 
-    def undecided(self) -> Iterator[bytes]:
+    def pending_identities(self) -> Iterator[bytes]:
         """Return an iterator over the identities of clients with a pending login."""
-        return iter(self._undecided)
+        return iter(self._pending)
 
     def tick(self) -> None:
         """Send the login rejections whose delay has elapsed."""
@@ -277,52 +279,52 @@ class Logins:
 
     # --- decisions ------------------------------------------------------------------------
 
-    def _judge(self, attempt: LoginAttempt, *, fresh: bool) -> None:
+    def _evaluate(self, attempt: LoginAttempt, *, fresh: bool) -> None:
         """Accept, reject or defer a login. `fresh` means that the users were just refreshed."""
         access, name, password, vhost = self._access, attempt.user, attempt.password, attempt.vhost
         user = access.get(name)
         if not access.on and (user is None or not 0 < len(password) <= PASSWORD_BYTES):
             attempt.let_in(False)
             return
-        if access.on and (fault := _fault(attempt.origin, password)):
+        if access.on and (fault := _precheck_login(attempt.origin, password)):
             self._refuse(attempt, fault)
             return
         if user is None and not fresh:
-            self._read(attempt)
+            self._refresh_and_retry(attempt)
             return
-        if not self._was_right(user, name, password):
+        if not self._is_verified(user, name, password):
             changed = 0 if user is None else user.changed
-            if not self._guesses.was_wrong(self._key(name, password), changed):
-                self._wait(attempt, user)
+            if not self._throttle.was_wrong(self._key(name, password), changed):
+                self._queue_check(attempt, user)
             elif fresh:
-                self._answer_wrong(attempt)
+                self._handle_failed_login(attempt)
             else:
-                self._read(attempt)
+                self._refresh_and_retry(attempt)
         elif access.on and vhost is not None and access.role(name, vhost) == Role.NOBODY:
             if fresh:
-                self._refuse(attempt, no_role(name, vhost))
+                self._refuse(attempt, no_role_message(name, vhost))
             else:
-                self._read(attempt)
+                self._refresh_and_retry(attempt)
         else:
             attempt.let_in(True)
 
-    def _read(self, attempt: LoginAttempt) -> None:
+    def _refresh_and_retry(self, attempt: LoginAttempt) -> None:
         """Retry a login after refreshing the users, which another node may have just changed."""
-        if len(self._undecided) > UNDECIDED_MAX:
-            self._turn_away(attempt)
+        if len(self._pending) > PENDING_LOGINS_MAX:
+            self._shed_attempt(attempt)
             return
-        self.refresh(partial(self._judge, attempt, fresh=True))
+        self.refresh(partial(self._evaluate, attempt, fresh=True))
 
     def _refuse(self, attempt: LoginAttempt, text: str) -> None:
         self._cluster.counters.logins_refused += 1
         self._note_refused(attempt.user, attempt.origin.address, attempt.vhost or "", text)
         attempt.deny(Code.ACCESS_REFUSED, text)
 
-    def _was_right(self, user: UserRecord | None, name: str, password: bytes) -> bool:
+    def _is_verified(self, user: UserRecord | None, name: str, password: bytes) -> bool:
         if user is None:
-            self._right.pop(name, None)
+            self._verified.pop(name, None)
             return False
-        known = self._right.get(name)
+        known = self._verified.get(name)
         return known is not None and known.get(self._key(name, password)) in self._hashes(user)
 
     def _hashes(self, user: UserRecord | None) -> tuple[bytes, ...]:
@@ -331,7 +333,7 @@ class Logins:
         kept = user.passwords if user is not None else ()
         return tuple(each.salt + each.digest for each in kept if not 0 < each.until_ms <= unix_ms)
 
-    def _wait(self, attempt: LoginAttempt, user: UserRecord | None) -> None:
+    def _queue_check(self, attempt: LoginAttempt, user: UserRecord | None) -> None:
         """Queue a login attempt for a password check, unless a limit or the throttle applies."""
         name, password, address = attempt.user, attempt.password, attempt.origin.address
         key = self._key(name, password)
@@ -341,13 +343,13 @@ class Logins:
         if login is None:
             waiting = [each.address for each in self._waiting.values()]
             of_address = waiting.count(address)
-            if len(waiting) >= CHECKS_WAITING_MAX or of_address >= CHECKS_OF_ADDRESS_MAX:
-                self._turn_away(attempt)
+            if len(waiting) >= CHECKS_WAITING_MAX or of_address >= CHECKS_PER_ADDRESS_MAX:
+                self._shed_attempt(attempt)
                 return
-            if wait_ms := self._wait_ms(name, address):
+            if wait_ms := self._throttle_delay_ms(name, address):
                 if self._access.on:
                     self._note_refused(name, address, attempt.vhost or "", "too many failed logins")
-                self._turn_away(
+                self._shed_attempt(
                     attempt,
                     f"too many wrong passwords for '{name}' from this address: try again in "
                     f"{-(-wait_ms // 1000)} s",
@@ -355,25 +357,25 @@ class Logins:
                 return
             unix_ms = self._cluster.unix_ms
             kept = (
-                _NOBODY
+                _DUMMY_HASHES
                 if user is None
                 else tuple(each for each in user.passwords if not 0 < each.until_ms <= unix_ms)
             )
             changed = 0 if user is None else user.changed
-            login = _PasswordCheck(key, name, password, changed, kept or _NOBODY, address)
+            login = _PasswordCheck(key, name, password, changed, kept or _DUMMY_HASHES, address)
             self._waiting[key] = login
         login.attempts.append(attempt)
 
-    def _wait_ms(self, user: str, address: str) -> int:
+    def _throttle_delay_ms(self, user: str, address: str) -> int:
         """Return the throttle delay before a new password check for this user and address."""
-        now_ms, guesses = self._cluster.now_ms, self._guesses
-        if not guesses.is_guessing(user, address, now_ms):
+        now_ms, guesses = self._cluster.now_ms, self._throttle
+        if not guesses.is_throttled(user, address, now_ms):
             return 0
         checks = (*self._waiting.values(), *self._running.values())
         is_busy = any((each.user, each.address) == (user, address) for each in checks)
         return guesses.wait_ms(user, address, now_ms) or (REFUSED_AFTER_MS if is_busy else 0)
 
-    def _turn_away(self, attempt: LoginAttempt, text: str = TOO_MANY) -> None:
+    def _shed_attempt(self, attempt: LoginAttempt, text: str = TOO_MANY_LOGINS) -> None:
         """Skip the password check under load. The client can retry, here or on another node."""
         if self._access.on:
             self._cluster.counters.logins_refused += 1
@@ -387,7 +389,7 @@ class Logins:
         return hashlib.blake2b(msgspec.msgpack.encode((user, password)), key=key).digest()
 
 
-IN_CLEAR: Final = (
+TLS_REQUIRED: Final = (
     "this cluster requires TLS for remote clients: use raftmqs:// instead of raftmq:// in the URL"
 )
 NO_PASSWORD: Final = (
@@ -396,10 +398,10 @@ NO_PASSWORD: Final = (
 )
 
 
-def _fault(origin: Origin, password: bytes) -> str:
+def _precheck_login(origin: Origin, password: bytes) -> str:
     """Return an error that rejects a login before its password is verified, or ""."""
     if not origin.is_safe:
-        return IN_CLEAR
+        return TLS_REQUIRED
     if not password:
         return NO_PASSWORD
     if len(password) > PASSWORD_BYTES:
@@ -407,12 +409,12 @@ def _fault(origin: Origin, password: bytes) -> str:
     return ""
 
 
-def no_user(user: str) -> str:
+def bad_credentials_message(user: str) -> str:
     """Return the error for a wrong user or password, without revealing which is wrong."""
     return f"user '{user}' does not exist, or the password is wrong"
 
 
-def no_role(user: str, vhost: str) -> str:
+def no_role_message(user: str, vhost: str) -> str:
     """Return the error for a user who has no role in a virtual host."""
     return (
         f"user '{user}' may not use virtual host '{vhost}': an admin can grant access with "

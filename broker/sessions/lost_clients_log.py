@@ -36,11 +36,11 @@ class LostClients:
     def __init__(
         self, cluster: Cluster, held: Iterable[Callable[[int], list[tuple[int, bool]]]]
     ) -> None:
-        """Create the tracker. `held` contains the `Service.held` hook of each service."""
+        """Create the tracker. `held` contains the `Service.in_flight_counts` hook of each service."""
         self._cluster, self._held = cluster, tuple(held)
         self._expected: dict[int, LostWorker] = {}
 
-    def expect(self, session: int, worker: str = "") -> None:
+    def track_closing(self, session: int, worker: str = "") -> None:
         """Count a session's in-flight messages before it is closed.
 
         `worker` is the Celery worker's name, or "" for other clients.
@@ -60,11 +60,11 @@ class LostClients:
                 lost=sum(n for n, runs in consumers if runs) if knows_all else None,
             )
 
-    def came_back(self, session: int) -> None:
+    def on_reconnected(self, session: int) -> None:
         """Stop tracking a session whose client has reconnected."""
         self._expected.pop(session, None)
 
-    def ended(self, session: int) -> None:
+    def on_session_ended(self, session: int) -> None:
         """Log the loss of a tracked session now that the metadata shard has closed it."""
         client = self._expected.pop(session, None)
         if client is None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from broker.cluster.limits import LimitUpdates
-from broker.sessions.expiry import Expiry
+from broker.cluster.limits import LimitPropagator
+from broker.sessions.expiry import SessionExpiry
 from broker.sessions.handshake import Handshakes
 from broker.sessions.service import Services
 from broker.shard.applied_entry import AppliedEntry
@@ -15,20 +15,24 @@ class MetadataChanges:
     """Dispatches the metadata shard's entries to the session components and the services."""
 
     def __init__(
-        self, handshakes: Handshakes, expiry: Expiry, limits: LimitUpdates, services: Services
+        self,
+        handshakes: Handshakes,
+        expiry: SessionExpiry,
+        limits: LimitPropagator,
+        services: Services,
     ) -> None:
         self._handshakes, self._expiry = handshakes, expiry
         self._limits, self._services = limits, services
 
-    def learn(self, applied: AppliedEntry) -> None:
+    def on_entry_applied(self, applied: AppliedEntry) -> None:
         """Handle an applied entry of the metadata shard."""
         for effect in applied.effects:
             match effect:
                 case fx.SessionMoved(session=session, epoch=epoch):
-                    self._expiry.forget(session, is_new=epoch == 1)
-                    self._handshakes.moved(effect)
+                    self._expiry.cancel_grace_period(session, is_new=epoch == 1)
+                    self._handshakes.on_session_moved(effect)
                 case fx.SessionRefused():
-                    self._handshakes.refused(effect)
+                    self._handshakes.on_session_refused(effect)
                 case fx.AccessChanged():
                     self._handshakes.access_changed()
         if any(isinstance(command, SetLimits) for command in applied.commands):
@@ -39,15 +43,15 @@ class MetadataChanges:
         # messages from those queues are dropped rather than dead-lettered.
         for effect in applied.effects:
             if isinstance(effect, fx.SessionGone):
-                self._handshakes.gone(effect.session, effect.reason)
-                self._expiry.ended(effect.session, effect.reason)
+                self._handshakes.on_session_ended(effect.session, effect.reason)
+                self._expiry.on_session_ended(effect.session, effect.reason)
 
-    def restored(self) -> None:
+    def on_snapshot_restored(self) -> None:
         """Reconcile all local state after the metadata shard was restored from a snapshot."""
-        self._expiry.forget_all()
-        self._handshakes.look_again()
+        self._expiry.reset_orphans()
+        self._handshakes.reconcile_sessions()
         self._handshakes.access_changed()
-        self._expiry.end_all()
+        self._expiry.remove_closed_sessions()
         self._limits.run()
         for restored in self._services.metadata_restored:
             restored()

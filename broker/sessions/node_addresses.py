@@ -20,7 +20,7 @@ class NodeAddresses:
         self._cluster = cluster
         self._known: list[str] = []
 
-    def known(self) -> list[str]:
+    def current(self) -> list[str]:
         """Return the host:port of every node, starting with this one.
 
         The same list object is returned until an address changes. Nodes that have not been in
@@ -33,7 +33,7 @@ class NodeAddresses:
             self._known = known
         return self._known
 
-    def news(self, link: ClientLink, known: list[str]) -> list[str]:
+    def take_update(self, link: ClientLink, known: list[str]) -> list[str]:
         """Return `known` and mark it as sent, or return [] if the client already has it.
 
         The node's internal clients cannot fail over, so they never receive addresses.

@@ -12,13 +12,13 @@ from broker.cluster.snapshots.copy_size import copied_bytes
 from broker.config import join_address, raft_id
 from broker.metadata.nodes import NodeRecord
 from broker.sessions.audit_log import RECORDS
-from broker.sessions.combined_status import Known
+from broker.sessions.combined_status import NodeReport
 from broker.sessions.handshake import Handshakes
-from broker.sessions.pauses import decisions
+from broker.sessions.pauses import latest_pause_changes
 from broker.sessions.service import Services
 from broker.sessions.sessions import LocalSessions
 from broker.version import __version__
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import (
     ClusterStatus,
@@ -31,7 +31,7 @@ from broker.wire.status import (
 )
 from raftlog.membership import is_voter
 
-BEHIND_MAX = 1000
+APPLY_LAG_MAX = 1000
 """Maximum number of committed but unapplied entries per shard on a ready node.
 
 This is a few milliseconds of work. Under load, a replica always has some.
@@ -45,7 +45,7 @@ class StatusReporter:
         self, cluster: Cluster, sessions: LocalSessions, services: Services, handshake: Handshakes
     ) -> None:
         self._cluster, self._sessions, self._handshake = cluster, sessions, handshake
-        self._looks, self._known = services.look, services.known
+        self._status_hooks, self._report_hooks = services.capture_status, services.build_report
 
     def readiness(self) -> tuple[bool, str]:
         """Return whether the node is ready, and the reason if it is not."""
@@ -63,7 +63,7 @@ class StatusReporter:
                 )
             if shard.receiving:
                 return False, f"shard {number} is receiving a snapshot from node {shard.receiving}"
-            if shard.raft.commit - shard.applied > BEHIND_MAX:
+            if shard.raft.commit - shard.applied > APPLY_LAG_MAX:
                 return False, f"shard {number} is replaying its log"
         missing = [n for n in range(cluster.config.shards) if n not in cluster.leaders]
         if missing:
@@ -72,15 +72,15 @@ class StatusReporter:
 
     def status(self) -> NodeStatus:
         """Return the full status as seen from this node."""
-        return self.look()()
+        return self.capture_status()()
 
-    def look(self) -> Callable[[], NodeStatus]:
+    def capture_status(self) -> Callable[[], NodeStatus]:
         """Capture this node's status and return a function that builds the `NodeStatus`.
 
         The returned function can be called from any thread.
         """
         cluster = self._cluster
-        looks, sessions = [look() for look in self._looks], self._session_statuses()
+        looks, sessions = [look() for look in self._status_hooks], self._session_statuses()
         ready, reason = self.readiness()
         status = NodeStatus(
             version=__version__,
@@ -106,7 +106,7 @@ class StatusReporter:
     def cluster(self) -> ClusterStatus:
         """Return the cluster's members and their shards, as reported by the shard leaders."""
         cluster = self._cluster
-        members, kept = cluster.members, cluster.kept
+        members, kept = cluster.members, cluster.replica_sets
         votes: dict[int, list[int]] = defaultdict(list)
         learns: dict[int, list[int]] = defaultdict(list)
         leads: dict[str, list[int]] = defaultdict(list)
@@ -132,7 +132,9 @@ class StatusReporter:
             # After startup, the member list is available before the shard placement is.
             settled=bool(members.version) and members.is_settled() and not moving,
             moving=moving,
-            nodes=[member(node) for node in (members if members.version else cluster.listed())],
+            nodes=[
+                member(node) for node in (members if members.version else cluster.listed_nodes())
+            ],
             cluster=cluster.config.cluster_name,
             chosen=dict(members.leaders),
             uneven=[
@@ -157,32 +159,32 @@ class StatusReporter:
             **shards,
         )
 
-    def known(self, what: str) -> Known:
+    def build_report(self, what: str) -> NodeReport:
         """Return the data of the given kind for which this node is authoritative.
 
         `what` is "queues", "sessions", "status" (both of those), "caches", "security", "sizes" or
         "audit".
         """
-        known = Known()
+        known = NodeReport()
         if what == RECORDS:
             known.records = {self._cluster.node: self._handshake.logins.auth.recorded()}
         if what in ("queues", "status"):
             recorded = self._handshake.logins.auth.recorded()
-            known.pauses = {self._cluster.node: decisions(recorded)}
+            known.pauses = {self._cluster.node: latest_pause_changes(recorded)}
         if what == "sizes":
-            led = filter(None, map(self._cluster.led, self._cluster.pending_moves()))
+            led = filter(None, map(self._cluster.led_shard, self._cluster.pending_moves()))
             known.sizes = {shard.number: copied_bytes(shard) for shard in led if shard.in_service}
         if what in ("sessions", "status"):
             sessions = self._sessions.by_session.values()
             known.infos = {local.caller.session: local.info for local in sessions if local.info}
         if what == "security":
             for local in self._sessions.by_session.values():
-                if why := self._handshake.why_cut(local, on=True):
+                if why := self._handshake.denial_reason(local, on=True):
                     known.cut[local.caller.session] = why
             auth = self._handshake.logins.auth
             known.open[self._cluster.node] = list(auth.lacks)
             known.alone[self._cluster.node] = auth.is_alone
-        for of_service in self._known:
+        for of_service in self._report_hooks:
             for name, value in of_service(what).items():
                 setattr(known, name, value)
         return known
@@ -223,7 +225,7 @@ class StatusReporter:
         """Capture all sessions and return a function that builds their statuses.
 
         Every node has the sessions of the entire cluster, so the expensive part is deferred, as in
-        `look`.
+        `capture_status`.
         """
         cluster, sessions = self._cluster, self._sessions.by_session
         node, records = cluster.node, list(cluster.registry)
@@ -233,7 +235,7 @@ class StatusReporter:
 
         def make() -> list[SessionStatus]:
             return [
-                converted(
+                convert_struct(
                     SessionStatus,
                     each,
                     connected=each.id in linked if each.node == node else each.node in heard,

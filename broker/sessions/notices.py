@@ -8,7 +8,7 @@ from broker.protocol import AnyAnswer, encode_answer
 from broker.sessions.sessions import LocalSessions
 
 
-class SessionNotices:
+class SessionNotifier:
     """Sends unsolicited notifications to sessions on any node."""
 
     def __init__(self, cluster: Cluster, sessions: LocalSessions) -> None:
@@ -26,7 +26,7 @@ class SessionNotices:
         local = self._sessions.by_session.get(session)
         return b"" if local is None or local.link is None else local.link.identity
 
-    def tell(self, session: int, answer: AnyAnswer) -> None:
+    def notify(self, session: int, answer: AnyAnswer) -> None:
         """Queue a notification for a session's next outgoing frame."""
         record = self._registry.get(session)
         peer = self._peers.get(record.node) if record is not None else None
@@ -35,4 +35,4 @@ class SessionNotices:
         elif (
             local := self._sessions.by_session.get(session)
         ) is not None and local.link is not None:
-            local.pass_on((encode_answer(answer),))
+            local.respond_encoded((encode_answer(answer),))

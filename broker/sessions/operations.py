@@ -18,14 +18,14 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.metadata.listing import FILTERS
-from broker.sessions.admission import ADDS_DATA, Admission, expedited
+from broker.sessions.admission import ADDS_DATA, Admission, prioritize_workflow_step
 from broker.sessions.handshake import SEQ_MAX
 from broker.sessions.inspector import Inspector
-from broker.sessions.queries import Questions
+from broker.sessions.queries import QueryDispatcher
 from broker.sessions.roles import AccessRules
 from broker.sessions.router import USERS, Router
 from broker.sessions.service import Services
-from broker.sessions.sessions import Gathered, LocalSession, LocalSessions, Running
+from broker.sessions.sessions import LocalSession, LocalSessions, PendingGather, RunningSaga
 from broker.sessions.topology_reads import TopologyReads
 from broker.shard.contract import Refusal
 from broker.shard.shard import Shard
@@ -44,8 +44,8 @@ from broker.wire.plans import (
     Result,
     Saga,
     Send,
+    SkippableSend,
     Stale,
-    Unneeded,
 )
 
 ARRAY_16: Final = 0xDC
@@ -69,7 +69,7 @@ class Operations:
         sessions: LocalSessions,
         router: Router,
         inspector: Inspector,
-        questions: Questions,
+        questions: QueryDispatcher,
         reads: TopologyReads,
         services: Services,
         access: AccessRules,
@@ -85,15 +85,15 @@ class Operations:
     def operate(self, local: LocalSession, operation: p.AnyOperation) -> None:
         """Start an operation, or resend its current step if it is already in progress."""
         if isinstance(operation, _ANSWERED_HERE):
-            self._operate_here(local, operation)
+            self._handle_locally(local, operation)
         elif (running := local.sagas.get(operation.seq)) is not None:
             self._send(local, operation.seq, [running.step])
         elif local.rejected and (why := local.rejected.get(operation.seq)):
-            local.say(p.RefusedAnswer(operation.seq, Code.RESOURCE_EXHAUSTED, why))
+            local.respond(p.RefusedAnswer(operation.seq, Code.RESOURCE_EXHAUSTED, why))
         else:
             self._route(local, operation, fresh=False)
 
-    def _operate_here(
+    def _handle_locally(
         self, local: LocalSession, operation: p.Goodbye | p.Describe | p.Inspect | p.Hello
     ) -> None:
         match operation:
@@ -103,10 +103,10 @@ class Operations:
                 # Submit it as part of the session, so that it is ordered after the session's
                 # earlier operations.
                 self._cluster.submit(TOPOLOGY, encode(close), local.caller.session)
-            case p.Inspect(seq=seq, what=what) if fault := self._access.inspect_fault(
+            case p.Inspect(seq=seq, what=what) if fault := self._access.check_inspect_permission(
                 local.caller.session, what
             ):
-                self._say(local, p.RefusedAnswer(seq, Code.ACCESS_REFUSED, fault))
+                self._respond(local, p.RefusedAnswer(seq, Code.ACCESS_REFUSED, fault))
             case p.Inspect(what=what) if what in FILTERS or what == USERS:
                 self._route(local, operation, fresh=False)
             case p.Inspect():
@@ -116,11 +116,11 @@ class Operations:
             case p.Hello():
                 raise AssertionError("Hello must be handled by the handshake")
 
-    def misrouted(self, session: int, seq: int, place: Place) -> None:
+    def on_misrouted(self, session: int, seq: int, place: Place) -> None:
         """Record that an operation must be rerouted because its queue was not at `place`."""
         self._misrouted[session, seq] = place
 
-    def ask_again(self) -> None:
+    def retry_requests(self) -> None:
         """Retry misrouted operations, and queries and reads that have had no response."""
         term = self._cluster.leaders.term_of(TOPOLOGY)
         told: set[int] = set()
@@ -129,44 +129,44 @@ class Operations:
             if local is None:
                 continue
             if (running := local.sagas.get(seq)) is not None:
-                self._go_on(local, running, place, MISSING, seq)
+                self._advance_saga(local, running, place, MISSING, seq)
             elif session not in told:
                 told.add(session)
-                local.say(p.Resync(TOPOLOGY, term))
+                local.respond(p.Resync(TOPOLOGY, term))
         self._misrouted.clear()
-        self._questions.ask_again()
-        self.reads.again()
+        self._questions.retry_requests()
+        self.reads.retry_reads()
         if self.reads:
             self.read_topology()
 
     def read_topology(self) -> None:
         """Start a topology read for the waiting operations, and resume completed ones."""
         self.reads.begin()
-        for then in self.reads.served():
+        for then in self.reads.take_ready():
             then()
 
-    def _route_again(self, session: int, operation: ClientOperation) -> None:
+    def _reroute(self, session: int, operation: ClientOperation) -> None:
         local = self._sessions.by_session.get(session)
         if local is not None and operation.seq >= local.caller.floor:
             self._route(local, operation, fresh=True)
 
-    def answered(self, local: LocalSession, place: Place, result: Result, seq: int) -> None:
+    def on_response(self, local: LocalSession, place: Place, result: Result, seq: int) -> None:
         """Handle the response of one target shard or node to an operation."""
-        if seq > local.asked:
+        if seq > local.highest_seq:
             return
         running = local.sagas.get(seq)
         if running is not None:
-            self._go_on(local, running, place, result, seq)
+            self._advance_saga(local, running, place, result, seq)
             return
         if isinstance(result, RefuseRecord) and not result.index:  # the leader is at capacity
-            self._refuse_for_now(local, seq)
+            self._reject_for_capacity(local, seq)
             return
         missing = local.missing.get(seq)
         if missing is not None:
             if isinstance(result, RefuseRecord):
                 # Leave this target in `missing`, so that confirms from the other targets cannot
                 # confirm a partially stored publish.
-                self._say(local, p.RefusedAnswer(seq, result.code, result.text))
+                self._respond(local, p.RefusedAnswer(seq, result.code, result.text))
                 return
             missing.discard(place)
             if missing:
@@ -174,16 +174,16 @@ class Operations:
             del local.missing[seq]
         match result:
             case ReplyRecord(value=value):
-                local.say(p.Replied(seq, value))
+                local.respond(p.Replied(seq, value))
             case RefuseRecord(code=code, text=text):
-                self._say(local, p.RefusedAnswer(seq, code, text))
+                self._respond(local, p.RefusedAnswer(seq, code, text))
             case _:
                 local.confirm((seq,))
 
-    def _go_on(
+    def _advance_saga(
         self,
         local: LocalSession,
-        running: Running,
+        running: RunningSaga,
         place: Place,
         result: Result | Missing,
         seq: int,
@@ -202,60 +202,60 @@ class Operations:
             self._send(local, seq, [running.step])
             return
         del local.sagas[seq]
-        self._say(local, answer)
+        self._respond(local, answer)
 
     def _route(self, local: LocalSession, operation: ClientOperation, *, fresh: bool) -> None:
         if self._cluster.pressure.expedites and isinstance(operation, p.Publish):
-            operation = expedited(operation)
+            operation = prioritize_workflow_step(operation)
         plan = self._router.plan(local.caller, operation, fresh=fresh)
         if isinstance(plan, list):
             if operation.carries and self._is_full(local, plan):
-                self._refuse_for_now(local, operation.seq)
+                self._reject_for_capacity(local, operation.seq)
                 return
             if type(operation) in ADDS_DATA:
                 seq, vhost = operation.seq, local.caller.vhost
                 # Older clients do not indicate which operations are retries.
-                is_repeated = local.others != SEQ_MAX and local.may_be_done(seq)
+                is_repeated = local.others != SEQ_MAX and local.may_be_applied(seq)
                 if why := self._rejection(operation, plan, vhost, is_repeated=is_repeated):
-                    self._refuse_for_now(local, seq, why)
+                    self._reject_for_capacity(local, seq, why)
                     return
-            self._expect(local, operation, plan)
+            self._track_targets(local, operation, plan)
             self._send(local, operation.seq, plan)
-        elif isinstance(plan, Unneeded) and local.may_be_done(operation.seq):
+        elif isinstance(plan, SkippableSend) and local.may_be_applied(operation.seq):
             # keeps an earlier copy from applying later
             self._send(local, operation.seq, [plan.send])
-        elif isinstance(plan, Unneeded) and fresh:
-            local.say(p.Confirmed((operation.seq,)))
-        elif isinstance(plan, Stale | Unneeded):
-            if isinstance(plan, Unneeded):
+        elif isinstance(plan, SkippableSend) and fresh:
+            local.respond(p.Confirmed((operation.seq,)))
+        elif isinstance(plan, Stale | SkippableSend):
+            if isinstance(plan, SkippableSend):
                 local.unwritten = operation.seq, plan.send
-            self.reads.wait(partial(self._route_again, local.caller.session, operation))
+            self.reads.wait(partial(self._reroute, local.caller.session, operation))
             self.read_topology()
         elif isinstance(plan, Query):
-            self._ask(local.caller.session, operation, plan)
+            self._send_query(local.caller.session, operation, plan)
         elif isinstance(plan, Attempt):
-            self._ask(local.caller.session, operation, plan.query, plan.otherwise)
+            self._send_query(local.caller.session, operation, plan.query, plan.otherwise)
         elif isinstance(plan, Gather):
             self._gather(local, operation.seq, plan)
         elif isinstance(plan, Generator):
-            self._begin(local, operation.seq, plan)
+            self._start_saga(local, operation.seq, plan)
         else:
-            self._say(local, plan)
+            self._respond(local, plan)
 
-    def _begin(self, local: LocalSession, seq: int, saga: Saga) -> None:
-        local.sagas[seq] = running = Running(saga, next(saga))
+    def _start_saga(self, local: LocalSession, seq: int, saga: Saga) -> None:
+        local.sagas[seq] = running = RunningSaga(saga, next(saga))
         self._send(local, seq, [running.step])
 
     def _describe(self, local: LocalSession, operation: p.Describe) -> None:
         limit = self._cluster.config.header_bytes_max
         if len(msgspec.msgpack.encode(operation.info)) > limit:
             text = f"info exceeds {limit} bytes (header_bytes_max)"
-            self._say(local, p.RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, text))
+            self._respond(local, p.RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, text))
             return
         local.info = operation.info
-        local.say(p.Confirmed((operation.seq,)))
+        local.respond(p.Confirmed((operation.seq,)))
 
-    def _ask(
+    def _send_query(
         self,
         session: int,
         operation: ClientOperation,
@@ -269,23 +269,23 @@ class Operations:
             if local is None:
                 return
             if isinstance(answer, Refusal) and otherwise is not None:
-                self._begin(local, seq, otherwise())
+                self._start_saga(local, seq, otherwise())
             elif isinstance(answer, Refusal):
-                self._say(local, p.RefusedAnswer(seq, answer.code, answer.text))
+                self._respond(local, p.RefusedAnswer(seq, answer.code, answer.text))
             else:
-                local.say(p.Replied(seq, answer))
+                local.respond(p.Replied(seq, answer))
 
-        self._questions.ask(session, seq, query, told)
+        self._questions.send_query(session, seq, query, told)
 
     def _gather(self, local: LocalSession, seq: int, plan: Gather) -> None:
         """Send all queries of an operation, and respond once every part has been answered."""
         session, wanted = local.caller.session, len(plan.queries)
         if not wanted:
-            self._say(local, plan.join([]))
+            self._respond(local, plan.join([]))
             return
         gathered = local.gathered.get(seq)
         if gathered is None or gathered.queries != plan.queries:
-            gathered = local.gathered[seq] = Gathered(plan.queries)
+            gathered = local.gathered[seq] = PendingGather(plan.queries)
         answers = gathered.answers  # a retry keeps the responses already received
 
         def told(part: int, answer: msgspec.Raw | Refusal) -> None:
@@ -295,46 +295,46 @@ class Operations:
             if isinstance(answer, Refusal):
                 del local.gathered[seq]
                 if not plan.passes(answer.code, answer.text):
-                    self._say(local, p.RefusedAnswer(seq, answer.code, answer.text))
+                    self._respond(local, p.RefusedAnswer(seq, answer.code, answer.text))
                 return
             answers[part] = answer
             if len(answers) == wanted:
                 del local.gathered[seq]
-                self._say(local, plan.join([answers[number] for number in range(wanted)]))
+                self._respond(local, plan.join([answers[number] for number in range(wanted)]))
 
         for part, query in enumerate(plan.queries):
             if part not in answers:
-                self._questions.ask(session, seq, query, partial(told, part), part)
+                self._questions.send_query(session, seq, query, partial(told, part), part)
 
     def _is_full(self, local: LocalSession, sends: list[Send]) -> bool:
         is_full, session = self._cluster.is_full, local.caller.session
         return any(isinstance(send.place, int) and is_full(send.place, session) for send in sends)
 
-    def _say(self, local: LocalSession, answer: p.AnyAnswer) -> None:
+    def _respond(self, local: LocalSession, answer: p.AnyAnswer) -> None:
         if isinstance(answer, p.RefusedAnswer):
             self._cluster.counters.refused += 1
-        local.say(answer)
+        local.respond(answer)
 
     @staticmethod
-    def _expect(local: LocalSession, operation: ClientOperation, sends: list[Send]) -> None:
+    def _track_targets(local: LocalSession, operation: ClientOperation, sends: list[Send]) -> None:
         """Record the targets that must confirm an operation.
 
         A retry is routed by the current queues and bindings, so other targets may still respond to
         an earlier copy. Their responses must not count.
         """
         seq = operation.seq
-        if len(sends) > 1 or (operation.carries and local.may_be_done(seq)):
+        if len(sends) > 1 or (operation.carries and local.may_be_applied(seq)):
             local.missing[seq] = {send.place for send in sends}
 
-    def _refuse_for_now(self, local: LocalSession, seq: int, why: str = FULL) -> None:
+    def _reject_for_capacity(self, local: LocalSession, seq: int, why: str = FULL) -> None:
         """Reject an operation for lack of capacity.
 
         If a shard may have applied an earlier copy, or may still apply one, no rejection is sent.
         The client then retries until it gets a response.
         """
-        if not local.may_be_done(seq):
+        if not local.may_be_applied(seq):
             local.rejected[seq] = why
-            self._say(local, p.RefusedAnswer(seq, Code.RESOURCE_EXHAUSTED, why))
+            self._respond(local, p.RefusedAnswer(seq, Code.RESOURCE_EXHAUSTED, why))
 
     def _send(self, local: LocalSession, seq: int, sends: list[Send]) -> None:
         cluster, uses, session = self._cluster, local.uses, local.caller.session
@@ -345,13 +345,13 @@ class Operations:
         for place, command in sends:
             if isinstance(place, int):
                 uses[place] = uses.get(place, 0) + 1
-                if (shard := cluster.led(place)) is not None:
-                    self.take(shard, session, command, cluster.shard_zero.applied)
+                if (shard := cluster.led_shard(place)) is not None:
+                    self.submit_to_shard(shard, session, command, cluster.shard_zero.applied)
                     continue
             if not cluster.send(place, command, session):
-                self.answered(local, place, ConfirmRecord(p.MEMORY_SHARD, 0, []), seq)
+                self.on_response(local, place, ConfirmRecord(p.MEMORY_SHARD, 0, []), seq)
 
-    def take(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
+    def submit_to_shard(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
         """Add a command to the inbox of a locally led shard, or pass it to `before_log`.
 
         `topology` is the metadata shard's applied index at the time the command was routed.

@@ -15,7 +15,7 @@ import msgspec
 from broker.wire.access import GUEST, AuditRecord
 from broker.wire.status import QueueStatus
 
-DID = "pause queue"
+PAUSE_ACTION = "pause queue"
 """The audit log's action name for both pausing and resuming a queue."""
 
 
@@ -29,11 +29,11 @@ class PauseDecision(msgspec.Struct, frozen=True, array_like=True):
     paused: bool
 
 
-def decisions(records: Iterable[AuditRecord]) -> list[PauseDecision]:
+def latest_pause_changes(records: Iterable[AuditRecord]) -> list[PauseDecision]:
     """Return each queue's latest pause or resume from audit records ordered oldest first."""
     last: dict[tuple[str, str], PauseDecision] = {}
     for record in records:
-        if record.did == DID and record.outcome.startswith("done"):
+        if record.did == PAUSE_ACTION and record.outcome.startswith("done"):
             vhost, name = str(record.what.get("vhost")), str(record.what.get("name"))
             is_pause = bool(record.what.get("paused"))
             last[vhost, name] = PauseDecision(vhost, name, record.at, record.user, is_pause)

@@ -34,14 +34,14 @@ from broker.shard.machine import ShardMachine
 from broker.shard.shard import Shard
 from broker.wire.commands import Enqueue
 from broker.wire.peers import Answered, Question
-from broker.wire.plans import Query, ask
+from broker.wire.plans import Query, make_query
 from raftlog.errors import ReadRefused
 from raftlog.ready import Role
 
-SILENT_MS: Final = 1000
+RESEND_MS: Final = 1000
 """Timeout after which a query without a response is resent."""
 
-WEIGHT_PER_TURN: Final = 64
+WEIGHT_PER_ITERATION: Final = 64
 """Maximum total weight of the queries served per loop iteration, to keep commit latency low."""
 
 FULL: Final = (
@@ -73,22 +73,22 @@ def client_of(cluster: Cluster, session: int) -> dict[str, str]:
 
 
 class DeferredAnswer:
-    """Returned by a query handler that will respond later, by calling `tell` at most once.
+    """Returned by a query handler that will respond later, by calling `respond` at most once.
 
     If the service drops this object, for example after a leader change, the query is resent.
     """
 
-    __slots__ = ("tell",)
+    __slots__ = ("respond",)
 
     def __init__(self) -> None:
-        self.tell: Callable[[object], None] = _unasked
+        self.respond: Callable[[object], None] = _respond_too_early
 
 
-def _unasked(answer: object) -> None:
+def _respond_too_early(answer: object) -> None:
     raise AssertionError("this DeferredAnswer has not been returned by a handler yet")
 
 
-class _Kind(NamedTuple):
+class _QueryKind(NamedTuple):
     decoder: msgspec.msgpack.Decoder[Any]
     handler: Callable[[View, Any], object]
     weight: int
@@ -102,12 +102,12 @@ class _OwnQuery:
     number: int
     key: tuple[int, int, int]
     query: Query
-    told: OnAnswer
-    asked_of: str  #: name of the target node; "" while no leader is known
-    asked_ms: int
+    on_response: OnAnswer
+    target: str  #: name of the target node; "" while no leader is known
+    sent_ms: int
 
 
-class _Waiting(NamedTuple):
+class _IncomingQuery(NamedTuple):
     """A query that is waiting to be served by this node."""
 
     node: str
@@ -117,12 +117,12 @@ class _Waiting(NamedTuple):
     data: bytes
 
 
-class _Round(NamedTuple):
+class _ReadRound(NamedTuple):
     """A ReadIndex request, shared by all queries to a shard that arrived before it."""
 
     shard: int
     term: int
-    questions: list[_Waiting]
+    questions: list[_IncomingQuery]
 
 
 @dataclass(slots=True)
@@ -132,30 +132,30 @@ class _Load:
     count: int = 0
     bytes: int = 0
 
-    def add(self, question: _Waiting | Query) -> None:
+    def add(self, question: _IncomingQuery | Query) -> None:
         self.count += 1
         self.bytes += len(question.data)
 
-    def remove(self, question: _Waiting | Query) -> None:
+    def remove(self, question: _IncomingQuery | Query) -> None:
         self.count -= 1
         self.bytes -= len(question.data)
 
 
-class Questions:
+class QueryDispatcher:
     """Sends the queries of this node's clients, and serves queries to the shards it leads."""
 
     def __init__(self, cluster: Cluster, sessions: LocalSessions) -> None:
         self._cluster, self._sessions = cluster, sessions
-        self._kinds: dict[str, _Kind] = {}
+        self._kinds: dict[str, _QueryKind] = {}
         # Query numbers must not collide with those from before a restart.
         self._count = (cluster.boot & 0x7FFF_FFFF) << 32
         self._asked: dict[int, _OwnQuery] = {}
         self._numbers: dict[tuple[int, int, int], int] = {}
         self._asked_load = _Load()
-        self._waiting: dict[int, list[_Waiting]] = {}  # by shard, for the next read round
-        self._reading: dict[bytes, _Round] = {}  # by read context
+        self._waiting: dict[int, list[_IncomingQuery]] = {}  # by shard, for the next read round
+        self._reading: dict[bytes, _ReadRound] = {}  # by read context
         self._granted: list[tuple[bytes, int]] = []  # (read context, read index)
-        self._due: deque[_Waiting] = deque()
+        self._due: deque[_IncomingQuery] = deque()
         self._waiting_load = _Load()
         self._rounds = 0
 
@@ -175,16 +175,18 @@ class Questions:
             question: The type into which `Query.data` is decoded.
             handler: Returns plain data, a `Refusal` or a `DeferredAnswer`. It must not modify
                 state, must do bounded work, and must return at most about 100 KiB.
-            weight: The handler's share of `WEIGHT_PER_TURN`; 1 is up to about 10 microseconds.
+            weight: The handler's share of `WEIGHT_PER_ITERATION`; 1 is up to about 10 microseconds.
             newest: Whether the read must be linearizable. If False, a leader in service
                 responds in the same loop iteration, even if it has unknowingly been deposed.
         """
-        assert kind not in self._kinds and 0 < weight <= WEIGHT_PER_TURN
-        self._kinds[kind] = _Kind(msgspec.msgpack.Decoder(question), handler, weight, newest)
+        assert kind not in self._kinds and 0 < weight <= WEIGHT_PER_ITERATION
+        self._kinds[kind] = _QueryKind(msgspec.msgpack.Decoder(question), handler, weight, newest)
 
     # --- sending --------------------------------------------------------------------------
 
-    def ask(self, session: int, seq: int, query: Query, told: OnAnswer, part: int = 0) -> None:
+    def send_query(
+        self, session: int, seq: int, query: Query, told: OnAnswer, part: int = 0
+    ) -> None:
         """Send a query for a session's operation, and call `told` once with the response.
 
         Repeating the same query under the same (session, seq, part) replaces the callback and
@@ -196,8 +198,8 @@ class Questions:
         if number is not None:
             asked = self._asked[number]
             if asked.query == query:
-                asked.told = told
-                self._look_after(asked)
+                asked.on_response = told
+                self._resend_if_due(asked)
                 return
             self._forget(asked)
         if self._is_full(self._asked_load, query):
@@ -209,10 +211,10 @@ class Questions:
         self._asked_load.add(query)
         self._send(asked)
 
-    def ask_for_node(self, query: Query, told: OnAnswer) -> Callable[[], None]:
+    def send_node_query(self, query: Query, told: OnAnswer) -> Callable[[], None]:
         """Send a query on behalf of this node. Return a function that cancels it."""
         key = (0, self._count + 1, 0)
-        self.ask(*key[:2], query, told)
+        self.send_query(*key[:2], query, told)
 
         def give_up() -> None:
             if key in self._numbers:
@@ -220,7 +222,7 @@ class Questions:
 
         return give_up
 
-    def ask_again(self) -> None:
+    def retry_requests(self) -> None:
         """Resend pending queries and discard obsolete ones. Called periodically."""
         for asked in list(self._asked.values()):
             if asked.number not in self._asked:
@@ -230,27 +232,27 @@ class Questions:
             if session and (local is None or seq < local.caller.floor):
                 self._forget(asked)
             else:
-                self._look_after(asked)
+                self._resend_if_due(asked)
         for context, round in list(self._reading.items()):
             shard = self._cluster.shards.get(round.shard)
             if shard is None or not _leads(shard, round.term):
                 del self._reading[context]
                 self._drop(round.questions)
 
-    def answered(self, record: Answered) -> None:
+    def on_response(self, record: Answered) -> None:
         """Handle the response to a query and invoke its callback."""
         asked = self._asked.get(record.number)
         if asked is not None:
             self._forget(asked)
-            asked.told(
+            asked.on_response(
                 Refusal(record.code, record.data.decode(errors="replace"))
                 if record.code
                 else msgspec.Raw(record.data)
             )
 
-    def _look_after(self, asked: _OwnQuery) -> None:
-        silent = self._cluster.now_ms - asked.asked_ms >= SILENT_MS
-        if silent or self._node_of(asked.query) != asked.asked_of:
+    def _resend_if_due(self, asked: _OwnQuery) -> None:
+        silent = self._cluster.now_ms - asked.sent_ms >= RESEND_MS
+        if silent or self._node_of(asked.query) != asked.target:
             self._send(asked)
 
     def _node_of(self, query: Query) -> str:
@@ -259,18 +261,18 @@ class Questions:
 
     def _send(self, asked: _OwnQuery) -> None:
         cluster, query = self._cluster, asked.query
-        asked.asked_of, asked.asked_ms = self._node_of(query), cluster.now_ms
+        asked.target, asked.sent_ms = self._node_of(query), cluster.now_ms
         shard = MEMORY_SHARD if isinstance(query.place, str) else query.place
-        if asked.asked_of == cluster.node:
-            self._take(_Waiting(cluster.node, asked.number, shard, query.kind, query.data))
+        if asked.target == cluster.node:
+            self._accept(_IncomingQuery(cluster.node, asked.number, shard, query.kind, query.data))
             return
-        peer = cluster.peers.get(asked.asked_of)
-        if peer is not None and cluster.is_heard(peer):
+        peer = cluster.peers.get(asked.target)
+        if peer is not None and cluster.is_reachable(peer):
             peer.records.append(Question(asked.number, shard, query.kind, query.data))
         elif shard == MEMORY_SHARD:
             self._forget(asked)
-            text = f"node '{asked.asked_of}', which hosts this memory queue, is unreachable"
-            asked.told(Refusal(Code.NOT_FOUND, text))
+            text = f"node '{asked.target}', which hosts this memory queue, is unreachable"
+            asked.on_response(Refusal(Code.NOT_FOUND, text))
 
     def _forget(self, asked: _OwnQuery) -> None:
         del self._asked[asked.number], self._numbers[asked.key]
@@ -278,15 +280,17 @@ class Questions:
 
     # --- serving --------------------------------------------------------------------------
 
-    def asked(self, peer: RemoteNode, record: Question) -> None:
+    def on_peer_query(self, peer: RemoteNode, record: Question) -> None:
         """Accept a query from a peer."""
-        self._take(_Waiting(peer.node, record.number, record.shard, record.kind, record.data))
+        self._accept(
+            _IncomingQuery(peer.node, record.number, record.shard, record.kind, record.data)
+        )
 
     def has_work(self) -> bool:
-        """Return whether any queries are waiting for `begin` or `serve`."""
+        """Return whether any queries are waiting for `start_reads` or `serve`."""
         return bool(self._waiting or self._due)
 
-    def begin(self) -> None:
+    def start_reads(self) -> None:
         """Start one ReadIndex request per shard for the queries received since the last call."""
         if not self._waiting:
             return
@@ -303,29 +307,29 @@ class Questions:
             except ReadRefused:
                 self._drop(questions)
             else:
-                self._reading[context] = _Round(number, shard.raft.term, questions)
+                self._reading[context] = _ReadRound(number, shard.raft.term, questions)
 
     def grant(self, context: bytes, index: int) -> None:
         """Record the read index that must be applied before a read can be served."""
         self._granted.append((context, index))
 
     def serve(self) -> None:
-        """Serve the queries that are ready, up to a total weight of `WEIGHT_PER_TURN`."""
+        """Serve the queries that are ready, up to a total weight of `WEIGHT_PER_ITERATION`."""
         if self._granted:
             granted, self._granted = self._granted, []
             for context, index in granted:
                 self._release(context, index)
         due, weight = self._due, 0
-        while due and weight < WEIGHT_PER_TURN:
+        while due and weight < WEIGHT_PER_ITERATION:
             question = due.popleft()
             self._waiting_load.remove(question)
             kind = self._kinds.get(question.kind)
             weight += kind.weight if kind is not None else 1
-            answer = self._answer(question, kind)
+            answer = self._run_handler(question, kind)
             if isinstance(answer, DeferredAnswer):
-                answer.tell = partial(self._tell, question)
+                answer.respond = partial(self._respond, question)
             else:
-                self._tell(question, answer)
+                self._respond(question, answer)
 
     def _release(self, context: bytes, index: int) -> None:
         round = self._reading.get(context)
@@ -341,7 +345,7 @@ class Questions:
             del self._reading[context]
             self._due += round.questions
 
-    def _take(self, question: _Waiting) -> None:
+    def _accept(self, question: _IncomingQuery) -> None:
         at_once = question.shard == MEMORY_SHARD
         if not at_once:
             shard = self._cluster.shards.get(question.shard)
@@ -350,7 +354,7 @@ class Questions:
             kind = self._kinds.get(question.kind)
             at_once = kind is not None and not kind.newest and shard.in_service
         if self._is_full(self._waiting_load, question):
-            self._tell(question, Refusal(Code.RESOURCE_EXHAUSTED, FULL))
+            self._respond(question, Refusal(Code.RESOURCE_EXHAUSTED, FULL))
             return
         self._waiting_load.add(question)
         if at_once:
@@ -358,7 +362,7 @@ class Questions:
         else:
             self._waiting.setdefault(question.shard, []).append(question)
 
-    def _answer(self, question: _Waiting, kind: _Kind | None) -> object:
+    def _run_handler(self, question: _IncomingQuery, kind: _QueryKind | None) -> object:
         if kind is None:
             text = (
                 f"this node's version does not support the query '{question.kind}': upgrade the "
@@ -384,24 +388,24 @@ class Questions:
             return None
         return View(number, shard.machine, shard.message, lambda: shard.bytes_read)
 
-    def _tell(self, question: _Waiting, answer: object) -> None:
+    def _respond(self, question: _IncomingQuery, answer: object) -> None:
         if isinstance(answer, Refusal):
             record = Answered(question.number, answer.code, answer.text.encode())
         else:
             record = Answered(question.number, 0, msgspec.msgpack.encode(answer))
         if question.node == self._cluster.node:
-            self.answered(record)
+            self.on_response(record)
         elif (peer := self._cluster.peers.get(question.node)) is not None:
             # Send backup data on a separate connection so that it cannot delay heartbeats and
             # messages. That connection works only if the peer is directly reachable.
             is_apart = question.kind == QUESTION and self._cluster.reaches(peer)
             (peer.parts if is_apart else peer.records).append(record)
 
-    def _drop(self, questions: list[_Waiting]) -> None:
+    def _drop(self, questions: list[_IncomingQuery]) -> None:
         for question in questions:
             self._waiting_load.remove(question)
 
-    def _is_full(self, load: _Load, question: _Waiting | Query) -> bool:
+    def _is_full(self, load: _Load, question: _IncomingQuery | Query) -> bool:
         config = self._cluster.config
         return (
             load.count >= config.questions_max
@@ -413,10 +417,10 @@ def _leads(shard: Shard, term: int) -> bool:
     return shard.raft.role is Role.LEADER and shard.raft.term == term
 
 
-class BackupQuestions:
+class BackupQueries:
     """Fetches backup data from shard leaders on behalf of the node's HTTP server."""
 
-    def __init__(self, questions: Questions, shards: int, wake: Callable[[], None]) -> None:
+    def __init__(self, questions: QueryDispatcher, shards: int, wake: Callable[[], None]) -> None:
         """Create the fetcher. `shards` is the shard count; `wake` wakes the node to send."""
         self.shards = shards
         self._questions, self._wake = questions, wake
@@ -426,6 +430,6 @@ class BackupQuestions:
 
         `told` is called with the encoded `BackupAnswer`.
         """
-        give_up = self._questions.ask_for_node(ask(shard, QUESTION, request), told)
+        give_up = self._questions.send_node_query(make_query(shard, QUESTION, request), told)
         self._wake()
         return give_up

@@ -15,12 +15,12 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.sessions.sessions import LocalSessions
-from broker.wire.access import EVERYWHERE, LEGACY_COST, NODE, AccessOperation, Role, cost_fault
+from broker.wire.access import ALL_VHOSTS, LEGACY_COST, NODE, AccessOperation, Role, cost_error
 from broker.wire.commands import command_for, encode
 from broker.wire.features import Feature
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send
 
-LEAST: Final[Mapping[type, Role]] = {
+MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     # Regular application and worker operations, unless overridden below.
     **dict.fromkeys(get_args(p.ServiceOperation), Role.APP),
     p.DeclareExchange: Role.APP,
@@ -63,16 +63,16 @@ LEAST: Final[Mapping[type, Role]] = {
 }
 """The minimum role that each operation requires."""
 
-OF_ADMINS: Final = ("users", "security")
+ADMIN_INSPECT_KINDS: Final = ("users", "security")
 """`Inspect` kinds that are restricted to admins."""
 
-OF_ALL: Final = ("status",)
+CLUSTER_INSPECT_KINDS: Final = ("status",)
 """`Inspect` kinds that describe the nodes, and so require a role in all virtual hosts."""
 
 
-def refusal(operation: p.AnyOperation, user: str, role: Role, vhost: str) -> str:
+def permission_error_message(operation: p.AnyOperation, user: str, role: Role, vhost: str) -> str:
     """Return the error message for an operation that a user's role does not permit."""
-    needed = LEAST[type(operation)].name.lower()
+    needed = MINIMUM_ROLE[type(operation)].name.lower()
     has = role.name.lower() if role else "no role"
     return (
         f"{type(operation).__name__} needs the role {needed} in virtual host '{vhost}', but user "
@@ -102,7 +102,7 @@ class AccessRules:
 
     def plan(self, caller: Caller, operation: AccessOperation, fresh: bool) -> Plan:
         """Validate an access management operation and return its routing plan."""
-        if fault := self._fault(operation):
+        if fault := self._validate(operation):
             return p.RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, fault)
         if isinstance(operation, p.EndSession):
             target = self._cluster.registry.get(operation.target)
@@ -119,7 +119,7 @@ class AccessRules:
         password = operation.password if isinstance(operation, p.SetUser) else None
         # An older node would drop the parameters, and then reject the correct password.
         has_new_cost = password is not None and password.cost != LEGACY_COST
-        if has_new_cost and not self._cluster.uses(Feature.PASSWORD_COSTS):
+        if has_new_cost and not self._cluster.use_feature(Feature.PASSWORD_COSTS):
             why = self._cluster.lacks(Feature.PASSWORD_COSTS)
             return p.RefusedAnswer(operation.seq, Code.PRECONDITION_FAILED, why)
         return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
@@ -128,28 +128,32 @@ class AccessRules:
         """Return all users as plain, serializable data."""
         return [msgspec.to_builtins(view) for view in self._access.views()]
 
-    def sees(self, session: int, vhost: str) -> bool:
+    def can_view(self, session: int, vhost: str) -> bool:
         """Return whether a session's user may view a virtual host's names and statistics."""
         return self.role(session, vhost) >= Role.MONITOR
 
-    def inspect_fault(self, session: int, what: str) -> str:
+    def check_inspect_permission(self, session: int, what: str) -> str:
         """Return an error if a session's user may not inspect `what` at all, otherwise ""."""
-        role = self.role(session, EVERYWHERE)
+        role = self.role(session, ALL_VHOSTS)
         needed = (
-            Role.ADMIN if what in OF_ADMINS else Role.MONITOR if what in OF_ALL else Role.NOBODY
+            Role.ADMIN
+            if what in ADMIN_INSPECT_KINDS
+            else Role.MONITOR
+            if what in CLUSTER_INSPECT_KINDS
+            else Role.NOBODY
         )
         if role >= needed:
             return ""
         return f"'{what}' needs the role {needed.name.lower()} in all virtual hosts (*)"
 
-    def _fault(self, operation: AccessOperation) -> str:
+    def _validate(self, operation: AccessOperation) -> str:
         """Return an error message if a user management operation is invalid, otherwise ""."""
         if not isinstance(operation, p.SetUser | p.DeleteUser):
             return ""
         limits, name = self._cluster.config, operation.name
         if not name or ":" in name or not name.isprintable():
             return "a user name must consist of printable characters other than ':'"
-        if fault := limits.text_fault("name", name, "name_bytes_max"):
+        if fault := limits.length_error("name", name, "name_bytes_max"):
             return fault
         if isinstance(operation, p.DeleteUser):
             return ""
@@ -162,10 +166,10 @@ class AccessRules:
             return "a new user needs a password"
         if password is not None and not (8 <= len(password.salt) <= 64 == 2 * len(password.digest)):
             return "invalid password hash: create it with `broker.security.credentials`"
-        if password is not None and (fault := cost_fault(password.cost)):
+        if password is not None and (fault := cost_error(password.cost)):
             return fault
         for vhost, role in (operation.grants or {}).items():
-            if fault := limits.text_fault("vhost", vhost, "name_bytes_max"):
+            if fault := limits.length_error("vhost", vhost, "name_bytes_max"):
                 return fault
             if vhost != vhost.strip() and role and vhost not in self._cluster.topology.vhosts():
                 return (
@@ -174,6 +178,6 @@ class AccessRules:
                 )
             if not Role.NOBODY <= role <= Role.ADMIN:
                 return f"role {role} is not between 0 and {int(Role.ADMIN)}"
-            if role == Role.ADMIN and vhost != EVERYWHERE:
+            if role == Role.ADMIN and vhost != ALL_VHOSTS:
                 return "the admin role applies to all virtual hosts: grant it on *"
         return ""

@@ -26,7 +26,7 @@ from broker.wire.access import ACCESS_CHANGES
 from broker.wire.base import ClientOperation
 from broker.wire.commands import command_for, encode
 from broker.wire.features import Feature
-from broker.wire.key_limits import limits_fault, named_limits
+from broker.wire.key_limits import extract_limits, limits_error
 from broker.wire.metadata import METADATA_CHANGES, Bind, ExchangeBind, ExchangeDeclare
 from broker.wire.plans import (
     STALE,
@@ -35,10 +35,10 @@ from broker.wire.plans import (
     OperationRefused,
     Plan,
     Send,
-    Unneeded,
+    SkippableSend,
 )
 from broker.wire.rate_spellings import with_canonical_rates
-from broker.wire.settings import unknown_setting
+from broker.wire.settings import unknown_setting_error
 
 
 class Router:
@@ -65,16 +65,16 @@ class Router:
         seq, floor = operation.seq, caller.floor
         match operation:
             case p.Inspect():
-                return self._list(caller, operation, fresh)
+                return self._plan_listing(caller, operation, fresh)
             case p.DeclareExchange(passive=True) if floor >= seq:
-                return self._look(caller, operation, fresh)
-            case p.SetPolicy(apply_to="queues") if why := unknown_setting(operation.settings):
+                return self._plan_passive_declare(caller, operation, fresh)
+            case p.SetPolicy(apply_to="queues") if why := unknown_setting_error(operation.settings):
                 text = f"policy '{operation.name}': {why}"
                 return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, text)
-            case p.PauseQueue() | p.SetPolicy() if why := self._too_early(operation):
+            case p.PauseQueue() | p.SetPolicy() if why := self._check_pause_support(operation):
                 return p.RefusedAnswer(seq, Code.PRECONDITION_FAILED, why)
-            case p.SetPolicy(apply_to="queues" | "all") if named_limits(operation.settings):
-                return self._limit(caller, operation)
+            case p.SetPolicy(apply_to="queues" | "all") if extract_limits(operation.settings):
+                return self._plan_limit_policy(caller, operation)
         command = command_for(operation, caller)
         send = Send(TOPOLOGY, encode(command))
         if (
@@ -82,10 +82,10 @@ class Router:
             and isinstance(command, ExchangeDeclare | Bind | ExchangeBind)
             and self._topology.has(caller.vhost, command)
         ):
-            return Unneeded(send)
+            return SkippableSend(send)
         return [send]
 
-    def _too_early(self, operation: p.PauseQueue | p.SetPolicy) -> str:
+    def _check_pause_support(self, operation: p.PauseQueue | p.SetPolicy) -> str:
         """Return an error if nodes with an older version prevent pausing, otherwise "".
 
         Once any queue has been paused, all nodes are known to support it, so the check is skipped
@@ -96,17 +96,17 @@ class Router:
             return ""
         return self._cluster.lacks(Feature.PAUSES)
 
-    def _limit(self, caller: Caller, operation: p.SetPolicy) -> Plan:
+    def _plan_limit_policy(self, caller: Caller, operation: p.SetPolicy) -> Plan:
         """Plan a `SetPolicy` operation that sets concurrency or rate limits."""
         settings = with_canonical_rates(operation.settings)
         operation = msgspec.structs.replace(operation, settings=settings)
-        if fault := limits_fault(operation.settings):
+        if fault := limits_error(operation.settings):
             raise OperationRefused(Code.INVALID_ARGUMENT, f"policy '{operation.name}': {fault}")
-        if not self._cluster.uses(Feature.KEYS):
+        if not self._cluster.use_feature(Feature.KEYS):
             raise OperationRefused(Code.PRECONDITION_FAILED, self._cluster.lacks(Feature.KEYS))
         return [Send(TOPOLOGY, encode(command_for(operation, caller, has_limits=True)))]
 
-    def _list(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:
+    def _plan_listing(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:
         """List objects from the latest topology, so that a client reads its own writes."""
         seq, what, arguments = operation.seq, operation.what, operation.arguments
         if what != USERS and (wrong := filter_fault(what, arguments)):
@@ -117,10 +117,12 @@ class Router:
             return p.Replied(seq, self._access.users())
         rows = listed(self._topology, what, arguments)
         return p.Replied(
-            seq, [row for row in rows if self._access.sees(caller.session, row["vhost"])]
+            seq, [row for row in rows if self._access.can_view(caller.session, row["vhost"])]
         )
 
-    def _look(self, caller: Caller, operation: p.DeclareExchange, fresh: bool) -> Plan:
+    def _plan_passive_declare(
+        self, caller: Caller, operation: p.DeclareExchange, fresh: bool
+    ) -> Plan:
         """Respond to a passive exchange declaration without writing a log entry.
 
         Used only if the session has no unfinished operations, which could change the result.

@@ -22,8 +22,8 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypeVar
 
 from broker.cluster.clock import AwakeClock
 from broker.cluster.cluster import Cluster
-from broker.sessions.notices import SessionNotices
-from broker.sessions.queries import Questions
+from broker.sessions.notices import SessionNotifier
+from broker.sessions.queries import QueryDispatcher
 from broker.sessions.sessions import LocalSessions
 from broker.sessions.topology_reads import TopologyReads
 from broker.shard.applied_entry import AppliedEntry
@@ -39,11 +39,11 @@ class Host:
 
     cluster: Cluster
     sessions: LocalSessions
-    relay: SessionNotices
+    relay: SessionNotifier
     reads: TopologyReads
     clock: AwakeClock
     ask_nodes: Callable[[str, Callable[[Any], None]], None]
-    """Queries all nodes and passes the merged `Known` to a callback. See `Inspector.ask`."""
+    """Queries all nodes and passes the merged `Known` to a callback. See `Inspector.query_nodes`."""
 
 
 class Service:
@@ -56,7 +56,7 @@ class Service:
     """The state machine class that holds the service's state in each shard."""
     operations: ClassVar[tuple[type, ...]] = ()  #: client operations that `route` handles
     delayed: ClassVar[tuple[type[Command], ...]] = ()  #: commands that `before_log` handles
-    effects: ClassVar[tuple[type, ...]] = ()  #: effects that `carry_out` handles
+    effects: ClassVar[tuple[type, ...]] = ()  #: effects that `execute_effect` handles
     commands: ClassVar[tuple[type[Command], ...]] = ()
     """Commands that `after_log` handles."""
 
@@ -67,7 +67,7 @@ class Service:
         """
         raise NotImplementedError
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         """Register the service's query handlers."""
 
     def before_log(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
@@ -77,7 +77,7 @@ class Service:
         """
         raise NotImplementedError
 
-    def carry_out(self, entry: AppliedEntry, effect: Any) -> None:
+    def execute_effect(self, entry: AppliedEntry, effect: Any) -> None:
         """Execute an effect of the service's state machine. Called on the shard's leader."""
 
     def after_log(self, entry: AppliedEntry, command: Any) -> None:
@@ -110,14 +110,14 @@ class Service:
     def tick(self) -> None:
         """Run time-based work. Called about 20 times per second."""
 
-    def look_after(self) -> None:
+    def run_maintenance(self) -> None:
         """Check for work that events may have missed. Called once a second."""
 
-    def holds(self, session: int) -> bool:
+    def pins_session(self, session: int) -> bool:
         """Return whether a session would lose messages by moving to another node."""
         return False
 
-    def held(self, session: int) -> list[tuple[int, bool]]:
+    def in_flight_counts(self, session: int) -> list[tuple[int, bool]]:
         """Return an (in-flight count, lost) pair for each consumer of a session in local shards.
 
         `lost` is True if the consumer's tasks are lost, rather than requeued, when the session
@@ -125,14 +125,14 @@ class Service:
         """
         return []
 
-    def look(self) -> Callable[[], dict[str, Any]]:
+    def capture_status(self) -> Callable[[], dict[str, Any]]:
         """Capture the service's status and return a function that builds `NodeStatus` fields.
 
         The returned function can be called from any thread.
         """
         return dict
 
-    def known(self, what: str) -> dict[str, Any]:
+    def build_report(self, what: str) -> dict[str, Any]:
         """Return the `Known` fields for which this node is authoritative.
 
         Called on every node to build a cluster-wide status.
@@ -153,32 +153,36 @@ class Services:
 
     def __init__(self, services: Iterable[Service]) -> None:
         self.all = every = tuple(services)
-        self.route: dict[type, Route] = _owned((each.operations, each.route) for each in every)
-        self.carry_out: dict[type, EntryHandler] = _owned(
-            (each.effects, each.carry_out) for each in every
+        self.route: dict[type, Route] = _build_dispatch_table(
+            (each.operations, each.route) for each in every
         )
-        delayed: dict[type, BeforeLog] = _owned((each.delayed, each.before_log) for each in every)
+        self.execute_effect: dict[type, EntryHandler] = _build_dispatch_table(
+            (each.effects, each.execute_effect) for each in every
+        )
+        delayed: dict[type, BeforeLog] = _build_dispatch_table(
+            (each.delayed, each.before_log) for each in every
+        )
         self.before_log = {tag_of(kind): before_log for kind, before_log in delayed.items()}
         """Hooks by command tag, which the node can read without decoding the command."""
         self.after_log: dict[type, tuple[EntryHandler, ...]] = {
             kind: tuple(each.after_log for each in every if kind in each.commands)
             for kind in {kind for each in every for kind in each.commands}
         }
-        self.lead = self._with(Service.lead)
-        self.transferred = self._with(Service.transferred)
-        self.misrouted = self._with(Service.misrouted)
-        self.resynced = self._with(Service.resynced)
-        self.follow = self._with(Service.follow)
-        self.metadata_changed = self._with(Service.metadata_changed)
-        self.metadata_restored = self._with(Service.metadata_restored)
-        self.tick = self._with(Service.tick)
-        self.holds = self._with(Service.holds)
-        self.held = self._with(Service.held)
-        self.look_after = self._with(Service.look_after)
-        self.look = self._with(Service.look)
-        self.known = self._with(Service.known)
+        self.lead = self._overrides_of(Service.lead)
+        self.transferred = self._overrides_of(Service.transferred)
+        self.misrouted = self._overrides_of(Service.misrouted)
+        self.resynced = self._overrides_of(Service.resynced)
+        self.follow = self._overrides_of(Service.follow)
+        self.metadata_changed = self._overrides_of(Service.metadata_changed)
+        self.metadata_restored = self._overrides_of(Service.metadata_restored)
+        self.tick = self._overrides_of(Service.tick)
+        self.pins_session = self._overrides_of(Service.pins_session)
+        self.in_flight_counts = self._overrides_of(Service.in_flight_counts)
+        self.run_maintenance = self._overrides_of(Service.run_maintenance)
+        self.capture_status = self._overrides_of(Service.capture_status)
+        self.build_report = self._overrides_of(Service.build_report)
 
-    def _with(
+    def _overrides_of(
         self, hook: Callable[Concatenate[Service, Given], Answer]
     ) -> tuple[Callable[Given, Answer], ...]:
         """Return the bound methods of the services that override `hook`."""
@@ -188,7 +192,7 @@ class Services:
         )
 
 
-def _owned(parts: Iterable[tuple[tuple[type, ...], T]]) -> dict[type, T]:
+def _build_dispatch_table(parts: Iterable[tuple[tuple[type, ...], T]]) -> dict[type, T]:
     """Map each type to its handler, asserting that only one service claims it."""
     owners: dict[type, T] = {}
     for kinds, method in parts:

@@ -6,8 +6,8 @@ from typing import Final
 
 from broker.cluster.cluster import Cluster
 
-FREE_FOR_OTHERS: Final = 10
-"""The last 1/`FREE_FOR_OTHERS` of `sessions_max` is withheld from a user who holds over half."""
+RESERVE_DIVISOR: Final = 10
+"""The last 1/`RESERVE_DIVISOR` of `sessions_max` is withheld from a user who holds over half."""
 
 
 def too_many_sessions(cluster: Cluster, user: str) -> str:
@@ -17,7 +17,7 @@ def too_many_sessions(cluster: Cluster, user: str) -> str:
     the admin.
     """
     registry, most = cluster.registry, cluster.shard_zero.machine.limits.sessions_max
-    if not cluster.access.on or len(registry) < most - most // FREE_FOR_OTHERS:
+    if not cluster.access.on or len(registry) < most - most // RESERVE_DIVISOR:
         return ""
     own = registry.count_of(user)
     if 2 * own <= most:

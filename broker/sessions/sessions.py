@@ -25,7 +25,7 @@ from broker.wire.access import Role
 from broker.wire.commands import SessionOpen, SessionResume
 from broker.wire.plans import Caller, Place, Query, Saga, Send
 
-HELD_PER_SECOND = 8
+ATTACHES_PER_SECOND = 8
 """Maximum number of `AttachSession` operations per second from one session to one shard.
 
 A client sends one after each leader change, reconnection or gap.
@@ -33,7 +33,7 @@ A client sends one after each leader change, reconnection or gap.
 
 
 @dataclass(slots=True)
-class Running:
+class RunningSaga:
     """A saga (multistep operation) in progress, and the step that is awaiting a response."""
 
     saga: Saga
@@ -41,7 +41,7 @@ class Running:
 
 
 @dataclass(slots=True)
-class Gathered:
+class PendingGather:
     """An operation that consists of several queries, with the responses received so far."""
 
     queries: list[Query]
@@ -77,7 +77,7 @@ class LocalSession:
     grace_ms: int
     link: ClientLink | None  #: None while the client is disconnected
     lost_ms: int = 0  #: when the link was lost
-    asked: int = 0
+    highest_seq: int = 0
     """The highest seq received on the current link.
 
     After reconnecting, a client resends all pending operations in order, so a response with a
@@ -103,7 +103,7 @@ class LocalSession:
 
     Tracked only for publishes that have several targets or are retries.
     """
-    sagas: dict[int, Running] = field(default_factory=dict)
+    sagas: dict[int, RunningSaga] = field(default_factory=dict)
     unwritten: tuple[int, Send] | None = None
     """The seq and command of a redundant declaration that was not written to the log.
 
@@ -112,34 +112,34 @@ class LocalSession:
     """
     info: dict[str, Any] = field(default_factory=dict)
     """The information that the client has reported with `Describe`."""
-    gathered: dict[int, Gathered] = field(default_factory=dict)
+    gathered: dict[int, PendingGather] = field(default_factory=dict)
     uses: dict[int, int] = field(default_factory=dict)
     """Number of operations per shard since the last heartbeat; see `Affinity`."""
-    held_ms: dict[int, deque[int]] = field(default_factory=dict)
+    attach_times_ms: dict[int, deque[int]] = field(default_factory=dict)
     """Times of the most recent `AttachSession` operations, by shard."""
     due: list[LocalSession] = field(default_factory=list, repr=False, compare=False)
     """A reference to this node's `LocalSessions.due`."""
 
-    def may_be_done(self, seq: int) -> bool:
+    def may_be_applied(self, seq: int) -> bool:
         """Return whether a shard may have received an earlier copy of operation `seq`."""
         return seq < self.others or seq in self.repeated
 
-    def may_hold(self, shard: int, now_ms: int) -> bool:
+    def allow_attach(self, shard: int, now_ms: int) -> bool:
         """Count an `AttachSession` for a shard. Return False if it exceeds the rate limit."""
-        times = self.held_ms.setdefault(shard, deque(maxlen=HELD_PER_SECOND))
-        if len(times) == HELD_PER_SECOND and now_ms - times[0] < 1000:
+        times = self.attach_times_ms.setdefault(shard, deque(maxlen=ATTACHES_PER_SECOND))
+        if len(times) == ATTACHES_PER_SECOND and now_ms - times[0] < 1000:
             return False
         times.append(now_ms)
         return True
 
-    def say(self, answer: AnyAnswer) -> None:
+    def respond(self, answer: AnyAnswer) -> None:
         """Queue a response for the next frame. Confirms are sent after all other responses."""
         if isinstance(answer, Confirmed):
             self.confirm(answer.seqs)
         else:
-            self.pass_on((encode_answer(answer),))
+            self.respond_encoded((encode_answer(answer),))
 
-    def pass_on(self, answers: Iterable[bytes]) -> None:
+    def respond_encoded(self, answers: Iterable[bytes]) -> None:
         """Queue already encoded responses for the next frame."""
         if not (self.answers or self.confirms):
             self.due.append(self)
@@ -161,7 +161,7 @@ class LocalSession:
         self.answers, self.confirms = [], []
         return join_answers(answers) if self.link is not None else None
 
-    def retire(self, floor: int) -> None:
+    def discard_below(self, floor: int) -> None:
         """Discard the state of operations below the floor, whose responses the client has."""
         for table in (self.missing, self.sagas, self.gathered):
             if table:
@@ -204,14 +204,14 @@ class LocalSessions:
         if local is not None and local.link is link:
             local.link = None
             local.lost_ms = now_ms
-            local.asked = 0
+            local.highest_seq = 0
             local.answers.clear()
             local.confirms.clear()
 
-    def tell_all(self, answer: bytes) -> None:
+    def broadcast(self, answer: bytes) -> None:
         """Queue an encoded notification for every client of this node."""
         for local in self.by_session.values():
-            local.pass_on((answer,))
+            local.respond_encoded((answer,))
 
     def take_due(self) -> list[LocalSession]:
         """Return the sessions that have queued responses since the last call."""

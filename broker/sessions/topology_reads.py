@@ -13,7 +13,7 @@ from typing import TypeAlias
 from broker.shard.shard import Shard
 from raftlog.errors import ReadRefused
 
-Waiting: TypeAlias = Callable[[], None]
+ReadCallback: TypeAlias = Callable[[], None]
 """A callback to run once this node has the latest topology."""
 
 
@@ -22,17 +22,17 @@ class TopologyReads:
 
     def __init__(self, shard_zero: Shard) -> None:
         self._shard = shard_zero
-        self._waiting: list[Waiting] = []
-        self._begun: dict[int, list[Waiting]] = {}
+        self._waiting: list[ReadCallback] = []
+        self._in_progress: dict[int, list[ReadCallback]] = {}
         """Read context -> the callbacks that are waiting for that read."""
         self._granted: list[tuple[int, int]] = []  # (read context, read index)
         self._count = 0
 
     def __bool__(self) -> bool:
-        """Return whether any callback is waiting for `begin` or `served`."""
+        """Return whether any callback is waiting for `begin` or `take_ready`."""
         return bool(self._waiting or self._granted)
 
-    def wait(self, then: Waiting) -> None:
+    def wait(self, then: ReadCallback) -> None:
         """Register a callback to run after the next read completes."""
         self._waiting.append(then)
 
@@ -40,31 +40,31 @@ class TopologyReads:
         """Start one ReadIndex request for all waiting callbacks."""
         if self._waiting:
             self._count += 1
-            self._begun[self._count], self._waiting = self._waiting, []
+            self._in_progress[self._count], self._waiting = self._waiting, []
             try:
                 self._shard.raft.read_index(self._count)
             except ReadRefused:
-                pass  # no leader; `again` will retry
+                pass  # no leader; `retry_reads` will retry
 
     def grant(self, context: object, index: int) -> None:
         """Record the read index that must be applied before a read can be served."""
         assert isinstance(context, int)
         self._granted.append((context, index))
 
-    def served(self) -> list[Waiting]:
+    def take_ready(self) -> list[ReadCallback]:
         """Remove and return the callbacks whose read index has been applied."""
-        served: list[Waiting] = []
+        served: list[ReadCallback] = []
         later = []
         for context, index in self._granted:
             if index > self._shard.applied:
                 later.append((context, index))
             else:
-                served += self._begun.pop(context, ())
+                served += self._in_progress.pop(context, ())
         self._granted = later
         return served
 
-    def again(self) -> None:
+    def retry_reads(self) -> None:
         """Abandon all unfinished reads and move their callbacks to the next read."""
-        waiting = [item for items in self._begun.values() for item in items]
-        self._begun.clear()
+        waiting = [item for items in self._in_progress.values() for item in items]
+        self._in_progress.clear()
         self._waiting = waiting + self._waiting

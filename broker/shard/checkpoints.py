@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from broker.shard.shard import Replay, Shard
+from broker.shard.shard import ReplayBacklog, Shard
 from broker.wire.commands import last_id
 from raftlog.messages import Membership
 from raftlog.write import CHUNK_BYTES_MAX, Mark
@@ -26,7 +26,7 @@ LOG_PER_STATE = 4
 URGENT_LOG_BYTES = 128 << 10
 
 
-class Piece(NamedTuple):
+class CheckpointPiece(NamedTuple):
     """The part of a checkpoint that is written in one loop iteration."""
 
     chunk: tuple[int, int, bytes]  #: (checkpoint index, chunk number, data)
@@ -34,14 +34,14 @@ class Piece(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Writing:
+class _PendingCheckpoint:
     """A checkpoint in progress."""
 
     index: int
     term: int
     membership: Membership
     pieces: Iterator[memoryview]
-    replay: Replay  #: replay work that this checkpoint will eliminate
+    replay: ReplayBacklog  #: replay work that this checkpoint will eliminate
     items: int
     number: int = 0  #: number of the next chunk
     buffer: bytearray = field(default_factory=bytearray)
@@ -69,7 +69,7 @@ class Checkpointer:
         self._shard = shard
         self._commands_max, self._bytes_max = commands_max, bytes_max
         self._commands_limit = commands_limit
-        self._writing: _Writing | None = None
+        self._writing: _PendingCheckpoint | None = None
         mark = shard.storage.checkpoint
         self._state_bytes = 0
         if mark is not None:
@@ -97,7 +97,7 @@ class Checkpointer:
         return self._writing is not None
 
     @property
-    def ends(self) -> bool:
+    def is_at_last_chunk(self) -> bool:
         """Whether the next piece completes the checkpoint."""
         return self._writing is not None and len(self._writing.buffer) <= CHUNK_BYTES_MAX
 
@@ -126,17 +126,19 @@ class Checkpointer:
         index = shard.applied
         pieces = shard.machine.snapshot_pieces()
         term, membership = shard.storage.term(index), shard.raft.membership
-        self._writing = _Writing(index, term, membership, pieces, shard.replay, self._count_items())
+        self._writing = _PendingCheckpoint(
+            index, term, membership, pieces, shard.replay, self._count_items()
+        )
         self._writing.fill()
-        shard.replay = Replay()
+        shard.replay = ReplayBacklog()
 
-    def step(self) -> Piece:
+    def step(self) -> CheckpointPiece:
         """Return the next piece of the checkpoint to write."""
         writing = self._writing
         assert writing is not None
         number, data, mark = writing.number, bytes(writing.buffer[:CHUNK_BYTES_MAX]), None
         size = number * CHUNK_BYTES_MAX + len(data)
-        if self.ends:
+        if self.is_at_last_chunk:
             mark = Mark(writing.index, writing.term, writing.membership, number + 1)
             self._writing, self._items = None, writing.items
             self._state_bytes = self.expected_bytes = size
@@ -144,9 +146,9 @@ class Checkpointer:
             del writing.buffer[:CHUNK_BYTES_MAX]
             writing.fill()
         writing.number += 1
-        return Piece((writing.index, number, data), mark)
+        return CheckpointPiece((writing.index, number, data), mark)
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Abandon the checkpoint. Its chunks are deleted after the next one completes."""
         if self._writing is not None:  # it may have been scheduled but not started
             self._shard.replay.add(self._writing.replay)

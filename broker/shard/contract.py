@@ -11,8 +11,8 @@ from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from broker.shard.limits import Limits
-from broker.shard.sessions import DoneAnswer as Remembered
-from broker.shard.sessions import DoneOperations, SessionState
+from broker.shard.sessions import AppliedOperations, SessionState
+from broker.shard.sessions import CachedResponse as Remembered
 from broker.wire.base import Command
 from broker.wire.commands import index_of
 from broker.wire.effects import Effect
@@ -33,7 +33,7 @@ class Refusal(NamedTuple):
     text: str
 
 
-class Last(NamedTuple):
+class ReplyAfterEffects(NamedTuple):
     """Wraps a response that must follow the operation's effects instead of preceding them."""
 
     answer: Any
@@ -45,7 +45,7 @@ Answer: TypeAlias = Any
 None          success: a plain confirm
 `Refusal`     the operation was rejected
 `MISROUTED`   the operation was not performed and must be routed again
-`Last`        any of the others, sent after the operation's effects
+`ReplyAfterEffects`        any of the others, sent after the operation's effects
 an effect     sent as is
 other values  sent in a `Reply`
 """
@@ -58,27 +58,31 @@ discarded if the command did not come from a client.
 """
 
 
-Held: TypeAlias = tuple[int, str]
+InFlightMessage: TypeAlias = tuple[int, str]
 """A (message ID, queue name) pair."""
 
 
 class TaskLedger:
     """Receives task and worker events from a shard's queues. The base class ignores them."""
 
-    def ended(self, vhost: str, queue: str, message: int, end: bytes) -> None:
+    def record_run_end(self, vhost: str, queue: str, message: int, end: bytes) -> None:
         """Record that a task run has finished. `end` is an encoded `TaskEnd`."""
 
-    def worker_came(self, session: int, vhost: str, worker: str, host: str, pid: str) -> None:
+    def record_worker_connected(
+        self, session: int, vhost: str, worker: str, host: str, pid: str
+    ) -> None:
         """Record that a session consuming from this shard is a Celery worker."""
 
-    def worker_had(self, session: int, returned: list[Held], lost: list[Held]) -> None:
+    def record_worker_in_flight(
+        self, session: int, returned: list[InFlightMessage], lost: list[InFlightMessage]
+    ) -> None:
         """Record the in-flight messages of a session that has ended, in no particular order.
 
         `returned` are the requeued messages, and `lost` are the tasks that were running.
         """
 
 
-class Owner(NamedTuple):
+class SpaceOwner(NamedTuple):
     """A consumer of disk space, such as a queue, with its body IDs. See `broker.wire.pressure`."""
 
     kind: str
@@ -97,7 +101,7 @@ class Owner(NamedTuple):
         add_between: Callable[[int, int, list[array[int]]], None],
         vhost: str = "",
         name: str = "",
-    ) -> Owner:
+    ) -> SpaceOwner:
         """Create an owner whose `add_between` appends its IDs to a list as several arrays."""
 
         def ids_between(low: int, high: int) -> array[int]:
@@ -123,7 +127,7 @@ class Context:
     now_ms: int = 0  #: timestamp of the entry; never decreases
     id: int = 0  #: ID of the command being applied
     effects: list[Effect] = field(default_factory=list)  #: the entry's effects, in order
-    sessions: dict[int, DoneOperations] = field(default_factory=dict)
+    sessions: dict[int, AppliedOperations] = field(default_factory=dict)
     """Completed operations of each session in this shard.
 
     On shard 0, the service's state machine removes a session from here when it ends.
@@ -135,7 +139,7 @@ class Context:
 
     A state machine must check it before applying a command differently from an earlier release.
     """
-    why_ended: str = ""  #: reason given by the `SessionDown` being applied
+    session_end_reason: str = ""  #: reason given by the `SessionDown` being applied
     ledger: TaskLedger = field(default_factory=TaskLedger)  #: set by the tasks state machine
     released: set[int] | None = None
     """Indices of entries whose bodies may have become garbage, as hints for the sweeper.
@@ -195,7 +199,7 @@ class Machine(Protocol):
     def commands(self) -> Mapping[type[Command], Apply]:
         """Return the handler for each command type that this state machine owns."""
 
-    def pass_time(self) -> None:
+    def process_timers(self) -> None:
         """Process expired timers at the start of an entry, up to the per-entry limit."""
         return
 
@@ -210,7 +214,7 @@ class Machine(Protocol):
         """Return whether to accept a session that sends its first operation to this shard."""
         return True
 
-    def answer_again(self, command: Any, answer: Remembered) -> Remembered | None:
+    def replay_response(self, command: Any, answer: Remembered) -> Remembered | None:
         """Return the response to a retried operation, given the cached response `answer`.
 
         Return None if the cached response is no longer valid and the operation must be applied
@@ -242,7 +246,7 @@ class Machine(Protocol):
         """Return the IDs in [low, high] that are only needed to finalize a removed task."""
         return set()
 
-    def owners(self) -> Iterable[Owner]:
+    def owners(self) -> Iterable[SpaceOwner]:
         """Return the owners of the stored bodies. Entries may be applied during iteration."""
         return ()
 

@@ -30,10 +30,10 @@ from broker.shard.shard import Shard
 from broker.shard.trimming import SMALL_BYTES, Trimmer
 from broker.wire import commands as c
 
-DIED_IN_TRAFFIC = 4
-"""Under load, a full scan starts once 1/`DIED_IN_TRAFFIC` of the messages are gone."""
-DIED_IN_QUIET = 16
-"""On an idle shard, a full scan starts once 1/`DIED_IN_QUIET` of the messages are gone."""
+BUSY_SCAN_DIVISOR = 4
+"""Under load, a full scan starts once 1/`BUSY_SCAN_DIVISOR` of the messages are gone."""
+IDLE_SCAN_DIVISOR = 16
+"""On an idle shard, a full scan starts once 1/`IDLE_SCAN_DIVISOR` of the messages are gone."""
 
 FREED_BYTES = 32 << 20
 """Bytes of freed task history or removed tasks that trigger a full scan, regardless of count."""
@@ -46,7 +46,7 @@ CRITICAL_COPY_BYTES_MAX = 64 << 10
 Entries with more live data are left in place. Disabling copying entirely would let one small result
 pin a large, otherwise dead entry.
 """
-WEIGHED_MAX = 64
+MEASURED_ENTRIES_MAX = 64
 """Maximum number of entries with live messages to read per step. Each may need a disk read."""
 HEAD_BYTES = 2048
 """Size of the initial read of an entry, enough for the offset table of a few hundred commands."""
@@ -79,19 +79,19 @@ class Sweeper:
         self._entries_max = self._stride = entries_max
         self._entry: int | None = None  #: next retained entry to scan
         self._body: int | None = None  #: next survivor to scan, once the entries are done
-        self._living = 0  #: live messages outside the log at the last full scan
-        self._before = 0  #: last compacted index at the last `notice`
-        self._applied = 0  #: applied index at the last `compare`
+        self._live_count = 0  #: live messages outside the log at the last full scan
+        self._before = 0  #: last compacted index at the last `scan_newly_compacted`
+        self._applied = 0  #: applied index at the last `check_garbage_threshold`
         self._reach = 0  #: highest live survivor ID beyond the compacted part of the log
         self._ahead = 0  #: ID of a survivor that was ahead of the applied index
         self._freed = 0  #: the state machine's `freed_bytes` at the last full scan
         self._released: list[int] = []  #: sorted indices of entries to examine first
         self._is_released_next = False
         self.is_urgent = self.is_critical = False  #: see `Maintenance.set_urgency`
-        self.look_at_all()  # sweep progress is not persisted across restarts
+        self.start_full_scan()  # sweep progress is not persisted across restarts
 
     @property
-    def looking(self) -> bool:
+    def has_work(self) -> bool:
         """Whether the sweeper has records left to examine."""
         return self._is_in_pass or bool(self._released)
 
@@ -99,24 +99,24 @@ class Sweeper:
     def _is_in_pass(self) -> bool:
         return self._entry is not None or self._body is not None
 
-    def look_at_all(self) -> None:
+    def start_full_scan(self) -> None:
         """Start a full scan of all retained entries and survivors."""
         self._before = self._shard.storage.first_index() - 1
         self._entry = self._body = 0
         self._trimmer.restart()
         self._freed = self._shard.machine.freed_bytes
-        self._living = self._count(0, self._end)
+        self._live_count = self._count(0, self._end)
 
-    def notice(self) -> None:
+    def scan_newly_compacted(self) -> None:
         """Schedule a scan of the entries that have been compacted since the last call."""
         before = self._shard.storage.first_index() - 1
         if before > self._before:
             if self._entry is None:
                 self._entry = self._before + 1
             end, self._before = self._end, before
-            self._living += self._count(end, self._end)
+            self._live_count += self._count(end, self._end)
 
-    def compare(self) -> None:
+    def check_garbage_threshold(self) -> None:
         """Start a full scan if enough messages have been deleted since the last one."""
         applied = self._shard.applied
         quiet, self._applied = applied == self._applied, applied
@@ -126,14 +126,14 @@ class Sweeper:
             self._released = sorted({*self._released, *kept})[:RELEASED_MAX]
         if self._is_in_pass and not self.is_urgent:
             return
-        died = self._living - self._count(0, self._end)
-        died_enough = died * (DIED_IN_QUIET if quiet else DIED_IN_TRAFFIC) >= self._living
-        is_known = self._ahead and self._ahead <= self._known
+        died = self._live_count - self._count(0, self._end)
+        died_enough = died * (IDLE_SCAN_DIVISOR if quiet else BUSY_SCAN_DIVISOR) >= self._live_count
+        is_known = self._ahead and self._ahead <= self._last_applied_id
         freed = self._shard.machine.freed_bytes - self._freed
         is_wanted = is_known or (self.is_urgent and (died or freed))
         is_due = (died and died_enough) or freed >= self._freed_max
         if is_due or (is_wanted and not self._is_in_pass):
-            self.look_at_all()
+            self.start_full_scan()
 
     def step(self) -> SweepWrite:
         """Examine the next batch of records and return the resulting changes."""
@@ -142,21 +142,21 @@ class Sweeper:
         if self._released and (self._is_released_next or not self._is_in_pass):
             self._sweep_released(swept)
         elif self._entry is not None:
-            self._entry = self._look_at_entries(self._entry, swept)
+            self._entry = self._sweep_entries(self._entry, swept)
         elif self._body is not None:
-            self._body = self._look_at_survivors(self._body, swept)
+            self._body = self._sweep_survivors(self._body, swept)
         return swept
 
     def _sweep_released(self, swept: SweepWrite) -> None:
         first = self._released[0]
-        entry = self._look_at_entries(first, swept)
-        body = self._look_at_survivors(c.command_id(first, 0), swept)
+        entry = self._sweep_entries(first, swept)
+        body = self._sweep_survivors(c.command_id(first, 0), swept)
         end = self._before + 1
         reached = min(entry or end, end if body is None else c.index_of(body))
         del self._released[: max(1, bisect_left(self._released, reached))]
 
     @property
-    def _known(self) -> int:
+    def _last_applied_id(self) -> int:
         """The highest command ID that the state machine can have applied."""
         return c.last_id(self._shard.applied)
 
@@ -171,7 +171,7 @@ class Sweeper:
 
     # --- entries --------------------------------------------------------------------------
 
-    def _look_at_entries(self, low: int, swept: SweepWrite) -> int | None:
+    def _sweep_entries(self, low: int, swept: SweepWrite) -> int | None:
         """Sweep retained entries starting at `low`. Return the next index, or None when done."""
         storage = self._shard.storage
         # The stride shrinks when the previous step found mostly live entries, to avoid listing
@@ -179,7 +179,7 @@ class Sweeper:
         indices = storage.kept_entries(low, self._stride)
         if not indices:
             return None
-        indices = self._few(indices, c.command_id(1, 0))
+        indices = self._limit_batch(indices, c.command_id(1, 0))
         machine = self._shard.machine
         span = c.command_id(indices[0], 0), c.command_id(indices[-1] + 1, 0) - 1
         ids, removed = machine.ids_between(*span), machine.removed_between(*span)
@@ -192,10 +192,10 @@ class Sweeper:
             if end == at:
                 swept.drop_entries.append(index)
                 continue
-            if copied > copy_max or weighed == WEIGHED_MAX:
-                self._stride = min(self._entries_max, WEIGHED_MAX)
+            if copied > copy_max or weighed == MEASURED_ENTRIES_MAX:
+                self._stride = min(self._entries_max, MEASURED_ENTRIES_MAX)
                 return index
-            size, living, trimmable = self._weigh(index, ids[at:end], removed)
+            size, living, trimmable = self._measure_entry(index, ids[at:end], removed)
             weighed += 1
             kept = living - trimmable
             if 2 * kept < size and not (self.is_critical and kept > copy_max):
@@ -206,7 +206,9 @@ class Sweeper:
             self._stride = self._entries_max
         return indices[-1] + 1
 
-    def _weigh(self, index: int, ids: array[int], removed: set[int]) -> tuple[int, int, int]:
+    def _measure_entry(
+        self, index: int, ids: array[int], removed: set[int]
+    ) -> tuple[int, int, int]:
         """Return an entry's total size, its live bytes and its bytes in large removed tasks."""
         storage = self._shard.storage
         head = storage.entry_bytes(index, HEAD_BYTES)
@@ -239,16 +241,16 @@ class Sweeper:
 
     # --- survivors ------------------------------------------------------------------------
 
-    def _look_at_survivors(self, low: int, swept: SweepWrite) -> int | None:
+    def _sweep_survivors(self, low: int, swept: SweepWrite) -> int | None:
         """Sweep survivors starting at `low`. Return the next ID, or None when done."""
         found = self._shard.storage.body_ids(low, self._entries_max)
-        ids = [id for id in found if id <= self._known]
+        ids = [id for id in found if id <= self._last_applied_id]
         if not ids:
             # A survivor that arrived with a snapshot can be ahead of the state machine, so its
             # liveness is not known yet.
             self._ahead = found[0] if found else 0
             return None
-        ids = self._few(ids, 1)
+        ids = self._limit_batch(ids, 1)
         living = self._shard.machine.ids_between(ids[0], ids[-1])
         removed = self._shard.machine.removed_between(ids[0], ids[-1])
         at = read = 0
@@ -263,7 +265,7 @@ class Sweeper:
             elif id >= self._end:
                 # This survivor arrived with a snapshot that is ahead of the start of the log.
                 end, self._reach = self._end, id
-                self._living += self._count(end, self._end)
+                self._live_count += self._count(end, self._end)
         return ids[-1] + 1
 
     def _trim_survivor(self, id: int, swept: SweepWrite) -> int:
@@ -276,7 +278,7 @@ class Sweeper:
 
     # --- live messages --------------------------------------------------------------------
 
-    def _few(self, places: list[int], ids_each: int) -> list[int]:
+    def _limit_batch(self, places: list[int], ids_each: int) -> list[int]:
         """Return a prefix of `places` that spans at most `IDS_MAX` live messages.
 
         At least one record is always returned. `ids_each` is the size of the ID range that one

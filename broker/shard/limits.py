@@ -36,7 +36,7 @@ LIMIT_MAX = (1 << 53) - 1
 """Maximum value of any limit: the largest integer that JSON represents exactly."""
 
 
-def limits_fault(changes: Mapping[str, int]) -> str:
+def validate_limit_changes(changes: Mapping[str, int]) -> str:
     """Return an error message if a limit name or value is invalid, otherwise ""."""
     for name, value in changes.items():
         if name not in Limits.__struct_fields__:
@@ -48,10 +48,12 @@ def limits_fault(changes: Mapping[str, int]) -> str:
 
 def with_changes(limits: Limits, changes: Mapping[str, int]) -> Limits:
     """Return a copy of `limits` with `changes` applied, ignoring invalid names and values."""
-    known = {name: value for name, value in changes.items() if not limits_fault({name: value})}
+    known = {
+        name: value for name, value in changes.items() if not validate_limit_changes({name: value})
+    }
     return msgspec.structs.replace(limits, **known)
 
 
-def values_of(limits: Limits) -> dict[str, int]:
+def limits_as_dict(limits: Limits) -> dict[str, int]:
     """Return the limits as a dict keyed by name."""
     return {name: getattr(limits, name) for name in Limits.__struct_fields__}

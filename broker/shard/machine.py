@@ -34,17 +34,17 @@ from broker.shard.contract import (
     Answer,
     Apply,
     Context,
-    Last,
     Machine,
     MachineState,
-    Owner,
     Place,
     Refusal,
+    ReplyAfterEffects,
+    SpaceOwner,
 )
 from broker.shard.limits import Limits, with_changes
-from broker.shard.pieces import pieces_of
-from broker.shard.sessions import DoneAnswer as Remembered
-from broker.shard.sessions import DoneOperations, session_from, session_state
+from broker.shard.pieces import encode_in_pieces
+from broker.shard.sessions import AppliedOperations, session_from, session_state
+from broker.shard.sessions import CachedResponse as Remembered
 from broker.structures.entry_times import EntryTimes
 from broker.wire.base import Audit, ClientCommand, FeaturesReach, SessionDown, SetLimits, Tick
 from broker.wire.commands import AnyCommand, command_id, index_of
@@ -98,7 +98,7 @@ class ShardMachine:
         """Index of the metadata shard that a leader must have applied before it proposes here."""
         self.limits_index = 0  #: metadata shard entry that set the limits; 0 if none has
         self.audited = 0  #: index of the last entry with an `Audit`; not replicated
-        self._founding = limits
+        self._initial_limits = limits
         self._entry_times = EntryTimes()
         self._context = context = Context(shard, shards, place, limits)
         self._sessions = context.sessions
@@ -108,18 +108,20 @@ class ShardMachine:
         self._operations: dict[type, tuple[Machine, Apply]] = {
             kind: (each, do) for kind, each, do in owned if issubclass(kind, ClientCommand)
         }
-        self._upkeep: dict[type, Apply] = {
+        self._internal_handlers: dict[type, Apply] = {
             SessionDown: self._end_session,
-            SetLimits: self._limit,
-            Tick: lambda command: None,  # `pass_time` has already run for this entry
+            SetLimits: self._set_limits,
+            Tick: lambda command: None,  # `process_timers` has already run for this entry
             Audit: self._audit,
-            FeaturesReach: self._reach,
+            FeaturesReach: self._enable_features,
             **{kind: do for kind, _, do in owned if not issubclass(kind, ClientCommand)},
         }
         """Handlers for the broker's internal commands, which get no response."""
         self._for_clients = frozenset(kind for each in machines for kind in each.for_clients)
         # Most state machines do not override these hooks, so skip the per-entry call overhead.
-        self._timed = [each for each in machines if type(each).pass_time is not Machine.pass_time]
+        self._timed = [
+            each for each in machines if type(each).process_timers is not Machine.process_timers
+        ]
         self._ended = [each for each in machines if type(each).end_entry is not Machine.end_entry]
 
     @property
@@ -137,18 +139,18 @@ class ShardMachine:
         context, operations = self._context, self._operations
         self.applied = context.index = index
         now_ms = self.now_ms = context.now_ms = max(self.now_ms, now_ms)
-        self._entry_times.note(index, now_ms)
+        self._entry_times.record(index, now_ms)
         effects: list[Effect] = []
         context.effects = effects
         for machine in self._timed:
-            machine.pass_time()
+            machine.process_timers()
         for id, command in enumerate(commands, command_id(index, 0)):
             context.id = id
             operation = operations.get(type(command))
             if operation is not None:
-                self._operate(operation, command, effects)
+                self._apply_operation(operation, command, effects)
             else:
-                do = self._upkeep.get(type(command))
+                do = self._internal_handlers.get(type(command))
                 assert do is not None, f"no machine knows this command: {command!r}"
                 do(command)
         for machine in self._ended:
@@ -218,7 +220,7 @@ class ShardMachine:
         """Return the IDs in [low, high] that are only needed to finalize a removed task."""
         return {id for machine in self._machines for id in machine.removed_between(low, high)}
 
-    def owners(self) -> Iterable[Owner]:
+    def owners(self) -> Iterable[SpaceOwner]:
         return chain.from_iterable(machine.owners() for machine in self._machines)
 
     def take_released(self, *, keep_tracking: bool) -> set[int]:
@@ -237,13 +239,13 @@ class ShardMachine:
         fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
             fields |= machine.save()
-        return pieces_of(
+        return encode_in_pieces(
             MachineState(
                 shard=self.shard,
                 applied=self.applied,
                 now_ms=self.now_ms,
                 sessions=[
-                    session_state(session, self._kept_of(session.id))
+                    session_state(session, self._session_fields(session.id))
                     for session in self._sessions.values()
                 ],
                 topology_index=self.topology_index,
@@ -255,7 +257,7 @@ class ShardMachine:
             )
         )
 
-    def _kept_of(self, session: int) -> dict[str, Any]:
+    def _session_fields(self, session: int) -> dict[str, Any]:
         fields: dict[str, Any] = {}
         for machine in self._machines:
             fields |= machine.save_session(session)
@@ -283,7 +285,7 @@ class ShardMachine:
         self.applied = context.index = state.applied
         self.now_ms = context.now_ms = state.now_ms
         self.topology_index, self.features = state.topology_index, state.features
-        context.limits, self.limits_index = state.limits or self._founding, state.limits_index
+        context.limits, self.limits_index = state.limits or self._initial_limits, state.limits_index
         self._entry_times = EntryTimes(state.entry_times)
         self._sessions.clear()
         self._sessions.update((each.id, session_from(each)) for each in state.sessions)
@@ -303,19 +305,19 @@ class ShardMachine:
 
     # --- session operations ---------------------------------------------------------------
 
-    def _operate(
+    def _apply_operation(
         self, operation: tuple[Machine, Apply], command: Any, effects: list[Effect]
     ) -> None:
         """Apply a session's operation at most once, and respond to every retry."""
         machine, apply = operation
         seq, session = command.seq, self._sessions.get(command.session)
         if session is None:
-            session = self._enter(command.session, seq, effects)
+            session = self._add_session(command.session, seq, effects)
             if session is None:
                 if not command.session and type(command) not in self._for_clients:
                     apply(command)
                 return
-        if seq in session.done and self._repeat(machine, session, command, effects):
+        if seq in session.done and self._replay_response(machine, session, command, effects):
             return
         if command.floor > session.floor:
             session.advance(command.floor)
@@ -335,9 +337,9 @@ class ShardMachine:
             else:
                 effects.insert(at, confirm)
         else:
-            _answer(session, seq, answer, at, effects)
+            _record_response(session, seq, answer, at, effects)
 
-    def _enter(self, id: int, seq: int, effects: list[Effect]) -> DoneOperations | None:
+    def _add_session(self, id: int, seq: int, effects: list[Effect]) -> AppliedOperations | None:
         """Create and return the state for a session that is new to this shard.
 
         Return None for the broker's own session 0, and for a session that does not exist.
@@ -348,13 +350,13 @@ class ShardMachine:
             text = "there is no such session (any more)"
             effects.append(Refuse(id, seq, Code.SESSION_EXPIRED, text))
             return None
-        session = self._sessions[id] = DoneOperations(id)
+        session = self._sessions[id] = AppliedOperations(id)
         return session
 
-    def _repeat(
+    def _replay_response(
         self,
         machine: Machine,
-        session: DoneOperations,
+        session: AppliedOperations,
         command: ClientCommand,
         effects: list[Effect],
     ) -> bool:
@@ -364,7 +366,7 @@ class ShardMachine:
         """
         answer = session.done[command.seq]
         if answer is not None:
-            answer = machine.answer_again(command, answer)
+            answer = machine.replay_response(command, answer)
             if answer is None:
                 session.forget(command.seq)
                 return False
@@ -378,19 +380,19 @@ class ShardMachine:
     def _audit(self, command: Audit) -> None:
         self.audited = self.applied
 
-    def _reach(self, command: FeaturesReach) -> None:
+    def _enable_features(self, command: FeaturesReach) -> None:
         self.features = max(self.features, command.features)
 
     def _end_session(self, command: SessionDown) -> None:
         self.topology_index = max(self.topology_index, command.topology)
         session = self._sessions.pop(command.session, None)
         if session is not None and command.moved:
-            self._sessions[session.id] = session.confirmed()
-        self._context.why_ended = command.reason
+            self._sessions[session.id] = session.copy_confirms_only()
+        self._context.session_end_reason = command.reason
         for machine in self._machines:
             machine.end_session(command.session)
 
-    def _limit(self, command: SetLimits) -> None:
+    def _set_limits(self, command: SetLimits) -> None:
         if command.founding and self.limits_index:
             return
         if command.topology and command.topology <= self.limits_index:
@@ -402,14 +404,14 @@ class ShardMachine:
         self.limits_index = command.topology or self.applied
 
 
-def _answer(
-    session: DoneOperations, seq: int, answer: Answer, at: int, effects: list[Effect]
+def _record_response(
+    session: AppliedOperations, seq: int, answer: Answer, at: int, effects: list[Effect]
 ) -> None:
     """Cache a response and insert it before the operation's effects, which start at `at`."""
     if answer is MISROUTED:
         effects.insert(at, Misrouted(session.id, seq))
         return
-    if isinstance(answer, Last):
+    if isinstance(answer, ReplyAfterEffects):
         at, answer = len(effects), answer.answer
     said: Remembered | None
     if answer is None or isinstance(answer, Reply | MessageFetched):

@@ -20,12 +20,12 @@ from broker.shard.garbage import Sweeper
 from broker.shard.shard import Shard
 from raftlog.write import GroupWrite
 
-COMPARE_MS = 1000
+CHECK_INTERVAL_MS = 1000
 """Interval between checks for compactable logs and for enough garbage to sweep."""
 
-URGENT_COMPARE_MS = 200
+URGENT_CHECK_INTERVAL_MS = 200
 
-PULLED_MS = 10_000
+CHECKPOINT_PIN_MS = 10_000
 """Time for which a checkpoint is kept after a peer last fetched part of it."""
 
 
@@ -64,7 +64,7 @@ class Maintenance:
         """Create the scheduler. `shards` may change, and is reread on every tick."""
         self._config, self._shards = config, shards
         self._now_ms = 0
-        self._kept: dict[int, _ShardMaintenance] = {}
+        self._by_shard: dict[int, _ShardMaintenance] = {}
         self._compared_ms = 0
         self._writer: _ShardMaintenance | None = None
         """The shard that is being checkpointed. Only one is checkpointed at a time."""
@@ -77,7 +77,9 @@ class Maintenance:
     @property
     def checkpoint_bytes(self) -> int:
         """Estimated size of the largest upcoming checkpoint."""
-        return max((each.checkpointer.expected_bytes for each in self._kept.values()), default=0)
+        return max(
+            (each.checkpointer.expected_bytes for each in self._by_shard.values()), default=0
+        )
 
     def set_urgency(self, urgency: Urgency, free_bytes: float) -> None:
         """Set the urgency level and the free disk space.
@@ -90,26 +92,28 @@ class Maintenance:
     def can_wait(self, now_ms: int) -> bool:
         """Return whether `tick` can be skipped, assuming no writes since the last tick."""
         is_busy = self._writer is not None or self._sweeping is not None
-        return not is_busy and now_ms - self._compared_ms < COMPARE_MS
+        return not is_busy and now_ms - self._compared_ms < CHECK_INTERVAL_MS
 
     def tick(self, now_ms: int) -> None:
         """Select the maintenance work for the next write."""
         self._now_ms = now_ms
-        kept = self._keepings()
+        kept = self._refresh_shards()
         due = self.due = set()
         is_urgent = self._urgency >= Urgency.URGENT
-        if now_ms - self._compared_ms >= (URGENT_COMPARE_MS if is_urgent else COMPARE_MS):
+        if now_ms - self._compared_ms >= (
+            URGENT_CHECK_INTERVAL_MS if is_urgent else CHECK_INTERVAL_MS
+        ):
             self._compared_ms = now_ms
             for each in kept:
                 each.sweeper.is_urgent = is_urgent
                 each.sweeper.is_critical = self._urgency >= Urgency.CRITICAL
-                each.sweeper.compare()
+                each.sweeper.check_garbage_threshold()
                 each.checkpointer.estimate_size()
             due.update(each.shard.number for each in kept if _compactable(each.shard))
         writer = self._writer = self._next_writer(kept)
         if writer is not None:
             due.add(writer.shard.number)
-        sweeping = self._sweeping = self._next_sweeping(kept)
+        sweeping = self._sweeping = self._next_to_sweep(kept)
         if sweeping is not None:
             self._swept = sweeping.shard.number
             due.add(sweeping.shard.number)
@@ -123,7 +127,7 @@ class Maintenance:
         if write.group not in self.due:
             return None
         self.due.discard(write.group)
-        keeping, before = self._kept[write.group], write
+        keeping, before = self._by_shard[write.group], write
         if keeping is self._writer:
             write = self._checkpoint(keeping, write)
         if index := _compactable(keeping.shard):
@@ -134,18 +138,18 @@ class Maintenance:
                 write = write._replace(drop_entries=entries, bodies=bodies, drop_bodies=gone)
         return write if write is not before else None
 
-    def rest(self) -> None:
+    def defer_remaining(self) -> None:
         """Defer any remaining maintenance to the next tick."""
         self.due.clear()
 
-    def installed(self, shard: Shard) -> None:
+    def on_snapshot_installed(self, shard: Shard) -> None:
         """Reset a shard's maintenance state after a snapshot has replaced its data on disk."""
         self._forget(shard.number)
 
     # --- scheduling -----------------------------------------------------------------------
 
-    def _keepings(self) -> list[_ShardMaintenance]:
-        shards, kept = self._shards, self._kept
+    def _refresh_shards(self) -> list[_ShardMaintenance]:
+        shards, kept = self._shards, self._by_shard
         for number in [n for n, each in kept.items() if shards.get(n) is not each.shard]:
             self._forget(number)
         for number, shard in shards.items():
@@ -158,13 +162,13 @@ class Maintenance:
                 # The snapshot transfer was abandoned because the log caught up. The bodies received
                 # so far may now be garbage.
                 keeping.received = False
-                keeping.sweeper.look_at_all()
-            keeping.sweeper.notice()
+                keeping.sweeper.start_full_scan()
+            keeping.sweeper.scan_newly_compacted()
         return [each for each in kept.values() if not each.shard.receiving]
 
     def _forget(self, number: int) -> None:
         self.due.discard(number)
-        keeping = self._kept.pop(number, None)
+        keeping = self._by_shard.pop(number, None)
         if keeping is not None and keeping is self._writer:
             self._writer = None
 
@@ -172,8 +176,10 @@ class Maintenance:
         if self._writer in kept:
             return self._writer
         if self._writer is not None:
-            self._writer.checkpointer.give_up()  # the shard is receiving a snapshot
-        due = [each for each in kept if self._is_due(each) and not self._is_pulled(each.shard)]
+            self._writer.checkpointer.abandon()  # the shard is receiving a snapshot
+        due = [
+            each for each in kept if self._is_due(each) and not self._is_being_fetched(each.shard)
+        ]
         return max(due, key=lambda each: each.shard.replay.bytes, default=None)
 
     def _is_due(self, keeping: _ShardMaintenance) -> bool:
@@ -183,20 +189,20 @@ class Maintenance:
         is_useful = checkpointer.would_free_space(is_urgent=self._urgency >= Urgency.URGENT)
         return (checkpointer.due or is_useful) and checkpointer.expected_bytes < self._free_bytes
 
-    def _next_sweeping(self, kept: list[_ShardMaintenance]) -> _ShardMaintenance | None:
-        looking = [each for each in kept if each.sweeper.looking]
+    def _next_to_sweep(self, kept: list[_ShardMaintenance]) -> _ShardMaintenance | None:
+        looking = [each for each in kept if each.sweeper.has_work]
         later = (each for each in looking if each.shard.number > self._swept)
         return next(later, looking[0] if looking else None)
 
-    def _is_pulled(self, shard: Shard) -> bool:
+    def _is_being_fetched(self, shard: Shard) -> bool:
         """Return whether a peer has recently fetched part of the shard's checkpoint."""
-        return self._now_ms - shard.pulled_ms < PULLED_MS
+        return self._now_ms - shard.pulled_ms < CHECKPOINT_PIN_MS
 
     def _checkpoint(self, keeping: _ShardMaintenance, write: GroupWrite) -> GroupWrite:
         checkpointer = keeping.checkpointer
         if not checkpointer.writing:
             checkpointer.begin()
-        elif checkpointer.ends and self._is_pulled(keeping.shard):
+        elif checkpointer.is_at_last_chunk and self._is_being_fetched(keeping.shard):
             return write  # a peer fetching the old checkpoint would have to start over
         piece = checkpointer.step()
         if piece.mark is not None:

@@ -28,7 +28,7 @@ _SWEEP_BODIES = 1000
 class QueueLookup(Protocol):
     """The queue lookups that the memory shard needs."""
 
-    def knows(self, queue: int) -> bool: ...
+    def has_queue(self, queue: int) -> bool: ...
     def is_retired(self, queue: int) -> bool: ...
     def tally(self, queue: int) -> QueueTally: ...
     def holds(self, queue: int, id: int) -> bool: ...
@@ -68,7 +68,7 @@ class MemoryShard:
         """Apply a command immediately and return its effects."""
         self.index += 1
         if isinstance(command, c.Enqueue):
-            command = self._admitted(command)
+            command = self._drop_unavailable_queues(command)
             if not command.queues:
                 return [Confirm(command.session, command.seq)]
             self._bodies[command_id(self.index, 0)] = command
@@ -76,11 +76,11 @@ class MemoryShard:
         self._changed = True
         if isinstance(command, c.Enqueue):
             # Discard the body if the message was a duplicate and was not enqueued.
-            self._forget((command_id(self.index, 0),))
+            self._release_bodies((command_id(self.index, 0),))
             if len(self._bodies) >= self._sweep_at:
                 self.sweep()
         elif isinstance(command, c.Settle):
-            self._forget(command.ids)
+            self._release_bodies(command.ids)
         return effects
 
     def sweep(self) -> None:
@@ -92,26 +92,26 @@ class MemoryShard:
         """
         if self._changed:
             self._changed = False
-            self._forget(tuple(self._bodies))
+            self._release_bodies(tuple(self._bodies))
             self._sweep_at = 2 * len(self._bodies) + _SWEEP_BODIES
 
     def message(self, id: int) -> c.Enqueue:
         """Return the `Enqueue` command of a message."""
         return self._bodies[id]
 
-    def _admitted(self, command: c.Enqueue) -> c.Enqueue:
-        knows, is_retired = self.queues.knows, self.queues.is_retired
-        known = [queue for queue in command.queues if knows(queue) and not is_retired(queue)]
-        queues = tuple(queue for queue in known if self._waiting(queue) < self.messages_max)
+    def _drop_unavailable_queues(self, command: c.Enqueue) -> c.Enqueue:
+        has_queue, is_retired = self.queues.has_queue, self.queues.is_retired
+        known = [queue for queue in command.queues if has_queue(queue) and not is_retired(queue)]
+        queues = tuple(queue for queue in known if self._queue_length(queue) < self.messages_max)
         self.dropped += len(known) - len(queues)
         same = queues == command.queues
         return command if same else msgspec.structs.replace(command, queues=queues)
 
-    def _waiting(self, queue: int) -> int:
+    def _queue_length(self, queue: int) -> int:
         tally = self.queues.tally(queue)
         return tally.ready + tally.scheduled + tally.parked + tally.departing
 
-    def _forget(self, ids: tuple[int, ...]) -> None:
+    def _release_bodies(self, ids: tuple[int, ...]) -> None:
         holds = self.queues.holds
         for id in ids:
             command = self._bodies.get(id)

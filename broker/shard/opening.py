@@ -11,9 +11,9 @@ from broker.shard.machine import ShardMachine
 from broker.shard.shard import Shard
 from broker.wire.placement import preferred_leader, replicas_of, shard_of
 from broker.wire.plans import TOPOLOGY
-from raftlog.chance import Chance
 from raftlog.config import Config as RaftConfig
 from raftlog.node import RawNode
+from raftlog.randomness import RandomSource
 from raftlog.storage import GroupStorage
 
 
@@ -44,7 +44,7 @@ def open_shards(
     config: Config,
     machines: Iterable[type[Machine]],
     storages: Mapping[int, GroupStorage],
-    random: Chance,
+    random: RandomSource,
 ) -> dict[int, Shard]:
     """Open a shard for each storage and return the shards by number."""
     preferred = preferred_leaders(config)
@@ -59,7 +59,7 @@ def open_shard(
     machines: Iterable[type[Machine]],
     number: int,
     storage: GroupStorage,
-    random: Chance,
+    random: RandomSource,
     preferred: str,
 ) -> Shard:
     """Open a shard and restore its latest checkpoint.
@@ -97,7 +97,7 @@ def open_shard(
     return shard
 
 
-def founding_limits(config: Config) -> Limits:
+def initial_limits(config: Config) -> Limits:
     """Return the limits from this node's settings, which apply until the log sets limits."""
     return Limits(
         queues_max=config.queues_max,
@@ -119,5 +119,5 @@ def new_machine(config: Config, machines: Iterable[type[Machine]], shard: int) -
         return 1 + shard_of(vhost, name, count)
 
     return ShardMachine(
-        machines, shard=shard, shards=config.shards, limits=founding_limits(config), place=place
+        machines, shard=shard, shards=config.shards, limits=initial_limits(config), place=place
     )

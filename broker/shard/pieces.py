@@ -21,26 +21,26 @@ class Deferred(NamedTuple):
 def array_header(length: int) -> bytes:
     if length < 16:
         return bytes([0x90 | length])
-    return b"\xdc" + length.to_bytes(2, "big") if length < 1 << 16 else b"\xdd" + _four(length)
+    return b"\xdc" + length.to_bytes(2, "big") if length < 1 << 16 else b"\xdd" + _uint32(length)
 
 
-def joined_as_binary(items: Sequence[bytes], item_bytes: int) -> Iterator[bytes]:
+def encode_binary_pieces(items: Sequence[bytes], item_bytes: int) -> Iterator[bytes]:
     """Yield the pieces of a msgpack binary that concatenates items of `item_bytes` each."""
     size = len(items) * item_bytes
     if size < 1 << 8:
         yield bytes([0xC4, size])
     else:
-        yield b"\xc5" + size.to_bytes(2, "big") if size < 1 << 16 else b"\xc6" + _four(size)
+        yield b"\xc5" + size.to_bytes(2, "big") if size < 1 << 16 else b"\xc6" + _uint32(size)
     yield from _joined(items)
 
 
-def encoded_as_array(items: Iterable[bytes], count: int) -> Iterator[bytes]:
+def encode_array_pieces(items: Iterable[bytes], count: int) -> Iterator[bytes]:
     """Yield the pieces of a msgpack array of `count` already encoded items."""
     yield array_header(count)
     yield from _joined(items)
 
 
-def pieces_of(struct: msgspec.Struct) -> Iterator[memoryview]:
+def encode_in_pieces(struct: msgspec.Struct) -> Iterator[memoryview]:
     """Encode an array-like struct in pieces. Only `Deferred` fields are encoded lazily."""
     values = msgspec.structs.astuple(struct)
     fields = [
@@ -61,5 +61,5 @@ def _joined(items: Iterable[bytes]) -> Iterator[bytes]:
         yield piece
 
 
-def _four(number: int) -> bytes:
+def _uint32(number: int) -> bytes:
     return number.to_bytes(4, "big")

@@ -29,7 +29,7 @@ SHARE_BYTES: Final = 64 << 10
 """Bytes that a session may add to an entry per round."""
 COMMAND_BYTES: Final = 256
 """Minimum bytes charged per command, because many small commands cost as much as a few large."""
-_UPKEEP: Final = -1
+_INTERNAL: Final = -1
 
 
 class WaitingCommand(NamedTuple):
@@ -59,21 +59,21 @@ class Inbox:
 
     They are delayed only while no ready message needs the prefetch capacity that they would free.
     """
-    _upkeep: deque[WaitingCommand] = field(default_factory=deque)
+    _internal: deque[WaitingCommand] = field(default_factory=deque)
     _by_session: dict[int, _SessionCommands] = field(default_factory=dict)
-    _turns: deque[int] = field(default_factory=deque)
+    _round_robin: deque[int] = field(default_factory=deque)
     """Sessions with pending commands, in round-robin order."""
 
     def __bool__(self) -> bool:
         """Return whether any command is pending."""
-        return bool(self._upkeep or self._turns)
+        return bool(self._internal or self._round_robin)
 
     def size_of(self, session: int) -> int:
         """Return the total size in bytes of a session's pending commands."""
         own = self._by_session.get(session)
         return own.size if own is not None else 0
 
-    def of_clients(self) -> Iterator[bytes]:
+    def client_commands(self) -> Iterator[bytes]:
         """Yield the pending commands of all sessions, excluding internal commands."""
         return (each.command for own in self._by_session.values() for each in own.waiting)
 
@@ -88,7 +88,7 @@ class Inbox:
         own = self._by_session.get(session)
         if own is None:
             own = self._by_session[session] = _SessionCommands()
-            self._turns.append(session)
+            self._round_robin.append(session)
         own.waiting.append(WaitingCommand(topology, session, command))
         own.size += len(command)
         self.size += len(command)
@@ -102,7 +102,7 @@ class Inbox:
 
         With `low_priority`, it is delayed until another command arrives or `flush` is called.
         """
-        self._upkeep.append(WaitingCommand(0, _UPKEEP, command))
+        self._internal.append(WaitingCommand(0, _INTERNAL, command))
         self.size += len(command)
         if not low_priority:
             self.urgent = True
@@ -114,10 +114,12 @@ class Inbox:
 
     def is_due(self, topology: int) -> bool:
         """Return whether a command can be proposed, given the metadata shard's applied index."""
-        if self._upkeep:
+        if self._internal:
             return True
         by_session = self._by_session
-        return any(by_session[session].waiting[0].topology <= topology for session in self._turns)
+        return any(
+            by_session[session].waiting[0].topology <= topology for session in self._round_robin
+        )
 
     def take(
         self, topology: int, is_open: Callable[[int], bool], bytes_max: int, commands_max: int
@@ -128,12 +130,12 @@ class Inbox:
         """
         taken: list[WaitingCommand] = []
         size = 0
-        while self._upkeep and len(taken) < commands_max:
-            if taken and size + len(self._upkeep[0].command) > bytes_max:
+        while self._internal and len(taken) < commands_max:
+            if taken and size + len(self._internal[0].command) > bytes_max:
                 break
-            taken.append(self._upkeep.popleft())
+            taken.append(self._internal.popleft())
             size += len(taken[-1].command)
-        turns, by_session, passed_over = self._turns, self._by_session, []
+        turns, by_session, passed_over = self._round_robin, self._by_session, []
         total, full = size, False
         while turns and not full:
             session = turns[0]
@@ -143,7 +145,7 @@ class Inbox:
                 passed_over.append(turns.popleft())
                 continue
             if session and not is_open(session):
-                self._forget(session)
+                self._drop_session(session)
                 continue
             share, weight = SHARE_BYTES, 0
             while waiting and waiting[0].topology <= topology and share > 0:
@@ -168,16 +170,18 @@ class Inbox:
 
     def put_back(self, taken: list[WaitingCommand]) -> None:
         """Return commands to the front of the inbox after their proposal was dropped."""
-        turns = dict.fromkeys(item.session for item in taken if item.session != _UPKEEP)
+        turns = dict.fromkeys(item.session for item in taken if item.session != _INTERNAL)
         for item in reversed(taken):
             self.size += len(item.command)
-            if item.session == _UPKEEP:
-                self._upkeep.appendleft(item)
+            if item.session == _INTERNAL:
+                self._internal.appendleft(item)
                 continue
             own = self._by_session.setdefault(item.session, _SessionCommands())
             own.waiting.appendleft(item)
             own.size += len(item.command)
-        self._turns = deque([*turns, *(each for each in self._turns if each not in turns)])
+        self._round_robin = deque(
+            [*turns, *(each for each in self._round_robin if each not in turns)]
+        )
         self.flush()
 
     def clear(self) -> None:
@@ -185,11 +189,11 @@ class Inbox:
         self.size = 0
         self.urgent = False
         self.low_priority_queues.clear()
-        self._upkeep.clear()
+        self._internal.clear()
         self._by_session.clear()
-        self._turns.clear()
+        self._round_robin.clear()
 
-    def _forget(self, session: int) -> None:
+    def _drop_session(self, session: int) -> None:
         """Discard the commands of the session at the front of the round-robin order."""
-        self._turns.popleft()
+        self._round_robin.popleft()
         self.size -= self._by_session.pop(session).size

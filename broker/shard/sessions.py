@@ -10,17 +10,17 @@ import msgspec
 
 from broker.wire.effects import MessageFetched, Refuse, Reply
 
-DoneAnswer: TypeAlias = Reply | Refuse | MessageFetched
+CachedResponse: TypeAlias = Reply | Refuse | MessageFetched
 """A response that is cached in full. A plain `Confirm` is cached as None."""
 
 
 @dataclass(slots=True)
-class DoneOperations:
+class AppliedOperations:
     """The operations of a session that a shard has applied, with their cached responses."""
 
     id: int
     floor: int = 0
-    done: dict[int, DoneAnswer | None] = field(default_factory=dict)
+    done: dict[int, CachedResponse | None] = field(default_factory=dict)
     order: deque[int] = field(default_factory=deque)
     """The keys of `done` in arrival order. Repeatedly popping a dict's first key is slow."""
 
@@ -35,7 +35,7 @@ class DoneOperations:
         while order and order[0] < floor:
             del done[order.popleft()]
 
-    def remember(self, seq: int, answer: DoneAnswer | None) -> None:
+    def remember(self, seq: int, answer: CachedResponse | None) -> None:
         self.done[seq] = answer
         self.order.append(seq)
 
@@ -44,9 +44,9 @@ class DoneOperations:
         del self.done[seq]
         self.order.remove(seq)
 
-    def confirmed(self) -> DoneOperations:
+    def copy_confirms_only(self) -> AppliedOperations:
         """Return a copy with only the operations whose response was a plain `Confirm`."""
-        left = DoneOperations(self.id, self.floor)
+        left = AppliedOperations(self.id, self.floor)
         for seq in self.order:
             if self.done[seq] is None:
                 left.remember(seq, None)
@@ -69,7 +69,7 @@ _KINDS: Final[tuple[type[Any], ...]] = (Reply, Refuse, MessageFetched)
 """The cached response types, which checkpoints encode as kinds 1, 2 and 3."""
 
 
-def session_state(session: DoneOperations, own: dict[str, Any]) -> SessionState:
+def session_state(session: AppliedOperations, own: dict[str, Any]) -> SessionState:
     """Return the checkpoint form of a session. `own` holds the services' fields."""
     return SessionState(
         id=session.id,
@@ -80,9 +80,9 @@ def session_state(session: DoneOperations, own: dict[str, Any]) -> SessionState:
     )
 
 
-def session_from(state: SessionState) -> DoneOperations:
+def session_from(state: SessionState) -> AppliedOperations:
     """Restore a session's deduplication state from its checkpoint form."""
-    session = DoneOperations(state.id, state.floor)
+    session = AppliedOperations(state.id, state.floor)
     for seq in state.done:
         session.remember(seq, None)
     for packed in state.answers:
@@ -90,14 +90,14 @@ def session_from(state: SessionState) -> DoneOperations:
     return session
 
 
-def _pack(seq: int, answer: DoneAnswer) -> tuple[Any, ...]:
+def _pack(seq: int, answer: CachedResponse) -> tuple[Any, ...]:
     """Encode a response as (seq, kind, remaining fields), omitting the session ID."""
     return seq, 1 + _KINDS.index(type(answer)), *answer[2:]
 
 
-def _unpack(session: int, packed: tuple[Any, ...]) -> DoneAnswer:
+def _unpack(session: int, packed: tuple[Any, ...]) -> CachedResponse:
     seq, kind, *fields = packed
-    answer: DoneAnswer = _KINDS[kind - 1](session, seq, *map(_tuples, fields))
+    answer: CachedResponse = _KINDS[kind - 1](session, seq, *map(_tuples, fields))
     return answer
 
 

@@ -34,9 +34,9 @@ from raftlog.node import RawNode
 from raftlog.progress import ProgressState
 from raftlog.ready import ProgressStatus, Status
 from raftlog.storage import GroupStorage
-from raftlog.store_errors import CorruptRecord, Place
+from raftlog.store_errors import CorruptRecord, RecordLocation
 
-LEVEL_ENTRIES = 64
+CAUGHT_UP_ENTRIES = 64
 """Maximum lag, in entries, at which a new replica counts as caught up.
 
 Zero lag cannot be required, because new entries arrive continuously.
@@ -48,13 +48,13 @@ BATCH_BYTES_MAX = 2 << 20
 """Size above which a parsed entry is cached only until the next entry is parsed."""
 
 
-_CARRIERS = (
+_VALUE_COMMANDS = (
     *(c.ResultPut, c.ChordPart, c.ResultsSeal, c.ResultRecall),
     *(c.CachePut, c.CacheReturn, c.HistorySeal, c.NumbersSeal),
 )
 
 
-class Carrier(Protocol):
+class ValueCommand(Protocol):
     """A command that contains a stored value, which the state machine does not keep in memory."""
 
     @property
@@ -62,7 +62,7 @@ class Carrier(Protocol):
 
 
 @dataclass(slots=True)
-class Replay:
+class ReplayBacklog:
     """The commands applied since the last checkpoint, which a restart would have to replay."""
 
     commands: int = 0
@@ -72,7 +72,7 @@ class Replay:
         """Reset the counts because a checkpoint now covers these commands."""
         self.commands = self.bytes = 0
 
-    def add(self, more: Replay) -> None:
+    def add(self, more: ReplayBacklog) -> None:
         """Add back the counts of an abandoned checkpoint."""
         self.commands += more.commands
         self.bytes += more.bytes
@@ -107,7 +107,7 @@ class Shard:
         self.changed_at = 0  #: index of the last applied membership change
         self.receiving = ""  #: name of the node that is sending a snapshot, if any
         self.pulled_ms = -1_000_000_000  #: when a peer last fetched part of the checkpoint
-        self.replay = Replay()
+        self.replay = ReplayBacklog()
         self.bytes_read = 0
         """Bytes read from storage for messages whose entry was not in the batch cache."""
         self._entry_bytes_max = entry_bytes_max
@@ -120,11 +120,11 @@ class Shard:
         """Whether this node leads the shard and has applied its own no-op."""
         return self.serving_term != 0 and self.raft.leads_in(self.serving_term)
 
-    def is_level(self, member: int) -> bool:
-        """Return whether a member has caught up to within `LEVEL_ENTRIES` of the leader."""
+    def is_caught_up(self, member: int) -> bool:
+        """Return whether a member has caught up to within `CAUGHT_UP_ENTRIES` of the leader."""
         status = self.raft.status()
         progress = status.progress.get(member)
-        return progress is not None and is_level(progress, status)
+        return progress is not None and is_caught_up(progress, status)
 
     def can_propose(self, topology: int) -> bool:
         """Return whether `propose` has work, given the metadata shard's applied index."""
@@ -163,7 +163,7 @@ class Shard:
         self.inbox.flush()
         self.raft.flush()
 
-    def retire(self) -> None:
+    def leave_service(self) -> None:
         """Leave service after losing leadership. Clients retry the discarded commands."""
         self.serving_term = 0
         self.inbox.clear()
@@ -177,15 +177,17 @@ class Shard:
             self.raft.apply_conf_change(decode_change(entry.data))
             self.changed_at = entry.index
         if not has_commands(entry):
-            return self._applied([], [])
-        batch = self._keep(entry.index, self._opened(entry), len(entry.data))
+            return self._make_applied_entry([], [])
+        batch = self._cache_batch(entry.index, self._parse_batch(entry), len(entry.data))
         self.replay.commands += batch.count
         self.replay.bytes += len(entry.data)
-        commands = self._decoded(entry.index, batch)
+        commands = self._decode_commands(entry.index, batch)
         effects = self.machine.apply(entry.index, batch.now_ms, commands)
-        return self._applied(commands, effects)
+        return self._make_applied_entry(commands, effects)
 
-    def _applied(self, commands: list[c.AnyCommand], effects: list[Effect]) -> AppliedEntry:
+    def _make_applied_entry(
+        self, commands: list[c.AnyCommand], effects: list[Effect]
+    ) -> AppliedEntry:
         return AppliedEntry(
             self.number,
             self.raft.term,
@@ -196,13 +198,13 @@ class Shard:
             self.message,
         )
 
-    def _opened(self, entry: Entry) -> c.Batch:
+    def _parse_batch(self, entry: Entry) -> c.Batch:
         try:
             return c.Batch(entry.data)
         except c.BatchError as error:
             raise self._too_new(entry.index, error) from error
 
-    def _decoded(self, index: int, batch: c.Batch) -> list[c.AnyCommand]:
+    def _decode_commands(self, index: int, batch: c.Batch) -> list[c.AnyCommand]:
         try:
             return batch.commands()
         except msgspec.DecodeError as error:
@@ -234,7 +236,7 @@ class Shard:
 
         Raise `CorruptRecord` if the command is missing, because skipping it would lose the message.
         """
-        command = self._living(id)
+        command = self._read_live_command(id)
         assert isinstance(command, c.Enqueue), (self.number, id)
         return command
 
@@ -243,25 +245,27 @@ class Shard:
         batch = self._batches.get(index_of(id))
         return self.machine.time_of(id) if batch is None else batch.now_ms
 
-    def stored(self, id: int) -> Carrier:
+    def read_value_command(self, id: int) -> ValueCommand:
         """Return the command that holds a live result, cache value, chord part or history block.
 
         Raise `CorruptRecord` if the command is missing.
         """
-        command = self._living(id)
-        assert isinstance(command, _CARRIERS), (self.number, id)
+        command = self._read_live_command(id)
+        assert isinstance(command, _VALUE_COMMANDS), (self.number, id)
         # Numeric values are kept in the state machine and are never read from here.
         assert isinstance(command.value, bytes), (self.number, id)
-        return cast(Carrier, command)
+        return cast(ValueCommand, command)
 
-    def _living(self, id: int) -> c.AnyCommand:
-        data = self.encoded(id)
+    def _read_live_command(self, id: int) -> c.AnyCommand:
+        data = self.read_encoded_command(id)
         if data is None:
             wrong = f"the message still exists, but its body and entry {index_of(id)} are missing"
-            raise CorruptRecord("this node's data", Place("messages", self.number, id), wrong)
+            raise CorruptRecord(
+                "this node's data", RecordLocation("messages", self.number, id), wrong
+            )
         return decode(data)
 
-    def encoded(self, id: int) -> bytes | memoryview | None:
+    def read_encoded_command(self, id: int) -> bytes | memoryview | None:
         """Return an encoded command from its entry or its copied body, or None if deleted."""
         index = index_of(id)
         batch = self._batches.get(index)
@@ -273,10 +277,10 @@ class Shard:
                 self.bytes_read += len(body or b"")
                 return body
             self.bytes_read += len(entry.data)
-            batch = self._keep(index, c.Batch(entry.data), len(entry.data))
+            batch = self._cache_batch(index, c.Batch(entry.data), len(entry.data))
         return batch.command(offset_of(id))
 
-    def _keep(self, index: int, batch: c.Batch, size: int) -> c.Batch:
+    def _cache_batch(self, index: int, batch: c.Batch, size: int) -> c.Batch:
         batches = self._batches
         if self._large_batch:
             batches.pop(self._large_batch, None)
@@ -287,11 +291,11 @@ class Shard:
         return batch
 
 
-def is_level(progress: ProgressStatus, status: Status) -> bool:
-    """Return whether a follower is replicating within `LEVEL_ENTRIES` of the leader.
+def is_caught_up(progress: ProgressStatus, status: Status) -> bool:
+    """Return whether a follower is replicating within `CAUGHT_UP_ENTRIES` of the leader.
 
     A follower that is receiving a snapshot never qualifies, because even a short log can represent
     a large state.
     """
     follows = progress.state is ProgressState.REPLICATE
-    return follows and progress.match + LEVEL_ENTRIES >= status.last_index
+    return follows and progress.match + CAUGHT_UP_ENTRIES >= status.last_index

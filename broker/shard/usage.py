@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Final
 
-from broker.shard.contract import Owner
+from broker.shard.contract import SpaceOwner
 from broker.shard.shard import Shard
 from broker.wire import commands as c
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.pressure import Usage
 from raftlog.errors import Compacted
 from raftlog.store_errors import CorruptRecord
@@ -43,11 +43,11 @@ def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
         memory = ITEM_MEMORY_BYTES * items if owner.memory is None else owner.memory
         if sizes or memory:
             size = count * sum(sizes) // (len(sizes) or 1)
-            found.append(converted(Usage, owner, count=items, bytes=size, memory=memory))
+            found.append(convert_struct(Usage, owner, count=items, bytes=size, memory=memory))
     return found
 
 
-def _find(shard: Shard, owner: Owner, rank: int, cost: int) -> Generator[int, None, int]:
+def _find(shard: Shard, owner: SpaceOwner, rank: int, cost: int) -> Generator[int, None, int]:
     """Find an owner's ID at approximately position `rank`. Return 0 if it was deleted."""
     low, high = 0, shard.applied
     while low < high:

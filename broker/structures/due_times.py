@@ -105,7 +105,7 @@ class DueTimes:
         assert len({id for id, _ in self._by_id}) == len(self._by_id)
 
 
-def due_times_from(packed: bytes) -> DueTimes:
+def restore_due_times(packed: bytes) -> DueTimes:
     """Restore a mapping from the output of `DueTimes.packed`."""
     assert len(packed) % 32 == 0, f"{len(packed)} bytes are no calendar"
     view, quarter = memoryview(packed), len(packed) // 4
@@ -121,7 +121,7 @@ NEVER = (1 << 63) - 1
 """Sentinel that is later than any real time."""
 
 
-class DueQueues:
+class QueueTimers:
     """A timer heap that finds the queues in which an event may be due."""
 
     __slots__ = ("_heap", "_planned", "next")
@@ -131,7 +131,7 @@ class DueQueues:
         self._planned: dict[int, int] = {}
         self.next = NEVER  #: nothing is due before this time
 
-    def plan(self, queue: int, due: int | None) -> None:
+    def schedule(self, queue: int, due: int | None) -> None:
         """Schedule a queue for `due`, unless it has an earlier timer. None is ignored."""
         if due is None:
             return
@@ -144,7 +144,7 @@ class DueQueues:
     def take(self, now: int) -> list[int]:
         """Remove and return the distinct queues whose timers are due by `now`.
 
-        The caller must reschedule them with `plan`.
+        The caller must reschedule them with `schedule`.
         """
         heap, planned = self._heap, self._planned
         found: list[int] = []
@@ -170,7 +170,7 @@ class DueQueues:
                     break
                 del planned[queue]
                 heappop(heap)
-                self.plan(queue, actual)
+                self.schedule(queue, actual)
             else:
                 heappop(heap)
         self.next = heap[0][0] if heap else NEVER

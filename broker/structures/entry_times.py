@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 
-from broker.structures.sorted_ids import numbers_from, packed_numbers
+from broker.structures.sorted_ids import pack_numbers, unpack_numbers
 
 SAMPLES_MAX = 8192
 RESOLUTION_MS = 1000
@@ -20,7 +20,7 @@ class EntryTimes:
 
     def __init__(self, packed: bytes = b"") -> None:
         """Restore the samples from the output of `packed()`, or start empty."""
-        numbers = numbers_from(packed)
+        numbers = unpack_numbers(packed)
         half = len(numbers) // 2
         self._indexes, self._times = numbers[:half], numbers[half:]
 
@@ -29,9 +29,9 @@ class EntryTimes:
 
     def packed(self) -> bytes:
         """Return the indexes and their times, 8 bytes each, little-endian."""
-        return packed_numbers([self._indexes, self._times])
+        return pack_numbers([self._indexes, self._times])
 
-    def note(self, index: int, now_ms: int) -> None:
+    def record(self, index: int, now_ms: int) -> None:
         """Record an entry's timestamp. Neither the index nor the time may decrease."""
         indexes, times = self._indexes, self._times
         if len(times) >= 2 and now_ms - times[-2] < RESOLUTION_MS:
@@ -61,15 +61,15 @@ class EntryTimes:
     def _thin(self, now_ms: int) -> None:
         ages = _AGES
         while True:
-            kept = self._far_apart(now_ms, ages)
+            kept = self._samples_to_keep(now_ms, ages)
             if len(kept) <= _THINNED_MAX:
                 break
             ages //= 2
-        # Modify the arrays in place, because `note` holds references to them.
+        # Modify the arrays in place, because `record` holds references to them.
         self._indexes[:] = array("Q", [self._indexes[at] for at in kept])
         self._times[:] = array("Q", [self._times[at] for at in kept])
 
-    def _far_apart(self, now_ms: int, ages: int) -> list[int]:
+    def _samples_to_keep(self, now_ms: int, ages: int) -> list[int]:
         """Return the samples to keep: the first, the last, and enough to avoid wide gaps.
 
         In particular, the samples at both ends of an idle period are kept.

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
-from broker.structures.sorted_ids import numbers_from, packed_numbers
+from broker.structures.sorted_ids import pack_numbers, unpack_numbers
 
 CHUNK_MAX: Final = 512
 _NUMBER: Final = 1 << 63
@@ -74,7 +74,7 @@ class KeyTable:
 
     def __init__(self, packed: Packed = ([], b"", b"", b"")) -> None:
         """Restore a table from the output of `packed()`, or start empty."""
-        keys, versions, expires = packed[0], numbers_from(packed[1]), numbers_from(packed[3])
+        keys, versions, expires = packed[0], unpack_numbers(packed[1]), unpack_numbers(packed[3])
         numbers = _signed(packed[2])
         assert len(keys) == len(versions) == len(numbers) == len(expires)
         self._length = len(keys)
@@ -88,9 +88,9 @@ class KeyTable:
         """Serialize the table. The result does not depend on the order of insertion."""
         return (
             list(self.keys_from(b"")),
-            packed_numbers([chunk.versions for chunk in self._chunks]),
-            packed_numbers([chunk.numbers for chunk in self._chunks]),
-            packed_numbers([chunk.expires for chunk in self._chunks]),
+            pack_numbers([chunk.versions for chunk in self._chunks]),
+            pack_numbers([chunk.numbers for chunk in self._chunks]),
+            pack_numbers([chunk.expires for chunk in self._chunks]),
         )
 
     def __len__(self) -> int:
@@ -178,7 +178,7 @@ class KeyTable:
         assert chunk.keys[place] == key, key
         self._take(at, place, place + 1)
 
-    def cut(self, prefix: bytes) -> KeyTable:
+    def pop_prefix(self, prefix: bytes) -> KeyTable:
         """Remove all keys with a prefix, and return them as a new table."""
         taken = KeyTable()
         at = max(0, bisect_right(self._firsts, prefix) - 1)
@@ -196,7 +196,7 @@ class KeyTable:
 
     # --- time -----------------------------------------------------------------------------
 
-    def next_ms(self) -> int | None:
+    def next_expiry_ms(self) -> int | None:
         """Return the earliest expiry time, or None if no entry expires."""
         while self._soonest and (soonest := min(self._soonest)) != _NEVER:
             at = self._soonest.index(soonest)
@@ -205,7 +205,7 @@ class KeyTable:
                 return soonest
         return None
 
-    def due(self, now_ms: int, limit: int) -> list[bytes]:
+    def expired_keys(self, now_ms: int, limit: int) -> list[bytes]:
         """Return up to `limit` keys that have expired by `now_ms`."""
         found: list[bytes] = []
         if not self._soonest or min(self._soonest) > now_ms:
@@ -263,5 +263,5 @@ class KeyTable:
 
 def _signed(packed: bytes) -> array[int]:
     numbers = array("q")
-    numbers.frombytes(numbers_from(packed).tobytes())
+    numbers.frombytes(unpack_numbers(packed).tobytes())
     return numbers

@@ -14,7 +14,7 @@ Family = TypeVar("Family", CounterMetricFamily, GaugeMetricFamily)
 
 
 @dataclass(slots=True)
-class Durations:
+class DurationHistogram:
     """A histogram of durations."""
 
     bounds_ms: tuple[int, ...]  #: upper bounds of the buckets
@@ -29,7 +29,7 @@ class Durations:
         self.sum_ms += ms
         self.within[bisect_left(self.bounds_ms, ms)] += 1
 
-    def merge(self, more: Durations) -> None:
+    def merge(self, more: DurationHistogram) -> None:
         """Merge in another histogram with the same bounds."""
         self.sum_ms += more.sum_ms
         self.within = [one + other for one, other in zip(self.within, more.within, strict=True)]
@@ -40,7 +40,7 @@ class Durations:
         return list(zip(bounds, map(float, accumulate(self.within)), strict=True))
 
 
-def filled(family: Family, series: Iterable[tuple[Sequence[str], float]]) -> Family:
+def with_samples(family: Family, series: Iterable[tuple[Sequence[str], float]]) -> Family:
     """Add (label values, value) samples to a metric family, and return the family."""
     for labels, number in series:
         family.add_metric(labels, number)

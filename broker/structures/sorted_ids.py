@@ -27,7 +27,7 @@ _JOINT_MAX = CHUNK // 2
 Pair = tuple[int, int]
 
 
-def numbers_from(packed: bytes | memoryview) -> array[int]:
+def unpack_numbers(packed: bytes | memoryview) -> array[int]:
     """Decode bytes as an array of little-endian unsigned 64-bit integers."""
     numbers = array("Q")
     numbers.frombytes(packed)
@@ -36,7 +36,7 @@ def numbers_from(packed: bytes | memoryview) -> array[int]:
     return numbers
 
 
-def packed_numbers(arrays: Iterable[array[int]]) -> bytes:
+def pack_numbers(arrays: Iterable[array[int]]) -> bytes:
     """Concatenate arrays as little-endian 64-bit integers, copying the data only once."""
     if sys.byteorder == "big":
         arrays = [each[:] for each in arrays]
@@ -121,7 +121,7 @@ class SortedKeys(Generic[Key]):
             return False
         del chunk[place]
         self._length -= 1
-        self._thinned(at)
+        self._rebalance_chunk(at)
         return True
 
     def at_least(self, low: Key) -> Iterator[Key]:
@@ -141,7 +141,7 @@ class SortedKeys(Generic[Key]):
         assert all(0 < len(chunk) <= CHUNK for chunk in self._chunks)
         assert list(self._lasts) == [chunk[-1] for chunk in self._chunks]
 
-    def _thinned(self, at: int) -> None:
+    def _rebalance_chunk(self, at: int) -> None:
         """Update chunk `at` after a removal: delete it if empty, or merge it if sparse."""
         chunks, lasts = self._chunks, self._lasts
         chunk = chunks[at]
@@ -166,11 +166,11 @@ class SortedIds(SortedKeys[int]):
 
     def __init__(self, packed: bytes | memoryview = b"") -> None:
         """Restore a set from the output of `packed()`, or start empty."""
-        self._fill(numbers_from(packed))
+        self._fill(unpack_numbers(packed))
 
     def packed(self) -> bytes:
         """Return the ids in order, 8 bytes each, little-endian."""
-        return packed_numbers(self._chunks)
+        return pack_numbers(self._chunks)
 
     def between(self, low: int, high: int) -> array[int]:
         """Return a copy of the ids in [low, high], ascending."""
@@ -184,9 +184,9 @@ class SortedIds(SortedKeys[int]):
 
     def count_between(self, low: int, high: int) -> int:
         """Return the number of ids in [low, high], in time proportional to the chunk count."""
-        return self._below(high + 1) - self._below(low) if low <= high else 0
+        return self._count_below(high + 1) - self._count_below(low) if low <= high else 0
 
-    def _below(self, bound: int) -> int:
+    def _count_below(self, bound: int) -> int:
         at = bisect_left(self._lasts, bound)
         if at == len(self._lasts):
             return self._length
@@ -205,7 +205,7 @@ class SortedIds(SortedKeys[int]):
 Columns = tuple["array[int]", "array[int]"]
 
 
-def _place(columns: Columns, first: int, second: int) -> int:
+def _bisect_pair(columns: Columns, first: int, second: int) -> int:
     """Return the position of a pair, or its insertion point if it is absent."""
     firsts, seconds = columns
     low = bisect_left(firsts, first)
@@ -221,7 +221,7 @@ class SortedPairs:
 
     def __init__(self, firsts: bytes | memoryview = b"", seconds: bytes | memoryview = b"") -> None:
         """Restore a set from the two values that `packed()` returns, or start empty."""
-        ones, others = numbers_from(firsts), numbers_from(seconds)
+        ones, others = unpack_numbers(firsts), unpack_numbers(seconds)
         assert len(ones) == len(others)
         self._length = len(ones)
         self._chunks: list[Columns] = [
@@ -235,8 +235,8 @@ class SortedPairs:
     def packed(self) -> tuple[bytes, bytes]:
         """Serialize the first and the second elements separately, as little-endian u64s."""
         return (
-            packed_numbers([one for one, _ in self._chunks]),
-            packed_numbers([other for _, other in self._chunks]),
+            pack_numbers([one for one, _ in self._chunks]),
+            pack_numbers([other for _, other in self._chunks]),
         )
 
     def columns(self) -> Iterator[Columns]:
@@ -269,7 +269,7 @@ class SortedPairs:
     def add(self, first: int, second: int) -> bool:
         """Add a pair. Return False if it was already present."""
         lasts, chunks = self._lasts, self._chunks
-        at = _place(lasts, first, second)
+        at = _bisect_pair(lasts, first, second)
         if at == len(chunks):
             if chunks and len(chunks[-1][0]) < CHUNK:
                 chunks[-1][0].append(first)
@@ -281,7 +281,7 @@ class SortedPairs:
                 lasts[1].append(second)
         else:
             columns = firsts, seconds = chunks[at]
-            place = _place(columns, first, second)
+            place = _bisect_pair(columns, first, second)
             if firsts[place] == first and seconds[place] == second:
                 return False
             firsts.insert(place, first)
@@ -297,16 +297,16 @@ class SortedPairs:
 
     def discard(self, first: int, second: int) -> bool:
         """Remove a pair. Return False if it was not present."""
-        at = _place(self._lasts, first, second)
+        at = _bisect_pair(self._lasts, first, second)
         if at == len(self._chunks):
             return False
         columns = firsts, seconds = self._chunks[at]
-        place = _place(columns, first, second)
+        place = _bisect_pair(columns, first, second)
         if firsts[place] != first or seconds[place] != second:
             return False
         del firsts[place], seconds[place]
         self._length -= 1
-        self._thinned(at)
+        self._rebalance_chunk(at)
         return True
 
     def pop_below(self, first_max: int, limit: int) -> Columns:
@@ -330,11 +330,11 @@ class SortedPairs:
     def page(self, after: Pair | None, limit: int) -> list[Pair]:
         """Return the first `limit` pairs above `after`, or from the start if it is None."""
         found: list[Pair] = []
-        at = 0 if after is None else _place(self._lasts, *after)
+        at = 0 if after is None else _bisect_pair(self._lasts, *after)
         if at == len(self._chunks):
             return found
         columns = firsts, seconds = self._chunks[at]
-        place = 0 if after is None else _place(columns, *after)
+        place = 0 if after is None else _bisect_pair(columns, *after)
         place += (firsts[place], seconds[place]) == after
         while len(found) < limit:
             found += zip(
@@ -360,7 +360,7 @@ class SortedPairs:
 
     def count_between(self, low: int, high: int) -> int:
         """Return the length of `firsts_between`, in time proportional to the chunk count."""
-        return self._below(high + 1) - self._below(low) if low <= high else 0
+        return self._count_below(high + 1) - self._count_below(low) if low <= high else 0
 
     def clear(self) -> None:
         self._chunks, self._lasts, self._length = [], (array("Q"), array("Q")), 0
@@ -374,14 +374,14 @@ class SortedPairs:
         lasts = list(zip(*self._lasts, strict=True))
         assert lasts == [(one[-1], other[-1]) for one, other in self._chunks]
 
-    def _below(self, bound: int) -> int:
+    def _count_below(self, bound: int) -> int:
         at = bisect_left(self._lasts[0], bound)
         if at == len(self._chunks):
             return self._length
         whole = sum(len(firsts) for firsts, _ in self._chunks[:at])
         return whole + bisect_left(self._chunks[at][0], bound)
 
-    def _thinned(self, at: int) -> None:
+    def _rebalance_chunk(self, at: int) -> None:
         """Update chunk `at` after a removal: delete it if empty, or merge it if sparse."""
         chunks, lasts = self._chunks, self._lasts
         firsts, seconds = chunks[at]

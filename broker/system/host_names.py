@@ -20,7 +20,7 @@ from typing import Any
 
 from broker.system.native_threads import start_thread
 
-PATIENCE_S = 0.25
+LOOKUP_WAIT_S = 0.25
 """How long callers wait for a lookup. A later result is cached for the next caller."""
 
 
@@ -40,7 +40,7 @@ class Lookup:
         """How much longer callers should wait for the lookup, or 0 if it has finished."""
         return 0.0 if self.done else max(0.0, self._late_at - time.monotonic())
 
-    def tell(self, on_end: Callable[[], None]) -> None:
+    def add_callback(self, on_end: Callable[[], None]) -> None:
         """Call `on_end` when the lookup finishes. It may run in any thread and may run twice."""
         self._on_end.append(on_end)
         if self.done:
@@ -52,11 +52,14 @@ class Lookup:
             on_end()
 
 
-class Names:
+class Resolver:
     """A DNS cache that is shared by all threads of a process and is safe to use after a fork."""
 
     def __init__(
-        self, find: Callable[[str], Sequence[str]] | None = None, *, patience_s: float = PATIENCE_S
+        self,
+        find: Callable[[str], Sequence[str]] | None = None,
+        *,
+        patience_s: float = LOOKUP_WAIT_S,
     ) -> None:
         """`find` resolves a name to its addresses or raises OSError. It may block."""
         self._find = find or find_addresses
@@ -80,12 +83,12 @@ class Names:
         current = self._under_way.setdefault(key, lookup)
         if current is lookup:
             try:
-                start_thread(partial(self._ask, key, lookup), "raftmq-names")
+                start_thread(partial(self._resolve, key, lookup), "raftmq-names")
             except RuntimeError as error:  # thread limit reached, or interpreter shutdown
                 del self._under_way[key]
                 lookup.end(str(error))
         if current.left_s:
-            current.tell(on_end)
+            current.add_callback(on_end)
         return current
 
     def addresses(self, host: str, port: int) -> list[str]:
@@ -108,12 +111,12 @@ class Names:
         if not (numeric(host) or self._known.get(host)):
             raise OSError(errno.EHOSTUNREACH, f"cannot resolve host {host}: {lookup.fault}")
 
-    def failed(self, host: str, port: int, address: str) -> None:
+    def mark_failed(self, host: str, port: int, address: str) -> None:
         """Record that an address was unreachable, so that the next one is tried first."""
         if address != host:
             self._failed[host, port] = address
 
-    def _ask(self, key: tuple[int, str], lookup: Lookup) -> None:
+    def _resolve(self, key: tuple[int, str], lookup: Lookup) -> None:
         _, host = key
         fault = "the name has no address"
         try:
@@ -148,5 +151,5 @@ def _text(address: Sequence[Any]) -> str:
     return f"{address[0]}%{address[3]}" if len(address) == 4 and address[3] else str(address[0])
 
 
-NAMES = Names()
+RESOLVER = Resolver()
 """The DNS cache of this process."""

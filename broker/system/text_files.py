@@ -19,14 +19,14 @@ _MARKS: Final = (
 )
 
 
-def expanded(path: str) -> str:
+def expand_home(path: str) -> str:
     """Expand a leading `~/`, which the shell doesn't do inside a URL or a `.env` file."""
     if path.startswith("~/") and not os.path.exists(path):
         return os.path.expanduser(path)
     return path
 
 
-def decoded(path: Path, data: bytes) -> str:
+def decode_text(path: Path, data: bytes) -> str:
     """Decode a file's bytes, detecting its encoding. Invalid UTF-8 bytes become surrogates.
 
     Raise `ConfigError` if the file is binary.
@@ -47,5 +47,5 @@ def as_utf_8(data: bytes) -> bytes:
     """Convert data that has a BOM or is UTF-16 to plain UTF-8. Return other data unchanged."""
     if data[:1] in (b"\xef", b"\xfe", b"\xff") or b"\0" in data[:2]:
         with suppress(ConfigError):
-            return decoded(Path(), data).encode("utf-8", "surrogateescape")
+            return decode_text(Path(), data).encode("utf-8", "surrogateescape")
     return data

@@ -58,17 +58,17 @@ def words_of(text: str) -> list[bytes]:
     return text.lower().encode().translate(_SPACES).split()
 
 
-def text_of(end: TaskEnd) -> str:
+def searchable_text(end: TaskEnd) -> str:
     """Return the searchable text of a run record."""
     return f"{end.task} {end.arguments} {end.worker} {end.key} {end.error} {end.message}"
 
 
-def print_of(item: bytes) -> bytes:
+def fingerprint(item: bytes) -> bytes:
     """Return the fingerprint that represents an item in `Summary.prints`."""
-    return _prints((item,))
+    return _fingerprints((item,))
 
 
-def _prints(items: Collection[bytes]) -> bytes:
+def _fingerprints(items: Collection[bytes]) -> bytes:
     sums = bytearray(struct.pack(f"<{len(items)}I", *map(zlib.crc32, items)))
     del sums[3::4]
     return bytes(sums)
@@ -93,17 +93,17 @@ def _joined(rows: Iterable[Row]) -> bytes:
     return _encode([(at_ms, vhost, queue, msgspec.Raw(end)) for at_ms, vhost, queue, end in rows])
 
 
-def decoded(rows: Iterable[Row]) -> list[EndedTask]:
-    """Decode in-memory rows into the same form that `rows_in` returns for a block."""
+def decode_open_rows(rows: Iterable[Row]) -> list[EndedTask]:
+    """Decode in-memory rows into the same form that `decode_block` returns for a block."""
     return _decode_rows(_joined(rows))
 
 
-def rows_in(value: bytes) -> list[EndedTask]:
+def decode_block(value: bytes) -> list[EndedTask]:
     """Decode the rows of a block, oldest first."""
     return _decode_rows(zlib.decompress(value))
 
 
-def sealed(first: int, rows: list[Row]) -> HistorySeal:
+def seal_command(first: int, rows: list[Row]) -> HistorySeal:
     """Build the command that replaces rows with a block. `first` is the first row's number."""
     data = _joined(rows)
     return HistorySeal(
@@ -125,7 +125,7 @@ def _summary(rows: list[EndedTask]) -> Summary:
     # Sorted, so that the same rows give the same block in every process.
     items = sorted({*words_of(" ".join(texts)), *map(str.encode, names)})
     kinds = tuple(dict.fromkeys(map(kind_of, rows)))
-    return Summary(kinds, _prints(items), _causes(rows), masks_ids=True)
+    return Summary(kinds, _fingerprints(items), _causes(rows), masks_ids=True)
 
 
 def _causes(rows: list[EndedTask]) -> bytes:

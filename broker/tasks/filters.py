@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from functools import cache, partial
 
-from broker.tasks.blocks import Kind, Summary, kind_of, print_of, text_of, words_of
+from broker.tasks.blocks import Kind, Summary, fingerprint, kind_of, searchable_text, words_of
 from broker.tasks.causes import mask_random_ids, plain_cause_of
-from broker.wire.tasks import EndedTask, TaskFilter, is_named
+from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
 
 
-def _takes_kind(searched_vhost: str, wanted: TaskFilter, kind: Kind) -> bool:
+def _matches_kind(searched_vhost: str, wanted: TaskFilter, kind: Kind) -> bool:
     vhost, queue, task, state, error = kind
     return (
         vhost == searched_vhost
         and wanted.queue in ("", queue)
         and (not wanted.states or state in wanted.states)
         and wanted.error.rpartition(".")[2].lower() in ("", error.lower())
-        and (not wanted.task or is_named(task, wanted.task))
+        and (not wanted.task or matches_task_name(task, wanted.task))
     )
 
 
-class Sieve:
+class RowFilter:
     """A `TaskFilter` compiled for one search step in one virtual host."""
 
     def __init__(self, vhost: str, wanted: TaskFilter, oldest_ms: int) -> None:
@@ -37,13 +37,13 @@ class Sieve:
         has_plain_cause = mask_random_ids(wanted.cause) != wanted.cause
         self.needs_rows = any(names) or bool(self._text) or has_plain_cause
         """Whether the filter needs the rows, because a block's summary cannot decide it."""
-        self._prints = [print_of(name.encode()) for name in names if name]
-        self._cause_print = print_of(wanted.cause.encode())
-        self._id_print = print_of(self._text.encode())
-        self._word_prints = [print_of(word) for word in self._words]
-        self.takes_kind = cache(partial(_takes_kind, vhost, wanted))
+        self._prints = [fingerprint(name.encode()) for name in names if name]
+        self._cause_print = fingerprint(wanted.cause.encode())
+        self._id_print = fingerprint(self._text.encode())
+        self._word_prints = [fingerprint(word) for word in self._words]
+        self.matches_kind = cache(partial(_matches_kind, vhost, wanted))
 
-    def may_be_in(self, summary: Summary) -> bool:
+    def may_match_block(self, summary: Summary) -> bool:
         """Return whether a block may contain a matching row, ignoring the time range."""
         has = summary.prints.__contains__
         if not all(map(has, self._prints)):
@@ -55,15 +55,15 @@ class Sieve:
             (self._words and all(map(has, self._word_prints))) or has(self._id_print)
         ):
             return False
-        return any(map(self.takes_kind, summary.kinds))
+        return any(map(self.matches_kind, summary.kinds))
 
-    def takes_cause(self, cause: str) -> bool:
+    def matches_cause(self, cause: str) -> bool:
         return self._wanted.cause in ("", cause)
 
-    def takes(self, row: EndedTask) -> bool:
+    def matches(self, row: EndedTask) -> bool:
         """Return whether a row matches the filter."""
         end, wanted = row.end, self._wanted
-        if not self.since_ms <= row.ended_ms < self.until_ms or not self.takes_kind(kind_of(row)):
+        if not self.since_ms <= row.ended_ms < self.until_ms or not self.matches_kind(kind_of(row)):
             return False
         if wanted.cause and not ((end.error or end.message) and self._has_cause(row)):
             return False
@@ -89,4 +89,4 @@ class Sieve:
         end = row.end
         if self._text in (end.task_id, end.parent_id, end.root_id, end.group_id):
             return True
-        return bool(self._words) and self._words.issubset(words_of(text_of(end)))
+        return bool(self._words) and self._words.issubset(words_of(searchable_text(end)))

@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.structures.sorted_ids import numbers_from, packed_numbers
+from broker.structures.sorted_ids import pack_numbers, unpack_numbers
 
 Row: TypeAlias = tuple[int, str, str, bytes]
 """An `EndedTask` whose `TaskEnd` is still encoded."""
@@ -129,7 +129,7 @@ class ShardHistory:
         return self.ids, self.firsts, self.oldest_ms, self.newest_ms, self.ends
 
     def state(self) -> HistoryState:
-        columns = [packed_numbers([column]) for column in self._columns()] if self.ids else []
+        columns = [pack_numbers([column]) for column in self._columns()] if self.ids else []
         return HistoryState(
             self.first, self.rows, columns, self.bytes_before, self.is_off, self.limits_index
         )
@@ -148,7 +148,7 @@ def size_of(rows: list[Row]) -> int:
 
 def history_from(state: HistoryState) -> ShardHistory:
     """Rebuild a history from its checkpointed form."""
-    ids, firsts, oldest_ms, newest_ms, ends = map(numbers_from, state.columns or 5 * [b""])
+    ids, firsts, oldest_ms, newest_ms, ends = map(unpack_numbers, state.columns or 5 * [b""])
     return ShardHistory(
         *(state.first, state.rows, size_of(state.rows), ids, firsts, oldest_ms, newest_ms, ends),
         *(state.bytes_before, state.is_off, state.limits_index),

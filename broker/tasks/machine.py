@@ -13,10 +13,18 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.shard.contract import Apply, Context, Held, Machine, MachineState, Owner, TaskLedger
+from broker.shard.contract import (
+    Apply,
+    Context,
+    InFlightMessage,
+    Machine,
+    MachineState,
+    SpaceOwner,
+    TaskLedger,
+)
 from broker.tasks.history import HistoryState, ShardHistory, history_from
-from broker.tasks.numbers import ShardNumbers
 from broker.tasks.recent_retries import RecentRetries
+from broker.tasks.statistics import ShardNumbers
 from broker.tasks.workers import ShardWorkers, WorkersState
 from broker.wire import tasks as wire
 from broker.wire.base import Command
@@ -90,13 +98,17 @@ class TaskMachine(Machine, TaskLedger):
 
     # --- events from the queues -----------------------------------------------------------
 
-    def ended(self, vhost: str, queue: str, message: int, end: bytes) -> None:
+    def record_run_end(self, vhost: str, queue: str, message: int, end: bytes) -> None:
         record, now_ms = decode_end(end), self._context.now_ms
         if record is None:
             return
         if self.workers.unnamed:
             self.workers.name_returned(queue, message, record)
-        lost_with = self.workers.ended(queue, message, record) if self.workers.unended else ""
+        lost_with = (
+            self.workers.record_final_state(queue, message, record)
+            if self.workers.pending_finalization
+            else ""
+        )
         if lost_with and not record.worker:
             record.worker = lost_with
             end = encode_end(record)
@@ -105,25 +117,29 @@ class TaskMachine(Machine, TaskLedger):
             self.recent_retries.count(vhost, record, now_ms)
         self.history.add((now_ms, vhost, queue, end))
 
-    def worker_came(self, session: int, vhost: str, worker: str, host: str, pid: str) -> None:
+    def record_worker_connected(
+        self, session: int, vhost: str, worker: str, host: str, pid: str
+    ) -> None:
         now_ms = self._context.now_ms
-        self.workers.came(
+        self.workers.add(
             wire.GoneWorker(
                 worker=worker, host=host, pid=pid, vhost=vhost, session=session, since_ms=now_ms
             )
         )
 
-    def worker_had(self, session: int, returned: list[Held], lost: list[Held]) -> None:
-        self.workers.had(session, returned, lost)
+    def record_worker_in_flight(
+        self, session: int, returned: list[InFlightMessage], lost: list[InFlightMessage]
+    ) -> None:
+        self.workers.record_in_flight(session, returned, lost)
 
     def end_session(self, session: int) -> None:
-        reason, now_ms = self._context.why_ended, self._context.now_ms
-        self.workers.went(session, reason, now_ms, per_vhost=self._limits_per_vhost)
+        reason, now_ms = self._context.session_end_reason, self._context.now_ms
+        self.workers.record_disconnect(session, reason, now_ms, per_vhost=self._limits_per_vhost)
 
     # --- commands -------------------------------------------------------------------------
 
     def _record(self, command: wire.RunRecord) -> None:
-        self.ended(command.vhost, command.queue, NO_MESSAGE, command.end)
+        self.record_run_end(command.vhost, command.queue, NO_MESSAGE, command.end)
 
     def _seal_history(self, command: wire.HistorySeal) -> None:
         size = len(command.summary) + len(command.value)
@@ -140,7 +156,7 @@ class TaskMachine(Machine, TaskLedger):
         history.is_off, history.limits_index = command.is_off, command.limits_index
         context.freed_bytes += history.trim(history.next if command.is_off else command.before)
         for slices in (self.numbers.fine, self.numbers.coarse):
-            slices.forget(context.now_ms)
+            slices.discard_expired(context.now_ms)
 
     def _keep(self, command: wire.HistoryKeep) -> None:
         self.limits = HistoryLimits(
@@ -182,8 +198,8 @@ class TaskMachine(Machine, TaskLedger):
         ]
         return array("Q", sorted([*blocks, *pages])) if pages else blocks
 
-    def owners(self) -> list[Owner]:
-        return [Owner(HISTORY, self.count_between, self.ids_between)]
+    def owners(self) -> list[SpaceOwner]:
+        return [SpaceOwner(HISTORY, self.count_between, self.ids_between)]
 
     def count_between(self, low: int, high: int) -> int:
         return len(self.ids_between(low, high))

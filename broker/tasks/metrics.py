@@ -12,7 +12,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from broker.findings.task_checks import crash_loop_size, failing_share, retry_storm_size, slowdown
-from broker.structures.metrics import filled
+from broker.structures.metrics import with_samples
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import NodeStatus
 
@@ -31,7 +31,7 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
         for task in shard.tasks
     ]
     text = "Task runs by outcome. Reported by the leader of the queue's shard."
-    yield filled(
+    yield with_samples(
         CounterMetricFamily("raftmq_task_runs", text, labels=[*_OF_TASK, "state"]),
         (
             ([*labels, state], count)
@@ -41,27 +41,27 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
         ),
     )
     text = "Total run time of a task."
-    yield filled(
+    yield with_samples(
         CounterMetricFamily("raftmq_task_run_seconds", text, labels=_OF_TASK),
         ((labels, task.ran_total_s) for labels, task, _ in tasks),
     )
     text = "Fraction of a task's recent runs that failed; 0 if too few to be significant."
-    yield filled(
+    yield with_samples(
         GaugeMetricFamily("raftmq_task_failing_ratio", text, labels=_OF_TASK),
         ((labels, failing_share(task, now_ms)) for labels, task, now_ms in tasks),
     )
     text = "Ratio of a task's recent run time to its usual run time; 0 if not significant."
-    yield filled(
+    yield with_samples(
         GaugeMetricFamily("raftmq_task_slowdown_ratio", text, labels=_OF_TASK),
         ((labels, slowdown(task)) for labels, task, _ in tasks),
     )
     text = "Process crashes of a task in the last few minutes; 0 if too few to be significant."
-    yield filled(
+    yield with_samples(
         GaugeMetricFamily("raftmq_task_recent_crashes", text, labels=_OF_TASK),
         ((labels, crash_loop_size(task)) for labels, task, _ in tasks),
     )
     text = "Retries of a task in the last few minutes; 0 unless they far outnumber finished runs."
-    yield filled(
+    yield with_samples(
         GaugeMetricFamily("raftmq_task_recent_retries", text, labels=_OF_TASK),
         ((labels, retry_storm_size(task)) for labels, task, _ in tasks),
     )
@@ -73,19 +73,19 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
         if not each.goodbye
     )
     labels = ["vhost", "worker", "shard"]
-    yield filled(GaugeMetricFamily("raftmq_worker_gone", text, labels=labels), gone.items())
+    yield with_samples(GaugeMetricFamily("raftmq_worker_gone", text, labels=labels), gone.items())
     stored = {str(number): shard for number, shard in led.items() if number != TOPOLOGY}
-    yield filled(
+    yield with_samples(
         GaugeMetricFamily("raftmq_history_tasks", "Runs in the history.", labels=["shard"]),
         (([number], shard.history_tasks) for number, shard in stored.items()),
     )
-    yield filled(
+    yield with_samples(
         GaugeMetricFamily("raftmq_history_bytes", "Size of the history.", labels=["shard"]),
         (([number], shard.history_bytes) for number, shard in stored.items()),
     )
     last = {each.vhost: each for shard in led.values() for each in shard.deploys}
     text = "Unix time of a virtual host's latest deploy. Reported by the leader of shard 0."
-    yield filled(
+    yield with_samples(
         GaugeMetricFamily("raftmq_deploy_timestamp_seconds", text, labels=["vhost", "deploy"]),
         (([each.vhost, each.name], each.at_ms / 1000) for each in last.values()),
     )

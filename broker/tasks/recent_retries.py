@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from broker.tasks.numbers import SHARD_NAMES_MAX
-from broker.wire.status import LATELY_MS
+from broker.tasks.statistics import SHARD_NAMES_MAX
+from broker.wire.status import RECENT_MS
 from broker.wire.task_ends import CRASHED, TaskEnd, outcome_of
 
 MINUTE_MS: Final = 60_000
@@ -44,5 +44,5 @@ class RecentRetries:
         return totals
 
     def _recent(self, now_ms: int) -> dict[int, dict[tuple[str, str], Retries]]:
-        first = (now_ms - LATELY_MS) // MINUTE_MS
+        first = (now_ms - RECENT_MS) // MINUTE_MS
         return {minute: counts for minute, counts in self._minutes.items() if minute >= first}

@@ -14,11 +14,11 @@ from broker.tasks.search import NEWEST, HistoryQuestion, Step
 from broker.tasks.views import NumbersQuestion, VhostQuestion
 from broker.wire import plans
 from broker.wire import tasks as wire
-from broker.wire.base import Confirmed, Replied, converted
+from broker.wire.base import Confirmed, Replied, convert_struct
 from broker.wire.commands import encode
 from broker.wire.failure_folding import is_fold_label
 from broker.wire.features import Feature
-from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX, decode_end, name_of
+from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX, decode_end, sanitize_name
 
 ROWS: Final = "task.rows"
 CAUSES: Final = "task.causes"
@@ -57,8 +57,8 @@ class TaskRoutes:
         if isinstance(operation, wire.SearchHistory | wire.ListFailures):
             operation = replace(operation, filter=_with_recorded_ids(operation.filter))
             if is_fold_label(operation.filter.cause):
-                plans.refuse_if("cause names a group of causes; filter by task and error instead")
-        plans.refuse_if(_fault(operation))
+                plans.reject_if("cause names a group of causes; filter by task and error instead")
+        plans.reject_if(_fault(operation))
         if why := self._cluster.lacks(Feature.TASK_RECORDS):
             text = f"the task history is not available yet: {why}"
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, text)
@@ -81,33 +81,33 @@ class TaskRoutes:
             case wire.RecordRun():
                 return self._record(caller, operation)
             case wire.ListDeploys():
-                return plans.ask(plans.TOPOLOGY, DEPLOYS, vhost)
+                return plans.make_query(plans.TOPOLOGY, DEPLOYS, vhost)
             case wire.MarkDeploy():
                 if not operation.name.strip():
-                    plans.refuse_if("the name of the deploy is empty")
+                    plans.reject_if("the name of the deploy is empty")
                 if operation.at_ms > self._cluster.unix_ms + AHEAD_MS_MAX:
-                    plans.refuse_if("the time of the deploy is in the future")
-                command: Any = converted(wire.DeployMark, operation, caller)
+                    plans.reject_if("the time of the deploy is in the future")
+                command: Any = convert_struct(wire.DeployMark, operation, caller)
             case wire.KeepHistory():
-                command = converted(wire.HistoryKeep, operation, caller)
+                command = convert_struct(wire.HistoryKeep, operation, caller)
         return [plans.Send(plans.TOPOLOGY, encode(command))]
 
     def _record(self, caller: plans.Caller, operation: wire.RecordRun) -> plans.Plan:
         """Record a run, preferably in its queue's shard, so that one clock orders a task's runs."""
         cluster = self._cluster
         if decode_end(operation.end) is None:
-            plans.refuse_if("end is not a valid run record, or exceeds a limit")
-        if not cluster.uses(Feature.RECORDED_RUNS):
+            plans.reject_if("end is not a valid run record, or exceeds a limit")
+        if not cluster.use_feature(Feature.RECORDED_RUNS):
             why = cluster.lacks(Feature.RECORDED_RUNS)
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
         queue = cluster.topology.queue_named(caller.vhost, operation.queue)
         shard = queue.shard if queue and queue.shard in self._shards else self._shards[0]
-        return [plans.Send(shard, encode(converted(wire.RunRecord, operation, caller)))]
+        return [plans.Send(shard, encode(convert_struct(wire.RunRecord, operation, caller)))]
 
     def _cursors(self, after: tuple[int, ...]) -> dict[int, int]:
         """Return the position at which a search resumes in each shard that has more rows."""
         if after and len(after) != len(self._shards):
-            plans.refuse_if(
+            plans.reject_if(
                 "after must be the `next` value from an earlier response of this cluster"
             )
         listed = after or [NEWEST] * len(self._shards)
@@ -142,7 +142,7 @@ class TaskRoutes:
             return wire.FoundTasks([each[3] for each in found[:count]], self._next(cursors), left)
 
         asked = {
-            shard: converted(HistoryQuestion, operation, caller, before=before)
+            shard: convert_struct(HistoryQuestion, operation, caller, before=before)
             for shard, before in self._cursors(operation.after).items()
         }
         return _gather(operation.seq, ROWS, asked, Step, join)
@@ -171,9 +171,9 @@ class TaskRoutes:
             )
 
         if operation.step_ms not in wire.SPANS_MS:
-            plans.refuse_if(f"step_ms must be {wire.FINE_MS} or {wire.COARSE_MS}")
+            plans.reject_if(f"step_ms must be {wire.FINE_MS} or {wire.COARSE_MS}")
         asked = {
-            shard: converted(NumbersQuestion, operation, caller, before_ms=before_ms)
+            shard: convert_struct(NumbersQuestion, operation, caller, before_ms=before_ms)
             for shard, before_ms in self._cursors(operation.after).items()
         }
         return _gather(operation.seq, NUMBERS, asked, tuple[list[bytes], int], join)
@@ -188,20 +188,20 @@ def _gather(
         decoded = (msgspec.msgpack.decode(each, type=answer) for each in answers)
         return Replied(seq, join(dict(zip(asked, decoded, strict=True))))
 
-    queries = [plans.ask(shard, kind, question) for shard, question in asked.items()]
+    queries = [plans.make_query(shard, kind, question) for shard, question in asked.items()]
     # NOT_FOUND means that a shard has moved to another node, so the client retries.
     return plans.Gather(queries, replied, lambda code, text: code == Code.NOT_FOUND)
 
 
 def _with_recorded_ids(wanted: wire.TaskFilter) -> wire.TaskFilter:
     """Return the filter with long ids shortened, as the history records them."""
-    return replace(wanted, **{name: name_of(getattr(wanted, name)) for name in ID_FILTERS})
+    return replace(wanted, **{name: sanitize_name(getattr(wanted, name)) for name in ID_FILTERS})
 
 
 def _fault(operation: Any) -> str:
     """Describe the first field of an operation that is out of bounds, or return ""."""
     for part in (operation, getattr(operation, "filter", operation)):
-        if fault := plans.number_fault(part, BOUNDS):
+        if fault := plans.range_error(part, BOUNDS):
             return fault
         if (count := len(getattr(part, "states", ()))) > STATES_MAX:
             return f"states has {count} entries; at most {STATES_MAX} are allowed"

@@ -17,14 +17,14 @@ from broker.shard.shard import Shard
 from broker.tasks.blocks import (
     BLOCK_ROWS,
     Summary,
+    decode_block,
     decode_causes,
-    decoded,
-    rows_in,
+    decode_open_rows,
 )
 from broker.tasks.causes import failure_of
-from broker.tasks.filters import Sieve
+from broker.tasks.filters import RowFilter
 from broker.tasks.machine import TaskMachine
-from broker.tasks.summaries import Summaries, block_of
+from broker.tasks.summaries import SummaryCache, block_of
 from broker.wire.task_ends import FAILED
 from broker.wire.tasks import EndedTask, FailureCause, TaskFilter, add_causes
 
@@ -60,11 +60,11 @@ class Search:
     """Executes one search step in a shard that this node leads."""
 
     def __init__(
-        self, shard: Shard, summaries: Summaries, question: HistoryQuestion, oldest_ms: int
+        self, shard: Shard, summaries: SummaryCache, question: HistoryQuestion, oldest_ms: int
     ) -> None:
         self._shard, self._summaries, self._question = shard, summaries, question
         self._history = history = shard.machine[TaskMachine].history
-        self._sieve = sieve = Sieve(question.vhost, question.filter, oldest_ms)
+        self._sieve = sieve = RowFilter(question.vhost, question.filter, oldest_ms)
         self._units = 0
         self._lowest = history.first_since(sieve.since_ms)
         newer = bisect_left(history.oldest_ms, sieve.until_ms)
@@ -75,9 +75,9 @@ class Search:
         """Return the next batch of matching rows."""
         found: list[tuple[int, EndedTask]] = []
         size = 0
-        for first, at in self._parts():
-            for number, row in self._taken(first, at):
-                found.append((number, shown := self._shown(row)))
+        for first, at in self._segments():
+            for number, row in self._matching_rows(first, at):
+                found.append((number, shown := self._strip_large_fields(row)))
                 end = shown.end
                 size += 200 + len(end.arguments) + len(end.message) + len(end.traceback)
                 size += 0 if end.kept is None else len(end.kept.payload)
@@ -90,16 +90,20 @@ class Search:
     def causes(self) -> Step:
         """Return the failure causes of the next batch of matching rows."""
         causes: dict[tuple[str, str], FailureCause] = {}
-        for first, at in self._parts():
+        for first, at in self._segments():
             add_causes(causes, self._failures(first, at))
         return self._step(Step(causes=list(causes.values())))
 
-    def _parts(self) -> Iterator[tuple[int, int | None]]:
+    def _segments(self) -> Iterator[tuple[int, int | None]]:
         """Yield the segments that may contain matching rows, until the step's budget is spent.
 
         A segment is (number of its first row, block index). The index is None for in-memory rows.
         """
-        history, known, may_be_in = self._history, self._summaries.known, self._sieve.may_be_in
+        history, known, may_be_in = (
+            self._history,
+            self._summaries.known,
+            self._sieve.may_match_block,
+        )
         while self._before > history.first and self._units < UNITS_MAX:
             first = max(history.first, self._before - BLOCK_ROWS)
             yield first, None
@@ -117,15 +121,17 @@ class Search:
         id = self._history.ids[at]
         block = block_of(self._shard, id)
         self._units += 50 + len(block.value) // 1024
-        return self._summaries.learn(id, block)
+        return self._summaries.add(id, block)
 
-    def _taken(self, first: int, at: int | None) -> Iterator[tuple[int, EndedTask]]:
+    def _matching_rows(self, first: int, at: int | None) -> Iterator[tuple[int, EndedTask]]:
         """Yield (row number, row) for the matching rows of a segment, newest first."""
-        history, takes = self._history, self._sieve.takes
+        history, takes = self._history, self._sieve.matches
         if at is None:
-            rows = decoded(history.rows[first - history.first : self._before - history.first])
+            rows = decode_open_rows(
+                history.rows[first - history.first : self._before - history.first]
+            )
         else:
-            rows = rows_in(block_of(self._shard, history.ids[at]).value)
+            rows = decode_block(block_of(self._shard, history.ids[at]).value)
         self._units += 500 + 2 * len(rows)
         for offset in reversed(range(min(len(rows), self._before - first))):
             if takes(rows[offset]):
@@ -140,7 +146,7 @@ class Search:
             or not sieve.since_ms <= history.oldest_ms[at] <= history.newest_ms[at] < sieve.until_ms
             or self._before < (history.firsts[at + 1 : at + 2] or [history.first])[0]
         ):
-            failures = [failure_of(row) for _, row in self._taken(first, at)]
+            failures = [failure_of(row) for _, row in self._matching_rows(first, at)]
             self._units += 10 * len(failures)
             return failures
         fold = self._question.fold and not wanted.cause
@@ -150,10 +156,10 @@ class Search:
         return [
             each
             for kind, each in listed
-            if sieve.takes_kind(kind) and sieve.takes_cause(each.cause)
+            if sieve.matches_kind(kind) and sieve.matches_cause(each.cause)
         ]
 
-    def _shown(self, row: EndedTask) -> EndedTask:
+    def _strip_large_fields(self, row: EndedTask) -> EndedTask:
         """Strip a row's traceback and message payload unless the query requested them."""
         end, question = row.end, self._question
         if not question.tracebacks:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple, get_args
 
-from broker.sessions.queries import WEIGHT_PER_TURN, Questions, View
+from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.shard import Shard
 from broker.tasks import routes
 from broker.tasks.machine import TaskMachine
+from broker.tasks.maintenance import Sealer, trim
 from broker.tasks.search import HistoryQuestion, Search
-from broker.tasks.shard_status import look_at
-from broker.tasks.summaries import Summaries
-from broker.tasks.upkeep import Sealing, trim
+from broker.tasks.shard_status import snapshot_status
+from broker.tasks.summaries import SummaryCache
 from broker.tasks.views import NumbersQuestion, TaskViews, VhostQuestion
 from broker.wire import tasks as wire
 from broker.wire.commands import Revoke, Settle, command_id, last_id
@@ -23,12 +23,12 @@ from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY, Caller, Plan
 
 
-class _Led(NamedTuple):
+class _LeaderState(NamedTuple):
     """The state that this node keeps for a shard while it is the leader."""
 
     shard: Shard
-    sealing: Sealing
-    summaries: Summaries
+    sealing: Sealer
+    summaries: SummaryCache
 
 
 class TaskService(Service):
@@ -42,14 +42,14 @@ class TaskService(Service):
         self._cluster = cluster = host.cluster
         self._routes, self._views = routes.TaskRoutes(cluster), TaskViews(cluster)
         self._relay = host.relay
-        self._led: dict[int, _Led] = {}
+        self._led: dict[int, _LeaderState] = {}
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         return self._routes.plan(caller, operation)
 
-    def register(self, questions: Questions) -> None:
+    def register(self, questions: QueryDispatcher) -> None:
         """Register the query handlers, allowing one expensive query per loop iteration."""
-        views, heavy = self._views, WEIGHT_PER_TURN
+        views, heavy = self._views, WEIGHT_PER_ITERATION
         questions.register(
             routes.ROWS, HistoryQuestion, lambda *asked: self._search(*asked).rows(), heavy
         )
@@ -64,12 +64,12 @@ class TaskService(Service):
     def _search(self, view: View, question: HistoryQuestion) -> Search:
         cluster, led = self._cluster, self._led.get(view.shard)
         keep_ms = cluster.shard_zero.machine[TaskMachine].limits.keep_ms
-        summaries = Summaries() if led is None else led.summaries
+        summaries = SummaryCache() if led is None else led.summaries
         return Search(cluster.shards[view.shard], summaries, question, cluster.unix_ms - keep_ms)
 
     def lead(self, shard: Shard) -> None:
         if shard.number != TOPOLOGY:
-            self._led[shard.number] = _Led(shard, Sealing(shard), Summaries())
+            self._led[shard.number] = _LeaderState(shard, Sealer(shard), SummaryCache())
 
     def follow(self, number: int) -> None:
         self._led.pop(number, None)
@@ -85,31 +85,31 @@ class TaskService(Service):
             if led.sealing.is_due():
                 self._cluster.defer(self._seal)
         elif type(command) is Revoke:
-            self._tell_workers(led.shard, entry, command)
+            self._notify_workers(led.shard, entry, command)
         elif type(command) is wire.HistorySeal:
-            self._learn(led, entry)
+            self._cache_summaries(led, entry)
         else:
-            led.sealing.trimmed()
-            led.summaries.forget_trimmed(led.shard)
+            led.sealing.on_trim()
+            led.summaries.evict_trimmed(led.shard)
 
-    def _tell_workers(self, shard: Shard, entry: AppliedEntry, command: Revoke) -> None:
+    def _notify_workers(self, shard: Shard, entry: AppliedEntry, command: Revoke) -> None:
         """Notify workers of a revocation, so that running tasks see it even in a blocked worker."""
         replies = (each for each in entry.effects if type(each) is Reply)
         own = (each.value for each in replies if each[:2] == (command.session, command.seq))
         _, held = next(own, (0, 0))
         for worker in shard.machine[TaskMachine].workers.present.values() if held else ():
             if command.vhost in (None, worker.vhost):
-                self._relay.tell(worker.session, wire.TasksRevoked(command.keys))
+                self._relay.notify(worker.session, wire.TasksRevoked(command.keys))
 
     @staticmethod
-    def _learn(led: _Led, entry: AppliedEntry) -> None:
+    def _cache_summaries(led: _LeaderState, entry: AppliedEntry) -> None:
         """Cache the summaries of the blocks that a log entry has added."""
         history, first = led.shard.machine[TaskMachine].history, command_id(entry.index, 0)
         for id in history.ids_between(first, last_id(entry.index)):
             block = entry.commands[id - first]
             assert isinstance(block, wire.HistorySeal)
             if id not in led.summaries.known:
-                led.summaries.learn(id, block)
+                led.summaries.add(id, block)
 
     def _seal(self) -> None:
         """Propose one block, and schedule the next loop iteration to propose any further one."""
@@ -118,30 +118,31 @@ class TaskService(Service):
                 self._cluster.defer(self._seal)
                 return
 
-    def _serving(self) -> list[_Led]:
+    def _serving(self) -> list[_LeaderState]:
         return [led for led in self._led.values() if led.shard.in_service]
 
-    def look(self) -> Callable[[], dict[str, Any]]:
+    def capture_status(self) -> Callable[[], dict[str, Any]]:
         cluster = self._cluster
         looks = {
-            number: look_at(shard, cluster.unix_ms) for number, shard in cluster.shards.items()
+            number: snapshot_status(shard, cluster.unix_ms)
+            for number, shard in cluster.shards.items()
         }
         return lambda: {"tasks": {number: look() for number, look in looks.items()}}
 
-    def known(self, what: str) -> dict[str, Any]:
+    def build_report(self, what: str) -> dict[str, Any]:
         """Return the status of the shards led by this node, unless every node has every shard."""
         cluster = self._cluster
-        if what != "status" or len(cluster.listed()) <= cluster.config.replication_factor:
+        if what != "status" or len(cluster.listed_nodes()) <= cluster.config.replication_factor:
             return {}
         shards = [led.shard for led in self._serving()]
-        return {"tasks": {each.number: look_at(each, cluster.unix_ms)() for each in shards}}
+        return {"tasks": {each.number: snapshot_status(each, cluster.unix_ms)() for each in shards}}
 
     def tick(self) -> None:
         for led in self._led.values():
             if led.shard.in_service and led.summaries.read_ahead(led.shard):
                 return
 
-    def look_after(self) -> None:
+    def run_maintenance(self) -> None:
         for led in self._serving():
             led.sealing.seal_slices()
         self._seal()

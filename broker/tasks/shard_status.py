@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from broker.shard.shard import Shard
 from broker.tasks.machine import TaskMachine
-from broker.tasks.numbers import encoded, with_slice
 from broker.tasks.recent_retries import Retries
+from broker.tasks.statistics import encode_counts_by_vhost, with_slice
 from broker.tasks.trends import Trend
-from broker.wire.status import GONE_MS, LATELY_MS, ShardTasks, TaskStatus
+from broker.wire.status import GONE_MS, RECENT_MS, ShardTasks, TaskStatus
 from broker.wire.task_counts import decode_counts
 from broker.wire.task_ends import STATE_NAMES
 from broker.wire.tasks import SPANS_MS, Deploy
@@ -23,14 +23,14 @@ VHOST_DEPLOYS_SHOWN: Final = 3
 """A status includes the cluster's newest deploys, and at least this many per virtual host."""
 
 
-def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
+def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
     """Snapshot a shard, and return a function that builds its status from any thread."""
     machine = shard.machine[TaskMachine]
     numbers, history = machine.numbers, machine.history
     trends, start_ms, opened = (
         dict(numbers.trends),
         numbers.fine.start_ms,
-        encoded(numbers.fine.open),
+        encode_counts_by_vhost(numbers.fine.open),
     )
     # A leaderless shard misses the reason why a session ended, which may be a clean shutdown.
     seen = ShardTasks(
@@ -70,9 +70,9 @@ def _recent(deploys: list[Deploy]) -> list[Deploy]:
 
 
 def _status(vhost: str, task: str, trend: Trend, retries: Retries, now_ms: int) -> TaskStatus:
-    lately, failing = trend.lately(now_ms), trend.failing
+    lately, failing = trend.recent(now_ms), trend.failing
     # Including runs from before the failures started would understate the failure rate.
-    counted = failing if failing and failing.at_ms > now_ms - LATELY_MS else lately
+    counted = failing if failing and failing.at_ms > now_ms - RECENT_MS else lately
     return TaskStatus(
         vhost=vhost,
         task=task,

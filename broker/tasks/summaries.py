@@ -26,12 +26,12 @@ KINDS_MAX: Final = 10_000
 
 def block_of(shard: Shard, id: int) -> HistorySeal:
     """Read a retained history block from the log."""
-    command = shard.stored(id)
+    command = shard.read_value_command(id)
     assert isinstance(command, HistorySeal), (shard.number, id)
     return command
 
 
-class Summaries:
+class SummaryCache:
     """The cached block summaries of one shard, keyed by block ID."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Summaries:
         """The cached results of `causes`, by `fold` and block."""
         self._unread = 1 << 63  #: blocks with lower IDs may not be cached yet
 
-    def learn(self, id: int, block: HistorySeal) -> Summary:
+    def add(self, id: int, block: HistorySeal) -> Summary:
         """Cache and return the summary of a block."""
         summary = decode_summary(block.summary)
         if len(self._kinds) > KINDS_MAX:
@@ -84,11 +84,11 @@ class Summaries:
         end = bisect_left(ids, self._unread)
         for id in reversed(ids[max(0, end - READ_AHEAD) : end]):
             if id not in self.known:
-                self.learn(id, block_of(shard, id))
+                self.add(id, block_of(shard, id))
         self._unread = ids[end - READ_AHEAD] if end > READ_AHEAD else 0
         return True
 
-    def forget_trimmed(self, shard: Shard) -> None:
+    def evict_trimmed(self, shard: Shard) -> None:
         """Evict the summaries of blocks that have been trimmed from the history."""
         ids = shard.machine[TaskMachine].history.ids
         lowest = ids[0] if ids else 1 << 63

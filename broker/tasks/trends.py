@@ -14,13 +14,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.wire.status import FAILING_SHARE, LATELY_MS
+from broker.wire.status import FAILING_SHARE, RECENT_MS
 from broker.wire.task_counts import TaskCounts
 from broker.wire.task_ends import EndState
 from broker.wire.tasks import DAY_MS
 
 MINUTE_MS: Final = 60_000
-WELL_RUNS: Final = 50
+RECOVERY_RUNS: Final = 50
 """Number of consecutive successful runs after which a task is no longer failing."""
 
 
@@ -54,9 +54,9 @@ class Trend(msgspec.Struct, frozen=True, array_like=True):
     error: str = ""
     message: str = ""
 
-    def lately(self, now_ms: int) -> Runs:
+    def recent(self, now_ms: int) -> Runs:
         """Return the totals for the last few minutes."""
-        return _sum(each for each in self.minutes if each.at_ms + MINUTE_MS > now_ms - LATELY_MS)
+        return _sum(each for each in self.minutes if each.at_ms + MINUTE_MS > now_ms - RECENT_MS)
 
     def plus(self, counts: TaskCounts, start_ms: int) -> Trend:
         """Return this trend updated with the runs of one more slice."""
@@ -71,7 +71,7 @@ class Trend(msgspec.Struct, frozen=True, array_like=True):
             last_ms=start_ms,
             minutes=minutes,
             usual=usual,
-            failing=None if well >= WELL_RUNS else self._failing_with(runs, minutes),
+            failing=None if well >= RECOVERY_RUNS else self._failing_with(runs, minutes),
             in_a_row=0 if succeeded else self.in_a_row + failed,
             well=well,
             failed_ms=last.failed_ms,
@@ -87,7 +87,7 @@ class Trend(msgspec.Struct, frozen=True, array_like=True):
         if runs.at_ms // DAY_MS != self.last_ms // DAY_MS and usual.timed > 1:
             half = usual.timed // 2
             usual = Runs(timed=half, ran_us=usual.ran_us * half // usual.timed)
-        while minutes and minutes[0].at_ms + MINUTE_MS <= runs.at_ms - LATELY_MS:
+        while minutes and minutes[0].at_ms + MINUTE_MS <= runs.at_ms - RECENT_MS:
             usual = usual.plus(minutes.pop(0))
         return (*minutes, minute.plus(runs)), usual
 

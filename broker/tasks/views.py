@@ -9,9 +9,9 @@ import msgspec
 from broker.cluster.cluster import Cluster
 from broker.sessions.queries import View
 from broker.tasks.machine import TaskMachine
-from broker.tasks.numbers import encoded
+from broker.tasks.maintenance import page_for
 from broker.tasks.search import NEWEST
-from broker.tasks.upkeep import page_for
+from broker.tasks.statistics import encode_counts_by_vhost
 from broker.wire import tasks as wire
 
 PAGES_MAX: Final = 24
@@ -53,7 +53,10 @@ class TaskViews:
         if question.before_ms == NEWEST:
             # The open 10-second slice belongs to the open 5-minute slice.
             opened = [numbers.fine] if slices is numbers.fine else [slices, numbers.fine]
-            here = [*slices.closed, *((slices.start_ms, encoded(each.open)) for each in opened)]
+            here = [
+                *slices.closed,
+                *((slices.start_ms, encode_counts_by_vhost(each.open)) for each in opened),
+            ]
             found.append(page_for(vhost, [each for each in here if each[0] >= since_ms]))
         wanted = [
             page
@@ -61,7 +64,9 @@ class TaskViews:
             if page.first_ms < question.before_ms and page.last_ms >= since_ms
         ]
         shard = self._cluster.shards[view.shard]
-        read = (_decode_pages(shard.stored(page.id).value) for page in wanted[:PAGES_MAX])
+        read = (
+            _decode_pages(shard.read_value_command(page.id).value) for page in wanted[:PAGES_MAX]
+        )
         found += [pages[vhost] for pages in read if vhost in pages]
         return found, wanted[PAGES_MAX - 1].first_ms if len(wanted) > PAGES_MAX else 0
 

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from broker.shard.contract import Held
+from broker.shard.contract import InFlightMessage
 from broker.wire.metadata import SAID_GOODBYE
 from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import DAY_MS, GoneWorker, LostTask
@@ -28,7 +28,7 @@ LISTED_MAX: Final = 1000
 """Maximum number of lost tasks listed per worker."""
 ALL_LISTED_MAX: Final = 10_000
 """Maximum number of lost tasks listed across all workers. The oldest lists are dropped first."""
-WENT_BACK_MAX: Final = 20
+REQUEUED_MAX: Final = 20
 """Maximum number of requeued tasks listed per worker."""
 NAMELESS: Final = "(no name)"
 """Placeholder task name. With an empty name, a task would be pending again after a checkpoint."""
@@ -47,7 +47,7 @@ class ShardWorkers:
     def __init__(self, present: Iterable[GoneWorker] = (), gone: Iterable[GoneWorker] = ()) -> None:
         self.present = {each.session: each for each in present}
         self.gone = list(gone)  #: oldest first
-        self.unended: dict[tuple[str, int], tuple[GoneWorker, LostTask]] = {}
+        self.pending_finalization: dict[tuple[str, int], tuple[GoneWorker, LostTask]] = {}
         """Listed lost tasks that are pending finalization, keyed by (queue, message ID)."""
         self.unnamed: dict[tuple[str, int], list[LostTask]] = {}
         """Listed requeued tasks whose names are not yet known. A poison task is in several
@@ -59,21 +59,25 @@ class ShardWorkers:
     def state(self) -> WorkersState:
         return WorkersState(list(self.present.values()), self.gone)
 
-    def came(self, worker: GoneWorker) -> None:
+    def add(self, worker: GoneWorker) -> None:
         self.present.setdefault(worker.session, worker)
 
-    def had(self, session: int, returned: list[Held], lost: list[Held]) -> None:
+    def record_in_flight(
+        self, session: int, returned: list[InFlightMessage], lost: list[InFlightMessage]
+    ) -> None:
         """Record the messages that a session had in flight when it ended."""
         for id, queue in lost:
             # The worker was only disconnected, kept running the task, and has now been lost again.
-            if (earlier := self.unended.pop((queue, id), None)) is not None:
+            if (earlier := self.pending_finalization.pop((queue, id), None)) is not None:
                 _was_not_lost(*earlier)
         if (worker := self.present.get(session)) is not None:
             worker.returned, worker.lost = len(returned), len(lost)
             worker.tasks = _oldest(lost, LISTED_MAX)
-            worker.went_back = _oldest(returned, WENT_BACK_MAX)
+            worker.went_back = _oldest(returned, REQUEUED_MAX)
 
-    def went(self, session: int, reason: str, now_ms: int, *, per_vhost: bool = True) -> None:
+    def record_disconnect(
+        self, session: int, reason: str, now_ms: int, *, per_vhost: bool = True
+    ) -> None:
         """Record that a session has ended.
 
         Args:
@@ -109,9 +113,9 @@ class ShardWorkers:
         """Return the workers that disconnected after `at_ms`, oldest first."""
         return [each for each in self.gone if each.at_ms > at_ms]
 
-    def ended(self, queue: str, message: int, end: TaskEnd) -> str:
+    def record_final_state(self, queue: str, message: int, end: TaskEnd) -> str:
         """Record a task's final state. Return the name of the worker that lost it, or ""."""
-        found = self.unended.pop((queue, message), None)
+        found = self.pending_finalization.pop((queue, message), None)
         if found is None:
             return ""
         worker, task = found
@@ -129,7 +133,7 @@ class ShardWorkers:
     def _list(self, worker: GoneWorker) -> None:
         for task in worker.tasks:
             if not task.task_id and not task.task:
-                self.unended[task.queue, task.message] = worker, task
+                self.pending_finalization[task.queue, task.message] = worker, task
         for task in worker.went_back:
             if not task.task:
                 self.unnamed.setdefault((task.queue, task.message), []).append(task)
@@ -138,7 +142,7 @@ class ShardWorkers:
         """Discard a worker's lists of lost and requeued tasks."""
         for task in worker.tasks:
             if not task.task_id and not task.task:
-                self.unended.pop((task.queue, task.message), None)
+                self.pending_finalization.pop((task.queue, task.message), None)
         for task in worker.went_back:
             place = (task.queue, task.message)
             if others := [each for each in self.unnamed.pop(place, ()) if each is not task]:
@@ -146,7 +150,7 @@ class ShardWorkers:
         worker.tasks, worker.went_back = [], []
 
 
-def _oldest(held: list[Held], most: int) -> list[LostTask]:
+def _oldest(held: list[InFlightMessage], most: int) -> list[LostTask]:
     return [LostTask(queue=queue, message=id) for id, queue in nsmallest(most, held)]
 
 

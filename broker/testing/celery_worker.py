@@ -45,7 +45,7 @@ def running_worker(app: Any, **options: Any) -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def using(app: Any, url: str) -> Iterator[None]:
+def use_test_broker(app: Any, url: str) -> Iterator[None]:
     """Point the application's broker and result backend at `url` for the duration of the block."""
     settings = {
         "broker_url": url,
@@ -61,7 +61,7 @@ def using(app: Any, url: str) -> Iterator[None]:
             os.environ.pop(name, None)
         backend = app._backend_cache
         _assign(app, settings)
-        _forget_connections(app)
+        _reset_connection_pools(app)
         app._backend_cache = None
         try:
             yield
@@ -70,7 +70,7 @@ def using(app: Any, url: str) -> Iterator[None]:
             if app._backend_cache is not None:
                 app._backend_cache.client.close()
             _assign(app, before)
-            _forget_connections(app)
+            _reset_connection_pools(app)
             app._backend_cache = backend
 
 
@@ -79,7 +79,7 @@ def _assign(app: Any, settings: dict[str, Any]) -> None:
         assign_setting(app.conf, name, value)
 
 
-def _forget_connections(app: Any) -> None:
+def _reset_connection_pools(app: Any) -> None:
     """Discard the application's connection pools so that it reconnects, as after a fork."""
     app._pool = None
     app.amqp._producer_pool = None

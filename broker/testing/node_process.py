@@ -36,9 +36,9 @@ def serving_node() -> Iterator[str]:
     with tempfile.TemporaryFile("w+", errors="replace") as log:
         for _ in range(TRIES):
             ports = _free_ports()
-            process = _started(ports, log.fileno())
+            process = _spawn_node(ports, log.fileno())
             try:
-                if _is_ready(process):
+                if _wait_until_ready(process):
                     yield f"{HOST}:{ports[0]}"
                     return
             finally:
@@ -57,7 +57,7 @@ def _free_ports() -> list[int]:
         return [probe.getsockname()[1] for probe in probes]
 
 
-def _started(ports: list[int], log: int) -> subprocess.Popen[bytes]:
+def _spawn_node(ports: list[int], log: int) -> subprocess.Popen[bytes]:
     # The test node ignores node settings in the environment, which are meant for other nodes.
     words = [str(number) for number in (*ports, os.getpid())]
     return subprocess.Popen(
@@ -70,7 +70,7 @@ def _started(ports: list[int], log: int) -> subprocess.Popen[bytes]:
     )
 
 
-def _is_ready(process: subprocess.Popen[bytes]) -> bool:
+def _wait_until_ready(process: subprocess.Popen[bytes]) -> bool:
     """Wait for the node to report readiness. Return False if it exits or times out first."""
     assert process.stdout is not None
     return bool(select.select([process.stdout], [], [], START_S)[0] and process.stdout.readline())

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 import uvloop
 
-from broker.cluster.members.identity import founding_charter
+from broker.cluster.members.identity import founding_identity
 from broker.config import Config, Peer
 from broker.server.node import Node
 
@@ -47,7 +47,7 @@ class NodeForTests(Node):
         return await super()._start_web()
 
 
-def _end_after(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     """Terminate this process shortly after its parent exits."""
     while os.getppid() == parent:
         time.sleep(PARENT_POLL_S)
@@ -55,14 +55,14 @@ def _end_after(parent: int) -> None:
 
 
 async def _run(config: Config) -> int:
-    return await NodeForTests(config, founding_charter(config)).run()
+    return await NodeForTests(config, founding_identity(config)).run()
 
 
 def main() -> int:
     """Run the node with the command-line arguments and return its exit code."""
     port, peer_port, http_port, parent = map(int, sys.argv[1:])
     logging.basicConfig(level=logging.WARNING)
-    threading.Thread(target=_end_after, args=[parent], name="parent", daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=[parent], name="parent", daemon=True).start()
     with tempfile.TemporaryDirectory(prefix="raftmq-tests-") as directory:
         config = Config(
             cluster_nodes=(Peer("n1", HOST, peer_port),),

@@ -13,7 +13,7 @@ import msgspec
 
 from broker.wire.base import ClientCommand, ClientOperation, Command
 
-EVERYWHERE: Final = "*"
+ALL_VHOSTS: Final = "*"
 """Wildcard in a grant that matches all virtual hosts."""
 ADMIN_NAME: Final = "admin"
 """Name of the user created in a new cluster whose nodes start with an admin password."""
@@ -65,7 +65,7 @@ _WORK_MAX: Final = 16 * LEGACY_COST.n * LEGACY_COST.r
 """Maximum of n * r * p (about 256 MiB), because every login attempt makes a node compute a hash."""
 
 
-def cost_fault(cost: ScryptCost) -> str:
+def cost_error(cost: ScryptCost) -> str:
     """Return the reason for rejecting a hash with this cost, or "" if the cost is valid."""
     n, r, p = cost.n, cost.r, cost.p
     if (
@@ -193,8 +193,8 @@ class AuditRecord(msgspec.Struct, frozen=True, kw_only=True):
         return self.outcome.startswith("refused")
 
 
-DONE_KEPT: Final = 1000
-REFUSED_KEPT: Final = 200
+AUDIT_ACTIONS_KEPT: Final = 1000
+AUDIT_REJECTIONS_KEPT: Final = 200
 """Number of recent audit records available for viewing. Rejections are limited separately, so that
 they cannot evict completed actions.
 """
@@ -222,7 +222,7 @@ class SecurityView(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
-def not_ready(seen: SecurityView) -> str:
+def describe_locked_out(seen: SecurityView) -> str:
     """Describe the clients and nodes that enabling security would lock out, or return ""."""
     lacking = [name for name, lacks in seen.nodes.items() if lacks is None or lacks]
     count = len(seen.sessions)

@@ -67,7 +67,9 @@ class ClientOperation(Operation, frozen=True):
 SomeStruct = TypeVar("SomeStruct", bound=msgspec.Struct)
 
 
-def converted(kind: type[SomeStruct], source: Any, caller: Any = None, **others: Any) -> SomeStruct:
+def convert_struct(
+    kind: type[SomeStruct], source: Any, caller: Any = None, **others: Any
+) -> SomeStruct:
     """Build the command or query for an operation, or the record for a command.
 
     Each field is copied from the attribute of the same name on `source`, or failing that on
@@ -79,17 +81,17 @@ def converted(kind: type[SomeStruct], source: Any, caller: Any = None, **others:
         caller: The session that sent the operation, a `Caller`, or any second source.
         **others: Explicit field values, which take precedence.
     """
-    for name, is_own in _origins(kind, source.__class__, caller.__class__):
+    for name, is_own in _field_sources(kind, source.__class__, caller.__class__):
         if name not in others:
             others[name] = getattr(source if is_own else caller, name)
     return kind(**others)
 
 
 @cache
-def _origins(
+def _field_sources(
     kind: type[msgspec.Struct], source: type, caller: type
 ) -> tuple[tuple[str, bool], ...]:
-    """Return the fields that `converted` copies, each with whether it comes from `source`."""
+    """Return the fields that `convert_struct` copies, each with whether it comes from `source`."""
     return tuple(
         (name, hasattr(source, name))
         for name in kind.__struct_fields__
@@ -217,7 +219,7 @@ LENGTH_SHOWN = 255
 _Kind: TypeAlias = Callable[[object], object]
 
 
-def alike(one: object, other: object) -> bool:
+def strictly_equal(one: object, other: object) -> bool:
     """Return whether two values match in value and type, as a headers exchange requires."""
     return _same(one, other, _type)
 
@@ -247,36 +249,36 @@ def _type_or_number(value: object) -> object:
     return int if type(value) is float else _type(value)
 
 
-def shown(table: Mapping[str, object] | None) -> dict[str, Any]:
+def displayable_table(table: Mapping[str, object] | None) -> dict[str, Any]:
     """Return a JSON-compatible copy of a table, for display.
 
     Long values are truncated, and values that JSON cannot represent are replaced by a description
     of their type.
     """
-    return {key: _shown(value, NESTING_SHOWN) for key, value in (table or {}).items()}
+    return {key: _displayable(value, NESTING_SHOWN) for key, value in (table or {}).items()}
 
 
-def _shown(value: object, levels: int) -> object:
+def _displayable(value: object, levels: int) -> object:
     if value is None or type(value) in (bool, int, float):
         return value
     if isinstance(value, str):
         return value if len(value) <= LENGTH_SHOWN else f"{value[:LENGTH_SHOWN]}..."
     if levels and isinstance(value, list | tuple):
-        return [_shown(each, levels - 1) for each in value[:LENGTH_SHOWN]]
+        return [_displayable(each, levels - 1) for each in value[:LENGTH_SHOWN]]
     if levels and isinstance(value, dict):
         pairs = list(value.items())[:LENGTH_SHOWN]
-        return {str(_shown(key, 0)): _shown(each, levels - 1) for key, each in pairs}
+        return {str(_displayable(key, 0)): _displayable(each, levels - 1) for key, each in pairs}
     if isinstance(value, datetime):
         return value.isoformat()
-    return f"({word_for(value)})"
+    return f"({describe_type(value)})"
 
 
-def word_for(value: object) -> str:
+def describe_type(value: object) -> str:
     """Describe a value's type for an error message, identically on every replica."""
-    return _WORDS.get(type(value), "something else")
+    return _TYPE_DESCRIPTIONS.get(type(value), "something else")
 
 
-_WORDS: Mapping[type[object], str] = {
+_TYPE_DESCRIPTIONS: Mapping[type[object], str] = {
     type(None): "nothing",
     bool: "true or false",
     int: "a whole number",

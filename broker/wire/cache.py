@@ -77,7 +77,7 @@ class CopyEvent(IntEnum):
     FENCED = 13  #: the lease expired, and the directory revoked ownership
 
 
-class Act(IntEnum):
+class CopyAction(IntEnum):
     """The action that a session takes in response to an event."""
 
     NOTHING = 0
@@ -96,15 +96,18 @@ class Step(NamedTuple):
     """A transition of a copy: its next state and the session's action."""
 
     to: Copy
-    act: Act = Act.NOTHING
+    act: CopyAction = CopyAction.NOTHING
 
 
 def _steps() -> dict[tuple[Copy, CopyEvent], Step]:
-    c, e, a = Copy, CopyEvent, Act
+    c, e, a = Copy, CopyEvent, CopyAction
     steps: dict[tuple[Copy, CopyEvent], Step] = {}
 
     def put(
-        states: tuple[Copy, ...], event: CopyEvent, to: Copy | None, act: Act = Act.NOTHING
+        states: tuple[Copy, ...],
+        event: CopyEvent,
+        to: Copy | None,
+        act: CopyAction = CopyAction.NOTHING,
     ) -> None:
         """Add a transition from each of `states`. If `to` is None, the state is unchanged."""
         for state in states:
@@ -152,7 +155,7 @@ def _steps() -> dict[tuple[Copy, CopyEvent], Step]:
 
 STEPS = _steps()
 
-READABLE: Final = tuple(copy for copy in Copy if STEPS[copy, CopyEvent.READ].act is Act.HIT)
+READABLE: Final = tuple(copy for copy in Copy if STEPS[copy, CopyEvent.READ].act is CopyAction.HIT)
 """States in which a copy can be read locally."""
 
 
@@ -520,7 +523,7 @@ class CountCaches(OnCache, frozen=True, tag=83):
 class TellCopies(ClientOperation, frozen=True, tag=84):
     """Report the session's cache statistics since its last report. Confirmed.
 
-    `counts` is keyed by the names in `TOLD`. Other names are ignored.
+    `counts` is keyed by the names in `CLIENT_COUNTERS`. Other names are ignored.
     """
 
     counts: dict[str, int]
@@ -533,26 +536,28 @@ class TellCopies(ClientOperation, frozen=True, tag=84):
 #     Inspect     -> all nodes                         -> a `DirectoryView` for each node
 
 
-def gone(event: CopyEvent) -> str:
+def drop_counter_name(event: CopyEvent) -> str:
     """Return the name of the counter for copies that were dropped because of `event`."""
     return f"gone.{event.name.lower()}"
 
 
-def stepped(was: Copy, state: Copy) -> str:
+def transition_counter_name(was: Copy, state: Copy) -> str:
     """Return the name of the counter for a transition between two copy states."""
     return f"steps.{was.name.lower()}>{state.name.lower()}"
 
 
-TOLD: Final = (
+CLIENT_COUNTERS: Final = (
     "hits",  # reads served from local memory
     "misses",  # keys requested from the directory
     "lost",  # local changes that never reached the directory
     *dict.fromkeys(
-        gone(event)
+        drop_counter_name(event)
         for (was, event), step in STEPS.items()
         if was in READABLE and step.to not in READABLE
     ),
-    *dict.fromkeys(stepped(was, step.to) for (was, _), step in STEPS.items() if was != step.to),
+    *dict.fromkeys(
+        transition_counter_name(was, step.to) for (was, _), step in STEPS.items() if was != step.to
+    ),
 )
 """Names of the cache counters that clients report, because nodes cannot observe these events."""
 
@@ -623,7 +628,7 @@ class DirectoryView(msgspec.Struct, frozen=True, kw_only=True):
     copies: int = 0  #: copies currently tracked
     sharers: list[int] = []  #: sessions that have those copies
     clients: dict[str, int] = {}
-    """Counters reported by this node's clients, keyed by the names in `TOLD`."""
+    """Counters reported by this node's clients, keyed by the names in `CLIENT_COUNTERS`."""
 
 
 _CopyOperation: TypeAlias = JoinCache | RenewCache | LeaveCache | SeeInvalidated | TellCopies

@@ -87,7 +87,7 @@ class QueueUnused(NamedTuple):
     queue: int
 
 
-class TransferBegun(NamedTuple):
+class TransferStarted(NamedTuple):
     """A message must be published to other queues; see `QueueMachine.pending_transfers`."""
 
     number: int
@@ -113,7 +113,7 @@ class ValueStored(NamedTuple):
     number: int | None  #: a counter's value; None: a regular value, read from the log by `id`
 
 
-class LockTold(NamedTuple):
+class LockNotification(NamedTuple):
     """Notify a client that its wait for a lock ended or that it lost a lock."""
 
     session: int
@@ -168,9 +168,9 @@ class AccessChanged(NamedTuple):
 
 
 _Answer: TypeAlias = Confirm | Reply | Refuse | Misrouted
-_MessageEffect: TypeAlias = Deliver | MessageFetched | TransferBegun | ConsumerEnded
+_MessageEffect: TypeAlias = Deliver | MessageFetched | TransferStarted | ConsumerEnded
 _QueueEffect: TypeAlias = QueueUnused | QueueExpired | Retired
-_ServiceEffect: TypeAlias = ValueStored | LockTold
+_ServiceEffect: TypeAlias = ValueStored | LockNotification
 _SessionEffect: TypeAlias = SessionMoved | SessionRefused | SessionGone
 _MetadataEffect: TypeAlias = _SessionEffect | QueueGone | TopologyChanged | AccessChanged
 Effect: TypeAlias = _Answer | _MessageEffect | _QueueEffect | _ServiceEffect | _MetadataEffect

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from broker.wire.task_ends import FOLLOWERS_MAX, Follower, index_of, name_of
+from broker.wire.task_ends import FOLLOWERS_MAX, Follower, sanitize_group_index, sanitize_name
 
-ENDS: Final = 3
+EDGE_SIGNATURES: Final = 3
 """Number of signatures examined at each end of a long list."""
 DEPTH_MAX: Final = 8
 FOUND_MAX: Final = 64
@@ -31,51 +31,57 @@ def followers_in(links: Any, group_id: str) -> tuple[Follower, ...]:
     if not isinstance(links, dict) or not (links.get("chain") or links.get("chord")):
         return ()  # the common case
     found: dict[str, Follower] = {}
-    for each in islice(_linked(links, group_id, 0), FOUND_MAX):
+    for each in islice(_linked_followers(links, group_id, 0), FOUND_MAX):
         found.setdefault(each.task_id, each)
     listed, half = tuple(found.values()), FOLLOWERS_MAX // 2
     return listed if len(listed) <= FOLLOWERS_MAX else listed[:half] + listed[-half:]
 
 
-def _linked(links: dict[str, Any], group_id: str, depth: int) -> Iterator[Follower]:
-    for signature in reversed(_ends(links.get("chain"))):  # Celery stores a chain in reverse order
-        yield from _signed(signature, "", depth + 1)
-    yield from _signed(links.get("chord"), group_id, depth + 1)
+def _linked_followers(links: dict[str, Any], group_id: str, depth: int) -> Iterator[Follower]:
+    for signature in reversed(
+        _first_and_last(links.get("chain"))
+    ):  # Celery stores a chain in reverse order
+        yield from _signature_followers(signature, "", depth + 1)
+    yield from _signature_followers(links.get("chord"), group_id, depth + 1)
 
 
-def _signed(signature: Any, header_id: str, depth: int) -> Iterator[Follower]:
+def _signature_followers(signature: Any, header_id: str, depth: int) -> Iterator[Follower]:
     """Yield the tasks in a signature. `header_id` is set if the signature is a chord body."""
     if not isinstance(signature, dict) or depth > DEPTH_MAX:
         return
-    options, inner = _table(signature.get("options")), _table(signature.get("kwargs"))
-    id, group_id = name_of(options.get("task_id")), name_of(options.get("group_id"))
+    options, inner = _as_dict(signature.get("options")), _as_dict(signature.get("kwargs"))
+    id, group_id = sanitize_name(options.get("task_id")), sanitize_name(options.get("group_id"))
     kind = signature.get("subtask_type")
     if kind == "chain":
-        for at, step in enumerate(_ends(inner.get("tasks"))):
-            yield from _signed(step, "" if at else header_id, depth + 1)
+        for at, step in enumerate(_first_and_last(inner.get("tasks"))):
+            yield from _signature_followers(step, "" if at else header_id, depth + 1)
     elif kind == "chord":
-        yield from _signed(inner.get("body"), _header_of(inner.get("header")), depth + 1)
+        yield from _signature_followers(
+            inner.get("body"), _header_of(inner.get("header")), depth + 1
+        )
     elif id:
-        index = index_of(options.get("group_index"))
-        yield Follower(id, name_of(signature.get("task")), header_id, group_id, index)
-    yield from _linked(options, group_id, depth)
+        index = sanitize_group_index(options.get("group_index"))
+        yield Follower(id, sanitize_name(signature.get("task")), header_id, group_id, index)
+    yield from _linked_followers(options, group_id, depth)
 
 
 def _header_of(header: Any) -> str:
     """Return the id of a chord's header, which is a group or a list of its tasks."""
     if isinstance(header, dict):
-        return name_of(_table(header.get("options")).get("task_id"))
-    tasks = _ends(header)
-    return name_of(_table(_table(tasks[0]).get("options")).get("group_id")) if tasks else ""
+        return sanitize_name(_as_dict(header.get("options")).get("task_id"))
+    tasks = _first_and_last(header)
+    return (
+        sanitize_name(_as_dict(_as_dict(tasks[0]).get("options")).get("group_id")) if tasks else ""
+    )
 
 
-def _ends(signatures: Any) -> Sequence[Any]:
+def _first_and_last(signatures: Any) -> Sequence[Any]:
     if not isinstance(signatures, list | tuple):
         return ()
-    if len(signatures) <= 2 * ENDS:
+    if len(signatures) <= 2 * EDGE_SIGNATURES:
         return signatures
-    return [*signatures[:ENDS], *signatures[-ENDS:]]
+    return [*signatures[:EDGE_SIGNATURES], *signatures[-EDGE_SIGNATURES:]]
 
 
-def _table(value: Any) -> dict[str, Any]:
+def _as_dict(value: Any) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.wire.base import word_for
+from broker.wire.base import describe_type
 
 RUNNING_MAX: Final = 1_000_000
 STARTS_MAX: Final = 1_000_000
@@ -88,7 +88,7 @@ def rate_of(value: object) -> Rate | str:
     """Parse a rate. Return an error message if the value is invalid."""
     hint = "must be a rate such as 50/s, 60/m, 1000/h or 1/5s"
     if type(value) is not int and type(value) is not str:
-        return f"{hint}, not {word_for(value)}"
+        return f"{hint}, not {describe_type(value)}"
     found = _RATE.fullmatch(str(value).strip())
     unit = None if found is None else _UNIT_NAMES.get(found[3] or "s")
     if found is None or unit is None:
@@ -101,27 +101,27 @@ def rate_of(value: object) -> Rate | str:
     return rate
 
 
-def _value(name: str, value: object) -> int | Rate | str:
+def _parse_limit(name: str, value: object) -> int | Rate | str:
     """Convert a setting to its `KeyLimits` value, or return an error message."""
     if name not in KEY_NUMBERS:
         return rate_of(value)
     least, most = KEY_NUMBERS[name]
     if type(value) is not int:
         unit = " of milliseconds" if name == "rate-margin" else ""
-        return f"must be a whole number{unit}, not {word_for(value)}"
+        return f"must be a whole number{unit}, not {describe_type(value)}"
     return value if least <= value <= most else f"must be between {least} and {most}, not {value}"
 
 
-def named_limits(table: Mapping[str, object] | None, prefix: str = "") -> dict[str, object]:
+def extract_limits(table: Mapping[str, object] | None, prefix: str = "") -> dict[str, object]:
     """Extract the limit settings from a policy, or with the prefix `x-` from queue arguments."""
     table = table or {}
     return {name: table[prefix + name] for name in KEY_SETTINGS if prefix + name in table}
 
 
-def limits_fault(table: Mapping[str, object] | None, prefix: str = "") -> str:
+def limits_error(table: Mapping[str, object] | None, prefix: str = "") -> str:
     """Return an error message for the first invalid limit in `table`, or "" if all are valid."""
-    for name, value in named_limits(table, prefix).items():
-        if isinstance(fault := _value(name, value), str):
+    for name, value in extract_limits(table, prefix).items():
+        if isinstance(fault := _parse_limit(name, value), str):
             return f"{'argument' if prefix else 'setting'} '{prefix}{name}' {fault}"
     return ""
 
@@ -131,8 +131,8 @@ def limits_of(
 ) -> KeyLimits | None:
     """Combine a queue's arguments and policy into its limits. Return None if none are set."""
     values: dict[str, Any] = {}
-    for name, given in (*named_limits(arguments, "x-").items(), *named_limits(policy).items()):
-        field, value = name.replace("-", "_"), _value(name, given)
+    for name, given in (*extract_limits(arguments, "x-").items(), *extract_limits(policy).items()):
+        field, value = name.replace("-", "_"), _parse_limit(name, given)
         if isinstance(value, str):
             continue
         before = values.get(field)
@@ -145,7 +145,7 @@ def limits_of(
     return KeyLimits(**values) if values else None
 
 
-def described_limits(limits: KeyLimits | None) -> dict[str, int | str]:
+def limits_as_settings(limits: KeyLimits | None) -> dict[str, int | str]:
     """Return the limits that are set, in the format of policy settings."""
     values = zip(KEY_SETTINGS, msgspec.structs.astuple(limits or NO_LIMITS), strict=True)
     return {

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.wire.base import ClientCommand, ClientOperation, word_for
+from broker.wire.base import ClientCommand, ClientOperation, describe_type
 from broker.wire.key_limits import Rate
 
 KEY: Final = "x-key"
@@ -33,7 +33,7 @@ KEYS_PER_QUEUE_MAX: Final = 200_000
 """Maximum number of fairness keys per queue. A checkpoint serializes them all in one step."""
 WEIGHT_MAX: Final = 1000
 HOLD_MS_MAX: Final = 31 * 86_400_000
-LARGEST: Final = 20
+TOP_KEYS: Final = 20
 """Number of fairness keys per queue that appear in the status and the metrics."""
 KEYS_LISTED_MAX: Final = 1000
 """Maximum number of fairness keys in one response."""
@@ -42,7 +42,7 @@ KEYS: Final = "keys"
 """Query kind of `KeysQuestion`."""
 
 
-def key_fault(value: object) -> str:
+def key_error(value: object) -> str:
     """Return why a value is not a valid fairness key, or "" if it is valid.
 
     An integer is equivalent to its decimal string.
@@ -50,7 +50,7 @@ def key_fault(value: object) -> str:
     if type(value) is int:
         return ""
     if type(value) is not str:
-        return f"must be a string or a whole number, not {word_for(value)}"
+        return f"must be a string or a whole number, not {describe_type(value)}"
     size = len(value.encode(errors="replace"))
     return "" if size <= KEY_BYTES_MAX else f"has {size} bytes; {KEY_BYTES_MAX} are allowed"
 
@@ -108,7 +108,7 @@ class KeySettings(msgspec.Struct, frozen=True, array_like=True):
     rate: Rate | None = None
 
 
-USUAL: Final = KeySettings()
+DEFAULT_KEY_SETTINGS: Final = KeySettings()
 
 
 class SetKey(ClientOperation, frozen=True, tag=112):
@@ -145,7 +145,7 @@ class ListKeys(ClientOperation, frozen=True, tag=114):
     """List a queue's fairness keys with the most ready messages. Reply: a `KeysView`."""
 
     queue: str
-    limit: int = LARGEST
+    limit: int = TOP_KEYS
     key: str | None = None  #: list only this key
 
 

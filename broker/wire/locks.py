@@ -63,7 +63,7 @@ class CycleMember(NamedTuple):
 Cycle: TypeAlias = tuple[CycleMember, ...]
 """The participants in a deadlock.
 
-A very long cycle is truncated to its first members and its last member; see `deadlocks.cycle_of`.
+A very long cycle is truncated to its first members and its last member; see `deadlocks.cycle_report`.
 """
 
 
@@ -304,7 +304,7 @@ WAITS: Final = "locks.waits"
 LOCKS_MAX: Final = 1000
 """Maximum number of locks on a page."""
 
-LOCKS_LOOKED_MAX: Final = 5000
+LOCKS_SCANNED_MAX: Final = 5000
 """Maximum number of locks that a shard scans for one page, including locks that are filtered
 out.
 """
@@ -464,8 +464,8 @@ class WaitsQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 _LeaseOperation: TypeAlias = OpenLease | CloseLease | RenewLeases
 _RequestOperation: TypeAlias = AcquireLock | ConvertLock | ReleaseLock | CancelLock | AskLocks
-_PeopleOperation: TypeAlias = BreakLock | ListLocks | ShowLock | ListWaits
-LocksOperation: TypeAlias = _LeaseOperation | _RequestOperation | _PeopleOperation
+_AdminOperation: TypeAlias = BreakLock | ListLocks | ShowLock | ListWaits
+LocksOperation: TypeAlias = _LeaseOperation | _RequestOperation | _AdminOperation
 LockOperation: TypeAlias = (
     LeaseOpen | LeaseClose | LockAcquire | LockConvert | LockRelease | LockCancel | LockBreak
 )

@@ -17,7 +17,7 @@ _STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"', re.DOTALL)
 _BRACKET: Final = re.compile(rb"[\[\]{}]")
 
 
-def refuse_deep(value: object) -> None:
+def check_nesting(value: object) -> None:
     """Raise `RecursionError` if a value is nested more than `LEVELS_MAX` levels deep."""
     level = [value]
     for _ in range(LEVELS_MAX):
@@ -33,7 +33,7 @@ def refuse_deep(value: object) -> None:
     raise RecursionError(f"nested more than {LEVELS_MAX} levels deep")
 
 
-def refuse_deep_json(text: bytes) -> None:
+def check_json_nesting(text: bytes) -> None:
     """Raise `RecursionError` if encoded JSON is nested more than `LEVELS_MAX` levels deep."""
     if text.count(b"[") + text.count(b"{") <= LEVELS_MAX:
         return

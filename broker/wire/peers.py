@@ -119,21 +119,21 @@ class Lost(Record, frozen=True, tag=9):
     """Reports that frames from the receiver did not reach the sender."""
 
 
-class Ask(Record, frozen=True, tag=10):
+class PeerRequest(Record, frozen=True, tag=10):
     """A read-only request for a peer's view of the cluster."""
 
     number: int
     what: str
 
 
-class Told(Record, frozen=True, tag=11):
-    """The response to `Ask`, as plain data."""
+class PeerResponse(Record, frozen=True, tag=11):
+    """The response to `PeerRequest`, as plain data."""
 
     number: int
     value: Any
 
 
-class OfGroup(Record, frozen=True):
+class GroupRecord(Record, frozen=True):
     """Base class of the records about the state of a Raft group after an entry."""
 
     group: int
@@ -141,13 +141,13 @@ class OfGroup(Record, frozen=True):
     index: int
 
 
-class PullBodies(OfGroup, frozen=True, tag=12):
+class PullBodies(GroupRecord, frozen=True, tag=12):
     """Request the message bodies with ids above `after`, up to the entry at `index`."""
 
     after: int
 
 
-class Bodies(OfGroup, frozen=True, tag=13):
+class Bodies(GroupRecord, frozen=True, tag=13):
     """The response to `PullBodies`: all live bodies with ids above `after` and up to `to`.
 
     `index` and `after` are copied from the request.
@@ -158,13 +158,13 @@ class Bodies(OfGroup, frozen=True, tag=13):
     bodies: list[tuple[int, bytes]]  #: (message id, its encoded `Enqueue`), ids ascending
 
 
-class PullState(OfGroup, frozen=True, tag=14):
+class PullState(GroupRecord, frozen=True, tag=14):
     """Request a chunk of the receiver's checkpoint at `index`."""
 
     number: int
 
 
-class State(OfGroup, frozen=True, tag=15):
+class State(GroupRecord, frozen=True, tag=15):
     """The response to `PullState`: chunk `number` of the checkpoint at `index`.
 
     If `index` differs from the request, it identifies the sender's current checkpoint (0 if there
@@ -178,7 +178,7 @@ class State(OfGroup, frozen=True, tag=15):
     data: bytes
 
 
-class StateHash(OfGroup, frozen=True, tag=20):
+class StateHash(GroupRecord, frozen=True, tag=20):
     """The hash of the sender's replica state after an entry."""
 
     format: int  #: hash format; hashes in different formats are not compared
@@ -291,7 +291,9 @@ _ClientRecord: TypeAlias = (
     | Answered
     | TransferAnswers
 )
-_NodeRecord: TypeAlias = Leads | Lost | Ask | Told | Groups | Change | Changed | Dismissed | Detour
+_NodeRecord: TypeAlias = (
+    Leads | Lost | PeerRequest | PeerResponse | Groups | Change | Changed | Dismissed | Detour
+)
 _CopyRecord: TypeAlias = PullBodies | Bodies | PullState | State | StateHash | EntryPull | EntryPart
 AnyRecord: TypeAlias = RaftRecord | Forward | _ClientRecord | _NodeRecord | _CopyRecord
 

@@ -42,30 +42,30 @@ class Query(NamedTuple):
     data: bytes  #: msgpack
 
 
-def ask(place: Place, kind: str, question: msgspec.Struct) -> Query:
+def make_query(place: Place, kind: str, question: msgspec.Struct) -> Query:
     """Encode `question` as a query for `place`."""
     return Query(place, kind, msgspec.msgpack.encode(question))
 
 
-FEW: Final = 4
+BULK_THRESHOLD: Final = 4
 KEYS_PER_QUESTION: Final = 256
 
 
-def many(kind: str) -> str:
+def bulk_kind(kind: str) -> str:
     """Return the bulk variant of a query kind.
 
-    Bulk queries have more than `FEW` keys and use more of a loop iteration's budget.
+    Bulk queries have more than `BULK_THRESHOLD` keys and use more of a loop iteration's budget.
     """
     what, _, verb = kind.partition(".")
     return f"{what}s.{verb}"
 
 
-def sized(kind: str, count: int) -> str:
+def kind_for_count(kind: str, count: int) -> str:
     """Return the regular or the bulk variant of a query kind, depending on the key count."""
-    return kind if count <= FEW else many(kind)
+    return kind if count <= BULK_THRESHOLD else bulk_kind(kind)
 
 
-def spread(shards: Iterable[int]) -> list[tuple[int, list[int]]]:
+def group_keys_by_shard(shards: Iterable[int]) -> list[tuple[int, list[int]]]:
     """Group keys into per-shard queries, and return (shard, key indexes) for each query.
 
     `shards` gives the shard of each key, in key order.
@@ -84,7 +84,7 @@ Bounds: TypeAlias = tuple[tuple[str, int, int], ...]
 """(field, minimum, maximum) for each numeric field."""
 
 
-def number_fault(operation: Operation, bounds: Bounds) -> str:
+def range_error(operation: Operation, bounds: Bounds) -> str:
     """Return an error message for the first out-of-range field of an operation, or "".
 
     Missing and non-integer fields are skipped.
@@ -108,7 +108,7 @@ class OperationRefused(Exception):
         return RefusedAnswer(seq, self.code, str(self))
 
 
-def refuse_if(fault: str) -> None:
+def reject_if(fault: str) -> None:
     """Reject the operation with INVALID_ARGUMENT unless the error message `fault` is empty."""
     if fault:
         raise OperationRefused(Code.INVALID_ARGUMENT, fault)
@@ -140,7 +140,7 @@ class Stale(NamedTuple):
 STALE: Final = Stale()
 
 
-class Unneeded(NamedTuple):
+class SkippableSend(NamedTuple):
     """A command that is skipped if the latest topology confirms that it would change nothing."""
 
     send: Send
@@ -160,12 +160,12 @@ client.
 """
 
 
-def used_twice(seq: int) -> OperationRefused:
+def reused_seq_error(seq: int) -> OperationRefused:
     """Return the error for a seq that a shard has already recorded for a different operation."""
     return OperationRefused(Code.NOT_ALLOWED, f"seq {seq} was used for another operation")
 
 
-Plan: TypeAlias = list[Send] | Saga | Query | Attempt | Gather | AnyAnswer | Stale | Unneeded
+Plan: TypeAlias = list[Send] | Saga | Query | Attempt | Gather | AnyAnswer | Stale | SkippableSend
 
 
 @dataclass(frozen=True, slots=True)

@@ -118,7 +118,7 @@ class MessageDelivery(Answer, frozen=True, tag=6):
     ending: int = 0  #: an `Ending` (`revoked` is then also set); 0: run the task
     may_begin: bool = False  #: all nodes support `Outcome.BEGUN`
     sent_ms: int = 0  #: Unix time of the publish; 0: not a task, or the node is too old
-    detail: str = ""  #: detail of the ending; see `why_ended`
+    detail: str = ""  #: detail of the ending; see `removal_reason`
     may_hold: bool = False  #: all nodes support `HoldMessage`
     is_counted: bool = False  #: rate limited, so the consumer must send `StartMessage`
 
@@ -231,7 +231,7 @@ REMOVED: Final = int(Ending.EXPIRED)
 DEAD_LETTER: Final = "dead letter"
 """The `Ending` detail for a message that was dead-lettered to other queues."""
 
-_WHY: Final[Mapping[int, str]] = {
+_REMOVAL_REASONS: Final[Mapping[int, str]] = {
     Ending.EXPIRED: "expired",
     Ending.DROPPED: "dropped by a full queue",
     Ending.PURGED: "purged",
@@ -241,7 +241,7 @@ _WHY: Final[Mapping[int, str]] = {
 }
 
 
-def why_ended(ending: int, detail: str) -> str:
+def removal_reason(ending: int, detail: str) -> str:
     """Return a human-readable reason for the removal of a message.
 
     `detail` names who removed it, if known. For a merged call, it is the id of the task that runs
@@ -249,7 +249,7 @@ def why_ended(ending: int, detail: str) -> str:
     """
     if ending == Ending.MERGED:
         return f"merged into {detail}"
-    why = _WHY.get(ending, "removed")
+    why = _REMOVAL_REASONS.get(ending, "removed")
     if detail == DEAD_LETTER:
         return f"{why}, and kept as a dead letter"
     return f"{why} by {detail}" if detail else why
@@ -598,7 +598,7 @@ class MessageState(str, Enum):
 
 
 STATES: Final = tuple(state.value for state in MessageState)
-STATE_TEXTS: Final = {"checked_out": "checked out", "parked": "dead"}
+STATE_TEXTS: Final = {"checked_out": "in flight", "parked": "dead"}
 """Display names of the states whose name differs from their value."""
 
 
@@ -662,13 +662,13 @@ COUNT: Final = "count"
 LIMIT_MAX: Final = 1000
 """Maximum number of messages on a page."""
 
-LOOKED_MAX: Final = 1000
+SCANNED_MAX: Final = 1000
 """Maximum number of messages scanned for one page, including messages that are filtered out."""
 
 PREVIEW_MAX: Final = 65_536
 """Maximum number of characters in a body preview."""
 
-CHOSEN_MAX: Final = 10_000
+SELECTED_MAX: Final = 10_000
 """Maximum number of messages that one operation removes, wakes or moves."""
 
 TASKS_MAX: Final = 64

@@ -44,8 +44,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from broker.wire.base import word_for
-from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, described_limits
+from broker.wire.base import describe_type
+from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, limits_as_settings
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
 
 PRIORITY_MAX = 9
@@ -177,32 +177,32 @@ def settings_of(
     for name, rule in RULES.items():
         argument = f"x-{name}"
         if rule.in_arguments and argument in arguments:
-            if fault := _fault(rule, arguments[argument]):
+            if fault := _rule_error(rule, arguments[argument]):
                 return f"argument '{argument}' {fault}"
-            values[rule.field] = _value(rule, arguments[argument])
+            values[rule.field] = _convert_value(rule, arguments[argument])
     if "dead_key" in values and "dead_exchange" not in values:
         return "argument 'x-dead-letter-routing-key' needs 'x-dead-letter-exchange' beside it"
     for name, setting in (policy or {}).items():
-        if fault := setting_fault(name, setting):
+        if fault := setting_error(name, setting):
             return fault
         rule = RULES[name]
-        value = _value(rule, setting)
+        value = _convert_value(rule, setting)
         if rule.field not in values or (rule.smaller and value < values[rule.field]):
             values[rule.field] = value
     return QueueSettings(**values)
 
 
-def described(settings: QueueSettings) -> dict[str, int | str | bool]:
+def settings_as_arguments(settings: QueueSettings) -> dict[str, int | str | bool]:
     """Return the settings that differ from the defaults, by argument name without `x-`."""
     told: dict[str, int | str | bool] = {}
     for name, rule in RULES.items():
         value = getattr(settings, rule.field)
         if value != getattr(_DEFAULTS, rule.field):
             told[name] = _OVERFLOW_NAMES[value] if rule.field == "overflow" else value
-    return told if settings.limits is None else {**told, **described_limits(settings.limits)}
+    return told if settings.limits is None else {**told, **limits_as_settings(settings.limits)}
 
 
-def setting_fault(name: str, value: object) -> str:
+def setting_error(name: str, value: object) -> str:
     """Return an error message for an invalid queue policy setting, or "" if it is valid."""
     rule = RULES.get(name)
     if rule is None or not rule.in_policies:
@@ -212,11 +212,11 @@ def setting_fault(name: str, value: object) -> str:
         )
         shown = name[:NAME_SHOWN]
         return f"setting '{shown}' is none that a policy can give a queue, which are {known}"
-    fault = _fault(rule, value)
+    fault = _rule_error(rule, value)
     return fault and f"setting '{name}' {fault}"
 
 
-def unknown_setting(settings: Iterable[str]) -> str:
+def unknown_setting_error(settings: Iterable[str]) -> str:
     """Return an error message for the first unknown queue policy setting, or "".
 
     Routers run this check before the command reaches the log, so the message may list the settings
@@ -231,25 +231,25 @@ def unknown_setting(settings: Iterable[str]) -> str:
     return ""
 
 
-def _fault(rule: _Rule, value: object) -> str:
+def _rule_error(rule: _Rule, value: object) -> str:
     """Return an error message if `value` violates `rule`, or "" if it is valid."""
     values = rule.values
     if isinstance(values, _Number):
         if type(value) is not int:
-            return f"must be a whole number{values.unit}, not {word_for(value)}"
+            return f"must be a whole number{values.unit}, not {describe_type(value)}"
         if value < values.least:
             return f"must be at least {values.least}, not {value}"
         return f"must be at most {values.most}, not {value}" if value > values.most else ""
     if values is bool:
-        return "" if type(value) is bool else f"must be true or false, not {word_for(value)}"
+        return "" if type(value) is bool else f"must be true or false, not {describe_type(value)}"
     if type(value) is not str:
-        return f"must be a string, not {word_for(value)}"
+        return f"must be a string, not {describe_type(value)}"
     if isinstance(values, type) or value in values:
         return ""
     return f"must be one of {', '.join(values)}"
 
 
-def _value(rule: _Rule, value: object) -> object:
+def _convert_value(rule: _Rule, value: object) -> object:
     """Convert a valid value to its representation in `QueueSettings`."""
     if rule.field == "overflow":
         return int(OVERFLOWS[str(value)])
@@ -271,18 +271,18 @@ _NUMBERS: Mapping[str, int] = {
 """Maximum value of each numeric option."""
 
 
-def options_fault(options: Mapping[str, object], name_bytes_max: int) -> str:
+def options_error(options: Mapping[str, object], name_bytes_max: int) -> str:
     """Return an error message for the first invalid message option, or "" if all are valid."""
     for name, value in options.items():
         most = _NUMBERS.get(name)
         if most is not None:
             if type(value) is not int:
-                return f"option '{name}' must be a whole number, not {word_for(value)}"
+                return f"option '{name}' must be a whole number, not {describe_type(value)}"
             if not 0 <= value <= most:
                 return f"option '{name}' {value} is not between 0 and {most}"
         elif name == "dedup_id":
             if type(value) is not str:
-                return f"option 'dedup_id' must be a string, not {word_for(value)}"
+                return f"option 'dedup_id' must be a string, not {describe_type(value)}"
             length = len(value.encode())
             if not 1 <= length <= name_bytes_max:
                 bounds = f"1 to {name_bytes_max} are allowed (name_bytes_max)"

@@ -17,7 +17,7 @@ from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge, Usage
 from broker.wire.tasks import Deploy, GoneWorker
 
-LATELY_MS: Final = 300_000
+RECENT_MS: Final = 300_000
 """Length of the "recent" window in `TaskStatus`, accurate to a minute."""
 FAILING_SHARE: Final = 10
 """A task counts as failing if at least one in this many runs fails."""
@@ -119,7 +119,7 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     def pause_text(self) -> str:
         """A phrase that states since when and by whom the queue is paused, if known."""
         since = (
-            "" if self.paused_since_ms is None else f" since {moment_text(self.paused_since_ms)}"
+            "" if self.paused_since_ms is None else f" since {timestamp_text(self.paused_since_ms)}"
         )
         return since + (f" by {self.paused_by}" if self.paused_by else "")
 
@@ -382,7 +382,7 @@ def age_text(seconds: float | None) -> str:
     return f"{int(seconds)}s"
 
 
-def moment_text(unix_ms: int) -> str:
+def timestamp_text(unix_ms: int) -> str:
     """Format a Unix time in UTC, or as a number if it is outside the calendar's range."""
     try:
         time = datetime.fromtimestamp(unix_ms / 1000, timezone.utc)

@@ -79,7 +79,7 @@ def bucket_of(duration: int) -> int:
     return duration if shift <= 0 else (shift << 2) + (duration >> shift)
 
 
-def middle_of(bucket: int) -> float:
+def bucket_midpoint(bucket: int) -> float:
     """Return the duration at the midpoint of a histogram bucket."""
     if bucket < 8:
         return bucket
@@ -93,7 +93,7 @@ def quantile(buckets: Mapping[int, int], share: float) -> float | None:
     for bucket in sorted(buckets):
         left -= buckets[bucket]
         if left <= 0:
-            return middle_of(bucket)
+            return bucket_midpoint(bucket)
     return None
 
 

@@ -125,7 +125,7 @@ def outcome_of(end: TaskEnd) -> str:
 encode_end: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(TaskEnd).decode
 END_BYTES_MAX: Final = 128 << 10
-LATER_BYTES_MAX: Final = 512
+UNKNOWN_FIELDS_BYTES_MAX: Final = 512
 """Maximum size of the fields that only a later version understands. This bounds their nesting
 depth: the depth at which a decoder fails depends on the Python version and the call stack, and all
 replicas must reach the same result.
@@ -140,12 +140,15 @@ def decode_end(data: bytes) -> TaskEnd | None:
         record = _decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
-    if len(data) > LATER_BYTES_MAX and len(data) - len(encode_end(record)) > LATER_BYTES_MAX:
+    if (
+        len(data) > UNKNOWN_FIELDS_BYTES_MAX
+        and len(data) - len(encode_end(record)) > UNKNOWN_FIELDS_BYTES_MAX
+    ):
         return None
     return record
 
 
-def end_of(
+def build_run_record(
     headers: Mapping[str, Any],
     state: EndState,
     sent_ms: int,
@@ -155,15 +158,15 @@ def end_of(
 ) -> TaskEnd:
     """Build a run record, without error details, from unvalidated Celery message headers."""
     get = headers.get
-    id, root_id, retries = name_of(get("id")), get("root_id"), get("retries")
-    name, shadow = name_of(get("task")), get("shadow")
+    id, root_id, retries = sanitize_name(get("id")), get("root_id"), get("retries")
+    name, shadow = sanitize_name(get("task")), get("shadow")
     arguments = _arguments(get("argsrepr"), get("kwargsrepr"))
     if shadow and name == DJANGO_RUNNER:
-        name = name_of(shadow)
+        name = sanitize_name(shadow)
     elif shadow and shadow != name:
         # A shadow often differs for each call, so it cannot be the name that statistics group by.
-        label = f" [{name_of(shadow)}]"
-        arguments = (cut(arguments, ARGUMENTS_MAX - len(label)) + label).lstrip()
+        label = f" [{sanitize_name(shadow)}]"
+        arguments = (truncate_text(arguments, ARGUMENTS_MAX - len(label)) + label).lstrip()
     return TaskEnd(
         name,
         id,
@@ -171,23 +174,23 @@ def end_of(
         ran_us,
         waited_ms,
         sent_ms,
-        name_of(worker),
+        sanitize_name(worker),
         arguments,
         retries if type(retries) is int and 0 <= retries <= 1 << 53 else 0,
-        name_of(get("parent_id")),
-        "" if root_id == id else name_of(root_id),
-        name_of(get("group")),
-        name_of(get("x-key")),
-        group_index=index_of(get("group_index")),
+        sanitize_name(get("parent_id")),
+        "" if root_id == id else sanitize_name(root_id),
+        sanitize_name(get("group")),
+        sanitize_name(get("x-key")),
+        group_index=sanitize_group_index(get("group_index")),
     )
 
 
-def index_of(value: object) -> int:
+def sanitize_group_index(value: object) -> int:
     """Convert an unvalidated value to a group index, or to `UNKNOWN` if it is invalid."""
     return value if type(value) is int and 0 <= value <= 1 << 53 else UNKNOWN
 
 
-def name_of(value: object) -> str:
+def sanitize_name(value: object) -> str:
     """Convert an unvalidated value to a name or id that fits in a record.
 
     A value that is too long is truncated and ends with a hash, so that distinct ids stay distinct.
@@ -200,19 +203,19 @@ def name_of(value: object) -> str:
     if len(text := data.decode()) <= NAME_MAX:
         return text
     digest = blake2b(data, digest_size=8).hexdigest()
-    return cut(text, NAME_MAX - len(digest)) + digest
+    return truncate_text(text, NAME_MAX - len(digest)) + digest
 
 
 def _arguments(args: object, kwargs: object) -> str:
     if not kwargs or kwargs == "{}":
-        return cut(str(args or ""), ARGUMENTS_MAX)
+        return truncate_text(str(args or ""), ARGUMENTS_MAX)
     if not args or args in ("()", "[]"):
-        return cut(str(kwargs), ARGUMENTS_MAX)
-    named = cut(str(kwargs), max(ARGUMENTS_MAX // 2, ARGUMENTS_MAX - 1 - len(str(args))))
-    return f"{cut(str(args), ARGUMENTS_MAX - 1 - len(named))} {named}"
+        return truncate_text(str(kwargs), ARGUMENTS_MAX)
+    named = truncate_text(str(kwargs), max(ARGUMENTS_MAX // 2, ARGUMENTS_MAX - 1 - len(str(args))))
+    return f"{truncate_text(str(args), ARGUMENTS_MAX - 1 - len(named))} {named}"
 
 
-def cut(text: str, most: int) -> str:
+def truncate_text(text: str, most: int) -> str:
     """Truncate a string to `most` characters, escaping any that UTF-8 cannot encode."""
     if not text.isascii():
         text = text[: most + 1].encode(errors="backslashreplace").decode()

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from broker.wire.nesting import refuse_deep_json
+from broker.wire.nesting import check_json_nesting
 from broker.wire.plain_values import escape_surrogates, map_strings
 
 UNREADABLE = (ValueError, msgspec.DecodeError, RecursionError)
@@ -27,7 +27,7 @@ def decode_task_json(data: bytes | str, kind: Any, *, exact: bool = False) -> An
     try:
         return msgspec.json.decode(data, type=kind)
     except msgspec.DecodeError:
-        refuse_deep_json(data if isinstance(data, bytes) else data.encode())
+        check_json_nesting(data if isinstance(data, bytes) else data.encode())
         value = json.loads(data)
     return msgspec.convert(value if exact else map_strings(escape_surrogates, value), kind)
 

@@ -65,7 +65,7 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     leads_to: str = ""  #: tasks that this id depends on, as their group or in `TaskEnd.followers`
 
 
-def is_named(name: str, wanted: str) -> bool:
+def matches_task_name(name: str, wanted: str) -> bool:
     """Return whether a task name matches a `TaskFilter.task` pattern."""
     pattern = wanted.replace("[", "[[]").replace("?", "[?]")
     return fnmatchcase(name, pattern) or fnmatchcase(name, f"*.{pattern}")

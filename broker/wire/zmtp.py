@@ -31,15 +31,15 @@ REASON_BYTES_MAX: Final = 240
 CONTEXT_BYTES_MAX: Final = 16
 """Maximum size of the context in a PING, which the PONG echoes."""
 GREETING_BYTES: Final = 64
-STRANGER_BYTES_MAX: Final = 64 << 10
+UNKNOWN_SENDER_BYTES_MAX: Final = 64 << 10
 """Maximum size of a message from an unknown sender. It is enough for a `Hello` or a join
 request.
 """
-PIECES_MAX: Final = 64
+FRAGMENTS_MAX: Final = 64
 """Number of fragments at which a short message's fragments are joined, because the memory overhead
 of a tiny fragment exceeds its size.
 """
-BEGINNING_BYTES: Final = 32
+PREFIX_BYTES: Final = 32
 """Number of bytes read from an oversized message to identify its sender."""
 
 _SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f"
@@ -61,7 +61,7 @@ class ZmtpError(ValueError):
     """The data is not valid ZMTP, or it uses an unsupported part of the protocol."""
 
 
-def framed(message: bytes) -> bytes:
+def encode_frame(message: bytes) -> bytes:
     """Encode a single-part message as a frame."""
     size = len(message)
     if size <= SHORT_BYTES_MAX:
@@ -69,7 +69,7 @@ def framed(message: bytes) -> bytes:
     return b"".join((b"\x02", size.to_bytes(8, "big"), message))
 
 
-def heading(size: int) -> bytes:
+def encode_long_header(size: int) -> bytes:
     """Return the frame header for a long single-part message.
 
     This lets a sender write the header and the body without concatenating them.
@@ -77,7 +77,7 @@ def heading(size: int) -> bytes:
     return b"\x02" + size.to_bytes(8, "big")
 
 
-def opening(socket_type: bytes, identity: bytes = b"", proof: bytes = b"") -> bytes:
+def encode_handshake(socket_type: bytes, identity: bytes = b"", proof: bytes = b"") -> bytes:
     """Return the greeting and READY command with which each side opens a connection."""
     ready = _READY + _property(b"Socket-Type", socket_type) + _property(b"Identity", identity)
     if proof:
@@ -85,12 +85,12 @@ def opening(socket_type: bytes, identity: bytes = b"", proof: bytes = b"") -> by
     return _GREETING + _as_command(ready)
 
 
-def proving(proof: bytes) -> bytes:
+def encode_proof(proof: bytes) -> bytes:
     """Return the PROOF command, which replaces the proof on an established connection."""
     return _as_command(_PROOF + proof)
 
 
-def refusing(why: str) -> bytes:
+def encode_error(why: str) -> bytes:
     """Return the ERROR command, which gives the reason for closing a connection."""
     reason = why.encode("ascii", "replace")[:REASON_BYTES_MAX]
     return _as_command(_ERROR + bytes((len(reason),)) + reason)
@@ -105,7 +105,7 @@ def _property(name: bytes, value: bytes) -> bytes:
     return bytes((len(name),)) + name + len(value).to_bytes(4, "big") + value
 
 
-class Wire:
+class ZmtpDecoder:
     """Incremental decoder for one connection. Pass incoming bytes to `receive` as they arrive."""
 
     __slots__ = (
@@ -142,14 +142,14 @@ class Wire:
         self._body: list[bytes] = []  #: fragments of an incomplete long message, without its header
         self._have = self._wanted = 0
 
-    def limit_strangers(self, knows: Callable[[bytes], bool]) -> None:
-        """Reject messages larger than `STRANGER_BYTES_MAX` until the sender is identified.
+    def limit_unknown_senders(self, knows: Callable[[bytes], bool]) -> None:
+        """Reject messages larger than `UNKNOWN_SENDER_BYTES_MAX` until the sender is identified.
 
         `knows` is called with the start of a larger message, before the rest is buffered, and
         returns whether the sender is known.
         """
         self._knows = knows
-        self._unasked_bytes_max = min(STRANGER_BYTES_MAX, self._message_bytes_max)
+        self._unasked_bytes_max = min(UNKNOWN_SENDER_BYTES_MAX, self._message_bytes_max)
 
     @property
     def incomplete_bytes(self) -> int:
@@ -172,7 +172,7 @@ class Wire:
             if len(data) < missing:
                 self._body.append(data)
                 self._have += len(data)
-                self._join_some(self._body)
+                self._coalesce_fragments(self._body)
                 return messages
             self._body.append(data[:missing])
             messages.append(b"".join(self._body))
@@ -182,7 +182,7 @@ class Wire:
             self._parts.append(data)
             self._have += len(data)
             if self._have < self._wanted:
-                self._join_some(self._parts)
+                self._coalesce_fragments(self._parts)
                 return messages
             data = b"".join(self._parts)
             self._parts.clear()
@@ -190,36 +190,36 @@ class Wire:
         if not self._greeted:
             if end < GREETING_BYTES:
                 self._check_signature(data)
-                self._keep(data, 0, GREETING_BYTES)
+                self._buffer_partial(data, 0, GREETING_BYTES)
                 return messages
-            self._greet(data)
+            self._handle_greeting(data)
             place = GREETING_BYTES
         while place < end:
             flags = data[place]
             start = place + (9 if flags & LONG else 2)
             if end < start:
-                self._keep(data, place, start - place)
+                self._buffer_partial(data, place, start - place)
                 break
             size = int.from_bytes(data[place + 1 : start], "big")
             if not self.ready or size > self._unasked_bytes_max or flags > LONG:
                 self._check(flags, size)
                 if size > self._unasked_bytes_max:
-                    seen = start + BEGINNING_BYTES
+                    seen = start + PREFIX_BYTES
                     if end < seen:
-                        self._keep(data, place, seen - place)
+                        self._buffer_partial(data, place, seen - place)
                         break
-                    self._be_known(data[start:seen])
+                    self._require_known_sender(data[start:seen])
             stop = start + size
             if end < stop:
                 if flags == LONG and not self._more and end > start:
                     self._body.append(data[start:])
                     self._have, self._wanted = end - start, size
                 else:
-                    self._keep(data, place, stop - place)
+                    self._buffer_partial(data, place, stop - place)
                 break
             body = data[start:stop]
             if flags & COMMAND:
-                self._command(body)
+                self._handle_command(body)
             elif flags & MORE:
                 self._more = True
             elif self._more:
@@ -230,12 +230,12 @@ class Wire:
             place = stop
         return messages
 
-    def _join_some(self, pieces: list[bytes]) -> None:
+    def _coalesce_fragments(self, pieces: list[bytes]) -> None:
         """Join excess fragments of a message that is small enough to be from an unknown sender."""
-        if len(pieces) >= PIECES_MAX and self._wanted <= STRANGER_BYTES_MAX:
+        if len(pieces) >= FRAGMENTS_MAX and self._wanted <= UNKNOWN_SENDER_BYTES_MAX:
             pieces[:] = [b"".join(pieces)]
 
-    def _keep(self, data: bytes, place: int, wanted: int) -> None:
+    def _buffer_partial(self, data: bytes, place: int, wanted: int) -> None:
         """Buffer the start of a frame until `wanted` bytes of it have arrived."""
         rest = data[place:] if place else data
         self._parts.append(rest)
@@ -253,7 +253,7 @@ class Wire:
         elif size > self._message_bytes_max:
             raise ZmtpError(f"message too large: {size} bytes")
 
-    def _be_known(self, beginning: bytes) -> None:
+    def _require_known_sender(self, beginning: bytes) -> None:
         if self._knows is None or not self._knows(beginning):
             raise ZmtpError("oversized message from an unknown sender")
         self._unasked_bytes_max = self._message_bytes_max
@@ -264,7 +264,7 @@ class Wire:
         if data[:1] != b"\xff"[: len(data)] or data[9:10] not in (b"", b"\x7f"):
             raise ZmtpError("not ZeroMQ: invalid greeting signature")
 
-    def _greet(self, data: bytes) -> None:
+    def _handle_greeting(self, data: bytes) -> None:
         self._check_signature(data)
         if data[10] < 3:
             raise ZmtpError(f"unsupported ZMTP version {data[10]}; expected 3")
@@ -272,9 +272,9 @@ class Wire:
             raise ZmtpError("unsupported security mechanism; expected NULL")
         self._greeted = True
 
-    def _command(self, body: bytes) -> None:
+    def _handle_command(self, body: bytes) -> None:
         if not self.ready:
-            self._be_ready(body)
+            self._handle_ready(body)
         elif body.startswith(_PING):
             # PINGs only check liveness, so a single PONG is enough for several of them.
             context = body[7 : 7 + CONTEXT_BYTES_MAX]
@@ -285,7 +285,7 @@ class Wire:
             self.refusal = body[len(_ERROR) + 1 :].decode("ascii", "replace")
         # PONG needs no handling, because any data proves liveness. Other commands are ignored.
 
-    def _be_ready(self, body: bytes) -> None:
+    def _handle_ready(self, body: bytes) -> None:
         if not body.startswith(_READY):
             raise ZmtpError("received another command before READY")
         properties = _properties(body[len(_READY) :])

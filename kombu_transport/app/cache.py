@@ -20,8 +20,8 @@ from msgspec.structs import asdict
 from broker.client import Cache, Client
 from broker.client.cache.cache import checked_options
 from kombu_transport.app.client import address_of_app
-from kombu_transport.app.shared_caches import CacheLink, CacheOptions, cache_at
-from kombu_transport.options import parsed
+from kombu_transport.app.shared_caches import CacheLink, CacheOptions, get_shared_cache
+from kombu_transport.options import parse_struct
 
 _caches: dict[tuple[Any, CacheOptions], Cache] = {}
 
@@ -47,7 +47,7 @@ def app_cache(app: Any, name: str, **options: Any) -> Cache:
         settings = asdict(said)
         fallback = settings.pop("fallback")
         made = Cache(
-            once(lambda: _client_of(app, said)),
+            once(lambda: _cache_client(app, said)),
             checked_options(**settings),
             fallback=fallback,
             timeout=None,
@@ -56,7 +56,7 @@ def app_cache(app: Any, name: str, **options: Any) -> Cache:
     return cache
 
 
-def _client_of(app: Any, options: CacheOptions) -> Client:
-    link = parsed(app.conf.broker_transport_options, CacheLink)
-    client: Client = cache_at(address_of_app(app), link, options).client
+def _cache_client(app: Any, options: CacheOptions) -> Client:
+    link = parse_struct(app.conf.broker_transport_options, CacheLink)
+    client: Client = get_shared_cache(address_of_app(app), link, options).client
     return client

@@ -14,7 +14,7 @@ from kombu_transport.channel import Channel
 
 
 @contextmanager
-def client_of(app: Any) -> Iterator[Client]:
+def borrow_client(app: Any) -> Iterator[Client]:
     """Borrow a client from the application's connection pool for the duration of the block.
 
     Raises `ConfigError` if the broker is not RaftMQ, and a Kombu error if it is unreachable. Client

@@ -14,13 +14,13 @@ import msgspec
 
 from broker.client import Client
 from kombu_transport.app.client import address_of_app
-from kombu_transport.options import parsed
-from kombu_transport.results.link import Link, LinkOptions, link_to
+from kombu_transport.options import parse_struct
+from kombu_transport.results.link import LinkOptions, SharedClient, get_shared_client
 
-_links: WeakKeyDictionary[Any, dict[str, Link]] = WeakKeyDictionary()
+_links: WeakKeyDictionary[Any, dict[str, SharedClient]] = WeakKeyDictionary()
 
 
-def link_of(app: Any, name: str) -> Link:
+def get_app_link(app: Any, name: str) -> SharedClient:
     """Return the application's shared link with the given connection name.
 
     Each name gets a separate session, which is configured by `broker_transport_options` and appears
@@ -30,12 +30,12 @@ def link_of(app: Any, name: str) -> Link:
     links = _links.setdefault(app, {})
     link = links.get(name)
     if link is None:
-        options = parsed(app.conf.broker_transport_options, LinkOptions)
+        options = parse_struct(app.conf.broker_transport_options, LinkOptions)
         options = msgspec.structs.replace(options, connection_name=name)
-        link = links[name] = link_to(address_of_app(app), options)
+        link = links[name] = get_shared_client(address_of_app(app), options)
     return link
 
 
-def locks_of(app: Any) -> Client:
-    """Return the client that holds the application's task locks. See `link_of` for errors."""
-    return link_of(app, "locks").client()
+def get_lock_client(app: Any) -> Client:
+    """Return the client that holds the application's task locks. See `get_app_link` for errors."""
+    return get_app_link(app, "locks").client()

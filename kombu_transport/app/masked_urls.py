@@ -23,10 +23,10 @@ def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., An
         # Imported lazily because every Celery command loads this module (see `plugin`).
         import kombu_transport.require_broker  # noqa: F401
         from broker.errors import ConfigError
-        from kombu_transport.results.link import address_of, masked
+        from kombu_transport.results.link import address_of, masked_url
 
         try:
-            return masked(address_of(f"{scheme}://{rest}"), mask)
+            return masked_url(address_of(f"{scheme}://{rest}"), mask)
         except ConfigError:  # the malformed part may be the password
             return f"{scheme}://{mask}"
 

@@ -10,7 +10,7 @@ from typing import Any
 
 logger = logging.getLogger(__name__)
 
-SAFE: dict[str, Any] = {
+SAFE_SETTINGS: dict[str, Any] = {
     "task_acks_late": True,
     "task_reject_on_worker_lost": True,
     "worker_prefetch_multiplier": 1,
@@ -39,10 +39,10 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
         keep_failed: Keep each permanently failed task in the `celery.failed` queue, and store
             its name and arguments with its result, so that an operator can retry it.
     """
-    from kombu_transport.worker.cancellation import offer_to_tasks  # lazy: see `__init__`
+    from kombu_transport.worker.cancellation import add_is_cancelled_method  # lazy: see `__init__`
 
-    offer_to_tasks()  # workers do this too, but tasks can also be called directly
-    defaults = {**SAFE, "result_extended": True} if keep_failed else SAFE
+    add_is_cancelled_method()  # workers do this too, but tasks can also be called directly
+    defaults = {**SAFE_SETTINGS, "result_extended": True} if keep_failed else SAFE_SETTINGS
 
     def apply(**_: Any) -> None:
         _apply_defaults(app.conf, defaults)

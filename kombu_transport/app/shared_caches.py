@@ -17,7 +17,7 @@ import msgspec
 from broker.client import Cache, Client
 from broker.client.session.url import Address
 from kombu_transport import url as urls
-from kombu_transport.options import encrypted, parsed
+from kombu_transport.options import apply_tls_settings, parse_struct
 from kombu_transport.results.link import LinkOptions
 
 
@@ -40,15 +40,15 @@ class CacheOptions(msgspec.Struct, frozen=True, kw_only=True):
     fallback: bool = False
 
 
-class _Known(NamedTuple):
+class _ClientCaches(NamedTuple):
     client: Client
     caches: dict[CacheOptions, Cache]
 
 
-_known: dict[tuple[Address, CacheLink], _Known] = {}
+_known: dict[tuple[Address, CacheLink], _ClientCaches] = {}
 
 
-def cache_at(address: Address, link: CacheLink, options: CacheOptions) -> Cache:
+def get_shared_cache(address: Address, link: CacheLink, options: CacheOptions) -> Cache:
     """Return the shared cache for an address and options, without connecting.
 
     Equal arguments return the same object. Raises `ConfigError` if an option is invalid or
@@ -56,7 +56,7 @@ def cache_at(address: Address, link: CacheLink, options: CacheOptions) -> Cache:
     """
     known = _known.get((address, link))
     if known is None:
-        known = _known.setdefault((address, link), _Known(_client(address, link), {}))
+        known = _known.setdefault((address, link), _ClientCaches(_create_client(address, link), {}))
     cache = known.caches.get(options)
     if cache is None:
         made = known.client.cache(**msgspec.structs.asdict(options))
@@ -64,16 +64,18 @@ def cache_at(address: Address, link: CacheLink, options: CacheOptions) -> Cache:
     return cache
 
 
-def cache_from(address: Address, said: Mapping[str, Any], **defaults: Any) -> Cache:
+def cache_from_settings(address: Address, said: Mapping[str, Any], **defaults: Any) -> Cache:
     """Return the cache for a mapping of connection and cache options, ignoring other keys."""
-    options = parsed({**defaults, **said}, CacheOptions)
-    return cache_at(encrypted(address, said.get("ssl")), parsed(said, CacheLink), options)
+    options = parse_struct({**defaults, **said}, CacheOptions)
+    return get_shared_cache(
+        apply_tls_settings(address, said.get("ssl")), parse_struct(said, CacheLink), options
+    )
 
 
-def _client(address: Address, link: CacheLink) -> Client:
+def _create_client(address: Address, link: CacheLink) -> Client:
     signals = sys.modules.get("celery.signals")
     if signals is not None:
-        signals.worker_process_shutdown.connect(_close, weak=False, dispatch_uid=__name__)
+        signals.worker_process_shutdown.connect(_close_clients, weak=False, dispatch_uid=__name__)
     return Client(
         urls.render(address),
         timeout=link.request_timeout,
@@ -85,7 +87,7 @@ def _client(address: Address, link: CacheLink) -> Client:
     )
 
 
-def _close(**_: Any) -> None:
+def _close_clients(**_: Any) -> None:
     """Close all clients when a Celery pool process exits.
 
     Pool processes skip interpreter cleanup, so writers would otherwise have to wait for the leases

@@ -25,7 +25,7 @@ from kombu.exceptions import OperationalError
 from broker.client import LockView
 from broker.client.cache.memoized import Key, name_of_call
 from broker.client.locks.lock import Lock
-from broker.client.session.checks import bounded
+from broker.client.session.checks import truncate_with_hash
 from broker.errors import (
     ConfigError,
     LockTimeout,
@@ -33,7 +33,7 @@ from broker.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from kombu_transport.app.locks import locks_of
+from kombu_transport.app.locks import get_lock_client
 from kombu_transport.envelope import DEDUPLICATION_ID
 
 # --- Lock names ---
@@ -42,7 +42,7 @@ from kombu_transport.envelope import DEDUPLICATION_ID
 # and suffixed with their SHA-256 hash.
 
 
-BYTES_MAX = 240
+LOCK_NAME_BYTES_MAX = 240
 """Maximum length of a lock name in bytes. The cluster's default limit is 256."""
 
 
@@ -50,12 +50,12 @@ def key_of(
     key: Key, run: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> str:
     """Return the lock name for one call of `run`. See `name_of_call`."""
-    return short(name_of_call("singleton_key", key, run, args, kwargs))
+    return truncate_name(name_of_call("singleton_key", key, run, args, kwargs))
 
 
-def short(name: str) -> str:
+def truncate_name(name: str) -> str:
     """Return a valid lock or domain name, truncating a long name and appending a hash."""
-    return bounded(name, BYTES_MAX)
+    return truncate_with_hash(name, LOCK_NAME_BYTES_MAX)
 
 
 # --- Acquiring the lock and applying `singleton_on_running` ---
@@ -74,14 +74,14 @@ def short(name: str) -> str:
 
 logger = logging.getLogger(__name__)
 
-TRIES: Final = "x-singleton-tries"
+TRIES_HEADER: Final = "x-singleton-tries"
 """Header that counts how many times the task has been republished to wait for its lock."""
 
-LOOKS: Final = 5
+ACQUIRE_ATTEMPTS: Final = 5
 """Maximum number of attempts when a busy lock is released before its holder can be read."""
 
 
-def take(task: Any, lock: Lock) -> None:
+def acquire_or_abort(task: Any, lock: Lock) -> None:
     """Acquire the task's lock, or raise the Celery exception that aborts this run."""
     try:
         view = _acquire(task, lock)
@@ -92,12 +92,12 @@ def take(task: Any, lock: Lock) -> None:
             raise Reject(f"cannot get the lock of this task: {error}", requeue=True) from error
         raise
     except ResourceExhausted as error:
-        _put_back(task, str(error))
+        _republish(task, str(error))
     request = task.request
     if view is None:
-        if request.headers and TRIES in request.headers:
+        if request.headers and TRIES_HEADER in request.headers:
             # Reset the count so that a retry starts from 0.
-            request.headers = {k: v for k, v in request.headers.items() if k != TRIES}
+            request.headers = {k: v for k, v in request.headers.items() if k != TRIES_HEADER}
         return
     holders = [one.note for one in view.holders]
     who = (
@@ -105,15 +105,15 @@ def take(task: Any, lock: Lock) -> None:
         f"{', '.join(holders) or 'another task'}"
     )
     if any(note.partition(" ")[0] == request.id for note in holders):
-        _put_back(task, f"an earlier run of this task still holds the lock: {who}")
+        _republish(task, f"an earlier run of this task still holds the lock: {who}")
     if max(view.limit, 1) != task.singleton_limit:
         # Workers running an older version of the task may use a different limit, which must not
         # cause a task to be skipped.
-        _put_back(task, f"{who}, with a limit of {max(view.limit, 1)}")
+        _republish(task, f"{who}, with a limit of {max(view.limit, 1)}")
     ON_RUNNING[task.singleton_on_running](task, who)
 
 
-def give_back(lock: Lock, error: BaseException | None) -> None:
+def release_lock(lock: Lock, error: BaseException | None) -> None:
     """Release the lock if it is held.
 
     Raises `LockLost` if the lock was lost while the task ran, unless `error` is set.
@@ -124,7 +124,7 @@ def give_back(lock: Lock, error: BaseException | None) -> None:
 
 def _acquire(task: Any, lock: Lock) -> LockView | None:
     """Try to acquire the lock. Return None on success, or a view of its current holders."""
-    for look in range(LOOKS):
+    for look in range(ACQUIRE_ATTEMPTS):
         try:
             lock.acquire() if look == 0 else lock.acquire(0)
             return None
@@ -132,18 +132,18 @@ def _acquire(task: Any, lock: Lock) -> LockView | None:
             pass  # the current holders use a different limit
         except LockTimeout:
             pass
-        view = locks_of(task.app).locks.show(lock.name, lock.domain)
+        view = get_lock_client(task.app).locks.show(lock.name, lock.domain)
         if view is not None and (view.held or view.waiting):
             return view
-    return _put_back(task, f"lock {lock.name} of domain {lock.domain} is not granted yet")
+    return _republish(task, f"lock {lock.name} of domain {lock.domain} is not granted yet")
 
 
-def _put_back(task: Any, why: str) -> NoReturn:
+def _republish(task: Any, why: str) -> NoReturn:
     request = task.request
-    tries = request.get(TRIES) or 0
+    tries = request.get(TRIES_HEADER) or 0
     most = task.singleton_countdown_max
     pause = min(task.singleton_countdown * 2.0 ** min(tries, 30), most)
-    headers = {**request.as_execution_options()["headers"], TRIES: tries + 1}
+    headers = {**request.as_execution_options()["headers"], TRIES_HEADER: tries + 1}
     # The same task is being republished, so the broker must not deduplicate it.
     headers.pop(DEDUPLICATION_ID, None)
     again = task.signature_from_request(
@@ -173,7 +173,7 @@ def _reject(task: Any, why: str) -> NoReturn:
 
 
 ON_RUNNING: Final[dict[str, Callable[[Any, str], NoReturn]]] = {
-    "wait": _put_back,
+    "wait": _republish,
     "skip": _skip,
     "reject": _reject,
 }
@@ -226,22 +226,22 @@ class SingletonTask(Task):
         key = cls.__dict__.get("singleton_key")
         if callable(key) and not isinstance(key, staticmethod):
             cls.singleton_key = staticmethod(key)
-        _check(cls)
+        _validate_options(cls)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         request = self.request
-        run = self._inner()
+        run = self._wrapped_call()
         if request.called_directly or request.is_eager or request.get(_LOCK) is not None:
             return run(*args, **kwargs)
         lock = self._singleton_lock(args, kwargs)
         try:
-            take(self, lock)
+            acquire_or_abort(self, lock)
             setattr(request, _LOCK, lock)
             result = run(*args, **kwargs)
-            give_back(lock, None)
+            release_lock(lock, None)
         except BaseException as error:
             # A time limit can interrupt any statement above, and the lock must still be released.
-            give_back(lock, error)
+            release_lock(lock, error)
             raise
         finally:
             setattr(request, _LOCK, None)
@@ -267,11 +267,11 @@ class SingletonTask(Task):
         note = f"{request.id} {request.hostname}".encode()[:NOTE_BYTES_MAX].decode(
             "utf-8", "ignore"
         )
-        client = locks_of(self.app)
+        client = get_lock_client(self.app)
         how: dict[str, Any] = {
             "ttl": self.singleton_ttl,
             "wait": self.singleton_wait,
-            "domain": short(self.singleton_name or self.name),
+            "domain": truncate_name(self.singleton_name or self.name),
             "note": note,
             # Wait for the release to be confirmed, or the next task could be skipped because of a
             # run that has already finished.
@@ -281,7 +281,7 @@ class SingletonTask(Task):
             return client.lock(name, **how)
         return client.semaphore(name, self.singleton_limit, **how)
 
-    def _inner(self) -> Callable[..., Any]:
+    def _wrapped_call(self) -> Callable[..., Any]:
         """Return the callable to run: another base class's `__call__`, or else `run`."""
         kinds = type(self).__mro__
         for kind in kinds[kinds.index(SingletonTask) + 1 :]:
@@ -332,7 +332,7 @@ def singleton(
     )
 
 
-def _check(kind: type[SingletonTask]) -> None:
+def _validate_options(kind: type[SingletonTask]) -> None:
     key: object = kind.singleton_key
     names = isinstance(key, list | tuple) and all(isinstance(one, str) for one in key)
     if not (key is None or isinstance(key, str) or callable(key) or names):

@@ -15,8 +15,8 @@ from celery import states
 
 from broker.client.tasks.lookup import TaskLookup
 from broker.client.tasks.status import Status
-from broker.wire.queues import why_ended
-from kombu_transport.app.client import client_of
+from broker.wire.queues import removal_reason
+from kombu_transport.app.client import borrow_client
 
 QUEUED: Final = "QUEUED"
 SCHEDULED: Final = "SCHEDULED"
@@ -47,9 +47,9 @@ def task_state(app: Any, task_id: str) -> TaskState:
 
     The lookup makes a few requests to the broker and one to the result backend. It also searches
     the task history, unless the task is waiting or on its first run. Raises the same errors as
-    `client_of`, and any error from the result backend.
+    `borrow_client`, and any error from the result backend.
     """
-    with client_of(app) as client:
+    with borrow_client(app) as client:
         found = TaskLookup(client, task_id, partial(_stored_result, app, task_id)).read_history()
     stored = states.PENDING if found.result is None else str(found.result["status"])
     state = TaskState(id=task_id, state=found.state, result_state=stored)
@@ -57,7 +57,7 @@ def task_state(app: Any, task_id: str) -> TaskState:
     if state.state == stored in states.READY_STATES:
         return state
     if removed is not None and found.status in (Status.REVOKED, Status.MERGED):
-        reason = why_ended(removed.ending, removed.detail)
+        reason = removal_reason(removed.ending, removed.detail)
         return msgspec.structs.replace(state, queue=removed.queue, reason=reason)
     if message is None and found.status is Status.RUNNING:
         return msgspec.structs.replace(state, state=stored)  # STARTED or a custom state

@@ -11,7 +11,7 @@ from celery.schedules import crontab, solar
 from celery.schedules import schedule as interval
 
 from broker.client.schedules import ENTRIES_MAX, DescribedEntry, Description
-from broker.wire.task_ends import NAME_MAX, cut
+from broker.wire.task_ends import NAME_MAX, truncate_text
 
 DAYS: Final = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 MONTHS: Final = (
@@ -23,7 +23,7 @@ TIMES_MAX: Final = 6
 """Maximum number of times of day that are listed individually."""
 
 
-def description_of(
+def describe_entries(
     entries: Collection[Any], token: int, polled: Collection[str] = ()
 ) -> Description:
     """Build the description of a scheduler's entries.
@@ -36,8 +36,8 @@ def description_of(
     described = [
         DescribedEntry(
             str(entry.name),
-            cut(str(entry.task), NAME_MAX),
-            cut(schedule_text(entry.schedule), NAME_MAX),
+            truncate_text(str(entry.task), NAME_MAX),
+            truncate_text(schedule_text(entry.schedule), NAME_MAX),
             0 if entry.name in polled else _every_us(entry.schedule),
         )
         for entry in list(entries)[:ENTRIES_MAX]
@@ -76,15 +76,15 @@ def _crontab_text(schedule: Any) -> str:
     if len(schedule.day_of_week) < 7:
         # Start the week on Monday so that a weekend reads "Saturday and Sunday".
         week = (day or 7 for day in schedule.day_of_week)
-        days.append(f"on {_ranges(week, (*DAYS, DAYS[0]))}")
+        days.append(f"on {_format_ranges(week, (*DAYS, DAYS[0]))}")
     if len(schedule.day_of_month) < 31:
-        numbers = _ranges(schedule.day_of_month)
+        numbers = _format_ranges(schedule.day_of_month)
         days.append(f"if that is day {numbers}" if days else f"on day {numbers}")
         days.append("of the month")
     if len(schedule.month_of_year) < 12:
-        days.append(f"in {_ranges(schedule.month_of_year, MONTHS)}")
+        days.append(f"in {_format_ranges(schedule.month_of_year, MONTHS)}")
     if len(minutes) * len(hours) <= TIMES_MAX:
-        times = _and([f"{hour:02}:{minute:02}" for hour in hours for minute in minutes])
+        times = _join_with_and([f"{hour:02}:{minute:02}" for hour in hours for minute in minutes])
         text = f"at {times} {' '.join(days) or 'every day'}"
     else:
         text = " ".join((_times_text(minutes, hours), *days))
@@ -96,12 +96,12 @@ def _times_text(minutes: Sequence[int], hours: Sequence[int]) -> str:
         which = "" if len(hours) == 24 else f" from {hours[0]:02}:00 to {hours[-1]:02}:59"
         of = f"every hour{which}"
     else:
-        which, of = f" in the hours {_ranges(hours)}", f"the hours {_ranges(hours)}"
+        which, of = f" in the hours {_format_ranges(hours)}", f"the hours {_format_ranges(hours)}"
     if step := _step(minutes, 60):
         return ("every minute" if step == 1 else f"every {step} minutes") + which
     if (step := _step(hours, 24)) > 1:
-        return f"every {step} hours at minute {_ranges(minutes)}"
-    return f"at minute {_ranges(minutes)} of {of}"
+        return f"every {step} hours at minute {_format_ranges(minutes)}"
+    return f"at minute {_format_ranges(minutes)} of {of}"
 
 
 def _step(numbers: Sequence[int], cycle: int) -> int:
@@ -110,7 +110,7 @@ def _step(numbers: Sequence[int], cycle: int) -> int:
     return steps.pop() if len(numbers) > 1 and numbers[0] == 0 and len(steps) == 1 else 0
 
 
-def _ranges(numbers: Iterable[int], names: Sequence[str] = ()) -> str:
+def _format_ranges(numbers: Iterable[int], names: Sequence[str] = ()) -> str:
     """Format numbers, or their names, as ranges such as "1 to 5, 8 and 9"."""
     runs: list[list[int]] = []
     for number in sorted(numbers):
@@ -122,8 +122,8 @@ def _ranges(numbers: Iterable[int], names: Sequence[str] = ()) -> str:
     for run in runs:
         named = [names[number] if names else str(number) for number in run]
         words += named if len(run) < 3 else [f"{named[0]} to {named[-1]}"]
-    return _and(words)
+    return _join_with_and(words)
 
 
-def _and(words: Sequence[str]) -> str:
+def _join_with_and(words: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(words[:-1]), words[-1])))

@@ -24,19 +24,19 @@ from kombu_transport.beat.calendar import DAY, next_crontab_time, next_relative_
 
 EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 MICROSECOND = timedelta(microseconds=1)
-LEAST = timedelta(seconds=1)
+MIN_STEP = timedelta(seconds=1)
 """Minimum step when a schedule returns a due time that is not after the previous one."""
 
 
-class Clock:
+class FreezableClock:
     """A replacement for a schedule's `nowfun` that can be frozen at a given time."""
 
     def __init__(self, now: Callable[[], datetime]) -> None:
         self._now = now
-        self.held: datetime | None = None
+        self.frozen_at: datetime | None = None
 
     def __call__(self) -> datetime:
-        return self._now() if self.held is None else self.held
+        return self._now() if self.frozen_at is None else self.frozen_at
 
 
 def to_utc(time: datetime) -> datetime:
@@ -75,19 +75,19 @@ def next_due(schedule: Any, last: datetime) -> datetime:
         due = next_relative_time(schedule.run_every, last, _zone_of(schedule))
     else:
         due = last + schedule.run_every
-    return due if due > last else last + LEAST
+    return due if due > last else last + MIN_STEP
 
 
 def _remaining_at(schedule: Any, last: datetime) -> timedelta:
     """Return the schedule's `remaining_estimate` with its clock frozen at the last run."""
     clock = schedule.nowfun
-    if not isinstance(clock, Clock):
-        clock = schedule.nowfun = Clock(clock or schedule.app.now)
-    clock.held = to_schedule_time(schedule, last)
+    if not isinstance(clock, FreezableClock):
+        clock = schedule.nowfun = FreezableClock(clock or schedule.app.now)
+    clock.frozen_at = to_schedule_time(schedule, last)
     try:
-        remaining: timedelta = schedule.remaining_estimate(clock.held)
+        remaining: timedelta = schedule.remaining_estimate(clock.frozen_at)
     finally:
-        clock.held = None
+        clock.frozen_at = None
     return remaining
 
 

@@ -19,7 +19,7 @@ from celery.utils.log import get_logger
 from broker.client import Client, Election, Leadership, LockState
 from broker.client.schedules import DOMAIN
 from broker.errors import LockTimeout, RaftMQError, Unavailable
-from kombu_transport.app.locks import link_of
+from kombu_transport.app.locks import get_app_link
 from kombu_transport.beat.options import BeatOptions
 
 logger = get_logger(__name__)
@@ -44,7 +44,7 @@ class BeatElection:
         self._client: Client | None = None
         self._election: Election | None = None
         self._leadership: Leadership | None = None
-        self._seen = ""
+        self._logged_leader = ""
 
     @property
     def client(self) -> Client:
@@ -77,19 +77,19 @@ class BeatElection:
                 self._leadership.token,
             )
             self._leadership = None
-        election = self._candidacy()
+        election = self._get_election()
         try:
             self._leadership = election.campaign(wait)
         except LockTimeout:
             self._log_leader(election)
             return BeatState.STANDBY
-        self._seen = ""
+        self._logged_leader = ""
         logger.warning(
             "beat: active after acquiring the scheduler lock (token %d)", self._leadership.token
         )
         return BeatState.ELECTED
 
-    def end(self) -> None:
+    def resign(self) -> None:
         """Resign so that another scheduler can take over immediately. Never raises."""
         self._leadership = None
         if self._client is not None:
@@ -98,8 +98,8 @@ class BeatElection:
                     self._election.resign()
             self._client.close()
 
-    def _candidacy(self) -> Election:
-        client = link_of(self._app, "beat").client()
+    def _get_election(self) -> Election:
+        client = get_app_link(self._app, "beat").client()
         if self._election is None or client is not self._client:
             options = self._options
             self._client = client
@@ -109,6 +109,6 @@ class BeatElection:
     def _log_leader(self, election: Election) -> None:
         with suppress(Unavailable):
             leader = election.leader() or ""
-            if leader != self._seen:
+            if leader != self._logged_leader:
                 logger.warning("beat: on standby while %s is active", leader or "another scheduler")
-                self._seen = leader
+                self._logged_leader = leader

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from broker.errors import ConfigError
-from kombu_transport.options import parsed
+from kombu_transport.options import parse_struct
 
 SETTING = "raftmq_beat"
 
@@ -38,7 +38,7 @@ def beat_options(app: Any) -> BeatOptions:
             raise ConfigError(
                 f"{SETTING} has no option {key!r}; the options are: {', '.join(known)}"
             )
-    options = parsed(given, BeatOptions)
+    options = parse_struct(given, BeatOptions)
     if options.name:
         return options
     return msgspec.structs.replace(options, name=str(app.main or "celery"))

@@ -16,7 +16,7 @@ from broker.client.schedules import Record, record_key
 
 __all__ = ["Record", "Records"]
 
-KEPT_S = 90 * 86_400.0
+RECORD_TTL_S = 90 * 86_400.0
 """Lifetime of a record in seconds. Records of entries that still exist are refreshed earlier."""
 
 
@@ -26,14 +26,14 @@ class Records:
     def __init__(self, name: str) -> None:
         self._name = name
         self._unsaved: dict[str, Record] = {}
-        self._under_way: list[tuple[str, Record, Asked[bool]]] = []
+        self._pending_writes: list[tuple[str, Record, Asked[bool]]] = []
 
     def load(self, client: Client, entries: Iterable[str]) -> dict[str, Record]:
         """Return the stored records by entry name.
 
         Unsaved records are discarded, because another scheduler may have been active since.
         """
-        self._unsaved, self._under_way = {}, []
+        self._unsaved, self._pending_writes = {}, []
         names = list(entries)
         values = client.results.get_many([record_key(self._name, name) for name in names])
         return {
@@ -43,29 +43,31 @@ class Records:
         }
 
     def save(self, client: Client, entry: str, record: Record) -> None:
-        """Start writing a record. Call `settle` to wait for the write.
+        """Start writing a record. Call `flush` to wait for the write.
 
         If this raises a client error, the record is kept and written later.
         """
         waits = entry in self._unsaved
         self._unsaved[entry] = record
         if waits:
-            self.settle(client)  # concurrent writes of one record could be reordered
+            self.flush(client)  # concurrent writes of one record could be reordered
             return
         data = msgspec.json.encode(record)
         asked = client.results.put_nowait(
-            record_key(self._name, entry), data, ttl=KEPT_S, unless_final=False
+            record_key(self._name, entry), data, ttl=RECORD_TTL_S, unless_final=False
         )
-        self._under_way.append((entry, record, asked))
+        self._pending_writes.append((entry, record, asked))
 
-    def settle(self, client: Client) -> None:
+    def flush(self, client: Client) -> None:
         """Wait until all records are written. After a client error, unwritten records are kept."""
-        under_way, self._under_way = self._under_way, []
+        under_way, self._pending_writes = self._pending_writes, []
         for entry, record, asked in under_way:
             asked.wait()
             if self._unsaved.get(entry) is record:
                 del self._unsaved[entry]
         for entry, record in self._unsaved.items():
             data = msgspec.json.encode(record)
-            client.results.put(record_key(self._name, entry), data, ttl=KEPT_S, unless_final=False)
+            client.results.put(
+                record_key(self._name, entry), data, ttl=RECORD_TTL_S, unless_final=False
+            )
         self._unsaved = {}

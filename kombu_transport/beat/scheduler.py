@@ -31,11 +31,11 @@ from msgspec.structs import replace
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.client.schedules import DATABASE_IGNORED, describe
-from broker.client.session.checks import bounded
+from broker.client.session.checks import truncate_with_hash
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
 from broker.wire.queues import BEAT_DUE
-from broker.wire.task_ends import MESSAGE_MAX, cut, name_of
-from kombu_transport.beat.descriptions import description_of
+from broker.wire.task_ends import MESSAGE_MAX, sanitize_name, truncate_text
+from kombu_transport.beat.descriptions import describe_entries
 from kombu_transport.beat.due import due_after, from_us, next_due, to_schedule_time, to_us, to_utc
 from kombu_transport.beat.election import DOMAIN, BeatElection, BeatState
 from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is_due
@@ -51,7 +51,7 @@ STANDBY_S = 10.0
 """Maximum duration of one election attempt or one sleep, in seconds."""
 PAUSE_S = 1.0
 """Seconds to wait after an error. The wait is halved while the lock is in jeopardy."""
-RENEWED_S = 86_400.0
+REFRESH_INTERVAL_S = 86_400.0
 """Interval in seconds at which records are rewritten so that they do not expire."""
 DEDUPLICATION_ID_MAX = 250
 POLL_MIN_S = 0.01
@@ -85,7 +85,9 @@ class RaftMQScheduler(Scheduler):
         self._declined: set[str] = set()  #: entries whose `is_due` declined the estimated time
         self._firings: dict[str, Firing] = {}  #: latest outcome of each entry
         self._described: set[str] = set()  #: entries in the stored description
-        self._knows = False  #: whether the records have been loaded since the last election
+        self._records_loaded = (
+            False  #: whether the records have been loaded since the last election
+        )
         self._renewed: Any = None
         super().__init__(app, *args, **kwargs)
 
@@ -119,10 +121,10 @@ class RaftMQScheduler(Scheduler):
             if state is BeatState.UNSURE:
                 return PAUSE_S / 2
             if state is BeatState.ELECTED:
-                self._knows = False
-            if not self._knows:
+                self._records_loaded = False
+            if not self._records_loaded:
                 self._take_over()
-            return self._turn()
+            return self._process_next_entry()
         except AccessRefused:
             raise  # retrying cannot succeed, so let the process exit
         except (Unavailable, Refused, OperationalError, OSError) as error:
@@ -134,14 +136,14 @@ class RaftMQScheduler(Scheduler):
         """Write any unsaved records and resign, so that another scheduler can take over."""
         if self.duties.is_active():
             try:
-                self.records.settle(self.duties.client)
+                self.records.flush(self.duties.client)
             except RaftMQError as error:
                 logger.warning(
                     "beat: cannot save the last run time, so the next scheduler may "
                     "resend the task: %s",
                     error,
                 )
-        self.duties.end()
+        self.duties.resign()
         super().close()
 
     @cached_property  # type: ignore[untyped-decorator]
@@ -163,23 +165,23 @@ class RaftMQScheduler(Scheduler):
                 self._advance(entry, self._now(), 0)
             else:
                 self._advance(entry, from_us(record.due_us, timezone.utc), record.count)
-        self._note_all()
-        self._knows = True
+        self._save_all_records()
+        self._records_loaded = True
 
-    def _note_all(self) -> None:
+    def _save_all_records(self) -> None:
         """Write the records of all entries, which also refreshes the existing ones."""
         self._renewed = self._now()
         for entry in list(self.schedule.values()):
-            self._note(entry)
-        self.records.settle(self.duties.client)
-        self._describe()
+            self._save_record(entry)
+        self.records.flush(self.duties.client)
+        self._store_description()
 
-    def _describe(self) -> None:
+    def _store_description(self) -> None:
         """Store the schedule's description in the cluster. A rejection does not stop scheduling."""
         entries = dict(self.schedule)
         polled = {entry.name for entry in entries.values() if overrides_is_due(self, entry)}
         description = replace(
-            description_of(entries.values(), self.duties.token, polled),
+            describe_entries(entries.values(), self.duties.token, polled),
             ignores_database=has_django_celery_beat(),
         )
         try:
@@ -191,15 +193,15 @@ class RaftMQScheduler(Scheduler):
     def _now(self) -> datetime:
         return to_utc(self.app.now())
 
-    def _turn(self) -> float:
+    def _process_next_entry(self) -> float:
         now = self._now()
         if not self._queue:
-            is_old = now - self._renewed > timedelta(seconds=RENEWED_S)
+            is_old = now - self._renewed > timedelta(seconds=REFRESH_INTERVAL_S)
             if is_old or self.schedule.keys() != self._described:
-                self._note_all()
+                self._save_all_records()
             wakeup = self._queue.scan(self.schedule, now)
             if wakeup is None or wakeup > now:
-                self.records.settle(self.duties.client)
+                self.records.flush(self.duties.client)
                 wait = self.max_interval if wakeup is None else (wakeup - now).total_seconds()
                 # Limit the sleep, because the scheduler may lose its lock and need to campaign
                 # again.
@@ -248,7 +250,7 @@ class RaftMQScheduler(Scheduler):
             entry = self._record_run(entry, now, firing)
         elif entry.name not in self._declined and self._next_us(entry) <= to_us(now):
             self._declined.add(entry.name)
-            self._note(entry)  # otherwise `schedule list` would show the entry as overdue
+            self._save_record(entry)  # otherwise `schedule list` would show the entry as overdue
         self._queue.defer(entry, now + timedelta(seconds=max(POLL_MIN_S, delay)))
 
     def _fire(self, entry: Any, due: datetime, now: datetime) -> None:
@@ -273,7 +275,7 @@ class RaftMQScheduler(Scheduler):
         self._firings[entry.name] = firing
         self._declined.discard(entry.name)
         entry = self._advance(entry, at, entry.total_run_count + 1)
-        self._note(entry)
+        self._save_record(entry)
         return entry
 
     def _publish(self, entry: Any, due: datetime, run_id: str) -> Firing | None:
@@ -287,7 +289,8 @@ class RaftMQScheduler(Scheduler):
             return None
         id = f"beat:{self.options.name}:{entry.name}:"
         headers = {
-            DEDUPLICATION_ID: bounded(id, DEDUPLICATION_ID_MAX - max(20, len(run_id))) + run_id,
+            DEDUPLICATION_ID: truncate_with_hash(id, DEDUPLICATION_ID_MAX - max(20, len(run_id)))
+            + run_id,
             DEDUPLICATION_WINDOW: WINDOW_MS,
             BEAT_DUE: due.astimezone(self.app.timezone).isoformat(),
             **(entry.options.get("headers") or {}),
@@ -305,11 +308,11 @@ class RaftMQScheduler(Scheduler):
                 self._outcome = error
         outcome, self._outcome = self._outcome, None
         if not isinstance(outcome, Exception):
-            return Firing(name_of(getattr(outcome, "id", None)), sent_us)
+            return Firing(sanitize_name(getattr(outcome, "id", None)), sent_us)
         if isinstance(outcome, self._transient_errors()):
             raise OperationalError(f"cannot send {entry.name}: {outcome}") from outcome
         logger.error("beat: cannot send %s; skipping this run", entry.name)
-        return Firing(fault=cut(f"{type(outcome).__name__}: {outcome}", MESSAGE_MAX))
+        return Firing(fault=truncate_text(f"{type(outcome).__name__}: {outcome}", MESSAGE_MAX))
 
     def _transient_errors(self) -> tuple[type[Exception], ...]:
         return (
@@ -336,7 +339,7 @@ class RaftMQScheduler(Scheduler):
         except Exception:  # noqa: BLE001  `_due_after` logs it, and `is_due` needs no estimate
             return 0
 
-    def _note(self, entry: Any) -> None:
+    def _save_record(self, entry: Any) -> None:
         last_us = to_us(to_utc(entry.last_run_at))
         firing = self._firings.get(entry.name, Firing())
         record = Record(last_us, entry.total_run_count, self._next_us(entry), *firing)

@@ -28,43 +28,43 @@ OWNERS: Final = 1 << 31
 _owners: Iterator[int] = itertools.count()
 
 
-class Limit:
+class LockExpiry:
     """The timeout of one lock acquisition. It never releases a later acquisition of the lock."""
 
     def __init__(self, hold: Lock, seconds: float) -> None:
         """Start the timer. `hold` must be a `Lock` object bound to this acquisition only."""
         self._hold, self._token = hold, hold.token
         self._ends = time.monotonic() + seconds
-        self._timer = self._started()
+        self._timer = self._start_timer()
 
     @property
-    def is_over(self) -> bool:
+    def has_expired(self) -> bool:
         """Whether the timeout has expired. The lock may not have been released yet."""
         return time.monotonic() >= self._ends
 
-    def move(self, seconds: float, *, from_now: bool) -> None:
+    def extend(self, seconds: float, *, from_now: bool) -> None:
         """Move the deadline to `seconds` after the current one or, with `from_now`, after now."""
         self._timer.cancel()
         self._ends = seconds + (time.monotonic() if from_now else self._ends)
-        self._timer = self._started()
+        self._timer = self._start_timer()
 
-    def drop(self) -> None:
+    def cancel(self) -> None:
         """Cancel the timer, because the owner is releasing the lock."""
         self._timer.cancel()
 
-    def end(self) -> None:
+    def release(self) -> None:
         """Cancel the timer and release the lock if it is still held."""
         self._timer.cancel()
         self._hold.abandon()
 
-    def lost(self) -> LockLost:
+    def release_as_lost(self) -> LockLost:
         """Release the lock and return the `LockLost` error to raise to its owner."""
-        self.end()
+        self.release()
         name, domain = self._hold.name, self._hold.domain
         text = f"the lock {name!r} timed out and was released; another process may now hold it"
         return LockLost(text, name=name, domain=domain, token=self._token)
 
-    def _started(self) -> Timer:
+    def _start_timer(self) -> Timer:
         seconds = min(max(0.0, self._ends - time.monotonic()), TIMEOUT_MAX)
         timer = Timer(seconds, self._hold.abandon)
         timer.daemon = True
@@ -100,7 +100,7 @@ class CacheLock:
         self._client, self._domain = client, domain
         self._blocking, self._blocking_timeout = blocking, blocking_timeout
         self._timeout = timeout
-        self._limit: Limit | None = None
+        self._limit: LockExpiry | None = None
         self._lock: Lock = client.lock(
             name, domain=domain, owner=next(_owners) % OWNERS, confirm=True
         )
@@ -124,7 +124,7 @@ class CacheLock:
         blocking = self._blocking if blocking is None else blocking
         wait = self._blocking_timeout if blocking_timeout is None else blocking_timeout
         if self._limit is not None:  # the previous acquisition was lost rather than released
-            self._limit.end()
+            self._limit.release()
             self._limit = None
         try:
             self._lock.acquire(wait=wait if blocking else 0)
@@ -132,12 +132,12 @@ class CacheLock:
             return False
         hold = self._lock.latest() if self._timeout else None
         if hold is not None and self._timeout:
-            self._limit = Limit(hold, self._timeout)
+            self._limit = LockExpiry(hold, self._timeout)
         return True
 
     def release(self) -> None:
         """Release the lock. Raises `LockLost` if it was lost, or `NotHolder` if never acquired."""
-        if (lost := self._over()) is not None:
+        if (lost := self._cancel_timeout()) is not None:
             raise lost
         self._lock.release()
 
@@ -146,8 +146,8 @@ class CacheLock:
 
         The check makes no network call. Call it before each external side effect.
         """
-        if self._limit is not None and self._limit.is_over:
-            raise self._limit.lost()
+        if self._limit is not None and self._limit.has_expired:
+            raise self._limit.release_as_lost()
         return self._lock.check()
 
     def extend(self, additional_time: float | None = None, replace_ttl: bool = False) -> bool:
@@ -158,12 +158,12 @@ class CacheLock:
         """
         self.check()
         if self._limit is not None and additional_time is not None:
-            self._limit.move(additional_time, from_now=replace_ttl)
+            self._limit.extend(additional_time, from_now=replace_ttl)
         return True
 
     def owned(self) -> bool:
         """Return whether this instance holds the lock."""
-        return self._lock.held and not (self._limit is not None and self._limit.is_over)
+        return self._lock.held and not (self._limit is not None and self._limit.has_expired)
 
     def locked(self) -> bool:
         """Return whether any process holds the lock."""
@@ -178,15 +178,15 @@ class CacheLock:
 
     def __exit__(self, *error: object) -> None:
         """Release the lock, or raise `LockLost` if it was lost while held."""
-        if (lost := self._over()) is None:
+        if (lost := self._cancel_timeout()) is None:
             self._lock.__exit__(*error)  # type: ignore[arg-type]
         elif error[1] is None:
             raise lost
 
-    def _over(self) -> LockLost | None:
+    def _cancel_timeout(self) -> LockLost | None:
         """Cancel the timeout. If it had expired, release the lock and return the error to raise."""
         limit, self._limit = self._limit, None
         if limit is None:
             return None
-        limit.drop()
-        return limit.lost() if limit.is_over else None
+        limit.cancel()
+        return limit.release_as_lost() if limit.has_expired else None

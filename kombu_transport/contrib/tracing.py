@@ -35,14 +35,14 @@ _TYPES: Final = {"publish": "send", "process": "process"}
 """Operation type for each operation name used in spans."""
 
 
-def is_of_workers(exchange: str) -> bool:
+def is_internal_exchange(exchange: str) -> bool:
     """Return whether an exchange carries Celery events (`celeryev`) or remote control messages."""
     return exchange == "celeryev" or exchange.endswith(".pidbox")
 
 
 def channel_class() -> type[Channel]:
     """Return the channel class to use: a traced one if OpenTelemetry has been imported."""
-    return _traced() if API in sys.modules else Channel
+    return _traced_channel_class() if API in sys.modules else Channel
 
 
 @lru_cache(maxsize=64)
@@ -67,7 +67,7 @@ def _error_type(error: Exception) -> str:
 
 
 @cache
-def _traced() -> type[Channel]:
+def _traced_channel_class() -> type[Channel]:
     # Imported dynamically because OpenTelemetry is not a dependency.
     names = (API, "opentelemetry.propagate", "opentelemetry.context")
     trace, propagate, contexts = map(importlib.import_module, names)
@@ -116,7 +116,7 @@ def _traced() -> type[Channel]:
             *args: Any,
             **options: Any,
         ) -> None:
-            if is_of_workers(exchange) or not (has_provider() or contexts.get_current()):
+            if is_internal_exchange(exchange) or not (has_provider() or contexts.get_current()):
                 super().basic_publish(message, exchange, routing_key, *args, **options)
                 return
             given = message.headers if isinstance(message, Content) else {}
@@ -138,7 +138,9 @@ def _traced() -> type[Channel]:
         ) -> Callable[[Any], None]:
             def process(message: Message) -> None:
                 info, headers = message.delivery_info, message.headers or {}
-                if is_of_workers(info["exchange"]) or not (has_provider() or has_context(headers)):
+                if is_internal_exchange(info["exchange"]) or not (
+                    has_provider() or has_context(headers)
+                ):
                     callback(message)
                     return
                 context = context_in(headers)

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from broker.client import Pending
 from broker.errors import NoRoute, RaftMQError, Unavailable
 from broker.protocol import Content
-from kombu_transport.errors import BrokerUnavailable, translated
+from kombu_transport.errors import BrokerUnavailable, translate_error
 from kombu_transport.message import encode_message
 from kombu_transport.publishing.missing_queues import needs_queue
 
@@ -77,8 +77,8 @@ class PublishBatch:
                 failed = failed or error
         if failed is not None:
             if isinstance(failed, NoRoute) and self.channel.connection is not None:
-                self.channel.connection.forget_declared()
-            raise translated(failed) from failed
+                self.channel.connection.clear_declaration_cache()
+            raise translate_error(failed) from failed
 
     def _send(self) -> RaftMQError | None:
         """Send the buffered messages. Return the error that interrupted sending, or None."""

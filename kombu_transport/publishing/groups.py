@@ -19,7 +19,7 @@ from kombu.exceptions import OperationalError
 
 from kombu_transport.options import parse
 from kombu_transport.publishing.retries import publish_with_retries
-from kombu_transport.publishing.stream import Sent, Stream
+from kombu_transport.publishing.stream import PublishPipeline, SentMessage
 
 WINDOW = 256
 """Maximum number of unconfirmed tasks while a group is being published."""
@@ -43,19 +43,19 @@ def publish_in_batch(
         if lost := stream.finish():
             producer.connection.declared_entities.clear()  # a queue may have been deleted
         for sent in lost:
-            publish_again(producer, sent, app, options)
-    except recoverable(producer) as error:
+            republish(producer, sent, app, options)
+    except recoverable_errors(producer) as error:
         # Raise the same error as an unbatched publish.
         raise OperationalError(str(error)) from error
 
 
 @contextmanager
-def _streaming(producer: Any) -> Iterator[Stream]:
+def _streaming(producer: Any) -> Iterator[PublishPipeline]:
     """Pipeline the messages that are published on the producer's current channel.
 
     If the channel is lost, publishes on its replacement wait for their confirms as usual.
     """
-    channel, stream = producer.channel, Stream(WINDOW)
+    channel, stream = producer.channel, PublishPipeline(WINDOW)
     channel.stream = stream
     try:
         yield stream
@@ -63,7 +63,7 @@ def _streaming(producer: Any) -> Iterator[Stream]:
         channel.stream = None
 
 
-def publish_again(producer: Any, sent: Sent, app: Any, options: dict[str, Any]) -> None:
+def republish(producer: Any, sent: SentMessage, app: Any, options: dict[str, Any]) -> None:
     """Republish a message and wait for its confirm, retrying if `task_publish_retry` is on."""
 
     queue = None if sent.exchange else app.amqp.queues.get(sent.routing_key)
@@ -83,6 +83,6 @@ def publish_again(producer: Any, sent: Sent, app: Any, options: dict[str, Any]) 
     publish_with_retries(app, producer, publish_or_repeat)
 
 
-def recoverable(producer: Any) -> tuple[type[Exception], ...]:
+def recoverable_errors(producer: Any) -> tuple[type[Exception], ...]:
     connection = producer.connection
     return (*connection.recoverable_connection_errors, *connection.recoverable_channel_errors)

@@ -15,9 +15,9 @@ from typing import Any
 from amqp import exceptions as amqp
 
 from broker.errors import Code, NoRoute
-from kombu_transport.errors import translated
+from kombu_transport.errors import translate_error
 
-KEPT_MAX = 1000
+TRACKED_TASKS_MAX = 1000
 """Maximum number of unroutable tasks to remember. Most are republished immediately."""
 
 
@@ -44,15 +44,15 @@ class MissingQueues:
 
     def error(self, refusal: NoRoute, task: int) -> Exception:
         """Return the error for an unroutable task: `QueueMissing` first, then a permanent error."""
-        self._connection.forget_declared()
+        self._connection.clear_declaration_cache()
         if task in self._tasks:
             self._tasks.remove(task)
-            return translated(refusal)
-        if len(self._tasks) >= KEPT_MAX:
+            return translate_error(refusal)
+        if len(self._tasks) >= TRACKED_TASKS_MAX:
             self._tasks.clear()
         self._tasks.add(task)
         return QueueMissing(refusal.text, reply_code=refusal.code)
 
-    def found(self, task: int) -> None:
+    def mark_routed(self, task: int) -> None:
         """Forget a task that has now been routed successfully."""
         self._tasks.discard(task)

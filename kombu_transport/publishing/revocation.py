@@ -25,7 +25,7 @@ _METHODS = frozenset({"revoke", "terminate"})
 _REPLIES = "reply."
 
 
-def tell_worker(task_id: str) -> None:
+def mark_revoked_in_worker(task_id: str) -> None:
     """Add a task to Celery's revoked set, if this process is a worker, before it is handled."""
     state = sys.modules.get("celery.worker.state")
     if state is not None:

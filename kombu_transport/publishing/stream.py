@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from broker.client import Pending
 from broker.errors import NoRoute, RaftMQError, ResourceExhausted, Unavailable
 from broker.protocol import Content
-from kombu_transport.errors import translated
+from kombu_transport.errors import translate_error
 from kombu_transport.publishing.missing_queues import needs_queue
 
 if TYPE_CHECKING:
     from broker.client import Client
 
 
-class Sent(NamedTuple):
+class SentMessage(NamedTuple):
     """A published message, kept with its exchange and routing key for republishing."""
 
     message: Content | str | bytes
@@ -32,31 +32,36 @@ class Sent(NamedTuple):
     routing_key: str
 
 
-class Stream:
+class PublishPipeline:
     """A pipeline of messages that one thread publishes on one channel."""
 
     def __init__(self, window: int) -> None:
         """Create a pipeline that allows at most `window` unconfirmed messages."""
         self._window = window
         self._thread = get_ident()
-        self._under_way: deque[tuple[Pending, Sent, float]] = deque()
-        self._lost: list[Sent] = []
-        self._refused: RaftMQError | None = None
+        self._unconfirmed: deque[tuple[Pending, SentMessage, float]] = deque()
+        self._lost: list[SentMessage] = []
+        self._rejection: RaftMQError | None = None
 
     @property
-    def is_mine(self) -> bool:
+    def accepts_caller(self) -> bool:
         """Whether the calling thread owns this pipeline. Other threads publish synchronously."""
         return get_ident() == self._thread
 
     def publish(
-        self, client: Client, sent: Sent, priority: int, options: dict[str, Any] | None, data: bytes
+        self,
+        client: Client,
+        sent: SentMessage,
+        priority: int,
+        options: dict[str, Any] | None,
+        data: bytes,
     ) -> None:
         """Send a message, first waiting for the oldest confirm if the window is full.
 
         Only this message's errors are raised, because any error makes the caller retry this
         message.
         """
-        while len(self._under_way) >= self._window:
+        while len(self._unconfirmed) >= self._window:
             self._wait()
         pending = client.publish_nowait(
             data,
@@ -66,41 +71,41 @@ class Stream:
             priority=priority,
             options=options,
         )
-        self._under_way.append((pending, sent, time.monotonic() + client.timeout))
+        self._unconfirmed.append((pending, sent, time.monotonic() + client.timeout))
 
-    def finish(self) -> list[Sent]:
+    def finish(self) -> list[SentMessage]:
         """Wait for all confirms, and return the unconfirmed messages that can be republished.
 
         Raises a channel error if the broker rejected a message permanently. The other messages may
         have been published.
         """
-        while self._under_way:
+        while self._unconfirmed:
             self._wait()
-        if self._refused is not None:
-            raise translated(self._refused) from self._refused
+        if self._rejection is not None:
+            raise translate_error(self._rejection) from self._rejection
         return self._lost
 
     def _wait(self) -> None:
-        pending, sent, ends = self._under_way.popleft()
+        pending, sent, ends = self._unconfirmed.popleft()
         try:
             pending.wait(max(0.0, ends - time.monotonic()))
         except (Unavailable, ResourceExhausted, NoRoute):
             pending.withdraw()
             self._lost.append(sent)
         except RaftMQError as error:
-            self._refused = self._refused or error
+            self._rejection = self._rejection or error
 
 
-class Block(Stream):
+class BlockPipeline(PublishPipeline):
     """The pipeline of a `publish_together` block, which can span several channels."""
 
     is_open = True
 
     @property
-    def is_mine(self) -> bool:
+    def accepts_caller(self) -> bool:
         """Whether the block still accepts messages. `BLOCK` determines which callers can use it."""
         return self.is_open
 
 
-BLOCK: ContextVar[Block | None] = ContextVar("raftmq_block", default=None)
+BLOCK: ContextVar[BlockPipeline | None] = ContextVar("raftmq_block", default=None)
 """The innermost `publish_together` block of the current context."""

@@ -35,34 +35,34 @@ from kombu_transport import url as urls
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.install import install_for_apps
 from kombu_transport.message import RUN_PROPERTY
-from kombu_transport.options import encrypted, parsed
+from kombu_transport.options import apply_tls_settings, parse_struct
 from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
-from kombu_transport.results.chords import Chords
-from kombu_transport.results.consumer import ResultConsumer, consumer_of
+from kombu_transport.results.chords import ChordMixin
+from kombu_transport.results.consumer import ResultConsumer, shared_consumer
 from kombu_transport.results.link import (
-    Link,
     LinkOptions,
+    SharedClient,
     address_of,
-    link_to,
-    masked,
+    get_shared_client,
+    masked_url,
     ssl_of_broker,
 )
 from kombu_transport.results.retry_policy import SpaceWait, pause_s
-from kombu_transport.results.states import refused
-from kombu_transport.results.unconfirmed import Unconfirmed, may_go_ahead
+from kombu_transport.results.states import to_store_error
+from kombu_transport.results.unconfirmed import UnconfirmedWrites, may_skip_confirm
 
 logger = logging.getLogger(__name__)
 
-GLANCE_MAX = 2000
+PREFETCH_STATES_MAX = 2000
 """Maximum number of group member states that are prefetched in one request."""
 
-GLANCE_S = 1.0
+PREFETCH_TTL_S = 1.0
 """Seconds for which prefetched member states are reused. Waiting threads get updates sooner."""
 
 T = TypeVar("T")
 
 
-class Begun(threading.local):
+class ResultWriter(threading.local):
     """A per-thread result writer.
 
     Each write normally waits for its confirm. Inside a `with` block, writes are pipelined until
@@ -85,7 +85,7 @@ class Begun(threading.local):
         except Unavailable:
             self._backend.ensured(act)
         except Refused as error:
-            raise refused(error) from error
+            raise to_store_error(error) from error
         else:
             self._puts.append((putting, act))
 
@@ -97,7 +97,7 @@ class Begun(threading.local):
             except (Unavailable, StorageFull):
                 self._backend.ensured(act)
             except Refused as error:
-                raise refused(error) from error
+                raise to_store_error(error) from error
 
     def __enter__(self) -> None:
         self._puts = []
@@ -109,7 +109,7 @@ class Begun(threading.local):
             self._puts = None
 
 
-class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
+class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     """A Celery result backend on RaftMQ. See docs/reference/celery.md for its options."""
 
     ResultConsumer = ResultConsumer
@@ -123,7 +123,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
     persistent = True
     retry_policy: dict[str, Any]
     has_own_limit: bool  #: whether the application set `max_retries` explicitly
-    link: Link
+    link: SharedClient
     _pending_results: Any
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
@@ -134,8 +134,8 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         # another thread sent.
         self.thread_safe = True
         options = app.conf.get("result_backend_transport_options") or {}
-        address = encrypted(address_of(url), options.get("ssl") or ssl_of_broker(app.conf))
-        self.link = link_to(address, parsed(options, LinkOptions))
+        address = apply_tls_settings(address_of(url), options.get("ssl") or ssl_of_broker(app.conf))
+        self.link = get_shared_client(address, parse_struct(options, LinkOptions))
         policy = options.get("retry_policy") or {}
         self.retry_policy = {**Backend.retry_policy, **policy}
         self.has_own_limit = "max_retries" in policy
@@ -145,10 +145,10 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             if failure_expires is None
             else self.prepare_expires(failure_expires, type=int)
         )
-        self._begun = Begun(self)
-        self.unconfirmed = Unconfirmed(self.link, self.ensured)
+        self._writer = ResultWriter(self)
+        self.unconfirmed = UnconfirmedWrites(self.link, self.ensured)
         self._member_states: dict[Any, tuple[float, Any]] = {}
-        self.result_consumer = consumer_of(self)
+        self.result_consumer = shared_consumer(self)
         waiting = self.result_consumer.waiting
         self._pending_results = type(self._pending_results)(waiting.concrete, waiting.weak)
 
@@ -160,7 +160,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def as_uri(self, include_password: bool = False) -> str:
         """Return a URL that lists all nodes, masking the password unless `include_password`."""
         address = self.link.address
-        return urls.render(address) if include_password else masked(address)
+        return urls.render(address) if include_password else masked_url(address)
 
     @property
     def client(self) -> Client:
@@ -189,7 +189,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
                     raise ResultsUnavailable(f"cannot read or delete results: {error}") from error
                 again = False
             except Refused as error:
-                raise refused(error) from error
+                raise to_store_error(error) from error
 
     def ensured(self, act: Callable[[Any], T], *, may_wait: bool | None = None) -> T:
         """Return `act(client.results)`, retrying under the retry policy during an outage.
@@ -214,14 +214,14 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 if may_wait is None:
                     may_wait = get_current_worker_task() is not None
                 if not (may_wait and wait.pause(error)):
-                    raise refused(error) from error
+                    raise to_store_error(error) from error
             except Unavailable as error:
                 lost += 1
                 if lost == 1 and isinstance(error, SessionExpired):
                     continue  # a new session may open immediately
                 time.sleep(self._pause_in_task(error, lost))
             except Refused as error:
-                raise refused(error) from error
+                raise to_store_error(error) from error
 
     def _pause_in_task(self, error: Exception, lost: int) -> float:
         task = get_current_worker_task()
@@ -337,14 +337,14 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 self._send(name, data, how, request)
             else:
                 self.unconfirmed.settle_keys((name,))  # an earlier state must not arrive later
-                self._begun.put(name, data, how)
+                self._writer.put(name, data, how)
         except BackendStoreError as error:
             raise BackendStoreError(str(error), state=state, task_id=task_id) from error
         return result
 
     def goes_ahead(self, request: Any, state: str) -> bool:
         """Return whether the worker may continue before this task state is confirmed."""
-        return not self.link.options.confirm_results and may_go_ahead(request, state)
+        return not self.link.options.confirm_results and may_skip_confirm(request, state)
 
     def _send(self, key: str, data: bytes, how: dict[str, Any], request: Any) -> None:
         def on_refusal(error: BackendStoreError) -> None:
@@ -378,13 +378,13 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         elif request is None or not request.chord:
             super().mark_as_done(task_id, result, request, store_result, state)
         else:
-            with self._begun:
+            with self._writer:
                 super().mark_as_done(task_id, result, request, store_result, state)
         self.repair_if_retried(request, result)
 
     def settle(self) -> None:
         """Wait until all results that this thread has sent are confirmed."""
-        self._begun.settle()
+        self._writer.settle()
 
     def _get_task_meta_for(self, task_id: Any) -> Any:
         waiting = self._pending_results.weak
@@ -400,13 +400,13 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         """
         now = time.monotonic()
         # Reload all states after a failure, because an earlier task may have caused it.
-        since = max(now - GLANCE_S, self.result_consumer.failed_at)
+        since = max(now - PREFETCH_TTL_S, self.result_consumer.failed_at)
         read_at, meta = self._member_states.pop(task_id, (0.0, None))
         if meta is None or read_at < since:
             # Iterate over a copy, because other threads modify the dictionary.
             fresh = {id: one for id, one in list(self._member_states.items()) if one[0] >= since}
             others = (id for id in list(self._pending_results.weak) if id not in fresh)
-            ids = list(dict.fromkeys((task_id, *islice(others, GLANCE_MAX))))
+            ids = list(dict.fromkeys((task_id, *islice(others, PREFETCH_STATES_MAX))))
             values = self.mget([self.get_key_for_task(id) for id in ids])
             pending = {"status": states.PENDING, "result": None}
             for id, value in zip(ids, values, strict=True):

@@ -26,17 +26,17 @@ from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
-from broker.client.tasks.new_message import REPAIRS_PART
+from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.wire.queues import DEATHS
 from kombu_transport.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import ChordRepair
-from kombu_transport.results.unconfirmed import Unconfirmed
+from kombu_transport.results.unconfirmed import UnconfirmedWrites
 from kombu_transport.worker.follow_ups import send_follow_up
 from kombu_transport.worker.workflows import tasks_in
 
 logger = logging.getLogger(__name__)
 
-CLAIM_AGAIN_S = 0.5
+CLAIM_RETRY_S = 0.5
 """Seconds between attempts to take over a crashed worker's claim."""
 
 CLAIM_BEYOND_S = BEYOND_GRACE_S
@@ -45,7 +45,7 @@ CLAIM_BEYOND_S = BEYOND_GRACE_S
 T = TypeVar("T")
 
 
-class Chords:
+class ChordMixin:
     """Mixin that implements the result backend's chord methods."""
 
     counts_parts_once = True  #: reporting a part is idempotent
@@ -67,7 +67,7 @@ class Chords:
         prepare_expires: Callable[..., float | None]
         settle: Callable[[], None]
         goes_ahead: Callable[[Any, str], bool]
-        unconfirmed: Unconfirmed
+        unconfirmed: UnconfirmedWrites
 
         def ensured(self, act: Callable[[Any], T]) -> T: ...
 
@@ -131,7 +131,7 @@ class Chords:
             self.settle()
             go_on(progress)
             return
-        as_task = in_task(get_current_worker_task(), request)
+        as_task = bind_task_context(get_current_worker_task(), request)
         self.unconfirmed.send(
             f"{key}/{part}",
             len(data),
@@ -188,7 +188,7 @@ class Chords:
         while not progress.claimed and _is_stuck(progress) and time.monotonic() < ends:
             # All parts had already been counted. Either the claim holder is sending the body now,
             # or it crashed and its task was redelivered to this worker.
-            time.sleep(CLAIM_AGAIN_S)
+            time.sleep(CLAIM_RETRY_S)
             progress = self.ensured(bring)
         if progress.claimed:
             self._finish(group_id, key, maybe_signature(body, app=self.app))
@@ -265,7 +265,7 @@ class Chords:
         return float((self.expires if expires is None else expires) or 0)
 
 
-def in_task(task: Any, request: Any) -> Callable[..., None]:
+def bind_task_context(task: Any, request: Any) -> Callable[..., None]:
     """Return a helper that calls a function in the context of `task`, from any thread.
 
     Tasks that the function sends then get the correct parent and root ids.

@@ -1,6 +1,6 @@
 """The result consumer, which receives results from the cluster and wakes the waiting threads.
 
-    consume_from --> watched --> (key, value) now and on each change --> `_tell`
+    consume_from --> watched --> (key, value) now and on each change --> `_dispatch_state`
     cancel_for ----> not watched                                           |
                                          the task's AsyncResults <---------+
 
@@ -35,9 +35,14 @@ from broker.client import Client
 from broker.errors import AccessRefused, RaftMQError, Refused
 from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results.link import DAY_S, Link, ends_with_program, is_over
+from kombu_transport.results.link import (
+    DAY_S,
+    SharedClient,
+    is_background_thread_at_exit,
+    is_exiting,
+)
 from kombu_transport.results.removed_tasks import RemovedTaskCheck
-from kombu_transport.results.states import Listener, StoredState, refused
+from kombu_transport.results.states import StateListener, StoredState, to_store_error
 
 # --- Pending results by task id ---
 #
@@ -52,7 +57,7 @@ from kombu_transport.results.states import Listener, StoredState, refused
 # for the lock. If the lock is busy, its holder performs the removal.
 
 
-class Waiting:
+class PendingResults:
     """A registry of pending results by task id, with strong (`concrete`) and `weak` references.
 
     Both maps store a dictionary of results, keyed by `id()`, for each task id. Celery's backends
@@ -67,7 +72,7 @@ class Waiting:
         `on_idle` is called with a task id when the last result for that task is removed.
         """
         self.concrete, self.weak, self._on_idle = concrete, weak, on_idle
-        self._leaving: deque[tuple[Any, int]] = deque()
+        self._removals: deque[tuple[Any, int]] = deque()
         self._lock = native_lock()
 
     def add(self, result: Any, *, weak: bool) -> bool:
@@ -76,14 +81,14 @@ class Waiting:
         If `weak` is false, an existing weak reference is upgraded to a strong one.
         """
         with self._lock:
-            self._remove_leaving()
-            added = not any(one is result for one in self.of(result.id))
+            self._apply_removals()
+            added = not any(one is result for one in self.for_task(result.id))
             if not weak:
                 self.concrete.setdefault(result.id, {})[id(result)] = result
                 self._drop(self.weak, result)
             elif added:
                 self.weak.setdefault(result.id, WeakValueDictionary())[id(result)] = result
-        self._settle()
+        self._process_removals()
         return added
 
     def release_callbacks(self, result: Any) -> None:
@@ -91,20 +96,20 @@ class Waiting:
         if result.id not in self.concrete:
             return
         with self._lock:
-            self._remove_leaving()
+            self._apply_removals()
             if id(result) in self.concrete.get(result.id, ()):
                 # Add before removing, so that other threads can always find the result.
                 self.weak.setdefault(result.id, WeakValueDictionary())[id(result)] = result
                 self._drop(self.concrete, result)
-        self._settle()
+        self._process_removals()
 
     def remove(self, result: Any) -> None:
         """Remove a result if it is registered. Never blocks."""
         if result.id in self.concrete or result.id in self.weak:
-            self._leaving.append((result.id, id(result)))
-            self._settle()
+            self._removals.append((result.id, id(result)))
+            self._process_removals()
 
-    def of(self, task_id: Any) -> list[Any]:
+    def for_task(self, task_id: Any) -> list[Any]:
         """Return the results that are waiting for a task."""
         found = list(self.concrete.get(task_id, {}).values())
         weak = self.weak.get(task_id)
@@ -112,7 +117,7 @@ class Waiting:
             found += [one for one in list(weak.values()) if not any(one is each for each in found)]
         return found
 
-    def forked(self) -> None:
+    def reset_after_fork(self) -> None:
         """Replace the lock after a fork, because a thread in the parent may have held it."""
         self._lock = native_lock()
 
@@ -124,16 +129,16 @@ class Waiting:
             if not waiters:
                 del results[result.id]
 
-    def _settle(self) -> None:
+    def _process_removals(self) -> None:
         # Recheck after each release, because another thread may have failed to get the lock.
-        while self._leaving and self._lock.acquire(blocking=False):
+        while self._removals and self._lock.acquire(blocking=False):
             try:
-                self._remove_leaving()
+                self._apply_removals()
             finally:
                 self._lock.release()
 
-    def _remove_leaving(self) -> None:
-        leaving = self._leaving
+    def _apply_removals(self) -> None:
+        leaving = self._removals
         while leaving:
             task_id, number = leaving.popleft()
             left = False
@@ -201,13 +206,13 @@ class ThreadDrainer(Drainer):
         unreachable until the retries are exhausted.
         """
         try:
-            yield from self._until(p, timeout, interval, on_interval)
+            yield from self._drain_until(p, timeout, interval, on_interval)
         finally:
             # This thread may have been woken to become the reader, so hand that role on.
             if self._sleepers and not self._reading.locked():
                 self._wake()
 
-    def _until(
+    def _drain_until(
         self,
         p: Any,
         timeout: float | None,
@@ -220,7 +225,7 @@ class ThreadDrainer(Drainer):
         lost = 0
         while not p.ready:
             now = time.monotonic()
-            if ends_with_program():
+            if is_background_thread_at_exit():
                 # The process is exiting, so do not open a new session or report the error.
                 time.sleep(DAY_S if ends is None else max(0.0, ends - now))
                 raise TimeoutError("the process is exiting")
@@ -233,7 +238,7 @@ class ThreadDrainer(Drainer):
             except TimeoutError:
                 lost = 0
             except ResultsUnavailable as error:
-                if ends_with_program():
+                if is_background_thread_at_exit():
                     continue
                 lost += 1
                 pause = self.result_consumer.backend.pause_s(error, lost)
@@ -290,10 +295,10 @@ EVENTS_PER_READ = 256
 STALE_MAX = 100
 """Number of obsolete watches that are collected before they are cancelled in one request."""
 
-AGAIN_S = 1.0
+RETRY_DELAY_S = 1.0
 """Seconds that the drainer greenlet waits before it retries after an error."""
 
-OPEN_S = 1.0
+OPEN_TIMEOUT_MIN_S = 1.0
 """Minimum timeout in seconds for opening a session. Without it, a caller that uses very short
 timeouts would never connect.
 """
@@ -302,7 +307,7 @@ timeouts would never connect.
 class ReadingBackend(Protocol):
     """The subset of `RaftMQBackend` that a result consumer depends on."""
 
-    link: Link
+    link: SharedClient
     app: Any
     accept: Any
     retry_policy: dict[str, Any]
@@ -318,26 +323,26 @@ class ReadingBackend(Protocol):
 
 
 class ResultConsumer(BaseResultConsumer):
-    """A result reader shared by all compatible backends in a process. See `consumer_of`."""
+    """A result reader shared by all compatible backends in a process. See `shared_consumer`."""
 
     backend: ReadingBackend
     drainer: Drainer
 
     def __init__(self, backend: ReadingBackend, *args: Any) -> None:
         super().__init__(backend, *args)
-        self.waiting = Waiting({}, {}, on_idle=self.cancel_for)
+        self.waiting = PendingResults({}, {}, on_idle=self.cancel_for)
         self.failed_at = 0.0
         """Monotonic time at which the most recent task failure arrived."""
         self._arrivals: dict[int, tuple[Container[Any], deque[Any]]] = {}
-        self._listeners: list[Listener] = []
+        self._listeners: list[StateListener] = []
         self._unregistered: dict[int, dict[str, list[Any]]] = {}  #: see `_unregistered_among`
         self._watched: dict[str, bool] = {}  #: True if a value arrived since the last request
         self._stale: dict[str, None] = {}  #: still watched but no longer needed
-        self._wishes: deque[tuple[bool, list[Any]]] = deque()
-        self._lock = native_lock()  #: protects `_watched`, `_stale` and `_wishes`
+        self._watch_requests: deque[tuple[bool, list[Any]]] = deque()
+        self._lock = native_lock()  #: protects `_watched`, `_stale` and `_watch_requests`
         self._watcher: Any = None
-        self._watcher_of: Client | None = None
-        self._beginning = native_lock()
+        self._watcher_client: Client | None = None
+        self._watcher_lock = native_lock()
         _consumers.add(self)
         if type(self.drainer) is Drainer:
             self.drainer = ThreadDrainer(self)
@@ -386,24 +391,24 @@ class ResultConsumer(BaseResultConsumer):
             # Compute the keys here so that errors reach the caller, not whichever thread processes
             # the request.
             keys = [self.backend.get_key_for_task(task_id) for task_id in task_ids]
-            self._wishes.append((True, keys))
-            self._settle()
+            self._watch_requests.append((True, keys))
+            self._process_watch_requests()
 
     def cancel_for(self, task_id: Any) -> None:
         """Stop watching a result, unless another thread is waiting for it.
 
         Never blocks, because the garbage collector may call this method in any thread.
         """
-        if self._wishes or self.backend.get_key_for_task(task_id) in self._watched:
-            self._wishes.append((False, [task_id]))
-            self._settle()
+        if self._watch_requests or self.backend.get_key_for_task(task_id) in self._watched:
+            self._watch_requests.append((False, [task_id]))
+            self._process_watch_requests()
 
-    def _settle(self) -> None:
-        # As in `Waiting`, the thread that holds the lock processes all requests in order.
-        while self._wishes and self._lock.acquire(blocking=False):
+    def _process_watch_requests(self) -> None:
+        # As in `PendingResults`, the thread that holds the lock processes all requests in order.
+        while self._watch_requests and self._lock.acquire(blocking=False):
             try:
-                while self._wishes:
-                    wanted, names = self._wishes.popleft()
+                while self._watch_requests:
+                    wanted, names = self._watch_requests.popleft()
                     (self._watch if wanted else self._unwatch)(names)
             finally:
                 self._lock.release()
@@ -452,38 +457,38 @@ class ResultConsumer(BaseResultConsumer):
             event = watcher.next(timeout)
             if event is None:
                 raise TimeoutError("no result")
-            self._received(*event)
+            self._handle_value(*event)
             # Dispatch each value before taking the next, because a final value is not resent.
             for _ in range(EVENTS_PER_READ - 1):
                 event = watcher.next(0)
                 if event is None:
                     break
-                self._received(*event)
+                self._handle_value(*event)
         except RaftMQError as error:
             if isinstance(error, Refused):
                 self._watcher = None  # the next watcher requests all keys again
             if self.is_threaded and isinstance(error, AccessRefused):
-                raise refused(error) from error  # retrying cannot succeed
+                raise to_store_error(error) from error  # retrying cannot succeed
             if self.is_threaded:
                 raise ResultsUnavailable(f"cannot receive results: {error}") from error
             # This is Celery's shared drainer greenlet. Before Celery 5.7, an error would kill it.
-            if not is_over():
-                logger.error("cannot receive results: %s; retrying in %g s", error, AGAIN_S)
-            time.sleep(AGAIN_S)
+            if not is_exiting():
+                logger.error("cannot receive results: %s; retrying in %g s", error, RETRY_DELAY_S)
+            time.sleep(RETRY_DELAY_S)
             raise TimeoutError("no result") from error
 
     def _live_watcher(self, patience: float | None) -> Any:
         """Return a watcher that has a live session and is subscribed to all watched keys."""
         client = self.backend.link.client()
-        if self._watcher is not None and self._watcher_of is client:
+        if self._watcher is not None and self._watcher_client is client:
             return self._watcher
         # Open the session before taking the lock, because opening can take seconds and switch
         # greenlets.
-        client.open(None if patience is None else max(OPEN_S, patience))
-        with self._beginning:
-            if self._watcher is None or self._watcher_of is not client:
+        client.open(None if patience is None else max(OPEN_TIMEOUT_MIN_S, patience))
+        with self._watcher_lock:
+            if self._watcher is None or self._watcher_client is not client:
                 watcher = client.results.watcher()
-                self._watcher, self._watcher_of = watcher, client
+                self._watcher, self._watcher_client = watcher, client
                 # Read the keys only after publishing the new watcher. From here on, other threads
                 # add their keys to it directly.
                 self._stale.clear()
@@ -492,11 +497,11 @@ class ResultConsumer(BaseResultConsumer):
                     watcher.add(keys)
             return self._watcher
 
-    def _received(self, key: str, value: bytes | None) -> None:
-        if value is not None and self._has_come(key):
-            self._tell(StoredState(self.backend._strip_prefix(key), value))
+    def _handle_value(self, key: str, value: bytes | None) -> None:
+        if value is not None and self._mark_received(key):
+            self._dispatch_state(StoredState(self.backend._strip_prefix(key), value))
 
-    def _has_come(self, key: str) -> bool:
+    def _mark_received(self, key: str) -> bool:
         """Record that a value has arrived, and return whether its key is watched.
 
         This must happen before the waiters are looked up, so that a thread that starts waiting
@@ -506,17 +511,17 @@ class ResultConsumer(BaseResultConsumer):
             watched = key in self._watched
             if watched:
                 self._watched[key] = True
-        self._settle()  # process requests that were queued while the lock was held
+        self._process_watch_requests()  # process requests that were queued while the lock was held
         return watched
 
-    def _tell(self, stored: StoredState) -> None:
+    def _dispatch_state(self, stored: StoredState) -> None:
         """Dispatch a task's state to its listeners and to all results that are waiting for it."""
         task_id, ready = stored.task_id, False
         for listener in list(self._listeners):
             listener.receive(stored)
         failed: Exception | None = None
         for result in self._waiting_for(task_id):
-            meta = stored.read_by(result.backend)
+            meta = stored.decode_with(result.backend)
             if meta["status"] not in states.READY_STATES:
                 continue
             ready = True
@@ -537,7 +542,7 @@ class ResultConsumer(BaseResultConsumer):
 
     def _waiting_for(self, task_id: Any) -> list[Any]:
         """Return all registered and unregistered results that are waiting for a task."""
-        found = self.waiting.of(task_id)
+        found = self.waiting.for_task(task_id)
         for unregistered in list(self._unregistered.values()):
             found += unregistered.get(task_id, ())
         return found
@@ -553,12 +558,12 @@ class ResultConsumer(BaseResultConsumer):
         **kwargs: Any,
     ) -> Iterator[None]:
         """Wait until the result is ready, yielding periodically. Raises Celery's `TimeoutError`."""
-        members = list(leaves(result))
+        members = list(leaf_results(result))
         if on_interval is not None:
             on_interval = _ignore_unavailable(on_interval)
         missing = [member for member in members if member._cache is None]
         unregistered = self._unregistered_among(missing)
-        listener = None if on_message is None else Listener(members, on_message)
+        listener = None if on_message is None else StateListener(members, on_message)
         # Register the results before requesting their values, so that no value is missed.
         if unregistered:
             self._unregistered[id(unregistered)] = unregistered
@@ -567,13 +572,13 @@ class ResultConsumer(BaseResultConsumer):
         try:
             self.consume_from_all([member.id for member in missing])
             if listener is not None:
-                listener.look()
+                listener.report_cached_states()
             check_removed = vars(result).setdefault("_removed_check", RemovedTaskCheck())
-            for _ in self.drain_events_until(_Ready(members), timeout, on_interval):
+            for _ in self.drain_events_until(_AllReady(members), timeout, on_interval):
                 check_removed(self.backend, result)
                 yield
             if listener is not None:
-                listener.look()
+                listener.report_cached_states()
             if on_interval is not None and has_failed(result):
                 on_interval()  # checks the parents, so that the earliest failure is raised
         except TimeoutError as error:
@@ -597,7 +602,7 @@ class ResultConsumer(BaseResultConsumer):
         """
         unregistered: dict[str, list[Any]] = {}
         for member in missing:
-            if not any(one is member for one in self.waiting.of(member.id)):
+            if not any(one is member for one in self.waiting.for_task(member.id)):
                 unregistered.setdefault(str(member.id), []).append(member)
         return unregistered
 
@@ -613,22 +618,22 @@ class ResultConsumer(BaseResultConsumer):
 
     def on_after_fork(self) -> None:
         """Reset the consumer in a forked child without touching the parent's session."""
-        self._beginning = native_lock()
-        self.waiting.forked()
+        self._watcher_lock = native_lock()
+        self.waiting.reset_after_fork()
         if self._watcher is not None:
             _parents.append(self._watcher)
-        self._watcher = self._watcher_of = None
+        self._watcher = self._watcher_client = None
         self._lock = native_lock()
         self._watched.clear()
         self._stale.clear()
-        self._wishes.clear()
+        self._watch_requests.clear()
         self._listeners.clear()
         self._unregistered.clear()
         self._arrivals.clear()
         self.drainer = type(self.drainer)(self)
 
 
-def consumer_of(backend: ReadingBackend) -> ResultConsumer:
+def shared_consumer(backend: ReadingBackend) -> ResultConsumer:
     """Return the consumer shared by all backends with the same session, keys and retry policy.
 
     If several threads need their first backend simultaneously, Celery creates one for each. Sharing
@@ -666,13 +671,13 @@ if sys.platform != "win32":
     os.register_at_fork(after_in_child=_after_fork)
 
 
-def leaves(result: Any) -> Iterator[Any]:
+def leaf_results(result: Any) -> Iterator[Any]:
     """Yield the individual task results in a result or an arbitrarily nested result set."""
     if hasattr(result, "_cache"):
         yield result
     else:
         for each in result.results:
-            yield from leaves(each)
+            yield from leaf_results(each)
 
 
 def has_callbacks(result: Any) -> bool:
@@ -681,7 +686,7 @@ def has_callbacks(result: Any) -> bool:
     return any(one is not None and not isinstance(one, barrier) for one in listeners)
 
 
-class _Ready:
+class _AllReady:
     """A promise-like object that is ready once all of the given tasks are.
 
     Celery's own promise does not work for a restored group, or if the application has fulfilled it

@@ -56,8 +56,8 @@ class LinkOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Name that identifies the connection in the management tools."""
 
 
-class Link:
-    """The owner of the shared client for one cluster. See `link_to`."""
+class SharedClient:
+    """The owner of the shared client for one cluster. See `get_shared_client`."""
 
     def __init__(self, address: Address, options: LinkOptions) -> None:
         self.address = address
@@ -89,19 +89,19 @@ class Link:
             self._client = client
             return client
 
-    def forget(self) -> None:
+    def reset_after_fork(self) -> None:
         """Drop the parent's client after a fork, and replace the lock, which may have been held."""
         self._renewing = threading.Lock()
         self._client = None
 
 
-_links: dict[tuple[Address, LinkOptions], Link] = {}
+_links: dict[tuple[Address, LinkOptions], SharedClient] = {}
 _parents: list[Client] = []  # the parent's clients after a fork; never used or freed
 
 
-def link_to(address: Address, options: LinkOptions) -> Link:
+def get_shared_client(address: Address, options: LinkOptions) -> SharedClient:
     """Return the shared link for an address and options. Equal arguments share one link."""
-    return _links.setdefault((address, options), Link(address, options))
+    return _links.setdefault((address, options), SharedClient(address, options))
 
 
 def address_of(url: str | None) -> Address:
@@ -112,7 +112,7 @@ def address_of(url: str | None) -> Address:
     said = [part for part in (url or "").split(";") if part.strip()]
     parts = [part for part in said if part.strip() not in (BARE, BARE_TLS)]
     local = f"{BARE_TLS}{urls.LOCAL}" if BARE_TLS in map(str.strip, said) else urls.LOCAL
-    return urls.joined(parts or [local])
+    return urls.merge_urls(parts or [local])
 
 
 def ssl_of_broker(conf: Any) -> object:
@@ -126,14 +126,14 @@ def ssl_of_broker(conf: Any) -> object:
     return conf.get("broker_use_ssl") if is_ours else None
 
 
-def masked(address: Address, mask: str = "**") -> str:
+def masked_url(address: Address, mask: str = "**") -> str:
     """Return a URL that lists all nodes, with the password masked."""
     if not address.password:
         return urls.render(address)
     return urls.render(msgspec.structs.replace(address, password=mask), safe=mask)
 
 
-def is_over() -> bool:
+def is_exiting() -> bool:
     """Return whether the process is exiting and closing its sessions.
 
     Background threads should then stop waiting and not log errors.
@@ -141,7 +141,7 @@ def is_over() -> bool:
     return _over
 
 
-def ends_with_program() -> bool:
+def is_background_thread_at_exit() -> bool:
     """Return whether the caller is a background thread of a process that is exiting."""
     return _over and threading.current_thread() is not threading.main_thread()
 
@@ -159,7 +159,7 @@ def _after_fork() -> None:
     for link in _links.values():
         if link._client is not None:
             _parents.append(link._client)
-        link.forget()
+        link.reset_after_fork()
 
 
 if sys.platform != "win32":

@@ -21,7 +21,7 @@ from broker.client.queues.messages import Found, Removed
 from broker.client.tasks import status
 from broker.client.tasks.status import Evidence, Status
 from broker.errors import RaftMQError
-from broker.wire.queues import why_ended
+from broker.wire.queues import removal_reason
 from kombu_transport.errors import ResultsUnavailable
 
 logger = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class RemovedTaskCheck:
         count = min(CHECKED_MAX, len(self._unchecked))
         ids = [*self._suspects, *(self._unchecked.popleft() for _ in range(count))]
         try:
-            removed = removed_among(backend.client, ids)
+            removed = find_removed_tasks(backend.client, ids)
             for id in removed.keys() & self._suspects.keys():
                 backend.store_result(id, TaskRevokedError(removed[id]), states.REVOKED)
         except (RaftMQError, ResultsUnavailable, BackendStoreError) as error:
@@ -81,7 +81,7 @@ def _unfinished_ids(result: Any) -> Iterator[str]:
             yield str(each.id)
 
 
-def removed_among(client: Client, task_ids: list[str]) -> dict[str, str]:
+def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
     """Return the ids of the given tasks that will never run, mapped to the reason."""
     traced = client.trace_tasks(task_ids, timeout=TIMEOUT_S)
     waiting: dict[str, list[int]] = {}
@@ -95,14 +95,16 @@ def removed_among(client: Client, task_ids: list[str]) -> dict[str, str]:
         page = client.browse(queue, ids=ids, limit=len(ids), preview=0, timeout=TIMEOUT_S)
         for message in page.messages:
             if message.task_id in evidence:
-                evidence[message.task_id].append(status.of_message(message, has_consumers=False))
+                evidence[message.task_id].append(
+                    status.message_evidence(message, has_consumers=False)
+                )
                 reasons[message.task_id] = "revoked" if message.revoked else "expired"
                 shown.add((queue, message.id))
     for id, places in traced.items():
         unshown = (p for p in places if isinstance(p, Found) and (p.queue, p.id) not in shown)
-        evidence[id] += [status.of_place(place.queue, place.state) for place in unshown]
+        evidence[id] += [status.location_evidence(place.queue, place.state) for place in unshown]
         for removed in (place for place in places if isinstance(place, Removed)):
-            evidence[id].append(status.of_removal(removed.ending))
-            reasons[id] = why_ended(removed.ending, removed.detail)
+            evidence[id].append(status.removal_evidence(removed.ending))
+            reasons[id] = removal_reason(removed.ending, removed.detail)
     decided = ((id, status.decide(found).status) for id, found in evidence.items())
     return {id: reasons[id] for id, found in decided if found is Status.REVOKED}

@@ -3,7 +3,7 @@
 Applications and a worker's main process retry as often as the retry policy allows. Unless
 `max_retries` is set explicitly, a worker task retries indefinitely, because a task that has done
 its work would otherwise be reported as failed. Once the worker is shutting down, such a task is
-limited to `LAST_TRIES` attempts.
+limited to `SHUTDOWN_RETRIES_MAX` attempts.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.worker.shutdown import is_told
+from kombu_transport.worker.shutdown import is_shutting_down
 
 logger = logging.getLogger(__name__)
 
-LAST_TRIES = 10
+SHUTDOWN_RETRIES_MAX = 10
 """Maximum number of retries for a task during worker shutdown. They take about 20 s."""
 
-LOGGED = 20
+LOGGED_ATTEMPTS = 20
 """Number of initial attempts that are all logged. After that, only every 60th attempt is logged."""
 
 SPACE_WAIT_S = 60.0
@@ -66,13 +66,13 @@ def pause_s(
     """
     tries = policy["max_retries"]
     if endless:
-        tries = LAST_TRIES if is_told() else None
+        tries = SHUTDOWN_RETRIES_MAX if is_shutting_down() else None
     if tries is not None and lost > tries:
         text = f"cannot reach {what} after {lost} attempts: {error}"
         raise ResultsUnavailable(text) from error
     step = policy["interval_start"] + policy["interval_step"] * (lost - 1)
     pause = float(min(step, policy["interval_max"]))
-    if lost <= LOGGED or not lost % 60:
+    if lost <= LOGGED_ATTEMPTS or not lost % 60:
         of_all = "" if tries is None else f" of {tries}"
         logger.error("cannot reach %s: %s; retry %d%s in %g s", what, error, lost, of_all, pause)
     return pause

@@ -24,7 +24,7 @@ class StoredState:
         self.task_id, self.value = task_id, value
         self._read: dict[int, dict[str, Any]] = {}
 
-    def read_by(self, backend: Any) -> dict[str, Any]:
+    def decode_with(self, backend: Any) -> dict[str, Any]:
         """Decode the state into Celery's meta dict. A decoding error is returned as a failure."""
         meta = self._read.get(id(backend))
         if meta is None:
@@ -36,7 +36,7 @@ class StoredState:
         return meta
 
 
-class Listener:
+class StateListener:
     """A listener that passes task states to `on_message` while a thread waits for the tasks.
 
     The cluster resends a state when another caller starts waiting. The listener suppresses such
@@ -55,25 +55,25 @@ class Listener:
         member = self._members.get(id)
         if member is None or id in self._ended:
             return
-        meta = stored.read_by(member.backend)
+        meta = stored.decode_with(member.backend)
         if meta["status"] in states.READY_STATES:
-            self._end(id, meta)
+            self._report_final_state(id, meta)
         elif self._last.get(id) != stored.value:
             self._last[id] = stored.value
             self._on_message(meta)
 
-    def look(self) -> None:
+    def report_cached_states(self) -> None:
         """Report final states that are already cached, which another thread may have received."""
         for id, member in self._members.items():
             if member._cache is not None:
-                self._end(id, member._cache)
+                self._report_final_state(id, member._cache)
 
-    def _end(self, id: str, meta: dict[str, Any]) -> None:
+    def _report_final_state(self, id: str, meta: dict[str, Any]) -> None:
         mark = object()
         if self._ended.setdefault(id, mark) is mark:  # atomic, because two threads may race here
             self._on_message(meta)
 
 
-def refused(error: Refused) -> BackendStoreError:
+def to_store_error(error: Refused) -> BackendStoreError:
     """Convert a broker rejection to Celery's `BackendStoreError`."""
     return BackendStoreError(f"the result backend rejected the operation: {error}")

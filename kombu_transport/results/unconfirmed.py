@@ -32,9 +32,9 @@ from broker.errors import Refused, StorageFull, Unavailable
 from broker.system.at_exit import at_exit
 from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results.link import Link
-from kombu_transport.results.states import refused
-from kombu_transport.worker.pending_results import mark, place_of
+from kombu_transport.results.link import SharedClient
+from kombu_transport.results.states import to_store_error
+from kombu_transport.worker.pending_results import mark, result_slot
 
 logger = logging.getLogger(__name__)
 
@@ -47,15 +47,15 @@ UNCONFIRMED_BYTES_MAX = 16 << 20
 EXIT_S = 5.0
 """Seconds to wait for confirms at exit, in a non-worker process or during a cold shutdown."""
 
-LEFT_CHECK_S = 1.0
+DEFERRED_POLL_S = 1.0
 """Interval in seconds at which a waiting thread picks up work that could not get its own thread."""
 
 Act = Callable[[Any], Any]
 OnRefusal = Callable[[BackendStoreError], None]
-GoOn = Callable[[Any], "Callable[[], None] | None"]
+FollowUp = Callable[[Any], "Callable[[], None] | None"]
 
 
-def may_go_ahead(request: Any, state: str) -> bool:
+def may_skip_confirm(request: Any, state: str) -> bool:
     """Return whether a worker may take its next task before this task state is confirmed.
 
     Only the worker that runs the task may continue, and only if the message is already
@@ -63,7 +63,7 @@ def may_go_ahead(request: Any, state: str) -> bool:
     always stored synchronously, because errbacks follow them. So is a success if the application
     has handlers that run after it, because they may prompt other processes to read the result.
     """
-    if request is None or state not in _AHEAD:
+    if request is None or state not in _ASYNC_STATES:
         return False
     task = get_current_worker_task()
     if task is None or task.acks_late or task.request is not request or request.is_eager:
@@ -71,26 +71,26 @@ def may_go_ahead(request: Any, state: str) -> bool:
     return state == states.STARTED or not (task_success.receivers or _has_handler(type(task)))
 
 
-_AHEAD = frozenset({states.STARTED, states.SUCCESS})
+_ASYNC_STATES = frozenset({states.STARTED, states.SUCCESS})
 
 
 def _has_handler(kind: Any) -> bool:
     return kind.on_success is not Task.on_success or kind.after_return is not Task.after_return
 
 
-class Sent(Call):
+class PendingWrite(Call):
     """A pending write. It is done once its response and any follow-up work have been handled."""
 
     __slots__ = ("_asked", "_owner", "act", "go_on", "key", "on_refusal", "place", "size")
 
     def __init__(
         self,
-        owner: Unconfirmed,
+        owner: UnconfirmedWrites,
         key: str,
         size: int,
         act: Act,
         on_refusal: OnRefusal,
-        go_on: GoOn | None,
+        go_on: FollowUp | None,
     ) -> None:
         super().__init__()
         self._owner, self.key, self.size, self.act = owner, key, size, act
@@ -98,9 +98,9 @@ class Sent(Call):
         self._asked: Asked[Any] | None = None
         task = get_current_worker_task()
         #: the task's slot in shared memory
-        self.place = place_of(None if task is None else task.request.id)
+        self.place = result_slot(None if task is None else task.request.id)
 
-    def await_answer(self, asked: Asked[Any]) -> None:
+    def subscribe_to_response(self, asked: Asked[Any]) -> None:
         """Arrange for the client's I/O thread to call `set` when the response arrives."""
         self._asked = asked
         asked.waiters.append(self)
@@ -116,17 +116,17 @@ class Sent(Call):
         asked = self._asked
         assert asked is not None
         if asked.error is None:
-            self._owner.answered(self, asked.answer)
+            self._owner.on_confirmed(self, asked.answer)
         elif isinstance(asked.error, Refused) and not isinstance(asked.error, StorageFull):
-            self._owner.refused(self, asked.error)
+            self._owner.on_rejected(self, asked.error)
         else:
-            self._owner.lost(self)
+            self._owner.on_lost(self)
 
 
-class Unconfirmed:
+class UnconfirmedWrites:
     """The unconfirmed writes of one result backend in this process."""
 
-    def __init__(self, link: Link, ensured: Callable[..., Any]) -> None:
+    def __init__(self, link: SharedClient, ensured: Callable[..., Any]) -> None:
         """Create the tracker. `ensured` runs an operation synchronously under the retry policy."""
         self._link, self._ensured = link, ensured
         self._reset()
@@ -134,18 +134,20 @@ class Unconfirmed:
 
     def _reset(self) -> None:
         """Reset all state. After a fork, pending writes belong to the parent."""
-        self._under_way: dict[Sent, None] = {}
+        self._pending: dict[PendingWrite, None] = {}
         self._bytes = 0
-        self._lost: deque[Sent] = deque()
+        self._lost: deque[PendingWrite] = deque()
         self._waits_for_space = True
-        self._mending = native_lock()
+        self._retry_lock = native_lock()
         self._counting = native_lock()
-        self._left: deque[Callable[[], None]] = deque()  #: work for the next waiting thread
+        self._deferred_work: deque[Callable[[], None]] = (
+            deque()
+        )  #: work for the next waiting thread
         self._platform: Platform | None = None
         self._start: Callable[[Callable[[], None]], None] | None = None
 
     def __len__(self) -> int:
-        return len(self._under_way)
+        return len(self._pending)
 
     # --- called by worker threads ---------------------------------------------------------
 
@@ -157,7 +159,7 @@ class Unconfirmed:
         act: Act,
         *,
         on_refusal: OnRefusal,
-        go_on: GoOn | None = None,
+        go_on: FollowUp | None = None,
     ) -> None:
         """Start an idempotent operation, and retry it until it is confirmed or rejected.
 
@@ -172,24 +174,24 @@ class Unconfirmed:
         """
         if self._platform is None:
             platform = Platform()
-            self._start = platform.caller("raftmq-results")
+            self._start = platform.background_runner("raftmq-results")
             self._platform = platform  # assign last, because other threads check this attribute
         while self._is_full(size):
-            self._wait_for(list(self._under_way)[:1])
-        sent = Sent(self, key, size, act, on_refusal, go_on)
+            self._wait_for(list(self._pending)[:1])
+        sent = PendingWrite(self, key, size, act, on_refusal, go_on)
         self._count(sent, 1)
         try:
             asked = ask(self._link.client().results)
         except Unavailable:
-            self.lost(sent)
+            self.on_lost(sent)
         except Refused as error:
             self._finish(sent)
-            raise refused(error) from error
+            raise to_store_error(error) from error
         except BaseException:
             self._finish(sent)
             raise
         else:
-            sent.await_answer(asked)
+            sent.subscribe_to_response(asked)
 
     def wait_until_sent(self) -> None:
         """Wait until all pending writes have left this process.
@@ -197,7 +199,7 @@ class Unconfirmed:
         After that, a crash cannot lose a write that the node has received. If there is no session,
         wait until the writes have been stored through a new one.
         """
-        if not self._under_way:
+        if not self._pending:
             return
         try:
             self._link.client().results.wait_until_sent()
@@ -208,15 +210,15 @@ class Unconfirmed:
 
     def settle(self, timeout: float | None = None) -> None:
         """Wait until all currently pending operations are done."""
-        self._wait_for(list(self._under_way), timeout)
+        self._wait_for(list(self._pending), timeout)
 
     def settle_keys(self, keys: Iterable[str]) -> None:
         """Wait until the pending operations on the given keys are done."""
-        if self._under_way:
+        if self._pending:
             wanted = set(keys)
-            self._wait_for([sent for sent in list(self._under_way) if sent.key in wanted])
+            self._wait_for([sent for sent in list(self._pending) if sent.key in wanted])
 
-    def _wait_for(self, some: list[Sent], timeout: float | None = None) -> None:
+    def _wait_for(self, some: list[PendingWrite], timeout: float | None = None) -> None:
         ends = None if timeout is None else time.monotonic() + timeout
         for sent in some:
             assert self._platform is not None
@@ -226,21 +228,21 @@ class Unconfirmed:
                 waiter.wait(max(0.0, ends - time.monotonic()))
             while ends is None and not sent.is_done():
                 try:
-                    work = self._left.popleft()
+                    work = self._deferred_work.popleft()
                 except IndexError:
-                    waiter.wait(LEFT_CHECK_S)
+                    waiter.wait(DEFERRED_POLL_S)
                 else:
                     work()
 
     def _is_full(self, size: int) -> bool:
-        under_way = self._under_way
+        under_way = self._pending
         return len(under_way) >= UNCONFIRMED_MAX or (
             bool(under_way) and self._bytes + size > UNCONFIRMED_BYTES_MAX
         )
 
     # --- response handlers, called in any thread ------------------------------------------
 
-    def answered(self, sent: Sent, value: Any) -> None:
+    def on_confirmed(self, sent: PendingWrite, value: Any) -> None:
         """Handle a confirmed operation and start its follow-up work, if any."""
         rest = None if sent.go_on is None else sent.go_on(value)
         if rest is None:
@@ -248,18 +250,18 @@ class Unconfirmed:
         else:
             self._run(sent, rest)
 
-    def refused(self, sent: Sent, error: Refused) -> None:
+    def on_rejected(self, sent: PendingWrite, error: Refused) -> None:
         """Handle a rejected operation by running its `on_refusal` callback."""
-        why = refused(error)
+        why = to_store_error(error)
         self._run(sent, lambda: sent.on_refusal(why))
 
-    def lost(self, sent: Sent) -> None:
+    def on_lost(self, sent: PendingWrite) -> None:
         """Schedule a retry of an operation whose session ended or that found the cluster full."""
         self._lost.append(sent)
-        if not self._mending.locked():
-            self._begin(self._repeat_lost)
+        if not self._retry_lock.locked():
+            self._spawn(self._retry_lost)
 
-    def _run(self, sent: Sent, work: Callable[[], None]) -> None:
+    def _run(self, sent: PendingWrite, work: Callable[[], None]) -> None:
         sent.key = ""  # the follow-up work may read this key
 
         def run() -> None:
@@ -270,28 +272,28 @@ class Unconfirmed:
             finally:
                 self._finish(sent)
 
-        self._begin(run)
+        self._spawn(run)
 
-    def _begin(self, run: Callable[[], None]) -> None:
+    def _spawn(self, run: Callable[[], None]) -> None:
         """Call `run` in a new thread or greenlet."""
         assert self._start is not None
         try:
             self._start(run)
         except RuntimeError:  # cannot start a thread, for example at interpreter shutdown
-            self._left.append(run)
+            self._deferred_work.append(run)
 
-    def _repeat_lost(self) -> None:
+    def _retry_lost(self) -> None:
         """Retry the lost operations one at a time, in order."""
         # Recheck after each release, because another thread may have failed to get the lock.
-        while self._lost and self._mending.acquire(blocking=False):
+        while self._lost and self._retry_lock.acquire(blocking=False):
             try:
                 self._waits_for_space = True
                 while self._lost:
-                    self._repeat(self._lost[0])
+                    self._retry(self._lost[0])
             finally:
-                self._mending.release()
+                self._retry_lock.release()
 
-    def _repeat(self, sent: Sent) -> None:
+    def _retry(self, sent: PendingWrite) -> None:
         try:
             value = self._ensured(sent.act, may_wait=self._waits_for_space)
         except (ResultsUnavailable, RuntimeError) as error:  # RuntimeError: cannot start a thread
@@ -307,18 +309,18 @@ class Unconfirmed:
             self._run(sent, lambda error=error: sent.on_refusal(error))  # type: ignore[misc]
         else:
             self._lost.popleft()
-            self.answered(sent, value)
+            self.on_confirmed(sent, value)
 
-    def _finish(self, sent: Sent) -> None:
+    def _finish(self, sent: PendingWrite) -> None:
         self._count(sent, -1)
         sent.resolve()
 
-    def _count(self, sent: Sent, by: int) -> None:
+    def _count(self, sent: PendingWrite, by: int) -> None:
         with self._counting:
             if by > 0:
-                self._under_way[sent] = None
+                self._pending[sent] = None
             else:
-                del self._under_way[sent]
+                del self._pending[sent]
             self._bytes += by * sent.size
         with _marking:
             mark(sent.place, by)
@@ -328,7 +330,7 @@ class Unconfirmed:
 
 _marking = native_lock()
 """Guards the pending-result marks, which are shared by the backends of all pool threads."""
-_all: weakref.WeakSet[Unconfirmed] = weakref.WeakSet()
+_all: weakref.WeakSet[UnconfirmedWrites] = weakref.WeakSet()
 
 
 def settle_all(**_: Any) -> None:

@@ -21,9 +21,9 @@ from kombu_transport.worker import shared_memory
 from kombu_transport.worker.shared_memory import REVOKED_BYTES
 
 _SIZE: Final = 8  #: size of a task key in bytes
-REMEMBERED: Final = REVOKED_BYTES // _SIZE
+REVOKED_TASKS_MAX: Final = REVOKED_BYTES // _SIZE
 """Number of recently revoked tasks that a worker remembers."""
-HELD_MAX: Final = REMEMBERED // 2
+HELD_MAX: Final = REVOKED_TASKS_MAX // 2
 """Maximum number of the worker's own tasks whose revocation is protected from being overwritten."""
 
 
@@ -38,25 +38,25 @@ def noting_revocations(revoke: Callable[..., Any], _: object) -> Callable[..., A
     def note_and_revoke(state: Any, task_id: Any, *args: Any, **kwargs: Any) -> Any:
         ids = (task_id,) if isinstance(task_id, str) else task_id or ()
         if collision_message() is None:  # otherwise the application cannot be using RaftMQ
-            note_keys(_key_of(each) for each in ids)
+            mark_keys_revoked(_key_of(each) for each in ids)
         return revoke(state, task_id, *args, **kwargs)
 
     return note_and_revoke
 
 
-def note_revoked(task_id: str) -> None:
+def mark_revoked(task_id: str) -> None:
     """Mark a task as revoked for all processes of this worker."""
-    note_keys((_key_of(task_id),))
+    mark_keys_revoked((_key_of(task_id),))
 
 
-def note_keys(keys: Iterable[int]) -> None:
+def mark_keys_revoked(keys: Iterable[int]) -> None:
     """Mark the tasks with the given keys as revoked for all processes. Callable from any thread."""
     if shared_memory.current is None:
         return
-    ring, held = shared_memory.current.revoked, _held()
+    ring, held = shared_memory.current.revoked, _reserved_keys()
     for key in keys:
         if not _is_revoked(key):
-            places = (place % REMEMBERED * _SIZE for place in _places)
+            places = (place % REVOKED_TASKS_MAX * _SIZE for place in _places)
             at = next(at for at in places if ring[at : at + _SIZE] not in held)
             ring[at : at + _SIZE] = key.to_bytes(_SIZE, "little")
 
@@ -68,7 +68,7 @@ def _key_of(task_id: object) -> int:
     return task_key(str(task_id))
 
 
-def _held() -> set[bytes]:
+def _reserved_keys() -> set[bytes]:
     """Return the keys of up to `HELD_MAX` tasks reserved by this worker, running tasks first."""
     from celery.worker.state import requests
 
@@ -102,7 +102,7 @@ def _has_revoked_request(task: Any) -> bool:
     return task.request.id is not None and _is_revoked(_key_of(task.request.id))
 
 
-def offer_to_tasks() -> None:
+def add_is_cancelled_method() -> None:
     """Add an `is_cancelled` method to Celery's base task class. Subclasses can override it."""
     from celery.app.task import Task
 

@@ -17,7 +17,7 @@ from kombu import Consumer
 
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
 from kombu_transport.declaring import declare_for_worker
-from kombu_transport.install import Moment, install
+from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import Message
 from kombu_transport.worker.finalizer import Reason, reason_for
 from kombu_transport.worker.lifecycle import Lifecycle
@@ -34,7 +34,7 @@ def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Cal
     def prepare_and_update() -> None:
         extend_requests(consumer.app)
         # a bootstep may have replaced some targets
-        install(Moment.CONSUMER, app=consumer.app, consumer=consumer)
+        install(InstallPhase.CONSUMER, app=consumer.app, consumer=consumer)
         if not lifecycle.has_connected:
             lifecycle.has_connected = True
             declare_for_worker(consumer)

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from broker.errors import PreconditionFailed, RaftMQError
-from broker.wire.task_ends import CRASH_ERROR, EndState, end_of
+from broker.wire.task_ends import CRASH_ERROR, EndState, build_run_record
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import Message
 
@@ -105,7 +105,7 @@ def _add(message: Message, amount: int) -> int:
 def _record_lost_run(message: Message) -> None:
     """Record the message's previous run in the task history as a crash of an unknown worker."""
     _add(message, -UNREPORTED)
-    end = end_of(message.headers, EndState.RETRY, message.delivery.message.sent_ms)
+    end = build_run_record(message.headers, EndState.RETRY, message.delivery.message.sent_ms)
     end.error, end.message = CRASH_ERROR, "The worker crashed or was disconnected during this run."
     with suppress(PreconditionFailed):  # a rolling upgrade is in progress
         message.client.tasks.record(message.delivery.queue, end, timeout=TIMEOUT_S)

@@ -70,7 +70,7 @@ def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED
             message.body,
             routing_key=FAILED_TASKS,
             declare=[Queue(FAILED_TASKS, routing_key=FAILED_TASKS)],
-            headers=letter_headers(message, reason),
+            headers=dead_letter_headers(message, reason),
             content_type=message.content_type,
             content_encoding=message.content_encoding,
             priority=properties.get("priority"),
@@ -81,7 +81,7 @@ def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED
         )
 
 
-def letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[str, Any]:
+def dead_letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[str, Any]:
     """Build the headers of a dead letter. The retry count is reset for a later redrive."""
     headers = {name: value for name, value in message.headers.items() if name not in NOT_KEPT}
     info, queue = message.delivery_info, _queue_of(message)

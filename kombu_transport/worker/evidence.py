@@ -33,7 +33,9 @@ def check_removed(job: Finalization) -> Action:
     request, message = job.request, job.request.message
     if not message.ending:  # discarded by Celery in this worker, not by the broker
         return Action.STORE
-    if stored_result(request, request.id)["status"] == states.SUCCESS and _is_alone(request):
+    if stored_result(request, request.id)["status"] == states.SUCCESS and _can_keep_stored_success(
+        request
+    ):
         record_run(request, EndState.REVOKED, error=str(job.result))
         return Action.SETTLE
     if message.delivery.message.detail == DEAD_LETTER:
@@ -43,7 +45,7 @@ def check_removed(job: Finalization) -> Action:
     return Action.STORE
 
 
-def _is_alone(request: Any) -> bool:
+def _can_keep_stored_success(request: Any) -> bool:
     """Return whether this call has no dependents, or produced the stored result itself."""
     context = request._context
     return not (context.chord or context.chain or context.errbacks) or bool(own_result(request))
@@ -106,9 +108,9 @@ def check_worker_lost(job: Finalization) -> Action:
     """
     request, message = job.request, job.request.message
     for running in tuple(worker_state.active_requests):
-        if isinstance(running.message, Message) and running.message.came_again_as(message):
+        if isinstance(running.message, Message) and running.message.is_redelivered_as(message):
             logger.info("Task %s[%s] is still running in this worker", request.name, request.id)
-            running.message.continue_as(message)
+            running.message.adopt_redelivery(message)
             return Action.NOTHING
     for run_id, outcome in tuple(message.lifecycle.recent_runs):
         if run_id == message.run_id:

@@ -21,7 +21,7 @@ from billiard.exceptions import WorkerLostError
 from celery import signals, states
 from celery.exceptions import TaskRevokedError
 
-from broker.wire.queues import REMOVED, Ending, why_ended
+from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
 from broker.wire.task_ends import EndState
 from kombu_transport.worker import evidence, merged_calls
@@ -160,7 +160,7 @@ class Finalizer:
         rule, message = reason.value, request.message
         if error is None:
             is_removed, detail = message.ending >= REMOVED, message.delivery.message.detail
-            error = rule.error(why_ended(message.ending, detail) if is_removed else rule.text)
+            error = rule.error(removal_reason(message.ending, detail) if is_removed else rule.text)
         elif not isinstance(error, Exception):  # Celery cannot store a BaseException before 5.7
             error = WorkerLostError(repr(error))
         request.is_finalized = True
@@ -168,7 +168,7 @@ class Finalizer:
         deadline = time.monotonic() + GIVE_UP_S
         # Defer the work if it could block: an unavailable backend can stall each call for many
         # seconds.
-        if self._retries or _is_slow_to_fail(request):
+        if self._retries or _has_many_dependents(request):
             self._defer(0, job, reason, 0, deadline)
         elif message.is_connected or not message.ending:
             self._attempt(job, reason, 0, deadline)
@@ -221,7 +221,7 @@ class Finalizer:
                 message.finish()
 
 
-def _is_slow_to_fail(request: Any) -> bool:
+def _has_many_dependents(request: Any) -> bool:
     try:
         return has_many_followers(request._context)
     except (TypeError, RecursionError):  # the sender built invalid signatures
@@ -260,7 +260,9 @@ def _announce(job: Finalization, reason: Reason) -> None:
     """Record the run and call errbacks and signals. Each step runs once, even if one fails."""
     request, rule = job.request, reason.value
     level = logging.ERROR if rule.outcome is EndState.LOST else logging.INFO
-    logger.log(level, "Task %s[%s] is %s: %s", request.name, request.id, job.state, _why(job))
+    logger.log(
+        level, "Task %s[%s] is %s: %s", request.name, request.id, job.state, _describe_result(job)
+    )
     if rule.outcome is not None and request.message.ending < REMOVED:  # the broker records removals
         is_revoked = rule.outcome is EndState.REVOKED
         record_run(request, rule.outcome, error=rule.text if is_revoked else job.result)
@@ -280,7 +282,7 @@ def _announce(job: Finalization, reason: Reason) -> None:
             _send_revoked(request, reason)
 
 
-def _why(job: Finalization) -> str:
+def _describe_result(job: Finalization) -> str:
     return (
         "result copied from the original call" if job.state == states.SUCCESS else repr(job.result)
     )

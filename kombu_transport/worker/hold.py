@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn
 from celery._state import get_current_worker_task
 from celery.exceptions import Ignore
 
-from broker.client.queues.keys import hold_ms_of
+from broker.client.queues.keys import checked_hold_ms
 from kombu_transport.message import MAY_HOLD_PROPERTY
 
 _OVERRIDE: Final = "override_max_retries"
@@ -35,7 +35,7 @@ class Hold(Ignore):
     """
 
     def __init__(self, seconds: float | str | timedelta) -> None:
-        self.seconds = _seconds_in(seconds)
+        self.seconds = _parse_duration(seconds)
         super().__init__(self.seconds)
         task = get_current_worker_task()
         request = None if task is None else task.request
@@ -57,7 +57,7 @@ def _retry(task: Any, seconds: float) -> NoReturn:
             setattr(task, _OVERRIDE, before)
 
 
-def _seconds_in(value: Any) -> float:
+def _parse_duration(value: Any) -> float:
     if isinstance(value, str):
         with suppress(ValueError, OverflowError):  # not a date
             at = parsedate_to_datetime(value)
@@ -68,4 +68,4 @@ def _seconds_in(value: Any) -> float:
         seconds = max(float(value), 0.0)  # a computed deadline may already have passed
     except (TypeError, ValueError):
         seconds = value
-    return hold_ms_of(seconds) / 1000
+    return checked_hold_ms(seconds) / 1000

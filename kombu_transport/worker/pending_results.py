@@ -22,14 +22,14 @@ from typing import Final, NamedTuple
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.shared_memory import RESULT_SLOTS
 
-LOOK_S: Final = 0.01
-ASK_AFTER_S: Final = 1.0
+POLL_INTERVAL_S: Final = 0.01
+LIVENESS_CHECK_S: Final = 1.0
 """Seconds to wait before checking a process. By then, any result that it sent has been stored."""
 STOP_S: Final = 2.0
 """Seconds that a stopping worker waits for pending results. Another worker finalizes the rest."""
 
 
-class _Waiting(NamedTuple):
+class _PendingTask(NamedTuple):
     """A successful task whose result is not yet confirmed."""
 
     place: int
@@ -42,11 +42,11 @@ class _Marks:
     """This process's marks and, in the main process, the tasks that await a confirm."""
 
     own: Counter[int] = Counter()  # noqa: RUF012  this process's pending writes, by slot
-    waiting: deque[_Waiting] = deque()  # noqa: RUF012
-    wanted: threading.Event | None = None  #: wakes the polling thread
+    waiting: deque[_PendingTask] = deque()  # noqa: RUF012
+    wakeup: threading.Event | None = None  #: wakes the polling thread
 
 
-def place_of(task_id: object) -> int:
+def result_slot(task_id: object) -> int:
     """Return a task's slot in shared memory. A rare collision may settle one task early."""
     return zlib.crc32(str(task_id).encode(errors="replace")) % RESULT_SLOTS
 
@@ -72,47 +72,47 @@ def when_stored(
 
     The callback may run in any thread.
     """
-    place, memory = place_of(task_id), shared_memory.current
+    place, memory = result_slot(task_id), shared_memory.current
     if memory is None or not memory.result_pids[place]:
         on_stored()
         return
-    _Marks.waiting.append(_Waiting(place, time.monotonic(), on_stored, on_process_died))
-    if _Marks.wanted is None:
-        _Marks.wanted = threading.Event()
+    _Marks.waiting.append(_PendingTask(place, time.monotonic(), on_stored, on_process_died))
+    if _Marks.wakeup is None:
+        _Marks.wakeup = threading.Event()
         threading.Thread(
-            target=_look, args=(_Marks.wanted,), name="raftmq-ends", daemon=True
+            target=_poll_pending, args=(_Marks.wakeup,), name="raftmq-ends", daemon=True
         ).start()
-    if not _Marks.wanted.is_set():
-        _Marks.wanted.set()
+    if not _Marks.wakeup.is_set():
+        _Marks.wakeup.set()
 
 
 def wait_for_pending() -> None:
     """Wait up to `STOP_S` seconds for pending results before the worker disconnects."""
     until = time.monotonic() + STOP_S
     while _Marks.waiting and time.monotonic() < until:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _look(wanted: threading.Event) -> None:
+def _poll_pending(wanted: threading.Event) -> None:
     waiting = _Marks.waiting
     while wanted.wait():
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
         wanted.clear()
         for _ in range(len(waiting)):
-            if (later := _try_to_end(waiting[0])) is not None:
+            if (later := _try_to_finish(waiting[0])) is not None:
                 waiting.append(later)
             waiting.popleft()
         if waiting:
             wanted.set()
 
 
-def _try_to_end(task: _Waiting) -> _Waiting | None:
+def _try_to_finish(task: _PendingTask) -> _PendingTask | None:
     """Run a task's callback if its outcome is known, or return the task for a later check."""
     assert shared_memory.current is not None
     pids, now = shared_memory.current.result_pids, time.monotonic()
     if not (pid := pids[task.place]):
         task.on_stored()
-    elif now - task.since < ASK_AFTER_S:
+    elif now - task.since < LIVENESS_CHECK_S:
         return task
     elif _is_alive(pid):
         return task._replace(since=now)

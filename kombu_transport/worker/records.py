@@ -29,10 +29,10 @@ from broker.wire.task_ends import (
     EndState,
     KeptMessage,
     TaskEnd,
-    cut,
+    build_run_record,
     encode_end,
-    end_of,
-    name_of,
+    sanitize_name,
+    truncate_text,
 )
 
 logger = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ _STATES: tuple[tuple[Any, EndState], ...] = (
 )
 
 
-def error_in(info: Any) -> BaseException:
+def unwrap_error(info: Any) -> BaseException:
     """Return the original exception from a Celery `ExceptionInfo`."""
     error = info.exception
     if isinstance(error, ExceptionWithTraceback):
@@ -57,7 +57,7 @@ def error_in(info: Any) -> BaseException:
 
 def record_failure(request: Any, info: Any) -> EndState:
     """Record a run that raised an exception, and return its outcome."""
-    error = error_in(info)
+    error = unwrap_error(info)
     state = next((state for kind, state in _STATES if isinstance(error, kind)), EndState.FAILURE)
     # Celery replaces an unpicklable exception with an instance of one of its base classes.
     raised = info.type if isinstance(info.type, type) else type(error)
@@ -89,18 +89,18 @@ def record_run(
     if delivery is None or not delivery.message.sent_ms:
         return
     try:
-        end = _run_of(request, delivery.message.sent_ms, state, ran_s)
+        end = _build_record(request, delivery.message.sent_ms, state, ran_s)
         if isinstance(error, BaseException) or error:  # an exception object can be falsy
-            end = _explained(end, delivery, error, traceback)
-            end.error = name_of(error_name) or end.error
+            end = _with_error(end, delivery, error, traceback)
+            end.error = sanitize_name(error_name) or end.error
         delivery.end = encode_end(end)
     except Exception:  # from application objects; Celery must still settle the message
         logger.exception("Cannot build the history record for task %s", request.id)
-        end = end_of(request.request_dict, state, delivery.message.sent_ms)
+        end = build_run_record(request.request_dict, state, delivery.message.sent_ms)
         delivery.end = encode_end(end)
 
 
-def _run_of(request: Any, sent_ms: int, state: EndState, ran_s: float | None) -> TaskEnd:
+def _build_record(request: Any, sent_ms: int, state: EndState, ran_s: float | None) -> TaskEnd:
     begun, waited_ms = request.time_start, UNKNOWN
     if begun:
         eta = request.eta
@@ -110,13 +110,13 @@ def _run_of(request: Any, sent_ms: int, state: EndState, ran_s: float | None) ->
             ran_s = time.time() - begun
     ran_us = UNKNOWN if ran_s is None else max(0, int(ran_s * 1_000_000))
     worker = request.hostname if begun or state is EndState.REJECTED else ""
-    end = end_of(request.request_dict, state, sent_ms, worker, ran_us, waited_ms)
+    end = build_run_record(request.request_dict, state, sent_ms, worker, ran_us, waited_ms)
     _, _, links = request._payload
     end.followers = followers_in(links, end.group_id)
     return end
 
 
-def _explained(
+def _with_error(
     end: TaskEnd, delivery: Delivery, error: BaseException | str, traceback: str
 ) -> TaskEnd:
     """Add the error to a record. Failures also get the traceback and the message for a retry."""
@@ -126,19 +126,21 @@ def _explained(
         error = error.reason
     if isinstance(error, BaseException):
         is_wrapped = isinstance(error, UnpickleableExceptionWrapper)
-        end.error = name_of(vars(error)["exc_cls_name"] if is_wrapped else type(error).__name__)
-    end.message = cut(redact(_said_by(error)), MESSAGE_MAX)
+        end.error = sanitize_name(
+            vars(error)["exc_cls_name"] if is_wrapped else type(error).__name__
+        )
+    end.message = truncate_text(redact(_error_message(error)), MESSAGE_MAX)
     if end.state in FAILED:
         traceback = redact(traceback)
         # Keep the end of the traceback, which has the innermost frames and the error.
-        end.traceback = cut(traceback, 10 * len(traceback))[-TRACEBACK_MAX:]
+        end.traceback = truncate_text(traceback, 10 * len(traceback))[-TRACEBACK_MAX:]
         sent = delivery.message
         if len(sent.payload) <= KEPT_BYTES_MAX:
             end.kept = KeptMessage(sent.exchange, sent.routing_key, sent.priority, sent.payload)
     return end
 
 
-def _said_by(error: BaseException | str) -> str:
+def _error_message(error: BaseException | str) -> str:
     if isinstance(error, Reject):
         return "" if error.reason is None else str(safe_str(error.reason))
     try:

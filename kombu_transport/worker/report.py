@@ -33,13 +33,13 @@ logger = logging.getLogger(__name__)
 INTERVAL_S = 5.0
 """Default number of seconds between reports."""
 
-AGAIN_S = 30.0
+RESEND_INTERVAL_S = 30.0
 """Seconds after which an unchanged status is resent, because a node loses it on restart."""
 
-TASKS_TOLD = 50
+REPORTED_TASKS_MAX = 50
 """Maximum number of running tasks listed in a report. `running` still counts them all."""
 
-CHILDREN_TOLD = 200
+REPORTED_CHILDREN_MAX = 200
 """Maximum number of pool processes listed in a report."""
 
 FILE_OPTION = "raftmq_ready_file"
@@ -100,11 +100,11 @@ class Report(bootsteps.StartStopStep):
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
         path = options.get(FILE_OPTION) or self.file
-        self._path = Path(_named(path, consumer.hostname)) if path else None
+        self._path = Path(_expand_path(path, consumer.hostname)) if path else None
         self._timer: Any = None
-        self._said: dict[str, Any] = {}
-        self._said_to: tuple[int, int] = (0, 0)
-        self._said_at = 0.0
+        self._last_report: dict[str, Any] = {}
+        self._last_session: tuple[int, int] = (0, 0)
+        self._last_sent_at = 0.0
 
     def start(self, consumer: Any) -> None:
         """Start reporting once the consumer has declared its queues and is consuming."""
@@ -134,7 +134,7 @@ class Report(bootsteps.StartStopStep):
 
     def _tick(self, consumer: Any) -> None:
         connection = connection_of(consumer)
-        if connection is None or not _consumes(consumer):
+        if connection is None or not _is_consuming(consumer):
             return
         if not uses_raftmq(consumer):
             self._touch()
@@ -142,7 +142,7 @@ class Report(bootsteps.StartStopStep):
         broker = connection.broker
         if broker.is_linked:
             self._touch()
-            self._describe(broker, worker_info(consumer))
+            self._send_report(broker, worker_info(consumer))
 
     def _touch(self) -> None:
         path = self._path
@@ -153,18 +153,21 @@ class Report(bootsteps.StartStopStep):
         except OSError as error:
             logger.warning("cannot write the readiness file %s: %s", path, error)
 
-    def _describe(self, broker: Client, info: dict[str, Any]) -> None:
+    def _send_report(self, broker: Client, info: dict[str, Any]) -> None:
         from broker.errors import RaftMQError  # lazy: see `plugin`
 
         link, now = (broker.session, broker.resumed), time.monotonic()
-        if (info, link) == (self._said, self._said_to) and now - self._said_at < AGAIN_S:
+        if (info, link) == (
+            self._last_report,
+            self._last_session,
+        ) and now - self._last_sent_at < RESEND_INTERVAL_S:
             return
         try:
             broker.describe_nowait(info)
         except RaftMQError as error:  # the consumer hits the same error and logs it
             logger.debug("cannot report the state of this worker to the broker: %s", error)
             return
-        self._said, self._said_to, self._said_at = info, link, now
+        self._last_report, self._last_session, self._last_sent_at = info, link, now
 
 
 def report_running(consumer: Any) -> None:
@@ -204,7 +207,7 @@ def worker_info(consumer: Any) -> dict[str, Any]:
         "prefetch": consumer.qos.value if consumer.qos is not None else 0,
         "reserved": max(0, len(state.reserved_requests) - len(active)),
         "running": len(active),
-        "tasks": [[id, name, begun] for begun, id, name in tasks[:TASKS_TOLD]],
+        "tasks": [[id, name, begun] for begun, id, name in tasks[:REPORTED_TASKS_MAX]],
         "pid": os.getpid(),
         "children": _children(consumer.pool),
         "orphans": sorted(orphans),
@@ -233,10 +236,10 @@ def _children(pool: Any) -> list[int]:
     processes = getattr(getattr(pool, "_pool", None), "_pool", None)
     if not isinstance(processes, list):
         return []
-    return [process.pid for process in processes if process.pid][:CHILDREN_TOLD]
+    return [process.pid for process in processes if process.pid][:REPORTED_CHILDREN_MAX]
 
 
-def _consumes(consumer: Any) -> bool:
+def _is_consuming(consumer: Any) -> bool:
     tasks = consumer.task_consumer
     return (
         consumer.blueprint.state == bootsteps.RUN
@@ -258,7 +261,7 @@ def connection_of(consumer: Any) -> Any:
     return None if connection is None else getattr(connection, "_connection", None)
 
 
-def _named(path: str, hostname: str) -> str:
+def _expand_path(path: str, hostname: str) -> str:
     from celery.utils.nodenames import node_format
 
     return str(node_format(path, hostname))

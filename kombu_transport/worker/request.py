@@ -36,7 +36,7 @@ from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.pending_results import when_stored
-from kombu_transport.worker.records import error_in, record_failure, record_run
+from kombu_transport.worker.records import record_failure, record_run, unwrap_error
 
 logger = logging.getLogger(__name__)
 
@@ -118,7 +118,7 @@ class TrackedRequest(Request):
         """Handle a failed run. `return_ok` means that the task raised and the tracer stored it."""
         if self.is_finalized:
             return None
-        error, handle = error_in(exc_info), super().on_failure
+        error, handle = unwrap_error(exc_info), super().on_failure
         if keeps_failed(self.app) and has_failed_permanently(self.task, self.message, error):
             keep(self.app, self.message)
         if self.lifecycle is None:

@@ -28,18 +28,18 @@ def note_stop_signal(**_: object) -> None:
         shared_memory.current.stop_flag[0] = 1
 
 
-def is_told() -> bool:
+def is_shutting_down() -> bool:
     """Return whether the worker that owns this process is shutting down."""
     return shared_memory.current is not None and shared_memory.current.stop_flag[0] == 1
 
 
-class _End:
-    """Tracks whether `end_if_told` has already started this worker's shutdown."""
+class _ShutdownState:
+    """Tracks whether `abort_if_shutting_down` has already started this worker's shutdown."""
 
     has_begun = False
 
 
-def end_if_told() -> None:
+def abort_if_shutting_down() -> None:
     """Abort a failed connection attempt if this process is a worker that is shutting down.
 
     In the main thread, raise Celery's `WorkerShutdown` or `WorkerTerminate` (both subclasses of
@@ -57,8 +57,8 @@ def end_if_told() -> None:
             raise IrrecoverableConnectionError(
                 "the broker is unreachable and the worker is shutting down"
             ) from None
-        if not _End.has_begun:
-            _End.has_begun = True
+        if not _ShutdownState.has_begun:
+            _ShutdownState.has_begun = True
             raise
 
 

@@ -15,9 +15,9 @@ from celery import bootsteps, signals
 
 from kombu_transport.app.settings import assign_setting
 from kombu_transport.app.which_broker import is_raftmq_app
-from kombu_transport.install import Moment, install, missing_names
+from kombu_transport.install import InstallPhase, install, missing_names
 from kombu_transport.worker import shared_memory
-from kombu_transport.worker.cancellation import note_keys, offer_to_tasks
+from kombu_transport.worker.cancellation import add_is_cancelled_method, mark_keys_revoked
 from kombu_transport.worker.pending_results import wait_for_pending
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
 from kombu_transport.worker.shutdown import note_stop_signal
@@ -41,8 +41,8 @@ def add_bootsteps(worker: Any) -> None:
 def _share_state_with_pool(worker: Any) -> None:
     shared_memory.create(for_spawned=_spawns_processes(worker))
     signals.worker_shutting_down.connect(note_stop_signal, weak=False)
-    offer_to_tasks()
-    install(Moment.CANCELLATION)
+    add_is_cancelled_method()
+    install(InstallPhase.CANCELLATION)
 
 
 def _spawns_processes(worker: Any) -> bool:
@@ -56,11 +56,11 @@ def _spawns_processes(worker: Any) -> bool:
 def prepare_spawned_process() -> None:
     """Set up a spawned pool process with the state that a forked one would inherit."""
     if shared_memory.attach():
-        offer_to_tasks()
+        add_is_cancelled_method()
         app = celery.current_app._get_current_object()
         if is_raftmq_app(app):
-            install(Moment.TRANSPORT)
-            install(Moment.WORKER, app=app)
+            install(InstallPhase.TRANSPORT)
+            install(InstallPhase.WORKER, app=app)
 
 
 def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
@@ -91,7 +91,7 @@ class ExtendWorker(bootsteps.StartStopStep):
             _share_state_with_pool(consumer.controller)
         if not is_raftmq:
             return
-        install(Moment.TRANSPORT)  # must run before the pool forks
+        install(InstallPhase.TRANSPORT)  # must run before the pool forks
         enable_read_ahead(app, consumer.prefetch_multiplier)
         if missing := missing_names(app=app, consumer=consumer):
             logger.warning(
@@ -104,8 +104,8 @@ class ExtendWorker(bootsteps.StartStopStep):
         from kombu_transport.worker.lifecycle import Lifecycle
 
         consumer.raftmq = Lifecycle(consumer)
-        install(Moment.WORKER, app=app)
-        install(Moment.CONSUMER, app=app, consumer=consumer)
+        install(InstallPhase.WORKER, app=app)
+        install(InstallPhase.CONSUMER, app=app, consumer=consumer)
 
     def start(self, consumer: Any) -> None:
         if not uses_raftmq(consumer):
@@ -116,7 +116,7 @@ class ExtendWorker(bootsteps.StartStopStep):
         connection = connection_of(consumer)
         connection.is_worker = True
         try:
-            connection.broker.io_thread().part(Revocations).on_revoked = note_keys
+            connection.broker.io_thread().part(Revocations).on_revoked = mark_keys_revoked
         except RaftMQError as error:  # the consumer hits the same error and reconnects
             logger.debug("cannot subscribe to revocations: %s", error)
 

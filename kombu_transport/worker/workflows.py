@@ -24,8 +24,14 @@ from celery.backends.rpc import RPCBackend
 from kombu.utils.functional import maybe_list
 
 from broker.wire.redaction import redact
-from broker.wire.task_ends import CHORD_ERROR, MESSAGE_MAX, EndState, cut, end_of
-from kombu_transport.app.client import client_of
+from broker.wire.task_ends import (
+    CHORD_ERROR,
+    MESSAGE_MAX,
+    EndState,
+    build_run_record,
+    truncate_text,
+)
+from kombu_transport.app.client import borrow_client
 from kombu_transport.app.which_broker import is_raftmq_app
 
 logger = logging.getLogger(__name__)
@@ -208,9 +214,9 @@ def _record_body(app: Any, body: Mapping[str, Any], error: BaseException) -> Non
     group_id = options.get("group_id") if options.get("chord") else None
     headers |= {"task": body["task"], "id": options["task_id"], "group": group_id}
     try:
-        end = end_of(headers, EndState.FAILURE, sent_ms=0)
-        end.error, end.message = CHORD_ERROR, cut(redact(str(error)), MESSAGE_MAX)
-        with client_of(app) as client:
+        end = build_run_record(headers, EndState.FAILURE, sent_ms=0)
+        end.error, end.message = CHORD_ERROR, truncate_text(redact(str(error)), MESSAGE_MAX)
+        with borrow_client(app) as client:
             client.tasks.record(_queue_of(app, body), end, timeout=RECORD_TIMEOUT_S)
     except Exception as problem:  # noqa: BLE001  routers can raise; the chord must still fail
         logger.warning("Cannot add failed chord body %s to the history: %s", headers["id"], problem)

@@ -19,25 +19,25 @@ from typing import NamedTuple
 
 import lmdb
 
+from raftlog.store.capacity import used_bytes
 from raftlog.store.disk_sync import sync_directory, sync_file
 from raftlog.store.environment import (
     DATA_FILE,
     FULL_BELOW_BYTES,
     OFFLINE_SPARE_BYTES,
-    check_meta_pages_of,
+    check_file_meta_pages,
     commit,
     free_bytes,
+    lock_existing_directory,
     open_environment,
     open_readonly,
-    take_lock_of_stopped,
 )
 from raftlog.store.journal import JOURNAL_FILE
-from raftlog.store.privacy import DIRECTORY_MODE, close_to_others
+from raftlog.store.offline_journal import make_journal_of_copy, merge_directory_journal
+from raftlog.store.permissions import DIRECTORY_MODE, restrict_permissions
 from raftlog.store.records import Records
-from raftlog.store.room import used_bytes
-from raftlog.store.stopped_journal import absorb_directory, make_journal_of_copy
 from raftlog.store.verify import Report, verify_locked
-from raftlog.store_errors import KEEP, StoreCorrupt, StoreFailed
+from raftlog.store_errors import CORRUPTION_HINT, StoreCorrupt, StoreFailed
 
 COPY_DIRECTORY = "compacted"
 
@@ -61,17 +61,17 @@ def compact_directory(path: Path) -> Sizes:
         StoreTooNew: A newer version wrote the directory.
         StoreFailed: The disk is too full for the copy, or a write failed.
     """
-    lock = take_lock_of_stopped(path)
+    lock = lock_existing_directory(path)
     copy = path / COPY_DIRECTORY
     try:
-        report = _whole(path)
-        absorb_directory(path)  # transaction IDs restart at 1 in the copy
+        report = _verify_intact(path)
+        merge_directory_journal(path)  # transaction IDs restart at 1 in the copy
         before = (path / DATA_FILE).stat().st_size
         shutil.rmtree(copy, ignore_errors=True)
         copy.mkdir(DIRECTORY_MODE)
         _copy(path, copy)
         make_journal_of_copy(path, copy)
-        if _whole(copy) != report:
+        if _verify_intact(copy) != report:
             raise StoreFailed(
                 f"the compacted copy of {path} is incomplete, so it was deleted and the original "
                 "was kept"
@@ -84,7 +84,7 @@ def compact_directory(path: Path) -> Sizes:
             os.replace(copy / JOURNAL_FILE, path / JOURNAL_FILE)
             sync_directory(path)
         os.replace(copy / DATA_FILE, path / DATA_FILE)
-        close_to_others(path)
+        restrict_permissions(path)
         sync_directory(path)
         return Sizes(before, after)
     except (lmdb.Error, OSError) as error:
@@ -94,12 +94,12 @@ def compact_directory(path: Path) -> Sizes:
         os.close(lock)
 
 
-def _whole(path: Path) -> Report:
+def _verify_intact(path: Path) -> Report:
     """Verify a directory and return the report. Raise `StoreCorrupt` on any corruption."""
     report = verify_locked(path)
     if report.damages:
         raise StoreCorrupt(
-            f"{path} was not compacted, because it is damaged: {report.damages[0]}. {KEEP}"
+            f"{path} was not compacted, because it is damaged: {report.damages[0]}. {CORRUPTION_HINT}"
         )
     return report
 
@@ -123,7 +123,7 @@ def _copy(path: Path, copy: Path) -> None:
         # with its own ID (see meta.py). Two commits rewrite both meta pages.
         for _ in range(2):
             commit(env, lambda txn: None)
-    check_meta_pages_of(copy / DATA_FILE)
+    check_file_meta_pages(copy / DATA_FILE)
 
 
 def _sync_file(path: Path) -> None:

@@ -19,14 +19,14 @@ import lmdb
 
 from raftlog.store.disk_sync import sync_directory, sync_file
 from raftlog.store.meta import (
-    TURN_KEY,
+    TXN_ID_KEY,
     MetaDamaged,
-    OtherFormat,
+    UnsupportedFormat,
     check_meta_pages,
-    sealed_turn,
+    seal_txn_id,
 )
 from raftlog.store_errors import (
-    KEEP,
+    CORRUPTION_HINT,
     StoreCorrupt,
     StoreFailed,
     StoreLocked,
@@ -75,7 +75,7 @@ def take_lock(path: Path, *, create: bool = True) -> int:
     return lock
 
 
-def take_lock_of_stopped(path: Path) -> int:
+def lock_existing_directory(path: Path) -> int:
     """Lock an existing data directory. Raise `StoreUnusable` if `path` is not one."""
     try:
         if not (path / DATA_FILE).is_file():
@@ -85,14 +85,14 @@ def take_lock_of_stopped(path: Path) -> int:
         raise StoreUnusable(f"cannot use {path}: {error}") from error
 
 
-def check_meta_pages_of(file: Path) -> bool:
+def check_file_meta_pages(file: Path) -> bool:
     """Verify both meta pages before LMDB selects one and ignores the other.
 
     Return True if a failed commit left a meta page that must be overwritten.
     """
     try:
         with file.open("rb") as opened:
-            failed = _failed_turn(file.with_name(FAILED_FILE))
+            failed = _read_failed_txn_id(file.with_name(FAILED_FILE))
             return check_meta_pages(
                 lambda offset, count: os.pread(opened.fileno(), count, offset), failed
             )
@@ -100,19 +100,21 @@ def check_meta_pages_of(file: Path) -> bool:
         return False  # new directory
     except OSError as error:
         raise StoreFailed(f"cannot read {file}: {error}") from error
-    except OtherFormat as error:
+    except UnsupportedFormat as error:
         raise StoreTooNew(
             f"{file} has {error}. LMDB_DEFAULT_LIB_VERSION may have been set when the file was "
             "created. Remove this node from the cluster, and add one under a new name with an "
             "empty directory"
         ) from error
     except MetaDamaged as error:
-        raise StoreCorrupt(f"the meta pages of {file} are damaged: {error}. {KEEP}") from error
+        raise StoreCorrupt(
+            f"the meta pages of {file} are damaged: {error}. {CORRUPTION_HINT}"
+        ) from error
 
 
 def open_environment(path: Path, map_bytes: int) -> lmdb.Environment:
     """Open LMDB with full durability: without nosync, nometasync, map_async or writemap."""
-    return _opened(
+    return _open_or_raise(
         path,
         lambda: lmdb.open(
             str(path),
@@ -134,7 +136,7 @@ def open_readonly(path: Path) -> lmdb.Environment:
 
     The caller must hold the directory lock.
     """
-    return _opened(
+    return _open_or_raise(
         path,
         lambda: lmdb.open(
             str(path),
@@ -148,13 +150,15 @@ def open_readonly(path: Path) -> lmdb.Environment:
     )
 
 
-def _opened(path: Path, opening: Callable[[], lmdb.Environment]) -> lmdb.Environment:
+def _open_or_raise(path: Path, opening: Callable[[], lmdb.Environment]) -> lmdb.Environment:
     try:
         return opening()
     except lmdb.VersionMismatchError as error:
         raise StoreTooNew(f"{path} was written by another version of LMDB: {error}") from error
     except (lmdb.InvalidError, lmdb.CorruptedError) as error:
-        raise StoreCorrupt(f"{path / DATA_FILE} is not an LMDB file: {error}. {KEEP}") from error
+        raise StoreCorrupt(
+            f"{path / DATA_FILE} is not an LMDB file: {error}. {CORRUPTION_HINT}"
+        ) from error
     except (lmdb.Error, OSError) as error:
         raise StoreFailed(f"cannot open {path}: {error}") from error
 
@@ -167,11 +171,11 @@ def commit(env: lmdb.Environment, fill: Callable[[lmdb.Transaction[bytes]], None
     with env.begin(write=True) as txn:
         turn = txn.id()
         fill(txn)
-        txn.put(TURN_KEY, sealed_turn(turn))
+        txn.put(TXN_ID_KEY, seal_txn_id(turn))
     return turn
 
 
-def note_failed_commit(env: lmdb.Environment, path: Path) -> None:
+def record_failed_commit(env: lmdb.Environment, path: Path) -> None:
     """Record the ID of a failed commit, on a best-effort basis.
 
     Without this record the next startup may reject the directory, because a failed meta page write
@@ -186,14 +190,14 @@ def note_failed_commit(env: lmdb.Environment, path: Path) -> None:
         sync_directory(path)
 
 
-def forget_failed_commit(path: Path) -> None:
+def clear_failed_commit(path: Path) -> None:
     """Delete the failed-commit marker after a later commit has overwritten the meta page."""
     if (path / FAILED_FILE).exists():
         (path / FAILED_FILE).unlink()
         sync_directory(path)
 
 
-def _failed_turn(file: Path) -> int:
+def _read_failed_txn_id(file: Path) -> int:
     try:
         text = file.read_text()
     except FileNotFoundError:
@@ -202,24 +206,24 @@ def _failed_turn(file: Path) -> int:
 
 
 @contextmanager
-def reading(env: lmdb.Environment, path: Path) -> Iterator[lmdb.Transaction[bytes]]:
+def read_transaction(env: lmdb.Environment, path: Path) -> Iterator[lmdb.Transaction[bytes]]:
     """Open a read transaction, translating LMDB errors into store errors."""
-    with complaining(path), env.begin() as txn:
+    with translating_errors(path), env.begin() as txn:
         yield txn
 
 
 @contextmanager
-def complaining(path: Path) -> Iterator[None]:
+def translating_errors(path: Path) -> Iterator[None]:
     """Translate LMDB read errors into `StoreCorrupt` or `StoreFailed`."""
     try:
         yield
     except (lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
-        raise StoreCorrupt(f"{path} is damaged: {error}. {KEEP}") from error
+        raise StoreCorrupt(f"{path} is damaged: {error}. {CORRUPTION_HINT}") from error
     except lmdb.Error as error:
         raise StoreFailed(f"cannot read from {path}: {error}") from error
 
 
-def explained(env: lmdb.Environment, path: Path, error: Exception) -> str:
+def describe_write_error(env: lmdb.Environment, path: Path, error: Exception) -> str:
     """Return a message that gives the cause of a failed write and the remedy."""
     if isinstance(error, lmdb.MapFullError):
         size = env.info()["map_size"]
@@ -236,7 +240,7 @@ def explained(env: lmdb.Environment, path: Path, error: Exception) -> str:
     return f"cannot write to {path}; check the disk: {error}"
 
 
-def room_in_map(env: lmdb.Environment) -> int:
+def free_map_bytes(env: lmdb.Environment) -> int:
     """Return the bytes left in LMDB's memory map beyond the highest page ever used."""
     info = env.info()
     return int(info["map_size"] - (info["last_pgno"] + 1) * env.stat()["psize"])

@@ -16,7 +16,7 @@ from raftlog.group_state import GroupState
 from raftlog.record import body_key, chunk_key, entry_key, group_key
 from raftlog.store.records import Records, Txn
 
-PORTION = 256
+DELETE_BATCH_SIZE = 256
 """Maximum number of records or parts deleted per write (about 0.3 ms, or 1 MiB)."""
 
 

@@ -15,7 +15,7 @@ from raftlog.group_state import GroupState
 from raftlog.messages import Entry, HardState, Membership, Snapshot
 from raftlog.record import (
     NO_CHAIN,
-    OpenRecord,
+    DecodedRecord,
     body_key,
     chunk_key,
     encode_record,
@@ -23,17 +23,17 @@ from raftlog.record import (
     group_key,
     seal,
 )
-from raftlog.storage import limited
+from raftlog.storage import limit_size
 from raftlog.store.journal import Journal
 from raftlog.store.journal_record import LOG, STATE, Put
 from raftlog.store.records import Records, Txn, delete_record, put_record
-from raftlog.store_errors import CorruptRecord, Place
+from raftlog.store_errors import CorruptRecord, RecordLocation
 from raftlog.write import GroupWrite, Mark, check_write
 
 _encode = msgspec.msgpack.encode
 
 
-class Reader(Protocol):
+class StoreReader(Protocol):
     """The subset of the store that `LmdbGroup` uses."""
 
     @property
@@ -52,11 +52,11 @@ class Reader(Protocol):
     def journal(self) -> Journal:
         """The journal, from which only the entries not yet merged into LMDB are read."""
 
-    def begin_behind(self) -> AbstractContextManager[Txn]:
+    def begin_lmdb_read(self) -> AbstractContextManager[Txn]:
         """Open an LMDB read transaction that excludes unmerged journal writes."""
 
 
-class Plan(NamedTuple):
+class WritePlan(NamedTuple):
     """A validated and encoded `GroupWrite` that is ready to be stored."""
 
     group: LmdbGroup
@@ -79,7 +79,7 @@ class Plan(NamedTuple):
 
 
 class LmdbGroup:
-    """The LMDB-backed `GroupStorage`. `LmdbStore` writes it via `plan`, `put` and `remember`."""
+    """The LMDB-backed `GroupStorage`. `LmdbStore` writes it via `plan`, `put` and `apply_to_memory`."""
 
     __slots__ = (
         "_linked",
@@ -87,23 +87,25 @@ class LmdbGroup:
         "_sizes",
         "_store",
         "_tail",
-        "absorbed",
         "log_bytes",
+        "merged_index",
         "number",
         "state",
     )
 
-    def __init__(self, store: Reader, number: int, state: GroupState, sizes: Sequence[int]) -> None:
+    def __init__(
+        self, store: StoreReader, number: int, state: GroupState, sizes: Sequence[int]
+    ) -> None:
         """Internal; use `LmdbStore.group`. `sizes` is the data size of each log entry."""
         self.number = number
         self.state = state  #: the current durable state
-        self.absorbed = state.last_index  #: later entries are only in the journal
+        self.merged_index = state.last_index  #: later entries are only in the journal
         self.log_bytes = sum(sizes)  #: total data size of the uncompacted entries
         self._sizes = array("I", sizes)  # data size of each uncompacted entry
         self._store = store
         self._linked = (0, 0)  # (index, chain) of the last record read, to verify the next
-        self._tail = store.tail.of_group(number)
-        self._read = store.reads.of_group(number)
+        self._tail = store.tail.group_entries(number)
+        self._read = store.reads.group_entries(number)
 
     @property
     def incarnation(self) -> int:
@@ -134,7 +136,7 @@ class LmdbGroup:
             if size > max_bytes and found:
                 break
             found.append(entry)
-        return limited(found, max_bytes)
+        return limit_size(found, max_bytes)
 
     def term(self, index: int) -> int:
         state = self.state
@@ -164,12 +166,12 @@ class LmdbGroup:
         if entry is not None:
             return entry
         kept = self._is_kept(index)
-        if index > self.absorbed:
+        if index > self.merged_index:
             return self._from_journal(index).entry
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             record = self._store.records.entry(txn, self.number, self.state.edition, index)
         if record is None:
-            raise self._missing(index, kept=kept)
+            raise self._missing_entry_error(index, kept=kept)
         self._store.reads.add(self.number, record.entry)
         return record.entry
 
@@ -178,29 +180,29 @@ class LmdbGroup:
         if entry is not None:
             return entry.data[:bytes_max]
         kept = self._is_kept(index)
-        if index > self.absorbed:
+        if index > self.merged_index:
             return self._from_journal(index).entry.data[:bytes_max]
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             data = self._store.records.entry_data(
                 txn, self.number, self.state.edition, index, bytes_max
             )
         if data is None:
-            raise self._missing(index, kept=kept)
+            raise self._missing_entry_error(index, kept=kept)
         return data
 
     def kept_entries(self, low: int, limit: int) -> list[int]:
         state = self.state
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             return self._store.records.entry_indices(
                 txn, self.number, state.edition, low, state.before_index, limit
             )
 
     def body(self, id: int) -> bytes | None:
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             return self._store.records.body(txn, self.number, self.state.incarnation, id)
 
     def body_ids(self, low: int, limit: int) -> list[int]:
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             return self._store.records.body_ids(
                 txn, self.number, self.state.incarnation, low, limit
             )
@@ -218,19 +220,19 @@ class LmdbGroup:
             raise Compacted(
                 f"the checkpoint at {index} was superseded by the checkpoint at {whole}"
             )
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             data = self._store.records.chunk(txn, self.number, index, number)
         if data is not None:
             return data
         if index == whole and whole and number < state.checkpoint_chunks:
-            place = Place("checkpoint", self.number, number, index)
+            place = RecordLocation("checkpoint", self.number, number, index)
             raise CorruptRecord(self._store.records.path, place, "it is missing")
         raise Unavailable(f"the checkpoint at {index} has no chunk {number}")
 
     def chunks_of(self, index: int) -> int:
         if index < self.state.checkpoint_index:
             return 0
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             count = 0
             for number in self._store.records.chunk_numbers(txn, self.number, index):
                 if number != count:
@@ -240,39 +242,39 @@ class LmdbGroup:
 
     # --- disk reads ----------------------------------------------------------------------
 
-    def _from_journal(self, index: int) -> OpenRecord:
+    def _from_journal(self, index: int) -> DecodedRecord:
         key = entry_key(self.number, self.state.edition, index)
         record = self._store.journal.entry_record(key)
-        return self._store.records.opened(key, self.number, index, record)
+        return self._store.records.decode_entry(key, self.number, index, record)
 
-    def _from_disk(self, indices: range, bytes_max: int) -> list[OpenRecord]:
+    def _from_disk(self, indices: range, bytes_max: int) -> list[DecodedRecord]:
         """Read the log records at `indices`, stopping once `bytes_max` is exceeded.
 
         Consecutively read records must be linked by their chain checksums, which verifies that all
         entries replayed at startup belong to the same log.
         """
-        found: list[OpenRecord] = []
+        found: list[DecodedRecord] = []
         size = 0
         records, edition = self._store.records, self.state.edition
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             for index in indices:
-                if index > self.absorbed:
+                if index > self.merged_index:
                     record = self._from_journal(index)
                 else:
-                    record = records.entry_of_log(txn, self.number, edition, index)
-                self._follow(index, record)
+                    record = records.require_entry(txn, self.number, edition, index)
+                self._verify_chain(index, record)
                 found.append(record)
                 size += len(record.entry.data)
                 if size > bytes_max:
                     break
         return found
 
-    def _follow(self, index: int, record: OpenRecord) -> None:
+    def _verify_chain(self, index: int, record: DecodedRecord) -> None:
         state, (before, chain) = self.state, self._linked
         if index == state.before_index + 1:
             before, chain = state.before_index, state.before_chain
         if index == before + 1 and record.previous != chain:
-            place = Place("log", self.number, index)
+            place = RecordLocation("log", self.number, index)
             raise CorruptRecord(
                 self._store.records.path, place, f"it does not follow entry {index - 1}"
             )
@@ -286,11 +288,11 @@ class LmdbGroup:
             )
         return index <= self.state.before_index
 
-    def _missing(self, index: int, *, kept: bool) -> Compacted | CorruptRecord:
+    def _missing_entry_error(self, index: int, *, kept: bool) -> Compacted | CorruptRecord:
         if kept:
             return Compacted(f"entry {index} was compacted (first index {self.first_index()})")
         return CorruptRecord(
-            self._store.records.path, Place("log", self.number, index), "it is missing"
+            self._store.records.path, RecordLocation("log", self.number, index), "it is missing"
         )
 
     def _check(self, index: int) -> None:
@@ -304,7 +306,7 @@ class LmdbGroup:
 
     # --- for the store -------------------------------------------------------------------
 
-    def plan(self, write: GroupWrite) -> Plan:
+    def plan(self, write: GroupWrite) -> WritePlan:
         """Validate and encode a write. An invalid write is a bug and fails an assertion."""
         old = self.state
         check_write(write, old.extent)
@@ -312,7 +314,7 @@ class LmdbGroup:
         mark = write.install or write.mark
         self._check_mark(write, mark)
         if write.install is not None:
-            state = installed(state, write.install)
+            state = state_after_snapshot(state, write.install)
         state, records, chains, gone = self._append(state, write.entries)
         if mark is not None and mark.index:
             state = msgspec.structs.replace(
@@ -324,11 +326,11 @@ class LmdbGroup:
             )
         to = write.compact_to
         if to is not None and to != state.before_index:
-            term, chain = chains.get(to) or self._link(to)
+            term, chain = chains.get(to) or self._read_term_and_chain(to)
             state = msgspec.structs.replace(
                 state, before_index=to, before_term=term, before_chain=chain
             )
-        return Plan(self, write, state, records, gone)
+        return WritePlan(self, write, state, records, gone)
 
     def _append(
         self, state: GroupState, entries: Sequence[Entry]
@@ -345,7 +347,11 @@ class LmdbGroup:
         first, last, chain = entries[0].index, state.last_index, state.last_chain
         if first <= last:
             before = state.before_index
-            chain = state.before_chain if first - 1 == before else self._link(first - 1)[1]
+            chain = (
+                state.before_chain
+                if first - 1 == before
+                else self._read_term_and_chain(first - 1)[1]
+            )
         for entry in entries:
             key = entry_key(self.number, state.edition, entry.index)
             record, chain = encode_record(key, entry, chain)
@@ -355,7 +361,7 @@ class LmdbGroup:
         state = msgspec.structs.replace(state, last_index=end, last_chain=chain)
         return state, records, chains, range(first, last + 1)
 
-    def _link(self, index: int) -> tuple[int, int]:
+    def _read_term_and_chain(self, index: int) -> tuple[int, int]:
         (record,) = self._from_disk(range(index, index + 1), 0)
         return record.entry.term, record.chain
 
@@ -363,7 +369,7 @@ class LmdbGroup:
         if mark is None:
             return
         there = {number for index, number, _ in write.chunks if index == mark.index}
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             there.update(self._store.records.chunk_numbers(txn, self.number, mark.index))
         assert there.issuperset(range(mark.chunks)), f"some chunks of {mark} are missing"
         if write.mark is not None:
@@ -371,7 +377,7 @@ class LmdbGroup:
             term = terms.get(mark.index)
             assert mark.term == (self.term(mark.index) if term is None else term), mark
 
-    def put(self, txn: Txn, plan: Plan) -> None:
+    def put(self, txn: Txn, plan: WritePlan) -> None:
         """Write the records of `plan` in the transaction `txn`."""
         number, write, state = self.number, plan.write, plan.state
         store = self._store.records
@@ -391,7 +397,7 @@ class LmdbGroup:
             delete_record(txn, store.messages, body_key(number, state.incarnation, id))
         store.put_state(txn, number, _encode(state))
 
-    def remember(self, plan: Plan) -> None:
+    def apply_to_memory(self, plan: WritePlan) -> None:
         """Update the in-memory state and caches after `plan` has become durable."""
         old, write, entries = self.state, plan.write, plan.write.entries
         tail, reads, number = self._store.tail, self._store.reads, self.number
@@ -400,14 +406,14 @@ class LmdbGroup:
             self._linked = (0, 0)  # previously read records may have been overwritten
         before = old.before_index
         if write.install is not None:
-            tail.forget_from(number, 0, old.last_index)
-            reads.forget_from(number, 0, old.last_index)
+            tail.invalidate_from(number, 0, old.last_index)
+            reads.invalidate_from(number, 0, old.last_index)
             self._forget_sizes(0, len(self._sizes))
             before = write.install.index
         if entries:
             if plan.gone:
-                tail.forget_from(number, plan.gone.start, old.last_index)
-                reads.forget_from(number, plan.gone.start, old.last_index)
+                tail.invalidate_from(number, plan.gone.start, old.last_index)
+                reads.invalidate_from(number, plan.gone.start, old.last_index)
                 self._forget_sizes(plan.gone.start - before - 1, len(self._sizes))
             sizes = [len(entry.data) for entry in entries]
             self._sizes.extend(sizes)
@@ -416,15 +422,15 @@ class LmdbGroup:
         for entry in entries:
             tail.add(number, entry)
         for index in write.drop_entries:
-            tail.forget(number, index)
-            reads.forget(number, index)
+            tail.invalidate(number, index)
+            reads.invalidate(number, index)
 
     def _forget_sizes(self, low: int, high: int) -> None:
         self.log_bytes -= sum(self._sizes[low:high])
         del self._sizes[low:high]
 
 
-def installed(state: GroupState, mark: Mark) -> GroupState:
+def state_after_snapshot(state: GroupState, mark: Mark) -> GroupState:
     """Return the group state after installing a snapshot, with a new log edition."""
     return msgspec.structs.replace(
         state,

@@ -26,30 +26,30 @@ from raftlog.store.journal_record import (
     JournalDamaged,
     JournalTooNew,
     Put,
-    bytes_of,
     check_head,
+    checksum_seed,
+    decode_batches_after,
     encode_head,
-    encode_turn,
-    seed_of,
-    turns_behind,
-    whole_pages,
+    encode_journal_batch,
+    encoded_batch_size,
+    round_up_to_pages,
 )
 from raftlog.store.records import Records, Txn, put_record, put_records
-from raftlog.store_errors import BRING_BACK, StoreCorrupt, StoreFailed, StoreTooNew
+from raftlog.store_errors import RESTORE_FILE_HINT, StoreCorrupt, StoreFailed, StoreTooNew
 
 JOURNAL_FILE = "journal"
 NEW_FILE = "journal.new"
 JOURNAL_BYTES = 1 << 20
 """Default size of the journal file."""
 
-TURNS_MIN = 32
-"""A batch larger than 1/`TURNS_MIN` of the journal file is written directly to LMDB.
+BATCHES_MIN = 32
+"""A batch larger than 1/`BATCHES_MIN` of the journal file is written directly to LMDB.
 
 Every batch is written to LMDB eventually. Journaling it first takes half the time for batches up to
 32 KiB, and breaks even at 60 KiB.
 """
 
-ABSORBED_TIMES = 4
+MERGE_GROWTH_FACTOR = 4
 """Worst-case growth of the LMDB file from merging the journal, as a multiple of its size.
 
 Each record may need its own page, and LMDB also copies every page on the path from the root.
@@ -66,36 +66,36 @@ class Journal:
         self.size = size
         self.written = 0  #: bytes written since the journal was opened
         self._fd = fd
-        self._seed = seed_of(disk_id)
+        self._seed = checksum_seed(disk_id)
         self._log: dict[bytes, bytes] = {}
         self._states: dict[bytes, bytes] = {}
-        self.begin_again(base)
+        self.reset(base)
 
     @property
-    def ahead(self) -> bool:
+    def has_unmerged(self) -> bool:
         """Whether the journal contains batches that have not been merged into LMDB."""
         return self._number > 0
 
     @property
-    def groups_ahead(self) -> list[int]:
+    def unmerged_groups(self) -> list[int]:
         """The groups that have unmerged writes in the journal."""
         return [int.from_bytes(key, "big") for key in self._states]
 
-    def has_room(self, puts: Sequence[Put]) -> bool:
+    def can_append(self, puts: Sequence[Put]) -> bool:
         """Return whether a batch is small enough to journal and fits in the remaining space."""
-        size = bytes_of(puts)
-        most = max(self.size // TURNS_MIN, PAGE_BYTES)
+        size = encoded_batch_size(puts)
+        most = max(self.size // BATCHES_MIN, PAGE_BYTES)
         return size <= most and self._at + size <= self.size
 
     def append(self, puts: Sequence[Put]) -> None:
         """Encode a batch, write it durably and record it in memory."""
-        turn = self.encoded(puts)
+        turn = self.encode_next(puts)
         self.sync(turn)
-        self.appended(turn, puts)
+        self.record_appended(turn, puts)
 
-    def encoded(self, puts: Sequence[Put]) -> bytes:
-        """Encode the next batch, to be passed to `sync` and then to `appended`."""
-        return encode_turn(self._seed, self._base, self._number + 1, puts)
+    def encode_next(self, puts: Sequence[Put]) -> bytes:
+        """Encode the next batch, to be passed to `sync` and then to `record_appended`."""
+        return encode_journal_batch(self._seed, self._base, self._number + 1, puts)
 
     def sync(self, turn: bytes) -> None:
         """Write and fsync an encoded batch. May be called from any thread.
@@ -107,7 +107,7 @@ class Journal:
             raise OSError(f"only {written} of {len(turn)} bytes were written to the journal")
         sync_data(self._fd)
 
-    def appended(self, turn: bytes, puts: Sequence[Put]) -> None:
+    def record_appended(self, turn: bytes, puts: Sequence[Put]) -> None:
         """Record a durable batch in memory and advance the write position."""
         self._number += 1
         self._at += len(turn)
@@ -123,13 +123,13 @@ class Journal:
         return self._log[key]
 
     def put(self, txn: Txn, records: Records) -> None:
-        """Write all unmerged records to `txn`. They stay in the journal until `begin_again`."""
+        """Write all unmerged records to `txn`. They stay in the journal until `reset`."""
         if self._log:
             put_records(txn, records.log, list(self._log.items()))
         for key, record in self._states.items():
             txn.put(key, record, db=records.state)
 
-    def begin_again(self, base: int) -> None:
+    def reset(self, base: int) -> None:
         """Reset the journal after LMDB transaction `base` has merged all of its contents."""
         self._base, self._number, self._at = base, 0, PAGE_BYTES
         self._log.clear()
@@ -152,7 +152,7 @@ def make_journal(path: Path, disk_id: bytes, size: int, base: int) -> Journal:
     The file is filled with zeros rather than only allocated, so that later fsyncs have no metadata
     to write.
     """
-    size = whole_pages(size)
+    size = round_up_to_pages(size)
     new = path / NEW_FILE
     fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
     try:
@@ -177,10 +177,10 @@ def read_journal(path: Path, disk_id: bytes, base: int) -> list[Put]:
     try:
         data = file.read_bytes()
         check_head(data, disk_id)
-        turns = turns_behind(data, seed_of(disk_id), base)
+        turns = decode_batches_after(data, checksum_seed(disk_id), base)
     except FileNotFoundError as error:
         raise StoreCorrupt(
-            f"{file} is missing, so this node's most recent writes may be lost. {BRING_BACK}"
+            f"{file} is missing, so this node's most recent writes may be lost. {RESTORE_FILE_HINT}"
         ) from error
     except OSError as error:
         raise StoreFailed(f"cannot read {file}: {error}") from error
@@ -189,7 +189,7 @@ def read_journal(path: Path, disk_id: bytes, base: int) -> list[Put]:
             f"{file} has {error}: run the version that wrote it, or a later one"
         ) from error
     except JournalDamaged as error:
-        raise StoreCorrupt(f"{file} is damaged: {error}. {BRING_BACK}") from error
+        raise StoreCorrupt(f"{file} is damaged: {error}. {RESTORE_FILE_HINT}") from error
     return [put for turn in turns for put in turn.puts]
 
 

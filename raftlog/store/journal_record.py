@@ -38,7 +38,7 @@ _MAGIC = 0x7A4A524E
 _FIRST = Struct(">II")
 _REST = Struct(">QII")
 _PUT = Struct(">BBI")
-TURN_BYTES = _FIRST.size + _REST.size
+BATCH_HEADER_BYTES = _FIRST.size + _REST.size
 PUT_BYTES = _PUT.size
 
 
@@ -58,7 +58,7 @@ class Put(NamedTuple):
     record: bytes
 
 
-class Turn(NamedTuple):
+class JournalBatch(NamedTuple):
     """A batch of records decoded from the journal."""
 
     base: int  #: ID of the LMDB transaction that the batch follows
@@ -89,19 +89,19 @@ def check_head(data: bytes, disk_id: bytes) -> None:
         raise JournalDamaged(f"it has {len(data)} bytes, but should have {size}")
 
 
-def bytes_of(puts: Sequence[Put]) -> int:
+def encoded_batch_size(puts: Sequence[Put]) -> int:
     """Return the encoded size of a batch, including padding."""
-    size = TURN_BYTES + sum([PUT_BYTES + len(key) + len(record) for _, key, record in puts])
-    return whole_pages(size)
+    size = BATCH_HEADER_BYTES + sum([PUT_BYTES + len(key) + len(record) for _, key, record in puts])
+    return round_up_to_pages(size)
 
 
-def whole_pages(size: int) -> int:
+def round_up_to_pages(size: int) -> int:
     """Round `size` up to a whole number of pages, at least one, and return it in bytes."""
     return max(1, -(-size // PAGE_BYTES)) * PAGE_BYTES
 
 
-def encode_turn(seed: int, base: int, number: int, puts: Sequence[Put]) -> bytes:
-    """Encode a batch, padded to whole pages. `seed` comes from `seed_of`."""
+def encode_journal_batch(seed: int, base: int, number: int, puts: Sequence[Put]) -> bytes:
+    """Encode a batch, padded to whole pages. `seed` comes from `checksum_seed`."""
     parts = [b""]
     for database, key, record in puts:
         parts += (_PUT.pack(database, len(key), len(record)), key, record)
@@ -111,22 +111,22 @@ def encode_turn(seed: int, base: int, number: int, puts: Sequence[Put]) -> bytes
     return turn + bytes(-len(turn) % PAGE_BYTES)
 
 
-def seed_of(disk_id: bytes) -> int:
+def checksum_seed(disk_id: bytes) -> int:
     """Return the initial checksum value for the batches in a disk's journal."""
     return crc32(disk_id)
 
 
-def turns_behind(data: bytes, seed: int, base: int) -> list[Turn]:
+def decode_batches_after(data: bytes, seed: int, base: int) -> list[JournalBatch]:
     """Decode the batches that follow LMDB transaction `base`, or raise `JournalDamaged`."""
-    turns: list[Turn] = []
+    turns: list[JournalBatch] = []
     at = PAGE_BYTES
-    while (turn := _turn_at(data, at, seed)) is not None:
+    while (turn := _decode_batch_at(data, at, seed)) is not None:
         if (turn.base, turn.number) != (base, len(turns) + 1):
             break
         turns.append(turn)
         at = turn.end
     for place in range(at, len(data), PAGE_BYTES):
-        later = _turn_at(data, place, seed)
+        later = _decode_batch_at(data, place, seed)
         if later is None or later.base < base:
             continue
         if later.base > base:
@@ -139,9 +139,9 @@ def turns_behind(data: bytes, seed: int, base: int) -> list[Turn]:
     return turns
 
 
-def _turn_at(data: bytes, at: int, seed: int) -> Turn | None:
+def _decode_batch_at(data: bytes, at: int, seed: int) -> JournalBatch | None:
     """Decode the batch at offset `at`, or return None if it is missing or incomplete."""
-    if at + TURN_BYTES > len(data):
+    if at + BATCH_HEADER_BYTES > len(data):
         return None
     magic, expected = _FIRST.unpack_from(data, at)
     at += _FIRST.size
@@ -149,10 +149,12 @@ def _turn_at(data: bytes, at: int, seed: int) -> Turn | None:
     end = at + _REST.size + size
     if magic != _MAGIC or end > len(data) or crc32(memoryview(data)[at:end], seed) != expected:
         return None
-    return Turn(base, number, _puts(data, at + _REST.size, end), whole_pages(end))
+    return JournalBatch(
+        base, number, _decode_puts(data, at + _REST.size, end), round_up_to_pages(end)
+    )
 
 
-def _puts(data: bytes, at: int, end: int) -> list[Put]:
+def _decode_puts(data: bytes, at: int, end: int) -> list[Put]:
     puts = []
     while at < end:
         database, key_bytes, record_bytes = _PUT.unpack_from(data, at)

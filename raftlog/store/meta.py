@@ -24,9 +24,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from struct import Struct, calcsize
 
-from raftlog.record import seal, turn_bytes
+from raftlog.record import pack_txn_id, seal
 
-TURN_KEY = b"turn"
+TXN_ID_KEY = b"turn"
 """Key in the main database under which each transaction stores its ID."""
 
 MAGIC = 0xBEEFC0DE
@@ -38,12 +38,12 @@ META_BYTES = 152
 _MAGIC_VERSION = Struct("=II")
 _PAGE_BYTES = Struct("=I")
 _NUMBER = Struct("=Q")
-_MAGIC_AT, _PAGE_BYTES_AT, _ROOT_AT, _TURN_AT = 16, 40, 128, 144
+_MAGIC_AT, _PAGE_BYTES_AT, _ROOT_AT, _TXN_ID_AT = 16, 40, 128, 144
 _FORMAT_WITHIN = 64
 _NO_ROOT = (1 << 64) - 1
 
 
-class OtherFormat(ValueError):
+class UnsupportedFormat(ValueError):
     """An LMDB file has an unsupported data format. The message names the format."""
 
 
@@ -51,9 +51,9 @@ class MetaDamaged(ValueError):
     """The meta pages are inconsistent with each other or with their root pages."""
 
 
-def sealed_turn(turn: int) -> bytes:
-    """Return the record that transaction `turn` stores under `TURN_KEY`."""
-    return seal(TURN_KEY, turn_bytes(turn))
+def seal_txn_id(turn: int) -> bytes:
+    """Return the record that transaction `turn` stores under `TXN_ID_KEY`."""
+    return seal(TXN_ID_KEY, pack_txn_id(turn))
 
 
 def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) -> bool:
@@ -75,14 +75,14 @@ def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) ->
     """
     first = read(0, META_BYTES)
     if _format_of(first) not in (0, DATA_FORMAT):
-        raise OtherFormat(f"LMDB's data format {_format_of(first)}, not {DATA_FORMAT}")
-    if len(first) < META_BYTES or not _is_known(first) or calcsize("P") != 8:
+        raise UnsupportedFormat(f"LMDB's data format {_format_of(first)}, not {DATA_FORMAT}")
+    if len(first) < META_BYTES or not _is_supported(first) or calcsize("P") != 8:
         return False
     (page_bytes,) = _PAGE_BYTES.unpack_from(first, _PAGE_BYTES_AT)
     second = read(page_bytes, META_BYTES)
-    if len(second) < META_BYTES or not _is_known(second):
+    if len(second) < META_BYTES or not _is_supported(second):
         raise MetaDamaged(f"the second meta page is missing at offset {page_bytes}")
-    even, odd = _turn_of(first), _turn_of(second)
+    even, odd = _txn_id_of(first), _txn_id_of(second)
     if even == odd == 0:
         return False  # nothing has been committed yet
     if even % 2 or not odd % 2 or abs(even - odd) != 1:
@@ -94,9 +94,9 @@ def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) ->
             whole = root == _NO_ROOT
         else:
             page = _page(read, root, page_bytes)
-            whole = TURN_KEY + sealed_turn(turn) in page
+            whole = TXN_ID_KEY + seal_txn_id(turn) in page
             if not whole and turn == failed_turn - 2 and max(even, odd) == failed_turn - 1:
-                whole = put_back = TURN_KEY + sealed_turn(failed_turn) in page
+                whole = put_back = TXN_ID_KEY + seal_txn_id(failed_turn) in page
         if not whole:
             raise MetaDamaged(
                 f"the meta page of transaction {turn} refers to page {root}, which that "
@@ -105,7 +105,7 @@ def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) ->
     return put_back
 
 
-def _is_known(meta: bytes) -> bool:
+def _is_supported(meta: bytes) -> bool:
     return _MAGIC_VERSION.unpack_from(meta, _MAGIC_AT) == (MAGIC, DATA_FORMAT)
 
 
@@ -118,8 +118,8 @@ def _format_of(beginning: bytes) -> int:
     return 0
 
 
-def _turn_of(meta: bytes) -> int:
-    (turn,) = _NUMBER.unpack_from(meta, _TURN_AT)
+def _txn_id_of(meta: bytes) -> int:
+    (turn,) = _NUMBER.unpack_from(meta, _TXN_ID_AT)
     return int(turn)
 
 

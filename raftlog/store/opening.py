@@ -7,7 +7,12 @@ from pathlib import Path
 from raftlog.group_state import GroupState, Identity
 from raftlog.messages import Entry
 from raftlog.store.records import Records, Txn
-from raftlog.store_errors import CorruptRecord, Place, StoreOfOtherCluster, StoreOfOtherNode
+from raftlog.store_errors import (
+    CorruptRecord,
+    RecordLocation,
+    StoreOfOtherCluster,
+    StoreOfOtherNode,
+)
 
 TAIL_ENTRIES = 64
 """Number of entries at the end of each log that are fully verified at startup."""
@@ -52,7 +57,7 @@ def check_bounds(records: Records, group: int, state: GroupState) -> None:
     if not (before <= mark <= last or before == mark == 0):
         raise CorruptRecord(
             records.path,
-            Place("state", group),
+            RecordLocation("state", group),
             f"its checkpoint is at entry {mark}, outside the log's range ({before}, {last}]",
         )
 
@@ -68,7 +73,7 @@ def missing_chunk(
         expected += 1
     if expected >= state.checkpoint_chunks:
         return None
-    place = Place("checkpoint", group, expected, state.checkpoint_index)
+    place = RecordLocation("checkpoint", group, expected, state.checkpoint_index)
     return CorruptRecord(records.path, place, "it is missing")
 
 
@@ -77,9 +82,9 @@ def _verified_tail(txn: Txn, records: Records, group: int, state: GroupState) ->
     entries: list[Entry] = []
     chain, index, size = state.last_chain, state.last_index, 0
     while index > state.before_index and len(entries) < TAIL_ENTRIES and size <= TAIL_BYTES:
-        record = records.entry_of_log(txn, group, state.edition, index)
+        record = records.require_entry(txn, group, state.edition, index)
         if record.chain != chain:
-            place = Place("log", group, index)
+            place = RecordLocation("log", group, index)
             raise CorruptRecord(records.path, place, "it does not belong to this log")
         entries.append(record.entry)
         size += len(record.entry.data)
@@ -87,7 +92,7 @@ def _verified_tail(txn: Txn, records: Records, group: int, state: GroupState) ->
     if index == state.before_index and chain != state.before_chain:
         raise CorruptRecord(
             records.path,
-            Place("log", group, index + 1),
+            RecordLocation("log", group, index + 1),
             "it does not follow the beginning of the log",
         )
     return entries[::-1]

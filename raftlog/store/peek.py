@@ -41,7 +41,7 @@ def peek(path: Path, name: str) -> tuple[Identity, bytes | None] | None:
         env.close()
 
 
-def refuse_foreign(path: Path, owner: Identity | None, identity: Identity) -> None:
+def check_unlocked_and_owned(path: Path, owner: Identity | None, identity: Identity) -> None:
     """Raise a `StoreError` if the directory is locked or belongs to another node.
 
     The error is the one that `LmdbStore.open` would raise. `owner` is the identity returned by

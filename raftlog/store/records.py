@@ -27,22 +27,29 @@ from raftlog.record import (
     KEY_BYTES,
     LISTED_PARTS_MAX,
     PART_BYTES,
-    OpenRecord,
+    DecodedRecord,
     RecordDamaged,
     RecordTooNew,
     body_key,
     chunk_key,
+    decode_chunk_key,
+    decode_key,
     decode_record,
     entry_key,
     group_key,
-    open_chunk_key,
-    open_key,
     part_number,
-    parts_of,
     seal,
+    split_record,
     unseal,
 )
-from raftlog.store_errors import KEEP, CorruptRecord, Place, StoreCorrupt, StoreFailed, StoreTooNew
+from raftlog.store_errors import (
+    CORRUPTION_HINT,
+    CorruptRecord,
+    RecordLocation,
+    StoreCorrupt,
+    StoreFailed,
+    StoreTooNew,
+)
 
 DATABASES = ("meta", "state", "log", "messages", "checkpoint")
 FIRST_FORMAT_DATABASES = ("meta", "state", "log")
@@ -79,7 +86,7 @@ class Records:
             except lmdb.NotFoundError:
                 pass
             except (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.IncompatibleError) as error:
-                raise StoreCorrupt(f"{self.path} is damaged: {error}. {KEEP}") from error
+                raise StoreCorrupt(f"{self.path} is damaged: {error}. {CORRUPTION_HINT}") from error
             except lmdb.Error as error:
                 raise StoreFailed(f"cannot open {self.path}: {error}") from error
 
@@ -97,7 +104,7 @@ class Records:
         """
         data = self.meta_value(txn, FORMAT_KEY)
         if data is None:
-            raise CorruptRecord(self.path, of_node(FORMAT_KEY), "it is missing")
+            raise CorruptRecord(self.path, node_record_location(FORMAT_KEY), "it is missing")
         format = int.from_bytes(data, "big")
         if not 1 <= format <= DIRECTORY_FORMAT:
             raise StoreTooNew(
@@ -106,21 +113,21 @@ class Records:
             )
         for name in DATABASES if format > 1 else FIRST_FORMAT_DATABASES:
             if getattr(self, name) is None:
-                raise StoreCorrupt(f"{self.path} is missing the database {name}. {KEEP}")
+                raise StoreCorrupt(f"{self.path} is missing the database {name}. {CORRUPTION_HINT}")
         return format
 
     def identity(self, txn: Txn) -> Identity:
         """Return the cluster and node that own the directory."""
         stored = self.meta_value(txn, IDENTITY_KEY)
         if stored is None:
-            raise CorruptRecord(self.path, of_node(IDENTITY_KEY), "it is missing")
+            raise CorruptRecord(self.path, node_record_location(IDENTITY_KEY), "it is missing")
         return decode_identity(stored)
 
     # --- reading -------------------------------------------------------------------------
 
     def meta_value(self, txn: Txn, key: bytes) -> bytes | None:
         """Return a value from the node's `meta` database, or None if it is absent."""
-        return self._unsealed(txn, self.meta, key, of_node(key))
+        return self._read_sealed(txn, self.meta, key, node_record_location(key))
 
     def state_keys(self, txn: Txn) -> list[bytes]:
         """Return the keys of all groups, including dropped ones."""
@@ -130,13 +137,15 @@ class Records:
         """Return the group state stored under `key`."""
         if len(key) != 2:
             raise CorruptRecord(
-                self.path, Place("state", name=key.hex()), "it is not the key of a group"
+                self.path, RecordLocation("state", name=key.hex()), "it is not the key of a group"
             )
-        data = self._unsealed(txn, self.state, key, Place("state", int.from_bytes(key, "big")))
+        data = self._read_sealed(
+            txn, self.state, key, RecordLocation("state", int.from_bytes(key, "big"))
+        )
         assert data is not None
         return decode_state(data)
 
-    def stateless(self, txn: Txn) -> Iterator[CorruptRecord]:
+    def find_groups_without_state(self, txn: Txn) -> Iterator[CorruptRecord]:
         """Yield an error for each group that has records but no state record."""
         known = {key[:2] for key in self.state_keys(txn)}
         for db in (self.log, self.messages, self.checkpoint):
@@ -150,18 +159,18 @@ class Records:
                     if key not in known:
                         known.add(key)
                         wrong = "it is missing, although the group has records"
-                        yield CorruptRecord(self.path, Place("state", group), wrong)
+                        yield CorruptRecord(self.path, RecordLocation("state", group), wrong)
                     more = group < GROUP_MAX and cursor.set_range(group_key(group + 1))
 
-    def entry(self, txn: Txn, group: int, edition: int, index: int) -> OpenRecord | None:
+    def entry(self, txn: Txn, group: int, edition: int, index: int) -> DecodedRecord | None:
         """Return a verified entry record, or None if it is absent."""
         key = entry_key(group, edition, index)
-        record = joined(txn, self.log, key)
-        return None if record is None else self.opened(key, group, index, record)
+        record = read_record(txn, self.log, key)
+        return None if record is None else self.decode_entry(key, group, index, record)
 
-    def opened(self, key: bytes, group: int, index: int, record: bytes) -> OpenRecord:
+    def decode_entry(self, key: bytes, group: int, index: int, record: bytes) -> DecodedRecord:
         """Verify and decode an entry record, or raise `CorruptRecord` or `StoreTooNew`."""
-        place = Place("log", group, index)
+        place = RecordLocation("log", group, index)
         try:
             return decode_record(key, index, record)
         except RecordDamaged as error:
@@ -169,11 +178,11 @@ class Records:
         except RecordTooNew as error:
             raise self._too_new(place, error) from error
 
-    def entry_of_log(self, txn: Txn, group: int, edition: int, index: int) -> OpenRecord:
+    def require_entry(self, txn: Txn, group: int, edition: int, index: int) -> DecodedRecord:
         """Return a verified entry record. Raise `CorruptRecord` if it is missing."""
         record = self.entry(txn, group, edition, index)
         if record is None:
-            raise CorruptRecord(self.path, Place("log", group, index), "it is missing")
+            raise CorruptRecord(self.path, RecordLocation("log", group, index), "it is missing")
         return record
 
     def entry_data(
@@ -181,29 +190,29 @@ class Records:
     ) -> bytes | None:
         """Return up to `bytes_max` unverified bytes of an entry's data, or None if absent."""
         end = HEAD_BYTES + bytes_max
-        record = joined(txn, self.log, entry_key(group, edition, index), end)
+        record = read_record(txn, self.log, entry_key(group, edition, index), end)
         return None if record is None else record[HEAD_BYTES:end]
 
     def entry_indices(
         self, txn: Txn, group: int, edition: int, low: int, high: int, limit: int
     ) -> list[int]:
         """Return up to `limit` entry indices in [low, high], fewer if the records are large."""
-        return self._numbers(txn, self.log, group, edition, low, high, limit)
+        return self._list_numbers(txn, self.log, group, edition, low, high, limit)
 
     def body(self, txn: Txn, group: int, incarnation: int, id: int) -> bytes | None:
         """Return a message body, or None if it is absent."""
-        place = Place("messages", group, id)
-        return self._unsealed(txn, self.messages, body_key(group, incarnation, id), place)
+        place = RecordLocation("messages", group, id)
+        return self._read_sealed(txn, self.messages, body_key(group, incarnation, id), place)
 
     def body_ids(self, txn: Txn, group: int, incarnation: int, low: int, limit: int) -> list[int]:
         """Return up to `limit` body IDs in order from `low`, fewer if the bodies are large."""
         high = (1 << 64) - 1
-        return self._numbers(txn, self.messages, group, incarnation, low, high, limit)
+        return self._list_numbers(txn, self.messages, group, incarnation, low, high, limit)
 
     def chunk(self, txn: Txn, group: int, index: int, number: int) -> bytes | None:
         """Return a chunk of the checkpoint at `index`, or None if it is absent."""
-        place = Place("checkpoint", group, number, index)
-        return self._unsealed(txn, self.checkpoint, chunk_key(group, index, number), place)
+        place = RecordLocation("checkpoint", group, number, index)
+        return self._read_sealed(txn, self.checkpoint, chunk_key(group, index, number), place)
 
     def chunk_numbers(self, txn: Txn, group: int, index: int) -> Iterator[int]:
         """Yield the chunk numbers of the checkpoint at `index` in ascending order."""
@@ -218,7 +227,7 @@ class Records:
             return
         cursor, number = txn.cursor(db=self.checkpoint), 0
         while cursor.set_range(chunk_key(group, index, number)):
-            of_group, index, number = open_chunk_key(cursor.key())
+            of_group, index, number = decode_chunk_key(cursor.key())
             if of_group != group:
                 return
             yield index, number
@@ -231,7 +240,7 @@ class Records:
         prefix = entry_key(group, edition, 0)[:EDITION_BYTES]
         with txn.cursor(db=self.log) as cursor:
             if not cursor.set_range(entry_key(group, edition, expected)):
-                return self._sized(sizes, state, group)
+                return self._check_complete(sizes, state, group)
             for key, value in cursor.iternext():
                 if not key.startswith(prefix):
                     break
@@ -242,20 +251,20 @@ class Records:
                 index = int.from_bytes(key[EDITION_BYTES:], "big")
                 if index > state.last_index:
                     wrong = f"the log should end at {state.last_index}"
-                    raise CorruptRecord(self.path, Place("log", group, index), wrong)
+                    raise CorruptRecord(self.path, RecordLocation("log", group, index), wrong)
                 if index != expected:
                     break
                 sizes.append(len(value) - HEAD_BYTES)
                 expected += 1
-        return self._sized(sizes, state, group)
+        return self._check_complete(sizes, state, group)
 
-    def _sized(self, sizes: list[int], state: GroupState, group: int) -> list[int]:
+    def _check_complete(self, sizes: list[int], state: GroupState, group: int) -> list[int]:
         missing = state.before_index + 1 + len(sizes)
         if missing <= state.last_index:
-            raise CorruptRecord(self.path, Place("log", group, missing), "it is missing")
+            raise CorruptRecord(self.path, RecordLocation("log", group, missing), "it is missing")
         return sizes
 
-    def _numbers(
+    def _list_numbers(
         self,
         txn: Txn,
         db: lmdb._Database | None,
@@ -273,7 +282,7 @@ class Records:
             more = cursor.set_range(entry_key(group, middle, low))
             while more:
                 key = cursor.key()
-                of_group, of_middle, number = open_key(key)
+                of_group, of_middle, number = decode_key(key)
                 if (of_group, of_middle) != (group, middle) or number > high:
                     break
                 if len(found) >= limit or parts >= LISTED_PARTS_MAX:
@@ -291,10 +300,10 @@ class Records:
                     more = cursor.next()
         return found
 
-    def _unsealed(
-        self, txn: Txn, db: lmdb._Database | None, key: bytes, place: Place
+    def _read_sealed(
+        self, txn: Txn, db: lmdb._Database | None, key: bytes, place: RecordLocation
     ) -> bytes | None:
-        record = None if db is None else joined(txn, db, key)
+        record = None if db is None else read_record(txn, db, key)
         if record is None:
             return None
         try:
@@ -304,7 +313,7 @@ class Records:
         except RecordTooNew as error:
             raise self._too_new(place, error) from error
 
-    def _too_new(self, place: Place, error: RecordTooNew) -> StoreTooNew:
+    def _too_new(self, place: RecordLocation, error: RecordTooNew) -> StoreTooNew:
         return StoreTooNew(
             f"{place} in {self.path} has {error}, but this version only supports format {FORMAT}: "
             "run the version that wrote it, or a later one"
@@ -329,7 +338,7 @@ def _parts_before(cursor: lmdb.Cursor[bytes]) -> int:
     return int.from_bytes(key[KEY_BYTES:], "big")
 
 
-def joined(
+def read_record(
     txn: Txn, db: lmdb._Database | None, key: bytes, bytes_max: int | None = None
 ) -> bytes | None:
     """Return a record reassembled from its parts, or None if it is absent.
@@ -359,7 +368,7 @@ def put_record(txn: Txn, db: lmdb._Database | None, key: bytes, record: bytes) -
             return
     else:
         with txn.cursor(db=db) as cursor:
-            consumed, added = cursor.putmulti(list(parts_of(key, record)), overwrite=False)
+            consumed, added = cursor.putmulti(list(split_record(key, record)), overwrite=False)
         if consumed == added:
             return
     delete_record(txn, db, key)
@@ -370,7 +379,7 @@ def put_records(
     txn: Txn, db: lmdb._Database | None, records: Sequence[tuple[bytes, bytes]]
 ) -> None:
     """Write records with distinct keys, in one bulk operation if all keys are new."""
-    parts = [part for key, record in records for part in parts_of(key, record)]
+    parts = [part for key, record in records for part in split_record(key, record)]
     with txn.cursor(db=db) as cursor:
         consumed, added = cursor.putmulti(parts, overwrite=False)
     if consumed != added:
@@ -387,6 +396,6 @@ def delete_record(txn: Txn, db: lmdb._Database | None, key: bytes) -> None:
         place = key + part_number(number)
 
 
-def of_node(key: bytes) -> Place:
-    """Return the `Place` of a record in the node's `meta` database."""
-    return Place("meta", name=key.decode(errors="replace"))
+def node_record_location(key: bytes) -> RecordLocation:
+    """Return the `RecordLocation` of a record in the node's `meta` database."""
+    return RecordLocation("meta", name=key.decode(errors="replace"))

@@ -29,27 +29,33 @@ from raftlog.group_state import GroupState, Identity
 from raftlog.messages import Entry
 from raftlog.record import (
     SEAL_BYTES,
-    OpenRecord,
+    DecodedRecord,
     body_key,
     chunk_key,
     encode_record,
     entry_key,
     group_key,
-    named_chains,
-    named_crc,
     seal,
+    stored_chains,
+    stored_crc,
 )
 from raftlog.store.environment import (
     DATA_FILE,
-    check_meta_pages_of,
+    check_file_meta_pages,
+    clear_failed_commit,
     commit,
-    forget_failed_commit,
-    take_lock_of_stopped,
+    lock_existing_directory,
 )
 from raftlog.store.journal import put_all
-from raftlog.store.records import DISK_KEY, Records, Txn, joined, put_record
-from raftlog.store.stopped_journal import open_stopped, unabsorbed
-from raftlog.store_errors import CorruptRecord, Place, RepairRefused, StoreCorrupt, StoreFailed
+from raftlog.store.offline_journal import open_stopped, read_unmerged_puts
+from raftlog.store.records import DISK_KEY, Records, Txn, put_record, read_record
+from raftlog.store_errors import (
+    CorruptRecord,
+    RecordLocation,
+    RepairRefused,
+    StoreCorrupt,
+    StoreFailed,
+)
 
 
 class Repair:
@@ -94,23 +100,23 @@ class Repair:
             entry.index != index for index, entry in enumerate(entries, entries[0].index)
         ):
             raise RepairRefused("the replacement entries are not consecutive")
-        self._change(lambda txn: self._put_entries(txn, group, entries))
+        self._commit(lambda txn: self._put_entries(txn, group, entries))
 
     def repair_body(self, group: int, id: int, data: bytes) -> None:
         """Repair a message body. Raise `RepairRefused` if `data` cannot be verified."""
-        place = Place("messages", group, id)
+        place = RecordLocation("messages", group, id)
 
         def put(txn: Txn) -> None:
             key = body_key(group, self._state(txn, group).incarnation, id)
             self._put_sealed(txn, self._records.messages, key, data, place)
 
-        self._change(put)
+        self._commit(put)
 
     def repair_chunk(self, group: int, index: int, number: int, data: bytes) -> None:
         """Repair a checkpoint chunk. Raise `RepairRefused` if `data` cannot be verified."""
-        place = Place("checkpoint", group, number, index)
+        place = RecordLocation("checkpoint", group, number, index)
         key = chunk_key(group, index, number)
-        self._change(lambda txn: self._put_sealed(txn, self._records.checkpoint, key, data, place))
+        self._commit(lambda txn: self._put_sealed(txn, self._records.checkpoint, key, data, place))
 
     # --- entries -------------------------------------------------------------------------
 
@@ -151,10 +157,10 @@ class Repair:
         if index - 1 == state.before_index:
             found.append(state.before_chain)
         else:
-            before = self._whole(txn, group, state, index - 1)
+            before = self._read_if_intact(txn, group, state, index - 1)
             if before is not None:
                 return [before.chain]
-        return found or [names[0] for names in self._names(txn, group, state, index)]
+        return found or [names[0] for names in self._stored_chains(txn, group, state, index)]
 
     def _chains_of(self, txn: Txn, group: int, state: GroupState, index: int) -> list[int]:
         """Return candidate chain checksums of the entry at `index`, most reliable first."""
@@ -162,34 +168,38 @@ class Repair:
             return [state.last_chain]
         if index == state.before_index:
             return [state.before_chain]
-        behind = self._whole(txn, group, state, index + 1)
+        behind = self._read_if_intact(txn, group, state, index + 1)
         if behind is not None:
             return [behind.previous]
-        return [names[1] for names in self._names(txn, group, state, index)]
+        return [names[1] for names in self._stored_chains(txn, group, state, index)]
 
-    def _whole(self, txn: Txn, group: int, state: GroupState, index: int) -> OpenRecord | None:
+    def _read_if_intact(
+        self, txn: Txn, group: int, state: GroupState, index: int
+    ) -> DecodedRecord | None:
         try:
             return self._records.entry(txn, group, state.edition, index)
         except CorruptRecord:
             return None
 
-    def _names(self, txn: Txn, group: int, state: GroupState, index: int) -> list[tuple[int, int]]:
-        record = joined(txn, self._records.log, entry_key(group, state.edition, index))
-        names = None if record is None else named_chains(record)
+    def _stored_chains(
+        self, txn: Txn, group: int, state: GroupState, index: int
+    ) -> list[tuple[int, int]]:
+        record = read_record(txn, self._records.log, entry_key(group, state.edition, index))
+        names = None if record is None else stored_chains(record)
         return [] if names is None else [names]
 
     # --- sealed records ------------------------------------------------------------------
 
     def _put_sealed(
-        self, txn: Txn, db: lmdb._Database | None, key: bytes, data: bytes, place: Place
+        self, txn: Txn, db: lmdb._Database | None, key: bytes, data: bytes, place: RecordLocation
     ) -> None:
-        record = joined(txn, db, key) if db is not None else None
+        record = read_record(txn, db, key) if db is not None else None
         if record is None:
             raise RepairRefused(
                 f"{place} is missing, so there is no checksum to verify a replacement"
             )
         new = seal(key, data)
-        if named_crc(record) != named_crc(new) and new[SEAL_BYTES:] != record[SEAL_BYTES:]:
+        if stored_crc(record) != stored_crc(new) and new[SEAL_BYTES:] != record[SEAL_BYTES:]:
             raise RepairRefused(
                 f"the replacement for {place} differs from the original: the checksums do not match"
             )
@@ -209,7 +219,7 @@ class Repair:
                 "remove this node from the cluster and add one under a new name"
             ) from error
 
-    def _change(self, fill: Callable[[Txn], None]) -> None:
+    def _commit(self, fill: Callable[[Txn], None]) -> None:
         try:
             commit(self._env, fill)
         except (lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
@@ -228,9 +238,9 @@ def open_repair(path: Path) -> Iterator[Repair]:
         StoreTooNew: A newer version wrote the directory.
         StoreCorrupt: LMDB's own pages are corrupt, which replacing records cannot fix.
     """
-    lock = take_lock_of_stopped(path)
+    lock = lock_existing_directory(path)
     try:
-        put_back = check_meta_pages_of(path / DATA_FILE)
+        put_back = check_file_meta_pages(path / DATA_FILE)
         with open_stopped(path) as (env, records):
             if records.meta is None:
                 raise StoreCorrupt(
@@ -239,10 +249,10 @@ def open_repair(path: Path) -> Iterator[Repair]:
             with env.begin() as txn:
                 records.format(txn)
             opened = Repair(env, records)
-            puts = unabsorbed(path, env, records)
+            puts = read_unmerged_puts(path, env, records)
             if put_back or puts:
-                opened._change(lambda txn: put_all(txn, records, puts))
-            forget_failed_commit(path)
+                opened._commit(lambda txn: put_all(txn, records, puts))
+            clear_failed_commit(path)
             yield opened
     finally:
         os.close(lock)

@@ -19,13 +19,13 @@ from raftlog.group_state import GroupState
 from raftlog.record import HEAD_BYTES, group_key
 from raftlog.store.records import DISK_KEY, FORMAT_KEY, IDENTITY_KEY, Records, Txn
 from raftlog.store.verify import Damage
-from raftlog.store_errors import CorruptRecord, Place
+from raftlog.store_errors import CorruptRecord, RecordLocation
 
 PAGE = 64
 """Number of keys listed at a time."""
-PORTION_BYTES_MAX = 1 << 20
+SLICE_BYTES_MAX = 1 << 20
 """Maximum bytes read in one slice after a pause. At least one record is always read."""
-TOLD_MAX = 1000
+REPORTED_MAX = 1000
 """Maximum number of corrupt records tracked to avoid reporting them again in later passes."""
 
 _SECTIONS = ("log", "messages", "checkpoint", "state")
@@ -39,11 +39,11 @@ class ScrubbedGroup(Protocol):
         """The durable state of the group."""
 
     @property
-    def absorbed(self) -> int:
+    def merged_index(self) -> int:
         """Index of the last entry that has been merged into LMDB."""
 
 
-class Scrubbed(Protocol):
+class ScrubbedStore(Protocol):
     """The subset of the store that the scrubber uses."""
 
     @property
@@ -54,14 +54,14 @@ class Scrubbed(Protocol):
     def storages(self) -> Mapping[int, ScrubbedGroup]:
         """The storage of each group, by group ID."""
 
-    def begin_behind(self) -> AbstractContextManager[Txn]:
+    def begin_lmdb_read(self) -> AbstractContextManager[Txn]:
         """Open an LMDB read transaction that excludes unmerged journal writes."""
 
 
 class Scrubber:
     """Verifies a store in repeated passes, tracking its position in the current pass."""
 
-    def __init__(self, store: Scrubbed, *, bytes_per_s: int, pass_ms: int) -> None:
+    def __init__(self, store: ScrubbedStore, *, bytes_per_s: int, pass_ms: int) -> None:
         """Create a scrubber. `pass_ms` is the minimum interval between the starts of passes."""
         self.passes = 0  #: completed passes
         self.bytes = 0  #: total bytes read, including corrupt records
@@ -71,47 +71,47 @@ class Scrubber:
         self._begins_ms = 0
         self._allowance = 0.0  # byte budget; negative after a large record
         self._left: list[tuple[int | None, str]] = []  # sections left in this pass, as a stack
-        self._low = (0, 0)  # resume position in the current section; see `_section`
-        self._told: set[Place] = set()
+        self._low = (0, 0)  # resume position in the current section; see `_scrub_section`
+        self._reported: set[RecordLocation] = set()
 
     def run(self, now_ms: int) -> list[Damage]:
         """Verify as many records as the rate limit allows and return newly found corruption."""
         if self._now_ms is None:
             self._now_ms = self._begins_ms = now_ms
         allowed = self._bytes_per_s * (now_ms - self._now_ms) / 1000
-        self._allowance = min(self._allowance + allowed, PORTION_BYTES_MAX)
+        self._allowance = min(self._allowance + allowed, SLICE_BYTES_MAX)
         self._now_ms = now_ms
         if not self._left:
             if now_ms < self._begins_ms:
                 return []
-            self._begin(now_ms)
+            self._start_pass(now_ms)
         if self._allowance <= 0:
             return []
         damages: list[Damage] = []
-        with self._store.begin_behind() as txn:
+        with self._store.begin_lmdb_read() as txn:
             while self._left and self._allowance > 0:
-                damages += self._portion(txn)
+                damages += self._scrub_slice(txn)
         if not self._left:
             self.passes += 1
         return damages
 
-    def _begin(self, now_ms: int) -> None:
+    def _start_pass(self, now_ms: int) -> None:
         self._begins_ms = now_ms + self._pass_ms
         groups = sorted(self._store.storages)
         sections: list[tuple[int | None, str]] = [(g, name) for g in groups for name in _SECTIONS]
         self._left = [*sections, (None, "meta")][::-1]
         self._low = (0, 0)
 
-    def _portion(self, txn: Txn) -> list[Damage]:
+    def _scrub_slice(self, txn: Txn) -> list[Damage]:
         """Verify the current section until it ends or the byte budget is used up."""
         group, name = self._left[-1]
         found: list[Damage] = []
-        for size, error in self._section(txn, group, name):
+        for size, error in self._scrub_section(txn, group, name):
             self.bytes += size
             self._allowance -= size
-            if error is not None and error.place not in self._told:
-                if len(self._told) < TOLD_MAX:
-                    self._told.add(error.place)
+            if error is not None and error.place not in self._reported:
+                if len(self._reported) < REPORTED_MAX:
+                    self._reported.add(error.place)
                 found.append(Damage(error.place, error.wrong))
             if self._allowance <= 0:
                 return found
@@ -119,7 +119,7 @@ class Scrubber:
         self._low = (0, 0)
         return found
 
-    def _section(
+    def _scrub_section(
         self, txn: Txn, group: int | None, name: str
     ) -> Iterator[tuple[int, CorruptRecord | None]]:
         """Yield (size, error or None) for each record, advancing `_low` before each yield."""
@@ -133,19 +133,19 @@ class Scrubber:
             return  # the group was dropped during the pass
         match name:
             case "log":
-                yield from self._log(txn, group, storage)
+                yield from self._scrub_log(txn, group, storage)
             case "messages":
-                yield from self._bodies(txn, group, storage.state)
+                yield from self._scrub_bodies(txn, group, storage.state)
             case "checkpoint":
-                yield from self._chunks(txn, group, storage.state)
+                yield from self._scrub_chunks(txn, group, storage.state)
             case _:
                 key = group_key(group)
                 yield _read(partial(_state, records, txn, key))
 
-    def _log(
+    def _scrub_log(
         self, txn: Txn, group: int, storage: ScrubbedGroup
     ) -> Iterator[tuple[int, CorruptRecord | None]]:
-        state, last = storage.state, storage.absorbed
+        state, last = storage.state, storage.merged_index
         records, edition, chain = self._store.records, state.edition, None
         while indices := records.entry_indices(txn, group, edition, self._low[0], last, PAGE):
             for index in indices:
@@ -155,7 +155,7 @@ class Scrubber:
                     yield 0, _missing(records, group, expected)
                     chain = None
                 try:
-                    record = records.entry_of_log(txn, group, edition, index)
+                    record = records.require_entry(txn, group, edition, index)
                 except CorruptRecord as error:
                     chain = None
                     yield HEAD_BYTES, error
@@ -163,7 +163,7 @@ class Scrubber:
                 follows = chain is None or index <= state.before_index + 1
                 wrong = None
                 if not follows and record.previous != chain:
-                    place = Place("log", group, index)
+                    place = RecordLocation("log", group, index)
                     text = f"it does not follow entry {index - 1}"
                     wrong = CorruptRecord(records.path, place, text)
                 chain = record.chain
@@ -172,7 +172,7 @@ class Scrubber:
         if expected <= last:
             yield 0, _missing(records, group, expected)
 
-    def _bodies(
+    def _scrub_bodies(
         self, txn: Txn, group: int, state: GroupState
     ) -> Iterator[tuple[int, CorruptRecord | None]]:
         records, incarnation = self._store.records, state.incarnation
@@ -181,7 +181,7 @@ class Scrubber:
                 self._low = (id + 1, 0)
                 yield _read(partial(records.body, txn, group, incarnation, id))
 
-    def _chunks(
+    def _scrub_chunks(
         self, txn: Txn, group: int, state: GroupState
     ) -> Iterator[tuple[int, CorruptRecord | None]]:
         """Verify the complete checkpoint's chunks, restarting if it has been replaced."""
@@ -193,7 +193,7 @@ class Scrubber:
 
 
 def _missing(records: Records, group: int, index: int) -> CorruptRecord:
-    return CorruptRecord(records.path, Place("log", group, index), "it is missing")
+    return CorruptRecord(records.path, RecordLocation("log", group, index), "it is missing")
 
 
 def _state(records: Records, txn: Txn, key: bytes) -> bytes:

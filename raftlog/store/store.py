@@ -35,35 +35,36 @@ from raftlog.entry_cache import EntryCache
 from raftlog.group_state import GroupState, Identity, dropped_state, new_state
 from raftlog.messages import Entry, Membership
 from raftlog.record import DIRECTORY_FORMAT, GROUP_MAX, JOURNAL_SINCE
+from raftlog.store.capacity import FileUsage, FreeSpace, file_usage, measure_free_space
 from raftlog.store.disk_sync import sync_directory
 from raftlog.store.environment import (
     DATA_FILE,
-    check_meta_pages_of,
+    check_file_meta_pages,
+    clear_failed_commit,
     commit,
-    complaining,
-    explained,
-    forget_failed_commit,
-    note_failed_commit,
+    describe_write_error,
+    free_map_bytes,
     open_environment,
-    reading,
-    room_in_map,
+    read_transaction,
+    record_failed_commit,
     take_lock,
+    translating_errors,
 )
-from raftlog.store.garbage import PORTION, collect, has_garbage
-from raftlog.store.group import LmdbGroup, Plan
+from raftlog.store.garbage import DELETE_BATCH_SIZE, collect, has_garbage
+from raftlog.store.group import LmdbGroup, WritePlan
 from raftlog.store.journal import (
-    ABSORBED_TIMES,
     JOURNAL_BYTES,
+    MERGE_GROWTH_FACTOR,
     Journal,
     make_journal,
     open_journal,
     put_all,
     read_journal,
 )
-from raftlog.store.journal_record import Put, whole_pages
+from raftlog.store.journal_record import Put, round_up_to_pages
 from raftlog.store.opening import check_owner, load_group
 from raftlog.store.pending_write import PendingWrite
-from raftlog.store.privacy import DIRECTORY_MODE, close_to_others
+from raftlog.store.permissions import DIRECTORY_MODE, restrict_permissions
 from raftlog.store.records import (
     DISK_KEY,
     FORMAT_KEY,
@@ -71,9 +72,8 @@ from raftlog.store.records import (
     VALUE_PREFIX,
     Records,
     Txn,
-    of_node,
+    node_record_location,
 )
-from raftlog.store.room import FileUsage, Room, file_usage, room
 from raftlog.store.verify import count_and_verify
 from raftlog.store_errors import (
     CorruptRecord,
@@ -111,8 +111,8 @@ class LmdbStore:
         "_garbage",
         "_is_writing",
         "_journal",
+        "_journal_fits",
         "_lock",
-        "_spacious",
         "journaled",
         "path",
         "reads",
@@ -139,7 +139,7 @@ class LmdbStore:
         self._journal: Journal | None = None  # None only while the store is being opened
         self._is_writing = False  # a `PendingWrite` is in progress
         self._before: Txn | None = None  # read view of LMDB from before the pending commit
-        self._spacious = False  # whether LMDB has space to merge a full journal
+        self._journal_fits = False  # whether LMDB has space to merge a full journal
         self.journaled = 0  #: number of batches written to the journal
 
     @classmethod
@@ -179,7 +179,7 @@ class LmdbStore:
         env: lmdb.Environment | None = None
         store: LmdbStore | None = None
         try:
-            put_back = check_meta_pages_of(path / DATA_FILE)
+            put_back = check_file_meta_pages(path / DATA_FILE)
             env = open_environment(path, map_bytes)
             store = cls(path, env, lock, cache_bytes)
             store._read_all(identity)
@@ -188,12 +188,12 @@ class LmdbStore:
                 for place in (path, *(place.parent for place in absent)):
                     sync_directory(place)
             disk_id = store._disk_id or os.urandom(DISK_ID_BYTES)
-            store._have_journal(disk_id, journal_bytes)
-            store._add(identity, groups, disk_id)
+            store._ensure_journal(disk_id, journal_bytes)
+            store._create_missing(identity, groups, disk_id)
             if put_back:
                 store._commit(lambda txn: None)
-            forget_failed_commit(path)
-            close_to_others(path)
+            clear_failed_commit(path)
+            restrict_permissions(path)
         except BaseException:
             if store is not None and store._journal is not None:
                 store._journal.close()
@@ -208,7 +208,7 @@ class LmdbStore:
         if self._lock is not None:
             if self._failure is None and not self._is_writing:
                 with suppress(StoreFailed):  # the data is already durable in the journal
-                    self.absorb()
+                    self.merge_journal()
             self.journal.close()
             self._env.close()
             os.close(self._lock)
@@ -248,7 +248,7 @@ class LmdbStore:
 
     def read_meta(self, name: str) -> bytes | None:
         """Return a value stored by `write_meta`, or None. May raise `CorruptRecord`."""
-        with self.begin_behind() as txn:
+        with self.begin_lmdb_read() as txn:
             return self.records.meta_value(txn, VALUE_PREFIX + name.encode())
 
     def verify(self, group: int) -> int:
@@ -265,37 +265,37 @@ class LmdbStore:
 
         May raise `StoreCorrupt` or `StoreFailed`.
         """
-        self.absorb()
-        with reading(self._env, self.path) as txn:
+        self.merge_journal()
+        with read_transaction(self._env, self.path) as txn:
             yield txn
 
     @contextmanager
-    def begin_behind(self) -> Iterator[Txn]:
+    def begin_lmdb_read(self) -> Iterator[Txn]:
         """Open an LMDB read transaction that excludes unmerged journal writes."""
         if self._before is not None:
-            with complaining(self.path):
+            with translating_errors(self.path):
                 yield self._before
         else:
-            with reading(self._env, self.path) as txn:
+            with read_transaction(self._env, self.path) as txn:
                 yield txn
 
-    def room(self) -> Room:
+    def free_space(self) -> FreeSpace:
         """Return the store's approximate remaining capacity.
 
         May raise `StoreCorrupt` or `StoreFailed`, or `OSError` if free disk space cannot be
         determined.
         """
-        with complaining(self.path):
-            return room(self._env, self.records, self.path)
+        with translating_errors(self.path):
+            return measure_free_space(self._env, self.records, self.path)
 
     def file_usage(self) -> FileUsage:
         """Return LMDB file usage statistics. May raise `StoreCorrupt` or `StoreFailed`."""
-        with complaining(self.path):
+        with translating_errors(self.path):
             return file_usage(self._env, self.records)
 
-    def room_bytes(self) -> int:
+    def free_space_bytes(self) -> int:
         """Return the remaining capacity in bytes under the tighter of the `room` limits."""
-        return min(self.room())
+        return min(self.free_space())
 
     # --- writing -------------------------------------------------------------------------
 
@@ -305,40 +305,40 @@ class LmdbStore:
         Raise `StoreFailed` if the write fails. The store then rejects all further writes, and the
         node must stop.
         """
-        self._refuse_after_failure()
+        self._raise_if_failed()
         if not batch:
             return
         plans = self._plan(batch)
-        if puts := self._for_journal(plans):  # the hot path avoids creating a `PendingWrite`
-            turn = self.journal.encoded(puts)
+        if puts := self._journal_puts(plans):  # the hot path avoids creating a `PendingWrite`
+            turn = self.journal.encode_next(puts)
             self._sync_journal(turn)
-            self._appended(turn, puts, plans)
+            self._on_journaled(turn, puts, plans)
         else:
             self._start_plans(plans).run()
 
     def start(self, batch: Sequence[GroupWrite]) -> PendingWrite:
         """Prepare a non-empty batch like `write`, and return it as a `PendingWrite`."""
-        self._refuse_after_failure()
+        self._raise_if_failed()
         plans = self._plan(batch)
-        puts = self._for_journal(plans)
+        puts = self._journal_puts(plans)
         if not puts:
             return self._start_plans(plans)
-        turn, self._is_writing = self.journal.encoded(puts), True
+        turn, self._is_writing = self.journal.encode_next(puts), True
         return PendingWrite(
             lambda filled: self._sync_journal(turn),
-            lambda: self._appended(turn, puts, plans),
+            lambda: self._on_journaled(turn, puts, plans),
             fills=False,
         )
 
     def write_meta(self, name: str, value: bytes) -> None:
         """Persist a small named value for the broker. Raise `StoreFailed` on error."""
-        self._refuse_after_failure()
+        self._raise_if_failed()
         key = VALUE_PREFIX + name.encode()
         self._commit(lambda txn: self.records.put_meta(txn, key, value))
 
     def add_group(self, group: int, membership: Membership) -> LmdbGroup:
         """Add an empty group. See `GroupStore.add_group`."""
-        self._refuse_after_failure()
+        self._raise_if_failed()
         assert 0 <= group <= GROUP_MAX
         assert group not in self.storages, group
         old = self._dropped.get(group)
@@ -354,28 +354,28 @@ class LmdbStore:
 
     def drop_group(self, group: int) -> None:
         """Drop a group, keeping only its voting state. Later writes delete its records."""
-        self._refuse_after_failure()
+        self._raise_if_failed()
         storage = self.storages[group]
         state = dropped_state(storage.state, storage.term(storage.last_index()))
         self._commit(lambda txn: self.records.put_state(txn, group, _encode(state)))
         del self.storages[group]
         for cache in (self.tail, self.reads):
-            cache.forget_from(group, 0, storage.last_index())
+            cache.invalidate_from(group, 0, storage.last_index())
         self._dropped[group] = self._garbage[group] = state
 
-    def absorb(self) -> bool:
+    def merge_journal(self) -> bool:
         """Merge the journal into LMDB. Return False if there was nothing to merge.
 
         Other methods merge it automatically when necessary, so this is only needed on an idle node.
         Raise `StoreFailed` on error.
         """
-        return _has_run(self.start_absorbing())
+        return _run_if_any(self.start_journal_merge())
 
-    def start_absorbing(self) -> PendingWrite | None:
-        """Return a `PendingWrite` that performs `absorb`, or None if the journal is empty."""
-        if not self.journal.ahead:
+    def start_journal_merge(self) -> PendingWrite | None:
+        """Return a `PendingWrite` that performs `merge_journal`, or None if the journal is empty."""
+        if not self.journal.has_unmerged:
             return None
-        self._refuse_after_failure()
+        self._raise_if_failed()
         return self._start_commit(lambda txn: None)
 
     def collect_garbage(self) -> bool:
@@ -384,13 +384,13 @@ class LmdbStore:
         Regular writes also collect garbage, so this is only needed on an idle node. Raise
         `StoreFailed` on error.
         """
-        return _has_run(self.start_collecting())
+        return _run_if_any(self.start_collecting())
 
     def start_collecting(self) -> PendingWrite | None:
         """Return a `PendingWrite` that performs `collect_garbage`, or None if there is none."""
         if not self._garbage:
             return None
-        self._refuse_after_failure()
+        self._raise_if_failed()
         return self._start_commit(self._collect)
 
     @property
@@ -404,46 +404,48 @@ class LmdbStore:
         assert self._journal is not None
         return self._journal
 
-    def _plan(self, batch: Sequence[GroupWrite]) -> list[Plan]:
+    def _plan(self, batch: Sequence[GroupWrite]) -> list[WritePlan]:
         assert not self._is_writing, "another write is in progress"
         assert len({write.group for write in batch}) == len(batch), "duplicate group in batch"
         return [self.storages[write.group].plan(write) for write in batch]
 
-    def _for_journal(self, plans: list[Plan]) -> list[Put]:
+    def _journal_puts(self, plans: list[WritePlan]) -> list[Put]:
         """Return the records to journal for a batch, or [] if it must go directly to LMDB."""
         # While there is garbage, each batch deletes some, which requires an LMDB transaction.
-        if self._garbage or not self._spacious or not all(plan.only_appends for plan in plans):
+        if self._garbage or not self._journal_fits or not all(plan.only_appends for plan in plans):
             return []
         puts = [put for plan in plans for put in plan.puts()]
-        return puts if self.journal.has_room(puts) else []
+        return puts if self.journal.can_append(puts) else []
 
     def _sync_journal(self, turn: bytes) -> None:
         try:
             self.journal.sync(turn)
         except OSError as error:
-            self._failure = explained(self._env, self.path, error)
+            self._failure = describe_write_error(self._env, self.path, error)
             raise StoreFailed(self._failure) from error
 
-    def _appended(self, turn: bytes, puts: list[Put], plans: list[Plan]) -> None:
+    def _on_journaled(self, turn: bytes, puts: list[Put], plans: list[WritePlan]) -> None:
         """Update the in-memory state after a batch has been written to the journal."""
         self._is_writing = False
-        self.journal.appended(turn, puts)
+        self.journal.record_appended(turn, puts)
         self.journaled += 1
         for plan in plans:
-            plan.group.remember(plan)
+            plan.group.apply_to_memory(plan)
 
-    def _start_plans(self, plans: list[Plan]) -> PendingWrite:
-        return self._start_commit(lambda txn: self._put(txn, plans), lambda: self._remember(plans))
+    def _start_plans(self, plans: list[WritePlan]) -> PendingWrite:
+        return self._start_commit(
+            lambda txn: self._put(txn, plans), lambda: self._on_committed(plans)
+        )
 
-    def _remember(self, plans: list[Plan]) -> None:
+    def _on_committed(self, plans: list[WritePlan]) -> None:
         """Update the in-memory state after a batch has been committed to LMDB."""
         for plan in plans:
-            plan.group.remember(plan)
-            plan.group.absorbed = plan.state.last_index
+            plan.group.apply_to_memory(plan)
+            plan.group.merged_index = plan.state.last_index
             if plan.write.install is not None or plan.write.mark is not None:
                 self._garbage[plan.group.number] = plan.state
 
-    def _put(self, txn: Txn, plans: list[Plan]) -> None:
+    def _put(self, txn: Txn, plans: list[WritePlan]) -> None:
         for plan in plans:
             plan.group.put(txn, plan)
         if self._garbage:
@@ -453,7 +455,7 @@ class LmdbStore:
         """Delete a batch of one group's garbage, taking groups in round-robin order."""
         group, state = next(iter(self._garbage.items()))
         del self._garbage[group]
-        if collect(txn, self.records, group, state, PORTION) == PORTION:
+        if collect(txn, self.records, group, state, DELETE_BATCH_SIZE) == DELETE_BATCH_SIZE:
             self._garbage[group] = state
 
     def _clear(self, group: int, dropped: GroupState) -> None:
@@ -462,7 +464,7 @@ class LmdbStore:
 
         def portion(txn: Txn) -> None:
             nonlocal done
-            done = collect(txn, self.records, group, dropped, PORTION)
+            done = collect(txn, self.records, group, dropped, DELETE_BATCH_SIZE)
 
         while True:
             self._commit(portion)
@@ -479,7 +481,7 @@ class LmdbStore:
         """Prepare an LMDB transaction that merges the journal and then runs `fill`."""
         assert not self._is_writing, "another write is in progress"
         journal, turn = self._journal, 0
-        with complaining(self.path):
+        with translating_errors(self.path):
             before = self._before = self._env.begin()
 
         def sync(filled: Callable[[], None]) -> None:
@@ -494,32 +496,34 @@ class LmdbStore:
             try:
                 turn = commit(self._env, put)
             except (lmdb.Error, OSError) as error:
-                self._failure = explained(self._env, self.path, error)
+                self._failure = describe_write_error(self._env, self.path, error)
                 if not isinstance(error, lmdb.MapFullError):
-                    note_failed_commit(self._env, self.path)
+                    record_failed_commit(self._env, self.path)
                 raise StoreFailed(self._failure) from error
 
         def end() -> None:
             self._is_writing, self._before = False, None
             before.abort()
             if journal is not None:
-                for group in journal.groups_ahead:
-                    self.storages[group].absorbed = self.storages[group].state.last_index
-                journal.begin_again(turn)
-                self._measure()
+                for group in journal.unmerged_groups:
+                    self.storages[group].merged_index = self.storages[group].state.last_index
+                journal.reset(turn)
+                self._check_journal_fits()
             then()
 
         self._is_writing = True
         return PendingWrite(sync, end, fills=True)
 
-    def _measure(self) -> None:
-        """Update `_spacious`: whether a full journal would fit in LMDB's map.
+    def _check_journal_fits(self) -> None:
+        """Update `_journal_fits`: whether a full journal would fit in LMDB's map.
 
         Journaled batches are acknowledged, so merging them must not run out of space.
         """
-        self._spacious = room_in_map(self._env) > ABSORBED_TIMES * self.journal.size + SPARE_BYTES
+        self._journal_fits = (
+            free_map_bytes(self._env) > MERGE_GROWTH_FACTOR * self.journal.size + SPARE_BYTES
+        )
 
-    def _refuse_after_failure(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._failure is not None:
             raise StoreFailed(f"an earlier write failed: {self._failure}")
 
@@ -531,24 +535,24 @@ class LmdbStore:
         records.open_existing(self._env)
         if records.meta is None:
             return  # a new directory, or the first startup was interrupted before it committed
-        with self.begin_behind() as txn:
+        with self.begin_lmdb_read() as txn:
             self._format = records.format(txn)
             check_owner(self.path, records.identity(txn), identity)
             self._disk_id = records.meta_value(txn, DISK_KEY)
             if self._format > 1 and self._disk_id is None:
-                raise CorruptRecord(self.path, of_node(DISK_KEY), "it is missing")
+                raise CorruptRecord(self.path, node_record_location(DISK_KEY), "it is missing")
         puts: list[Put] = []
         if self._format >= JOURNAL_SINCE:
             base = self._env.info()["last_txnid"]
             puts = read_journal(self.path, self.disk_id, base)
             self._journal = open_journal(self.path, self.disk_id, base)
         if not puts:
-            with self.begin_behind() as txn:
+            with self.begin_lmdb_read() as txn:
                 self._load(txn)
             return
 
         def absorb(txn: Txn) -> None:
-            with complaining(self.path):
+            with translating_errors(self.path):
                 put_all(txn, records, puts)
                 self._load(txn)
 
@@ -557,7 +561,7 @@ class LmdbStore:
     def _load(self, txn: Txn) -> None:
         """Verify and load all groups."""
         records = self.records
-        for error in records.stateless(txn):
+        for error in records.find_groups_without_state(txn):
             raise error
         for key in records.state_keys(txn):
             state = records.group_state(txn, key)
@@ -572,20 +576,22 @@ class LmdbStore:
             if has_garbage(txn, records, group, state):
                 self._garbage[group] = state
 
-    def _have_journal(self, disk_id: bytes, size: int) -> None:
+    def _ensure_journal(self, disk_id: bytes, size: int) -> None:
         """Ensure that a journal of `size` bytes exists. Any old one must be fully merged."""
         old = self._journal
-        if old is None or old.size != whole_pages(size):
+        if old is None or old.size != round_up_to_pages(size):
             base = self._env.info()["last_txnid"]
             try:
                 self._journal = make_journal(self.path, disk_id, size, base)
             except OSError as error:
-                raise StoreFailed(explained(self._env, self.path, error)) from error
+                raise StoreFailed(describe_write_error(self._env, self.path, error)) from error
             if old is not None:
                 old.close()
-        self._measure()
+        self._check_journal_fits()
 
-    def _add(self, identity: Identity, groups: Mapping[int, Iterable[int]], disk_id: bytes) -> None:
+    def _create_missing(
+        self, identity: Identity, groups: Mapping[int, Iterable[int]], disk_id: bytes
+    ) -> None:
         """Create missing metadata and groups in one transaction, if anything is missing."""
         assert all(0 <= group <= GROUP_MAX for group in groups)
         new = {
@@ -613,7 +619,7 @@ class LmdbStore:
             self.storages[group] = LmdbGroup(self, group, state, ())
 
 
-def _has_run(write: PendingWrite | None) -> bool:
+def _run_if_any(write: PendingWrite | None) -> bool:
     if write is not None:
         write.run()
     return write is not None

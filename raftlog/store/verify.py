@@ -16,21 +16,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftlog.group_state import GroupState, Identity
-from raftlog.record import entry_key, open_key
+from raftlog.record import decode_key, entry_key
 from raftlog.store.environment import (
     DATA_FILE,
-    check_meta_pages_of,
-    complaining,
+    check_file_meta_pages,
+    lock_existing_directory,
     open_readonly,
-    reading,
-    take_lock_of_stopped,
+    read_transaction,
+    translating_errors,
 )
 from raftlog.store.journal import put_all
 from raftlog.store.journal_record import Put
+from raftlog.store.offline_journal import open_stopped, read_unmerged_puts
 from raftlog.store.opening import check_bounds
-from raftlog.store.records import DISK_KEY, VALUE_PREFIX, Records, Txn, of_node
-from raftlog.store.stopped_journal import open_stopped, unabsorbed
-from raftlog.store_errors import CorruptRecord, Place, StoreCorrupt
+from raftlog.store.records import DISK_KEY, VALUE_PREFIX, Records, Txn, node_record_location
+from raftlog.store_errors import CorruptRecord, RecordLocation, StoreCorrupt
 
 PAGE = 256
 """Number of keys listed at a time."""
@@ -39,7 +39,7 @@ PAGE = 256
 class Damage(NamedTuple):
     """A corrupt or missing record."""
 
-    place: Place
+    place: RecordLocation
     wrong: str
 
     def __str__(self) -> str:
@@ -64,7 +64,7 @@ def verify_directory(path: Path) -> Report:
         StoreTooNew: A newer version wrote the directory.
         StoreCorrupt: LMDB's own pages are corrupt, so records cannot be identified.
     """
-    lock = take_lock_of_stopped(path)
+    lock = lock_existing_directory(path)
     try:
         return verify_locked(path)
     finally:
@@ -73,7 +73,7 @@ def verify_directory(path: Path) -> Report:
 
 def verify_locked(path: Path) -> Report:
     """Like `verify_directory`, for a caller that already holds the directory lock."""
-    check_meta_pages_of(path / DATA_FILE)
+    check_file_meta_pages(path / DATA_FILE)
     with open_readonly(path) as env:
         records = Records(path)
         records.open_existing(env)
@@ -81,16 +81,16 @@ def verify_locked(path: Path) -> Report:
             raise StoreCorrupt(
                 f"{path} has no data yet, because the node's first startup was interrupted"
             )
-        puts = unabsorbed(path, env, records)
+        puts = read_unmerged_puts(path, env, records)
         if not puts:
-            with reading(env, path) as txn:
+            with read_transaction(env, path) as txn:
                 return _report(txn, records)
-    return _verified_with(path, puts)
+    return _verify_with_journal(path, puts)
 
 
-def _verified_with(path: Path, puts: list[Put]) -> Report:
+def _verify_with_journal(path: Path, puts: list[Put]) -> Report:
     """Verify the store with the journal's `puts` applied in a transaction that is aborted."""
-    with open_stopped(path) as (env, records), complaining(path):
+    with open_stopped(path) as (env, records), translating_errors(path):
         txn = env.begin(write=True)
         try:
             put_all(txn, records, puts)
@@ -102,7 +102,7 @@ def _verified_with(path: Path, puts: list[Put]) -> Report:
 def count_and_verify(txn: Txn, records: Records, group: int, state: GroupState) -> int:
     """Verify a group and return its record count. Raise the first `CorruptRecord` found."""
     count = 0
-    for found in _verified(txn, records, group, state):
+    for found in _verify_group(txn, records, group, state):
         if found is not None:
             raise found
         count += 1
@@ -120,7 +120,7 @@ def _report(txn: Txn, records: Records) -> Report:
     try:
         count += 2
         if records.format(txn) > 1 and records.meta_value(txn, DISK_KEY) is None:
-            note(CorruptRecord(records.path, of_node(DISK_KEY), "it is missing"))
+            note(CorruptRecord(records.path, node_record_location(DISK_KEY), "it is missing"))
         identity = records.identity(txn)
     except CorruptRecord as error:
         note(error)
@@ -131,7 +131,7 @@ def _report(txn: Txn, records: Records) -> Report:
                 records.meta_value(txn, bytes(key))
             except CorruptRecord as error:
                 note(error)
-    for missing in records.stateless(txn):
+    for missing in records.find_groups_without_state(txn):
         note(missing)
     groups = []
     for key in records.state_keys(txn):
@@ -146,7 +146,7 @@ def _report(txn: Txn, records: Records) -> Report:
         except CorruptRecord as error:
             note(error)
             continue
-        for found in _verified(txn, records, group, state):
+        for found in _verify_group(txn, records, group, state):
             count += 1
             if found is not None:
                 note(found)
@@ -154,27 +154,27 @@ def _report(txn: Txn, records: Records) -> Report:
     return Report(identity, groups, count, damages)
 
 
-def _verified(
+def _verify_group(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> Iterator[CorruptRecord | None]:
     """Verify each record of a group, yielding its error, or None if it is intact."""
-    yield from _verified_log(txn, records, group, state)
-    yield from _verified_rest(txn, records, group, state)
+    yield from _verify_log(txn, records, group, state)
+    yield from _verify_unchained_records(txn, records, group, state)
 
 
-def _verified_log(
+def _verify_log(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> Iterator[CorruptRecord | None]:
     """Verify the log backward, from its last entry to its first.
 
     In this direction a broken chain is blamed on the corrupt entry rather than on its successor.
     """
-    yield from _strangers(txn, records, group, state)
+    yield from _find_entries_past_end(txn, records, group, state)
     chain: int | None = state.last_chain  # expected checksum of the next record, if known
     for index in range(state.last_index, state.before_index, -1):
-        place = Place("log", group, index)
+        place = RecordLocation("log", group, index)
         try:
-            record = records.entry_of_log(txn, group, state.edition, index)
+            record = records.require_entry(txn, group, state.edition, index)
         except CorruptRecord as error:
             chain = None
             yield error
@@ -185,29 +185,31 @@ def _verified_log(
             continue
         if index == state.checkpoint_index and record.entry.term != state.checkpoint_term:
             yield CorruptRecord(
-                records.path, Place("state", group), f"its checkpoint is not at entry {index}"
+                records.path,
+                RecordLocation("state", group),
+                f"its checkpoint is not at entry {index}",
             )
         else:
             yield None
         chain = record.previous
     if chain is not None and chain != state.before_chain:
-        place = Place("log", group, state.before_index + 1)
+        place = RecordLocation("log", group, state.before_index + 1)
         yield CorruptRecord(records.path, place, "it does not follow the beginning of the log")
 
 
-def _strangers(
+def _find_entries_past_end(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> Iterator[CorruptRecord]:
     """Yield an error for the first record beyond the recorded end of the log, if any."""
     cursor = txn.cursor(db=records.log)
     if cursor.set_range(entry_key(group, state.edition, state.last_index + 1)):
-        of_group, _, index = open_key(cursor.key())
+        of_group, _, index = decode_key(cursor.key())
         if of_group == group:
             wrong = f"the log should end at {state.last_index}"
-            yield CorruptRecord(records.path, Place("log", group, index), wrong)
+            yield CorruptRecord(records.path, RecordLocation("log", group, index), wrong)
 
 
-def _verified_rest(
+def _verify_unchained_records(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> Iterator[CorruptRecord | None]:
     """Verify the individual checksums of retained entries, bodies and chunks."""
@@ -215,25 +217,25 @@ def _verified_rest(
     low = 0
     while kept := records.entry_indices(txn, group, edition, low, state.before_index, PAGE):
         for index in kept:
-            yield _wrong(partial(records.entry, txn, group, edition, index))
+            yield _catch_corruption(partial(records.entry, txn, group, edition, index))
         low = kept[-1] + 1
     low = 0
     while ids := records.body_ids(txn, group, incarnation, low, PAGE):
         for id in ids:
-            yield _wrong(partial(records.body, txn, group, incarnation, id))
+            yield _catch_corruption(partial(records.body, txn, group, incarnation, id))
         low = ids[-1] + 1
     numbers = set()
     for index, number in records.chunks_from(txn, group, state.checkpoint_index):
         if index == state.checkpoint_index:
             numbers.add(number)
-        yield _wrong(partial(records.chunk, txn, group, index, number))
+        yield _catch_corruption(partial(records.chunk, txn, group, index, number))
     for number in range(state.checkpoint_chunks):
         if number not in numbers:
-            place = Place("checkpoint", group, number, state.checkpoint_index)
+            place = RecordLocation("checkpoint", group, number, state.checkpoint_index)
             yield CorruptRecord(records.path, place, "it is missing")
 
 
-def _wrong(read: Callable[[], object]) -> CorruptRecord | None:
+def _catch_corruption(read: Callable[[], object]) -> CorruptRecord | None:
     try:
         read()
     except CorruptRecord as error:

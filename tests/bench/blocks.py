@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.bench.optimized_python import described
+from tests.bench.optimized_python import describe_python
 from tests.support.cluster import ROOT
 
 PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
@@ -51,7 +51,7 @@ def machine() -> str:
     """Describe the hardware and the Python build."""
     found = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     processor = found[1] if found else platform.machine()
-    return f"{os.cpu_count()} cores of {processor}, {described()}"
+    return f"{os.cpu_count()} cores of {processor}, {describe_python()}"
 
 
 def measured_with(command: str, hardware: str) -> str:

@@ -34,7 +34,7 @@ from itertools import accumulate, count
 from typing import Any
 
 from broker.client import Client
-from tests.bench.contest import alternating, beside_redis, redis_client, show
+from tests.bench.alternation import alternating, cluster_and_redis, redis_client, show
 from tests.bench.depth import memory
 from tests.bench.meter import Latencies
 from tests.support.cluster import Cluster
@@ -61,13 +61,16 @@ def main() -> None:
     parts = given.only.split(",")
     if unknown := set(parts) - set(PARTS):
         parser.error(f"--only: no such part: {', '.join(sorted(unknown))}")
-    with beside_redis("cache") as (cluster, url), Client(cluster.url, timeout=WAIT_S) as client:
+    with (
+        cluster_and_redis("cache") as (cluster, url),
+        Client(cluster.url, timeout=WAIT_S) as client,
+    ):
         if "hits" in parts:
             _hits(client, url, given.rounds)
         if "calls" in parts:
             _calls(client, url, given.rounds, given.calls)
         if "told" in parts:
-            _told(client, cluster.url, given.rounds * given.calls // 5)
+            _propagation(client, cluster.url, given.rounds * given.calls // 5)
         if "counter" in parts:
             _counter(client, cluster.url, url, given.rounds)
         if "sharers" in parts:
@@ -159,7 +162,7 @@ def reader(url: str, writes: int, ready: Any, seen: Any) -> None:
         seen.put(times)
 
 
-def _told(client: Client, url: str, writes: int) -> None:
+def _propagation(client: Client, url: str, writes: int) -> None:
     context = multiprocessing.get_context("spawn")
     ready, seen = context.Event(), context.Queue()
     cache = client.cache("told")
@@ -249,7 +252,7 @@ def _sharers(client: Client, url: str, writes: int) -> None:
     show({"RaftMQ, 3 nodes": taken})
 
 
-def still(url: str, ready: Any) -> None:
+def suspended_reader(url: str, ready: Any) -> None:
     """Keep reading a cached key in a child process, which the parent then suspends."""
     with Client(url, timeout=WAIT_S) as client:
         cache = client.cache("silent")
@@ -264,7 +267,7 @@ def _silent(client: Client, url: str, rounds: int) -> None:
     cache = client.cache("silent")
     for number in range(rounds):
         ready = context.Event()
-        other = context.Process(target=still, args=(url, ready))
+        other = context.Process(target=suspended_reader, args=(url, ready))
         other.start()
         assert ready.wait(WAIT_S)
         assert other.pid is not None

@@ -36,7 +36,7 @@ import msgspec
 
 from broker.client import Client
 from tests.bench import blocks, crowd, crowd_report, goals, memory, page, peers, slow_disk
-from tests.bench.contest import redis_client, timed
+from tests.bench.alternation import redis_client, timed
 from tests.bench.curves import CURVES, LATENCY
 from tests.bench.figures import Comparison
 from tests.bench.locks import raftmq_pair, redis_pair

@@ -24,7 +24,7 @@ from broker.client import Client
 from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.server.file_limit import raise_limit
 from tests.bench.meter import Meter
-from tests.bench.optimized_python import described, run_optimized
+from tests.bench.optimized_python import describe_python, run_optimized
 from tests.bench.quiet_cluster import pids_of, quietly_running
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import Cluster, ClusterError, ClusterNode, die_with_parent
@@ -40,7 +40,7 @@ POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Crowd:
+class StormResult:
     """Result of one run. CPU times are in ms per client, for all nodes or for the client itself."""
 
     clients: int
@@ -67,7 +67,7 @@ class Crowd:
         )
 
 
-def measure(clients: int, tls: bool = False) -> Crowd:
+def measure(clients: int, tls: bool = False) -> StormResult:
     """Start a cluster, connect `clients` clients to one node, and kill that node."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-crowd-")))
@@ -96,7 +96,7 @@ def measure(clients: int, tls: bool = False) -> Crowd:
             cluster.kill(victim)
             lost = _ask_all(pipes)
         each = 1000 / clients
-        return Crowd(
+        return StormResult(
             clients=clients,
             tls=tls,
             connect_s=nodes_before.seconds,
@@ -156,7 +156,7 @@ def _run_clients(url: str, count: int, pipe: Connection) -> None:
     pipe.send(failed)
     pipe.recv()
     for client, node in zip(clients, first_nodes, strict=True):
-        while not _has_come_over(client, node):
+        while not _has_reconnected(client, node):
             time.sleep(POLL_S)
     pipe.send(sum(client.error is not None for client in clients))
     pipe.recv()  # keep the messages in flight until the process is killed
@@ -177,7 +177,7 @@ def _take_message(client: Client) -> int:
     return failed
 
 
-def _has_come_over(client: Client, first_node: str) -> bool:
+def _has_reconnected(client: Client, first_node: str) -> bool:
     """Return whether the client has fully recovered on another node, or has failed."""
     if client.error is not None:
         return True
@@ -195,7 +195,7 @@ def main() -> None:
     if arguments.clients < 1:
         parser.error(f"--clients is {arguments.clients}; it must be 1 or more")
     run_optimized()
-    print(described())
+    print(describe_python())
     print(measure(arguments.clients, arguments.tls))
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from tests.bench import blocks
-from tests.bench.crowd import CONNECTING, PROCESSES, Crowd
+from tests.bench.crowd import CONNECTING, PROCESSES, StormResult
 
 CLIENTS = 1000
-ROWS: dict[str, Callable[[Crowd], str]] = {
+ROWS: dict[str, Callable[[StormResult], str]] = {
     "Time to connect all clients": lambda seen: f"{seen.connect_s:.1f} s",
     "Time to recover after the kill": lambda seen: f"{seen.served_s:.1f} s",
     "Sessions lost": lambda seen: f"{seen.sessions_lost:,}",
@@ -17,7 +17,7 @@ ROWS: dict[str, Callable[[Crowd], str]] = {
 }
 
 
-def block(crowds: Sequence[Crowd], command: str, machine: str) -> str:
+def block(crowds: Sequence[StormResult], command: str, machine: str) -> str:
     """Return the method and results as Markdown, with one column per run."""
     lines = [
         ["Measurement", *("TLS and passwords" if seen.tls else "Plaintext" for seen in crowds)]

@@ -180,7 +180,7 @@ def _restart(cluster: Cluster) -> float:
     with Client(cluster.url_of(leader), timeout=60.0) as client:
         info = client.declare_queue(QUEUE)
     print(f"{leader.id} was killed and is ready after {ready_s:.1f} s; {info}", flush=True)
-    cluster.wait_level(60.0)
+    cluster.wait_caught_up(60.0)
     return ready_s
 
 

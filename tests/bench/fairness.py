@@ -28,7 +28,7 @@ ANSWER_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Calm:
+class FloodResult:
     """Confirm latencies of the light client."""
 
     alone: Latencies
@@ -36,14 +36,14 @@ class Calm:
     flooded: int  #: messages that the flooding client sent
 
 
-def fairness(cluster: Cluster, seconds: float) -> Calm:
+def fairness(cluster: Cluster, seconds: float) -> FloodResult:
     """Run both clients against the queue's leader, so that all backlog is on one node."""
     with RawClient(cluster.nodes[0].port) as first:
-        first.greet()
+        first.open_session()
         first.ask(protocol.DeclareQueue(first.next_seq(), QUEUE))
     port = cluster.leader_of_queue(QUEUE).port
     with RawClient(port) as idle:
-        idle.greet(grace_ms=60_000)
+        idle.open_session(grace_ms=60_000)
         alone = _publish_calmly(idle, seconds)
         stop, sent = threading.Event(), [0]
         flood = threading.Thread(target=_flood, args=(port, stop, sent), daemon=True)
@@ -54,7 +54,7 @@ def fairness(cluster: Cluster, seconds: float) -> Calm:
         finally:
             stop.set()
             flood.join(ANSWER_S)
-    return Calm(alone, beside, sent[0])
+    return FloodResult(alone, beside, sent[0])
 
 
 def _publish_calmly(client: RawClient, seconds: float) -> Latencies:
@@ -62,7 +62,7 @@ def _publish_calmly(client: RawClient, seconds: float) -> Latencies:
     while time.monotonic() < ends:
         began, seq = time.monotonic(), client.next_seq()
         publish = protocol.Publish(seq, "", QUEUE, False, 0, None, BODY)
-        client.say(publish, floor=seq)
+        client.send_operations(publish, floor=seq)
         while not _confirms(client, publish):
             if time.monotonic() - began > ANSWER_S:
                 raise TimeoutError(f"no confirm in {ANSWER_S:g} s")
@@ -77,13 +77,13 @@ def _confirms(client: RawClient, publish: protocol.Publish) -> bool:
         if isinstance(answer, protocol.Confirmed) and publish.seq in answer.seqs:
             return True
         if isinstance(answer, protocol.Resync):
-            client.say(publish, floor=publish.seq)
+            client.send_operations(publish, floor=publish.seq)
     return False
 
 
 def _flood(port: int, stop: threading.Event, sent: list[int]) -> None:
     with RawClient(port) as client:
-        client.greet(grace_ms=60_000)
+        client.open_session(grace_ms=60_000)
         while not stop.is_set():
             first = client.seq + 1
             client.seq += PUBLISHES_PER_FRAME
@@ -92,7 +92,7 @@ def _flood(port: int, stop: threading.Event, sent: list[int]) -> None:
                 for seq in range(first, first + PUBLISHES_PER_FRAME)
             ]
             try:
-                client.say(*publishes, floor=max(1, first - 100_000))
+                client.send_operations(*publishes, floor=max(1, first - 100_000))
             except zmq.Again:
                 client.seq = first - 1  # the node applied backpressure for several seconds
                 continue

@@ -25,10 +25,10 @@ from broker.errors import StorageFull
 from broker.wire.task_ends import EndState, TaskEnd
 from tests.bench.overload import DAY_S, result_of, task_id
 from tests.end_to_end.test_disk_full import small
-from tests.kombu_transport.results.test_backend import at, worker_of
+from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 DISK_BYTES = 64 << 20
 VALUE_BYTES = 50_000
@@ -82,8 +82,8 @@ def run_case(folder: Path, filler: str, nodes: int, restarts: bool) -> str:
         cluster.wait_ready()
         with Client(cluster.url, timeout=60) as client:
             FILLERS[filler](client)
-        stack.enter_context(found_in_this_process(folder / "installed"))
-        app = stack.enter_context(at(cluster.url))
+        stack.enter_context(entry_points_installed(folder / "installed"))
+        app = stack.enter_context(app_on_cluster(cluster.url))
 
         def send() -> bool:
             with suppress(kombu_transport.errors.StorageFull):

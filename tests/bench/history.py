@@ -22,7 +22,7 @@ from pathlib import Path
 from broker.client import Client, Delivery, EndState, Outcome, TaskFilter
 from broker.wire.task_ends import KeptMessage, TaskEnd, encode_end
 from tests.bench.depth import disk_mb, memory
-from tests.bench.optimized_python import described, run_optimized
+from tests.bench.optimized_python import describe_python, run_optimized
 from tests.support.cluster import Cluster, ClusterNode
 
 QUEUE = "celery"
@@ -173,7 +173,7 @@ def main() -> None:
         client = stack.enter_context(Client(cluster.url, timeout=60.0))
         size = client.tasks.size()
         print(
-            f"{described()}: {size.tasks:,} tasks ended in {fill_s:.0f} s\n"
+            f"{describe_python()}: {size.tasks:,} tasks ended in {fill_s:.0f} s\n"
             f"history {size.bytes / (1 << 20):.0f} MiB, {size.bytes / size.tasks:.0f} bytes each; "
             f"file of a node {disk_mb(cluster):.0f} MiB\n"
             f"memory of the leader {memory(cluster.running).anonymous:.0f} MiB, "

@@ -30,7 +30,7 @@ from broker.config import Config
 from broker.errors import Deadlock
 from broker.locks.routes import lock_shard
 from broker.protocol import AcquireLock, AnyOperation, OpenLease
-from tests.bench.contest import alternating, beside_redis, redis_client, show
+from tests.bench.alternation import alternating, cluster_and_redis, redis_client, show
 from tests.bench.depth import memory
 from tests.bench.meter import Latencies, process_cpu_s
 from tests.support.cluster import Cluster
@@ -62,7 +62,7 @@ def main() -> None:
     parts = given.only.split(",")
     if unknown := set(parts) - set(PARTS):
         parser.error(f"--only: no such part: {', '.join(sorted(unknown))}")
-    with beside_redis("locks") as (cluster, url):
+    with cluster_and_redis("locks") as (cluster, url):
         if "pairs" in parts:
             _pairs(cluster, url, given.rounds, given.calls)
         if "handover" in parts:
@@ -70,7 +70,7 @@ def main() -> None:
         if "deadlock" in parts:
             _deadlocks(cluster, given.rounds, given.circles)
         if "crowd" in parts:
-            _crowd(cluster, given.held, given.waiting, given.rounds, given.calls)
+            _many_locks(cluster, given.held, given.waiting, given.rounds, given.calls)
         print(f"load average: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
 
 
@@ -189,7 +189,7 @@ def contender(
 # --- many locks ---------------------------------------------------------------------------
 
 
-def _crowd(cluster: Cluster, held: int, waiting: int, rounds: int, calls: int) -> None:
+def _many_locks(cluster: Cluster, held: int, waiting: int, rounds: int, calls: int) -> None:
     nodes = cluster.running
     pids = [node.process.pid for node in nodes if node.process is not None]
     with Client(cluster.url) as client, Client(cluster.url, timeout=WAIT_S) as crowd:
@@ -246,14 +246,14 @@ def _acquired(
     """
     cpu_s, began = sum(map(process_cpu_s, pids)), time.monotonic()
     for start in range(0, count, AT_ONCE):
-        wishes = [_wish(*place(n)) for n in range(start, min(count, start + AT_ONCE))]
+        wishes = [_acquire_builder(*place(n)) for n in range(start, min(count, start + AT_ONCE))]
         for outcome, *_ in _all(client, wishes):
             assert outcome == (0 if done else 1), outcome
     took_s = time.monotonic() - began
     return took_s, 1e6 * (sum(map(process_cpu_s, pids)) - cpu_s) / count
 
 
-def _wish(name: str, agent: int) -> Callable[[int], AnyOperation]:
+def _acquire_builder(name: str, agent: int) -> Callable[[int], AnyOperation]:
     return lambda seq: AcquireLock(seq, "", LEASE, name, 1, 0, agent, -1)
 
 
@@ -278,13 +278,13 @@ def _deadlocks(cluster: Cluster, rounds: int, circles: int) -> None:
         clients = [stack.enter_context(Client(cluster.url)) for _ in range(max(sizes))]
         for _ in range(rounds):
             for size in sizes:
-                taken = [_circle(clients[:size], number) for number in range(circles)]
+                taken = [_time_deadlock(clients[:size], number) for number in range(circles)]
                 figures[f"{size} sessions"].seconds += taken
     print("\nfrom the call that completes a deadlock cycle until a waiter is rejected")
     show(figures)
 
 
-def _circle(clients: list[Client], number: int) -> float:
+def _time_deadlock(clients: list[Client], number: int) -> float:
     size = len(clients)
     refused = threading.Event()
     told: list[float] = []

@@ -101,7 +101,7 @@ class Program(SimClient):
     def _next_payload(self) -> bytes:
         return super()._next_payload().ljust(BODY_BYTES, b".")
 
-    def _work_off(self, core: ClientCore, delivery: Delivery) -> None:
+    def _process(self, core: ClientCore, delivery: Delivery) -> None:
         core.consuming.settle((delivery,), Outcome.ACK)
         self.costs.tasks += 1
         self._transmit()

@@ -37,7 +37,7 @@ ANSWER_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
+class MemoryRun:
     """Memory usage over the course of a run."""
 
     readings: list[list[Reading]]  #: one per node, at the start and after each minute
@@ -84,7 +84,7 @@ class ProbedCluster(Cluster):
         return eventually(lambda: file.read_bytes()[before:], ANSWER_S, f"an answer of {node.id}")
 
 
-def measure(minutes: int, folder: Path | None = None) -> Course:
+def measure(minutes: int, folder: Path | None = None) -> MemoryRun:
     """Run a cluster under steady load in `folder`, or in a temporary directory if None."""
     with contextlib.ExitStack() as stack:
         if folder is None:
@@ -103,10 +103,10 @@ def measure(minutes: int, folder: Path | None = None) -> Course:
             own = ", ".join(f"{each.anonymous:.1f}" for each in readings[-1])
             print(f"  minute {minute} of {minutes}: {own} MiB", flush=True)
         cores = (sum(map(process_cpu_s, pids)) - cpu_s) / (time.monotonic() - began)
-        return Course(readings, load.steps * TASKS, cores)
+        return MemoryRun(readings, load.steps * TASKS, cores)
 
 
-def block(course: Course, command: str, machine: str) -> str:
+def block(course: MemoryRun, command: str, machine: str) -> str:
     """Return the method and results as Markdown."""
     readings, minutes = course.readings, len(course.readings) - 1
     most = max(range(len(readings[-1])), key=lambda node: readings[-1][node].anonymous)

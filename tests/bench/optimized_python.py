@@ -39,7 +39,7 @@ def find_optimized() -> str | None:
     return found
 
 
-def lacking(version: str, places: list[str]) -> list[str]:
+def missing_requirements(version: str, places: list[str]) -> list[str]:
     """Return the missing requirements of the packages in `places` under Python `version`.
 
     For example, `redis` needs `async-timeout` up to Python 3.11.2, which Debian 12 ships.
@@ -58,7 +58,9 @@ def lacking(version: str, places: list[str]) -> list[str]:
 
 def _add_lacking(python: str) -> None:
     asked = [python, "-c", "import platform; print(platform.python_version())"]
-    if needed := lacking(subprocess.check_output(asked, text=True).strip(), _borrowed()):
+    if needed := missing_requirements(
+        subprocess.check_output(asked, text=True).strip(), _borrowed()
+    ):
         print(f"{python} also needs {' '.join(needed)}: pip installs it into {ADDED}", flush=True)
         pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
         subprocess.run([*pip, "--target", str(ADDED), *needed], check=False)
@@ -100,7 +102,7 @@ def check_same_python(pids: Iterable[int]) -> None:
         assert other == own, f"process {pid} runs {other}, and this one {own}"
 
 
-def described() -> str:
+def describe_python() -> str:
     """Describe the Python version and whether the build is optimized."""
     version = ".".join(map(str, sys.version_info[:3]))
     return f"Python {version} {'without' if python_build.is_slow_here() else 'with'} optimization"

@@ -7,11 +7,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.bench.contest import redis_client
+from tests.bench.alternation import redis_client
 from tests.bench.optimized_python import check_same_python
 from tests.bench.quiet_cluster import pids_of
-from tests.bench.rabbitmq_server import rabbitmq_is_here, rabbitmq_server
-from tests.bench.redis_server import redis_is_here, redis_server
+from tests.bench.rabbitmq_server import rabbitmq_is_installed, rabbitmq_server
+from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.bench.workloads import Target
 from tests.support.cluster import Cluster
 
@@ -51,7 +51,7 @@ def running(
             check_same_python(pids)
             add(f"RaftMQ, {nodes} node{'s' if nodes > 1 else ''}", cluster.url, pids, cluster.url)
         stored = ""
-        if redis_is_here():
+        if redis_is_installed():
             for what, durable in (("fsync always", True), ("no fsync", False)):
                 url = stack.enter_context(
                     redis_server(folder / f"redis-{durable}", durable=durable)
@@ -62,7 +62,7 @@ def running(
                 stored = url
         else:
             print("Skipping Redis: it needs redis-server on the PATH and the redis package.")
-        if rabbitmq_is_here():
+        if rabbitmq_is_installed():
             url, pids = stack.enter_context(rabbitmq_server(folder / "rabbitmq"))
             add(f"RabbitMQ {_version(url)}, {len(pids)} nodes", url, pids, stored)
         elif not any(url.startswith("amqp") for url in beside.values()):

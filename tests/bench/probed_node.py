@@ -82,7 +82,7 @@ def garbage() -> Counter[str]:
     return found
 
 
-def _say(answer: object) -> None:
+def _write_line(answer: object) -> None:
     with open(FILE, "ab") as file:
         file.write(msgspec.json.encode(answer) + b"\n")
 
@@ -94,12 +94,12 @@ def _probe() -> None:
         reading = read(node)
         if tracemalloc.is_tracing():
             tracemalloc.take_snapshot().dump(f"traces-{next(numbers)}")
-        _say(reading)
+        _write_line(reading)
 
     async def probed(node: Node) -> int:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGUSR1, note, node)
-        loop.add_signal_handler(signal.SIGUSR2, lambda: _say(garbage()))
+        loop.add_signal_handler(signal.SIGUSR2, lambda: _write_line(garbage()))
         return await run(node)
 
     Node.run = probed

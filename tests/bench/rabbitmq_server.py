@@ -19,7 +19,7 @@ START_S = 180.0
 LOOPBACK = "-kernel inet_dist_use_interface {127,0,0,1}"
 
 
-def rabbitmq_is_here() -> bool:
+def rabbitmq_is_installed() -> bool:
     """Return whether `rabbitmq-server` and Erlang's `epmd` are on the PATH."""
     return bool(shutil.which("rabbitmq-server") and shutil.which("epmd"))
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.support.cluster import eventually, free_port
 
 
-def redis_is_here() -> bool:
+def redis_is_installed() -> bool:
     """Return whether `redis-server` is on the PATH and the `redis` package is installed."""
     return bool(shutil.which("redis-server") and importlib.util.find_spec("redis"))
 

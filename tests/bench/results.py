@@ -22,7 +22,7 @@ from pathlib import Path
 
 from celery import Celery, chord, group
 
-from tests.bench.redis_server import redis_is_here, redis_server
+from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.bench.results_app import URL, application
 from tests.support.cluster import Cluster, eventually, python_environment
 
@@ -44,7 +44,7 @@ def main() -> None:
         cluster = stack.enter_context(Cluster(folder, shards=8))
         cluster.wait_ready()
         urls = {"RaftMQ, 3 nodes": cluster.url}
-        if redis_is_here():
+        if redis_is_installed():
             urls["Redis"] = stack.enter_context(redis_server(folder / "redis", durable=False))
             url = stack.enter_context(redis_server(folder / "redis-aof", durable=True))
             urls["Redis, fsync always"] = url

@@ -31,7 +31,7 @@ AT_ONCE = 200  #: clients that connect to each node per tick
 LOOKS = 100
 
 
-class Crowd(ThreeNodes):
+class LargeCluster(ThreeNodes):
     """Large in-memory cluster that tracks each node's CPU time and traffic."""
 
     def __init__(self, nodes: int, shards: int, sessions: int) -> None:
@@ -43,7 +43,7 @@ class Crowd(ThreeNodes):
         super().__init__(nodes=names, shards=shards, sessions_max=sessions + 1)
         self.on_frame = self._weigh
 
-    def forget(self) -> None:
+    def reset_statistics(self) -> None:
         """Reset the statistics."""
         self.busy_s.clear()
         self.frame_bytes.clear()
@@ -83,7 +83,7 @@ def main() -> None:
     parser.add_argument("--profile", action="store_true", help="print a CPU profile")
     given = parser.parse_args()
     began = time.monotonic()
-    crowd = Crowd(given.nodes, given.shards, given.sessions)
+    crowd = LargeCluster(given.nodes, given.shards, given.sessions)
     crowd.run(10 * TICKS_PER_S)
     print(
         f"{given.nodes} nodes, {given.shards:,} shards: bootstrapped in "
@@ -92,7 +92,7 @@ def main() -> None:
     )
     _measure(crowd, given.seconds, profile=False)
     began = time.monotonic()
-    _let_in(crowd, given.sessions)
+    _open_sessions(crowd, given.sessions)
     print(
         f"{given.sessions:,} sessions: opened in {time.monotonic() - began:.0f} s, "
         f"{memory_mib():,.0f} MiB",
@@ -106,7 +106,7 @@ def memory_mib() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 
-def _let_in(crowd: Crowd, sessions: int) -> None:
+def _open_sessions(crowd: LargeCluster, sessions: int) -> None:
     names = list(crowd.engines)
     for first in range(0, sessions, AT_ONCE * len(names)):
         for number in range(first, min(first + AT_ONCE * len(names), sessions)):
@@ -119,8 +119,8 @@ def _let_in(crowd: Crowd, sessions: int) -> None:
     assert opened == sessions, f"only {opened} sessions are open"
 
 
-def _measure(crowd: Crowd, seconds: int, *, profile: bool) -> None:
-    crowd.forget()
+def _measure(crowd: LargeCluster, seconds: int, *, profile: bool) -> None:
+    crowd.reset_statistics()
     gc.collect()
     gc.disable()  # one node would be charged for scanning the memory of all nodes
     profiler = cProfile.Profile()
@@ -142,7 +142,7 @@ def _measure(crowd: Crowd, seconds: int, *, profile: bool) -> None:
     looks_s = repeat(engine.client_frames, number=1, repeat=LOOKS)
     print(f"  scan for responses, twice per iteration: {median(looks_s) * 1e6:,.0f} µs")
     began = time.thread_time()
-    engine.look()
+    engine.capture_status()
     print(f"  collecting /status and /metrics: {(time.thread_time() - began) * 1000:,.0f} ms")
     for what, look in (
         ("/status", lambda: encode_status(engine.status())),

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.optimized_python import check_same_python, environment_of, lacking
+from tests.bench.optimized_python import check_same_python, environment_of, missing_requirements
 from tests.support.cluster import ROOT
 
 
@@ -30,10 +30,10 @@ def test_missing_requirements_of_older_patch_release_are_found(tmp_path: Path) -
 
     early = "python_full_version < '3.11.3'"
     install("redis", f"async-timeout>=4; {early}", f"other; {early} and extra == 'more'")
-    assert lacking("3.11.2", [str(tmp_path)]) == ["async-timeout>=4"]
-    assert lacking("3.11.7", [str(tmp_path)]) == []
+    assert missing_requirements("3.11.2", [str(tmp_path)]) == ["async-timeout>=4"]
+    assert missing_requirements("3.11.7", [str(tmp_path)]) == []
     install("async_timeout")
-    assert lacking("3.11.2", [str(tmp_path)]) == []
+    assert missing_requirements("3.11.2", [str(tmp_path)]) == []
 
 
 def test_check_same_python_rejects_other_executable() -> None:

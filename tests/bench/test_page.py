@@ -149,7 +149,7 @@ def test_memory_report_shows_largest_node_and_second_half_growth() -> None:
         [Reading(50.0 + node * minute, 20.0, 10.0, 0, 1000 + node * minute, 0.0) for node in (0, 1)]
         for minute in range(61)
     ]
-    text = memory.block(memory.Course(readings, 1000, 0.2), "", "")
+    text = memory.block(memory.MemoryRun(readings, 1000, 0.2), "", "")
     assert "| 10 | 60.0 | 10.0 | 50.0 | 20.0 |" in text and "| 60 | 110.0 |" in text
     assert "minute 30 to 60" in text and "+0.0, +30.0 MiB" in text and "+0.0%, +2.9%" in text
 

@@ -26,5 +26,5 @@ def timed(turn: Callable[[Node], None]) -> Callable[[Node], None]:
 
 
 if __name__ == "__main__":
-    Node._turn, Node._tick = timed(Node._turn), timed(Node._tick)
+    Node._run_iteration, Node._tick = timed(Node._run_iteration), timed(Node._tick)
     main()

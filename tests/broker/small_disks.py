@@ -5,7 +5,7 @@ from collections import Counter
 from broker import protocol as p
 from broker.errors import Refused, is_storage_full
 from broker.wire.pressure import DISK, Gauge
-from tests.broker.tasks.working import Working
+from tests.broker.tasks.task_cluster import TaskCluster
 from tests.support.stored_bytes import stored_bytes
 
 CAPACITY = 20 << 20
@@ -13,7 +13,7 @@ RESERVE = CAPACITY // 10
 BODY = bytes(50_000)
 
 
-class SmallDisks(Working):
+class SmallDisks(TaskCluster):
     def __init__(self, **settings):
         self.foreign = Counter()  #: bytes used by other programs, keyed by node
         self.more_gauges = {}

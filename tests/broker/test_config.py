@@ -169,7 +169,7 @@ def test_dashboard_address_is_never_wildcard() -> None:
     """A browser cannot connect to a wildcard, so the advertised client host is used."""
 
     def page(**settings: Any) -> str:
-        return Config(cluster_nodes=THREE, **settings).page_address
+        return Config(cluster_nodes=THREE, **settings).dashboard_address
 
     assert page(http_host="192.0.2.7") == "192.0.2.7:7652"
     assert page(http_host="0.0.0.0", advertise_host="n1.example.com") == "n1.example.com:7652"

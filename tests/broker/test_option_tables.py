@@ -17,8 +17,8 @@ from kombu.transport.base import RABBITMQ_QUEUE_ARGUMENTS
 from broker.config import Config
 from broker.metadata.policies import ALTERNATE
 from broker.metadata.routing import KINDS
-from broker.shard.limits import values_of
-from broker.shard.opening import founding_limits
+from broker.shard.limits import limits_as_dict
+from broker.shard.opening import initial_limits
 from broker.wire.settings import OVERFLOWS, RULES, QueueSettings, settings_of
 from kombu_transport.options import Options
 from kombu_transport.results.backend import RaftMQBackend
@@ -147,9 +147,9 @@ def test_every_policy_setting_is_documented() -> None:
 
 def test_every_cluster_limit_is_documented() -> None:
     rows = _rows("operations/capacity.md", "## Cluster limits", 1)
-    assert {name: int(default.replace(",", "")) for name, (default,) in rows.items()} == values_of(
-        founding_limits(Config())
-    )
+    assert {
+        name: int(default.replace(",", "")) for name, (default,) in rows.items()
+    } == limits_as_dict(initial_limits(Config()))
 
 
 def test_every_exchange_type_is_documented() -> None:

@@ -25,15 +25,15 @@ _LONG = re.compile(r"(?<![\w:])[0-9a-fA-F]{4}(?::[0-9a-fA-F]{0,4}){2,7}")
 BROKER = re.compile(r"\b(?:raftmqs?|amqps?|rediss?)://([^/\s\"'`)|]+)")
 
 
-def strangers(text: str) -> list[str]:
+def unreserved_addresses(text: str) -> list[str]:
     """Return the IP addresses in `text` that could belong to a real host."""
     found = re.findall(r"(?<![\d.])(?:\d{1,3}\.){3}\d{1,3}(?![\d.]*\d)", text)
     valid = [IPv4Address(word) for word in found if all(int(p) < 256 for p in word.split("."))]
     foreign = [str(one) for one in valid if not any(one in network for network in HARMLESS)]
-    return foreign + [word for word in _LONG.findall(text) if _is_strangers(word)]
+    return foreign + [word for word in _LONG.findall(text) if _is_unreserved(word)]
 
 
-def _is_strangers(word: str) -> bool:
+def _is_unreserved(word: str) -> bool:
     try:
         address = IPv6Address(word)
     except ValueError:
@@ -42,7 +42,7 @@ def _is_strangers(word: str) -> bool:
 
 
 def test_sample_ip_addresses_are_reserved() -> None:
-    found = {str(page.relative_to(ROOT)): strangers(page.read_text()) for page in PAGES}
+    found = {str(page.relative_to(ROOT)): unreserved_addresses(page.read_text()) for page in PAGES}
     assert {page: addresses for page, addresses in found.items() if addresses} == {}
 
 
@@ -80,5 +80,10 @@ def test_broker_hosts_in_code_are_not_real_domains() -> None:
 
 
 def test_address_scan_detects_unreserved_addresses() -> None:
-    assert strangers("[2a00:1450:4001::5]:7651, [2001:db8::1]:7651, [::1]") == ["2a00:1450:4001::5"]
-    assert strangers("n1:10.0.0.1:7651, 192.0.2.1 and 8.8.8.8/32") == ["10.0.0.1", "8.8.8.8"]
+    assert unreserved_addresses("[2a00:1450:4001::5]:7651, [2001:db8::1]:7651, [::1]") == [
+        "2a00:1450:4001::5"
+    ]
+    assert unreserved_addresses("n1:10.0.0.1:7651, 192.0.2.1 and 8.8.8.8/32") == [
+        "10.0.0.1",
+        "8.8.8.8",
+    ]

@@ -20,8 +20,13 @@ import yaml
 from broker.cli import cli, main
 from broker.cli.dev.local_cluster import free_ports
 from broker.cli.settings.env_file import read_env_file
-from broker.cli.settings.names import ELSEWHERE, is_of_a_service, names_of, nearest
-from broker.cluster.members.identity import encode_charter, founding_charter
+from broker.cli.settings.names import (
+    NON_OPTION_VARIABLES,
+    is_injected_service_variable,
+    names_of,
+    nearest,
+)
+from broker.cluster.members.identity import encode_identity, founding_identity
 from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, option
 from raftlog.store.store import Identity, LmdbStore
@@ -31,7 +36,7 @@ from tests.support.ports import free_port
 ROOT = Path(__file__).resolve().parents[2]
 
 
-class Done(NamedTuple):
+class CommandResult(NamedTuple):
     """The exit code and output of a command."""
 
     code: int
@@ -45,7 +50,7 @@ class Done(NamedTuple):
         return found[1], found[2]
 
 
-Run = Callable[..., Done]
+Run = Callable[..., CommandResult]
 
 
 @pytest.fixture
@@ -54,7 +59,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFi
     monkeypatch.chdir(tmp_path)
     clean = {name: value for name, value in os.environ.items() if "RAFTMQ" not in name.upper()}
 
-    def run(*words: object, **environment: str) -> Done:
+    def run(*words: object, **environment: str) -> CommandResult:
         with monkeypatch.context() as patched:
             patched.setattr(os, "environ", os.environ.copy())
             for name in set(os.environ) - set(clean):
@@ -63,7 +68,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFi
             patched.setattr(sys, "argv", ["raftmq", *map(str, words)])
             with pytest.raises(SystemExit) as ended:
                 main()
-        return Done(int(ended.value.code or 0), *capfd.readouterr())
+        return CommandResult(int(ended.value.code or 0), *capfd.readouterr())
 
     return run
 
@@ -75,7 +80,7 @@ def check(run: Run) -> Run:
     ports = ("--port", free_port(), "--peer-port", peer_port, "--http-port", free_port())
     nodes = ("--cluster-nodes", f"n1:127.0.0.1:{peer_port}")
 
-    def check(*words: object, **environment: str) -> Done:
+    def check(*words: object, **environment: str) -> CommandResult:
         return run("node", "--check", *ports, *nodes, *words, **environment)
 
     return check
@@ -298,7 +303,7 @@ def test_kubernetes_service_variables_are_ignored(tmp_path: Path, run: Run) -> N
         "RAFTMQ_HTTP_PORT": "tcp://192.0.2.2:7652",
         "RAFTMQ_HTTP_SERVICE_HOST": "192.0.2.2",
     }
-    assert all(is_of_a_service(*one) for one in of_service.items())
+    assert all(is_injected_service_variable(*one) for one in of_service.items())
     (tmp_path / ".env").write_text("RAFTMQ_HTTP_PORT=17652\n")
     done = run("node", "--check", **of_service)
     assert done.setting("port") == ("7650", "default")
@@ -311,14 +316,16 @@ def test_kubernetes_service_variables_are_ignored(tmp_path: Path, run: Run) -> N
 
 
 def test_every_variable_used_in_project_is_known() -> None:
-    """Add a new variable to `ELSEWHERE` if it does not belong to a `raftmq` option."""
-    known = names_of(cli) | ELSEWHERE | {"RAFTMQ_SHARD"}  # used as an example of a typo
+    """Add a new variable to `NON_OPTION_VARIABLES` if it does not belong to a `raftmq` option."""
+    known = names_of(cli) | NON_OPTION_VARIABLES | {"RAFTMQ_SHARD"}  # used as an example of a typo
     suffixes = (".py", ".md", ".yaml", ".yml", ".sh", ".example", ".service", "Dockerfile")
     for part in ("broker", "kombu_transport", "deploy", "docs", "examples", "README.md"):
         paths = [ROOT / part, *(ROOT / part).rglob("*")]
         for path in (path for path in paths if path.is_file() and path.name.endswith(suffixes)):
             for name in re.findall(r"\bRAFTMQ_[A-Z0-9_]*[A-Z0-9]\b", path.read_text()):
-                assert name in known or is_of_a_service(name, "/raftmq"), f"{name} in {path}"
+                assert name in known or is_injected_service_variable(name, "/raftmq"), (
+                    f"{name} in {path}"
+                )
 
 
 @pytest.mark.parametrize(
@@ -389,19 +396,19 @@ def test_dev_rejects_overlapping_port_ranges(run: Run) -> None:
     assert done.err.startswith(f"raftmq: n1 and n2 would share port {port + 1}: choose another")
 
 
-def found_cluster(folder: Path, count: int) -> None:
+def create_dev_directory(folder: Path, count: int) -> None:
     """Create the first node's data directory as `raftmq dev --data-dir` would leave it."""
     nodes = tuple(Peer(f"n{i}", "127.0.0.1", 7750 + i) for i in range(1, count + 1))
-    charter = founding_charter(Config(cluster_nodes=nodes, peer_port=7751))
+    charter = founding_identity(Config(cluster_nodes=nodes, peer_port=7751))
     own = Identity(charter.cluster.hex(), "n1")
     path = folder / "n1"
     with closing(LmdbStore.open(path, own, {}, map_bytes=1 << 20, cache_bytes=1 << 20)) as store:
-        store.write_meta(NAME, encode_charter(charter))
+        store.write_meta(NAME, encode_identity(charter))
 
 
 @pytest.mark.timeout(60)  # with too few nodes, `dev` would start and never exit
 def test_dev_takes_node_count_from_data_directory(tmp_path: Path, run: Run) -> None:
-    found_cluster(tmp_path / "d1", 5)
+    create_dev_directory(tmp_path / "d1", 5)
     port = free_ports(5)
     with socket.create_server(("127.0.0.1", port + 4)):  # block the fifth node's port
         done = run("dev", "--port", port, "--data-dir", "d1")
@@ -411,7 +418,7 @@ def test_dev_takes_node_count_from_data_directory(tmp_path: Path, run: Run) -> N
 def test_dev_rejects_node_count_that_conflicts_with_data_directory(
     tmp_path: Path, run: Run
 ) -> None:
-    found_cluster(tmp_path / "d1", 3)
+    create_dev_directory(tmp_path / "d1", 3)
     done = run("dev", "--data-dir", "d1", "--nodes", 1)
     told = "raftmq: d1 holds a cluster of 3 nodes: use --nodes 3, or choose another directory\n"
     assert done == (2, "", told)
@@ -551,7 +558,7 @@ def test_single_node_needs_no_node_list(run: Run) -> None:
 
 
 def test_single_node_can_restart_with_different_peer_port(run: Run, tmp_path: Path) -> None:
-    found_cluster(tmp_path, 1)
+    create_dev_directory(tmp_path, 1)
     port = free_port()
     ports = ("--port", free_port(), "--peer-port", port, "--http-port", free_port())
     done = run("node", "--check", "--data-dir", "n1", *ports)

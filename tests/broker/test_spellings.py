@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.actions.moments import unix_ms_of
+from broker.actions.times import parse_time_ms
 from broker.cli import cli
 from broker.cli.connection import per_second, seconds
 from broker.cli.named_values import arguments_from, settings_from
-from broker.client.session.durations import duration, size
+from broker.client.session.durations import parse_duration, size
 from broker.errors import ConfigError
-from broker.http.answers import BadRequest
-from broker.http.endpoints import YES
+from broker.http.endpoints import BOOLEAN
+from broker.http.responses import BadRequest
 from broker.wire.key_limits import Rate, rate_of
 from broker.wire.rate_spellings import canonical_rate
 
@@ -50,8 +50,8 @@ MILLISECOND_PARSERS: list[Callable[[str], float]] = [
     ],
 )
 def test_duration_is_accepted_everywhere(text: str, expected_s: float) -> None:
-    assert duration(text) == seconds(text) == expected_s
-    assert NOW_MS - unix_ms_of("since", text, NOW_MS) == expected_s * 1000
+    assert parse_duration(text) == seconds(text) == expected_s
+    assert NOW_MS - parse_time_ms("since", text, NOW_MS) == expected_s * 1000
     assert [parse(text) for parse in MILLISECOND_PARSERS] == [expected_s * 1000] * 3
 
 
@@ -72,11 +72,11 @@ def test_watch_interval_is_not_taken_as_search_term(text: str, expected_s: int) 
 @pytest.mark.parametrize("text", ["2030013108", "202612261000", "20261226100000"])
 def test_date_without_separators_is_not_read_as_unix_time(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a valid time"):
-        unix_ms_of("since", text, NOW_MS)
+        parse_time_ms("since", text, NOW_MS)
 
 
 def test_current_unix_time_resembling_date_is_accepted() -> None:
-    assert unix_ms_of("since", "2030013108", 2_030_013_200_000) == 2_030_013_108_000
+    assert parse_time_ms("since", "2030013108", 2_030_013_200_000) == 2_030_013_108_000
 
 
 @pytest.mark.parametrize(
@@ -137,11 +137,11 @@ def test_fractional_rate_is_never_exceeded(hundredths: int) -> None:
     [("True", True), ("YES", True), ("on", True), ("1", True), ("False", False), ("no", False)],
 )
 def test_boolean_is_accepted_everywhere(text: str, expected: bool) -> None:
-    assert YES.value_of("tracebacks", [text]) is expected
+    assert BOOLEAN.value_of("tracebacks", [text]) is expected
     assert settings_from((f"paused={text}",))["paused"] is expected
     assert node_setting("require_security", text) is expected
 
 
 def test_unknown_boolean_is_rejected() -> None:
     with pytest.raises(BadRequest, match="not a boolean"):
-        YES.value_of("tracebacks", ["maybe"])
+        BOOLEAN.value_of("tracebacks", ["maybe"])

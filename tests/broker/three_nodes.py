@@ -117,7 +117,7 @@ class ThreeNodes:
             self.now_ms += self.configs["n1"].tick_ms
             for name in tuple(self.engines):
                 self._do(name, self._tick(name))
-            self._rest()
+            self._run_until_idle()
 
     def run_until(self, condition: Callable[[], bool], ticks: int = 400) -> None:
         """Run until `condition` holds; fail after `ticks` ticks."""
@@ -131,7 +131,7 @@ class ThreeNodes:
         """Send as the default client, process all work, and return the responses."""
         self.told = []
         self.say_as("n1", CLIENT, *operations)
-        self._rest()
+        self._run_until_idle()
         return self.told
 
     def say_as(self, node: str, identity: bytes, *operations: p.AnyOperation) -> None:
@@ -144,7 +144,7 @@ class ThreeNodes:
         (name,) = [name for name, e in self.engines.items() if e.shards[shard].in_service]
         return name
 
-    def led(self, shard: int) -> Shard:
+    def leader_replica(self, shard: int) -> Shard:
         """Return the leader's replica of the shard."""
         return self.engines[self.leader_of(shard)].shards[shard]
 
@@ -158,7 +158,7 @@ class ThreeNodes:
     def _unix_ms(self, name: str) -> int:
         return self.now_ms + self.clocks.get(name, 0)
 
-    def _rest(self) -> None:
+    def _run_until_idle(self) -> None:
         for _ in range(ROUNDS_MAX):
             busy = [self._turn(name) for name in tuple(self.engines) if name in self.engines]
             # A node that already ran in this pass may since have received more to do.
@@ -175,19 +175,19 @@ class ThreeNodes:
     def _has_work(self, name: str) -> bool:
         return name not in self.writing and self.engines[name].has_work()
 
-    def _meanwhile(self, name: str) -> bool:
+    def _step_during_write(self, name: str) -> bool:
         engine, (began_ms, writes) = self.engines[name], self.writing[name]
         if self.now_ms - began_ms < self.write_ms.get(name, 0):
-            has_work = engine.meanwhile(self._unix_ms(name))
+            has_work = engine.run_during_write(self._unix_ms(name))
             return self._send(name) or has_work
         del self.writing[name]
         self._end_round(name, engine, writes)
-        engine.wrote(1000 * (self.now_ms - began_ms))
+        engine.record_write(1000 * (self.now_ms - began_ms))
         return True
 
     def _turn(self, name: str) -> bool:
         if name in self.writing:
-            return self._meanwhile(name)
+            return self._step_during_write(name)
         if self.engines[name].has_work() and not self._do(name, self._round(name)):
             return False
         return name in self.engines and self._send(name)
@@ -208,7 +208,9 @@ class ThreeNodes:
 
     def _end_round(self, name: str, engine: Engine, writes: list[GroupWrite]) -> None:
         self.disks[name].write(writes)
-        if engine.promise() and name in self.engines:  # the node may have failed while sending
+        if (
+            engine.acknowledge_writes() and name in self.engines
+        ):  # the node may have failed while sending
             self._send(name)
         engine.end()
 
@@ -248,7 +250,7 @@ def hello() -> p.Hello:
     return p.Hello(p.VERSION, 0, b"a secret token!!", "/", "guest", {}, 0, {})
 
 
-def without(frame: bytes, is_lost: Callable[[AnyRecord], bool]) -> bytes:
+def drop_records(frame: bytes, is_lost: Callable[[AnyRecord], bool]) -> bytes:
     """Return the frame without the matching records, so that their loss goes undetected."""
     opened = decode_peer_frame(frame)
     kept = [record for record in opened.records if not is_lost(record)]

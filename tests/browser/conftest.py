@@ -78,7 +78,7 @@ def look(chromium: Any, cluster: Cluster) -> Iterator[Open]:
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.listener = lambda told: faults.append(told.text) if told.type == "error" else None
         page.on("console", page.listener)
-        page.on("request", lambda request: faults.extend(strangers(request.url, cluster)))
+        page.on("request", lambda request: faults.extend(external_requests(request.url, cluster)))
         page.on("response", lambda response: faults.extend(rejected_fields(response)))
         page.goto(f"{(node or cluster.nodes[0]).http_url}/{place}")
         page.get_by_role("heading", level=1).wait_for()
@@ -97,7 +97,7 @@ def rejected_fields(response: Any) -> list[str]:
     return [f"{response.url}: {found}" for found in FIELD_ERROR.findall(response.text())]
 
 
-def strangers(url: str, cluster: Cluster) -> list[str]:
+def external_requests(url: str, cluster: Cluster) -> list[str]:
     """Return an error in a list if the URL is not on a node; otherwise an empty list."""
     known = {urlsplit(node.http_url).netloc for node in cluster.nodes}
     parts = urlsplit(url)

@@ -18,7 +18,7 @@ from broker.wire.tasks import FINE_MS, HISTORY_MS
 from tests.browser.conftest import Open, sync_api
 from tests.browser.shop import Shop
 from tests.browser.shop_app import ODD
-from tests.browser.test_page import confirm, go, serious_faults, settle
+from tests.browser.test_page import accessibility_violations, confirm, go, settle
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.browser
@@ -175,7 +175,7 @@ def test_search_continues_after_empty_pages_and_can_be_stopped(look: Open, shop:
     expect(rows(page, "Runs")).to_have_count(2)
 
 
-def told_by_bars(page: Any) -> dict[str, str]:
+def bar_tooltips(page: Any) -> dict[str, str]:
     """Return the tooltip of each nonempty bar, keyed by time, using keyboard navigation."""
     plot = page.get_by_role("group", name="Runs per")
     plot.focus()
@@ -195,7 +195,7 @@ def test_bar_chart_shows_values_and_keeps_them_after_restart(
 ) -> None:
     next_slice()
     page = look("#/?since=10m")
-    before = told_by_bars(page)
+    before = bar_tooltips(page)
     values = "\n".join(before.values())
     for word, count in (("succeeded", 101), ("failed", 14)):
         assert sum(map(int, re.findall(rf"{word} (\d+)", values))) == count
@@ -211,7 +211,7 @@ def test_bar_chart_shows_values_and_keeps_them_after_restart(
     cluster.restart(node)
     cluster.wait_ready()
     page = look("#/?since=10m", node=node)
-    assert told_by_bars(page) == before
+    assert bar_tooltips(page) == before
     for button, title in (("Day", "Runs per 15 minutes"), ("Week", "Runs per 2 hours")):
         page.get_by_role("button", name=button).click()
         page.get_by_text(title).wait_for()
@@ -232,7 +232,7 @@ def test_task_pages_have_no_serious_accessibility_violations(
     look: Open, shop: Shop, dark: bool
 ) -> None:
     one = f"#/tasks?id={shop.client.tasks.failures()[0].example_id}"
-    assert serious_faults(look(dark=dark), (*PLACES, one), dark) == {}
+    assert accessibility_violations(look(dark=dark), (*PLACES, one), dark) == {}
 
 
 def test_unusual_names_and_errors_are_escaped_and_fit_phone_screen(

@@ -12,7 +12,7 @@ import pytest
 from broker.client import Client, Outcome
 from broker.errors import NotFound
 from tests.browser.conftest import Open, sync_api
-from tests.end_to_end.test_looking import TASK, publish
+from tests.end_to_end.test_queue_operations import TASK, publish
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.browser
@@ -97,7 +97,7 @@ def test_overview_shows_message_chart_when_there_are_no_tasks(look: Open) -> Non
     assert not page.get_by_label("Virtual host").is_visible()
 
 
-def serious_faults(page: Any, places: Iterable[str], dark: bool) -> dict[Any, list[str]]:
+def accessibility_violations(page: Any, places: Iterable[str], dark: bool) -> dict[Any, list[str]]:
     """Return the serious and critical accessibility violations that axe finds on the pages."""
     axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe()
     serious = {}
@@ -117,7 +117,7 @@ def test_pages_have_no_serious_accessibility_violations(
 ) -> None:
     client.declare_queue("read")
     publish(client, "read", 3)
-    assert serious_faults(look(dark=dark), (*PAGES, "#/queues/%2F/read"), dark) == {}
+    assert accessibility_violations(look(dark=dark), (*PAGES, "#/queues/%2F/read"), dark) == {}
 
 
 @pytest.mark.parametrize("kind", NAMES)

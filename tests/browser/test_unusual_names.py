@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from broker.actions.tasks.new_task import NewTask, message_of
+from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.client import Client
 from tests.browser.conftest import Open
 from tests.support.cluster import Cluster
@@ -18,7 +18,7 @@ def test_task_with_dot_segment_id_is_shown(look: Open, cluster: Cluster) -> None
     with Client(cluster.url) as client:
         client.declare_queue("dots")
         for id in (".", ".."):
-            _, content, options = message_of(NewTask(f"pay-{len(id)}", task_id=id), "test")
+            _, content, options = build_task_message(NewTask(f"pay-{len(id)}", task_id=id), "test")
             client.publish(content, "", "dots", options=options)
             page = look(f"#/tasks?id={id}")
             page.get_by_role("heading", level=1, name=f"pay-{len(id)}").wait_for()

@@ -11,17 +11,17 @@ import pytest
 from broker.client import Client
 from tests.browser.conftest import Open
 from tests.browser.test_page import confirm, go
-from tests.end_to_end.test_looking import TASK, publish
-from tests.upgrade.earlier import SECOND, NoHistory, Versions, check_out
+from tests.end_to_end.test_queue_operations import TASK, publish
+from tests.upgrade.earlier import SECOND, MixedVersionCluster, NoHistory, check_out
 
 pytestmark = pytest.mark.browser
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Versions]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedVersionCluster]:
     folder = tmp_path_factory.mktemp("versions")
     try:
-        cluster = Versions(folder / "cluster", check_out(folder / "code", SECOND))
+        cluster = MixedVersionCluster(folder / "cluster", check_out(folder / "code", SECOND))
     except NoHistory as why:
         pytest.skip(str(why))
     with cluster:
@@ -48,7 +48,9 @@ def test_task_pages_explain_missing_history(look: Open) -> None:
         ), place
 
 
-def test_task_and_schedule_pages_work_without_history(look: Open, cluster: Versions) -> None:
+def test_task_and_schedule_pages_work_without_history(
+    look: Open, cluster: MixedVersionCluster
+) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("later")
         (id,) = publish(client, "later", not_before_ms=int(time.time() * 1000) + 3_600_000)

@@ -49,7 +49,7 @@ def _replay(recorder: Recorder, record: Record) -> None:
             recorder.sent(operation, record.at_ms, record.at_ms)
     else:
         for answer in record.answers():
-            recorder.heard(answer, record.at_ms)
+            recorder.received(answer, record.at_ms)
 
 
 def _judged(write: Write, recorders: Iterable[Recorder]) -> Write:

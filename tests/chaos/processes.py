@@ -80,7 +80,7 @@ class Processes:
         said = _said(seen) if late else []  # query first, because a signal may resume a process
         for process in late:
             name = self._names[process.pid]
-            lines = [*stacks.ask(process, self._directory / f"{name}.out"), *said]
+            lines = [*stacks.dump_process(process, self._directory / f"{name}.out"), *said]
             head = f"liveness: {name} is still running {timeout_s:g} s after the end"
             wrong.append("\n      ".join([head, *lines]))
         self.kill()

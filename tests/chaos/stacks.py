@@ -50,7 +50,7 @@ def _lines_of(client: Client) -> list[str]:
         return [*lines, f"  not open: {client.error}"]
     io = client.io_thread()
     if not io.core.in_service:
-        lines.append(f"  no link: {io.why_silent}")
+        lines.append(f"  no link: {io.unavailable_reason}")
     lines += [f"  unanswered: {operation}" for operation in io.core.sender.operations()]
     lines += [
         f"  {type(call).__name__} of {call.key}: {call.stage.value}"
@@ -59,7 +59,7 @@ def _lines_of(client: Client) -> list[str]:
     return lines
 
 
-def ask(process: AnyProcess, output: Path) -> list[str]:
+def dump_process(process: AnyProcess, output: Path) -> list[str]:
     """Signal and resume a process. Return its state and the tail of its output."""
     lines = [f"process {process.pid}, state {_state(process.pid)}"]
     process.send_signal(SIGNAL)

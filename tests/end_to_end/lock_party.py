@@ -34,7 +34,7 @@ class Failed(AssertionError):
         self.text = text
 
 
-class Party:
+class LockProcess:
     """The test's handle on the client process."""
 
     def __init__(self, url: str) -> None:
@@ -58,7 +58,7 @@ class Party:
             for line in self._hear:
                 self._answers.put(line)
 
-    def __enter__(self) -> Party:
+    def __enter__(self) -> LockProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -92,7 +92,7 @@ class Party:
         """Suspend the process with SIGSTOP."""
         self.process.send_signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
@@ -101,7 +101,7 @@ class Party:
         self.process.wait(10)
 
 
-class _Inside:
+class _LockCommands:
     """The commands that the client process executes."""
 
     def __init__(self, client: Client) -> None:
@@ -142,7 +142,7 @@ class _Inside:
 def main() -> None:
     with Client(sys.argv[1], timeout=20, connect_timeout=20, reconnect=60) as client:
         print(json.dumps(["value", client.session]), flush=True)
-        inside = _Inside(client)
+        inside = _LockCommands(client)
         for line in sys.stdin:
             act, arguments, named = json.loads(line)
             try:

@@ -13,7 +13,7 @@ from broker.wire.commands import AnyCommand, Enqueue
 from broker.wire.effects import Effect
 
 
-class OddMachine(ShardMachine):
+class FaultyMachine(ShardMachine):
     """A state machine that ignores enqueues whose body contains b"odd"."""
 
     def apply(self, index: int, now_ms: int, commands: list[AnyCommand]) -> list[Effect]:
@@ -22,5 +22,5 @@ class OddMachine(ShardMachine):
 
 
 if __name__ == "__main__":
-    broker.shard.opening.ShardMachine = OddMachine  # type: ignore[misc,attr-defined]
+    broker.shard.opening.ShardMachine = FaultyMachine  # type: ignore[misc,attr-defined]
     main()

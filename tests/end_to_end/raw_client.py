@@ -32,7 +32,7 @@ def hello(**changes: object) -> protocol.Hello:
 
 
 class RawClient:
-    """A DEALER socket connected to one port of a node. `greet` opens a session."""
+    """A DEALER socket connected to one port of a node. `open_session` opens a session."""
 
     def __init__(self, port: int, *, unread_frames_max: int = 1000, name: bytes = b"") -> None:
         """`unread_frames_max` is the receive high-water mark; `name` is the routing ID."""
@@ -61,7 +61,7 @@ class RawClient:
         """Send one multipart ZeroMQ message."""
         self._socket.send_multipart(parts)
 
-    def say(self, *operations: protocol.AnyOperation, floor: int = 0) -> None:
+    def send_operations(self, *operations: protocol.AnyOperation, floor: int = 0) -> None:
         """Send operations in one frame without waiting for a response."""
         self.send(protocol.encode_operations(floor, list(operations)))
 
@@ -71,9 +71,9 @@ class RawClient:
             return []
         return protocol.decode_answers(self._socket.recv())
 
-    def greet(self, **changes: object) -> protocol.Welcome:
+    def open_session(self, **changes: object) -> protocol.Welcome:
         """Open a session."""
-        self.say(hello(**changes))
+        self.send_operations(hello(**changes))
         deadline = time.monotonic() + WAIT_MS / 1000
         while time.monotonic() < deadline:
             for answer in self.answers():
@@ -84,7 +84,7 @@ class RawClient:
 
     def ask(self, operation: protocol.AnyOperation) -> protocol.AnyAnswer:
         """Send an operation and return its response, resending it after a `Resync`."""
-        self.say(operation)
+        self.send_operations(operation)
         seq = getattr(operation, "seq", None)
         others: list[protocol.AnyAnswer] = []
         deadline = time.monotonic() + WAIT_MS / 1000
@@ -95,7 +95,7 @@ class RawClient:
                 if getattr(answer, "seq", None) == seq:
                     return answer
                 if isinstance(answer, protocol.Resync):
-                    self.say(operation)
+                    self.send_operations(operation)
                 others.append(answer)
         raise AssertionError(f"no answer to {operation}, but {others}")
 
@@ -107,7 +107,7 @@ class RawClient:
 def round_trip(port: int, queue: str, payload: bytes) -> bytes:
     """Declare a queue, then publish, get and acknowledge a message. Return its payload."""
     with RawClient(port) as client:
-        client.greet()
+        client.open_session()
         client.ask(protocol.DeclareQueue(client.next_seq(), queue))
         done = client.ask(protocol.Publish(client.next_seq(), "", queue, True, 0, None, payload))
         assert isinstance(done, protocol.Confirmed), done
@@ -117,5 +117,5 @@ def round_trip(port: int, queue: str, payload: bytes) -> bytes:
             protocol.SettleMessages(client.next_seq(), got.shard, got.queue, 0, (got.id,))
         )
         assert isinstance(acked, protocol.Confirmed), acked
-        client.say(protocol.Goodbye())
+        client.send_operations(protocol.Goodbye())
         return got.payload

@@ -19,13 +19,13 @@ from broker.client.session.tls_link import TlsLink
 from broker.client.session.url import parse_url
 from broker.client.session.wake_signal import WakeSignal
 from broker.protocol import decode_answers, encode_operations
-from broker.security.tls import Trust
+from broker.security.tls import TlsFiles
 
 PATIENCE_S = 120.0
 LOOK_S = 0.02
 
 
-class Visitor:
+class MinimalClient:
     """A client session with just enough I/O logic to stay connected and to reconnect."""
 
     def __init__(self, url: str, wake: WakeSignal) -> None:
@@ -34,15 +34,15 @@ class Visitor:
         self.core = ClientCore(
             token=os.urandom(16), user=user, credentials=credentials, grace_ms=60_000
         )
-        self._trust, self._nodes, self._wake = Trust(address.ca), list(address.nodes), wake
+        self._trust, self._nodes, self._wake = TlsFiles(address.ca), list(address.nodes), wake
         self._dial()
 
     def _dial(self) -> None:
         self._link, self._greeted = TlsLink(self._trust, None, self._nodes[0], self._wake), False
 
-    def look(self) -> None:
+    def poll(self) -> None:
         link, core = self._link, self.core
-        link.look()
+        link.poll_events()
         if link.down:
             core.link_lost()
             link.close()
@@ -55,20 +55,20 @@ class Visitor:
         assert core.error is None, core.error
 
 
-def gather(visitors: list[Visitor], dead: str = "") -> float:
+def gather(visitors: list[MinimalClient], dead: str = "") -> float:
     """Wait until all clients are connected to live nodes. Return the elapsed seconds."""
     begun = time.monotonic()
     while not all(each.core.in_service and each.core.node != dead for each in visitors):
         assert time.monotonic() - begun < PATIENCE_S
         for each in visitors:
-            each.look()
+            each.poll()
         time.sleep(LOOK_S)
     return time.monotonic() - begun
 
 
 def main(url: str, count: int) -> None:
     wake = WakeSignal()
-    visitors = [Visitor(url, wake) for _ in range(count)]
+    visitors = [MinimalClient(url, wake) for _ in range(count)]
     print(f"{gather(visitors):.2f}", flush=True)
     print(f"{gather(visitors, sys.stdin.readline().strip()):.2f}", flush=True)
 

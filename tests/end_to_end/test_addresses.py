@@ -20,7 +20,7 @@ def test_client_and_http_ports_resolve_to_each_other(calm_cluster: Cluster) -> N
     for node in calm_cluster.nodes:
         assert http_url_of(node.address) == node.http_url
         for url in (node.http_url, f"raftmq://{node.address}//", f"http://{node.address}"):
-            (code, status), *_ = NodeSearch([url]).answers("/status")
+            (code, status), *_ = NodeSearch([url]).responses("/status")
             assert (code, decode_status(status).node) == (200, node.id)
             assert node.address in client_url(url)
         with Client(client_url(node.http_url)) as client:

@@ -12,7 +12,7 @@ from tests.support.cluster import ROOT, Cluster, ClusterNode, eventually
 pytestmark = pytest.mark.slow
 
 
-class OddCluster(Cluster):
+class FaultyCluster(Cluster):
     """A three-node cluster in which one node has a faulty state machine (odd_node.py)."""
 
     odd = "n3"  #: the faulty node; set to "" to start it without the fault
@@ -40,7 +40,7 @@ def test_consistent_replicas_pass_audit_and_keep_running(tmp_path: Path) -> None
 
 
 def test_diverged_replica_stops_and_logs_recovery_steps(tmp_path: Path) -> None:
-    with OddCluster(tmp_path, settings={"RAFTMQ_AUDIT_MS": "300"}) as cluster:
+    with FaultyCluster(tmp_path, settings={"RAFTMQ_AUDIT_MS": "300"}) as cluster:
         cluster.wait_ready()
         odd = cluster.node(cluster.odd)
         with Publisher(cluster.url, "work") as publisher:

@@ -93,7 +93,7 @@ def test_cluster_is_restored_from_backup_and_from_last_surviving_disk(tmp_path: 
             old.kill("n1")
             assert taking.wait(60) == 0, taking.stderr and taking.stderr.read()
             confirmed = publisher.confirmed
-        old.wait_level()
+        old.wait_caught_up()
         for node in old.running:
             old.terminate(node)
 

@@ -14,7 +14,7 @@ import pytest
 from broker.client import Client
 from broker.errors import InvalidArgument
 from broker.wire.placement import preferred_leader, replicas_of
-from tests.end_to_end.asking import LIMIT_S, raftmq, read, total
+from tests.end_to_end.queries import LIMIT_S, raftmq, read, total
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from broker.cli.dev.local_cluster import LocalCluster, free_ports, port_is_free
-from broker.cli.http_view import status_of
+from broker.cli.http_client import status_of
 from kombu_transport.errors import ResourceExhausted
 from raftlog.store import store as lmdb_store
 from tests.end_to_end.traffic import assert_each_once, publish, receive

@@ -13,7 +13,7 @@ import lmdb
 import pytest
 from kombu import Connection
 
-from raftlog.record import group_key, seal, turn_bytes
+from raftlog.record import group_key, pack_txn_id, seal
 from tests.end_to_end.test_cache_operation import is_settled
 from tests.end_to_end.traffic import queue_named, receive
 from tests.support.cluster import NODES, ROOT, Cluster, ClusterNode, eventually, python_environment
@@ -57,7 +57,7 @@ def test_corrupt_entry_is_never_served_and_stops_only_its_node(tmp_path: Path) -
         publish_all(cluster)
         # Only the leader reads the entry, so the shard must not move to its preferred leader later.
         eventually(lambda: is_settled(cluster), 30, "the leaders to be where they stay")
-        cluster.wait_level()
+        cluster.wait_caught_up()
         damaged = cluster.leader_of_queue("work")
         shard = cluster.queue("work").shard
         flip_a_bit(damaged, body(DAMAGED)[:7].encode())
@@ -77,7 +77,7 @@ def test_scrub_finds_corruption_without_stopping_node(tmp_path: Path) -> None:
     with Cluster(tmp_path, settings=settings) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
-        cluster.wait_level()
+        cluster.wait_caught_up()
         node = cluster.node("n2")
         shard = cluster.queue("work").shard
         flip_a_bit(node, body(DAMAGED)[:7].encode())
@@ -111,7 +111,7 @@ def test_verify_reports_corrupt_entry_of_stopped_node(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
-        cluster.wait_level()
+        cluster.wait_caught_up()
         node = cluster.node("n2")
         shard = cluster.queue("work").shard
         running = node_command("verify", "--data-dir", str(node.data_dir))
@@ -160,7 +160,7 @@ def test_corrupt_node_is_repaired_from_peers_and_serves_again(tmp_path: Path) ->
     with Cluster(tmp_path, settings={"RAFTMQ_CACHE_BYTES_MAX": "1"}) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
-        cluster.wait_level()
+        cluster.wait_caught_up()
         node = cluster.node("n2")
         shard = cluster.queue("work").shard
         running = repair(cluster, node)
@@ -240,4 +240,4 @@ def damage_the_state(node: ClusterNode, group: int) -> None:
             record = bytearray(txn.get(group_key(group), db=states))
             record[-1] ^= 1
             txn.put(group_key(group), bytes(record), db=states)
-            txn.put(b"turn", seal(b"turn", turn_bytes(txn.id())))
+            txn.put(b"turn", seal(b"turn", pack_txn_id(txn.id())))

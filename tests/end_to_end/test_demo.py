@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli.dev.demo import Pauses
+from broker.cli.dev.demo import ConfirmGaps
 from tests.support.cluster import python_environment
 
 TASKS = 300
@@ -38,7 +38,7 @@ def test_demo_loses_no_task_and_runs_none_twice(tmp_path: Path) -> None:
 
 
 def test_longest_pause_is_measured_between_confirms() -> None:
-    pauses = Pauses()
+    pauses = ConfirmGaps()
     for now_s in (10.0, 10.5, 13.5, 13.6):
         pauses.confirmed(now_s)
     assert (pauses.count, pauses.longest_s) == (4, 3.0)

@@ -126,5 +126,5 @@ def test_cluster_survives_disk_error_and_node_rejoins(
             start_with(cluster, node, None)
             cluster.wait_ready()
             publisher.wait_more(50)
-        cluster.wait_level()
+        cluster.wait_caught_up()
         assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)

@@ -26,10 +26,10 @@ from raftlog.store_errors import StoreFailed
 from raftlog.write import GroupWrite
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import queue_named
-from tests.kombu_transport.results.test_backend import at, worker_of
+from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 DISK_BYTES = 8 << 20
 DISK_OF_ONE_BYTES = 64 << 20
@@ -153,9 +153,9 @@ def three_disks(tmp_path: Path) -> Iterator[None]:
 @pytest.mark.usefixtures("three_disks")
 def test_full_cluster_survives_restart_and_worker_drains_it(tmp_path: Path) -> None:
     text, results = "x" * BODY_BYTES, []
-    with Cluster(tmp_path, shards=2) as cluster, found_in_this_process(tmp_path / "installed"):
+    with Cluster(tmp_path, shards=2) as cluster, entry_points_installed(tmp_path / "installed"):
         cluster.wait_ready()
-        with at(cluster.url) as app:
+        with app_on_cluster(cluster.url) as app:
 
             def send() -> bool:
                 """Send a chain whose second step and result are as large as its first message."""
@@ -190,7 +190,7 @@ def small_stores(directory: Path, nodes: int) -> Cluster:
     return Cluster(directory, nodes=nodes, shards=2, settings=settings)
 
 
-def on_the_page(cluster: Cluster) -> list[str]:
+def space_warnings(cluster: Cluster) -> list[str]:
     """Return the names of the dashboard's warnings about free space."""
     found = json.loads(cluster.nodes[0].http("/overview", 20.0)[1])["findings"]
     return [each["name"] for each in found if each["name"] in ("RaftMQNoRoom", "RaftMQStoreFills")]
@@ -228,12 +228,12 @@ def test_full_single_node_reports_why_it_rejects_messages(tmp_path: Path) -> Non
             request.add_header("Content-Type", "application/json")
             with pytest.raises(HTTPError, match="507"):
                 build_opener(ProxyHandler({})).open(request)
-            assert on_the_page(cluster) == ["RaftMQNoRoom"]
+            assert space_warnings(cluster) == ["RaftMQNoRoom"]
             assert node.metric("raftmq_no_room") == 1
             assert node.http("/ready")[0] == 200, "consumers must get in, to make room"
 
             client.purge_queue("work")
-            eventually(lambda: not on_the_page(cluster), 30.0, "room for new messages")
+            eventually(lambda: not space_warnings(cluster), 30.0, "room for new messages")
             assert node.metric("raftmq_no_room") == 0
             eventually(
                 lambda: "is accepting new messages again" in node.log(), 5, "a line in the log"
@@ -266,10 +266,12 @@ def test_cluster_warns_before_data_files_are_full(tmp_path: Path) -> None:
         cluster.wait_ready()
         with Client(cluster.url) as client:
             client.declare_queue("work")
-            assert on_the_page(cluster) == []
+            assert space_warnings(cluster) == []
             for _ in range(int(0.85 * STORE_BYTES) // BODY_BYTES):
                 client.publish(bytes(BODY_BYTES), "", "work")
-            eventually(lambda: on_the_page(cluster) == ["RaftMQStoreFills"] * 3, 20.0, "warnings")
+            eventually(
+                lambda: space_warnings(cluster) == ["RaftMQStoreFills"] * 3, 20.0, "warnings"
+            )
             assert 0 < cluster.nodes[0].metric("raftmq_store_free_ratio") < 0.2
 
 

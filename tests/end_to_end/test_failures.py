@@ -38,7 +38,7 @@ def test_killed_node_causes_no_loss_or_duplicates(cluster: Cluster, role: str) -
         cluster.restart(victim)
         publisher.wait_more(50)
         cluster.wait_ready()
-    cluster.wait_level()
+    cluster.wait_caught_up()
     assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)
 
 
@@ -158,7 +158,7 @@ def test_rolling_restart_avoids_election_timeout_and_loses_no_message(steady: Cl
             publisher.wait_more(50)
             cluster.restart(node)
             cluster.wait_ready()
-            cluster.wait_level()
+            cluster.wait_caught_up()
         pause_s = publisher.longest_pause_s
     assert pause_s < ELECTION_S, "nobody waits for an election when leaders are told to stop"
     assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)

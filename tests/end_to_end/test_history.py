@@ -18,12 +18,12 @@ from kombu import Queue
 from broker.client import Client, TaskFilter, TaskRun, run_again
 from broker.client.tasks import again
 from broker.wire.queues import FAILED_TASKS
-from tests.end_to_end.asking import LIMIT_S, raftmq
+from tests.end_to_end.queries import LIMIT_S, raftmq
 from tests.end_to_end.shop_app import FOLDER
-from tests.end_to_end.test_http_programs import call, done
+from tests.end_to_end.test_http_clients import call, done
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,7 @@ class Shop:
         (self.folder / f"broken-{order}").touch()
         return order
 
-    def mend(self) -> None:
+    def fix_orders(self) -> None:
         for mark in self.folder.glob("broken-*"):
             mark.unlink()
 
@@ -81,7 +81,7 @@ class Shop:
         self.ended(task_id=self.app.send_task(SHIP, ("mark",)).id)
         return lines_of(self.folder / "tally").count([did, str(order)])
 
-    def says(self, *words: object, code: int = 0) -> str:
+    def cli_output(self, *words: object, code: int = 0) -> str:
         return raftmq(self.cluster, *words, code=code, text=True)
 
     def json(self, *words: object, code: int = 0) -> Any:
@@ -97,7 +97,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.wait_ready()
         with (
-            found_in_this_process(folder / "installed"),
+            entry_points_installed(folder / "installed"),
             Celery("caller", broker=cluster.url, backend=cluster.url, set_as_current=False) as app,
             Client(cluster.url) as client,
         ):
@@ -111,51 +111,55 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 
 
 def test_failures_are_filtered_by_deploy_marker(shop: Shop) -> None:
-    assert "raftmq deploy mark" in shop.says("task", "failures", "--since", "deploy", code=1)
+    assert "raftmq deploy mark" in shop.cli_output("task", "failures", "--since", "deploy", code=1)
     shop.failed("deploy")
     first = shop.http("POST", "/deploys", {"name": "3f2a1c", "note": "new prices"})
     failed = shop.failed("deploy", 3)
     assert shop.json("deploy", "mark", "3f2a1c")["at_ms"] == first["at_ms"], "it is the same one"
-    shop.says("deploy", "mark", "v1", "--at", "2h")
+    shop.cli_output("deploy", "mark", "v1", "--at", "2h")
     assert [each["name"] for each in shop.http("GET", "/deploys")] == ["3f2a1c", "v1"]
-    assert "new prices" in shop.says("deploy", "list")
+    assert "new prices" in shop.cli_output("deploy", "list")
 
     (cause,) = shop.http("GET", "/history/failures?since=deploy&key=deploy")
     assert (cause["task"], cause["cause"], cause["count"]) == (PAY, "KeyError: 'currency'", 3)
     assert shop.json("task", "failures", "--since", "deploy", "--key", "deploy") == [cause]
     assert shop.json("task", "failures", "--since", "deploy:v1", "--key", "deploy")[0]["count"] == 4
-    said = shop.says("task", "failures", "--since", "deploy", "--key", "deploy")
+    said = shop.cli_output("task", "failures", "--since", "deploy", "--key", "deploy")
     assert f"raftmq task show {list(failed)[-1]}" in said
     assert f"task retry --since deploy:3f2a1c --key deploy --exact-task {PAY} --cause" in said
-    shop.says("deploy", "mark", "the fix")
+    shop.cli_output("deploy", "mark", "the fix")
     offered = shlex.split(said.splitlines()[-1].partition("raftmq ")[2])
     assert shop.json(*offered, "--dry-run")["sent"] == 3
-    assert "means the latest deploy" in shop.says("task", "retry", "--since", "deploy", "--dry-run")
+    assert "means the latest deploy" in shop.cli_output(
+        "task", "retry", "--since", "deploy", "--dry-run"
+    )
 
 
 def test_history_search_finds_task_by_argument(shop: Shop) -> None:
     ((id, order),) = shop.failed("order").items()
-    said = shop.says("task", "list", order, "--tracebacks")
+    said = shop.cli_output("task", "list", order, "--tracebacks")
     assert id in said and "KeyError: 'currency'" in said and 'raise KeyError("currency")' in said
     (run,) = shop.http("GET", f"/history?text={order}&state=failed,success&task=pay")["runs"]
     assert (run["task_id"], run["traceback"], run["worker"]) == (id, "", "w1@test")
-    assert "the history covers tasks that finished since" in shop.says("task", "list", "nothing")
+    assert "the history covers tasks that finished since" in shop.cli_output(
+        "task", "list", "nothing"
+    )
     assert shop.http("GET", f"/history?text={order}&vhost=other")["runs"] == []
 
 
 def test_search_without_results_suggests_alternatives(shop: Shop) -> None:
     (order,) = shop.failed("hints").values()
-    assert "so try fewer" in shop.says("task", "list", "order", order)
-    assert f"did you mean --task {PAY}?" in shop.says("task", "failures", "--task", "pays")
-    assert "did you mean" not in shop.says("task", "list", "--task", "pay", "nothing")
-    assert f"`raftmq task list {order}`" in shop.says("task", "show", order, code=1)
+    assert "so try fewer" in shop.cli_output("task", "list", "order", order)
+    assert f"did you mean --task {PAY}?" in shop.cli_output("task", "failures", "--task", "pays")
+    assert "did you mean" not in shop.cli_output("task", "list", "--task", "pay", "nothing")
+    assert f"`raftmq task list {order}`" in shop.cli_output("task", "show", order, code=1)
 
 
 def test_task_show_reports_what_chord_body_is_waiting_for(shop: Shop) -> None:
     parts = [shop.app.signature(SHIP, (1,), queue=queue) for queue in ("celery", "nobody")]
     body = chord(parts, app=shop.app)(shop.app.signature(SHIP))
     shop.ended(task_id=body.parent.results[0].id)
-    said = shop.says("task", "show", body.id, code=1)
+    said = shop.cli_output("task", "show", body.id, code=1)
     assert "queue nobody, which has no consumer" in said and "Chord header: group" in said
 
 
@@ -165,7 +169,7 @@ def test_history_pages_continue_from_cursor(shop: Shop) -> None:
     after = ",".join(map(str, page["next"]))
     rest = shop.http("GET", f"/history?key=pages&after={after}")
     assert [run["task_id"] for run in page["runs"] + rest["runs"]] == newest_first
-    said = shop.says("task", "list", "--key", "pages", "--limit", 2)
+    said = shop.cli_output("task", "list", "--key", "pages", "--limit", 2)
     older = shop.json(*said.splitlines()[-1].partition("raftmq ")[2].split())
     assert older["runs"] == rest["runs"]
 
@@ -178,15 +182,15 @@ def test_task_show_lists_runs_without_stored_result(shop: Shop) -> None:
     assert (seen["state"], seen["result"], seen["worker"]) == ("FAILURE", None, "w1@test")
     assert sorted(run["state"] for run in seen["runs"]) == ["failure", "retry"]
     assert shop.json("task", "show", id) == seen
-    said = shop.says("task", "show", id)
+    said = shop.cli_output("task", "show", id)
     assert "(17,)" in said and "Traceback" in said and "\x1b" not in said
-    assert "it finished as FAILURE at" in shop.says("task", "find", id, code=1)
+    assert "it finished as FAILURE at" in shop.cli_output("task", "find", id, code=1)
 
 
 def test_task_stats_sorts_by_duration(shop: Shop) -> None:
     shop.failed("slow", 2)
     shop.ended(task_id=shop.app.send_task("shop.reports.make", (0.5,)).id)
-    lines = shop.says("task", "stats", "--sort", "slow").splitlines()
+    lines = shop.cli_output("task", "stats", "--sort", "slow").splitlines()
     rows = {name: cells for name, *cells in map(str.split, lines[3:])}
     assert rows["shop.reports.make"][:2] == ["1", "0"]
     # On a busy machine any task can be the slowest, so compare with the recorded durations.
@@ -224,10 +228,10 @@ def test_invalid_history_query_returns_clear_error(
 
 def test_concurrent_retries_run_each_failed_task_once(shop: Shop) -> None:
     failed = shop.failed("many", 6)
-    shop.mend()
+    shop.fix_orders()
     choice = ("task", "retry", "--key", "many", "--error", "KeyError")
-    assert f"would retry 6 tasks (6 {PAY})" in shop.says(*choice, "--dry-run")
-    assert "--yes" in shop.says(*choice, code=2)
+    assert f"would retry 6 tasks (6 {PAY})" in shop.cli_output(*choice, "--dry-run")
+    assert "--yes" in shop.cli_output(*choice, code=2)
     dry = shop.http("POST", "/history/again", {"key": "many", "dry_run": True})
     assert (dry["sent"], dry["dry_run"]) == (6, True)
     assert [shop.times("paid", order) for order in failed.values()] == [0] * 6
@@ -236,7 +240,7 @@ def test_concurrent_retries_run_each_failed_task_once(shop: Shop) -> None:
         answers = list(pool.map(click, shop.cluster.nodes * 2))
     assert sum(each["sent"] for each in answers) == 6
     assert {each["sent"] + each["already"] for each in answers} == {6}
-    assert "nothing to retry: 6 already retried" in shop.says(*choice, "--yes")
+    assert "nothing to retry: 6 already retried" in shop.cli_output(*choice, "--yes")
     assert [shop.times("paid", order) for order in failed.values()] == [1] * 6
     for pair in dry["tasks"]:
         assert shop.http("GET", f"/tasks/{pair['task_id']}")["again_id"] == pair["new_id"]
@@ -250,27 +254,27 @@ def test_concurrent_retries_run_each_failed_task_once(shop: Shop) -> None:
 def test_task_is_retried_once_unless_forced(shop: Shop) -> None:
     options = {"headers": {"x-deduplication-id": "pay-1"}, "expires": 3}
     ((id, order),) = shop.failed("one", **options).items()
-    shop.mend()
-    new = shop.says("task", "retry", id).strip()
+    shop.fix_orders()
+    new = shop.cli_output("task", "retry", id).strip()
     assert shop.http("POST", f"/tasks/{id}/again", {}) == {"task_id": new, "already": True}
     assert shop.json("task", "retry", "--key", "one", "--yes")["already"] == 1
     assert shop.times("paid", order) == 1
     forced = shop.json("task", "retry", id, "--force")["task_id"]
     assert shop.times("paid", order) == 2
-    assert f"as {forced}" in shop.says("task", "show", id)
+    assert f"as {forced}" in shop.cli_output("task", "show", id)
     records = [each for each in shop.http("GET", "/audit") if each["did"] == "run tasks again"]
     assert {"vhost": "/", "chosen": {"task_id": id}, "tasks": 1} in [r["what"] for r in records]
 
 
 def test_retry_interrupted_before_it_is_recorded_creates_no_duplicate(shop: Shop) -> None:
     ((_, order),) = shop.failed("died").items()
-    shop.mend()
-    stale = again.choose(shop.client, TaskFilter(key="died"))
+    shop.fix_orders()
+    stale = again.select_retries(shop.client, TaskFilter(key="died"))
     (pair,) = shop.json("task", "retry", "--key", "died", "--yes")["tasks"]
     assert shop.times("paid", order) == 1
     assert shop.client.results.delete(again.SENT_KEY + pair["new_id"])
     assert run_again(shop.client, TaskFilter(key="died"), dry_run=True)["already"] == 1
-    again.send(shop.client, stale)
+    again.send_retries(shop.client, stale)
     assert shop.times("paid", order) == 1
 
 
@@ -280,14 +284,14 @@ def test_task_that_has_since_succeeded_is_not_retried(
 ) -> None:
     key = f"since-{by}"
     ((id, order),) = shop.failed(key).items()
-    shop.mend()
+    shop.fix_orders()
     shop.app.send_task(PAY, (order,), task_id=id)
     shop.ended(2, task_id=id)
     shop.client.results.delete(f"celery-task-meta-{id}")  # as with another result backend
     monkeypatch.setattr(again, "SEARCH_US", 1e9 if by == "name" else -1e9)
-    chosen = again.choose(shop.client, TaskFilter(key=key))
+    chosen = again.select_retries(shop.client, TaskFilter(key=key))
     assert list(chosen.verdicts.values()) == [again.Verdict.SUCCEEDED]
-    assert "has succeeded since" in shop.says("task", "retry", id, code=1)
+    assert "has succeeded since" in shop.cli_output("task", "retry", id, code=1)
     assert shop.times("paid", order) == 1
 
 
@@ -298,7 +302,7 @@ def test_retry_continues_chain_and_repairs_chord(shop: Shop) -> None:
     whole = chord(header, app.signature(SHIP, ("body",), immutable=True), app=app).delay()
     eventually(whole.failed, LIMIT_S, "the chord's failure")
     shop.ended(2, key="flow")
-    shop.mend()
+    shop.fix_orders()
     assert shop.json("task", "retry", "--key", "flow", "--yes")["sent"] == 2
     (shipped,) = shop.ended(task=SHIP, text=str(first))
     assert (shipped.state, shipped.group_id) == ("success", "")
@@ -324,10 +328,10 @@ def test_dry_run_reports_tasks_that_cannot_be_retried(shop: Shop) -> None:
     )
     assert (dry["sent"], dry["without_message"], dry["without_queue"]) == (0, 1, 1)
     assert real == {**dry, "dry_run": False}
-    assert "the limit is 64 KiB" in shop.says("task", "retry", big.id, code=1)
-    assert "there is no queue 'gone'" in shop.says("task", "retry", homeless, code=1)
+    assert "the limit is 64 KiB" in shop.cli_output("task", "retry", big.id, code=1)
+    assert "there is no queue 'gone'" in shop.cli_output("task", "retry", homeless, code=1)
     assert shop.json("task", "retry", homeless, "--queue", "celery")["queue"] == "celery"
-    assert "select tasks" in shop.says("task", "retry", "--yes", code=2)
+    assert "select tasks" in shop.cli_output("task", "retry", "--yes", code=2)
     assert call(shop.cluster.nodes[0], "POST", "/history/again", {"state": "success"})[0] == 400
 
 
@@ -338,19 +342,19 @@ def test_retry_removes_dead_letter_of_task(shop: Shop) -> None:
     answer = shop.http("POST", "/history/again", {"key": "dead"})
     assert ([each["task_id"] for each in answer["tasks"]], answer["already"]) == ([dead], 1)
     assert shop.client.find_tasks([dead]) == {dead: []}
-    assert "has been queued or run again" in shop.says("task", "retry", waiting, code=1)
+    assert "has been queued or run again" in shop.cli_output("task", "retry", waiting, code=1)
 
 
 def test_dead_letter_redriven_after_selection_is_not_retried_twice(shop: Shop) -> None:
     ((id, order),) = shop.failed("back").items()
-    shop.mend()
+    shop.fix_orders()
     shop.app.send_task(PAY, (order,), task_id=id, queue=FAILED_TASKS, headers=DEATH)
-    chosen = again.choose(shop.client, TaskFilter(key="back"))
+    chosen = again.select_retries(shop.client, TaskFilter(key="back"))
     assert chosen.counts()["sent"] == 1
     (letter,) = shop.client.find_tasks([id])[id]
     shop.client.move_messages(FAILED_TASKS, [letter.id], "", "celery")
     shop.ended(2, task_id=id)
-    again.send(shop.client, chosen)
+    again.send_retries(shop.client, chosen)
     assert (chosen.counts()["already"], shop.times("paid", order)) == (1, 1)
 
 
@@ -373,10 +377,10 @@ def test_retry_into_full_queue_sends_remaining_tasks_later(shop: Shop) -> None:
         worker.wait_ready()
         shop.failed("full", 3, queue="small")
         worker.stop(LIMIT_S)  # a killed worker would be listed as dead in later tests
-    shop.says("policy", "set", "small", "^small$", "max-length=1", "overflow=reject-publish")
+    shop.cli_output("policy", "set", "small", "^small$", "max-length=1", "overflow=reject-publish")
     choice = ("task", "retry", "--key", "full", "--yes")
-    assert "to send the rest" in shop.says(*choice, code=1)
-    shop.says("policy", "delete", "small", "--yes")
+    assert "to send the rest" in shop.cli_output(*choice, code=1)
+    shop.cli_output("policy", "delete", "small", "--yes")
     assert shop.json(*choice)["sent"] == 2
     assert len(shop.client.browse("small").messages) == 3
 
@@ -393,9 +397,9 @@ def test_task_show_reports_worker_and_revocation_of_running_task(shop: Shop) -> 
         eventually(lambda: any(each.running for each in held()), LIMIT_S, "a running task")
         assert shop.json("task", "show", id)["worker"] == "w1@test"
     finally:
-        shop.says("task", "revoke", id, "--yes")
+        shop.cli_output("task", "revoke", id, "--yes")
     shop.ended(task_id=id)
-    assert "FAILURE: it was revoked while running" in shop.says("task", "show", id)
+    assert "FAILURE: it was revoked while running" in shop.cli_output("task", "show", id)
 
 
 def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:
@@ -408,29 +412,31 @@ def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:
     (gone,) = eventually(lambda: shop.http("GET", "/workers/gone?died=1"), 30, "its absence")
     assert (gone["worker"], [each["task_id"] for each in gone["tasks"]]) == ("w3@test", [id])
     day_and_time = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(gone["at_ms"] // 1000))
-    assert f"disconnected unexpectedly at {day_and_time} UTC; 1 task was lost" in shop.says(
+    assert f"disconnected unexpectedly at {day_and_time} UTC; 1 task was lost" in shop.cli_output(
         "worker", "list", "--lost"
     )
     loss = {"worker": "w3@test", "at_ms": gone["at_ms"]}
     seen = shop.http("GET", f"/tasks/{id}")
     assert (seen["state"], seen["lost"], seen["arguments"]) == ("LOST", loss, "(60,)")
-    assert "lost with w3@test at" in shop.says("task", "find", id)
+    assert "lost with w3@test at" in shop.cli_output("task", "find", id)
     with shop.worker("w4", "doomed"):
         shop.ended(task_id=id)
     assert shop.json("task", "show", id)["lost"] == loss
-    assert id in shop.says("worker", "list", "--lost", "--died")
-    assert "1 lost with a worker" in shop.says("task", "retry", "--queue", "doomed", "--dry-run")
+    assert id in shop.cli_output("worker", "list", "--lost", "--died")
+    assert "1 lost with a worker" in shop.cli_output(
+        "task", "retry", "--queue", "doomed", "--dry-run"
+    )
 
 
 def test_history_limits_are_set_and_deletion_needs_confirmation(shop: Shop) -> None:
     shop.failed("limits")
     limits = ("task", "history-limits")
-    assert "for 30 days, up to 2 GiB" in shop.says(*limits, "--keep", "30d", "--size", "2GiB")
+    assert "for 30 days, up to 2 GiB" in shop.cli_output(*limits, "--keep", "30d", "--size", "2GiB")
     assert shop.http("PUT", "/history/limits", {"keep": "12h"})["bytes_max"] == 2 << 30
-    assert "for 12 hours" in shop.says("task", "history-size")
-    assert "has no unit" in shop.says(*limits, "--keep", "30", code=2)
-    assert "deletes its" in shop.says(*limits, "--keep", "off", code=2)
-    shop.says(*limits, "--keep", "off", "--yes")
+    assert "for 12 hours" in shop.cli_output("task", "history-size")
+    assert "has no unit" in shop.cli_output(*limits, "--keep", "30", code=2)
+    assert "deletes its" in shop.cli_output(*limits, "--keep", "off", code=2)
+    shop.cli_output(*limits, "--keep", "off", "--yes")
     eventually(lambda: not shop.http("GET", "/history/size")["tasks"], LIMIT_S, "no history")
-    assert "the task history is disabled" in shop.says("task", "list")
-    shop.says(*limits, "--keep", "7d")
+    assert "the task history is disabled" in shop.cli_output("task", "list")
+    shop.cli_output(*limits, "--keep", "7d")

@@ -15,16 +15,16 @@ import pytest
 from broker import protocol
 from broker.wire.commands import QueueRemove, encode
 from broker.wire.peers import (
-    Ask,
     ConfirmRecord,
     Forward,
     Leads,
     Lost,
     PeerFrame,
+    PeerRequest,
+    PeerResponse,
     RaftRecord,
     Relay,
     ReplyRecord,
-    Told,
     encode_peer_frame,
 )
 from raftlog.record import unseal
@@ -51,7 +51,7 @@ def _others_are_served(calm_cluster: Cluster) -> Iterator[None]:
         assert round_trip(node.port, "well", b"good") == b"good"
 
 
-def rubbish() -> list[bytes]:
+def malformed_frames() -> list[bytes]:
     """Return frames that are invalid in every protocol version."""
     chance = random.Random(SEED)
     hello = protocol.encode_operations(1, [HELLO])
@@ -84,7 +84,7 @@ def wait_counted(node: ClusterNode, before: float, count: int) -> None:
 def test_malformed_frames_are_counted(calm_cluster: Cluster, port: str) -> None:
     node = calm_cluster.nodes[0]
     before = node.metric(MALFORMED)
-    frames = rubbish()
+    frames = malformed_frames()
     with RawClient(getattr(node, port)) as link:
         for frame in frames:
             link.send(frame)
@@ -197,15 +197,15 @@ def test_node_survives_operations_with_invalid_arguments(calm_cluster: Cluster) 
         with RawClient(node.port) as link:  # before any Hello
             for operation in operations():
                 if not isinstance(operation, protocol.Hello):
-                    link.say(operation)
+                    link.send_operations(operation)
         with RawClient(node.port) as link:  # in a session, one by one
-            link.greet()
+            link.open_session()
             for operation in operations():
-                link.say(operation)
+                link.send_operations(operation)
         with RawClient(node.port) as link:  # in a session, in one frame, with an invalid floor
-            link.greet()
-            link.say(*operations(), floor=2**63)
-            link.say(*operations(), floor=-1)
+            link.open_session()
+            link.send_operations(*operations(), floor=2**63)
+            link.send_operations(*operations(), floor=-1)
 
 
 @pytest.mark.parametrize("operation", operations(), ids=lambda o: type(o).__name__)
@@ -216,7 +216,7 @@ def test_invalid_operation_gets_response(
     if not hasattr(operation, "seq") or isinstance(operation, protocol.Hello):
         return
     with RawClient(calm_cluster.nodes[0].port) as link:
-        link.greet()
+        link.open_session()
         link.ask(operation)
 
 
@@ -225,7 +225,7 @@ def test_node_survives_data_nested_to_decoder_limit(calm_cluster: Cluster, what:
     """Later stages run deeper in the stack, but must decode whatever the first accepts."""
     pack = msgspec.msgpack.encode
     with RawClient(calm_cluster.nodes[0].port) as link:
-        link.greet()
+        link.open_session()
         link.ask(protocol.DeclareQueue(1, "deep"))
         for number, depth in enumerate([*range(1, 300, 10), *range(300, 1100)], start=2):
             nested = b"\x81\xa1a" * depth + b"\x80"
@@ -256,12 +256,12 @@ def test_node_survives_seq_reused_for_different_operation(
 ) -> None:
     """Shards replay the response to the first operation, which does not fit the second."""
     with RawClient(calm_cluster.nodes[0].port) as link:
-        link.greet()
+        link.open_session()
         link.ask(protocol.DeclareQueue(1, "twice"))
         link.ask(first)
-        link.say(protocol.DeclareQueue(2, "twice"))
-        link.say(protocol.DeleteQueue(2, "twice"))
-        link.say(protocol.PurgeQueue(2, "twice"))
+        link.send_operations(protocol.DeclareQueue(2, "twice"))
+        link.send_operations(protocol.DeleteQueue(2, "twice"))
+        link.send_operations(protocol.PurgeQueue(2, "twice"))
         answer = link.ask(protocol.DeclareQueue(3, "twice"))
         assert isinstance(answer, protocol.Replied), answer
 
@@ -271,7 +271,7 @@ def test_deeply_nested_map_keys_are_rejected(calm_cluster: Cluster) -> None:
     pack = msgspec.msgpack.encode
     head = b"\x01\x92\x01\x91\x98\x03"
     with RawClient(calm_cluster.nodes[0].port) as link:
-        link.greet()
+        link.open_session()
         link.ask(protocol.DeclareQueue(1, "keys"))
         for number, depth in enumerate([*range(40, 900, 50), *range(900, 1000)], start=2):
             options = b"\x81\xa1a\x81" + b"\x91" * depth + b"\x01\x01"
@@ -286,10 +286,10 @@ def test_duplicate_routing_id_cannot_use_other_clients_session(calm_cluster: Clu
     """Fixed routing IDs are common with ZeroMQ, so a session is tied to its connection."""
     port = calm_cluster.nodes[0].port
     with RawClient(port, name=b"till-7") as first, RawClient(port, name=b"till-7") as second:
-        first.greet()
+        first.open_session()
         first.ask(protocol.DeclareQueue(1, "till"))
         first.ask(protocol.Publish(2, "", "till", True, 0, None, b"card 4711"))
-        second.say(protocol.Get(51, "till"))
+        second.send_operations(protocol.Get(51, "till"))
         (denied,) = second.answers()
         assert isinstance(denied, protocol.Denied)
         assert denied.text == "a new connection must begin with Hello"
@@ -301,7 +301,7 @@ def test_duplicate_routing_id_cannot_use_other_clients_session(calm_cluster: Clu
 @pytest.mark.parametrize("size", [0, 15, 65, 60_000])
 def test_session_token_of_invalid_length_is_denied(calm_cluster: Cluster, size: int) -> None:
     with RawClient(calm_cluster.nodes[0].port) as link:
-        link.say(hello(token=b"t" * size))
+        link.send_operations(hello(token=b"t" * size))
         (denied,) = link.answers()
         assert isinstance(denied, protocol.Denied), denied
 
@@ -318,8 +318,8 @@ def test_oversized_id_lists_are_rejected(
     calm_cluster: Cluster, operation: protocol.AnyOperation
 ) -> None:
     with RawClient(calm_cluster.nodes[0].port) as link:
-        link.greet()
-        link.say(operation)
+        link.open_session()
+        link.send_operations(operation)
         answers: list[protocol.AnyAnswer] = []
         while not answers:  # a frame may contain only a heartbeat
             frame = link.answers()
@@ -338,22 +338,22 @@ def test_flood_of_operations_does_not_starve_other_clients(calm_cluster: Cluster
     count = protocol.OPERATIONS_MAX
     frame = b"\x01\x92\x01\xdd" + count.to_bytes(4, "big") + cancel * count
     with RawClient(node.port) as flood, RawClient(node.port) as other:
-        flood.greet()
-        other.greet()
+        flood.open_session()
+        other.open_session()
         for _ in range(6):  # several seconds of work
             flood.send(frame)
         for seq in range(1, 20):
-            other.say(protocol.DeclareQueue(seq, "well"))
+            other.send_operations(protocol.DeclareQueue(seq, "well"))
         wanted = set(range(1, 20))
         deadline = time.monotonic() + 60
         while wanted and time.monotonic() < deadline:
             answers = other.answers(2000)  # as long as a client waits before it resends
             wanted -= {a.seq for a in answers if isinstance(a, protocol.Replied)}
             if any(isinstance(each, protocol.Denied) for each in answers):
-                other.greet()  # on a busy machine, other nodes may have taken over meanwhile
+                other.open_session()  # on a busy machine, other nodes may have taken over meanwhile
             if not answers or any(isinstance(each, protocol.Resync) for each in answers):
                 for seq in sorted(wanted):
-                    other.say(protocol.DeclareQueue(seq, "well"))
+                    other.send_operations(protocol.DeclareQueue(seq, "well"))
         assert not wanted
 
 
@@ -398,9 +398,9 @@ def test_node_survives_invalid_peer_records(calm_cluster: Cluster) -> None:
             for shard in range(5)
         ),
         *(Forward(shard, [(0, alien)]) for shard in (-1, 1, 2, 3, 9999, protocol.MEMORY_SHARD)),
-        Told(1, {1: 5}),
-        Told(-1, [1]),
-        Ask(-1, "nothing"),
+        PeerResponse(1, {1: 5}),
+        PeerResponse(-1, [1]),
+        PeerRequest(-1, "nothing"),
         Relay(-1, [b"\xff"]),
         ReplyRecord(-1, -1, -1, -1, None),
         ConfirmRecord(0, 2**63, [(1, [1])]),

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, Content, Delivery
-from tests.end_to_end.asking import raftmq, read
+from tests.end_to_end.queries import raftmq, read
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow

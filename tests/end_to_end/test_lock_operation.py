@@ -19,7 +19,7 @@ from broker.config import Config
 from broker.errors import Deadlock, LockLost, RaftMQError
 from broker.locks.routes import lock_shard
 from broker.protocol import AcquireLock, AnyOperation, OpenLease
-from tests.end_to_end.asking import LIMIT_S, http, raftmq, read, total
+from tests.end_to_end.queries import LIMIT_S, http, raftmq, read, total
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -456,7 +456,7 @@ def test_lock_metrics_of_nodes_add_up_to_cluster_totals(cluster: Cluster) -> Non
         assert buckets == before["lock_wait_seconds_count"]
         assert total(cluster, "raftmq_lock_wait_seconds_sum") > 0
         # Followers applied the same entries, but a new leader must not count them again.
-        gone = cluster.answering[0]
+        gone = cluster.responsive[0]
         counted = {
             name: gone.metric(f"raftmq_{name}") for name in before if name.endswith("_total")
         }

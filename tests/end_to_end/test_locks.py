@@ -25,7 +25,7 @@ from broker.errors import (
     NotHolder,
     PreconditionFailed,
 )
-from tests.end_to_end.lock_party import Failed, Party
+from tests.end_to_end.lock_party import Failed, LockProcess
 from tests.support.cluster import NODES, ROOT, Cluster, eventually, python_environment
 from tests.support.warm_start import Process
 
@@ -252,7 +252,7 @@ def test_blocking_on_lost_callback_does_not_stop_lease_renewal(
         lock.acquire()
         other.locks.break_("blocks")
         assert blocked.wait(SOON_S)
-        (acquire,) = kept._mine.of(kept._agent())
+        (acquire,) = kept._acquisitions.for_owner(kept._agent())
         assert acquire.lease is not None
         lease, first = acquire.lease, acquire.lease.deadline_ms
         eventually(
@@ -412,8 +412,8 @@ def test_lock_provides_mutual_exclusion_between_processes(
 
 def test_deadlock_between_processes_is_detected_and_described(calm_cluster: Cluster) -> None:
     with (
-        Party(calm_cluster.url) as old,
-        Party(calm_cluster.url) as young,
+        LockProcess(calm_cluster.url) as old,
+        LockProcess(calm_cluster.url) as young,
         Client(calm_cluster.url) as client,
     ):
         assert old.session < young.session
@@ -464,7 +464,7 @@ def test_second_concurrent_upgrade_raises_deadlock_immediately(
 def test_lock_of_killed_holder_is_granted_with_higher_token(
     calm_cluster: Cluster, client: Client
 ) -> None:
-    with Party(calm_cluster.url) as party:
+    with LockProcess(calm_cluster.url) as party:
         token = party.do("acquire", "killed", ttl=SHORT_S)
         with pytest.raises(LockTimeout):
             client.lock("killed").acquire(wait=0)
@@ -473,7 +473,7 @@ def test_lock_of_killed_holder_is_granted_with_higher_token(
 
 
 def test_lock_delay_is_enforced_after_lease_expires(calm_cluster: Cluster, client: Client) -> None:
-    with Party(calm_cluster.url) as party:
+    with LockProcess(calm_cluster.url) as party:
         party.do("acquire", "delayed", ttl=SHORT_S, delay=3.0)
         party.kill()
 
@@ -488,13 +488,13 @@ def test_lock_delay_is_enforced_after_lease_expires(calm_cluster: Cluster, clien
 
 
 def test_holder_suspended_past_its_lease_loses_lock(calm_cluster: Cluster, client: Client) -> None:
-    with Party(calm_cluster.url) as party:
+    with LockProcess(calm_cluster.url) as party:
         token = party.do("acquire", "slept", ttl=SHORT_S)
         party.stop()
         try:
             after = client.lock("slept").acquire(wait=SOON_S)
         finally:
-            party.go_on()
+            party.resume()
         assert after > token
         with pytest.raises(Failed) as failed:
             party.do("check", "slept")
@@ -513,7 +513,7 @@ def test_session_expiry_does_not_free_lock_before_lease_expires(
     calm_cluster: Cluster, client: Client
 ) -> None:
     """The lease is longer than the session's grace period."""
-    with Party(calm_cluster.url) as party:
+    with LockProcess(calm_cluster.url) as party:
         party.do("acquire", "outlived", ttl=60.0)
         party.stop()
         try:
@@ -523,7 +523,7 @@ def test_session_expiry_does_not_free_lock_before_lease_expires(
                 "its session is over",
             )
         finally:
-            party.go_on()
+            party.resume()
         eventually(lambda: party.do("state", "outlived") == "expired", SOON_S, "it knows")
         (reason,) = eventually(lambda: party.do("heard"), SOON_S, "it is told")
         assert "create a new client" in reason
@@ -537,14 +537,14 @@ def test_session_expiry_does_not_free_lock_before_lease_expires(
 def test_waiter_suspended_past_its_lease_waits_again(calm_cluster: Cluster, client: Client) -> None:
     lock = client.lock("overslept")
     token = lock.acquire()
-    with Party(calm_cluster.url) as party:
+    with LockProcess(calm_cluster.url) as party:
         party.begin("acquire", "overslept", ttl=SHORT_S)
         wait_for_waiters(client, "overslept")
         party.stop()
         try:
             wait_for_waiters(client, "overslept", 0)
         finally:
-            party.go_on()
+            party.resume()
         wait_for_waiters(client, "overslept")
         lock.release()
         assert party.answer() > token

@@ -17,7 +17,7 @@ def test_tasks_with_long_ids_are_retried_by_filter(shop: Shop, name: str) -> Non
     orders = {}
     for id in (f"{LONG_IDS[name]}-a", f"{LONG_IDS[name]}-b", f"short {name}"):
         orders |= shop.failed(name, task_id=id, ignore_result=True)
-    shop.mend()
+    shop.fix_orders()
     assert run_again(shop.client, TaskFilter(key=name))["sent"] == 3
     runs = shop.ended(6, key=name)
     assert sorted(run.arguments for run in runs if run.state == "success") == [
@@ -32,4 +32,4 @@ def test_queued_task_with_long_id_is_not_retried(shop: Shop) -> None:  # noqa: F
     shop.app.send_task(PAY, (1,), task_id=id, countdown=3600)
     assert run_again(shop.client, TaskFilter(key="queued"))["already"] == 1
     assert shop.json("task", "show", id)["task_id"] == id
-    assert "has been queued or run again" in shop.says("task", "retry", id, code=1)
+    assert "has been queued or run again" in shop.cli_output("task", "retry", id, code=1)

@@ -24,11 +24,11 @@ def sessions_of(cluster: Cluster, worker: Worker) -> dict[int, SessionStatus]:
     """Return the sessions of a worker's main process, by ID."""
     assert worker.process is not None
     pid = str(worker.process.pid)
-    everywhere = cluster.status(cluster.answering[0]).sessions
+    everywhere = cluster.status(cluster.responsive[0]).sessions
     return {session.id: session for session in everywhere if session.client.get("pid") == pid}
 
 
-class Long:
+class LongTask:
     """A worker running a task that blocks until the test releases it.
 
     A second worker consumes from the same queue and would run the task if it were redelivered.
@@ -74,7 +74,7 @@ class Long:
         queue = self.cluster.queue("celery")
         return queue.ready, queue.checked_out
 
-    def __enter__(self) -> Long:
+    def __enter__(self) -> LongTask:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -89,7 +89,7 @@ def test_long_task_survives_tcp_connection_reset(
     own = cluster.nodes[0]
     with (
         Link(own.address) as link,
-        Long(cluster, f"raftmq://{link.address}//", tmp_path, pool) as long,
+        LongTask(cluster, f"raftmq://{link.address}//", tmp_path, pool) as long,
     ):
         before = long.begin()
         assert {session.node for session in before.values()} == {own.id}
@@ -100,7 +100,7 @@ def test_long_task_survives_tcp_connection_reset(
         long.end(before)
 
 
-def _resumed(cluster: Cluster, long: Long, before: dict[int, SessionStatus]) -> bool:
+def _resumed(cluster: Cluster, long: LongTask, before: dict[int, SessionStatus]) -> bool:
     now = sessions_of(cluster, long.worker)
     return all(
         id in now and now[id].connected and now[id].epoch > was.epoch for id, was in before.items()
@@ -112,7 +112,7 @@ def test_long_task_survives_restart_or_loss_of_workers_node(
     cluster: Cluster, tmp_path: Path, how: str
 ) -> None:
     own = cluster.nodes[0]
-    with Long(cluster, cluster.url_of(own), tmp_path, "prefork") as long:
+    with LongTask(cluster, cluster.url_of(own), tmp_path, "prefork") as long:
         before = long.begin()
         assert {session.node for session in before.values()} == {own.id}
         if how == "restarted":
@@ -125,7 +125,7 @@ def test_long_task_survives_restart_or_loss_of_workers_node(
 
 
 def test_long_task_survives_repeated_leader_failover(cluster: Cluster, tmp_path: Path) -> None:
-    with Long(cluster, cluster.url, tmp_path, "threads") as long:
+    with LongTask(cluster, cluster.url, tmp_path, "threads") as long:
         before = long.begin()
         killed: list[ClusterNode] = []
         for _ in range(2):
@@ -135,7 +135,7 @@ def test_long_task_survives_repeated_leader_failover(cluster: Cluster, tmp_path:
             eventually(lambda: cluster.leader_of_queue("celery"), 15, "another leader")
             cluster.restart(leader)
             cluster.wait_ready()
-            cluster.wait_level()
+            cluster.wait_caught_up()
         long.end(before)
 
 

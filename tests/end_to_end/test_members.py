@@ -12,7 +12,7 @@ import pytest
 
 from broker.cli import cli
 from broker.cli.commands.completion import node_names
-from broker.cli.node_requests import ask
+from broker.cli.node_requests import request_any_node
 from broker.wire.status import ClusterStatus, decode_cluster
 from tests.end_to_end import test_cli
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
@@ -32,7 +32,7 @@ QUEUE = "moving"
 
 def raftmq(cluster: Cluster, *words: str) -> subprocess.CompletedProcess[str]:
     """Run `raftmq cluster ...` against the responsive nodes."""
-    urls = ",".join(node.http_url for node in cluster.answering)
+    urls = ",".join(node.http_url for node in cluster.responsive)
     return NODES.run(
         [sys.executable, "-m", "broker.cli", "cluster", *words, "--url", urls],
         cwd=cluster.directory,
@@ -54,7 +54,7 @@ def done(cluster: Cluster, *words: str) -> None:
 
 def members(cluster: Cluster) -> ClusterStatus:
     """Return the data of `raftmq cluster members` without starting a process."""
-    return decode_cluster(ask(cluster.answering[0].http_url, "/cluster/members"))
+    return decode_cluster(request_any_node(cluster.responsive[0].http_url, "/cluster/members"))
 
 
 def wait_settled(cluster: Cluster) -> ClusterStatus:

@@ -12,11 +12,11 @@ import pytest
 from click.testing import CliRunner
 
 from broker.actions.action import ReadAction
-from broker.actions.catalogue import OF_CLIENTS
+from broker.actions.catalog import CLIENT_ACTIONS
 from broker.cli import cli
 from broker.client import Client, TaskFilter
 from broker.wire.task_ends import EndState, KeptMessage, TaskEnd, encode_end
-from tests.end_to_end.test_http_programs import call, done
+from tests.end_to_end.test_http_clients import call, done
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -81,7 +81,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
         }
         actions = {
             action.command: action
-            for action in OF_CLIENTS
+            for action in CLIENT_ACTIONS
             if not issubclass(action, ReadAction) and not action.is_routine
         }
         assert set(arguments) == set(actions)
@@ -89,7 +89,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             before = audit_log(cluster)
             run(cluster, f"{command} {words}")
             new = [record["did"] for record in audit_log(cluster) if record not in before]
-            assert new == [actions[command].name_in_records()], command
+            assert new == [actions[command].audit_name()], command
     forgotten = next(each for each in audit_log(cluster) if each["did"] == "forget task")
     assert forgotten["what"] == {"vhost": "/", "id": "paid"}
 

@@ -19,7 +19,7 @@ from typing import TypeVar
 import pytest
 
 from broker.client import Client, Results
-from broker.client.results import ASKED_MAX
+from broker.client.results import PENDING_REQUESTS_MAX
 from broker.errors import InvalidArgument, PreconditionFailed, Unavailable
 from tests.support.cluster import Cluster, eventually, python_environment
 
@@ -185,7 +185,7 @@ def test_stored_results_are_counted_in_metrics(calm_cluster: Cluster, results: R
         node = calm_cluster.nodes[0]
         return sum(node.metric("raftmq_results", shard=str(n)) for n in range(calm_cluster.shards))
 
-    calm_cluster.wait_level()  # the node may not have applied the changes of earlier tests yet
+    calm_cluster.wait_caught_up()  # the node may not have applied the changes of earlier tests yet
     before = stored()
     for n in range(20):
         results.put(f"counted {n}", b"")
@@ -204,7 +204,9 @@ def test_result_store_handles_large_values_and_many_keys(results: Results) -> No
 
 
 def test_results_and_chord_parts_can_be_pipelined(results: Results) -> None:
-    asked = [results.put_nowait(f"nowait {n % 1500}", b"%d" % n) for n in range(3 * ASKED_MAX)]
+    asked = [
+        results.put_nowait(f"nowait {n % 1500}", b"%d" % n) for n in range(3 * PENDING_REQUESTS_MAX)
+    ]
     assert all(each.wait(20) is True for each in asked)
     keys = [f"nowait {n}" for n in range(1500)]
     assert results.get_many(keys) == [b"%d" % (n + 1500) for n in range(1500)]

@@ -16,8 +16,8 @@ import pytest
 
 from broker.client import Client
 from broker.errors import AccessRefused
-from broker.security.tls import Tls, Trust, client_context
-from broker.wire.zmtp import framed, opening
+from broker.security.tls import Tls, TlsFiles, client_context
+from broker.wire.zmtp import encode_frame, encode_handshake
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import NODES, Cluster, ClusterNode, eventually, python_environment
 
@@ -35,12 +35,12 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def trust(tmp_path_factory: pytest.TempPathFactory) -> Trust:
+def trust(tmp_path_factory: pytest.TempPathFactory) -> TlsFiles:
     authority = Authority(tmp_path_factory.mktemp("tls") / "ca")
     return authority.issue("node", "127.0.0.1", "localhost")
 
 
-def settings(trust: Trust) -> dict[str, str]:
+def settings(trust: TlsFiles) -> dict[str, str]:
     return {
         **settings_of(trust),
         "RAFTMQ_CLUSTER_SECRET_FILE": FILE,  # relative to each node's directory
@@ -54,7 +54,7 @@ def write(node: ClusterNode, *secrets: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def cluster(trust: Trust, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(trust: TlsFiles, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("cluster"), settings=settings(trust))
     for node in cluster.nodes:
         write(node, FIRST)
@@ -63,7 +63,7 @@ def cluster(trust: Trust, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         yield cluster
 
 
-def url_of(cluster: Cluster, trust: Trust, login: str = f"admin:{PASSWORD}@") -> str:
+def url_of(cluster: Cluster, trust: TlsFiles, login: str = f"admin:{PASSWORD}@") -> str:
     nodes = ",".join(node.address for node in cluster.nodes)
     return f"raftmqs://{login}{nodes}//?ca={trust.ca}"
 
@@ -73,7 +73,7 @@ def refusals(node: ClusterNode) -> list[str]:
 
 
 @pytest.mark.timing
-def test_cluster_secret_is_rotated_under_load(cluster: Cluster, trust: Trust) -> None:
+def test_cluster_secret_is_rotated_under_load(cluster: Cluster, trust: TlsFiles) -> None:
     """A three-step rotation, one node at a time, causes no rejected connections."""
     ended, sent = threading.Event(), [0]
 
@@ -106,7 +106,7 @@ def test_cluster_secret_is_rotated_under_load(cluster: Cluster, trust: Trust) ->
     assert FIRST not in "".join(node.log() for node in cluster.nodes)
 
 
-def test_node_with_wrong_secret_is_rejected(cluster: Cluster, trust: Trust) -> None:
+def test_node_with_wrong_secret_is_rejected(cluster: Cluster, trust: TlsFiles) -> None:
     n1, n2, n3 = cluster.nodes
     cluster.terminate(n3)
     write(n3, "a-secret-of-somebody-else")
@@ -125,7 +125,7 @@ def test_node_with_wrong_secret_is_rejected(cluster: Cluster, trust: Trust) -> N
     cluster.wait_ready()
 
 
-def test_starting_node_admits_no_unauthenticated_client(cluster: Cluster, trust: Trust) -> None:
+def test_starting_node_admits_no_unauthenticated_client(cluster: Cluster, trust: TlsFiles) -> None:
     """A node must not assume that security is off before it has loaded the cluster state."""
     node = cluster.nodes[0]
     cluster.kill(node)
@@ -146,7 +146,7 @@ def test_starting_node_admits_no_unauthenticated_client(cluster: Cluster, trust:
     cluster.wait_ready()
 
 
-def test_new_node_needs_cluster_secret_to_join(cluster: Cluster, trust: Trust) -> None:
+def test_new_node_needs_cluster_secret_to_join(cluster: Cluster, trust: TlsFiles) -> None:
     def raftmq(*words: str) -> subprocess.CompletedProcess[str]:
         return NODES.run(
             [sys.executable, "-m", "broker.cli", "cluster", *words, "--url", cluster.http_urls[0]],
@@ -177,11 +177,17 @@ def test_new_node_needs_cluster_secret_to_join(cluster: Cluster, trust: Trust) -
 class Flood:
     """Unauthenticated connections that keep occupying all slots of a port."""
 
-    def __init__(self, port: int, trust: Trust) -> None:
+    def __init__(self, port: int, trust: TlsFiles) -> None:
         self._port, self._ended = port, threading.Event()
-        names = Trust("", "", "")
-        hello = Tls(client_context(Trust(trust.ca), names), "127.0.0.1").take()
-        self._data = (b"", hello[:1], hello, opening(b"DEALER"), opening(b"DEALER") + framed(b"J"))
+        names = TlsFiles("", "", "")
+        hello = Tls(client_context(TlsFiles(trust.ca), names), "127.0.0.1").pending_output()
+        self._data = (
+            b"",
+            hello[:1],
+            hello,
+            encode_handshake(b"DEALER"),
+            encode_handshake(b"DEALER") + encode_frame(b"J"),
+        )
         self.count = 0
 
     def _run(self) -> None:
@@ -212,7 +218,7 @@ class Flood:
 
 
 def test_peers_connect_during_flood_of_unauthenticated_connections(
-    cluster: Cluster, trust: Trust
+    cluster: Cluster, trust: TlsFiles
 ) -> None:
     n1, n2, n3 = cluster.nodes
     with Flood(n1.peer_port, trust) as flood, Flood(n1.http_port, trust):
@@ -231,10 +237,10 @@ def test_peers_connect_during_flood_of_unauthenticated_connections(
 
 
 def test_peer_authentication_is_compatible_with_previous_release(
-    trust: Trust, tmp_path: Path
+    trust: TlsFiles, tmp_path: Path
 ) -> None:
     """The cluster starts with security off, because older nodes do not support it."""
-    from tests.upgrade.earlier import NoHistory, Versions, check_out
+    from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 
     try:
         code = check_out(tmp_path / "earlier")
@@ -242,7 +248,7 @@ def test_peer_authentication_is_compatible_with_previous_release(
         pytest.skip(str(why))
     ours = settings(trust)
     del ours["RAFTMQ_ADMIN_PASSWORD"]
-    mixed = Versions(tmp_path / "cluster", code, **ours)
+    mixed = MixedVersionCluster(tmp_path / "cluster", code, **ours)
     mixed.earlier = {"n1"}
     for node in mixed.nodes:
         write(node, FIRST)

@@ -83,7 +83,7 @@ def test_resumed_node_does_not_delete_queue_of_client_that_moved(cluster: Cluste
         client.publish(b"1", routing_key="replies", timeout=20)
         cluster.resume(own)
         cluster.wait_ready()
-        cluster.wait_level()
+        cluster.wait_caught_up()
         ends = time.monotonic() + 2.5  # longer than the broker's maintenance interval
         seen = []
         while time.monotonic() < ends:

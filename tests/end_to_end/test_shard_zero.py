@@ -74,7 +74,7 @@ def take(client: Client, count: int) -> list[Delivery]:
 
 
 def set_limit(cluster: Cluster, change: str) -> None:
-    words = ("cluster", "limits", "--set", change, "--url", cluster.answering[0].http_url)
+    words = ("cluster", "limits", "--set", change, "--url", cluster.responsive[0].http_url)
     done = raftmq(*words, cwd=cluster.directory, timeout_s=30)
     assert done.returncode == 0, done.stderr
 
@@ -104,7 +104,7 @@ def churn(cluster: Cluster, absent: ClusterNode, end: int) -> None:
                 client.declare_queue(f"gone-{number}-{part}")
                 client.delete_queue(f"gone-{number}-{part}")
             client.declare_queue(f"stays-{number}")
-        if all(ends_of_zero(cluster, node)[0] > end + 1 for node in cluster.answering):
+        if all(ends_of_zero(cluster, node)[0] > end + 1 for node in cluster.responsive):
             return
     raise AssertionError("shard 0 is not compacted")
 
@@ -138,7 +138,7 @@ def test_node_serves_clients_after_installing_snapshot_of_shard_zero(
         held = take(worker, HELD)
         sessions = worker.session, asker.session
 
-        cluster.wait_level()
+        cluster.wait_caught_up()
         cluster.kill(absent)
         end = max(ends_of_zero(cluster, other)[1] for other in others)
         churn(cluster, absent, end)

@@ -151,7 +151,7 @@ def test_node_responds_during_disk_stall_and_then_exits_cleanly(tmp_path: Path) 
             cluster.restart(hanging)
             cluster.wait_ready()
             traffic.wait_more(50)
-        cluster.wait_level()
+        cluster.wait_caught_up()
         assert_each_once(receive(cluster.url, "work", traffic.confirmed), traffic.confirmed)
 
 

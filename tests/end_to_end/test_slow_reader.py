@@ -52,8 +52,8 @@ def test_stalled_consumer_uses_bounded_memory_and_its_messages_are_requeued(
         leader = cluster.leader_of_queue("slow")
         others = [node for node in cluster.nodes if node is not leader]
         with RawClient(leader.port, unread_frames_max=1) as deaf:
-            deaf.greet(grace_ms=1000)
-            deaf.say(protocol.Consume(1, 1, "slow", 65_535))
+            deaf.open_session(grace_ms=1000)
+            deaf.send_operations(protocol.Consume(1, 1, "slow", 65_535))
             eventually(lambda: cluster.queue("slow").consumers == 1, 10, "its consumer")
             before, highest, longest = _mb(leader), 0.0, 0.0
             for number in range(COUNT):

@@ -61,7 +61,7 @@ def calm_cluster(tmp_path: Path, settings: dict[str, str]) -> Iterator[Cluster]:
         yield cluster
 
 
-class Away(NamedTuple):
+class LaggingNode(NamedTuple):
     """A stopped node and the part of the log that it is missing."""
 
     node: ClusterNode
@@ -98,7 +98,7 @@ def shard_of(cluster: Cluster, node: ClusterNode, number: int):  # type: ignore[
     return next(shard for shard in cluster.status(node).shards if shard.shard == number)
 
 
-def lag(cluster: Cluster) -> Away:
+def lag(cluster: Cluster) -> LaggingNode:
     """Kill the preferred leader of the queue's shard and publish a backlog without it.
 
     On return, the other nodes' logs start after the first `COVERED` messages, so all of these must
@@ -110,17 +110,17 @@ def lag(cluster: Cluster) -> Away:
     fill(cluster, range(100))
     number = cluster.queue(QUEUE).shard
     absent = cluster.node(preferred_leader(replicas_of(number, [n.id for n in cluster.nodes], 3)))
-    cluster.wait_level()
+    cluster.wait_caught_up()
     cluster.kill(absent)
     fill(cluster, range(100, COVERED))
     covered = shard_of(cluster, cluster.leader_of(number), number).last
     fill(cluster, range(COVERED, BACKLOG))
 
     def compacted() -> bool:
-        return all(shard_of(cluster, node, number).first > covered for node in cluster.answering)
+        return all(shard_of(cluster, node, number).first > covered for node in cluster.responsive)
 
     eventually(compacted, 60, f"the log of shard {number} to begin after {covered}")
-    return Away(absent, number, covered)
+    return LaggingNode(absent, number, covered)
 
 
 def received(node: ClusterNode) -> float:
@@ -131,7 +131,7 @@ def wait_received(node: ClusterNode, size: float) -> None:
     eventually(lambda: received(node) >= size, 30, f"{size:g} bytes of a snapshot at {node.id}")
 
 
-def wait_installed(cluster: Cluster, away: Away) -> None:
+def wait_installed(cluster: Cluster, away: LaggingNode) -> None:
     """Wait until the node's log starts after the entries that it was missing."""
 
     def installed() -> bool:
@@ -188,7 +188,7 @@ def test_lagging_node_catches_up_by_snapshot_under_load(calm_cluster: Cluster) -
         # Kill each other node in turn, to prove that the restored node has all the data.
         for other in [node for node in cluster.nodes if node is not absent]:
             cluster.wait_ready(60)
-            cluster.wait_level(60)
+            cluster.wait_caught_up(60)
             cluster.kill(other)
             publisher.wait_more(20)
             cluster.restart(other)
@@ -217,7 +217,7 @@ def test_snapshot_transfer_resumes_after_receiver_is_killed(cluster: Cluster) ->
     second = received(absent)
     assert second < 1.1 * total - first, (total, first, second)
     wait_equal(cluster, absent)
-    cluster.wait_level(60)
+    cluster.wait_caught_up(60)
     eventually(lambda: cluster.leader_of(away.shard) is absent, 30, "the shard to come back")
     drain(cluster, BACKLOG + 10)
 
@@ -255,11 +255,11 @@ def test_replacement_node_receives_all_data_by_snapshot(cluster: Cluster) -> Non
         assert node.metric("raftmq_snapshots_received_total") >= 2
         publisher.wait_more(20)
         wait_equal(cluster, node)
-        cluster.wait_level(60)
+        cluster.wait_caught_up(60)
         # Kill each other node in turn, so that the new node's data is needed.
         for other in [each for each in cluster.running if each is not node]:
             cluster.wait_ready(60)
-            cluster.wait_level(60)
+            cluster.wait_caught_up(60)
             cluster.kill(other)
             publisher.wait_more(20)
             cluster.restart(other)

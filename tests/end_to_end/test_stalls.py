@@ -15,7 +15,7 @@ import pytest
 
 from broker import protocol
 from broker.client import Client
-from broker.wire.zmtp import framed, opening
+from broker.wire.zmtp import encode_frame, encode_handshake
 from tests.end_to_end.raw_client import RawClient, hello
 from tests.end_to_end.stalls import stall, stalling_cluster, unstall
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
@@ -69,10 +69,12 @@ def test_stalled_leader_is_replaced_and_serves_nothing_stale(
         others = [node for node in cluster.nodes if node is not before]
         with Client(cluster.url_of(before)) as moved, RawClient(before.port) as asleep:
             moved.declare_queue("moved")
-            asleep.greet(grace_ms=60_000)
+            asleep.open_session(grace_ms=60_000)
             began = time.monotonic()
             wake = stop(cluster, before)
-            asleep.say(protocol.Publish(1, "", "work", True, 0, None, b"from its sleep"))
+            asleep.send_operations(
+                protocol.Publish(1, "", "work", True, 0, None, b"from its sleep")
+            )
             eventually(
                 lambda: _leader_seen_by(cluster, others, shard) not in ("", before.id),
                 ELECTED_S,
@@ -81,8 +83,8 @@ def test_stalled_leader_is_replaced_and_serves_nothing_stale(
             moved.publish(b"moved", routing_key="moved", mandatory=True, timeout=MOVED_S)
             publisher.wait_more(100)
             client.delete_queue("gone")
-            asleep.say(protocol.DeclareQueue(2, "gone", passive=True))
-            asleep.say(protocol.Get(3, "gone"))
+            asleep.send_operations(protocol.DeclareQueue(2, "gone", passive=True))
+            asleep.send_operations(protocol.Get(3, "gone"))
             eventually(lambda: time.monotonic() - began > STILL_S, STILL_S + 1, "its sleep to end")
             wake()
             answers = _all_answers(asleep)
@@ -96,7 +98,7 @@ def test_stalled_leader_is_replaced_and_serves_nothing_stale(
     assert f"is no longer the leader of shard {shard}" in before.log()
     if stop is _stall:  # either the write thread or the event loop was blocked
         assert "has been stalled" in before.log() or "during a disk write" in before.log()
-    cluster.wait_level()
+    cluster.wait_caught_up()
     assert before.running
     received = receive(cluster.url, "work", publisher.confirmed + confirmed)
     from_sleep = [item for item in received if not isinstance(item[0], int)]
@@ -115,7 +117,7 @@ def test_operations_sent_by_killed_client_during_write_are_applied(tmp_path: Pat
             client.publish(b"", routing_key="work")
 
         def frame(operation: protocol.AnyOperation) -> bytes:
-            return framed(protocol.encode_operations(0, [operation]))
+            return encode_frame(protocol.encode_operations(0, [operation]))
 
         def publish(seq: int) -> bytes:
             return frame(protocol.Publish(seq, "", "work", True, 0, None, b""))
@@ -124,7 +126,7 @@ def test_operations_sent_by_killed_client_during_write_are_applied(tmp_path: Pat
             return [each.connected for each in cluster.status(node).sessions] == [True]
 
         with socket.create_connection(("127.0.0.1", node.port)) as killed:
-            killed.sendall(opening(b"DEALER") + frame(hello(grace_ms=60_000)))
+            killed.sendall(encode_handshake(b"DEALER") + frame(hello(grace_ms=60_000)))
             eventually(has_session, 10.0, "a session")
             stall(node)
             killed.sendall(publish(1))
@@ -170,6 +172,6 @@ def test_stalled_follower_disk_does_not_delay_confirms(steady: Cluster) -> None:
         unstall(follower)
         publisher.wait_more(50)
         cluster.wait_ready()
-    cluster.wait_level()
+    cluster.wait_caught_up()
     assert follower.running
     assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)

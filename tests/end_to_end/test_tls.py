@@ -17,11 +17,11 @@ from dogpile.cache import make_region
 from kombu import Connection
 
 from broker.client import Client
-from broker.security.tls import Trust
+from broker.security.tls import TlsFiles
 from tests.support.celery_worker import Worker
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
-from tests.upgrade.earlier import NoHistory, Versions, check_out
+from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 
 TASKS = 30
 WAIT_S = 30.0
@@ -33,24 +33,24 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 @pytest.fixture(scope="module")
-def used(authority: Authority) -> Trust:
+def used(authority: Authority) -> TlsFiles:
     """The certificate that all nodes use. One test replaces its files."""
     return authority.issue("used", "127.0.0.1", "localhost")
 
 
 @pytest.fixture(scope="module")
-def cluster(used: Trust, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(used: TlsFiles, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster"), settings=settings_of(used)) as cluster:
         cluster.wait_ready()
         yield cluster
 
 
-def url_of(cluster: Cluster, trust: Trust, ca: str | None = None) -> str:
+def url_of(cluster: Cluster, trust: TlsFiles, ca: str | None = None) -> str:
     nodes = ",".join(node.address for node in cluster.nodes)
     return f"raftmqs://{nodes}//?ca={ca or trust.ca}"
 
 
-def test_kombu_accepts_rabbitmq_and_redis_ssl_options(cluster: Cluster, used: Trust) -> None:
+def test_kombu_accepts_rabbitmq_and_redis_ssl_options(cluster: Cluster, used: TlsFiles) -> None:
     for ssl_options in (
         {"ca_certs": used.ca, "cert_reqs": ssl.CERT_REQUIRED},
         {"ssl_ca_certs": used.ca, "ssl_cert_reqs": "required", "ssl_keyfile": None},
@@ -65,7 +65,7 @@ def test_kombu_accepts_rabbitmq_and_redis_ssl_options(cluster: Cluster, used: Tr
             queue.close()
 
 
-def test_locks_and_caches_work_over_tls(cluster: Cluster, used: Trust) -> None:
+def test_locks_and_caches_work_over_tls(cluster: Cluster, used: TlsFiles) -> None:
     url = url_of(cluster, used)
     with Client(url) as client:
         with client.lock("door", ttl=5.0):
@@ -77,7 +77,7 @@ def test_locks_and_caches_work_over_tls(cluster: Cluster, used: Trust) -> None:
 
 
 def test_tls_worker_continues_when_node_is_killed(
-    cluster: Cluster, used: Trust, tmp_path: Path
+    cluster: Cluster, used: TlsFiles, tmp_path: Path
 ) -> None:
     url = url_of(cluster, used)
     app = Celery("tests", broker=url, backend=url, set_as_current=False)
@@ -111,7 +111,7 @@ def shown_by(cluster: Cluster) -> list[str]:
 
 
 def test_certificates_are_rotated_under_load(
-    cluster: Cluster, used: Trust, authority: Authority
+    cluster: Cluster, used: TlsFiles, authority: Authority
 ) -> None:
     """Clients with and without TLS continue and lose no messages."""
     ended = threading.Event()
@@ -154,7 +154,9 @@ def test_certificates_are_rotated_under_load(
     assert all("new connections use the new certificate" in node.log() for node in cluster.nodes)
 
 
-def test_cli_uses_tls_and_metrics_report_certificate_expiry(cluster: Cluster, used: Trust) -> None:
+def test_cli_uses_tls_and_metrics_report_certificate_expiry(
+    cluster: Cluster, used: TlsFiles
+) -> None:
     def run(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [sys.executable, "-m", "broker.cli", *words],
@@ -178,14 +180,14 @@ def test_cli_uses_tls_and_metrics_report_certificate_expiry(cluster: Cluster, us
 
 
 def test_tls_cluster_works_with_nodes_and_clients_of_previous_release(
-    used: Trust, tmp_path: Path
+    used: TlsFiles, tmp_path: Path
 ) -> None:
     """Nodes use TLS with each other and plaintext with the node that lacks TLS support."""
     try:
         code = check_out(tmp_path / "earlier")
     except NoHistory as why:
         pytest.skip(str(why))
-    mixed = Versions(tmp_path / "cluster", code, **settings_of(used))
+    mixed = MixedVersionCluster(tmp_path / "cluster", code, **settings_of(used))
     mixed.earlier = {"n1"}
     with mixed:
         mixed.wait_ready()

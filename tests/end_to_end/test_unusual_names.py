@@ -9,7 +9,7 @@ import pytest
 
 from broker.client import Client
 from tests.end_to_end import test_cli
-from tests.end_to_end.asking import read
+from tests.end_to_end.queries import read
 from tests.end_to_end.terminal import Terminal
 from tests.support.cluster import Cluster, python_environment
 

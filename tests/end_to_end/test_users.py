@@ -21,7 +21,7 @@ from kombu.exceptions import OperationalError
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import AccessRefused, ConnectFailed, NotFound, SessionExpired
-from broker.security.tls import Trust, server_context
+from broker.security.tls import TlsFiles, server_context
 from tests.broker.server.test_tls import NAMES, Echo
 from tests.end_to_end.from_afar import ALONE, NETWORK
 from tests.support.celery_app import URL
@@ -41,19 +41,19 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 @pytest.fixture(scope="module")
-def trust(authority: Authority) -> Trust:
+def trust(authority: Authority) -> TlsFiles:
     return authority.issue("node", "127.0.0.1")
 
 
 @pytest.fixture(scope="module")
-def cluster(trust: Trust, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(trust: TlsFiles, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster"), settings=secured_by(trust)) as cluster:
         cluster.wait_ready()
         yield cluster
 
 
 @pytest.fixture
-def url(cluster: Cluster, trust: Trust) -> Urls:
+def url(cluster: Cluster, trust: TlsFiles) -> Urls:
     """A function that builds a URL from a login and a virtual host."""
     nodes = ",".join(node.address for node in cluster.nodes)
 
@@ -193,7 +193,7 @@ def test_login_and_tls_errors_are_explained_in_client_and_log(
 
 
 def test_throttled_login_reports_delay_and_then_succeeds(
-    cluster: Cluster, trust: Trust, shop: str
+    cluster: Cluster, trust: TlsFiles, shop: str
 ) -> None:
     def open_at_one_node(login: str, limit_s: float) -> str:
         """Return the error that prevented a session, or "" on success."""

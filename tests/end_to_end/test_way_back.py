@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.rabbitmq_server import rabbitmq_is_here, rabbitmq_server
-from tests.bench.redis_server import redis_is_here, redis_server
+from tests.bench.rabbitmq_server import rabbitmq_is_installed, rabbitmq_server
+from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.end_to_end.test_cli import raftmq
 from tests.support.celery_app import URL, app, record
 from tests.support.celery_worker import Worker, lines_of
@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 @pytest.fixture
 def redis(tmp_path: Path) -> Iterator[str]:
-    if not redis_is_here():
+    if not redis_is_installed():
         pytest.skip("needs redis-server and the package redis")
     with redis_server(tmp_path / "redis", durable=False) as url:
         yield url
@@ -46,7 +46,7 @@ def redis(tmp_path: Path) -> Iterator[str]:
 
 @pytest.fixture
 def rabbitmq(tmp_path: Path) -> Iterator[str]:
-    if not rabbitmq_is_here():
+    if not rabbitmq_is_installed():
         pytest.skip("needs rabbitmq-server")
     with rabbitmq_server(tmp_path / "rabbitmq", nodes=1) as (url, _):
         yield url

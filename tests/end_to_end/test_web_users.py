@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from broker.actions.tasks.new_task import NewTask, message_of
+from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.cli import cli
 from broker.client import Client
 from broker.protocol import headers_of
-from broker.security.tls import Trust
-from broker.wire.task_ends import EndState, encode_end, end_of
+from broker.security.tls import TlsFiles
+from broker.wire.task_ends import EndState, build_run_record, encode_end
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import Cluster, ClusterNode, eventually
 
@@ -157,13 +157,15 @@ def test_monitor_role_cannot_see_task_arguments(cluster: Cluster) -> None:
     with client_of(cluster, "shop") as client:
         client.declare_queue("fails")
         for id in ("failed", "waiting"):
-            _, content, how = message_of(NewTask("pay", [SECRET], task_id=id), "test")
+            _, content, how = build_task_message(NewTask("pay", [SECRET], task_id=id), "test")
             client.publish(content, "", "fails", options=how)
         channel = client.channel()
         channel.set_prefetch(1)
         channel.consume("fails")
         taken = client.next_event(WAIT_S)
-        taken.end = encode_end(end_of(headers_of(taken.message.payload), EndState.FAILURE, 1))
+        taken.end = encode_end(
+            build_run_record(headers_of(taken.message.payload), EndState.FAILURE, 1)
+        )
         taken.ack()
         channel.close()
         eventually(lambda: client.tasks.history().runs, WAIT_S, "the failed run")
@@ -180,7 +182,7 @@ def test_monitor_role_sees_message_counts_but_no_arguments(cluster: Cluster) -> 
     with client_of(cluster, "shop") as client:
         client.declare_queue("later")
         wish = NewTask("mail", [SECRET], queue="later", countdown=3600)
-        _, content, how = message_of(wish, "test")
+        _, content, how = build_task_message(wish, "test")
         client.publish(content, "", "later", options=how)
     for name in ("looker", "shop"):
         _, groups, _ = ask(node, "/queues/shop/later/groups?state=scheduled", basic(name))
@@ -241,7 +243,7 @@ def test_check_stop_accepts_cluster_secret_instead_of_login(cluster: Cluster) ->
     """A pre-stop hook relies on this, because the admin password may have changed."""
     url = f"raftmq://{cluster.nodes[0].address}"
     words = ["cluster", "check-stop", "n1", "--wait", "30s", "--url", url]
-    secret = secured_by(Trust("", "", ""))["RAFTMQ_CLUSTER_SECRET"]
+    secret = secured_by(TlsFiles("", "", ""))["RAFTMQ_CLUSTER_SECRET"]
     for said, code in ((secret, 0), ("another secret of nodes", 1), ("", 1)):
         none = dict.fromkeys(("RAFTMQ_USER", "RAFTMQ_PASSWORD", "RAFTMQ_PASSWORD_FILE"))
         env = {"RAFTMQ_CLUSTER_SECRET": said, **none}

@@ -13,7 +13,7 @@ from tests.chaos.cache.run import run as run_cache
 from tests.chaos.run import run as run_locks
 from tests.chaos.tasks.run import run as run_results
 from tests.evidence.tasks import run as run_tasks
-from tests.histories.calls import Call, Did
+from tests.histories.calls import Call, CallType
 from tests.histories.jepsen import written
 from tests.simulation.levels import LEVELS
 from tests.simulation.violation import Violation
@@ -124,7 +124,7 @@ def histories(calls: list[Call]) -> dict[str, str]:
     return {
         key.rpartition("/")[2]: written(each)
         for key, each in sorted(by_key.items())
-        if key.startswith("kept/") and all(call.did is not Did.COUNT for call in each)
+        if key.startswith("kept/") and all(call.did is not CallType.COUNT for call in each)
     }
 
 

@@ -208,7 +208,7 @@ class TaskFaults(Faults):
         self.counts["connections to a node cut"] += len(links)
         self._pass(CUT_S)
         for link in links:
-            link.mend()
+            link.restore()
 
     def _fill_disk(self) -> None:
         node = self._cluster.nodes[-1]

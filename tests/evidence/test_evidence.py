@@ -10,7 +10,7 @@ import pytest
 from tests.evidence.kinds import Found, histories
 from tests.evidence.page import duration, page
 from tests.evidence.tasks import judged, run
-from tests.histories.calls import Call, Did
+from tests.histories.calls import Call, CallType
 
 
 def test_checker_detects_lost_and_duplicated_tasks() -> None:
@@ -72,6 +72,6 @@ def test_duration_uses_a_readable_unit() -> None:
 
 
 def test_histories_exclude_volatile_keys_and_counters() -> None:
-    put = Call(Did.PUT, "kept/t0", "a", 1, 2, True, "x")
-    others = [put._replace(key="volatile/t0"), Call(Did.COUNT, "kept/n0", "a", 3, 4, True, 1)]
+    put = Call(CallType.PUT, "kept/t0", "a", 1, 2, True, "x")
+    others = [put._replace(key="volatile/t0"), Call(CallType.COUNT, "kept/n0", "a", 3, 4, True, 1)]
     assert list(histories([put, *others])) == ["t0"]

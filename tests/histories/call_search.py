@@ -17,10 +17,10 @@ from collections.abc import Iterable, Iterator
 from math import inf
 from typing import NamedTuple
 
-from tests.histories.calls import WRONG, Call, Did, Value, step, unanswered
+from tests.histories.calls import WRONG, Call, CallType, Value, step, unanswered
 from tests.histories.history import NEVER
-from tests.histories.rules import Objection
-from tests.histories.search import Found
+from tests.histories.rules import Violation
+from tests.histories.search import SearchResult
 
 PLACES_MAX = 200_000
 """Search limit. A valid history needs slightly more positions than it has writes."""
@@ -30,7 +30,7 @@ UNSEEN = "an unobserved value"
 class Verdict(NamedTuple):
     """The violations found and the amount of work done."""
 
-    objections: list[Objection]
+    objections: list[Violation]
     calls: int
     steps: int
 
@@ -42,30 +42,30 @@ def check_calls(calls: Iterable[Call], places_max: int = PLACES_MAX) -> Verdict:
         by_key[call.key].append(call)
     objections, steps = [], 0
     for key, each in sorted(by_key.items()):
-        objections += [Objection(rule, f"{key}: {text}") for rule, text in _strange(each)]
+        objections += [Violation(rule, f"{key}: {text}") for rule, text in _check_versions(each)]
         found = CallSearch(each).run(places_max)
         steps += found.steps
         if found.stuck:
             rule = "some order explains all calls"
             if not found.decided:
                 rule += f" (none found in {found.steps} steps)"
-            objections.append(Objection(rule, f"{key}: {found.stuck}"))
+            objections.append(Violation(rule, f"{key}: {found.stuck}"))
     return Verdict(objections, sum(map(len, by_key.values())), steps)
 
 
-def from_nowhere(calls: Iterable[Call]) -> Iterator[Objection]:
+def check_unwritten_reads(calls: Iterable[Call]) -> Iterator[Violation]:
     """Yield a violation for each string that was read before any call wrote it.
 
     This is the only check for keys that have no stronger guarantee.
     """
-    began = {(c.key, c.value): c.began for c in calls if c.did is not Did.READ}
+    began = {(c.key, c.value): c.began for c in calls if c.did is not CallType.READ}
     for call in calls:
-        known = call.did is not Did.READ or not isinstance(call.value, str)
+        known = call.did is not CallType.READ or not isinstance(call.value, str)
         if not known and began.get((call.key, call.value), inf) > call.ended:
-            yield Objection("what is read was written", f"{call.key}: {call}")
+            yield Violation("what is read was written", f"{call.key}: {call}")
 
 
-def _strange(calls: list[Call]) -> Iterator[Objection]:
+def _check_versions(calls: list[Call]) -> Iterator[Violation]:
     """Check that values and versions map one to one and that versions never regress."""
     versions: dict[Value, int] = {}
     values: dict[int, Value] = {}
@@ -75,7 +75,7 @@ def _strange(calls: list[Call]) -> Iterator[Objection]:
             or values.setdefault(call.version, call.value) != call.value
         ):
             text = f"{call}, version {call.version}: it was {versions[call.value]}"
-            yield Objection("each value has its version", text)
+            yield Violation("each value has its version", text)
     newest: Call | None = None
     ended = deque(sorted((c for c in calls if c.ended < NEVER), key=lambda call: call.ended))
     for call in sorted(calls, key=lambda call: call.began):
@@ -85,7 +85,7 @@ def _strange(calls: list[Call]) -> Iterator[Objection]:
                 newest = before
         version = _version(call, versions)
         if newest is not None and 0 < version < _version(newest, versions):
-            yield Objection("versions never regress", f"{call}, after {newest}")
+            yield Violation("versions never regress", f"{call}, after {newest}")
 
 
 def _version(call: Call, versions: dict[Value, int]) -> int:
@@ -109,8 +109,8 @@ class CallSearch:
     def __init__(self, calls: Iterable[Call]) -> None:
         """Prepare the search from all calls on the key."""
         known = list(calls)
-        seen = {call.value for call in known if call.did is Did.READ}
-        seen |= {call.over for call in known if call.did is Did.REPLACE}
+        seen = {call.value for call in known if call.did is CallType.READ}
+        seen |= {call.over for call in known if call.did is CallType.REPLACE}
         versions = {call.value: call.version for call in known if call.version}
         known = [
             call._replace(version=versions.get(call.value, 0))
@@ -121,17 +121,17 @@ class CallSearch:
         answered = [call for call in known if call.ended < NEVER]
         self._calls = sorted(answered, key=lambda call: (call.began, call.ended))
         self._late = sorted(
-            (call for call in known if call.ended == NEVER and call.did is not Did.READ),
+            (call for call in known if call.ended == NEVER and call.did is not CallType.READ),
             key=lambda call: call.began,
         )
         self._wanted: dict[Value, float] = {}
         for call in self._calls:
-            if call.did is Did.READ:
+            if call.did is CallType.READ:
                 self._wanted.setdefault(call.value, call.began)
         changes = [call for call in self._calls if _changes(call)]
         self._turns = sorted({each.version for each in (*changes, *self._late) if each.version})
 
-    def run(self, places_max: int = PLACES_MAX) -> Found:
+    def run(self, places_max: int = PLACES_MAX) -> SearchResult:
         """Run the search, visiting at most `places_max` positions."""
         first = self._settled(_Place(0, (), 0, frozenset(), None))
         path, ways = [first], [self._next(first)]
@@ -139,7 +139,7 @@ class CallSearch:
         failed, steps, furthest = defaultdict(list), 1, [first]
         while ways:
             if not path[-1].open:
-                return Found(steps, True)
+                return SearchResult(steps, True)
             place = next(ways[-1], None)
             if place is None:
                 path.pop()
@@ -155,15 +155,15 @@ class CallSearch:
             if place.ahead - len(place.open) > furthest[-1].ahead - len(furthest[-1].open):
                 furthest = path[-4:]
             if steps >= places_max:
-                return Found(steps, False, self._tell(furthest))
-        return Found(steps, True, self._tell(furthest))
+                return SearchResult(steps, False, self._describe(furthest))
+        return SearchResult(steps, True, self._describe(furthest))
 
     def _next(self, place: _Place) -> Iterator[_Place]:
         """Yield the successor positions, trying completed calls before incomplete ones."""
         calls, due = self._calls, self._due(place)
         for index in sorted(place.open, key=lambda index: calls[index].ended):
             call = calls[index]
-            if call.did is Did.READ or (call.version and call.version != due):
+            if call.did is CallType.READ or (call.version and call.version != due):
                 continue
             state = step(place.state, call)
             if state != WRONG:
@@ -172,7 +172,7 @@ class CallSearch:
                 yield self._settled(place._replace(open=rest, turn=turn, state=state))
         bound = min((calls[index].ended for index in place.open), default=inf)
         changed = min((calls[i].ended for i in place.open if _changes(calls[i])), default=inf)
-        alike: set[tuple[Did, Value, Value]] = set()
+        alike: set[tuple[CallType, Value, Value]] = set()
         for index, call in enumerate(self._late):
             if call.began > bound:
                 return
@@ -208,7 +208,7 @@ class CallSearch:
                 return place._replace(ahead=ahead, open=tuple(rest))
             open_ = rest
 
-    def _tell(self, path: list[_Place]) -> str:
+    def _describe(self, path: list[_Place]) -> str:
         place, stood = path[-1], " -> ".join(repr(place.state) for place in path)
         waiting = "; ".join(str(self._calls[index]) for index in place.open[:6])
         done = place.ahead - len(place.open)
@@ -216,7 +216,7 @@ class CallSearch:
 
 
 def _changes(call: Call) -> bool:
-    return call.done and call.did is not Did.READ
+    return call.done and call.did is not CallType.READ
 
 
 def _is_idle(state: Value, call: Call) -> bool:

@@ -17,7 +17,7 @@ Value: TypeAlias = str | int | None
 WRONG: Final = "no such state"
 
 
-class Did(IntEnum):
+class CallType(IntEnum):
     """The type of a cache operation."""
 
     READ = 0
@@ -31,7 +31,7 @@ class Did(IntEnum):
 class Call(NamedTuple):
     """One call, as observed by its caller."""
 
-    did: Did
+    did: CallType
     key: str
     who: str
     began: float
@@ -43,7 +43,7 @@ class Call(NamedTuple):
 
     def __str__(self) -> str:
         what = f"{self.who} {self.did.name.lower()} {self.value!r}"
-        if self.did is Did.REPLACE:
+        if self.did is CallType.REPLACE:
             what += f" over {self.over!r}"
         end = "no answer" if self.ended == NEVER else "done" if self.done else "not done"
         return f"[{self.began:.2f}, {self.ended:.2f}] {what}: {end}"
@@ -52,17 +52,17 @@ class Call(NamedTuple):
 def step(state: Value, call: Call) -> Value:
     """Return the value after a call, or `WRONG` if its response is invalid in `state`."""
     match call.did:
-        case Did.READ:
+        case CallType.READ:
             right = state == call.value
-        case Did.PUT:
+        case CallType.PUT:
             return call.value if call.done else state  # a rejected put changes nothing
-        case Did.ADD:
+        case CallType.ADD:
             right = call.done == (state is None)
-        case Did.REPLACE:
+        case CallType.REPLACE:
             right = call.done == (state == call.over)
-        case Did.DELETE:
+        case CallType.DELETE:
             right = call.done == (state is not None)
-        case Did.COUNT:
+        case CallType.COUNT:
             right = not call.done or call.value == _next(state)
     if not right:
         return WRONG
@@ -72,7 +72,7 @@ def step(state: Value, call: Call) -> Value:
 def unanswered(state: Value, call: Call) -> Value:
     """Like `step`, for a call without a response that is assumed to take effect now."""
     done = call._replace(done=True)
-    return step(state, done._replace(value=_next(state)) if call.did is Did.COUNT else done)
+    return step(state, done._replace(value=_next(state)) if call.did is CallType.COUNT else done)
 
 
 def _next(state: Value) -> Value:

@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from tests.histories.history import History, Operation
-from tests.histories.rules import Objection, object_to
+from tests.histories.rules import Violation, check_rules
 from tests.histories.search import STEPS_MAX, Search
 
 ORDER = "some order explains all answers"
@@ -15,7 +15,7 @@ ORDER = "some order explains all answers"
 class Verdict(NamedTuple):
     """The violations found and the amount of work done."""
 
-    objections: list[Objection]
+    objections: list[Violation]
     locks: int
     operations: int
     steps: int
@@ -27,7 +27,7 @@ def check(history: History, steps_max: int = STEPS_MAX) -> Verdict:
 
     A history of several objects is linearizable if that of each object is (Herlihy & Wing 1990).
     """
-    objections = list(object_to(history))
+    objections = list(check_rules(history))
     by_lock: defaultdict[tuple[str, str], list[Operation]] = defaultdict(list)
     for operation in history.operations:
         by_lock[operation.domain, operation.lock].append(operation)
@@ -41,5 +41,5 @@ def check(history: History, steps_max: int = STEPS_MAX) -> Verdict:
         if not found.decided:
             undecided.append(f"{name}: {found.stuck}")
         elif found.stuck:
-            objections.append(Objection(ORDER, f"{name}: {found.stuck}"))
+            objections.append(Violation(ORDER, f"{name}: {found.stuck}"))
     return Verdict(objections, len(by_lock), len(history.operations), steps, undecided)

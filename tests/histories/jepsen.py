@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from itertools import count
 from typing import Final, NamedTuple
 
-from tests.histories.calls import Call, Did, Value
+from tests.histories.calls import Call, CallType, Value
 from tests.histories.history import NEVER
 
 NOTHING: Final = 0
@@ -75,19 +75,19 @@ class _Numbers:
 def _pair(process: int, call: Call, numbers: _Numbers) -> tuple[Event, Event]:
     end = "info" if call.ended == NEVER else "ok" if call.done else "fail"
     match call.did:
-        case Did.READ:
+        case CallType.READ:
             f, value = "read", numbers[call.value]
-        case Did.PUT:
+        case CallType.PUT:
             f, value = "write", numbers[call.value]
-        case Did.ADD:
+        case CallType.ADD:
             f, value = "cas", (NOTHING, numbers[call.value])
-        case Did.REPLACE:
+        case CallType.REPLACE:
             f, value = "cas", (numbers[call.over], numbers[call.value])
-        case Did.DELETE if end == "fail":
+        case CallType.DELETE if end == "fail":
             f, value, end = "read", NOTHING, "ok"
-        case Did.DELETE:
+        case CallType.DELETE:
             f, value = "write", NOTHING
-        case Did.COUNT:
+        case CallType.COUNT:
             raise ValueError(f"a register does not count: {call}")
     asked = None if f == "read" else value
     return Event(process, "invoke", f, asked), Event(process, end, f, value)

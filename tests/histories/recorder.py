@@ -119,7 +119,7 @@ class Recorder:
             case _:
                 pass
 
-    def heard(self, answer: AnyAnswer, now: float) -> None:
+    def received(self, answer: AnyAnswer, now: float) -> None:
         """Record a received response."""
         match answer:
             case Welcome(session=session):
@@ -129,7 +129,7 @@ class Recorder:
             case RefusedAnswer(seq=seq) if seq in self._operations:
                 self._end(seq, now, End.REFUSED, 0, 0, ())
             case LockNews(request=request, outcome=outcome, token=token, cycle=cycle):
-                self._told(request, outcome, token, 1, cycle, now)
+                self._record_outcome(request, outcome, token, 1, cycle, now)
             case _:
                 pass
 
@@ -201,19 +201,19 @@ class Recorder:
             case AcquireLock(seq=seq, lease=lease):
                 self._renew(lease, own)
                 outcome, token, count, cycle = value
-                self._told(seq, outcome, token, count, cycle, now)
+                self._record_outcome(seq, outcome, token, count, cycle, now)
             case ConvertLock(seq=seq):
                 outcome, token, count, cycle = value
-                self._told(seq, outcome, token, count, cycle, now)
+                self._record_outcome(seq, outcome, token, count, cycle, now)
             case ReleaseLock(seq=seq):
                 left, _ = value
                 self._end(seq, now, End.DONE, 0, left, ())
             case CancelLock(request=request):
                 outcome, token, count, cycle = value
-                self._told(request, outcome, token, count, cycle, now)
+                self._record_outcome(request, outcome, token, count, cycle, now)
             case AskLocks(requests=requests):
                 for request, (outcome, token, cycle) in zip(requests, value, strict=True):
-                    self._told(request, outcome, token, 1, cycle, now)
+                    self._record_outcome(request, outcome, token, 1, cycle, now)
             case CloseLease():
                 pass
 
@@ -236,7 +236,7 @@ class Recorder:
         else:
             self._holds.pop(key, None)
 
-    def _told(
+    def _record_outcome(
         self, request: int, outcome: int, token: int, count: int, cycle: Any, now: float
     ) -> None:
         """Record a status update for a request or for the lock that it granted."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from tests.histories.history import Mode, Write
-from tests.histories.rules import Objection
+from tests.histories.rules import Violation
 
 
 @dataclass(slots=True)
@@ -23,7 +23,7 @@ class FencedRegister:
     numbers: dict[str, int] = field(default_factory=dict)
     tokens: dict[str, int] = field(default_factory=dict)
     writes: list[Write] = field(default_factory=list)
-    lost: list[Objection] = field(default_factory=list)
+    lost: list[Violation] = field(default_factory=list)
 
     def read(self, lock: str, token: int = 0) -> int:
         """Return the counter that a lock protects, and fence off all older tokens.
@@ -43,7 +43,7 @@ class FencedRegister:
             return False
         if number != self.read(lock) + 1:
             text = f"{owner} with token {token} writes {number} of {lock} over {self.read(lock)}"
-            self.lost.append(Objection("no write is lost", text))
+            self.lost.append(Violation("no write is lost", text))
         self.numbers[lock] = number
         self.tokens[lock] = token
         return True

@@ -15,14 +15,14 @@ from typing import NamedTuple
 from tests.histories.history import End, History, Kind, Mode, Operation, Write
 
 
-class Objection(NamedTuple):
+class Violation(NamedTuple):
     """A violated rule and the evidence for it."""
 
     rule: str
     text: str
 
 
-def object_to(history: History) -> Iterator[Objection]:
+def check_rules(history: History) -> Iterator[Violation]:
     """Yield the violations of all rules."""
     yield from two_holders(history)
     yield from tokens(history.operations)
@@ -35,7 +35,7 @@ def object_to(history: History) -> Iterator[Objection]:
 # --- holders ------------------------------------------------------------------------------
 
 
-class Belief(NamedTuple):
+class HoldInterval(NamedTuple):
     """An interval during which a client may rely on holding a lock."""
 
     start: float
@@ -46,9 +46,9 @@ class Belief(NamedTuple):
     token: int
 
 
-def beliefs(history: History) -> Iterator[tuple[tuple[str, str], list[Belief]]]:
+def hold_intervals(history: History) -> Iterator[tuple[tuple[str, str], list[HoldInterval]]]:
     """Yield each lock, as (domain, name), with its intervals sorted by start time."""
-    found: defaultdict[tuple[str, str], list[Belief]] = defaultdict(list)
+    found: defaultdict[tuple[str, str], list[HoldInterval]] = defaultdict(list)
     by_owner: defaultdict[tuple[str, str, str], list[Operation]] = defaultdict(list)
     for operation in history.operations:
         by_owner[operation.domain, operation.lock, operation.owner].append(operation)
@@ -58,8 +58,8 @@ def beliefs(history: History) -> Iterator[tuple[tuple[str, str], list[Belief]]]:
         yield place, sorted(each)
 
 
-def _of_owner(history: History, operations: list[Operation]) -> Iterator[Belief]:
-    held: Belief | None = None  # ends at the lease deadline by default
+def _of_owner(history: History, operations: list[Operation]) -> Iterator[HoldInterval]:
+    held: HoldInterval | None = None  # ends at the lease deadline by default
     for operation in operations:
         if operation.granted and (held is None or operation.kind is Kind.CONVERT):
             if held is not None and operation.mode is Mode.SHARED:
@@ -67,7 +67,7 @@ def _of_owner(history: History, operations: list[Operation]) -> Iterator[Belief]
             elif held is not None:
                 yield held._replace(end=min(held.end, operation.ended))
             until = history.until(operation)
-            held = Belief(
+            held = HoldInterval(
                 operation.ended,
                 until,
                 operation.mode,
@@ -89,12 +89,12 @@ def _may_end(operation: Operation) -> bool:
     return operation.kind is Kind.CONVERT and operation.end is End.UNKNOWN
 
 
-def two_holders(history: History) -> Iterator[Objection]:
+def two_holders(history: History) -> Iterator[Violation]:
     """Check that no conflicting holds overlap and that no semaphore exceeds its limit."""
-    for (_, lock), each in beliefs(history):
+    for (_, lock), each in hold_intervals(history):
         if lock in history.broken:
             continue
-        active: list[Belief] = []
+        active: list[HoldInterval] = []
         for belief in each:
             if belief.end <= belief.start:
                 continue
@@ -106,7 +106,7 @@ def two_holders(history: History) -> Iterator[Objection]:
                 wrong = any(Mode.EXCLUSIVE in (belief.mode, other.mode) for other in others)
             if wrong:
                 text = f"{lock} at {belief.start:.1f}: {belief} beside {others}"
-                yield Objection("mutual exclusion", text)
+                yield Violation("mutual exclusion", text)
             active.append(belief)
 
 
@@ -128,14 +128,14 @@ def new_tokens(operations: Iterable[Operation]) -> list[Operation]:
     ]
 
 
-def tokens(operations: Iterable[Operation]) -> Iterator[Objection]:
+def tokens(operations: Iterable[Operation]) -> Iterator[Violation]:
     """Check that tokens are unique and increasing within each domain."""
     for domain, grants in _by_domain(new_tokens(operations)):
         given: dict[int, Operation] = {}
         for grant in sorted(grants, key=attrgetter("began")):
             other = given.setdefault(grant.token, grant)
             if other is not grant and not _is_no_upgrade(other, grant):
-                yield Objection("a token is given once", f"{other} and {grant} in {domain!r}")
+                yield Violation("a token is given once", f"{other} and {grant} in {domain!r}")
         yield from _backwards(list(given.values()))
 
 
@@ -149,7 +149,7 @@ def _is_no_upgrade(first: Operation, then: Operation) -> bool:
     return same and then.kind is Kind.CONVERT and first.mode is Mode.EXCLUSIVE
 
 
-def _backwards(grants: list[Operation]) -> Iterator[Objection]:
+def _backwards(grants: list[Operation]) -> Iterator[Violation]:
     by_end, place, last = sorted(grants, key=attrgetter("ended")), 0, None
     for grant in sorted(grants, key=attrgetter("began")):
         while by_end[place].ended < grant.began:
@@ -157,13 +157,13 @@ def _backwards(grants: list[Operation]) -> Iterator[Objection]:
                 last = by_end[place]
             place += 1
         if last is not None and last.token > grant.token:
-            yield Objection("tokens only grow", f"{grant} after {last}")
+            yield Violation("tokens only grow", f"{grant} after {last}")
 
 
 # --- order --------------------------------------------------------------------------------
 
 
-def overtaken(operations: Iterable[Operation]) -> Iterator[Objection]:
+def overtaken(operations: Iterable[Operation]) -> Iterator[Violation]:
     """Check that a queued request is granted before any request that starts later."""
     by_lock: defaultdict[tuple[str, str], list[Operation]] = defaultdict(list)
     for operation in new_tokens(operations):
@@ -178,31 +178,31 @@ def overtaken(operations: Iterable[Operation]) -> Iterator[Objection]:
             first = grant.kind is Kind.ACQUIRE
             if first and last is not None and last.token > grant.token:
                 text = f"{grant} before {last}, which was known to wait at {last.queued:.1f}"
-                yield Objection("first come, first served", text)
+                yield Violation("first come, first served", text)
 
 
 # --- leases -------------------------------------------------------------------------------
 
 
-def expired(history: History) -> Iterator[Objection]:
+def expired(history: History) -> Iterator[Violation]:
     """Check that expired leases get no grants and that no lease expires early."""
     for operation in history.operations:
         lease = history.leases.get(operation.lease)
         if lease is None or not operation.granted:
             continue
         if lease.gone < operation.began:
-            yield Objection("no grant to an expired lease", f"{operation}; {lease}")
+            yield Violation("no grant to an expired lease", f"{operation}; {lease}")
         elif operation.kind is Kind.ACQUIRE and operation.ended > lease.until:
-            yield Objection("no success after the deadline", f"{operation}; {lease}")
+            yield Violation("no success after the deadline", f"{operation}; {lease}")
     for lease in history.leases.values():
         if lease.gone < lease.until:
-            yield Objection("a lease outlives its client's deadline", f"{lease}, {lease.gone:.1f}")
+            yield Violation("a lease outlives its client's deadline", f"{lease}, {lease.gone:.1f}")
 
 
 # --- deadlocks ----------------------------------------------------------------------------
 
 
-def victims(operations: list[Operation]) -> Iterator[Objection]:
+def victims(operations: list[Operation]) -> Iterator[Violation]:
     """Check that each deadlock victim is in its reported cycle and that the cycle is real."""
     by_owner: defaultdict[tuple[str, str], list[Operation]] = defaultdict(list)
     for operation in operations:
@@ -211,7 +211,7 @@ def victims(operations: list[Operation]) -> Iterator[Objection]:
         if victim.end is not End.DEADLOCK:
             continue
         if all((s.owner, s.lock) != (victim.owner, victim.lock) for s in victim.cycle):
-            yield Objection("no victim without a cycle", f"{victim} is not in {victim.cycle}")
+            yield Violation("no victim without a cycle", f"{victim} is not in {victim.cycle}")
             continue
         before = victim.cycle[-1]
         for this in victim.cycle:
@@ -219,12 +219,12 @@ def victims(operations: list[Operation]) -> Iterator[Objection]:
             holds = by_owner[this.owner, before.lock]
             waits = [each for each in waits if each is victim or _waited(each, this.mode, victim)]
             if not waits:
-                yield Objection("no victim without a cycle", f"{victim}: no wait of {this}")
+                yield Violation("no victim without a cycle", f"{victim}: no wait of {this}")
             elif this.token and not _may_hold(holds, this.token, victim):
-                yield Objection("no victim without a cycle", f"{victim}: no hold of {this}")
+                yield Violation("no victim without a cycle", f"{victim}: no hold of {this}")
             elif all(_gave_back(holds, this.token, wait) for wait in waits):
                 text = f"{victim}: {this} had asked to release what it held before it waited"
-                yield Objection("no victim without a cycle", text)
+                yield Violation("no victim without a cycle", text)
             before = this
 
 
@@ -272,7 +272,7 @@ def _may_hold(operations: list[Operation], token: int, victim: Operation) -> boo
 # --- the resource -------------------------------------------------------------------------
 
 
-def resource(writes: list[Write]) -> Iterator[Objection]:
+def resource(writes: list[Write]) -> Iterator[Violation]:
     """Check that accepted tokens never decrease and that valid holders are not rejected."""
     last: dict[str, Write] = {}
     for write in writes:
@@ -280,10 +280,10 @@ def resource(writes: list[Write]) -> Iterator[Objection]:
         if not write.accepted:
             if write.valid:
                 text = f"{write} after {before}"
-                yield Objection("who holds a lock may use what it protects", text)
+                yield Violation("who holds a lock may use what it protects", text)
             continue
         if before is not None and write.token < before.token:
-            yield Objection("the resource takes no older token", f"{write} after {before}")
+            yield Violation("the resource takes no older token", f"{write} after {before}")
         if before is not None and before.token == write.token and before.owner != write.owner:
-            yield Objection("a token is given once", f"{write} after {before}")
+            yield Violation("a token is given once", f"{write} after {before}")
         last[write.lock] = write

@@ -27,7 +27,7 @@ _OVER = (End.DEADLOCK, End.CANCELLED, End.LOST)
 """Outcomes of waits that ended otherwise. Until then they may have blocked others."""
 
 
-class Found(NamedTuple):
+class SearchResult(NamedTuple):
     """The result of a search."""
 
     steps: int
@@ -68,7 +68,7 @@ class Search:
             if operation.end in _BLOCKED and _may_have_waited_behind(operation, operations)
         }
 
-    def run(self, steps_max: int = STEPS_MAX) -> Found:
+    def run(self, steps_max: int = STEPS_MAX) -> SearchResult:
         """Run the search for at most `steps_max` steps."""
         stack = [iter([_Place(0, 0, frozenset(), frozenset(), 0, State())])]
         seen: set[_Place] = set()
@@ -84,12 +84,12 @@ class Search:
             if furthest is None or place.first > furthest.first:
                 furthest = place
             if place.first == len(self._must):
-                return Found(len(seen), True)
+                return SearchResult(len(seen), True)
             if len(seen) >= steps_max:
-                return Found(len(seen), False, self._tell(furthest))
+                return SearchResult(len(seen), False, self._describe(furthest))
             stack.append(self._next(place))
         assert furthest is not None
-        return Found(len(seen), True, self._tell(furthest))
+        return SearchResult(len(seen), True, self._describe(furthest))
 
     def _next(self, place: _Place) -> Iterator[_Place]:
         """Yield the successor positions, trying required operations before optional ones."""
@@ -152,7 +152,7 @@ class Search:
         grant = place.grant + (id(self._must[index]) in self._turn)
         return _Place(first, done, place.used, place.ended, grant, state)
 
-    def _tell(self, place: _Place) -> str:
+    def _describe(self, place: _Place) -> str:
         open_, _ = self._open(place)
         waiting = "; ".join(str(self._must[index]) for index in open_[:5])
         return f"after {place.first} of {len(self._must)} the lock is {place.state}: {waiting}"

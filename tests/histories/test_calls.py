@@ -6,33 +6,33 @@ from random import Random
 
 import pytest
 
-from tests.histories.call_search import CallSearch, check_calls, from_nowhere
-from tests.histories.calls import Call, Did, Value
+from tests.histories.call_search import CallSearch, check_calls, check_unwritten_reads
+from tests.histories.calls import Call, CallType, Value
 from tests.histories.history import NEVER
 
 
 def put(value: str, began: float, ended: float = NEVER, version: int = 0) -> Call:
-    return Call(Did.PUT, "k", "w", began, ended, ended < NEVER, value, version=version)
+    return Call(CallType.PUT, "k", "w", began, ended, ended < NEVER, value, version=version)
 
 
 def read(value: Value, began: float, ended: float, version: int = 0, who: str = "r") -> Call:
-    return Call(Did.READ, "k", who, began, ended, True, value, version=version)
+    return Call(CallType.READ, "k", who, began, ended, True, value, version=version)
 
 
 def replace(value: str, over: str, began: float, ended: float, *, done: bool = True) -> Call:
-    return Call(Did.REPLACE, "k", "w", began, ended, done, value, over)
+    return Call(CallType.REPLACE, "k", "w", began, ended, done, value, over)
 
 
 def delete(began: float, ended: float = NEVER, *, done: bool = True) -> Call:
-    return Call(Did.DELETE, "k", "w", began, ended, done and ended < NEVER)
+    return Call(CallType.DELETE, "k", "w", began, ended, done and ended < NEVER)
 
 
 def add(value: str, began: float, ended: float, *, done: bool = True) -> Call:
-    return Call(Did.ADD, "k", "w", began, ended, done, value)
+    return Call(CallType.ADD, "k", "w", began, ended, done, value)
 
 
 def count(value: int, began: float, ended: float = NEVER) -> Call:
-    return Call(Did.COUNT, "k", "w", began, ended, ended < NEVER, value or None)
+    return Call(CallType.COUNT, "k", "w", began, ended, ended < NEVER, value or None)
 
 
 GOOD = {
@@ -96,7 +96,7 @@ BAD = {
 def test_valid_cache_history_is_accepted(name: str) -> None:
     verdict = check_calls(GOOD[name])
     assert not verdict.objections
-    assert not list(from_nowhere(GOOD[name]))
+    assert not list(check_unwritten_reads(GOOD[name]))
 
 
 @pytest.mark.parametrize("name", BAD)
@@ -105,9 +105,9 @@ def test_invalid_cache_history_is_rejected(name: str) -> None:
 
 
 def test_weak_check_reports_only_values_read_before_being_written() -> None:
-    assert list(from_nowhere(BAD["before its put"]))
-    assert list(from_nowhere(BAD["never written"]))
-    assert not list(from_nowhere(BAD["resurrected"]))
+    assert list(check_unwritten_reads(BAD["before its put"]))
+    assert list(check_unwritten_reads(BAD["never written"]))
+    assert not list(check_unwritten_reads(BAD["resurrected"]))
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -118,7 +118,7 @@ def test_long_history_is_checked_in_linear_number_of_steps(seed: int) -> None:
     assert not found.stuck
     assert found.steps < 2 * len(calls)
     # Add one stale read late in the history.
-    place = next(i for i in range(3_000, 4_000) if calls[i].did is Did.READ and calls[i].value)
+    place = next(i for i in range(3_000, 4_000) if calls[i].did is CallType.READ and calls[i].value)
     late = calls[place]._replace(began=calls[place].ended + 500, ended=calls[place].ended + 501)
     rules = [rule for rule, _ in check_calls([*calls, late], 3_000).objections]
     assert rules[0] == "versions never regress"

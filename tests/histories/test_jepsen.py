@@ -9,7 +9,7 @@ import edn_format
 import pytest
 
 from tests.histories.call_search import CallSearch
-from tests.histories.calls import Call, Did
+from tests.histories.calls import Call, CallType
 from tests.histories.history import NEVER
 from tests.histories.jepsen import NOTHING, written
 from tests.support.cluster import ROOT
@@ -50,12 +50,12 @@ def _call(f: str, value: Any) -> Call:
     match f:
         case "read":
             assert value is not None, "Knossos takes any value for right"
-            return Call(Did.READ, "", "", 0, value=_stands(value))
+            return Call(CallType.READ, "", "", 0, value=_stands(value))
         case "write":
-            return Call(Did.PUT, "", "", 0, value=_stands(value))
+            return Call(CallType.PUT, "", "", 0, value=_stands(value))
         case "cas":
             old, new = value
-            return Call(Did.REPLACE, "", "", 0, value=_stands(new), over=_stands(old))
+            return Call(CallType.REPLACE, "", "", 0, value=_stands(new), over=_stands(old))
     raise AssertionError(f)
 
 
@@ -71,15 +71,15 @@ def is_right(text: str) -> bool:
 
 
 HISTORY = [
-    Call(Did.PUT, "k", "a", 1, 2, True, "x"),
-    Call(Did.READ, "k", "b", 3, 4, True, "x"),
-    Call(Did.ADD, "k", "b", 5, 6, False, "y"),
-    Call(Did.REPLACE, "k", "a", 5, 8, True, "z", "x"),
-    Call(Did.DELETE, "k", "b", 9, 10, True),
-    Call(Did.DELETE, "k", "b", 11, 12, False),
-    Call(Did.PUT, "k", "b", 13, value="late"),
-    Call(Did.READ, "k", "a", 14, 15, True, None),
-    Call(Did.READ, "k", "b", 16, 17, True, "late"),
+    Call(CallType.PUT, "k", "a", 1, 2, True, "x"),
+    Call(CallType.READ, "k", "b", 3, 4, True, "x"),
+    Call(CallType.ADD, "k", "b", 5, 6, False, "y"),
+    Call(CallType.REPLACE, "k", "a", 5, 8, True, "z", "x"),
+    Call(CallType.DELETE, "k", "b", 9, 10, True),
+    Call(CallType.DELETE, "k", "b", 11, 12, False),
+    Call(CallType.PUT, "k", "b", 13, value="late"),
+    Call(CallType.READ, "k", "a", 14, 15, True, None),
+    Call(CallType.READ, "k", "b", 16, 17, True, "late"),
 ]
 
 
@@ -103,11 +103,11 @@ def test_valid_history_stays_valid_after_export() -> None:
 @pytest.mark.parametrize(
     "wrong",
     [
-        Call(Did.READ, "k", "c", 18, 19, True, "x"),
-        Call(Did.READ, "k", "c", 18, 19, True, None),
-        Call(Did.ADD, "k", "c", 18, 19, True, "w"),
-        Call(Did.DELETE, "k", "c", 18, 19, False),
-        Call(Did.REPLACE, "k", "c", 18, 19, True, "w", "z"),
+        Call(CallType.READ, "k", "c", 18, 19, True, "x"),
+        Call(CallType.READ, "k", "c", 18, 19, True, None),
+        Call(CallType.ADD, "k", "c", 18, 19, True, "w"),
+        Call(CallType.DELETE, "k", "c", 18, 19, False),
+        Call(CallType.REPLACE, "k", "c", 18, 19, True, "w", "z"),
     ],
     ids=lambda call: call.did.name,
 )

@@ -23,9 +23,9 @@ HELD = (LockOutcome.GRANTED, 50, 1, None)
 def recorder() -> Recorder:
     """Return a recorder whose lease 1 was requested at time 0 and confirmed at time 5."""
     found = Recorder("c")
-    found.heard(Welcome(7, b"", 1, "n1", 1, 0, 0, [], 0), 0)
+    found.received(Welcome(7, b"", 1, "n1", 1, 0, 0, [], 0), 0)
     found.sent(OpenLease(1, "d", 1, TTL_MS), 0, 0)
-    found.heard(Replied(1, 3), 5)
+    found.received(Replied(1, 3), 5)
     return found
 
 
@@ -38,14 +38,14 @@ def test_lease_counts_from_first_send_of_its_renewal() -> None:
     assert found.until[1] == 980
     found.sent(RenewLeases(2, "d", (1,)), 300, 300)
     found.sent(RenewLeases(2, "d", (1,)), 700, 700)
-    found.heard(Replied(2, [True]), 710)
+    found.received(Replied(2, [True]), 710)
     assert found.until[1] == 300 + 980
 
 
 def test_inconclusive_renewal_neither_extends_nor_ends_lease() -> None:
     found = recorder()
     found.sent(RenewLeases(2, "d", (1,)), 300, 300)
-    found.heard(Replied(2, [None]), 310)
+    found.received(Replied(2, [None]), 310)
     assert found.until[1] == 980
     assert not found.gone
 
@@ -53,8 +53,8 @@ def test_inconclusive_renewal_neither_extends_nor_ends_lease() -> None:
 def test_wait_is_recorded_from_queued_response_until_grant() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
-    found.heard(Replied(2, (LockOutcome.WAITING, 0, 0, None)), 15)
-    found.heard(LockNews(3, 2, LockOutcome.GRANTED, 50, None), 40)
+    found.received(Replied(2, (LockOutcome.WAITING, 0, 0, None)), 15)
+    found.received(LockNews(3, 2, LockOutcome.GRANTED, 50, None), 40)
     (operation,) = found.operations()
     assert (operation.began, operation.queued, operation.ended) == (10, 15, 40)
     assert (operation.end, operation.token, operation.owner) == (End.DONE, 50, "7.0")
@@ -65,7 +65,7 @@ def test_wait_is_recorded_from_queued_response_until_grant() -> None:
 def test_hold_ends_when_release_is_sent() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
-    found.heard(Replied(2, HELD), 15)
+    found.received(Replied(2, HELD), 15)
     found.sent(ReleaseLock(3, "d", "l", 0, 50), 20, 20)
     assert not found.is_held("d", "l", 0, 50, 21)
 
@@ -73,8 +73,8 @@ def test_hold_ends_when_release_is_sent() -> None:
 def test_grant_lost_before_delivery_has_unknown_outcome() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
-    found.heard(LockNews(3, 2, LockOutcome.LOST, 50, None), 2000)
-    found.heard(Replied(2, HELD), 2001)
+    found.received(LockNews(3, 2, LockOutcome.LOST, 50, None), 2000)
+    found.received(Replied(2, HELD), 2001)
     (operation,) = found.operations()
     assert (operation.end, operation.token, operation.ended) == (End.UNKNOWN, 50, NEVER)
     assert not found.faults
@@ -83,10 +83,10 @@ def test_grant_lost_before_delivery_has_unknown_outcome() -> None:
 def test_different_response_to_resent_operation_is_violation() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
-    found.heard(Replied(2, HELD), 15)
-    found.heard(Replied(2, HELD), 16)
+    found.received(Replied(2, HELD), 15)
+    found.received(Replied(2, HELD), 16)
     assert not found.faults
-    found.heard(Replied(2, (LockOutcome.GRANTED, 51, 1, None)), 17)
+    found.received(Replied(2, (LockOutcome.GRANTED, 51, 1, None)), 17)
     assert [rule for rule, _ in found.faults] == ["a repeat has the same answer"]
 
 
@@ -94,5 +94,5 @@ def test_closed_lease_is_not_extended_by_late_renewal() -> None:
     found = recorder()
     found.sent(RenewLeases(2, "d", (1,)), 300, 300)
     found.sent(CloseLease(3, "d", 1), 310, 310)
-    found.heard(Replied(2, [True]), 320)
+    found.received(Replied(2, [True]), 320)
     assert found.until[1] == 310

@@ -13,7 +13,7 @@ import pytest
 from kombu import Connection, Queue
 
 import kombu_transport  # noqa: F401  (registers the scheme)
-from tests.kombu_transport.remote import Remote
+from tests.kombu_transport.remote import RemoteControl
 from tests.support.cluster import Cluster
 
 
@@ -34,9 +34,9 @@ def triple(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def remote(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Remote]:
+def remote(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RemoteControl]:
     """A worker on the three-node cluster, with helpers to send it control commands."""
-    remote = Remote(triple, tmp_path_factory.mktemp("remote"))
+    remote = RemoteControl(triple, tmp_path_factory.mktemp("remote"))
     with remote.worker as worker, remote.app:
         worker.wait_ready()
         yield remote

@@ -45,12 +45,12 @@ def counting_api() -> Iterator[CountingApi]:
             api.shutdown()
 
 
-def fullest(times: list[float], window_s: float) -> int:
+def max_calls_in_window(times: list[float], window_s: float) -> int:
     """Return the maximum number of calls in any sliding window of `window_s` seconds."""
     return max((bisect_left(times, at + window_s) - n for n, at in enumerate(times)), default=0)
 
 
-def share_used(times: list[float], starts: int, window_s: float) -> float:
+def rate_utilization(times: list[float], starts: int, window_s: float) -> float:
     """Return the utilization of a rate limit of `starts` calls per `window_s` seconds.
 
     This is the window length divided by the mean time until a slot in the window is reused.

@@ -23,7 +23,7 @@ SETTINGS = {"worker_pool_restarts": True, "worker_prefetch_multiplier": 4}
 app = Celery("remote", set_as_current=False)
 
 
-class Remote:
+class RemoteControl:
     """A single-process worker, with control command helpers and an app to send tasks."""
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from tests.kombu_transport.remote import Remote, commands
+from tests.kombu_transport.remote import RemoteControl, commands
 from tests.support.celery_app import hold, record
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
@@ -20,7 +20,7 @@ from tests.support.cluster import Cluster, eventually
 pytestmark = pytest.mark.slow
 
 
-class Watch:
+class EventCollector:
     """Collects all Celery events in a background thread."""
 
     def __init__(self, url: str) -> None:
@@ -49,16 +49,16 @@ class Watch:
 
 
 @pytest.fixture(scope="module")
-def watch(triple: Cluster) -> Iterator[Watch]:
-    watch = Watch(triple.url)
+def watch(triple: Cluster) -> Iterator[EventCollector]:
+    watch = EventCollector(triple.url)
     yield watch
     watch.end()
 
 
-class Bench:
+class TaskSender:
     """Sends tasks to the test worker and checks which of them ran."""
 
-    def __init__(self, remote: Remote, path: Path) -> None:
+    def __init__(self, remote: RemoteControl, path: Path) -> None:
         self.app, self.queue, self.path = remote.app, remote.queue, path
 
     def send(self, number: int = 0, **options: Any) -> str:
@@ -76,11 +76,13 @@ class Bench:
 
 
 @pytest.fixture
-def bench(remote: Remote, tmp_path: Path) -> Bench:
-    return Bench(remote, tmp_path / "lines")
+def bench(remote: RemoteControl, tmp_path: Path) -> TaskSender:
+    return TaskSender(remote, tmp_path / "lines")
 
 
-def test_add_and_cancel_consumer_take_effect(remote: Remote, bench: Bench, triple: Cluster) -> None:
+def test_add_and_cancel_consumer_take_effect(
+    remote: RemoteControl, bench: TaskSender, triple: Cluster
+) -> None:
     aside = f"aside-{uuid.uuid4().hex}"
     bench.send(1, queue=aside)
     assert remote.control("add_consumer", aside) == {"ok": f"add consumer {aside}"}
@@ -97,7 +99,9 @@ def test_add_and_cancel_consumer_take_effect(remote: Remote, bench: Bench, tripl
         connection.default_channel.queue_delete(aside)
 
 
-def test_pool_grows_shrinks_and_restarts(remote: Remote, bench: Bench, triple: Cluster) -> None:
+def test_pool_grows_shrinks_and_restarts(
+    remote: RemoteControl, bench: TaskSender, triple: Cluster
+) -> None:
     """The prefetch count follows the pool size, at four messages per process."""
     gate, path = remote.folder / "pool-gate", remote.folder / "pool-lines"
 
@@ -134,7 +138,7 @@ def test_pool_grows_shrinks_and_restarts(remote: Remote, bench: Bench, triple: C
     bench.wait(1)
 
 
-def test_rate_limit_and_time_limit_are_applied(remote: Remote, bench: Bench) -> None:
+def test_rate_limit_and_time_limit_are_applied(remote: RemoteControl, bench: TaskSender) -> None:
     said = remote.control("rate_limit", record.name, "5/s")
     assert said == {"ok": "new rate limit set successfully"}
     begun = time.monotonic()
@@ -151,7 +155,7 @@ def test_rate_limit_and_time_limit_are_applied(remote: Remote, bench: Bench) -> 
     assert f"{record.name} [time_limit=20.0 soft_time_limit=10.0]" in shown
 
 
-def test_revoke_and_terminate_stop_tasks(remote: Remote, bench: Bench) -> None:
+def test_revoke_and_terminate_stop_tasks(remote: RemoteControl, bench: TaskSender) -> None:
     known, unknown = uuid.uuid4().hex, uuid.uuid4().hex
     assert known in remote.control("revoke", known, unknown)["ok"]
     said = remote.control("revoke_by_stamped_headers", "tests=stamped")["ok"]
@@ -170,7 +174,9 @@ def test_revoke_and_terminate_stop_tasks(remote: Remote, bench: Bench) -> None:
     assert lines_of(path) == [["1", "begins"]]
 
 
-def test_events_can_be_enabled_and_disabled(remote: Remote, bench: Bench, watch: Watch) -> None:
+def test_events_can_be_enabled_and_disabled(
+    remote: RemoteControl, bench: TaskSender, watch: EventCollector
+) -> None:
     def seen(id: str) -> bool:
         return "task-succeeded" in watch.kinds(uuid=id)
 
@@ -187,7 +193,9 @@ def test_events_can_be_enabled_and_disabled(remote: Remote, bench: Bench, watch:
     assert not watch.kinds(uuid=silent)
 
 
-def test_autoscale_changes_pool_size(remote: Remote, triple: Cluster, tmp_path: Path) -> None:
+def test_autoscale_changes_pool_size(
+    remote: RemoteControl, triple: Cluster, tmp_path: Path
+) -> None:
     queue, path, gate = f"autoscale-{uuid.uuid4().hex}", tmp_path / "lines", tmp_path / "gate"
     app, node = remote.app, ["scaled@test"]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.kombu_transport.remote import Remote, commands
+from tests.kombu_transport.remote import RemoteControl, commands
 from tests.support.celery_app import hold, record
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
@@ -22,7 +22,7 @@ COUNTDOWN_S = 3600
 class Load:
     """A workload of one running task, one scheduled task and one id to revoke."""
 
-    def __init__(self, remote: Remote) -> None:
+    def __init__(self, remote: RemoteControl) -> None:
         self.path, self.gate = remote.folder / "load", remote.folder / "gate"
         send, queue = remote.app.send_task, remote.queue
         self.running = send(hold.name, (str(self.path), 1, str(self.gate)), queue=queue).id
@@ -39,7 +39,7 @@ class Load:
 
 
 @pytest.fixture(scope="module")
-def load(remote: Remote) -> Iterator[Load]:
+def load(remote: RemoteControl) -> Iterator[Load]:
     load = Load(remote)
     yield load
     load.end()
@@ -70,7 +70,9 @@ INSPECT: dict[str, Callable[[Any, Load, str], bool]] = {
 
 
 @pytest.mark.parametrize("command", sorted(INSPECT))
-def test_inspect_command_returns_expected_reply(remote: Remote, load: Load, command: str) -> None:
+def test_inspect_command_returns_expected_reply(
+    remote: RemoteControl, load: Load, command: str
+) -> None:
     if command == "revoked":
         remote.control("revoke", load.revoked)
     if command == "scheduled":
@@ -83,6 +85,6 @@ def test_all_commands_are_tested() -> None:
     assert sorted(INSPECT) == commands("inspect")
 
 
-def test_status_reports_worker_online(remote: Remote) -> None:
+def test_status_reports_worker_online(remote: RemoteControl) -> None:
     said = remote.run("status")
     assert f"{remote.node}: OK" in said and "1 node online." in said

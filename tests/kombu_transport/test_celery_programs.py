@@ -34,13 +34,13 @@ pytestmark = pytest.mark.slow
 RPC = {"result_backend": "rpc://", "task_ignore_result": False}
 
 
-def as_in_a_terminal() -> None:
+def restore_sigint() -> None:
     """Restore the default SIGINT handler, because a background test run ignores SIGINT."""
     die_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-class Program:
+class CeleryProcess:
     """A `celery` subprocess with captured output."""
 
     def __init__(
@@ -62,13 +62,13 @@ class Program:
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                preexec_fn=as_in_a_terminal,
+                preexec_fn=restore_sigint,
             )
 
     def log(self) -> str:
         return self.log_path.read_text(errors="replace")
 
-    def says(self, text: str, timeout_s: float = 20.0) -> None:
+    def wait_for_output(self, text: str, timeout_s: float = 20.0) -> None:
         eventually(lambda: text in self.log() or self._ended(), timeout_s, f"{text!r} printed")
         assert text in self.log(), self.log()
 
@@ -80,7 +80,7 @@ class Program:
         self.process.send_signal(number)
         return self.process.wait(10)
 
-    def __enter__(self) -> Program:
+    def __enter__(self) -> CeleryProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -177,12 +177,12 @@ def test_batched_tasks_run_and_aborted_batch_is_discarded(
 def test_events_dump_prints_task_events(
     app: Celery, worker: Worker, queue: str, triple: Cluster, tmp_path: Path
 ) -> None:
-    with Program(triple.url, tmp_path, ("events", "--dump")) as dump:
-        dump.says("starting capture")
-        dump.says("busy@test")  # a worker heartbeat shows that capture has started
+    with CeleryProcess(triple.url, tmp_path, ("events", "--dump")) as dump:
+        dump.wait_for_output("starting capture")
+        dump.wait_for_output("busy@test")  # a worker heartbeat shows that capture has started
         sent = app.send_task(record.name, (str(tmp_path / "lines"), 1), queue=queue)
         for word in ("task received", "task started", "task succeeded"):
-            dump.says(f"{word}: {record.name}({sent.id})")
+            dump.wait_for_output(f"{word}: {record.name}({sent.id})")
         dump.end(signal.SIGINT)
 
 
@@ -205,7 +205,7 @@ queue.declare scripted.queue true
 
 
 def test_amqp_shell_runs_scripted_commands(triple: Cluster, tmp_path: Path) -> None:
-    with Program(triple.url, tmp_path, ("amqp", "repl")) as shell:
+    with CeleryProcess(triple.url, tmp_path, ("amqp", "repl")) as shell:
         shell.process.communicate(AMQP.encode(), timeout=30)
         said = shell.log()
         assert shell.process.returncode == 0, said
@@ -228,7 +228,7 @@ def test_default_beat_scheduler_sends_periodic_tasks(
     schedule = {"task": record.name, "schedule": 0.3, "args": [str(path), 1]}
     settings = {"beat_schedule": {"tick": {**schedule, "options": {"queue": queue}}}}
     words = ("beat", "--schedule", str(tmp_path / "schedule"), "--loglevel", "DEBUG")
-    with Program(triple.url, tmp_path, words, configuration=settings) as beat:
+    with CeleryProcess(triple.url, tmp_path, words, configuration=settings) as beat:
         eventually(lambda: len(lines_of(path)) >= 3, 20, "three ticks")
         assert beat.end() == 0
         begun = beat.log().count("Sending due task tick")
@@ -262,7 +262,9 @@ def flower(
         return None
 
     folder = tmp_path_factory.mktemp("flower")
-    with Program(triple.url, folder, words, configuration=RPC, environment=open_api) as program:
+    with CeleryProcess(
+        triple.url, folder, words, configuration=RPC, environment=open_api
+    ) as program:
         eventually(lambda: ask("/healthcheck"), 20, "Flower that answers")
         yield ask
         assert "Traceback" not in program.log()

@@ -23,7 +23,7 @@ AT_ONCE_S = 20.0
 """Shorter than the grace period, for which an uncleanly closed session keeps its messages."""
 
 
-class Running:
+class BusyWorker:
     """A worker with one task that runs until `release` is called, and a second task waiting."""
 
     def __init__(
@@ -46,7 +46,7 @@ class Running:
         )
         self.app = Celery("tests", broker=cluster.url, set_as_current=False)
 
-    def __enter__(self) -> Running:
+    def __enter__(self) -> BusyWorker:
         self.worker.start()
         self.worker.wait_ready()
         words = (str(self._path), 1, str(self._gate))
@@ -91,20 +91,20 @@ class Running:
 
 
 @pytest.fixture
-def running(triple: Cluster, tmp_path: Path) -> Iterator[Running]:
-    with Running(triple, tmp_path) as running:
+def running(triple: Cluster, tmp_path: Path) -> Iterator[BusyWorker]:
+    with BusyWorker(triple, tmp_path) as running:
         yield running
 
 
 @pytest.fixture
-def softly(triple: Cluster, tmp_path: Path) -> Iterator[Running]:
-    with Running(triple, tmp_path, SOFT_S) as running:
+def softly(triple: Cluster, tmp_path: Path) -> Iterator[BusyWorker]:
+    with BusyWorker(triple, tmp_path, SOFT_S) as running:
         yield running
 
 
 @pytest.mark.parametrize("asked", ["by a signal", "from afar"])
 def test_warm_shutdown_finishes_running_task_and_leaves_next_queued(
-    running: Running, asked: str
+    running: BusyWorker, asked: str
 ) -> None:
     if asked == "from afar":
         running.app.control.shutdown(["leaving@test"])
@@ -121,7 +121,7 @@ def test_warm_shutdown_finishes_running_task_and_leaves_next_queued(
 def test_warm_shutdown_of_solo_pool_requeues_prefetched_task(
     triple: Cluster, tmp_path: Path
 ) -> None:
-    with Running(triple, tmp_path, pool="solo") as running:
+    with BusyWorker(triple, tmp_path, pool="solo") as running:
         eventually(lambda: running.messages == (0, 2), 10, "both messages in the worker")
         running.signal(signal.SIGTERM)
         running.release()
@@ -134,7 +134,7 @@ def test_cold_shutdown_of_solo_pool_requeues_prefetched_task(
     triple: Cluster, tmp_path: Path
 ) -> None:
     """The worker must not run the prefetched task inside the signal handler."""
-    with Running(triple, tmp_path, pool="solo") as running:
+    with BusyWorker(triple, tmp_path, pool="solo") as running:
         eventually(lambda: running.messages == (0, 2), 10, "both messages in the worker")
         running.signal(signal.SIGQUIT)
         running.wait()
@@ -156,14 +156,14 @@ def test_warm_shutdown_completes_during_cluster_outage(tmp_path: Path, pool: str
             assert worker.stop(20) == 0
 
 
-def test_cold_shutdown_requeues_running_task_immediately(running: Running) -> None:
+def test_cold_shutdown_requeues_running_task_immediately(running: BusyWorker) -> None:
     running.signal(signal.SIGQUIT)
     running.wait()
     assert running.words == ["begins"]
     eventually(lambda: running.messages == (2, 0), AT_ONCE_S, "both messages back")
 
 
-def test_soft_shutdown_acknowledges_task_that_finishes_in_time(softly: Running) -> None:
+def test_soft_shutdown_acknowledges_task_that_finishes_in_time(softly: BusyWorker) -> None:
     softly.signal(signal.SIGQUIT)
     eventually(lambda: "Initiating Soft Shutdown" in softly.worker.log(), 10, "a soft shutdown")
     softly.release()
@@ -172,7 +172,7 @@ def test_soft_shutdown_acknowledges_task_that_finishes_in_time(softly: Running) 
     eventually(lambda: softly.messages == (1, 0), AT_ONCE_S, "only the queued task")
 
 
-def test_soft_shutdown_requeues_task_that_exceeds_timeout(softly: Running) -> None:
+def test_soft_shutdown_requeues_task_that_exceeds_timeout(softly: BusyWorker) -> None:
     softly.signal(signal.SIGQUIT)
     eventually(lambda: "Initiating Soft Shutdown" in softly.worker.log(), 10, "a soft shutdown")
     softly.wait()
@@ -181,7 +181,7 @@ def test_soft_shutdown_requeues_task_that_exceeds_timeout(softly: Running) -> No
 
 
 def test_task_interrupted_by_shutdown_runs_on_another_worker(
-    running: Running, tmp_path: Path
+    running: BusyWorker, tmp_path: Path
 ) -> None:
     running.signal(signal.SIGQUIT)
     running.wait()

@@ -14,7 +14,7 @@ from celery import Celery
 from kombu import Connection, Consumer, Exchange, Message, Producer, Queue
 
 from kombu_transport.channel import Channel
-from kombu_transport.declaring import MANY, declare_for_worker, declare_queues
+from kombu_transport.declaring import QUEUES_MIN, declare_for_worker, declare_queues
 from tests.kombu_transport.versions import needs_batches
 from tests.support.cluster import Cluster
 
@@ -471,7 +471,7 @@ def test_declare_queues_declares_and_binds_in_bulk(connect: Callable[..., Connec
 def test_worker_queues_are_declared_before_consuming(single: Cluster) -> None:
     name = uuid.uuid4().hex
     with Celery("many", broker=single.url, set_as_current=False) as app:
-        app.conf.task_queues = [Queue(f"{name}-{number}") for number in range(MANY)]
+        app.conf.task_queues = [Queue(f"{name}-{number}") for number in range(QUEUES_MIN)]
         declare_for_worker(SimpleNamespace(app=app))
         with app.connection_for_read() as connection:
             channel = connection.default_channel

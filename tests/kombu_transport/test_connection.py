@@ -137,7 +137,7 @@ def test_cancelling_consumer_of_dropped_connection_does_not_raise(
 # --- event loop ---------------------------------------------------------------------------
 
 
-def turn(hub: Hub, until: Callable[[], bool], timeout: float = 20) -> None:
+def run_hub_until(hub: Hub, until: Callable[[], bool], timeout: float = 20) -> None:
     deadline = time.monotonic() + timeout
     while not until():
         assert time.monotonic() < deadline, "nothing happened"
@@ -175,7 +175,7 @@ def test_event_loop_delivers_every_message(
     else:
         connection.register_with_event_loop(hub)
         consumer.consume()
-    turn(hub, lambda: len(acked) == 250)
+    run_hub_until(hub, lambda: len(acked) == 250)
     assert seen == list(range(250))
 
 
@@ -197,7 +197,7 @@ def test_event_loop_acknowledges_slow_message_before_next_delivery(
     Consumer(connection.default_channel, [queue], callbacks=[receive], prefetch_count=4).consume()
     eventually(lambda: connection.connection.broker.events_waiting == 4, 10, "four messages")
     connection.register_with_event_loop(hub)
-    turn(hub, lambda: steps.count("ack") == 4)
+    run_hub_until(hub, lambda: steps.count("ack") == 4)
     assert steps == ["run", "ack"] * 4
 
 
@@ -229,7 +229,7 @@ def test_event_loop_raises_on_lost_session(hub: Hub, connection: Connection) -> 
     hub.run_once()
     connection.connection.broker.close(1)
     with pytest.raises(connection.recoverable_connection_errors):
-        turn(hub, lambda: False)
+        run_hub_until(hub, lambda: False)
 
 
 # --- processes, threads, greenlets ----------------------------------------------------------
@@ -281,7 +281,7 @@ def test_forked_child_does_not_disturb_parent_connection(
     consumer = Consumer(queue.channel, [queue], on_message=seen.append, no_ack=True)
     consumer.consume()
     publish(queue, "again")
-    turn(hub, lambda: bool(seen))
+    run_hub_until(hub, lambda: bool(seen))
 
 
 def test_many_threads_publish_through_one_connection(connection: Connection, queue: Queue) -> None:
@@ -396,7 +396,7 @@ def test_drain_events_times_out_without_events(connection: Connection) -> None:
 def test_repeated_connection_failures_are_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport, "_failures", transport._Failures())
+    monkeypatch.setattr(transport, "_failures", transport._ConnectFailureLog())
     connection = Connection(f"raftmq://127.0.0.1:{free_port()}//", connect_timeout=0.2)
     said = []
     for _ in range(3):

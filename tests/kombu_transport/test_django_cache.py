@@ -22,7 +22,7 @@ from django.core.exceptions import ImproperlyConfigured
 from broker.client import Client
 from broker.errors import InvalidArgument, LockLost, LockTimeout, NotHolder
 from kombu_transport.django_cache import RaftMQCache
-from tests.kombu_transport.party import Party, party
+from tests.kombu_transport.subprocesses import LineProcess, line_process
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -65,21 +65,21 @@ for word in sys.stdin:
 
 
 @pytest.fixture
-def other(triple: Cluster) -> Iterator[Party]:
+def other(triple: Cluster) -> Iterator[LineProcess]:
     """Another process that reads keys from its input and prints their cached values."""
-    with party(PARTY, BACKEND, triple.url) as other:
+    with line_process(PARTY, BACKEND, triple.url) as other:
         yield other
 
 
-def test_other_process_never_reads_stale_value(cache: Any, other: Party) -> None:
+def test_other_process_never_reads_stale_value(cache: Any, other: LineProcess) -> None:
     for number in range(20):
         cache.set("a", {"number": number})
-        assert other.asked("a") == f"{{'number': {number}}}"
+        assert other.request("a") == f"{{'number': {number}}}"
 
 
-def test_suspended_process_recovers_after_session_expiry(cache: Any, other: Party) -> None:
+def test_suspended_process_recovers_after_session_expiry(cache: Any, other: LineProcess) -> None:
     cache.set("a", 1)
-    assert other.asked("a") == "1"
+    assert other.request("a") == "1"
     client: Client = cache.raftmq.client
 
     def has_session() -> bool:
@@ -91,7 +91,7 @@ def test_suspended_process_recovers_after_session_expiry(cache: Any, other: Part
     cache.set("a", 2)  # returns when the other process's lease expires
     eventually(lambda: not has_session(), 30, "the end of its session")
     other.process.send_signal(signal.SIGCONT)
-    assert other.asked("a") == "2"
+    assert other.request("a") == "2"
 
 
 def test_cache_works_in_processes_forked_after_first_use(cache: Any) -> None:

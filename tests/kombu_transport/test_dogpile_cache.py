@@ -20,9 +20,9 @@ from dogpile.testing.fixtures import (
 
 from broker.errors import ConfigError
 from kombu_transport.dogpile_cache import RaftMQBackend, SharedInvalidation
-from tests.kombu_transport.party import Party, party
+from tests.kombu_transport.subprocesses import LineProcess, line_process
 from tests.support.cluster import Cluster
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ ARGUMENTS: dict[str, Any] = {"name": "suite", "session_grace": 2}
 @pytest.fixture(scope="module", autouse=True)
 def url(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The cluster URL. Also registers the backend, which dogpile's suites look up by name."""
-    with found_in_this_process(tmp_path_factory.mktemp("installed")):
+    with entry_points_installed(tmp_path_factory.mktemp("installed")):
         ARGUMENTS["url"] = triple.url
         yield triple.url
 
@@ -77,9 +77,9 @@ for key in sys.stdin:
 
 
 @pytest.fixture
-def other(url: str, tmp_path: Path) -> Iterator[Party]:
+def other(url: str, tmp_path: Path) -> Iterator[LineProcess]:
     """Another process that reads keys from its input and prints their values in the region."""
-    with party(PARTY, url, "party", **python_path(tmp_path)) as other:
+    with line_process(PARTY, url, "party", **python_path(tmp_path)) as other:
         yield other
 
 
@@ -93,25 +93,27 @@ def region_of(url: str, expiration_time: float = 60) -> CacheRegion:
     )
 
 
-def test_only_one_process_computes_missing_value(url: str, other: Party) -> None:
+def test_only_one_process_computes_missing_value(url: str, other: LineProcess) -> None:
     region = region_of(url)
-    assert other.asked("a") == "computes"
+    assert other.request("a") == "computes"
     assert region.get_or_create("a", lambda: pytest.fail("computed twice")) == {"by": "party"}
-    assert other.says() == "{'by': 'party'}"
+    assert other.read_line() == "{'by': 'party'}"
 
     region.set("a", {"by": "us"})  # invalidates the other process's cached copy immediately
-    assert other.asked("a") == "{'by': 'us'}"
+    assert other.request("a") == "{'by': 'us'}"
 
 
 @pytest.mark.parametrize("hard", [True, False])
-def test_region_invalidation_applies_to_all_processes(url: str, other: Party, hard: bool) -> None:
+def test_region_invalidation_applies_to_all_processes(
+    url: str, other: LineProcess, hard: bool
+) -> None:
     region = region_of(url)
     region.set("b", {"by": "us"})
-    assert other.asked("b") == "{'by': 'us'}"
+    assert other.request("b") == "{'by': 'us'}"
     region.invalidate(hard=hard)
     assert region.get("b") is NO_VALUE
-    other.tell("b")
-    assert [other.says(), other.says()] == ["computes", "{'by': 'party'}"]
+    other.send_line("b")
+    assert [other.read_line(), other.read_line()] == ["computes", "{'by': 'party'}"]
     assert region.get("b") == {"by": "party"}
 
 

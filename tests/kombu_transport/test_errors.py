@@ -6,7 +6,7 @@ import amqp.exceptions as amqp
 import pytest
 
 from broker import errors
-from kombu_transport.errors import translated
+from kombu_transport.errors import translate_error
 from kombu_transport.transport import Transport
 
 REFUSALS = errors.Refused.__subclasses__()
@@ -15,7 +15,7 @@ FAILURES = [errors.Unavailable, *errors.Unavailable.__subclasses__()]
 
 @pytest.mark.parametrize("kind", REFUSALS)
 def test_rejection_becomes_channel_error_with_same_code(kind: type[errors.Refused]) -> None:
-    error = translated(kind("because"))
+    error = translate_error(kind("because"))
     assert isinstance(error, Transport.channel_errors)
     assert not isinstance(error, Transport.connection_errors)
     assert error.code == error.reply_code == kind.code
@@ -23,26 +23,26 @@ def test_rejection_becomes_channel_error_with_same_code(kind: type[errors.Refuse
 
 
 def test_standard_rejections_map_to_amqp_classes() -> None:
-    assert isinstance(translated(errors.NotFound("")), amqp.NotFound)
-    assert isinstance(translated(errors.ResourceLocked("")), amqp.ResourceLocked)
-    assert isinstance(translated(errors.PreconditionFailed("")), amqp.PreconditionFailed)
-    assert isinstance(translated(errors.AccessRefused("")), amqp.AccessRefused)
+    assert isinstance(translate_error(errors.NotFound("")), amqp.NotFound)
+    assert isinstance(translate_error(errors.ResourceLocked("")), amqp.ResourceLocked)
+    assert isinstance(translate_error(errors.PreconditionFailed("")), amqp.PreconditionFailed)
+    assert isinstance(translate_error(errors.AccessRefused("")), amqp.AccessRefused)
 
 
 def test_reply_text_has_rabbitmq_prefix() -> None:
-    error = translated(errors.NotFound("there is no queue 'q' in virtual host '/'"))
+    error = translate_error(errors.NotFound("there is no queue 'q' in virtual host '/'"))
     assert error.reply_text == "NOT_FOUND - there is no queue 'q' in virtual host '/'"
-    assert translated(errors.ResourceExhausted("full")).reply_text == "full"
+    assert translate_error(errors.ResourceExhausted("full")).reply_text == "full"
 
 
 def test_rejection_with_unknown_code_becomes_channel_error() -> None:
-    error = translated(errors.refusal(999, "new"))
+    error = translate_error(errors.refusal(999, "new"))
     assert isinstance(error, amqp.ChannelError) and error.code == 999
 
 
 @pytest.mark.parametrize("kind", FAILURES)
 def test_unavailable_becomes_recoverable_connection_error(kind: type[errors.Unavailable]) -> None:
-    error = translated(kind("gone"))
+    error = translate_error(kind("gone"))
     assert isinstance(error, Transport.recoverable_connection_errors)
     assert isinstance(error, Transport.connection_errors)
     assert not isinstance(error, OSError), "socket.timeout means that there is no event"
@@ -51,4 +51,4 @@ def test_unavailable_becomes_recoverable_connection_error(kind: type[errors.Unav
 
 def test_config_error_is_not_translated() -> None:
     wrong = errors.ConfigError("name")
-    assert translated(wrong) is wrong
+    assert translate_error(wrong) is wrong

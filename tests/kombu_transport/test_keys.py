@@ -18,12 +18,12 @@ from broker.client import Client
 from broker.errors import InvalidArgument
 from broker.protocol import task_key
 from kombu_transport import Hold, publish_together
-from kombu_transport.app.settings import SAFE
+from kombu_transport.app.settings import SAFE_SETTINGS
 from tests.kombu_transport import keys_app as tasks
-from tests.kombu_transport.counting_api import counting_api, fullest, share_used
+from tests.kombu_transport.counting_api import counting_api, max_calls_in_window, rate_utilization
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +47,7 @@ def at(cluster: Cluster, folder: Path, queue: str) -> Iterator[Celery]:
     app.__dict__.pop("amqp", None)
     app._pool, app._backend_cache = None, None
     app.set_current()
-    with found_in_this_process(folder / "here"):
+    with entry_points_installed(folder / "here"):
         try:
             yield app
         finally:
@@ -89,8 +89,8 @@ def key(name: object) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("flood", "settings", "lengths"),
     [
-        pytest.param(500, SAFE, 1, id="short"),
-        pytest.param(100_000, SAFE, 1, marks=LONG, id="full"),
+        pytest.param(500, SAFE_SETTINGS, 1, id="short"),
+        pytest.param(100_000, SAFE_SETTINGS, 1, marks=LONG, id="full"),
         pytest.param(500, {"worker_prefetch_multiplier": 1}, 2, marks=LONG, id="early"),
         pytest.param(500, {}, 5, marks=LONG, id="defaults"),
     ],
@@ -158,7 +158,7 @@ def test_rate_limit_is_enforced_across_leader_failures(
                 cluster,
                 tmp_path,
                 "api",
-                SAFE if n % 2 else {},
+                SAFE_SETTINGS if n % 2 else {},
                 name=f"w{n}",
                 pool=pool,
                 concurrency=slots,
@@ -184,13 +184,16 @@ def test_rate_limit_is_enforced_across_leader_failures(
             cluster.restart(leader)
         eventually(lambda: len(api.calls) >= count, 3 * every * window_s + SOON_S, "all calls")
     times = api.times()
-    used = share_used(times, starts, window_s)
-    print(f"{len(times)} calls, at most {fullest(times, window_s)} in a window, {used:.1%} used")
-    assert fullest(times, window_s) == starts
+    used = rate_utilization(times, starts, window_s)
+    print(
+        f"{len(times)} calls, at most {max_calls_in_window(times, window_s)} in a window, "
+        f"{used:.1%} used"
+    )
+    assert max_calls_in_window(times, window_s) == starts
     assert used >= least
 
 
-@pytest.mark.parametrize(("pool", "settings"), [("prefork", {}), ("threads", SAFE)])
+@pytest.mark.parametrize(("pool", "settings"), [("prefork", {}), ("threads", SAFE_SETTINGS)])
 def test_hold_pauses_only_its_own_key(
     triple: Cluster, tmp_path: Path, pool: str, settings: dict[str, Any]
 ) -> None:
@@ -231,7 +234,7 @@ def test_long_task_counts_toward_rate_limit_only_at_start(triple: Cluster, tmp_p
     with (
         at(triple, tmp_path, queue),
         Client(triple.url) as client,
-        worker_of(triple, tmp_path, queue, SAFE, pool="threads", concurrency=3) as worker,
+        worker_of(triple, tmp_path, queue, SAFE_SETTINGS, pool="threads", concurrency=3) as worker,
     ):
         client.set_policy(queue, f"^{queue}$", {"rate-per-key": "1/300ms"})
         worker.wait_ready()

@@ -33,31 +33,31 @@ def delivered(payload: bytes, channel: Any = None, info: dict[str, Any] | None =
     return Message(channel, Delivery(consumer, QueueCheckouts(0, 1), answer), 1, info or {})
 
 
-def through(body: Any, headers: dict[str, Any] | None = None, **properties: Any) -> Message:
+def round_trip(body: Any, headers: dict[str, Any] | None = None, **properties: Any) -> Message:
     """Encode a message as if published, and return it as delivered."""
     content = to_content(body, 0, None, None, headers, properties)
     return delivered(encode_message(content)[2])
 
 
 def test_body_keeps_str_or_bytes_type() -> None:
-    assert through("tüt", content_encoding="utf-8").body == "tüt"
-    assert through(b"\xff\x00", content_encoding="binary").body == b"\xff\x00"
-    assert through("a bare string").body == "a bare string"
+    assert round_trip("tüt", content_encoding="utf-8").body == "tüt"
+    assert round_trip(b"\xff\x00", content_encoding="binary").body == b"\xff\x00"
+    assert round_trip("a bare string").body == "a bare string"
 
 
 def test_non_utf8_body_is_decoded_with_content_encoding() -> None:
-    message = through("tüt", content_encoding="latin-1", content_type="text/plain")
+    message = round_trip("tüt", content_encoding="latin-1", content_type="text/plain")
     assert message.body == "tüt".encode("latin-1")
     assert message.decode() == "tüt"
 
 
 def test_invalid_utf8_body_stays_bytes() -> None:
-    assert through(b"\xff", content_encoding="utf-8").body == b"\xff"
+    assert round_trip(b"\xff", content_encoding="utf-8").body == b"\xff"
 
 
 def test_compressed_body_is_decompressed_to_str() -> None:
     body, method = compress('{"a": 1}', "zlib")
-    message = through(
+    message = round_trip(
         body,
         {"compression": method},
         content_type="application/json",
@@ -67,11 +67,13 @@ def test_compressed_body_is_decompressed_to_str() -> None:
 
 
 def test_decompression_failure_is_recorded_on_message() -> None:
-    message = through(b"rubbish", {"compression": "application/x-gzip"}, content_encoding="utf-8")
+    message = round_trip(
+        b"rubbish", {"compression": "application/x-gzip"}, content_encoding="utf-8"
+    )
     assert len(message.errors) == 1
     with pytest.raises(Exception, match=r"zlib|decompress|incorrect"):
         message._reraise_error()
-    assert not through("fine").errors
+    assert not round_trip("fine").errors
 
 
 PLAIN = st.recursive(
@@ -92,7 +94,7 @@ def test_headers_and_properties_keep_their_types(
     for ours in ("body", "headers", *TAKEN):
         headers.pop(ours, None)
         properties.pop(ours, None)
-    message = through(b"body", headers, **properties)
+    message = round_trip(b"body", headers, **properties)
     assert message.headers == headers
     assert message.properties == {**properties, "priority": 0}
     # Celery's prefork pool sends them to its children.
@@ -128,20 +130,20 @@ def test_reply_to_queue_name_is_resolved_at_publish() -> None:
 
 
 def test_unserializable_custom_property_drops_custom_properties() -> None:
-    message = through("x", signal=object(), mine="lost too", correlation_id="c")
+    message = round_trip("x", signal=object(), mine="lost too", correlation_id="c")
     assert message.properties == {
         "content_encoding": "utf-8",
         "priority": 0,
         "correlation_id": "c",
     }
-    assert through("x", mine="kept").properties["mine"] == "kept"
+    assert round_trip("x", mine="kept").properties["mine"] == "kept"
 
 
 def test_unserializable_header_or_property_raises_type_error() -> None:
     with pytest.raises(TypeError):
-        through("x", {"header": object()})
+        round_trip("x", {"header": object()})
     with pytest.raises(TypeError):
-        through("x", correlation_id=object())
+        round_trip("x", correlation_id=object())
 
 
 def test_non_kombu_payload_is_delivered_as_raw_bytes() -> None:
@@ -157,7 +159,7 @@ def test_invalid_properties_do_not_crash_consumer(properties: dict[str, Any]) ->
     assert message.body == b"raw"
 
 
-class Ledger:
+class RecordingChannel:
     """A fake channel that records acknowledgements and rejections."""
 
     no_ack_consumers = frozenset({"silent"})
@@ -174,7 +176,7 @@ class Ledger:
 
 
 def test_message_can_be_acknowledged_only_once() -> None:
-    channel = Ledger()
+    channel = RecordingChannel()
     message = delivered(b"x", channel, {"consumer_tag": "c"})
     message.ack()
     for again in (message.ack, message.reject, message.requeue):
@@ -184,7 +186,7 @@ def test_message_can_be_acknowledged_only_once() -> None:
 
 
 def test_ack_is_not_sent_for_no_ack_consumer() -> None:
-    channel = Ledger()
+    channel = RecordingChannel()
     delivered(b"x", channel, {"consumer_tag": "silent"}).ack()
     assert channel.said == []
 
@@ -206,7 +208,7 @@ def test_encode_error_names_offending_header_or_property(
 ) -> None:
     for kind in (EncodeError, TypeError):  # Kombu's error for a body, and Python's usual error
         with pytest.raises(kind, match=name):
-            through("x", headers, **properties)
+            round_trip("x", headers, **properties)
 
 
 @pytest.mark.parametrize(
@@ -229,7 +231,7 @@ def test_encode_error_names_offending_header_or_property(
 )
 def test_header_and_property_values_are_converted_as_documented(sent: Any, comes: Any) -> None:
     """Checks the conversion table in docs/reference/celery.md."""
-    message = through("x", {"h": sent}, timestamp=sent)
+    message = round_trip("x", {"h": sent}, timestamp=sent)
     for got in (message.headers["h"], message.properties["timestamp"]):
         assert (got, type(got)) == (comes, type(comes))
 
@@ -238,10 +240,10 @@ def test_header_name_may_be_str_subclass() -> None:
     class Word(str):
         __slots__ = ()
 
-    assert through("x", {Word("own"): 1}).headers == {"own": 1}
+    assert round_trip("x", {Word("own"): 1}).headers == {"own": 1}
 
 
 @pytest.mark.parametrize("priority", ["high", 1.5, True])
 def test_non_integer_priority_is_rejected(priority: Any) -> None:
     with pytest.raises(PreconditionFailed, match="priority must be an integer"):
-        through("x", priority=priority)
+        round_trip("x", priority=priority)

@@ -8,11 +8,15 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from broker.testing.celery_worker import using
+from broker.testing.celery_worker import use_test_broker
 from kombu_transport import safe_defaults
-from kombu_transport.app.settings import SAFE
+from kombu_transport.app.settings import SAFE_SETTINGS
 
-DEFAULTS = {**SAFE, "result_extended": True, "broker_transport_options": {"confirm_publish": True}}
+DEFAULTS = {
+    **SAFE_SETTINGS,
+    "result_extended": True,
+    "broker_transport_options": {"confirm_publish": True},
+}
 EXPLICIT = {
     "task_acks_late": False,
     "task_reject_on_worker_lost": False,
@@ -77,6 +81,6 @@ def test_using_overrides_and_restores_namespaced_settings() -> None:
     app = Celery(set_as_current=False)
     source = SimpleNamespace(CELERY_BROKER_URL=real, CELERY_TASK_ALWAYS_EAGER=True)
     app.config_from_object(source, namespace="CELERY")
-    with using(app, test):
+    with use_test_broker(app, test):
         assert (app.conf.broker_url, app.conf.task_always_eager) == (test, False)
     assert (app.conf.broker_url, app.conf.task_always_eager) == (real, True)

@@ -182,7 +182,7 @@ def test_certificate_verification_cannot_be_disabled(wish: dict[str, Any], named
 def test_alternates_cannot_mix_tls_and_plaintext() -> None:
     with pytest.raises(ConfigError, match="cannot be mixed"):
         url.address_of(Connection("raftmqs://h//;raftmq://i//"))
-    assert url.joined(["raftmqs://h", "i"]).tls
+    assert url.merge_urls(["raftmqs://h", "i"]).tls
 
 
 def test_locks_results_and_caches_inherit_broker_tls() -> None:

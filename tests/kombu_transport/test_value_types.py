@@ -11,7 +11,7 @@ from django.utils.functional import lazy
 from kombu import Connection, Queue
 
 from broker.client import Client
-from broker.client.cache.calls import lock_of
+from broker.client.cache.calls import compute_lock_arguments
 from broker.protocol import decode_content
 from broker.wire.placement import cache_shard
 from kombu_transport.errors import Unsendable
@@ -127,7 +127,7 @@ def test_client_stores_accept_variants(client: Client, variant: Variant) -> None
     for serializer in ("msgpack", "json"):
         client.cache(v(name + serializer), serializer=v(serializer)).put(v("k"), [v("a"), None])
         assert client.cache(name + serializer, serializer=serializer).get("k") == ["a", None]
-    assert lock_of(v(name), v("k")) == lock_of(name, "k")
+    assert compute_lock_arguments(v(name), v("k")) == compute_lock_arguments(name, "k")
     assert cache_shard("/", v("prices"), v("k"), 1000) == cache_shard("/", "prices", "k", 1000)
     with client.lock(v(name), domain=v("shop"), ttl=v(30), note=v("note")):
         assert client.locks.show(name, domain="shop").name == name

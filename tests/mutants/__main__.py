@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.judges import GROUP, RAFT
-from tests.mutants.mutant import Mutant, Sentence, hunt
+from tests.mutants.mutant import Mutant, MutantResult, hunt
 from tests.simulation.slices import SLICES
 
 HEAD = "| mutant | judge | caught by | seeds | seconds |\n|---|---|---|---|---|"
@@ -72,7 +72,7 @@ def main() -> int:
     return 1 if survivors or missing else 0
 
 
-def _is_new(sentence: Sentence) -> bool:
+def _is_new(sentence: MutantResult) -> bool:
     return sentence.seed not in SLICES[MUTANTS[sentence.name].judge.name]
 
 
@@ -80,14 +80,14 @@ def _wanted(mutant: Mutant, names: list[str]) -> bool:
     return not names or mutant.name in names or mutant.part in names
 
 
-def _hunt(work: tuple[str, int, bool]) -> Sentence:
+def _hunt(work: tuple[str, int, bool]) -> MutantResult:
     name, seeds, with_slice = work
     mutant = MUTANTS[name]
     likely = SLICES[mutant.judge.name] if with_slice else ()
     return hunt(mutant, seeds=seeds, likely=likely)
 
 
-def _row(sentence: Sentence) -> str:
+def _row(sentence: MutantResult) -> str:
     mutant = MUTANTS[sentence.name]
     caught = sentence.checker or f"SURVIVED {sentence.text[:300]}"
     cells = (mutant.name, mutant.judge.name, caught, sentence.tried, f"{sentence.seconds:.1f}")

@@ -43,7 +43,7 @@ def cache_silent_session_is_not_waited_for(patch: pytest.MonkeyPatch) -> None:
 def cache_copies_of_what_others_write_too(patch: pytest.MonkeyPatch) -> None:
     """When writes are batched, each writer caches its own value as the current one."""
     alone = "not written.done or written.crowded"
-    edit_everywhere(patch, "_made", alone, "not written.done", reads_writes)
+    edit_everywhere(patch, "_copy_after_write", alone, "not written.done", reads_writes)
 
 
 @mutant(CACHE)
@@ -81,14 +81,14 @@ def cache_written_over_its_owner(patch: pytest.MonkeyPatch) -> None:
 @mutant(CACHE)
 def cache_session_is_forgotten_at_its_end(patch: pytest.MonkeyPatch) -> None:
     """The directory forgets an ended session's copies while its client can still read them."""
-    edit(patch, KeyDirectory, "ended", "self._behind[session] = None",
+    edit(patch, KeyDirectory, "handle_session_end", "self._behind[session] = None",
          "self._dismiss(self.sharers[session])")  # fmt: skip
 
 
 @mutant(CACHE)
 def cache_late_return_is_done(patch: pytest.MonkeyPatch) -> None:
     """A write-back is applied although the client lost ownership when its lease expired."""
-    right = "not self._rights.is_right(key, command.session, command.epoch)"
+    right = "not self._rights.is_owner(key, command.session, command.epoch)"
     edit(patch, CacheMachine, "_take_back", right, "False")
 
 
@@ -101,7 +101,7 @@ def cache_repeat_hides_its_writers_copy(patch: pytest.MonkeyPatch) -> None:
 @mutant(CACHE)
 def cache_copies_to_be_dropped_are_forgotten(patch: pytest.MonkeyPatch) -> None:
     """A session with too many copies is assumed to drop them as soon as it is asked to."""
-    edit(patch, Copies, "note", "sharer.former |= sharer.copies",
+    edit(patch, Copies, "record", "sharer.former |= sharer.copies",
          "[self._forget(sharer.session, each) for each in sharer.copies]")  # fmt: skip
 
 
@@ -123,14 +123,14 @@ def cache_flush_is_forgotten_with_its_leader(patch: pytest.MonkeyPatch) -> None:
 @mutant(CACHE)
 def cache_renewed_without_dropping_what_is_void(patch: pytest.MonkeyPatch) -> None:
     """An expired lease is renewed without dropping the copies that are no longer tracked."""
-    edit(patch, DirectoryLeases, "_live", "self._copies.carry_out(lease, told)", "pass")
+    edit(patch, DirectoryLeases, "_extend", "self._copies.apply_invalidation(lease, told)", "pass")
 
 
 @mutant(COPIES)
 def cache_lease_counts_from_its_answer(patch: pytest.MonkeyPatch) -> None:
     """A client times its lease from the renewal response instead of the request."""
-    edit(patch, DirectoryLeases, "_live", "_lasts_ms(lease, renewal.sent_ms)",
-         "_lasts_ms(lease, self._sender.lease_clock())")  # fmt: skip
+    edit(patch, DirectoryLeases, "_extend", "_deadline_after(lease, renewal.sent_ms)",
+         "_deadline_after(lease, self._sender.lease_clock())")  # fmt: skip
 
 
 @mutant(CACHE)
@@ -142,7 +142,7 @@ def cache_copies_of_an_earlier_term_are_kept(patch: pytest.MonkeyPatch) -> None:
 @mutant(COPIES)
 def cache_deposed_leader_is_believed(patch: pytest.MonkeyPatch) -> None:
     """A response from an earlier term is accepted under a lease of the current term."""
-    edit(patch, CacheReads, "_answered", "read.term != work.lease.term", "False")
+    edit(patch, CacheReads, "_on_response", "read.term != work.lease.term", "False")
 
 
 @mutant(COPIES)
@@ -151,7 +151,7 @@ def cache_answer_without_a_lease_is_believed(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         CacheReads,
-        "_answered",
+        "_on_response",
         "not work.lease.is_live(self._sender.lease_clock())",
         "False",
     )
@@ -160,19 +160,19 @@ def cache_answer_without_a_lease_is_believed(patch: pytest.MonkeyPatch) -> None:
 @mutant(CACHE)
 def cache_void_answer_is_kept(patch: pytest.MonkeyPatch) -> None:
     """A stale value is cached because its response arrived after the invalidation."""
-    edit(patch, CacheReads, "_keep", "read.as_of <= work.floor", "False")
+    edit(patch, CacheReads, "_cache_if_valid", "read.as_of <= work.floor", "False")
 
 
 @mutant(COPIES)
 def cache_answer_of_a_repeated_write_is_kept(patch: pytest.MonkeyPatch) -> None:
     """A client caches the result of a retried write, but the new leader does not track it."""
-    edit(patch, CacheWrites, "_over", "outcome.generation == work.lease.generation", "True")
+    edit(patch, CacheWrites, "_finish_write", "outcome.generation == work.lease.generation", "True")
 
 
 @mutant(CACHE)
 def cache_read_before_the_return_is_done(patch: pytest.MonkeyPatch) -> None:
     """A client that is returning a key reads the directory's older value."""
-    edit(patch, CacheReads, "_ask", "table.step(key, CopyEvent.READ) is Act.WAIT",
+    edit(patch, CacheReads, "_register_read", "table.step(key, CopyEvent.READ) is CopyAction.WAIT",
          "table.step(key, CopyEvent.READ) is None")  # fmt: skip
 
 
@@ -189,8 +189,8 @@ def cache_flush_drops_what_was_changed(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         CacheCoherence,
-        "_void",
-        "self._rights.give_back(table, key, CopyEvent.INVALIDATE)",
+        "_invalidate_key",
+        "self._ownership.return_key(table, key, CopyEvent.INVALIDATE)",
         drop,
     )
 
@@ -198,4 +198,4 @@ def cache_flush_drops_what_was_changed(patch: pytest.MonkeyPatch) -> None:
 @mutant(CACHE)
 def cache_changes_are_given_back_without_their_values(patch: pytest.MonkeyPatch) -> None:
     """An owner returns a recalled key without its changed value."""
-    edit(patch, Ownership, "give_back", "_UNCHANGED if changed is None", "_UNCHANGED if True")
+    edit(patch, Ownership, "return_key", "_UNCHANGED if changed is None", "_UNCHANGED if True")

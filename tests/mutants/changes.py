@@ -66,7 +66,7 @@ def several_voters_changed_at_once(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         membership,
-        "_simple",
+        "_apply_simple",
         "assert len(set(current.voters) ^ set(after.voters)) <= 1",
         "pass",
     )

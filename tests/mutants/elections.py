@@ -19,7 +19,7 @@ def vote_before_fsync(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Raft,
-        "_answer_vote",
+        "_handle_vote_request",
         "self.messages_after.append(reply)",
         "self.messages.append(reply)",
     )
@@ -28,7 +28,7 @@ def vote_before_fsync(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def candidacy_before_fsync(patch: pytest.MonkeyPatch) -> None:
     """A candidate requests votes before its own term and vote are on disk (sofa-jraft#1241)."""
-    edit(patch, Raft, "_stand", "self.messages_after.append", "self.messages.append")
+    edit(patch, Raft, "_start_election", "self.messages_after.append", "self.messages.append")
 
 
 @mutant(GROUP)
@@ -80,8 +80,8 @@ def removed_node_votes_for_shorter_logs(patch: pytest.MonkeyPatch) -> None:
         " and self.log.snapshot is None and not self._has_change(self.log.last)"
         f" and (request.last_term, request.last_index) >= {applied}))"
     )
-    edit(patch, Raft, "_answer_pre_vote", complete, tolerant)
-    edit(patch, Raft, "_answer_vote", complete, tolerant)
+    edit(patch, Raft, "_handle_pre_vote_request", complete, tolerant)
+    edit(patch, Raft, "_handle_vote_request", complete, tolerant)
 
 
 @mutant(GROUP)
@@ -90,9 +90,9 @@ def pre_vote_bumps_the_term(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Raft,
-        "_meet_higher_term",
-        "return not self._sticks_to_leader()",
-        "self.become_follower(message.term, NOBODY)",
+        "_handle_higher_term",
+        "return not self._in_leader_lease()",
+        "self.become_follower(message.term, NO_NODE)",
     )
 
 
@@ -102,7 +102,7 @@ def pre_vote_resets_the_timer(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Raft,
-        "_answer_pre_vote",
+        "_handle_pre_vote_request",
         "self.messages.append(reply)",
         "self.messages.append(reply); self.election_elapsed = 0",
     )
@@ -114,23 +114,23 @@ def pre_candidate_keeps_its_leader(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Raft,
-        "_begin",
-        "self.leader = NOBODY",
-        "self.leader = self.leader if role is Role.PRE_CANDIDATE else NOBODY",
+        "_reset",
+        "self.leader = NO_NODE",
+        "self.leader = self.leader if role is Role.PRE_CANDIDATE else NO_NODE",
     )
 
 
 @mutant(GROUP)
 def no_leader_stickiness(patch: pytest.MonkeyPatch) -> None:
     """A node with a live leader still votes, so one broken link makes leadership flap."""
-    patch.setattr(Raft, "_sticks_to_leader", lambda self: False)
+    patch.setattr(Raft, "_in_leader_lease", lambda self: False)
 
 
 @mutant(GROUP)
 def check_quorum_skipped(patch: pytest.MonkeyPatch) -> None:
     """A leader that cannot reach a quorum never steps down (thesis 6.2)."""
     edit(patch, Leader, "_check_quorum", "return False", "return True")
-    edit(patch, Leader, "_check_quorum", "raft.become_follower(raft.term, NOBODY)", "pass")
+    edit(patch, Leader, "_check_quorum", "raft.become_follower(raft.term, NO_NODE)", "pass")
 
 
 @mutant(GROUP)
@@ -143,7 +143,7 @@ def check_quorum_stops_only_heartbeats(patch: pytest.MonkeyPatch) -> None:
         patch,
         Leader,
         "_check_quorum",
-        "raft.become_follower(raft.term, NOBODY)",
+        "raft.become_follower(raft.term, NO_NODE)",
         "self.heartbeat_elapsed = -1000000",
     )
 
@@ -151,7 +151,7 @@ def check_quorum_stops_only_heartbeats(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def campaign_with_an_unapplied_change(patch: pytest.MonkeyPatch) -> None:
     """A node campaigns with the old membership despite a committed change (etcd#7280)."""
-    edit(patch, Raft, "_may_stand", "not self._has_change(self.log.committed)", "True")
+    edit(patch, Raft, "_can_campaign", "not self._has_change(self.log.committed)", "True")
 
 
 @mutant(GROUP)
@@ -160,8 +160,8 @@ def takes_over_a_commit_by_its_index_alone(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Raft,
-        "_hear_refusal",
-        "log.has(reply.commit_index, reply.commit_term)",
+        "_adopt_commit_from_rejection",
+        "log.match_term(reply.commit_index, reply.commit_term)",
         "reply.commit_index <= log.last",
     )
 
@@ -184,7 +184,7 @@ def stands_with_less_than_was_acknowledged(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Raft,
-        "_may_stand",
+        "_can_campaign",
         "and log.is_up_to_date(log.last, log.last_term())",
         "",
     )

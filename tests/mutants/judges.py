@@ -76,7 +76,9 @@ QUESTIONS = Judge(
 )
 """Three-engine tests that query queues while leaders fail and frames are lost."""
 
-GRACES = Judge("graces", lambda seed: _run_tests("tests/broker/sessions/test_crowds.py"), seeds=1)
+GRACES = Judge(
+    "graces", lambda seed: _run_tests("tests/broker/sessions/test_reconnect_storms.py"), seeds=1
+)
 """Three-engine tests of reconnect storms and of clients that return as the grace period ends."""
 
 TASK_ENDS = Judge(
@@ -86,7 +88,9 @@ TASK_ENDS = Judge(
 )
 """Tests that run an in-process Celery worker against a real node."""
 
-UNENDED = Judge("unended", lambda seed: _run_tests("tests/broker/queues/test_unended.py"), seeds=1)
+UNENDED = Judge(
+    "unended", lambda seed: _run_tests("tests/broker/queues/test_pending_finalizations.py"), seeds=1
+)
 """Three-engine tests of the finalization of purged, merged and other removed tasks."""
 
 COUNTS = Judge("counts", lambda seed: _run_tests("tests/broker/tasks/test_machine.py"), seeds=1)

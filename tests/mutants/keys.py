@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from broker.client.queues.consuming import Consuming
+from broker.client.queues.consuming import ConsumerManager
 from broker.queues import state
-from broker.queues.keys import checkpoint, turns
+from broker.queues.keys import checkpoint, scheduler
 from broker.queues.keys.commands import KeyCommands
 from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.routes import KeyPlans
-from broker.queues.keys.starts import Starts
-from broker.queues.keys.turns import Turns
+from broker.queues.keys.rate_slots import RateSlots
+from broker.queues.keys.routes import KeyPlanner
+from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.queue import Queue
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import KEY_TESTS, KEYS
@@ -21,27 +21,38 @@ from tests.mutants.mutant import mutant
 @mutant(KEYS)
 def rate_counts_deliveries(patch: pytest.MonkeyPatch) -> None:
     """A start is counted at delivery, so a delayed task shares a window with later ones."""
-    edit(patch, Turns, "run", "self.place(key, now)", "self.start(id, now); self.place(key, now)")
+    edit(
+        patch,
+        FairScheduler,
+        "record_delivery",
+        "self.reindex(key, now)",
+        "self.start(id, now); self.reindex(key, now)",
+    )
 
 
 @mutant(KEYS)
 def rate_begins_anew_with_each_window(patch: pytest.MonkeyPatch) -> None:
     """Rate windows are fixed instead of sliding, allowing twice the rate at a boundary."""
     end = "self.times[-left] + rate.window_ms"
-    edit(patch, Starts, "free_at", end, f"({end}) // rate.window_ms * rate.window_ms")
+    edit(patch, RateSlots, "free_at", end, f"({end}) // rate.window_ms * rate.window_ms")
 
 
 @mutant(KEYS)
 def rate_forgets_what_is_on_its_way(patch: pytest.MonkeyPatch) -> None:
     """Prefetched tasks do not count against the rate limit."""
-    edit(patch, Starts, "free_at", "rate.starts - self.open", "rate.starts")
+    edit(patch, RateSlots, "free_at", "rate.starts - self.open", "rate.starts")
 
 
 @mutant(KEYS)
 def starts_are_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """A restarted node forgets recent starts and, as leader, allows a full window again."""
     edit_everywhere(
-        patch, "turns_from", "numbers_from(times)", "numbers_from(b'')", checkpoint, state
+        patch,
+        "restore_scheduler",
+        "unpack_numbers(times)",
+        "unpack_numbers(b'')",
+        checkpoint,
+        state,
     )
 
 
@@ -55,19 +66,19 @@ def begun_task_does_not_count_as_running(patch: pytest.MonkeyPatch) -> None:
 @mutant(KEYS)
 def one_more_runs_than_allowed(patch: pytest.MonkeyPatch) -> None:
     """A key's concurrency limit is off by one."""
-    edit(patch, Turns, "_key_free_at", "key.running >= most", "key.running > most")
+    edit(patch, FairScheduler, "_key_free_at", "key.running >= most", "key.running > most")
 
 
 @mutant(KEYS)
 def lost_worker_keeps_its_places(patch: pytest.MonkeyPatch) -> None:
     """The tasks of a killed worker count as running forever."""
-    patch.setattr(KeyedQueue, "take_back", Queue.take_back)
+    patch.setattr(KeyedQueue, "reclaim_messages", Queue.reclaim_messages)
 
 
 @mutant(KEYS)
 def oldest_key_is_always_next(patch: pytest.MonkeyPatch) -> None:
     """Among keys with equal numbers of running tasks, the oldest key always wins."""
-    edit(patch, turns, "_rank", "key.turn", "key.number")
+    edit(patch, scheduler, "_rank", "key.turn", "key.number")
 
 
 @mutant(KEYS)
@@ -85,25 +96,25 @@ def nobody_wakes_a_queue_at_its_rate(patch: pytest.MonkeyPatch) -> None:
 @mutant(KEYS)
 def hold_of_a_begun_task_is_not_told(patch: pytest.MonkeyPatch) -> None:
     """An early-acknowledged task that puts its key on hold stays with its worker forever."""
-    edit(patch, Consuming, "hold", "not has_begun", "True")
+    edit(patch, ConsumerManager, "hold", "not has_begun", "True")
 
 
 @mutant(KEY_TESTS)
 def weight_is_ignored(patch: pytest.MonkeyPatch) -> None:
     """All keys get an equal share of the workers regardless of their weights."""
-    edit(patch, turns, "_rank", "key.settings.weight", "1")
+    edit(patch, scheduler, "_rank", "key.settings.weight", "1")
 
 
 @mutant(KEY_TESTS)
 def flood_is_next_again_after_its_task(patch: pytest.MonkeyPatch) -> None:
     """A key that arrives while a task is running waits for another task of the busy key."""
-    edit(patch, Turns, "end", "running.key.turn = self._next_turn()", "pass")
+    edit(patch, FairScheduler, "end", "running.key.turn = self._next_turn()", "pass")
 
 
 @mutant(KEY_TESTS)
 def released_message_loses_its_turn(patch: pytest.MonkeyPatch) -> None:
     """A released message loses its place, which can starve a key on a two-queue worker."""
-    edit(patch, Turns, "undo", "min(key.turn, running.turn)", "key.turn")
+    edit(patch, FairScheduler, "revert_delivery", "min(key.turn, running.turn)", "key.turn")
 
 
 @mutant(KEY_TESTS)
@@ -128,4 +139,4 @@ def flood_pushes_out_the_others(patch: pytest.MonkeyPatch) -> None:
 @mutant(KEY_TESTS)
 def key_is_logged_beside_an_old_node(patch: pytest.MonkeyPatch) -> None:
     """New replicas use fair scheduling while replicas of an older release deliver in order."""
-    edit(patch, KeyPlans, "logged_options", "self._too_early()", "False")
+    edit(patch, KeyPlanner, "logged_options", "self._unsupported_reason()", "False")

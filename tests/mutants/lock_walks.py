@@ -11,7 +11,7 @@ from broker.locks.grants import LockGrants
 from broker.locks.lock import LockEntry
 from broker.locks.machine import LockMachine
 from broker.locks.registry import LockRegistry
-from broker.locks.timers import LockTimes
+from broker.locks.timers import LockTimers
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import LOCK_WALKS
 from tests.mutants.mutant import mutant
@@ -38,7 +38,7 @@ def lock_token_reused_after_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
 @mutant(LOCK_WALKS)
 def lock_circle_through_a_place_in_the_queue_missed(patch: pytest.MonkeyPatch) -> None:
     """Deadlock detection considers only holders and misses cycles through the wait queue."""
-    all_of_them = "[self._end(each, todo) for each in queue if each.hold is None]"
+    all_of_them = "[self._mark_finishable(each, todo) for each in queue if each.hold is None]"
     edit(patch, CycleSearch, "_advance", "wait.mode is Mode.EXCLUSIVE", all_of_them)
 
 
@@ -69,7 +69,13 @@ def lock_permits_wait_for_any(patch: pytest.MonkeyPatch) -> None:
 @mutant(LOCK_WALKS)
 def lock_owner_with_several_waits_needs_one(patch: pytest.MonkeyPatch) -> None:
     """Deadlock detection treats an owner as unblocked once any one of its waits can end."""
-    edit(patch, CycleSearch, "_end", "not self._owners[owner]", "owner not in self.cleared")
+    edit(
+        patch,
+        CycleSearch,
+        "_mark_finishable",
+        "not self._owners[owner]",
+        "owner not in self.cleared",
+    )
 
 
 @mutant(LOCK_WALKS)
@@ -158,7 +164,7 @@ def lock_one_reader_let_in(patch: pytest.MonkeyPatch) -> None:
 @mutant(LOCK_WALKS)
 def lock_victim_told_another_circle(patch: pytest.MonkeyPatch) -> None:
     """A deadlock report shows each owner with the token of the owner it waits for."""
-    edit(patch, CycleSearch, "_back", "links[at - 1].token", "link.token")
+    edit(patch, CycleSearch, "_trace_back", "links[at - 1].token", "link.token")
 
 
 @mutant(LOCK_WALKS)
@@ -170,7 +176,7 @@ def lock_early_cancellation_forgotten(patch: pytest.MonkeyPatch) -> None:
 @mutant(LOCK_WALKS)
 def lock_wait_ends_late(patch: pytest.MonkeyPatch) -> None:
     """A wait times out after its deadline instead of exactly at it."""
-    edit(patch, LockTimes, "watch", "(wait.deadline_ms, wait.lease.session, wait.request, wait)",
+    edit(patch, LockTimers, "watch", "(wait.deadline_ms, wait.lease.session, wait.request, wait)",
          "(wait.deadline_ms + 1, wait.lease.session, wait.request, wait)")  # fmt: skip
 
 

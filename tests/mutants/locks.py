@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.client.locks.leases import Leases
-from broker.client.locks.request_checks import RequestChecks
+from broker.client.locks.request_poller import RequestPoller
 from broker.client.locks.requests import LockRequests
 from broker.locks import checkpoint, requests
 from broker.locks import machine as locks
@@ -47,14 +47,14 @@ def lock_tokens_by_the_clock_alone(patch: pytest.MonkeyPatch) -> None:
 @mutant(LOCKS)
 def lock_upgraded_with_the_readers_token(patch: pytest.MonkeyPatch) -> None:
     """An upgrade keeps its token, which may be lower than those of intervening readers."""
-    edit(patch, LockGrants, "strengthen", "hold.token = self._token()", "self._token()")
+    edit(patch, LockGrants, "upgrade", "hold.token = self._token()", "self._token()")
 
 
 @mutant(LOCKS)
 def lock_upgraded_beside_a_reader(patch: pytest.MonkeyPatch) -> None:
     """An upgrade does not wait for the other readers."""
     edit(patch, LockGrants, "is_free", "lock.held == 1", "lock.held >= 1")
-    edit_everywhere(patch, "_way_up", "lock.held == 1", "lock.held >= 1", requests)
+    edit_everywhere(patch, "_upgrade_event", "lock.held == 1", "lock.held >= 1", requests)
 
 
 @mutant(LOCKS)
@@ -115,16 +115,16 @@ def lock_eldest_is_the_victim(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         LockGrants,
-        "_cut",
-        "self._sacrifice(circle",
-        "self._sacrifice(circle[1:] + circle[:1]",
+        "_resolve_deadlocks",
+        "self._abort_victim(circle",
+        "self._abort_victim(circle[1:] + circle[:1]",
     )
 
 
 @mutant(LOCKS)
 def lock_two_upgrades_wait_for_one_another(patch: pytest.MonkeyPatch) -> None:
     """A second upgrading reader takes the first one's place in the queue."""
-    edit_everywhere(patch, "_way_up", "lock.upgrading is not None", "False", requests)
+    edit_everywhere(patch, "_upgrade_event", "lock.upgrading is not None", "False", requests)
 
 
 @mutant(LOCKS)
@@ -136,7 +136,7 @@ def lock_delay_forgotten_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
 @mutant(LOCKS)
 def lock_waits_in_another_order_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """A snapshot orders a lock's waiters by owner instead of by arrival."""
-    edit(patch, checkpoint, "_run", "lock.waits()",
+    edit(patch, checkpoint, "_flatten", "lock.waits()",
          "[wait for _, wait in sorted((lock.queue or {}).items())]")  # fmt: skip
 
 
@@ -152,20 +152,20 @@ def lock_end_of_a_request_forgotten(patch: pytest.MonkeyPatch) -> None:
 @mutant(LOCKS)
 def lock_lease_counts_from_its_answer(patch: pytest.MonkeyPatch) -> None:
     """A client times its lease from the renewal response (a mistake of Redlock and others)."""
-    edit(patch, Leases, "_renewed", "lease.renewed(sent_ms)",
-         "lease.renewed(self._sender.lease_clock())")  # fmt: skip
+    edit(patch, Leases, "_extend", "lease.extend(sent_ms)",
+         "lease.extend(self._sender.lease_clock())")  # fmt: skip
 
 
 @mutant(LOCKS)
 def lock_late_grant_is_believed(patch: pytest.MonkeyPatch) -> None:
     """A client accepts a grant that arrived after its lease expired."""
-    edit(patch, LockRequests, "_granted", "hold.lease.is_live(self.now_ms())", "True")
+    edit(patch, LockRequests, "_on_granted", "hold.lease.is_live(self.now_ms())", "True")
 
 
 @mutant(LOCKS)
 def lock_news_that_was_lost_is_not_asked_for(patch: pytest.MonkeyPatch) -> None:
     """A client waits forever for a grant notification that was lost with its connection."""
-    patch.setattr(RequestChecks, "beat", lambda self: None)
+    patch.setattr(RequestPoller, "send_due_polls", lambda self: None)
 
 
 @mutant(LOCKS)
@@ -177,4 +177,4 @@ def lock_given_up_and_left_in_the_queue(patch: pytest.MonkeyPatch) -> None:
 @mutant(LOCKS)
 def lock_granted_to_who_has_gone(patch: pytest.MonkeyPatch) -> None:
     """A grant that races with a cancellation is never released."""
-    patch.setattr(LockRequests, "_give_back", lambda self, request: None)
+    patch.setattr(LockRequests, "_roll_back_grant", lambda self, request: None)

@@ -14,7 +14,7 @@ from broker.queues.queue import Queue
 from broker.queues.ready_ids import ReadyIds
 from broker.shard import machine, sessions
 from broker.shard.machine import ShardMachine
-from broker.shard.sessions import DoneOperations
+from broker.shard.sessions import AppliedOperations
 from tests.mutants.edit import edit
 from tests.mutants.judges import CLUSTER, GRACES, MACHINES
 from tests.mutants.mutant import mutant
@@ -23,7 +23,7 @@ from tests.mutants.mutant import mutant
 @mutant(CLUSTER)
 def nothing_remembered(patch: pytest.MonkeyPatch) -> None:
     """A retried operation is applied again, which duplicates a published message."""
-    patch.setattr(DoneOperations, "remember", lambda self, seq, answer: None)
+    patch.setattr(AppliedOperations, "remember", lambda self, seq, answer: None)
 
 
 @mutant(CLUSTER)
@@ -43,7 +43,7 @@ def remembered_operations_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> No
 @mutant(CLUSTER)
 def checkouts_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """After a restart or snapshot, in-flight messages belong to no consumer."""
-    forgetful = checkpoint.queue_from
+    forgetful = checkpoint.restore_queue
 
     def queue_from(
         saved: checkpoint.QueueState, *of_the_machine: Any
@@ -54,7 +54,7 @@ def checkouts_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
             holder.held.clear()
         return found, former_consumers
 
-    patch.setattr(state, "queue_from", queue_from)
+    patch.setattr(state, "restore_queue", queue_from)
 
 
 @mutant(CLUSTER)
@@ -107,8 +107,8 @@ def messages_of_an_ended_session_lost(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Queue,
-        "take_back",
-        "self._put_back(id, packed, Outcome.RELEASE if unended else Outcome.REQUEUE)",
+        "reclaim_messages",
+        "self._requeue_or_dead_letter(id, packed, Outcome.RELEASE if unended else Outcome.REQUEUE)",
         "pass",
     )
 
@@ -116,7 +116,7 @@ def messages_of_an_ended_session_lost(patch: pytest.MonkeyPatch) -> None:
 @mutant(CLUSTER)
 def ended_session_keeps_what_it_held(patch: pytest.MonkeyPatch) -> None:
     """A dead consumer's messages stay in flight forever."""
-    returned = "self._state.queues[holder.queue].take_back(holder)"
+    returned = "self._state.queues[holder.queue].reclaim_messages(holder)"
     edit(patch, QueueMachine, "end_session", returned, "pass")
 
 
@@ -153,13 +153,13 @@ def held_messages_not_sent_again(patch: pytest.MonkeyPatch) -> None:
 @mutant(MACHINES)
 def expiries_of_checked_out_messages_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """After a restart, an in-flight message no longer expires when it is requeued."""
-    patch.setattr(checkpoint, "attributes_from", _without_expiries)
+    patch.setattr(checkpoint, "restore_attributes", _without_expiries)
 
 
 def _without_expiries(
     state: message_attributes.AttributesState | None,
 ) -> message_attributes.Attributes | None:
-    found = message_attributes.attributes_from(state)
+    found = message_attributes.restore_attributes(state)
     if found is not None:
         found.out.clear()
     return found
@@ -180,4 +180,4 @@ def scheduled_message_at_the_end(patch: pytest.MonkeyPatch) -> None:
 @mutant(MACHINES)
 def duplicate_of_itself(patch: pytest.MonkeyPatch) -> None:
     """A dead letter that returns within its deduplication window is dropped as a duplicate."""
-    edit(patch, QueueMachine, "_enqueue_specially", "if command.session >= 0:\n", "if True:\n")
+    edit(patch, QueueMachine, "_enqueue_slow_path", "if command.session >= 0:\n", "if True:\n")

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.mutants.edit import Break
-from tests.simulation.violation import Violation, noticed
+from tests.simulation.violation import Violation, violation_from
 
 RUN_S = 300
 """Timeout of one run. Simulations take a few seconds at most, and some tests take a minute."""
@@ -45,7 +45,7 @@ class Mutant:
     seeds: int
 
 
-class Sentence(NamedTuple):
+class MutantResult(NamedTuple):
     """Result of testing a mutant. `checker` is empty if the mutant survived."""
 
     name: str
@@ -78,7 +78,7 @@ def mutant(judge: Judge, *, seeds: int = 0, first: int = 1) -> Callable[[Break],
 
 def hunt(
     mutant: Mutant, *, seeds: int = 0, innocent_too: bool = True, likely: Sequence[int] = ()
-) -> Sentence:
+) -> MutantResult:
     """Run seeds until the mutant is detected or the seeds are exhausted.
 
     With `innocent_too`, a failing seed counts only if it passes without the mutant. The seeds in
@@ -87,20 +87,22 @@ def hunt(
     start, seeds = time.perf_counter(), min(seeds or mutant.seeds, mutant.seeds)
     others = [seed for seed in range(mutant.first, mutant.first + seeds) if seed not in likely]
     for tried, seed in enumerate([*likely, *others], 1):
-        found = _objection(mutant, seed)
+        found = _find_violation(mutant, seed)
         if found is None:
             continue
         seconds = time.perf_counter() - start
         harmless = dataclasses.replace(mutant, apply=lambda patch: None)
-        innocent = _objection(harmless, seed) if innocent_too else None
+        innocent = _find_violation(harmless, seed) if innocent_too else None
         if innocent is not None:  # this seed found a real bug in the product
             print(f"{mutant.judge.name} {seed} also fails without a mutant: {innocent}"[:500])
             continue
-        return Sentence(mutant.name, found.checker, found.text, seed, tried, seconds)
-    return Sentence(mutant.name, "", "", 0, len(likely) + len(others), time.perf_counter() - start)
+        return MutantResult(mutant.name, found.checker, found.text, seed, tried, seconds)
+    return MutantResult(
+        mutant.name, "", "", 0, len(likely) + len(others), time.perf_counter() - start
+    )
 
 
-def _objection(mutant: Mutant, seed: int) -> Violation | None:
+def _find_violation(mutant: Mutant, seed: int) -> Violation | None:
     with pytest.MonkeyPatch.context() as patch:
         mutant.apply(patch)
         try:
@@ -109,7 +111,7 @@ def _objection(mutant: Mutant, seed: int) -> Violation | None:
         except Violation as violation:
             return violation
         except Exception as error:  # noqa: BLE001  whatever it breaks, it shows
-            return noticed(error)
+            return violation_from(error)
     return None
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues.message_routes import MessagePlans
+from broker.queues.message_routes import MessagePlanner
 from broker.queues.views import QueueViews, _PageBuilder
-from broker.sessions.queries import Questions
+from broker.sessions.queries import QueryDispatcher
 from tests.mutants.edit import edit
 from tests.mutants.judges import QUESTIONS
 from tests.mutants.mutant import mutant
@@ -16,25 +16,31 @@ from tests.mutants.mutant import mutant
 def question_served_without_a_round(patch: pytest.MonkeyPatch) -> None:
     """A leader answers a query without confirming that it is still the leader."""
     waiting = "self._waiting.setdefault(question.shard, []).append(question)"
-    edit(patch, Questions, "_take", waiting, "self._due.append(question)")
+    edit(patch, QueryDispatcher, "_accept", waiting, "self._due.append(question)")
 
 
 @mutant(QUESTIONS)
 def question_served_before_it_is_applied(patch: pytest.MonkeyPatch) -> None:
     """A confirmed read is answered before its read index has been applied."""
-    edit(patch, Questions, "_release", "index > shard.applied", "False")
+    edit(patch, QueryDispatcher, "_release", "index > shard.applied", "False")
 
 
 @mutant(QUESTIONS)
 def question_asked_once(patch: pytest.MonkeyPatch) -> None:
     """A lost query or response is not retried unless the leader changes."""
-    edit(patch, Questions, "_look_after", "silent or", "")
+    edit(patch, QueryDispatcher, "_resend_if_due", "silent or", "")
 
 
 @mutant(QUESTIONS)
 def question_left_with_a_deposed_leader(patch: pytest.MonkeyPatch) -> None:
     """A query is sent to a new leader only after a timeout."""
-    edit(patch, Questions, "_look_after", "or self._node_of(asked.query) != asked.asked_of", "")
+    edit(
+        patch,
+        QueryDispatcher,
+        "_resend_if_due",
+        "or self._node_of(asked.query) != asked.target",
+        "",
+    )
 
 
 @mutant(QUESTIONS)
@@ -58,4 +64,4 @@ def page_reads_without_a_bound(patch: pytest.MonkeyPatch) -> None:
 @mutant(QUESTIONS)
 def task_found_across_virtual_hosts(patch: pytest.MonkeyPatch) -> None:
     """Any client that knows a task's ID can find the task in another virtual host."""
-    edit(patch, MessagePlans, "find", "and record.vhost == caller.vhost", "")
+    edit(patch, MessagePlanner, "find", "and record.vhost == caller.vhost", "")

@@ -21,7 +21,7 @@ def read_context_reused(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def read_context_repeats_after_a_restart(patch: pytest.MonkeyPatch) -> None:
     """A follower reuses its read contexts after a restart (etcd#20418)."""
-    edit(patch, Raft, "__init__", "self._chance.randrange(1 << 48) << 14", "0")
+    edit(patch, Raft, "__init__", "self._random.randrange(1 << 48) << 14", "0")
 
 
 @mutant(GROUP)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftlog import quorum
-from raftlog.leader import Leader, Uncommitted
+from raftlog.leader import Leader, UncommittedSize
 from raftlog.log import Log
 from raftlog.node import RawNode
 from raftlog.progress import Inflights, Progress
@@ -64,7 +64,7 @@ def own_acknowledgement_before_fsync(patch: pytest.MonkeyPatch) -> None:
         Leader,
         "append",
         "self.send_wanted = True",
-        "self.send_wanted = True; self.durable(index)",
+        "self.send_wanted = True; self.on_durable(index)",
     )
 
 
@@ -77,13 +77,19 @@ def majority_counted_one_too_small(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def old_append_truncates(patch: pytest.MonkeyPatch) -> None:
     """A delayed append truncates later entries that have already been acknowledged."""
-    edit(patch, Log, "_news", "return ()", "return entries")
+    edit(patch, Log, "_new_entries", "return ()", "return entries")
 
 
 @mutant(GROUP)
 def append_without_log_check(patch: pytest.MonkeyPatch) -> None:
     """A follower accepts entries although its preceding log differs from the leader's."""
-    edit(patch, Log, "follow", "not self.has(prev_index, prev_term)", "prev_index > self.last")
+    edit(
+        patch,
+        Log,
+        "maybe_append",
+        "not self.match_term(prev_index, prev_term)",
+        "prev_index > self.last",
+    )
 
 
 @mutant(STEPS)
@@ -92,7 +98,9 @@ def follower_commits_without_log_check(patch: pytest.MonkeyPatch) -> None:
 
     RaftMQ's leaders find the exact point where logs diverge, so they never trigger this bug.
     """
-    edit(patch, Raft, "_follow", "min(request.commit, last)", "min(request.commit, log.last)")
+    edit(
+        patch, Raft, "_handle_append", "min(request.commit, last)", "min(request.commit, log.last)"
+    )
 
 
 @mutant(GROUP)
@@ -126,7 +134,7 @@ def nothing_leaves_when_the_window_is_full(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def uncommitted_bytes_leak(patch: pytest.MonkeyPatch) -> None:
     """Committed bytes still count toward the backpressure limit (cockroach#31618)."""
-    patch.setattr(Uncommitted, "release", lambda self, index: None)
+    patch.setattr(UncommittedSize, "release", lambda self, index: None)
 
 
 @mutant(GROUP)
@@ -135,7 +143,7 @@ def refusals_are_not_heeded_while_replicating(patch: pytest.MonkeyPatch) -> None
     edit(
         patch,
         Progress,
-        "rejected",
+        "record_rejection",
         "self.state is ProgressState.SNAPSHOT or index <= self.match",
         "self.state is not ProgressState.PROBE or index <= self.match",
     )
@@ -150,4 +158,4 @@ def transfer_takes_proposals(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def transfer_never_given_up(patch: pytest.MonkeyPatch) -> None:
     """A leadership transfer to a dead node never times out, so all proposals are rejected."""
-    edit(patch, Leader, "tick", "self.transferee = NOBODY", "pass")
+    edit(patch, Leader, "tick", "self.transferee = NO_NODE", "pass")

@@ -14,8 +14,8 @@ from broker.queues.transfers import TransferSender
 from broker.queues.waiting import WaitingMessages
 from broker.results.machine import ResultMachine
 from broker.results.watchers import Watchers
-from broker.sessions.queries import Questions
-from broker.shard.sessions import DoneOperations
+from broker.sessions.queries import QueryDispatcher
+from broker.shard.sessions import AppliedOperations
 from broker.wire.commands import Wake, encode
 from tests.mutants.edit import edit
 from tests.mutants.judges import MACHINES, RULES
@@ -26,15 +26,15 @@ from tests.mutants.mutant import mutant
 def transfer_sent_again_under_a_new_number(patch: pytest.MonkeyPatch) -> None:
     """Each leader numbers transfers differently, so a failover duplicates them."""
     own = "transfer.number + 1000 * shard.raft.term"
-    edit(patch, TransferSender, "_routed", "transfer.number", own)
+    edit(patch, TransferSender, "_route", "transfer.number", own)
 
 
 @mutant(RULES)
 def transfer_not_remembered(patch: pytest.MonkeyPatch) -> None:
     """A shard does not deduplicate incoming transfers, so a retry duplicates the message."""
     told = "if self.id > 0: self.done[seq] = answer; self.order.append(seq)"
-    edit(patch, DoneOperations, "remember", "self.done[seq] = answer", "pass")
-    edit(patch, DoneOperations, "remember", "self.order.append(seq)", told)
+    edit(patch, AppliedOperations, "remember", "self.done[seq] = answer", "pass")
+    edit(patch, AppliedOperations, "remember", "self.order.append(seq)", told)
 
 
 @mutant(RULES)
@@ -61,7 +61,13 @@ def transfer_over_when_it_was_sent(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def unroutable_letters_are_dropped(patch: pytest.MonkeyPatch) -> None:
     """An unroutable dead letter is dropped instead of parked."""
-    edit(patch, Queue, "take_in", "self.park(id, priority, count, transfer.reason)", "pass")
+    edit(
+        patch,
+        Queue,
+        "restore_unroutable",
+        "self.park(id, priority, count, transfer.reason)",
+        "pass",
+    )
 
 
 @mutant(RULES)
@@ -70,7 +76,7 @@ def expired_at_the_head_alone(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Queue,
-        "pass_time",
+        "process_due",
         "for id in attributes.expiries.pop_due(now, min(limit - done, self._removals_left())):",
         "for id in [i for i in attributes.expiries.pop_due(now, limit)"
         " if not any(ids and i in ids and i != ids.first for ids in self.by_priority)]:",
@@ -83,7 +89,7 @@ def ready_a_little_early(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Queue,
-        "pass_time",
+        "process_due",
         "attributes.pop_due(now, limit)",
         "attributes.pop_due(now + 100, limit)",
     )
@@ -106,7 +112,7 @@ def all_that_waits_is_woken_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def revoked_and_requeued(patch: pytest.MonkeyPatch) -> None:
     """A task that was revoked while in flight is redelivered."""
-    edit(patch, Queue, "_put_back", "id in self.attributes.revoked", "False")
+    edit(patch, Queue, "_requeue_or_dead_letter", "id in self.attributes.revoked", "False")
 
 
 @mutant(RULES)
@@ -115,11 +121,11 @@ def duplicates_forgotten_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         message_attributes,
-        "attributes_from",
-        "due_times_from(state.seen)",
-        "due_times_from(b'')",
+        "restore_attributes",
+        "restore_due_times(state.seen)",
+        "restore_due_times(b'')",
     )
-    patch.setattr(checkpoint, "attributes_from", message_attributes.attributes_from)
+    patch.setattr(checkpoint, "restore_attributes", message_attributes.restore_attributes)
 
 
 @mutant(RULES)
@@ -128,7 +134,7 @@ def refused_one_too_late(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Queue,
-        "refusal",
+        "overflow_error",
         "(ready := self.ready) >= settings.length_max",
         "(ready := self.ready) > settings.length_max",
     )
@@ -138,9 +144,9 @@ def refused_one_too_late(patch: pytest.MonkeyPatch) -> None:
 def second_active_consumer(patch: pytest.MonkeyPatch) -> None:
     """A new consumer takes over a single-active-consumer queue from the active one."""
     vacant = "rotation.active is None"
-    left = f"({vacant} or rotation.dismiss(rotation.active) is None)"
+    left = f"({vacant} or rotation.remove_consumer(rotation.active) is None)"
     edit(patch, Queue, "add", vacant, left)
-    edit(patch, Rotation, "appoint", "consumer.priority > active.priority", "True")
+    edit(patch, Rotation, "choose_active_consumer", "consumer.priority > active.priority", "True")
 
 
 @mutant(MACHINES)
@@ -176,20 +182,20 @@ def claim_for_everybody(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def watch_forgotten_at_a_new_leader(patch: pytest.MonkeyPatch) -> None:
     """A client does not re-register its watches when a shard's leader changes."""
-    patch.setattr(Watches, "resynced", lambda self, shard, term: None)
+    patch.setattr(Watches, "on_resync", lambda self, shard, term: None)
 
 
 @mutant(RULES)
 def interests_of_ended_sessions_left(patch: pytest.MonkeyPatch) -> None:
     """The watches of an ended session are never removed."""
-    patch.setattr(Watchers, "gone", lambda self, session: None)
-    patch.setattr(Watchers, "look_again", lambda self: None)
+    patch.setattr(Watchers, "drop_session", lambda self, session: None)
+    patch.setattr(Watchers, "drop_ended_sessions", lambda self: None)
 
 
 @mutant(RULES, seeds=100)
 def result_read_without_a_round(patch: pytest.MonkeyPatch) -> None:
     """A leader answers a result query without confirming that it is still the leader."""
-    edit(patch, Questions, "_take", "question.shard == MEMORY_SHARD", "True")
+    edit(patch, QueryDispatcher, "_accept", "question.shard == MEMORY_SHARD", "True")
 
 
 @mutant(RULES)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from broker.client.queues.consuming import Consuming
+from broker.client.queues.consuming import ConsumerManager
 from broker.metadata import sessions
-from broker.server.turns import Turns
-from broker.sessions.answers import ShardAnswers
-from broker.sessions.effects import Effects
+from broker.server.iteration import IterationRunner
+from broker.sessions.effects import EffectExecutor
 from broker.sessions.operations import Operations
+from broker.sessions.responses import ShardResponses
 from broker.shard.shard import Shard
 from raftlog.messages import encode_message
 from raftlog.ready import Role
@@ -22,17 +22,17 @@ from tests.mutants.mutant import mutant
 @mutant(CLUSTER)
 def promises_before_the_write(patch: pytest.MonkeyPatch) -> None:
     """A node sends its votes and acknowledgements before writing them to disk."""
-    begin = Turns.begin
+    begin = IterationRunner.begin
 
-    def hasty(self: Turns, unix_ms: int) -> list[GroupWrite]:
+    def hasty(self: IterationRunner, unix_ms: int) -> list[GroupWrite]:
         writes = begin(self, unix_ms)
         for shard, ready in self._readies:
             for message in ready.messages_after:
-                self._post(shard.number, message.target, encode_message(message))
+                self._queue_message(shard.number, message.target, encode_message(message))
             ready.messages_after.clear()
         return writes
 
-    patch.setattr(Turns, "begin", hasty)
+    patch.setattr(IterationRunner, "begin", hasty)
 
 
 @mutant(CLUSTER)
@@ -45,7 +45,7 @@ def confirm_before_commit(patch: pytest.MonkeyPatch) -> None:
 @mutant(CLUSTER)
 def effects_of_followers(patch: pytest.MonkeyPatch) -> None:
     """Followers also execute effects, so each message is delivered once per node."""
-    edit(patch, Turns, "_apply", "applied.in_service", "applied.effects")
+    edit(patch, IterationRunner, "_apply", "applied.in_service", "applied.effects")
 
 
 @mutant(CLUSTER)
@@ -58,15 +58,15 @@ def effects_of_earlier_leaders(patch: pytest.MonkeyPatch) -> None:
 @mutant(CLUSTER)
 def deliveries_before_those_that_were_lost(patch: pytest.MonkeyPatch) -> None:
     """After a failover or reconnection, new deliveries overtake those lost in transit."""
-    edit(patch, Consuming, "_delivered", "if view.gap:", "if False:")
+    edit(patch, ConsumerManager, "_on_delivery", "if view.gap:", "if False:")
 
 
 @mutant(FANOUT)
 def answers_to_what_was_asked_elsewhere(patch: pytest.MonkeyPatch) -> None:
     """One shard's response to a publish through the previous node counts for all shards."""
-    edit(patch, Operations, "answered", "seq > local.asked", "False")
-    edit(patch, Effects, "_confirm", "seq <= local.asked", "True")
-    edit(patch, ShardAnswers, "_done", "max(seqs) > local.asked", "False")
+    edit(patch, Operations, "on_response", "seq > local.highest_seq", "False")
+    edit(patch, EffectExecutor, "_confirm", "seq <= local.highest_seq", "True")
+    edit(patch, ShardResponses, "_confirm_session", "max(seqs) > local.highest_seq", "False")
 
 
 @mutant(FANOUT)

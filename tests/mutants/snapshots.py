@@ -48,8 +48,8 @@ def snapshot_over_a_longer_log(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Raft,
-        "lacks",
-        "snapshot.index > log.committed and not log.has(snapshot.index, snapshot.term)",
+        "needs_snapshot",
+        "snapshot.index > log.committed and not log.match_term(snapshot.index, snapshot.term)",
         "True",
     )
     edit(patch, Log, "restore", "assert snapshot.index >= self.committed", "pass")
@@ -58,7 +58,7 @@ def snapshot_over_a_longer_log(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def snapshot_cuts_off_what_agrees_with_it(patch: pytest.MonkeyPatch) -> None:
     """A snapshot that matches the log discards the acknowledged entries after it."""
-    edit(patch, Raft, "lacks", "not log.has(snapshot.index, snapshot.term)", "True")
+    edit(patch, Raft, "needs_snapshot", "not log.match_term(snapshot.index, snapshot.term)", "True")
 
 
 @mutant(GROUP)
@@ -67,7 +67,7 @@ def snapshot_acknowledged_before_fsync(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         Raft,
-        "_restore",
+        "_handle_snapshot",
         "self._acknowledge(request.sender, log.committed)",
         "self.messages.append(AppendReply(self.id, request.sender, self.term, log.committed))",
     )
@@ -76,7 +76,7 @@ def snapshot_acknowledged_before_fsync(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def stuck_in_snapshot(patch: pytest.MonkeyPatch) -> None:
     """A member receives nothing more if its snapshot is lost without a report (raft#124)."""
-    patch.setattr(Leader, "_time_snapshots", lambda self: None)
+    patch.setattr(Leader, "_check_snapshot_timeouts", lambda self: None)
 
 
 @mutant(GROUP)
@@ -89,4 +89,4 @@ def snapshot_state_left_by_the_report_alone(patch: pytest.MonkeyPatch) -> None:
         "progress.match + 1 >= self._raft.log.first_index()",
         "False",
     )
-    patch.setattr(Leader, "_time_snapshots", lambda self: None)
+    patch.setattr(Leader, "_check_snapshot_timeouts", lambda self: None)

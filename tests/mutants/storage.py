@@ -46,7 +46,7 @@ def checksum_not_compared(patch: pytest.MonkeyPatch) -> None:
 @mutant(STORE)
 def writes_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
     """Writes continue after a failed fsync left the disk state unknown (cockroach#37102)."""
-    patch.setattr(LmdbStore, "_refuse_after_failure", lambda self: None)
+    patch.setattr(LmdbStore, "_raise_if_failed", lambda self: None)
 
 
 @mutant(JOURNAL)
@@ -60,7 +60,7 @@ def hole_in_the_journal_passed_over(patch: pytest.MonkeyPatch) -> None:
     """A corrupt journal record is treated as the end although intact records follow it."""
     edit_everywhere(
         patch,
-        "turns_behind",
+        "decode_batches_after",
         "range(at, len(data), PAGE_BYTES)",
         "()",
         journal_record,
@@ -73,7 +73,7 @@ def turns_of_an_older_journal_come_back(patch: pytest.MonkeyPatch) -> None:
     """Stale journal records that LMDB has already absorbed are replayed after newer writes."""
     edit_everywhere(
         patch,
-        "turns_behind",
+        "decode_batches_after",
         "(turn.base, turn.number) != (base, len(turns) + 1)",
         "turn.base > base",
         journal_record,
@@ -90,7 +90,7 @@ def turn_acknowledged_that_was_not_written(patch: pytest.MonkeyPatch) -> None:
 @mutant(JOURNAL)
 def entry_read_behind_the_journal(patch: pytest.MonkeyPatch) -> None:
     """An entry that exists only in the journal is looked up in LMDB."""
-    edit(patch, LmdbGroup, "entry", "index > self.absorbed", "False")
+    edit(patch, LmdbGroup, "entry", "index > self.merged_index", "False")
 
 
 @mutant(TWINS)
@@ -114,7 +114,7 @@ def sweep_drops_living_bodies(patch: pytest.MonkeyPatch) -> None:
 @mutant(CLUSTER)
 def sweep_drops_living_survivors(patch: pytest.MonkeyPatch) -> None:
     """The sweeper drops copied bodies that are still live on its next pass."""
-    edit(patch, Sweeper, "_look_at_survivors", "at == len(living) or living[at] != id", "True")
+    edit(patch, Sweeper, "_sweep_survivors", "at == len(living) or living[at] != id", "True")
 
 
 @mutant(CLUSTER)

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from broker.client.queues.consuming import Consuming
+from broker.client.queues.consuming import ConsumerManager
 from broker.queues import checkpoint, message_attributes, queue, state
-from broker.queues.deduplication import SeenIds
+from broker.queues.deduplication import DeduplicationIndex
 from broker.queues.finalize import delivery as end_delivery
 from broker.queues.finalize import leader as end_sorting
 from broker.queues.finalize import pending as unended
-from broker.queues.finalize.leader import EndSorting
-from broker.queues.finalize.pending import Unended
+from broker.queues.finalize.leader import FinalizationProposer
+from broker.queues.finalize.pending import PendingFinalizations
 from broker.queues.machine import QueueMachine
 from broker.queues.queue import Queue
 from broker.tasks.history import ShardHistory
-from broker.tasks.numbers import ShardNumbers
+from broker.tasks.statistics import ShardNumbers
 from kombu_transport.message import Message
 from kombu_transport.worker import consumer, finalizer
 from tests.mutants.edit import edit, edit_everywhere
@@ -26,28 +26,34 @@ from tests.mutants.mutant import mutant
 @mutant(CLUSTER)
 def lost_task_runs_again(patch: pytest.MonkeyPatch) -> None:
     """The message of a started task is requeued normally when its worker is lost."""
-    edit(patch, Queue, "take_back", "holder.id == WORKER_ID", "False")
+    edit(patch, Queue, "reclaim_messages", "holder.id == WORKER_ID", "False")
 
 
 @mutant(CLUSTER)
 def lost_task_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     """A started task disappears with its worker, so its caller waits forever."""
-    lose = "self._lose(id, packed)"
-    edit(patch, Queue, "take_back", lose, "self.made_attributes().forget(id)")
+    lose = "self._mark_lost(id, packed)"
+    edit(patch, Queue, "reclaim_messages", lose, "self.ensure_attributes().forget(id)")
 
 
 @mutant(CLUSTER)
 def lost_task_runs_when_its_second_worker_is_lost(patch: pytest.MonkeyPatch) -> None:
     """If the worker finalizing a lost task is also lost, the next worker runs the task."""
     expires = "expires = self.attributes.out.pop(id, None)"
-    edit(patch, Queue, "_put_back", expires, f"{expires}; self.attributes.voided.pop(id, None)")
+    edit(
+        patch,
+        Queue,
+        "_requeue_or_dead_letter",
+        expires,
+        f"{expires}; self.attributes.voided.pop(id, None)",
+    )
 
 
 @mutant(MACHINES)
 def lost_task_is_a_revoked_one_after_a_restart(patch: pytest.MonkeyPatch) -> None:
     """A checkpoint omits the reason why a message only needs finalization."""
-    edit(patch, message_attributes, "attributes_from", "state.endings or", "")
-    patch.setattr(checkpoint, "attributes_from", message_attributes.attributes_from)
+    edit(patch, message_attributes, "restore_attributes", "state.endings or", "")
+    patch.setattr(checkpoint, "restore_attributes", message_attributes.restore_attributes)
 
 
 @mutant(CLUSTER)
@@ -60,13 +66,13 @@ def begun_message_sent_again_after_a_resync(patch: pytest.MonkeyPatch) -> None:
 def begun_message_keeps_its_place_in_the_window(patch: pytest.MonkeyPatch) -> None:
     """A started task keeps its prefetch slot, so a worker with long tasks gets no others."""
     taken = "self._take_from(consumer, id)"
-    edit(patch, Queue, "begin", taken, "consumer.held.pop(id)")
+    edit(patch, Queue, "mark_started", taken, "consumer.held.pop(id)")
 
 
 @mutant(CLUSTER)
 def end_of_a_task_is_not_told(patch: pytest.MonkeyPatch) -> None:
     """A worker does not report that a task has finished, so its message remains forever."""
-    patch.setattr(Consuming, "end", lambda self, delivery, outcome=0: None)
+    patch.setattr(ConsumerManager, "end", lambda self, delivery, outcome=0: None)
 
 
 @mutant(CLUSTER)
@@ -79,20 +85,26 @@ def end_of_a_task_is_refused(patch: pytest.MonkeyPatch) -> None:
 def task_ended_by_anybody(patch: pytest.MonkeyPatch) -> None:
     """A session can start and finalize a task that is now in flight for another session."""
     another = "consumer.session != worker.session"
-    edit(patch, Queue, "begin", another, "False")
+    edit(patch, Queue, "mark_started", another, "False")
 
 
 @mutant(RULES)
 def undeliverable_task_gets_no_end(patch: pytest.MonkeyPatch) -> None:
     """A poison task is dead-lettered without being finalized, so its caller waits forever."""
-    edit(patch, Queue, "_put_back", "self.ends_tasks and not self.ending_of(id)", "False")
+    edit(
+        patch,
+        Queue,
+        "_requeue_or_dead_letter",
+        "self.ends_tasks and not self.ending_of(id)",
+        "False",
+    )
 
 
 @mutant(RULES)
 def undeliverable_task_runs_again(patch: pytest.MonkeyPatch) -> None:
     """A poison task is redelivered without being marked as undeliverable."""
-    mark = "self.made_attributes().voided[id] = _UNDELIVERABLE"
-    edit(patch, Queue, "_put_back", mark, "pass")
+    mark = "self.ensure_attributes().voided[id] = _UNDELIVERABLE"
+    edit(patch, Queue, "_requeue_or_dead_letter", mark, "pass")
 
 
 @mutant(RULES)
@@ -105,7 +117,7 @@ def undeliverable_task_is_no_dead_letter(patch: pytest.MonkeyPatch) -> None:
 @mutant(MACHINES)
 def lost_task_dies_of_the_delivery_limit(patch: pytest.MonkeyPatch) -> None:
     """A lost task reaches the delivery limit and is removed before any worker finalizes it."""
-    edit(patch, Queue, "_put_back", "self.ending_of(id) != _LOST", "True")
+    edit(patch, Queue, "_requeue_or_dead_letter", "self.ending_of(id) != _LOST", "True")
 
 
 @mutant(TASK_ENDS)
@@ -138,20 +150,26 @@ def lost_task_counts_as_revoked(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def expired_task_gets_no_end(patch: pytest.MonkeyPatch) -> None:
     """A task that expires or is dropped is never finalized."""
-    edit(patch, Queue, "_dead_letter", "reason in ENDINGS and self.ends.is_on", "False")
+    edit(patch, Queue, "_dead_letter", "reason in ENDING_BY_REASON and self.ends.is_on", "False")
 
 
 @mutant(UNENDED)
 def purge_gives_scheduled_tasks_no_end(patch: pytest.MonkeyPatch) -> None:
     """A purge finalizes only the ready tasks, not the scheduled ones."""
-    edit(patch, Queue, "note_waiting", "(*self.by_priority, *later)", "self.by_priority")
+    edit(
+        patch,
+        Queue,
+        "schedule_finalization_of_waiting",
+        "(*self.by_priority, *later)",
+        "self.by_priority",
+    )
 
 
 @mutant(RULES)
 def removed_task_goes_to_any_consumer(patch: pytest.MonkeyPatch) -> None:
     """A removed task is delivered to a consumer that cannot finalize it and runs it instead."""
     able = "any(map((consumer.arguments or {}).get, abilities))"
-    edit(patch, end_delivery, "_with_room", able, "True")
+    edit(patch, end_delivery, "_workers_with_capacity", able, "True")
 
 
 @mutant(RULES)
@@ -164,19 +182,19 @@ def end_is_lost_with_its_worker(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def merged_call_is_never_woken(patch: pytest.MonkeyPatch) -> None:
     """A merged call keeps waiting after the original call has finished."""
-    patch.setattr(EndSorting, "_wake", lambda *_: None)
+    patch.setattr(FinalizationProposer, "_wake_command", lambda *_: None)
 
 
 @mutant(UNENDED)
 def repeated_publish_is_a_merged_call(patch: pytest.MonkeyPatch) -> None:
     """A retried publish is merged into itself, so the task's callbacks run twice."""
-    edit(patch, SeenIds, "merge", "first.task_id == task_id", "False")
+    edit(patch, DeduplicationIndex, "merge", "first.task_id == task_id", "False")
 
 
 @mutant(UNENDED)
 def task_that_runs_elsewhere_is_revoked(patch: pytest.MonkeyPatch) -> None:
     """A task that is dead-lettered to a queue with workers is reported as revoked."""
-    patch.setattr(EndSorting, "_goes_on", lambda *_, **__: False)
+    patch.setattr(FinalizationProposer, "_can_reach_worker", lambda *_, **__: False)
 
 
 @mutant(UNENDED)
@@ -188,13 +206,13 @@ def task_with_callbacks_is_only_counted(patch: pytest.MonkeyPatch) -> None:
 @mutant(UNENDED)
 def ends_are_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """Pending finalizations of purged tasks are lost in a restart."""
-    edit_everywhere(patch, "ends_state", "_packed(each.waiting)", "[]", unended, state)
+    edit_everywhere(patch, "finalizations_state", "_packed(each.waiting)", "[]", unended, state)
 
 
 @mutant(UNENDED)
 def body_of_a_removed_task_is_swept_away(patch: pytest.MonkeyPatch) -> None:
     """The log does not retain messages that are waiting to be finalized."""
-    patch.setattr(Unended, "between", lambda *_: None)
+    patch.setattr(PendingFinalizations, "between", lambda *_: None)
 
 
 @mutant(TASK_ENDS)
@@ -210,13 +228,13 @@ def removed_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> 
 @mutant(RULES)
 def removed_task_is_counted_by_its_worker_too(patch: pytest.MonkeyPatch) -> None:
     """A removed task is recorded by both the broker and the worker."""
-    edit(patch, QueueMachine, "_note_ends", "queue.ending_of(id) < REMOVED", "True")
+    edit(patch, QueueMachine, "_record_runs", "queue.ending_of(id) < REMOVED", "True")
 
 
 @mutant(UNENDED)
 def removed_task_is_counted_by_each_leader(patch: pytest.MonkeyPatch) -> None:
     """A removed task that two leaders have classified is counted twice."""
-    edit(patch, Unended, "sort", "return False", "return True")
+    edit(patch, PendingFinalizations, "classify", "return False", "return True")
 
 
 @mutant(RULES)
@@ -229,4 +247,4 @@ def end_is_counted_twice_in_the_numbers(patch: pytest.MonkeyPatch) -> None:
 @mutant(COUNTS)
 def block_is_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """After a restart, the task history lacks its oldest block."""
-    edit(patch, ShardHistory, "state", "packed_numbers([column])", "packed_numbers([column[1:]])")
+    edit(patch, ShardHistory, "state", "pack_numbers([column])", "pack_numbers([column[1:]])")

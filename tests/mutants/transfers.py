@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster.clock import TimeEntries
+from broker.cluster.clock import TickProposer
 from broker.queues.transfers import TransferSender
-from broker.sessions.effects import Effects
+from broker.sessions.effects import EffectExecutor
 from tests.mutants.edit import edit
 from tests.mutants.judges import TRANSFERS
 from tests.mutants.mutant import mutant
@@ -16,7 +16,7 @@ from tests.mutants.mutant import mutant
 def transfer_numbered_by_term(patch: pytest.MonkeyPatch) -> None:
     """Each leader numbers transfers differently, so a failover duplicates them."""
     own = "transfer.number + 1000 * shard.raft.term"
-    edit(patch, TransferSender, "_routed", "transfer.number", own)
+    edit(patch, TransferSender, "_route", "transfer.number", own)
 
 
 @mutant(TRANSFERS)
@@ -32,7 +32,7 @@ def transfer_floor_too_high(patch: pytest.MonkeyPatch) -> None:
     edit(
         patch,
         TransferSender,
-        "_routed",
+        "_route",
         "shard.machine[QueueMachine].transfer_floor",
         "transfer.number",
     )
@@ -48,14 +48,14 @@ def transfers_of_earlier_leaders_left(patch: pytest.MonkeyPatch) -> None:
 def transfer_to_a_deleted_queue_done(patch: pytest.MonkeyPatch) -> None:
     """A transfer to a deleted queue counts as delivered."""
     told = "self._answer_shard(shard, session, seq, misrouted=True)"
-    edit(patch, Effects, "_answer", told, told.replace("True", "False"))
+    edit(patch, EffectExecutor, "_answer", told, told.replace("True", "False"))
 
 
 @mutant(TRANSFERS)
 def parked_by_an_old_topology(patch: pytest.MonkeyPatch) -> None:
     """A message is parked based on the leader's stale topology, without a consistent read."""
-    waits = "self._reads.wait(partial(self._route_again, shard.number, progress, number))"
-    hasty = "self._route_again(shard.number, progress, number)"
+    waits = "self._reads.wait(partial(self._reroute, shard.number, progress, number))"
+    hasty = "self._reroute(shard.number, progress, number)"
     edit(patch, TransferSender, "_start", waits, hasty)
 
 
@@ -64,8 +64,8 @@ def time_of_a_lone_tick(patch: pytest.MonkeyPatch) -> None:
     """A leader proposes only one `Tick` per term."""
     edit(
         patch,
-        TimeEntries,
-        "_is_on_its_way",
+        TickProposer,
+        "_is_tick_pending",
         "return shard.applied <= proposed.index",
         "return True",
     )

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from broker.cli.dev.local_cluster import free_ports, port_is_free
-from broker.cli.http_view import status_of
-from tests.platforms.disguise import LIMIT_S, assert_workers_run_tasks, run, started
+from broker.cli.http_client import status_of
+from tests.platforms.simulated_os import LIMIT_S, assert_workers_run_tasks, run, started
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow

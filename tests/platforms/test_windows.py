@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.platforms.disguise import assert_workers_run_tasks, run
+from tests.platforms.simulated_os import assert_workers_run_tasks, run
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow

@@ -40,7 +40,7 @@ COMPLETE_LAST = 5
 """Number of recent commits to check in a leader's log. Older ones were checked earlier."""
 
 
-class _Life(NamedTuple):
+class _NodeState(NamedTuple):
     """The last observed state of a node since its latest restart."""
 
     node: RawNode
@@ -62,7 +62,7 @@ class Checker:
         self.memberships = [founders]  # by index, according to the reference model
         self.votes: dict[tuple[int, int], int] = {}  # durable vote by (term, voter)
         self.durable: dict[int, HardState] = {}
-        self.lives: dict[int, _Life] = {}
+        self.lives: dict[int, _NodeState] = {}
 
     # --- messages ------------------------------------------------------------------------
 
@@ -81,7 +81,7 @@ class Checker:
             case _:
                 return
         if not (kept):
-            raise _found("promises are durable", message, hard, host.storage.last_index())
+            raise _violation("promises are durable", message, hard, host.storage.last_index())
 
     def step(self, host: Host, message: Message) -> None:
         """Deliver a message to a node and check the resulting state."""
@@ -91,8 +91,8 @@ class Checker:
             after = _standing(host.node)
             asks = host.node.role is Role.PRE_CANDIDATE and before[:2] == after[:2]
             if after != before and not (may_ask and asks):
-                raise _found("pre-votes change nothing", message, before, after)
-        self.looked_at(host)
+                raise _violation("pre-votes change nothing", message, before, after)
+        self.check_node(host)
 
     # --- disks ---------------------------------------------------------------------------
 
@@ -102,20 +102,20 @@ class Checker:
             before = host.storage.term(entry.index - 1)
             known = self.entries.setdefault((entry.index, entry.term), (entry, before))
             if not (known == (entry, before)):
-                raise _found("log matching", known, entry, before)
+                raise _violation("log matching", known, entry, before)
         hard, _ = host.storage.initial_state()
         old = self.durable.get(host.node.id, HardState())
         back = hard.term < old.term or hard.commit < old.commit
         if back:
-            raise _found("terms and commits never go back", old, hard)
+            raise _violation("terms and commits never go back", old, hard)
         same = hard.term > old.term or old.vote in (0, hard.vote)
         if not (same):
-            raise _found("one vote per term", old, hard)
+            raise _violation("one vote per term", old, hard)
         if hard.vote == host.node.id:
             self.stood.add(hard.term)
         began = hard.term == old.term or hard.term in self.stood
         if not (began):
-            raise _found("terms begin with a candidate", old, hard)
+            raise _violation("terms begin with a candidate", old, hard)
         self.durable[host.node.id] = hard
         self.votes[hard.term, host.node.id] = hard.vote
 
@@ -124,14 +124,14 @@ class Checker:
         name = "one history of commits"
         for entry in entries:
             if not (entry.index <= len(self.committed)):
-                raise _found(name, entry, len(self.committed))
+                raise _violation(name, entry, len(self.committed))
             mark = (entry.term, entry.data)
             if entry.index == len(self.committed):
                 self.committed.append(mark)
                 self.memberships.append(self._after(entry))
             known = self.committed[entry.index]
             if not (known == mark):
-                raise _found(name, known, entry)
+                raise _violation(name, known, entry)
 
     def _after(self, entry: Entry) -> Membership:
         last = self.memberships[-1]
@@ -139,33 +139,35 @@ class Checker:
             return last
         after = model(last, decode_change(entry.data))
         if after is None:
-            raise _found("memberships agree", "a change that cannot be", last, entry)
+            raise _violation("memberships agree", "a change that cannot be", last, entry)
         return after
 
     # --- nodes ---------------------------------------------------------------------------
 
-    def looked_at(self, host: Host) -> None:
+    def check_node(self, host: Host) -> None:
         """Check a node's invariants after an event."""
         node = host.node
         old = self.lives.get(node.id)
         if old is None or old.node is not node:
-            old = _Life(node, node.commit, node.applied, node.membership, node.role)
+            old = _NodeState(node, node.commit, node.applied, node.membership, node.role)
         back = node.commit < old.commit or node.applied < old.applied
         if back:
-            raise _found("commit and applied never go back", node.status(), old.commit)
-        self.lives[node.id] = _Life(node, node.commit, node.applied, node.membership, node.role)
+            raise _violation("commit and applied never go back", node.status(), old.commit)
+        self.lives[node.id] = _NodeState(
+            node, node.commit, node.applied, node.membership, node.role
+        )
         if node.applied != old.applied or node.membership != old.membership:
             self._agrees(host)
         if node.role in STANDING and node.role is not old.role:
             self._may_stand(node)
         if node.role in STANDING and node.leader:
-            raise _found("candidates know no leader", node.status())
+            raise _violation("candidates know no leader", node.status())
         if node.role is Role.CANDIDATE:
             self.stood.add(node.term)
         if node.role is Role.LEADER:
             known = self.leaders.setdefault(node.term, node.id)
             if not (known == node.id):
-                raise _found("one leader per term", node.term, node.id, known)
+                raise _violation("one leader per term", node.term, node.id, known)
             if node.role is not old.role:
                 self._is_elected(node)
             self._is_complete(host)
@@ -178,20 +180,20 @@ class Checker:
         if host.ready is None and node.membership.voters:
             known = self.memberships[node.applied]
             if node.membership != known:
-                raise _found("memberships agree", node.id, node.applied, known, node.membership)
+                raise _violation("memberships agree", node.id, node.applied, known, node.membership)
 
     def _may_stand(self, node: RawNode) -> None:
         if node.applied < node.commit:
             waiting = node._raft.log.entries(node.applied + 1, node.commit + 1, 1 << 60)
             if any(entry.kind == EntryKind.CHANGE for entry in waiting):
-                raise _found("no campaign with an unapplied change", node.status())
+                raise _violation("no campaign with an unapplied change", node.status())
 
     def _is_elected(self, node: RawNode) -> None:
         """Check that both majorities have durably voted for the new leader."""
         term = node.term
         have = {id for id in self.hosts if self.votes.get((term, id)) == node.id}
         if not _is_majority(have, node.membership):
-            raise _found("leaders are elected", node.status(), sorted(have))
+            raise _violation("leaders are elected", node.status(), sorted(have))
 
     def _is_complete(self, host: Host) -> None:
         log, end = host.node._raft.log, len(self.committed)
@@ -203,13 +205,13 @@ class Checker:
                 term = -1
             later = host.node.term < its  # committed in a later term
             if not (later or term == its):
-                raise _found("leader completeness", host.node.id, index, its, term)
+                raise _violation("leader completeness", host.node.id, index, its, term)
 
     def _is_of_its_term(self, node: RawNode) -> None:
         """Check that older terms are not committed by counting (Raft thesis, figure 3.8)."""
         term = node._raft.log.term(node.commit)
         if term != node.term:
-            raise _found("leaders commit entries of their term", node.status(), term)
+            raise _violation("leaders commit entries of their term", node.status(), term)
 
     def _is_durable(self, node: RawNode, memberships: Iterable[Membership]) -> None:
         """Check that a new commit is durable on a majority of each half of a membership.
@@ -224,7 +226,7 @@ class Checker:
                 return  # the quorum came from an intermediate membership
         have = {id for id, host in self.hosts.items() if _has(host, index, log.term(index))}
         if not any(_is_majority(have, membership) for membership in memberships):
-            raise _found("commits are on a majority's disks", node.status(), sorted(have))
+            raise _violation("commits are on a majority's disks", node.status(), sorted(have))
 
 
 def _is_majority(have: set[int], membership: Membership) -> bool:
@@ -250,10 +252,10 @@ def _may_ask_instead(node: RawNode, message: Message) -> bool:
     raft = node._raft
     return (
         isinstance(message, PreVoteRequest)
-        and raft._leader_doubted
+        and raft._leader_suspected
         and (message.last_term, message.last_index) < (raft.log.last_term(), raft.log.last)
     )
 
 
-def _found(checker: str, *what: object) -> Violation:
+def _violation(checker: str, *what: object) -> Violation:
     return Violation(checker, ", ".join(map(str, what)))

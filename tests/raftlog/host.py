@@ -13,7 +13,7 @@ from raftlog.storage import MemoryStorage
 
 
 @dataclass(slots=True)
-class Applied:
+class AppliedState:
     """A minimal state machine that keeps the data of all entries and snapshots all of it."""
 
     index: int
@@ -24,7 +24,7 @@ class Applied:
         return b"\n".join(self.data)
 
     @classmethod
-    def load(cls, index: int, membership: Membership, dump: bytes) -> Applied:
+    def load(cls, index: int, membership: Membership, dump: bytes) -> AppliedState:
         return cls(index, membership, dump.split(b"\n") if dump else [])
 
 
@@ -41,7 +41,7 @@ class Host:
         """Start or restart the node from its storage, beginning with the latest snapshot."""
         snapshot = self.storage.snapshot()
         self.storage.set_membership(snapshot.membership)
-        self.machine = Applied.load(snapshot.index, snapshot.membership, snapshot.data)
+        self.machine = AppliedState.load(snapshot.index, snapshot.membership, snapshot.data)
         self.node = RawNode(replace(self.config, applied=snapshot.index), self.storage)
         self.ready: Ready | None = None
 
@@ -70,7 +70,7 @@ class Host:
         ready, machine = self.ready, self.machine
         if ready.snapshot is not None:
             snapshot = ready.snapshot
-            self.machine = machine = Applied.load(
+            self.machine = machine = AppliedState.load(
                 snapshot.index, snapshot.membership, snapshot.data
             )
         for entry in ready.committed:

@@ -27,7 +27,7 @@ from raftlog.node import Role
 from tests.raftlog.checker import Checker
 from tests.raftlog.host import Host
 from tests.raftlog.trials import all_trials
-from tests.simulation.violation import Violation, noticed
+from tests.simulation.violation import Violation, violation_from
 
 POOL_MAX = 300
 HEALING_ROUNDS = 1000
@@ -83,7 +83,7 @@ class Network:
         host = self.rng.choice(list(self.hosts.values()))
         self.trace.append(f"{action.__name__} {host.node.id}")
         action(self, host)
-        self.checker.looked_at(host)
+        self.checker.check_node(host)
 
     def tick(self, host: Host) -> None:
         host.node.tick()
@@ -127,7 +127,7 @@ class Network:
         self.checker.applied(ready.committed)
         host.finish()
         self._check_reads(host)
-        self.checker.looked_at(host)  # before the membership changes again
+        self.checker.check_node(host)  # before the membership changes again
 
     def send(self, host: Host, messages: list[Message]) -> None:
         for message in messages:
@@ -267,11 +267,11 @@ class Network:
         for host in self.hosts.values():
             if host.node.id not in still:
                 host.node.tick()
-                self.checker.looked_at(host)
+                self.checker.check_node(host)
             while host.node.has_ready():
                 self.send(host, host.begin())
                 self.complete(host, crash=0.0)
-            self.checker.looked_at(host)
+            self.checker.check_node(host)
         waiting, self.pool = self.pool, []
         for message in waiting:
             self.arrive(message)
@@ -280,7 +280,7 @@ class Network:
         """Break all links to and from a node."""
         self.broken |= {link for other in self.hosts for link in ((id, other), (other, id))}
 
-    def top(self) -> Host | None:
+    def newest_leader(self) -> Host | None:
         """Return the leader with the highest term, or None if there is no leader."""
         return max(self._leaders(), key=lambda host: host.node.term, default=None)
 
@@ -298,7 +298,7 @@ class Network:
             self._try(partial(host.node.propose, data))
 
     def _all_have(self, data: bytes) -> bool:
-        top = self.top()
+        top = self.newest_leader()
         if top is None or data not in top.machine.data:
             return False
         present = members(top.node.membership)
@@ -333,7 +333,7 @@ def run(seed: int, steps: int, *, swarm: bool = True) -> Network:
         network.heal()
         all_trials(network)
     except Exception as error:
-        violation = error if isinstance(error, Violation) else noticed(error)
+        violation = error if isinstance(error, Violation) else violation_from(error)
         trace = "\n".join(network.trace)
         text = f"{violation.text}, in seed {seed} after\n{trace}"
         raise Violation(violation.checker, text) from error

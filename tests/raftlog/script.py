@@ -22,7 +22,6 @@ from typing import Any
 
 import msgspec
 
-from raftlog.chance import SeededChance
 from raftlog.config import Config
 from raftlog.errors import RaftError
 from raftlog.membership import Change, Step, StepKind, Transition, decode_change, members
@@ -50,6 +49,7 @@ from raftlog.messages import (
     encode_message,
 )
 from raftlog.node import Ready
+from raftlog.randomness import SeededRandom
 from tests.raftlog.host import Host
 from tests.support.datadriven import Command
 
@@ -102,13 +102,13 @@ class Script:
         membership = Membership(voters=voters, learners=later)
         self.network = []
         self.hosts = {
-            id: Host(Config(id=id, rng=SeededChance(id), **values), membership)
+            id: Host(Config(id=id, rng=SeededRandom(id), **values), membership)
             for id in (*voters, *later)
         }
 
     def do_join(self, id: str) -> None:
         """Add an empty node, which learns the membership from the leader."""
-        config = Config(id=int(id), rng=SeededChance(int(id)))
+        config = Config(id=int(id), rng=SeededRandom(int(id)))
         self.hosts[int(id)] = Host(config, Membership())
 
     def do_logs(self, term: str = "0", **logs: str) -> None:
@@ -186,7 +186,7 @@ class Script:
         self.network.remove(asked)
         snapshot = self.hosts[int(source)].storage.snapshot()
         request = msgspec.structs.replace(asked, snapshot=snapshot)
-        lacking = self.hosts[int(id)].node.lacks(snapshot)
+        lacking = self.hosts[int(id)].node.needs_snapshot(snapshot)
         self._step(request)
         return f"{show(request)}{'' if lacking else ' (not lacking)'}"
 

@@ -45,5 +45,5 @@ def test_cached_entries_add_no_garbage_collector_load() -> None:
 def test_oldest_entries_across_groups_are_evicted_first() -> None:
     cache = EntryCache(BYTES_MAX)
     fill(cache, 11, BYTES_MAX // 9)
-    kept = [list(cache.of_group(group)) for group in range(GROUPS)]
+    kept = [list(cache.group_entries(group)) for group in range(GROUPS)]
     assert kept == [[1001]] * 3 + [[1000]] * 5

@@ -23,7 +23,7 @@ from raftlog.storage import MemoryStorage
 DROPPED = HardState(term=5, vote=2, commit=7).after_drop(5, 9)
 
 
-def made_anew() -> tuple[RawNode, MemoryStorage]:
+def recreated_replica() -> tuple[RawNode, MemoryStorage]:
     """Return replica 3 after it dropped a log that ended at entry 9 of term 5."""
     storage = MemoryStorage(Membership())
     storage.set_hard_state(DROPPED)
@@ -36,7 +36,7 @@ def test_dropping_log_records_floor_and_increments_term() -> None:
 
 
 def test_leader_of_dropped_term_gets_stale_term_reply() -> None:
-    node, _ = made_anew()
+    node, _ = recreated_replica()
     node.step(HeartbeatRequest(1, 3, 5, 7, 0))
     (reply,) = node.ready().messages
     assert reply == StaleTerm(3, 1, 6)
@@ -51,7 +51,7 @@ def test_dropping_shorter_log_does_not_lower_floor() -> None:
     ("term", "index", "granted"), [(5, 8, False), (4, 100, False), (5, 9, True), (6, 1, True)]
 )
 def test_recreated_replica_votes_like_its_predecessor(term: int, index: int, granted: bool) -> None:
-    node, _ = made_anew()
+    node, _ = recreated_replica()
     node.step(PreVoteRequest(1, 3, 7, index, term))
     ready = node.ready()
     (reply,) = ready.messages
@@ -65,7 +65,7 @@ def test_recreated_replica_votes_like_its_predecessor(term: int, index: int, gra
 
 
 def test_floor_survives_later_terms() -> None:
-    node, _ = made_anew()
+    node, _ = recreated_replica()
     node.step(VoteRequest(1, 3, 8, 9, 5))
     hard_state = node.ready().hard_state
     assert hard_state is not None
@@ -74,7 +74,7 @@ def test_floor_survives_later_terms() -> None:
 
 
 def test_log_beyond_floor_takes_precedence() -> None:
-    _, storage = made_anew()
+    _, storage = recreated_replica()
     storage.set_membership(Membership(voters=(1, 2, 3)))
     storage.append([Entry(index, 6, 0, b"") for index in range(1, 12)])
     node = RawNode(Config(id=3), storage)

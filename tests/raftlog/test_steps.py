@@ -186,10 +186,10 @@ def test_pre_vote_rejection_from_lower_term_is_counted() -> None:
 
 def test_stale_append_rejections_are_ignored() -> None:
     progress = Progress(Inflights(8, 1 << 20), next=11, match=9, state=ProgressState.REPLICATE)
-    assert not progress.rejected(9, 3)
+    assert not progress.record_rejection(9, 3)
     assert (progress.state, progress.next) == (ProgressState.REPLICATE, 11)
     progress.become_probe()
-    assert not progress.rejected(12, 3)
+    assert not progress.record_rejection(12, 3)
     assert progress.next == 10
 
 

@@ -41,7 +41,7 @@ def _calm(network: Network) -> Host | None:
     """Heal the network and return the leader if it is one of at least three non-joint voters."""
     network.broken = set()
     network.rounds(CALM_ROUNDS)
-    leader = network.top()
+    leader = network.newest_leader()
     if leader is None:
         raise Violation("liveness", f"no leader: {network.states()}")
     membership = leader.node.membership
@@ -50,7 +50,7 @@ def _calm(network: Network) -> Host | None:
 
 
 def _reads(network: Network) -> None:
-    leader = network.top()
+    leader = network.newest_leader()
     if leader is None:
         return
     asked = {
@@ -64,7 +64,7 @@ def _reads(network: Network) -> None:
         host.node.read_index(name)
     network.rounds(10)
     missing = sorted(asked.keys() & network.reads.keys())
-    if missing and network.top() is leader:
+    if missing and network.newest_leader() is leader:
         raise Violation("reads are answered", f"{missing}: {network.states()}")
 
 
@@ -139,7 +139,7 @@ def _silent(network: Network, leader: Host) -> None:
 def _await_other(network: Network, old: Host, checker: str, still: Collection[int] = ()) -> None:
     for _ in range(ELECTION_ROUNDS // 10):
         network.rounds(10, still)
-        top = network.top()
+        top = network.newest_leader()
         if top is not None and top is not old and top.node.commit == top.node.last_index:
             return
     raise Violation(checker, f"{network.broken}: {network.states()}")

@@ -12,7 +12,7 @@ import re
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from broker.findings import ALARMS, Alarm
+from broker.findings import ALERTS, AlertRule
 
 ROOT = Path(__file__).resolve().parents[2]
 _HEAD = """\
@@ -25,12 +25,12 @@ groups:
   - name: raftmq
     rules:
 """
-_NAMED: Final = {alarm.name: alarm for alarm in ALARMS if alarm.name}
+_NAMED: Final = {alarm.name: alarm for alarm in ALERTS if alarm.name}
 
 
-def expression(alarm: Alarm) -> str:
+def expression(alarm: AlertRule) -> str:
     """Return the PromQL condition under which the alert fires."""
-    return f"{alarm.figure} {alarm.limit}".rstrip()
+    return f"{alarm.expression} {alarm.limit}".rstrip()
 
 
 def rules() -> str:
@@ -38,7 +38,7 @@ def rules() -> str:
     return _HEAD + "\n".join(map(_rule, _NAMED.values()))
 
 
-def _rule(alarm: Alarm) -> str:
+def _rule(alarm: AlertRule) -> str:
     lines = [
         f"      - alert: {alarm.name}",
         f"        expr: {_plain(expression(alarm))}",
@@ -276,7 +276,7 @@ def _thresholds(limit: str) -> dict[str, Any]:
 
 def _of_jobs(expr: str) -> str:
     """Restrict an expression to the clusters that are selected on the dashboard."""
-    expr = re.sub(r"\bRaftMQ\w+", lambda name: _NAMED[name[0]].figure, expr)
+    expr = re.sub(r"\bRaftMQ\w+", lambda name: _NAMED[name[0]].expression, expr)
     expr = re.sub(r"\b(raftmq_\w+|ALERTS)\b(?!\{)", r"\1{}", expr)
     expr = re.sub(r"\b(raftmq_\w+|ALERTS)\{", r'\1{job=~"$job", ', expr)
     return expr.replace(", }", "}")

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from broker.http.endpoints import Endpoint
-from broker.http.field_texts import texts_of
+from broker.http.field_descriptions import field_descriptions
 
 _WORDS = {
     "string": "string",
@@ -81,7 +81,7 @@ def _fields(
 ) -> Iterator[tuple[str, str, str, str]]:
     (_,), schemas = msgspec.json.schema_components([kind])
     schema = schemas[kind.__name__]
-    texts = texts_of(kind)
+    texts = field_descriptions(kind)
     for name, field in schema.get("properties", {}).items():
         needed = name in schema.get("required", ())
         default = "required" if needed else f"`{_json(field.get('default'))}`"

@@ -27,10 +27,10 @@ from broker.cluster.counters import Counters
 from broker.config import Config, option
 from broker.http.endpoints import Endpoint
 from broker.http.metrics import NodeCollector, measure
-from broker.http.node_pages import NodePages
-from broker.http.overview import ClusterPages
+from broker.http.node_handlers import NodeHandlers
+from broker.http.overview import ClusterHandlers
 from broker.http.routes import routes
-from broker.sessions.roles import LEAST
+from broker.sessions.roles import MINIMUM_ROLE
 from broker.wire.access import Role
 from broker.wire.status import NodeStatus
 from kombu_transport.plugin import raftmq as celery_raftmq
@@ -190,7 +190,9 @@ def paths() -> str:
 
 
 def endpoints() -> tuple[Endpoint, ...]:
-    return routes(NodePages(SimpleNamespace(look=None)), ClusterPages(SimpleNamespace()))
+    return routes(
+        NodeHandlers(SimpleNamespace(capture_status=None)), ClusterHandlers(SimpleNamespace())
+    )
 
 
 def _routes() -> Iterator[tuple[str, str, str]]:
@@ -205,7 +207,7 @@ def _role(route: Endpoint) -> str:
     if route.role is None:
         return "(no login)"
     name = f"`{route.role.name.lower()}`" if route.role else "(any user)"
-    return f"{name} in `*`" if route.is_about_nodes else name
+    return f"{name} in `*`" if route.is_node_level else name
 
 
 def roles() -> str:
@@ -214,7 +216,7 @@ def roles() -> str:
     for role in filter(None, Role):
         told = [
             (f"`{operation.__name__}`", _first_sentence(operation))
-            for operation, least in LEAST.items()
+            for operation, least in MINIMUM_ROLE.items()
             if least == role
         ]
         asked = [

@@ -12,12 +12,12 @@ import pytest
 from msgspec.structs import replace
 
 from broker.actions.tasks import show_timeline as stories
-from broker.client.tasks import numbers as client_numbers
-from broker.client.tasks import past
+from broker.client.tasks import history_lookup
+from broker.client.tasks import stats as client_numbers
 from broker.http import message_groups
 from broker.metadata import nodes, users
 from broker.queues import metrics
-from broker.tasks import machine, numbers, views, workers
+from broker.tasks import machine, statistics, views, workers
 from broker.wire import failure_folding, keys, locks, queues, tasks
 from broker.wire.task_counts import TaskCounts, pack_page
 from tests.broker.http.test_app import STATUS, View, ask, scrape
@@ -32,13 +32,13 @@ NODE_LABELS = {"version", "node", "cluster", "peer"}
 LIMITS = {
     "/history": [tasks.RECORDS_MAX],
     "/history/failures": [failure_folding.CAUSES_MAX, failure_folding.GROUPS_MAX],
-    "/history/numbers": [numbers.NAMES_MAX, client_numbers.TASK_STEPS_MAX],
+    "/history/numbers": [statistics.NAMES_MAX, client_numbers.TASK_STEPS_MAX],
     "/deploys": [machine.DEPLOYS_MAX],
     "/workers/gone": [workers.GONE_MAX, views.TASKS_SHOWN_MAX],
-    "/tasks/{id}": [past.RUNS_MAX],
+    "/tasks/{id}": [history_lookup.RUNS_MAX],
     "/tasks/{id}/story": [stories.LISTED_MAX],
     "/scheduled": [queues.LIMIT_MAX],
-    "/dead": [message_groups.LOOKED_MAX],
+    "/dead": [message_groups.SCANNED_MAX],
     "/queues/{vhost}/{name}/keys": [keys.KEYS_LISTED_MAX],
     "/users": [users.USERS_MAX],
     "/cluster/members": [nodes.NODES_MAX],
@@ -47,8 +47,8 @@ LIMITS = {
     "/locks/waits": [locks.GRAPH_MAX],
     "/locks/deadlocks": [locks.DEADLOCKS_MAX],
     "queue": [metrics.QUEUES_MAX],
-    "key": [keys.LARGEST],
-    "task": [numbers.NAMES_MAX, numbers.SHARD_NAMES_MAX],
+    "key": [keys.TOP_KEYS],
+    "task": [statistics.NAMES_MAX, statistics.SHARD_NAMES_MAX],
     "worker": [workers.GONE_MAX],
 }
 
@@ -127,7 +127,7 @@ def test_steps_of_task_names_are_bounded(monkeypatch, limit: int, lengths: list[
     monkeypatch.setattr(client_numbers, "TASK_STEPS_MAX", limit)
     counts = {"rare": TaskCounts([1, *7 * [0]]), "busy": TaskCounts([9, *7 * [0]])}
     page = pack_page((at_ms, msgspec.msgpack.encode(counts)) for at_ms in (0, 10, 20))
-    found = client_numbers.numbers_of(
+    found = client_numbers.aggregate_stats(
         [page], since_ms=0, until_ms=0, now_ms=30, step_ms=10, task=""
     )
     assert [(each.task, each.runs) for each in found.tasks] == [("busy", 27), ("rare", 3)]

@@ -34,7 +34,7 @@ EVERY = 16
 
 
 @dataclass
-class _Fold:
+class _Replay:
     """Reference state machine built only by applying entries, never from a snapshot."""
 
     machine: ShardMachine
@@ -57,7 +57,7 @@ class CheckpointChecker:
 
     nodes: dict[str, SimNode]
     entries: dict[tuple[int, int], Entry] = field(default_factory=dict)
-    folds: dict[int, _Fold] = field(default_factory=dict)
+    folds: dict[int, _Replay] = field(default_factory=dict)
     proved: dict[tuple[int, int], tuple[bytes, Membership]] = field(default_factory=dict)
     marks: dict[tuple[str, int], int] = field(default_factory=dict)
     looked: dict[tuple[str, int], int] = field(default_factory=dict)
@@ -77,9 +77,9 @@ class CheckpointChecker:
             mark, key = shard.storage.checkpoint, (node.name, number)
             if mark is not None and self.marks.get(key) != mark.index:
                 self.marks[key] = mark.index
-                self._marked(node, number, shard.storage, mark)
+                self._check_checkpoint(node, number, shard.storage, mark)
             if shard.applied - self.looked.get(key, 0) >= EVERY:
-                self._bodies(node, number)
+                self._check_bodies(node, number)
 
     def finish(self) -> None:
         """Check the bodies on every node once the cluster is idle."""
@@ -89,7 +89,7 @@ class CheckpointChecker:
                 continue
             for number in node.engine.shards:
                 self.looked.pop((node.name, number), None)
-                self._bodies(node, number)
+                self._check_bodies(node, number)
 
     def leftovers(self) -> list[str]:
         """Describe the entries and bodies still on disk for shards that have no live messages."""
@@ -99,7 +99,7 @@ class CheckpointChecker:
                 assert node.gone, node.name
                 continue
             for number, shard in node.engine.shards.items():
-                if _living(shard.machine):
+                if _live_ids(shard.machine):
                     continue
                 entries = shard.storage.kept_entries(0, 1000)
                 bodies = shard.storage.body_ids(0, 1000)
@@ -110,28 +110,30 @@ class CheckpointChecker:
 
     # --- checkpoints ----------------------------------------------------------------------
 
-    def _marked(self, node: SimNode, number: int, storage: GroupStorage, mark: Mark) -> None:
+    def _check_checkpoint(
+        self, node: SimNode, number: int, storage: GroupStorage, mark: Mark
+    ) -> None:
         """Compare a node's new checkpoint with the result of replaying the log."""
         self.checkpoints += 1
         state = b"".join(map(storage.chunk, range(mark.chunks)))
         at = f"shard {number} on {node.name} at {mark.index}"
         proved = self.proved.get((number, mark.index))
         if proved is None:
-            proved = self.proved[number, mark.index] = self._folded(node, number, mark.index)
+            proved = self.proved[number, mark.index] = self._replay_to(node, number, mark.index)
         if state != proved[0]:
             raise Violation("checkpoint matches the log", f"the checkpoint of {at} is not")
         if mark.membership != proved[1]:
             text = f"the checkpoint of {at} has {mark.membership}, the log {proved[1]}"
             raise Violation("checkpoint matches the log", text)
 
-    def _folded(self, node: SimNode, number: int, index: int) -> tuple[bytes, Membership]:
+    def _replay_to(self, node: SimNode, number: int, index: int) -> tuple[bytes, Membership]:
         fold = self.folds.get(number)
         if fold is None or fold.index > index:
             # Rarely, a checkpoint is older than the reference; replay from the start of the log.
             founder = next(iter(self.nodes.values())).config
             ids = sorted(map(raft_id, replicas(founder)[number]))
             membership = Membership(voters=tuple(ids))
-            fold = _Fold(new_machine(node.config, MACHINES, number), membership)
+            fold = _Replay(new_machine(node.config, MACHINES, number), membership)
         for at in range(fold.index + 1, index + 1):
             fold.apply(self.entries[number, at])
         kept = self.folds.get(number)
@@ -141,27 +143,29 @@ class CheckpointChecker:
 
     # --- bodies ---------------------------------------------------------------------------
 
-    def _bodies(self, node: SimNode, number: int) -> None:
+    def _check_bodies(self, node: SimNode, number: int) -> None:
         assert node.engine is not None
         shard, key = node.engine.shards[number], (node.name, number)
         if shard.applied < self.top[number] or self.looked.get(key) == shard.applied:
             return
         self.looked[key] = shard.applied
-        for id in _living(shard.machine):
+        for id in _live_ids(shard.machine):
             wanted = Batch(self.entries[number, index_of(id)].data).command(offset_of(id))
             if _body(shard.storage, id) != wanted:
                 text = f"message {id} of shard {number} is alive on {node.name} without its body"
                 raise Violation("every live message has its body", text)
 
 
-def _living(machine: ShardMachine) -> set[int]:
+def _live_ids(machine: ShardMachine) -> set[int]:
     """Return the IDs of live messages, results and cached values, independently of the sweeper."""
     messages = {
         id
         for queue in machine[QueueMachine].queues()
         for id in machine[QueueMachine].messages(queue)
     }
-    for each in machine[QueueMachine].unended.values():  # these can outlive a deleted queue by days
+    for each in machine[
+        QueueMachine
+    ].pending_finalizations.values():  # these can outlive a deleted queue by days
         messages.update(each.unsorted, each.waiting, each.following, each.out, each.marked)
     results = machine[ResultMachine]
     records = [
@@ -170,7 +174,7 @@ def _living(machine: ShardMachine) -> set[int]:
     values = [record.place for record in records if not record.flags & (COUNTER | ENDED)]
     parts = [id for chord in results._chords.values() for id in chord.ids()]
     cache = machine[CacheMachine]
-    found = [cache.look(key) for key in cache.keys(b"", None, CACHED_MAX)]
+    found = [cache.stored_value(key) for key in cache.keys(b"", None, CACHED_MAX)]
     cached = [stored.id for stored in found if stored is not None and stored.id]
     return messages.union(parts, values, cached, results.blocks.by_id)
 

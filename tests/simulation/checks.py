@@ -1,7 +1,7 @@
 """Invariants of a simulated cluster.
 
 after each loop iteration   one leader per term; terms and commit indexes never decrease;
-                            one committed history; queue invariants (book.py)
+                            one committed history; queue invariants (shard_model.py)
 on each confirm             the confirmed message is in the history
 periodically                each state machine has the same hash as the reference machine;
                             checkpoints and bodies (checkpoints.py)
@@ -19,10 +19,10 @@ from broker.shard.shard import Shard
 from raftlog.errors import Compacted
 from raftlog.messages import HardState
 from raftlog.ready import Role
-from tests.simulation.book import Book
 from tests.simulation.checkpoints import CheckpointChecker
 from tests.simulation.client import History
 from tests.simulation.node import SimNode
+from tests.simulation.shard_model import ShardModel
 from tests.simulation.violation import Violation
 
 HASH_EVERY = 32
@@ -47,7 +47,7 @@ class Checker:
 
     nodes: dict[str, SimNode]
     history: History
-    books: dict[int, Book] = field(default_factory=dict)
+    books: dict[int, ShardModel] = field(default_factory=dict)
     leaders: dict[tuple[int, int], str] = field(default_factory=dict)
     durable: dict[tuple[str, int], HardState] = field(default_factory=dict)
     hashes: int = 0  #: number of state comparisons
@@ -59,7 +59,7 @@ class Checker:
         self.checkpoints = CheckpointChecker(self.nodes)
         self.history.books = self.books
 
-    def turned(self, node: SimNode, shards: list[Shard]) -> None:
+    def check_iteration(self, node: SimNode, shards: list[Shard]) -> None:
         """Check the shards that a node changed at startup or in a loop iteration."""
         name, storages = node.name, node.disk.storages
         for shard in shards:
@@ -68,9 +68,9 @@ class Checker:
             hard = storages[number].initial_state()[0]
             if self._groups.get(key) is not storages[number]:
                 self._groups[key] = storages[number]
-                self._made_anew((name, number, node.disk.disk_id), key, hard)
+                self._check_recreated((name, number, node.disk.disk_id), key, hard)
             if self.durable.get(key) is not hard:
-                self._wrote(key, hard)
+                self._check_hard_state(key, hard)
             seen = self._seen.get(key)
             if seen is None or seen.life is not shard or shard.applied < seen.applied:
                 seen = self._seen[key] = self._started(number, shard)
@@ -79,7 +79,7 @@ class Checker:
                 self._applied(node, shard, seen)
             leads = raft.role is Role.LEADER
             if leads and (not seen.leads or raft.term != seen.term):
-                self._leads(number, raft.term, name)
+                self._check_leader(number, raft.term, name)
             if raft.commit < seen.commit or raft.term < seen.term:
                 text = f"shard {number} on {name}: commit {raft.commit}, term {raft.term}"
                 raise Violation(
@@ -100,7 +100,7 @@ class Checker:
 
     # --- replica checks -------------------------------------------------------------------
 
-    def _wrote(self, key: tuple[str, int], hard: HardState) -> None:
+    def _check_hard_state(self, key: tuple[str, int], hard: HardState) -> None:
         old = self.durable.get(key)
         self.durable[key] = hard
         if old is None:
@@ -109,7 +109,7 @@ class Checker:
         if hard.term < old.term or hard.commit < old.commit or revoted:
             raise Violation("Raft state never regresses", f"{old} became {hard} on {key}")
 
-    def _made_anew(
+    def _check_recreated(
         self, life: tuple[str, int, bytes], key: tuple[str, int], hard: HardState
     ) -> None:
         """Reset tracking for a group recreated after a drop or on a new disk, and check its
@@ -125,11 +125,11 @@ class Checker:
         """Start tracking a restored replica, whose state is compared at the next opportunity."""
         if number not in self.books:
             node = next(iter(self.nodes.values()))
-            self.books[number] = self._new_book(number, new_machine(node.config, MACHINES, number))
+            self.books[number] = self._new_model(number, new_machine(node.config, MACHINES, number))
         return _Seen(shard, min(shard.applied, self.books[number].index), 0)
 
-    def _new_book(self, number: int, its: ShardMachine) -> Book:
-        return Book(number, its)
+    def _new_model(self, number: int, its: ShardMachine) -> ShardModel:
+        return ShardModel(number, its)
 
     def _applied(self, node: SimNode, shard: Shard, seen: _Seen) -> None:
         number, book, storage = shard.number, self.books[shard.number], shard.storage
@@ -141,19 +141,19 @@ class Checker:
                     raise
                 continue  # covered by a snapshot, and already seen on another node
             self.checkpoints.committed(number, entry)
-            book.see(entry, node.name)
+            book.record_entry(entry, node.name)
         seen.applied = shard.applied
         if shard.applied == book.index and shard.applied - seen.hashed >= HASH_EVERY:
             seen.hashed = shard.applied
-            self._is_fold(node.name, shard)
+            self._check_state(node.name, shard)
 
-    def _is_fold(self, node: str, shard: Shard) -> None:
+    def _check_state(self, node: str, shard: Shard) -> None:
         self.hashes += 1
         if shard.machine.state_hash() != self.books[shard.number].state_hash():
             text = f"the machine of shard {shard.number} at {shard.applied} differs on {node}"
             raise Violation("equal machines at equal indexes", text)
 
-    def _leads(self, number: int, term: int, node: str) -> None:
+    def _check_leader(self, number: int, term: int, node: str) -> None:
         known = self.leaders.setdefault((number, term), node)
         if known != node:
             text = f"shard {number} has two leaders in term {term}: {known} and {node}"
@@ -178,15 +178,15 @@ class Checker:
                 text = f"{payload!r} was delivered twice with one count: {counts}"
                 raise Violation("one session per checkout", text)
         for book in self.books.values():
-            book.count()
-        self._all_are_folds()
+            book.check_contents()
+        self._check_all_states()
         for node in self.nodes.values():
             for status in node.engine.status().queues if node.engine else ():
                 if status.name in queues and status.ready:
                     text = f"{status.ready} messages are left in {status.name}"
                     raise Violation("all queues are drained", text)
 
-    def _all_are_folds(self) -> None:
+    def _check_all_states(self) -> None:
         """Check that the final state of every up-to-date replica matches the reference machine."""
         self.checkpoints.finish()
         for node in self.nodes.values():
@@ -195,4 +195,4 @@ class Checker:
                 continue
             for shard in node.engine.shards.values():
                 if shard.applied == self.books[shard.number].index:
-                    self._is_fold(node.name, shard)
+                    self._check_state(node.name, shard)

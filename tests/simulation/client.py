@@ -24,12 +24,12 @@ from broker.protocol import (
     encode_operations,
 )
 from broker.wire.commands import Outcome
-from tests.simulation.book import Book
 from tests.simulation.network import Network
 from tests.simulation.node import SimNode
+from tests.simulation.shard_model import ShardModel
 from tests.simulation.world import World
 
-LOOK_MS = 100.0
+POLL_MS = 100.0
 """Interval at which a client checks its link and resends unanswered operations."""
 HELLO_TIMEOUT_MS = 1500.0
 SILENCE_MS = 3500.0
@@ -45,7 +45,7 @@ class History:
     delivered: dict[bytes, list[tuple[int, int]]] = field(default_factory=dict)
     """Payload -> (message ID, delivery count) of each delivery to an application."""
     acked: set[bytes] = field(default_factory=set)  #: acknowledgements that the broker confirmed
-    books: Mapping[int, Book] = field(default_factory=dict)  #: by shard
+    books: Mapping[int, ShardModel] = field(default_factory=dict)  #: by shard
     faults: list[tuple[str, str]] = field(default_factory=list)
     """Violations detected by the clients, as (invariant, description)."""
 
@@ -77,8 +77,8 @@ class SimClient:
         self.moves = 0  #: reconnections to the node that leads most of its queues
         self.core = ClientCore(token=b"")
         self._world, self._network, self._nodes = world, network, nodes
-        self._chance = world.chance(name)
-        self._begins = world.chance(f"what {name} begins")
+        self._chance = world.random_stream(name)
+        self._begins = world.random_stream(f"what {name} begins")
         self._queues, self._prefetch = queues, prefetch
         self._count = 0
         self._links = 0
@@ -95,7 +95,7 @@ class SimClient:
         """Token of each consumer's latest delivery, which is the index of the delivering entry."""
         self._declared: list[Call] = []
         self._open_session()
-        self._look()
+        self._poll()
         self._publish_later()
 
     # --- process lifecycle ----------------------------------------------------------------
@@ -128,7 +128,7 @@ class SimClient:
             consumer = Consumer(number, queue, None, str(number), self._window_of(queue, window))
             self._consumers.append(consumer)
             call = Call()
-            call.waiters.append(_Consumes(self.history, queue, call))
+            call.waiters.append(_ConsumeCallback(self.history, queue, call))
             self.core.consuming.consume(call, consumer)
 
     def _window_of(self, queue: str, shared: ChannelWindow) -> ChannelWindow:
@@ -145,7 +145,7 @@ class SimClient:
         self._world.note(f"{self.name} loses its link")
         self.cut(self._identity)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self.stopped:
             return
         if self.core.error is not None:
@@ -155,7 +155,7 @@ class SimClient:
         self._consume_declared()
         self._note_acks()
         self._transmit()
-        self._world.after(LOOK_MS, self._look)
+        self._world.after(POLL_MS, self._poll)
 
     def _publish_later(self) -> None:
         if self.publishes_per_s and not self.stopped:
@@ -182,7 +182,7 @@ class SimClient:
         payload = self._next_payload()
         self.history.published[payload] = queue
         call = Call()
-        call.waiters.append(Confirmed(self.history, payload, call))
+        call.waiters.append(ConfirmCallback(self.history, payload, call))
         self.core.publish(call, "", queue, False, priority, None, payload)
         return payload
 
@@ -194,7 +194,7 @@ class SimClient:
         """Return the key that identifies a message in the history."""
         return delivery.payload
 
-    def _work_off(self, core: ClientCore, delivery: Delivery) -> None:
+    def _process(self, core: ClientCore, delivery: Delivery) -> None:
         """Finish processing a delivery, unless the process was killed in the meantime."""
         if core is not self.core or core.error is not None or self.stopped:
             return
@@ -262,10 +262,10 @@ class SimClient:
             event = core.consuming.events.queue.popleft()
             if isinstance(event, Delivery):
                 self._record(event)
-                self._look_at_order(event)
+                self._check_order(event)
                 hold_ms = self._chance.uniform(1, self.hold_ms)
                 self._maybe_begin(event)
-                self._world.after(hold_ms, lambda event=event: self._work_off(core, event))  # type: ignore[misc]
+                self._world.after(hold_ms, lambda event=event: self._process(core, event))  # type: ignore[misc]
         self._transmit()
 
     def _record(self, delivery: Delivery) -> None:
@@ -280,7 +280,7 @@ class SimClient:
                 ("only published messages are delivered", f"{payload!r} was never published")
             )
 
-    def _look_at_order(self, delivery: Delivery) -> None:
+    def _check_order(self, delivery: Delivery) -> None:
         of, token = (delivery.consumer, delivery.checkouts), delivery.token
         if token < self._newest.get(of, 0):
             what = f"{delivery.payload!r}, which entry {token} handed out"
@@ -333,7 +333,7 @@ class SimClient:
         self._network.send(self.name, node.name, deliver, lambda: self.cut(identity))
 
 
-class _Consumes:
+class _ConsumeCallback:
     """Callback that records a violation if consuming from a declared queue is rejected."""
 
     def __init__(self, history: History, queue: str, call: Call) -> None:
@@ -346,7 +346,7 @@ class _Consumes:
             self._history.faults.append(("declared queues exist", text))
 
 
-class Confirmed:
+class ConfirmCallback:
     """Callback that records the result of a publish."""
 
     def __init__(self, history: History, payload: bytes, call: Call) -> None:

@@ -62,7 +62,7 @@ class FanoutClient(SimClient):
         for each in self._bound:
             self.history.published[_copy(payload, each)] = each
         call = Call()
-        call.waiters.append(_Confirmed(self.history, payload, [*self._bound], call))
+        call.waiters.append(_FanoutConfirmCallback(self.history, payload, [*self._bound], call))
         self.core.publish(call, EXCHANGE, "", False, 0, None, payload)
         return payload
 
@@ -71,7 +71,7 @@ class FanoutClient(SimClient):
         return payload if payload in self.history.published else _copy(payload, queue)
 
 
-class _Confirmed:
+class _FanoutConfirmCallback:
     """Callback that records a confirmed publish and checks that every shard has the message."""
 
     def __init__(self, history: History, payload: bytes, queues: list[str], call: Call) -> None:

@@ -13,7 +13,7 @@ from tests.simulation.raft import scenario as raft
 from tests.simulation.rules import scenario as rules
 from tests.simulation.schedule import Fault
 
-Tell = Callable[[str], None]
+TraceSink = Callable[[str], None]
 
 
 class Outcome(Protocol):
@@ -34,7 +34,7 @@ class Run(Protocol):
         seed: int,
         chaos_ms: float = ...,
         faults: list[Fault] | None = None,
-        tell: Tell | None = None,
+        tell: TraceSink | None = None,
     ) -> Outcome: ...
 
 

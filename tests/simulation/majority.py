@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from broker.config import raft_id
-from tests.simulation.network import FOR_EVER, between
+from tests.simulation.network import FOREVER, between
 from tests.simulation.violation import Violation
 
 if TYPE_CHECKING:
@@ -31,12 +31,12 @@ later. A lock may also wait for a 15 s lease that restarts under a new leader.
 SETTLE_MS = 20_000.0
 REPLAY_MS = 5.0
 """Time for a restarted node to replay its logs and learn the current voters."""
-LOOK_MS = 500.0
+POLL_MS = 500.0
 AGAIN_MS = 15_000.0
 """Time after which an undelivered probe is republished, as a delayed purge may have removed it."""
 CHANGES = ("join", "leave", "replace")
 
-WAYS = (
+FAILURE_MODES = (
     "crashed",
     "paused",
     "cut off",  # from all other nodes
@@ -46,12 +46,12 @@ WAYS = (
 )
 
 
-class Majority:
+class MajorityPhase:
     """Majority phase of one scenario, with its own random stream."""
 
     def __init__(self, scene: Scenario) -> None:
         self._scene = scene
-        self._chance = scene.world.chance("majority")
+        self._chance = scene.world.random_stream("majority")
         self.wanted = self._chance.random() < SHARE
         self.broken: dict[str, str] = {}  #: node -> failure mode
         self.took_ms = 0.0
@@ -74,11 +74,11 @@ class Majority:
             self._break(name, majority)
         scene.world.note(f"healthy: {', '.join(majority)}; broken: {self.broken}")
         start = scene.world.now
-        while lacking := self._lacking():
+        while lacking := self._unfinished():
             if scene.world.now >= start + PROGRESS_MS:
                 text = f"{self.broken}, after {PROGRESS_MS:g} ms: {'; '.join(lacking)}"
                 raise Violation("liveness of a majority", text)
-            scene.until(scene.world.now + LOOK_MS)
+            scene.until(scene.world.now + POLL_MS)
         self.took_ms = scene.world.now - start
 
     # --- breaking the minority ------------------------------------------------------------
@@ -90,10 +90,10 @@ class Majority:
             return True
         scene.heal()
         end = scene.world.now + SETTLE_MS
-        while scene.operator.busy or not scene.operator.all_is_well():
+        while scene.operator.busy or not scene.operator.is_cluster_healthy():
             if scene.world.now >= end:
                 return False
-            scene.until(scene.world.now + LOOK_MS)
+            scene.until(scene.world.now + POLL_MS)
         return True
 
     def _members(self) -> list[str]:
@@ -124,7 +124,7 @@ class Majority:
 
     def _break(self, name: str, majority: list[str]) -> None:
         scene, chance = self._scene, self._chance
-        node, way = scene.nodes[name], chance.choice(WAYS)
+        node, way = scene.nodes[name], chance.choice(FAILURE_MODES)
         others = [other for other in scene.nodes if other != name]
         self.broken[name] = way
         if way == "crashed":
@@ -138,16 +138,16 @@ class Majority:
         known = majority[0] if way == "bridge" else ""
         to = [(name, other) for other in others if other != known and way != "deaf"]
         back = [(other, name) for other in others if other != known and way != "mute"]
-        scene.network.block([*to, *back], FOR_EVER)
+        scene.network.block([*to, *back], FOREVER)
         if known:
             self.broken[name] += f" to {known}"
         if chance.random() < 0.5:
             self.broken[name] += ", no clients"
-            scene.network.block(between([name], scene.clients), FOR_EVER)
+            scene.network.block(between([name], scene.clients), FOREVER)
 
     # --- required progress ----------------------------------------------------------------
 
-    def _lacking(self) -> list[str]:
+    def _unfinished(self) -> list[str]:
         """Describe the work that the majority has not finished. Clients must find it unaided."""
         scene = self._scene
         lacking = [
@@ -159,8 +159,8 @@ class Majority:
             if not client.core.in_service or client.core.unanswered:
                 lacking.append(f"{client.name} waits for {client.core.unanswered} answers")
             if client.publishing:
-                lacking += [text for queue in scene.queues if (text := self._owes(client, queue))]
-        return lacking + scene.owed()
+                lacking += [text for queue in scene.queues if (text := self._probe(client, queue))]
+        return lacking + scene.required_work()
 
     def _is_led(self, number: int) -> bool:
         """Return whether the shard has a serving leader that can reach a majority."""
@@ -171,7 +171,7 @@ class Majority:
             and (node.name not in self.broken or self.broken[node.name].startswith("bridge"))
         )
 
-    def _owes(self, client: SimClient, queue: str) -> str:
+    def _probe(self, client: SimClient, queue: str) -> str:
         """Publish one probe message per session and describe its state, or "" once delivered."""
         history, now = self._scene.history, self._scene.world.now
         session, payload, sent = self._sent.get((client.name, queue), (0, b"", now))

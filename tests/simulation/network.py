@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable
 
 from tests.simulation.world import World
 
-CALM_MS = (0.1, 1.0)
-FOR_EVER = float("inf")
+BASE_LATENCY_MS = (0.1, 1.0)
+FOREVER = float("inf")
 LATE_MS = 300.0
 """Maximum extra delay of a frame that was sent on a connection before it was reset."""
 
@@ -29,13 +29,13 @@ class Network:
         self.lost = 0
         self.carried = 0
         self._world = world
-        self._chance = world.chance("network")
+        self._chance = world.random_stream("network")
         self._arrival: dict[tuple[Link, bool], float] = {}
         self._blocked: dict[Link, float] = {}  #: link -> end time
         self._clogged: dict[Link, float] = {}
         self._resets: dict[Link, int] = {}
         self._loss, self._loss_until = 0.0, 0.0
-        self._latency_ms, self._latency_until = CALM_MS, 0.0
+        self._latency_ms, self._latency_until = BASE_LATENCY_MS, 0.0
 
     # --- transmission ---------------------------------------------------------------------
 
@@ -62,7 +62,7 @@ class Network:
             if cut is not None:
                 cut()
             return
-        low, high = self._latency_ms if now < self._latency_until else CALM_MS
+        low, high = self._latency_ms if now < self._latency_until else BASE_LATENCY_MS
         arrival = max(
             now + low + (high - low) * self._chance.random(),
             self._arrival.get((link, parts), 0.0) + 1e-6,

@@ -71,13 +71,13 @@ class SimNode:
         self.boots = 0
         self.paused = False
         self.earlier = False  #: advertises the feature set of an older release
-        self.held = False  #: stays down or paused until `mend` is called
+        self.held = False  #: stays down or paused until `repair` is called
         self.clients: dict[bytes, ClientEnd] = {}
         self.clock_skew_ms = 0
         self.clock = SteadyClock(world)
         self.on_turn: Callable[[SimNode, list[Shard]], None] = lambda node, shards: None
         self._world, self._network, self._nodes = world, network, nodes
-        self._chance = world.chance(self.name)
+        self._chance = world.random_stream(self.name)
         self._write_ms, self._slow_until, self._stalled_until = WRITE_MS, 0.0, 0.0
         self._capacity = 0  #: disk capacity; 0 means unlimited
         self.wiped = False  #: the disk was lost
@@ -193,10 +193,10 @@ class SimNode:
         self._capacity = reserves and stored_bytes(self.disk) + int(reserves * RESERVE)
 
     def hold(self) -> None:
-        """Ignore scheduled restarts and resumptions until `mend` is called."""
+        """Ignore scheduled restarts and resumptions until `repair` is called."""
         self.held = True
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Clear the node's disk and process faults, and resume or restart it."""
         self.held, self._capacity = False, 0
         self._slow_until = self._stalled_until = self.dies_installing_ms = 0.0
@@ -272,7 +272,7 @@ class SimNode:
                 return
             self._flush_soon(engine)
             if self._writing:
-                has_work = engine.meanwhile(self._unix_ms())
+                has_work = engine.run_during_write(self._unix_ms())
                 self.on_turn(self, list(engine.shards.values()))
                 self._send(engine)
                 if has_work or self._inbox:
@@ -293,7 +293,7 @@ class SimNode:
             self.on_turn(self, self._touched)  # update the checkers before any response is sent
             self._send(engine)
             self._busy, self._writing = not engine.disk.wants_thread, writes
-            if self._dies_by(writes):
+            if self._crash_if_installing(writes):
                 return
             if not self._busy:
                 engine.wait_for_disk()
@@ -310,7 +310,7 @@ class SimNode:
             self._flush_waits = False
             self.take(Engine.flush)
 
-    def _dies_by(self, writes: list[GroupWrite]) -> bool:
+    def _crash_if_installing(self, writes: list[GroupWrite]) -> bool:
         """Crash and return True if a crash is armed and these writes install a snapshot."""
         if self.dies_installing_ms and any(write.install is not None for write in writes):
             down_ms, self.dies_installing_ms = self.dies_installing_ms, 0.0
@@ -336,11 +336,11 @@ class SimNode:
         self._write(self._writing)
         self._busy, self._writing = False, []
         self._finish_turn(engine)
-        engine.wrote(int(1000 * self._writing_ms))
+        engine.record_write(int(1000 * self._writing_ms))
         self._begin()
 
     def _finish_turn(self, engine: Engine) -> None:
-        engine.promise()
+        engine.acknowledge_writes()
         self._send(engine)
         engine.end()
         self.on_turn(self, self._touched)

@@ -50,7 +50,7 @@ class Operator:
         self._count += 1
         name = f"n{self._count}"
         self.busy = f"{name} joins"
-        self._ask("add", name, lambda code: self._added(name, code))
+        self._request("add", name, lambda code: self._added(name, code))
         return True
 
     def leave(self, place: int) -> bool:
@@ -59,13 +59,13 @@ class Operator:
         if self.busy or name is None:
             return False
         self.busy = f"{name} leaves"
-        self._ask("remove", name, lambda code: self._done())
+        self._request("remove", name, lambda code: self._done())
         return True
 
     def replace(self, place: int) -> bool:
         """Wipe and replace a member, provided that the rest of the cluster is healthy."""
         name = self._one_of_members(place)
-        if self.busy or name is None or not self.all_is_well():
+        if self.busy or name is None or not self.is_cluster_healthy():
             return False
         self.busy = f"{name} is replaced"
         node = self._scene.nodes[name]
@@ -80,7 +80,7 @@ class Operator:
         if self.busy or name is None:
             return False
         self.busy = f"{kind} {name}"
-        self._ask(kind, name, lambda code: self._done(), shards)
+        self._request(kind, name, lambda code: self._done(), shards)
         return True
 
     # --- steps ----------------------------------------------------------------------------
@@ -88,7 +88,7 @@ class Operator:
     def _added(self, name: str, code: int | None) -> None:
         if code == Code.PRECONDITION_FAILED and self._tries < TRIES_MAX:
             self._tries += 1  # the node reports another change in progress
-            again = lambda: self._ask("add", name, lambda code: self._added(name, code))  # noqa: E731
+            again = lambda: self._request("add", name, lambda code: self._added(name, code))  # noqa: E731
             self._scene.world.after(PROMOTE_AGAIN_MS, again)
             return
         self._tries = 0
@@ -100,12 +100,12 @@ class Operator:
             scene.world, scene.network, self._config(name), scene.nodes, founding=self._founding()
         )
         node.earlier = scene.setting.earlier
-        node.on_turn = scene.checker.turned
+        node.on_turn = scene.checker.check_iteration
         node.start()
         self._promote(name)
 
     def _promote(self, name: str) -> None:
-        self._ask("promote", name, lambda code: self._promoted(name, code))
+        self._request("promote", name, lambda code: self._promoted(name, code))
 
     def _promoted(self, name: str, code: int | None) -> None:
         members = self._members()
@@ -123,14 +123,14 @@ class Operator:
             else:
                 self._scene.world.after(PROMOTE_AGAIN_MS, lambda: self._remove(name))
 
-        self._ask("remove", name, removed)
+        self._request("remove", name, removed)
 
     def _done(self) -> None:
         self.busy = ""
 
     # --- requests -------------------------------------------------------------------------
 
-    def _ask(
+    def _request(
         self,
         kind: str,
         name: str,
@@ -141,7 +141,7 @@ class Operator:
         world = self._scene.world
         node = self._some_node()
         if node is None or node.engine is None:
-            world.after(ASK_MS, lambda: self._ask(kind, name, then, shards))
+            world.after(ASK_MS, lambda: self._request(kind, name, then, shards))
             return
         engine, end = node.engine, world.now + ANSWER_MS
         number = engine.changes.begin(kind, name, "sim", int(name[1:] or 0), shards)
@@ -158,7 +158,7 @@ class Operator:
                 then(answer.code)
                 return
             # Poll through the node's loop, so that a suspended node does not respond.
-            node.take(lambda engine: answers.append(engine.changes.answer(number)))
+            node.take(lambda engine: answers.append(engine.changes.poll(number)))
             world.after(ASK_MS, look)
 
         look()
@@ -166,11 +166,11 @@ class Operator:
     # --- cluster state --------------------------------------------------------------------
 
     def _some_node(self) -> SimNode | None:
-        nodes = [node for node in self._scene.nodes.values() if self._is_well(node)]
-        return self._scene.world.chance("operator").choice(nodes) if nodes else None
+        nodes = [node for node in self._scene.nodes.values() if self._is_healthy(node)]
+        return self._scene.world.random_stream("operator").choice(nodes) if nodes else None
 
     @staticmethod
-    def _is_well(node: SimNode) -> bool:
+    def _is_healthy(node: SimNode) -> bool:
         return node.engine is not None and not node.paused and not node.wiped
 
     def _members(self) -> Members | None:
@@ -190,7 +190,7 @@ class Operator:
         names = [name for name in names if name in self._scene.nodes]
         return names[place % len(names)] if len(names) >= 3 else None
 
-    def all_is_well(self) -> bool:
+    def is_cluster_healthy(self) -> bool:
         """Return whether no change is in progress and all nodes know every member's disk.
 
         Shard 0 must also have a serving leader, because nodes that have just started may all have

@@ -17,20 +17,20 @@ from broker.metadata.nodes import NodeState
 from tests.simulation.checks import Checker
 from tests.simulation.client import History, SimClient
 from tests.simulation.faults import CLUSTER
-from tests.simulation.majority import Majority
+from tests.simulation.majority import MajorityPhase
 from tests.simulation.network import Network
 from tests.simulation.node import EPOCH_MS, SimNode
 from tests.simulation.operator import Operator
-from tests.simulation.schedule import Fault, Place
+from tests.simulation.schedule import Fault, FaultTargets
 from tests.simulation.setting import Setting, draw_setting
-from tests.simulation.violation import Violation, noticed
+from tests.simulation.violation import Violation, violation_from
 from tests.simulation.world import World
 
 PUBLISHERS, CONSUMERS, BOTH = ("p1", "p2"), ("c1", "c2"), ("b1",)
 CHAOS_MS = 20_000.0
 WARM_UP_MS = 3_000.0
 DRAIN_MS = 60_000.0
-LOOK_MS = 100.0
+CHECK_INTERVAL_MS = 100.0
 """Interval of the periodic checks, which do not run after every loop iteration."""
 
 
@@ -90,11 +90,11 @@ class Scenario:
         self.operator = Operator(self)
         self.checker = self._new_checker()
         for node in self.nodes.values():
-            node.on_turn = self.checker.turned
+            node.on_turn = self.checker.check_iteration
         self.counts: Counter[str] = Counter()  #: faults that took effect, by kind
         self.chaos_ms = chaos_ms
         self.peace = False
-        self.majority = Majority(self)
+        self.majority = MajorityPhase(self)
         self.faults = self._draw(seed) if faults is None else faults
 
     def _new_checker(self) -> Checker:
@@ -104,18 +104,18 @@ class Scenario:
         return CLUSTER.draw(seed, self.place, WARM_UP_MS, WARM_UP_MS + self.chaos_ms)
 
     @property
-    def place(self) -> Place:
+    def place(self) -> FaultTargets:
         """Nodes, clients and shards that faults can target."""
-        return Place(list(self.nodes), [*PUBLISHERS, *CONSUMERS, *BOTH], self.setting.shards)
+        return FaultTargets(list(self.nodes), [*PUBLISHERS, *CONSUMERS, *BOTH], self.setting.shards)
 
     def run(self) -> Outcome:
         """Inject faults, then heal and drain the cluster. Raise `Violation` on failure."""
         try:
-            self._live()
+            self._run_phases()
         except Violation:
             raise
         except Exception as error:
-            raise noticed(error) from error
+            raise violation_from(error) from error
         return self.outcome()
 
     def outcome(self) -> Outcome:
@@ -140,7 +140,7 @@ class Scenario:
             str(self.setting),
         )
 
-    def owed(self) -> list[str]:
+    def required_work(self) -> list[str]:
         """Describe additional work that a healthy majority must finish; polled until empty."""
         return []
 
@@ -151,14 +151,14 @@ class Scenario:
 
     # --- phases ---------------------------------------------------------------------------
 
-    def _live(self) -> None:
+    def _run_phases(self) -> None:
         world = self.world
         for node in self.nodes.values():
             node.start()
         self.until(2000)
         self._start_clients()
         for fault in self.faults:
-            world.at(fault.at_ms, lambda fault=fault: self._strike(fault))
+            world.at(fault.at_ms, lambda fault=fault: self._inject(fault))
         self.until(WARM_UP_MS + self.chaos_ms)
         self.majority.run()
         self.world.note("recovery phase")
@@ -190,15 +190,15 @@ class Scenario:
             queues=self.queues,
             publishes_per_s=self.setting.publishes_per_s if publishes else 0.0,
             consumes=consumes,
-            prefetch=self.world.chance(f"prefetch/{name}").choice([1, 3, 10]),
+            prefetch=self.world.random_stream(f"prefetch/{name}").choice([1, 3, 10]),
         )
 
     def until(self, time_ms: float) -> None:
         while self.world.now < time_ms:
-            self.world.run_until(min(time_ms, self.world.now + LOOK_MS))
+            self.world.run_until(min(time_ms, self.world.now + CHECK_INTERVAL_MS))
             self.checker.step()
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         if self.peace:
             return
         arguments = ", ".join(f"{key}={value}" for key, value in fault.arguments.items())
@@ -216,12 +216,12 @@ class Scenario:
         self.peace = True
         self.network.heal()
         for node in self.nodes.values():
-            node.mend()
+            node.repair()
         for client in self.clients.values():
             client.publishes_per_s = 0.0
             client.hold_ms = 5.0
 
-    def agree_on_time(self) -> None:
+    def synchronize_clocks(self) -> None:
         """Synchronize all wall clocks to a time that is not earlier than any entry's.
 
         Entry time never decreases, so a shard with a later entry would see time stop and nothing
@@ -240,9 +240,9 @@ class Scenario:
         end = self.world.now + DRAIN_MS
         while self.world.now < end:
             self.until(self.world.now + 500)
-            if not self._unrest():
+            if not self._pending_work():
                 return
-        raise Violation("liveness", f"not drained after {DRAIN_MS:g} ms: {self._unrest()}")
+        raise Violation("liveness", f"not drained after {DRAIN_MS:g} ms: {self._pending_work()}")
 
     def _is_forgotten(self, node: SimNode) -> bool:
         """Return whether a node was removed but has no known peer left that could notify it.
@@ -257,7 +257,7 @@ class Scenario:
         records = [members.get(node.name) for members in lists]
         return any(record and record.state is NodeState.REMOVED for record in records)
 
-    def _unrest(self) -> list[str]:
+    def _pending_work(self) -> list[str]:
         unrest = [
             f"{client.name} waits for {client.core.unanswered} answers"
             for client in self.clients.values()

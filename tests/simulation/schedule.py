@@ -22,7 +22,7 @@ ON_SHARE = 0.5
 
 
 @dataclass(frozen=True)
-class Place:
+class FaultTargets:
     """Nodes, clients and shards from which fault arguments are chosen."""
 
     nodes: list[str]
@@ -30,7 +30,7 @@ class Place:
     shards: int
 
 
-Draw = Callable[[Random, Place], Any]
+Draw = Callable[[Random, FaultTargets], Any]
 """Generator of one fault argument, which must be a plain JSON value."""
 
 
@@ -52,7 +52,7 @@ class Kind(Generic[Scene]):
 
 
 @dataclass
-class Catalogue(Generic[Scene]):
+class FaultCatalog(Generic[Scene]):
     """Registry of the fault kinds of one simulation level."""
 
     kinds: dict[str, Kind[Scene]] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Catalogue(Generic[Scene]):
     def draw(
         self,
         seed: int,
-        place: Place,
+        place: FaultTargets,
         start_ms: float,
         end_ms: float,
         always: Collection[str] = (),
@@ -110,32 +110,32 @@ def one_of(*values: Any) -> Draw:
     return lambda random, place: random.choice(values)
 
 
-def a_node(random: Random, place: Place) -> str:
+def a_node(random: Random, place: FaultTargets) -> str:
     """Pick the name of a random node."""
     return random.choice(place.nodes)
 
 
-def two_nodes(random: Random, place: Place) -> list[str]:
+def two_nodes(random: Random, place: FaultTargets) -> list[str]:
     """Pick the names of two different nodes."""
     return random.sample(place.nodes, 2)
 
 
-def nodes_in_order(random: Random, place: Place) -> list[str]:
+def nodes_in_order(random: Random, place: FaultTargets) -> list[str]:
     """Return the names of all nodes in random order."""
     return random.sample(place.nodes, len(place.nodes))
 
 
-def some_nodes(random: Random, place: Place) -> list[str]:
+def some_nodes(random: Random, place: FaultTargets) -> list[str]:
     """Pick the names of at least one node, but not all nodes."""
     return sorted(random.sample(place.nodes, random.randrange(1, len(place.nodes))))
 
 
-def a_client(random: Random, place: Place) -> str:
+def a_client(random: Random, place: FaultTargets) -> str:
     """Pick the name of a random client."""
     return random.choice(place.clients)
 
 
-def a_shard(random: Random, place: Place) -> int:
+def a_shard(random: Random, place: FaultTargets) -> int:
     """Pick a random shard number."""
     return random.randrange(place.shards)
 

@@ -21,7 +21,7 @@ class _Session:
     epoch: int = 1
     resumed: bool = False
 
-    def moves(self, turn: int) -> bool:
+    def try_move(self, turn: int) -> bool:
         """Move the session to link number `turn`, or return False if a later link exists."""
         if turn < self.turn:
             return False
@@ -31,20 +31,22 @@ class _Session:
 
 
 @dataclass
-class SessionBook:
+class SessionModel:
     """Model of the session registry. It must receive every entry of shard 0 in order."""
 
     living: dict[int, _Session] = field(default_factory=dict)
     tokens: dict[bytes, int] = field(default_factory=dict)
 
-    def take(self, index: int, commands: Sequence[AnyCommand], found: Collection[int]) -> None:
+    def apply_entry(
+        self, index: int, commands: Sequence[AnyCommand], found: Collection[int]
+    ) -> None:
         """Apply an entry to the model and compare it with the sessions `found` in the machine."""
         for offset, command in enumerate(commands):
             match command:
                 case SessionOpen():
                     self._open(command, command_id(index, offset))
                 case SessionResume(session=id, token=token) if self.tokens.get(token) == id:
-                    if self.living[id].moves(command.turn):
+                    if self.living[id].try_move(command.turn):
                         self.living[id].resumed = True
                 case SessionClose(session=id, epoch=epoch):
                     self._close(id, epoch)
@@ -61,7 +63,7 @@ class SessionBook:
             self.living[id] = _Session(place, command.turn)
             return
         session = self.living[known]
-        if not session.resumed and session.place != place and session.moves(command.turn):
+        if not session.resumed and session.place != place and session.try_move(command.turn):
             session.place = place
 
     def _close(self, id: int, epoch: int) -> None:

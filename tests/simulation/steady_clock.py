@@ -26,7 +26,7 @@ class SteadyClock:
         """Current reading in milliseconds."""
         return self._shown + (self._world.now - self._since) * self.pace
 
-    def go_at(self, pace: float) -> None:
+    def set_pace(self, pace: float) -> None:
         """Set the clock's speed relative to simulation time."""
         self._change(self.now, pace)
 

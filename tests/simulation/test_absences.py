@@ -10,7 +10,7 @@ import pytest
 
 from broker.cluster.snapshots import incoming_snapshot as snapshots
 from broker.cluster.snapshots.incoming_snapshot import IncomingSnapshot, Progress
-from broker.cluster.snapshots.living_bodies import LivingBodies
+from broker.cluster.snapshots.living_bodies import LiveBodyReader
 from broker.shard.shard import Shard
 from broker.wire.peers import State
 from raftlog.storage import GroupStorage
@@ -57,15 +57,15 @@ def test_detects_transfer_cursor_ahead_of_disk(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_detects_bodies_omitted_from_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LivingBodies.part
+    real = LiveBodyReader.part
 
     def some(
-        self: LivingBodies, shard: Shard, after: int, to: int
+        self: LiveBodyReader, shard: Shard, after: int, to: int
     ) -> tuple[int, list[tuple[int, bytes]]]:
         reached, bodies = real(self, shard, after, to)
         return reached, bodies[:-1]
 
-    monkeypatch.setattr(LivingBodies, "part", some)
+    monkeypatch.setattr(LiveBodyReader, "part", some)
     _must_be_caught(range(5, 30))
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from broker.cluster.detours import Detours
-from broker.cluster.handover import Leaving
+from broker.cluster.handover import LeadershipHandover
 from broker.queues.machine import QueueMachine
 from broker.queues.queue import Queue
 from broker.queues.ready_ids import ReadyIds
@@ -17,7 +17,7 @@ from broker.shard import machine
 from broker.shard.checkpoints import Checkpointer
 from broker.shard.contract import Refusal
 from broker.shard.garbage import Sweeper
-from broker.shard.sessions import DoneOperations, SessionState
+from broker.shard.sessions import AppliedOperations, SessionState
 from broker.wire.commands import Settle, Tick
 from raftlog import leader
 from raftlog.leader import Leader
@@ -57,7 +57,7 @@ def test_clock_synchronization_includes_unapplied_entries() -> None:
     shard.submit(Tick())
     scene.until(3_200)
     assert shard.raft.last_index > shard.applied
-    scene.agree_on_time()
+    scene.synchronize_clocks()
     assert {node.clock_skew_ms > 59_000 for node in scene.nodes.values()} == {True}
 
 
@@ -110,7 +110,7 @@ def test_detects_leader_that_stays_without_session_updates(
 ) -> None:
     """Its only path to the metadata leader is a node that, like an old release, does not relay."""
     monkeypatch.setattr(Detours, "_third", lambda self, peer, peers: None)
-    monkeypatch.setattr(Leaving, "tick", lambda self: None)
+    monkeypatch.setattr(LeadershipHandover, "tick", lambda self: None)
     _majority_must_catch(range(70, 150))
 
 
@@ -143,7 +143,7 @@ def test_detects_lifo_delivery(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_detects_checkpoint_without_deduplication_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def forgetful(state: SessionState) -> DoneOperations:
+    def forgetful(state: SessionState) -> AppliedOperations:
         session = session_from(state)
         session.done.clear()
         session.order.clear()
@@ -154,7 +154,7 @@ def test_detects_checkpoint_without_deduplication_state(
     seen = _must_be_caught(range(40)).checker
     assert seen in (
         "equal machines at equal indexes",
-        "assertion in cluster/replica_audit.py:_differ",
+        "assertion in cluster/replica_audit.py:_handle_mismatch",
     )
 
 
@@ -196,10 +196,10 @@ def test_detects_sweep_of_in_flight_messages(monkeypatch: pytest.MonkeyPatch) ->
     assert seen in (
         "every live message has its body",
         "assertion in shard/shard.py:message",
-        "assertion in shard/shard.py:_living",
+        "assertion in shard/shard.py:_read_live_command",
     )
 
 
 def test_detects_sweep_that_skips_copied_bodies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Sweeper, "_look_at_survivors", lambda self, low, swept: None)
+    monkeypatch.setattr(Sweeper, "_sweep_survivors", lambda self, low, swept: None)
     assert _must_be_caught(range(20)).checker == "liveness"

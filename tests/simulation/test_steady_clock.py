@@ -12,10 +12,10 @@ def test_clock_reading_converts_to_world_time_across_pace_changes() -> None:
     world = World(1)
     clock = SteadyClock(world)
     world.run_until(100)
-    clock.go_at(2.0)
+    clock.set_pace(2.0)
     world.run_until(150)
     assert clock.now == 200
-    clock.go_at(0.5)
+    clock.set_pace(0.5)
     world.run_until(250)
     assert clock.now == 250
     assert [clock.world_at(shown) for shown in (50, 120, 200, 250, 300)] == [50, 110, 150, 250, 350]

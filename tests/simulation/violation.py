@@ -14,7 +14,7 @@ class Violation(AssertionError):
         self.text = text
 
 
-def noticed(error: Exception) -> Violation:
+def violation_from(error: Exception) -> Violation:
     """Convert an exception raised by the product into a `Violation`."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     place = "/".join(frame.filename.split("/")[-2:])

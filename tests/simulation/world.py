@@ -28,7 +28,7 @@ class World:
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
 
-    def chance(self, name: str) -> Random:
+    def random_stream(self, name: str) -> Random:
         """Return a new random stream determined by the seed and `name`."""
         return Random(f"{self.seed}/{name}")
 

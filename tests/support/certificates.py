@@ -10,7 +10,7 @@ import subprocess
 from ipaddress import ip_address
 from pathlib import Path
 
-from broker.security.tls import Trust
+from broker.security.tls import TlsFiles
 
 _NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
 
@@ -40,7 +40,7 @@ class Authority:
             *("-keyout", self._key, "-out", self.ca),
         )
 
-    def issue(self, name: str, *hosts: str, days: int = 30) -> Trust:
+    def issue(self, name: str, *hosts: str, days: int = 30) -> TlsFiles:
         """Issue a certificate for these hosts. With negative `days` it is already expired."""
         request, cert, key = (str(self.folder / f"{name}.{end}") for end in ("csr", "crt", "key"))
         names = ",".join(f"{'IP' if _is_address(host) else 'DNS'}:{host}" for host in hosts)
@@ -52,7 +52,7 @@ class Authority:
             *("x509", "-req", "-in", request, "-CA", self.ca, "-CAkey", self._key),
             *("-copy_extensions", "copy", "-days", str(days), "-out", cert),
         )
-        return Trust(self.ca, cert, key)
+        return TlsFiles(self.ca, cert, key)
 
     @staticmethod
     def _run(*words: str) -> None:
@@ -67,7 +67,7 @@ def _is_address(host: str) -> bool:
     return True
 
 
-def settings_of(trust: Trust) -> dict[str, str]:
+def settings_of(trust: TlsFiles) -> dict[str, str]:
     """Return the environment variables that make a node use this certificate."""
     return {
         "RAFTMQ_TLS_CERT": trust.cert,
@@ -79,7 +79,7 @@ def settings_of(trust: Trust) -> dict[str, str]:
 PASSWORD = "password-of-admin"
 
 
-def secured_by(trust: Trust) -> dict[str, str]:
+def secured_by(trust: TlsFiles) -> dict[str, str]:
     """Return the settings for a cluster with TLS, security on and admin `PASSWORD`."""
     return {
         **settings_of(trust),

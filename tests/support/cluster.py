@@ -201,7 +201,7 @@ class Cluster:
         return [node for node in self.nodes if node.running]
 
     @property
-    def answering(self) -> list[ClusterNode]:
+    def responsive(self) -> list[ClusterNode]:
         """The running nodes that are not paused."""
         return [node for node in self.running if not node.paused]
 
@@ -281,7 +281,7 @@ class Cluster:
         self, timeout_s: float = READY_S, nodes: list[ClusterNode] | None = None
     ) -> None:
         """Wait until /ready returns 200 on `nodes`, by default all responsive nodes."""
-        waited = self.answering if nodes is None else nodes
+        waited = self.responsive if nodes is None else nodes
         assert waited, "no node is running"
 
         def all_ready() -> bool:
@@ -310,7 +310,7 @@ class Cluster:
 
         def find() -> ClusterNode | None:
             best: tuple[int, ClusterNode] | None = None
-            for node in self.answering:
+            for node in self.responsive:
                 with contextlib.suppress(ClusterError):
                     for view in self.status(node).shards:
                         if view.shard == shard and view.role == "leader":
@@ -326,7 +326,7 @@ class Cluster:
 
         def find() -> QueueStatus | None:
             best: tuple[int, QueueStatus] | None = None
-            for node in self.answering:
+            for node in self.responsive:
                 with contextlib.suppress(ClusterError):
                     status = self.status(node)
                     led = {view.shard: view.term for view in status.shards if view.role == "leader"}
@@ -344,12 +344,12 @@ class Cluster:
         """Return the node that leads the queue's shard."""
         return self.leader_of(self.queue(name, vhost).shard)
 
-    def wait_level(self, timeout_s: float = 20.0) -> None:
+    def wait_caught_up(self, timeout_s: float = 20.0) -> None:
         """Wait until all responsive nodes have the same applied index for every shard."""
 
         def level() -> bool:
             views = []
-            for node in self.answering:
+            for node in self.responsive:
                 try:
                     shards = self.status(node).shards
                 except ClusterError:

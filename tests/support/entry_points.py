@@ -35,7 +35,7 @@ def python_path(directory: Path) -> dict[str, str]:
 
 
 @contextmanager
-def found_in_this_process(directory: Path) -> Iterator[None]:
+def entry_points_installed(directory: Path) -> Iterator[None]:
     """Make the entry points discoverable in this process during the block."""
     from celery.utils.imports import load_extension_class_names
 

@@ -55,7 +55,7 @@ class Link:
         for end in ends:
             _reset(end)
 
-    def mend(self) -> None:
+    def restore(self) -> None:
         """Accept new connections again."""
         with self._lock:
             self._whole = True

@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 
 from tests.upgrade import fill
-from tests.upgrade.earlier import Versions, check_out
+from tests.upgrade.earlier import MixedVersionCluster, check_out
 
 SMALL = {"RAFTMQ_REPLAY_COMMANDS_MAX": "20", "RAFTMQ_LOG_BYTES_MAX": "4000"}
 """Low limits, so that the backup has checkpoints, log entries and bodies without an entry."""
@@ -27,7 +27,7 @@ def main(commit: str, file: str) -> None:
     with tempfile.TemporaryDirectory(prefix="raftmq-back-up-") as name:
         folder, backup = Path(name), Path(name) / "backup"
         code = check_out(folder / "code", commit)
-        with Versions(folder / "cluster", code, nodes=1, shards=3, **SMALL) as cluster:
+        with MixedVersionCluster(folder / "cluster", code, nodes=1, shards=3, **SMALL) as cluster:
             cluster.wait_ready()
             (node,) = cluster.nodes
             assert node.process is not None

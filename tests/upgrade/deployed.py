@@ -25,7 +25,7 @@ import yaml
 from tests.support import celery_app
 from tests.support.cluster import NODES, READY_S, ROOT, ClusterNode, eventually, python_environment
 from tests.support.warm_start import Process
-from tests.upgrade.earlier import Versions
+from tests.upgrade.earlier import MixedVersionCluster
 
 DEPLOY = ROOT / "deploy"
 PROGRAM = "/opt/raftmq/bin/raftmq"
@@ -67,7 +67,7 @@ class Machine(ClusterNode):
         return f"http://{self.host}:{self.http_port}"
 
 
-class Deployed(Versions):
+class DeployedCluster(MixedVersionCluster):
     """A three-node cluster of an earlier version that is upgraded as an operator would."""
 
     def __init__(self, directory: Path, code: Path) -> None:

@@ -39,7 +39,7 @@ def check_out(folder: Path, commit: str = FIRST) -> Path:
     return folder
 
 
-class Versions(Cluster):
+class MixedVersionCluster(Cluster):
     """A cluster whose nodes run the earlier version until they are removed from `earlier`."""
 
     def __init__(

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.support.cluster import eventually
 from tests.upgrade import leftovers
-from tests.upgrade.earlier import Versions, check_out
+from tests.upgrade.earlier import MixedVersionCluster, check_out
 
 TRAFFIC = 150
 SMALL = {"RAFTMQ_REPLAY_COMMANDS_MAX": "40", "RAFTMQ_LOG_BYTES_MAX": "8000"}
@@ -25,7 +25,7 @@ SMALL = {"RAFTMQ_REPLAY_COMMANDS_MAX": "40", "RAFTMQ_LOG_BYTES_MAX": "8000"}
 def main(file: str) -> None:
     with tempfile.TemporaryDirectory(prefix="raftmq-leave-") as name:
         folder = Path(name)
-        cluster = Versions(folder / "cluster", check_out(folder / "code"), **SMALL)
+        cluster = MixedVersionCluster(folder / "cluster", check_out(folder / "code"), **SMALL)
         with cluster:
             cluster.wait_ready()
             leave(cluster, folder)
@@ -37,7 +37,7 @@ def main(file: str) -> None:
     print(f"{file}: {Path(file).stat().st_size} bytes")
 
 
-def leave(cluster: Versions, folder: Path) -> None:
+def leave(cluster: MixedVersionCluster, folder: Path) -> None:
     """Fill the cluster, then kill all nodes while messages are moving between shards."""
     words = [sys.executable, leftovers.__file__, cluster.url, str(folder)]
     with (folder / "program.log").open("wb") as output:

@@ -13,7 +13,7 @@ from broker.client import Client
 from tests.support.cluster import NODES, eventually, python_environment
 from tests.support.warm_start import Process
 from tests.upgrade import traffic
-from tests.upgrade.earlier import Versions
+from tests.upgrade.earlier import MixedVersionCluster
 
 ENDS_S = 90.0
 
@@ -23,7 +23,7 @@ class Programs:
 
     def __init__(
         self,
-        cluster: Versions,
+        cluster: MixedVersionCluster,
         folder: Path,
         pause_s: float,
         urls: Mapping[str, str] | None = None,
@@ -43,7 +43,9 @@ class Programs:
         marks = [folder / f"holds-{name}" for name in self._running]
         eventually(lambda: all(mark.exists() for mark in marks), traffic.START_S, "both programs")
 
-    def _start(self, cluster: Versions, own: str, other: str) -> Process | subprocess.Popen[bytes]:
+    def _start(
+        self, cluster: MixedVersionCluster, own: str, other: str
+    ) -> Process | subprocess.Popen[bytes]:
         said = [self._urls[own], own, other, str(self._stop), str(self._pause_s)]
         words = [sys.executable, traffic.__file__, *said]
         with (self._folder / own).open("wb") as output:
@@ -74,10 +76,10 @@ def assert_nothing_is_lost(seen: dict[str, Any]) -> None:
         assert seen[own]["worked"] == list(range(len(seen[other]["answered"])))
         assert seen[own]["answered"] == [2 * number for number in seen[other]["worked"]]
         assert len(seen[own]["worked"]) > 3
-    assert_cache_is_true(seen)
+    assert_cache_is_consistent(seen)
 
 
-def assert_cache_is_true(seen: dict[str, Any]) -> None:
+def assert_cache_is_consistent(seen: dict[str, Any]) -> None:
     """Assert that no read returned a value older than the last write completed before it."""
     for reader in seen.values():
         for whose, begin, end, value in reader["reads"]:

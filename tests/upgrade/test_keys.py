@@ -9,7 +9,7 @@ import pytest
 from broker.client import Client, Content
 from broker.errors import PreconditionFailed
 from tests.support.cluster import READY_S, eventually
-from tests.upgrade.earlier import THIRD, NoHistory, Versions, check_out
+from tests.upgrade.earlier import THIRD, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.test_rolling import replace
 
 
@@ -34,7 +34,7 @@ def test_fair_scheduling_starts_only_after_last_node_is_upgraded(tmp_path: Path)
     except NoHistory as why:
         pytest.skip(str(why))
     limits = {"x-running": 3}
-    with Versions(tmp_path / "cluster", code, shards=2) as cluster:
+    with MixedVersionCluster(tmp_path / "cluster", code, shards=2) as cluster:
         cluster.wait_ready()
         for id in ("n1", "n2"):
             replace(cluster, id, kill=False)

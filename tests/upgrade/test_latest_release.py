@@ -14,14 +14,14 @@ from broker.errors import AccessRefused, PreconditionFailed
 from broker.wire.task_ends import EndState, TaskEnd
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
-from tests.upgrade.earlier import LATEST, NoHistory, Versions, check_out
+from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 from tests.upgrade.test_rolling import replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-def run_workload(cluster: Versions, folder: Path, name: str) -> None:
+def run_workload(cluster: MixedVersionCluster, folder: Path, name: str) -> None:
     """Run the workload with the released code if `name` is "old", else the current code."""
     command, log = [sys.executable, task_workload.__file__, cluster.url, name], folder / name
     with log.open("wb") as output:
@@ -32,11 +32,11 @@ def run_workload(cluster: Versions, folder: Path, name: str) -> None:
         assert program.wait(180) == 0, log.read_text()
 
 
-def log_in(cluster: Versions, user: str, password: str) -> Client:
+def log_in(cluster: MixedVersionCluster, user: str, password: str) -> Client:
     return Client(cluster.url.replace("//", f"//{user}:{password}@", 1)).open()
 
 
-def state_of(cluster: Versions, id: str) -> list[object]:
+def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
     """Make this node the leader of all shards, and return what its replicas contain."""
     words = ["cluster", "transfer", "--all", id, "--yes", "--url", cluster.node(id).http_url]
     done = CliRunner().invoke(cli, words)
@@ -58,7 +58,9 @@ def test_mixed_replicas_agree_and_upgrade_keeps_their_state(tmp_path: Path) -> N
     except NoHistory as why:
         pytest.skip(str(why))
     names = ("old", "new")
-    with Versions(tmp_path / "cluster", code, shards=2, RAFTMQ_AUDIT_MS="100") as cluster:
+    with MixedVersionCluster(
+        tmp_path / "cluster", code, shards=2, RAFTMQ_AUDIT_MS="100"
+    ) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:
             session = client.open().session
@@ -104,7 +106,7 @@ def test_held_upgrade_can_be_rolled_back(tmp_path: Path) -> None:
     except NoHistory as why:
         pytest.skip(str(why))
     keys = [f"celery-task-meta-{number}" for number in range(100)]
-    with Versions(tmp_path / "cluster", code, nodes=1, shards=2) as cluster:
+    with MixedVersionCluster(tmp_path / "cluster", code, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
         (node,) = cluster.nodes
 

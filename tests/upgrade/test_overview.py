@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.end_to_end.asking import read
-from tests.end_to_end.test_http_programs import done
-from tests.upgrade.earlier import SECOND, Versions
+from tests.end_to_end.queries import read
+from tests.end_to_end.test_http_clients import done
+from tests.upgrade.earlier import SECOND, MixedVersionCluster
 from tests.upgrade.test_rolling import cluster, replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -14,7 +14,7 @@ __all__ = ["cluster"]
 
 
 @pytest.mark.parametrize("release", [SECOND])
-def test_both_versions_report_on_whole_cluster(cluster: Versions) -> None:
+def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> None:
     """The only data missing for old nodes is what only the current version tracks."""
     replace(cluster, "n1", kill=False)
     today, earlier, _ = cluster.nodes

@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 from kombu import Producer
 
-from broker.backup.create import checked
+from broker.backup.create import verify_backup
 from broker.cli import cli
 from broker.client import Client
 from tests.end_to_end.test_cli import raftmq
@@ -23,24 +23,31 @@ from tests.support.celery_app import record
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import READY_S, ROOT, eventually
 from tests.upgrade import traffic
-from tests.upgrade.deployed import Deployed
-from tests.upgrade.earlier import LATEST, RELEASES, SECOND, NoHistory, Versions, check_out
+from tests.upgrade.deployed import DeployedCluster
+from tests.upgrade.earlier import (
+    LATEST,
+    RELEASES,
+    SECOND,
+    MixedVersionCluster,
+    NoHistory,
+    check_out,
+)
 from tests.upgrade.programs import Programs, assert_nothing_is_lost
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, release: str) -> Iterator[Versions]:
+def cluster(tmp_path: Path, release: str) -> Iterator[MixedVersionCluster]:
     """Yield a three-node cluster of an earlier release."""
     try:
         code = check_out(tmp_path / "earlier", release)
     except NoHistory as why:
         pytest.skip(str(why))
-    with Versions(tmp_path / "cluster", code) as cluster:
+    with MixedVersionCluster(tmp_path / "cluster", code) as cluster:
         cluster.wait_ready()
         yield cluster
 
 
-def replace(cluster: Versions, id: str, *, kill: bool) -> None:
+def replace(cluster: MixedVersionCluster, id: str, *, kill: bool) -> None:
     """Stop or kill a node and restart it with the current code."""
     if kill:
         cluster.kill(id)
@@ -68,7 +75,7 @@ def replace(cluster: Versions, id: str, *, kill: bool) -> None:
     ],
 )
 def test_rolling_upgrade_loses_duplicates_and_reorders_nothing(
-    cluster: Versions,
+    cluster: MixedVersionCluster,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     stage_s: float,
@@ -103,7 +110,9 @@ def test_rolling_upgrade_loses_duplicates_and_reorders_nothing(
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("release", [SECOND])
-def test_old_and_new_cli_can_back_up_mixed_cluster(cluster: Versions, tmp_path: Path) -> None:
+def test_old_and_new_cli_can_back_up_mixed_cluster(
+    cluster: MixedVersionCluster, tmp_path: Path
+) -> None:
     with Client(cluster.url) as client:
         for number in range(30):
             client.declare_queue(f"q{number}")
@@ -118,7 +127,7 @@ def test_old_and_new_cli_can_back_up_mixed_cluster(cluster: Versions, tmp_path: 
     done = raftmq("backup", new, "--url", cluster.url, cwd=tmp_path, timeout_s=60.0)
     assert done.returncode == 0, done.stderr
     for file in (old, new):
-        assert checked(file, lambda text: None).bodies == 30
+        assert verify_backup(file, lambda text: None).bodies == 30
 
 
 class TaskSender(Publisher):
@@ -141,7 +150,7 @@ def test_tasks_keep_running_during_upgrade_with_deploy_files(tmp_path: Path) -> 
     except NoHistory as why:
         pytest.skip(str(why))
     done = tmp_path / "done"
-    with Deployed(tmp_path / "cluster", code) as cluster, ExitStack() as stack:
+    with DeployedCluster(tmp_path / "cluster", code) as cluster, ExitStack() as stack:
         cluster.wait_ready()
         worker = cluster.start_worker(tmp_path / "worker.log")
         stack.callback(worker.kill)

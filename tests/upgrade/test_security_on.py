@@ -13,7 +13,7 @@ from broker.cli import cli
 from broker.client import Client
 from broker.errors import AccessRefused
 from tests.support.certificates import PASSWORD, Authority, secured_by
-from tests.upgrade.earlier import NoHistory, Versions, check_out
+from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.programs import Programs, assert_nothing_is_lost
 
 STAGE_S = 1.0
@@ -36,7 +36,7 @@ def test_nothing_is_lost_when_security_is_enabled_and_disabled(tmp_path: Path) -
     except NoHistory as why:
         pytest.skip(str(why))
     trust = Authority(tmp_path / "ca").issue("node", "127.0.0.1")
-    cluster = Versions(tmp_path / "cluster", code)
+    cluster = MixedVersionCluster(tmp_path / "cluster", code)
     cluster.earlier.clear()
     with cluster:
         cluster.wait_ready()

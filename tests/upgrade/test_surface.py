@@ -12,7 +12,7 @@ import pytest
 
 from broker.client.old_paths import OLD_PATHS
 from tests.support.cluster import ROOT, python_environment
-from tests.upgrade.growth import faults
+from tests.upgrade.compatibility import breaking_changes
 
 HERE = Path(__file__).parent
 FILES = sorted(HERE.glob("surface-*.txt"))
@@ -39,7 +39,7 @@ def today() -> set[str]:
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_released_api_has_no_breaking_changes(today: set[str], file: Path) -> None:
     released = {line for line in file.read_text().splitlines() if not line.startswith("import ")}
-    found = faults(released, today)
+    found = breaking_changes(released, today)
     assert not found, "\n".join([f"{len(found)} of {file.name}:", *found])
 
 
@@ -72,7 +72,7 @@ def test_surface_covers_modules_named_in_manual(today: set[str]) -> None:
     named = {name for page in guides for name in DOTTED_NAME.findall(page.read_text())}
     known = {re.split(r"[ (]", line, maxsplit=2)[1] for line in today}
     known |= {name.rpartition(".")[0] for name in known}
-    assert "kombu_transport.together" in named
+    assert "kombu_transport.together.django_middleware" in named
     assert not named - known
 
 
@@ -103,7 +103,7 @@ def test_surface_covers_imports_in_docs_and_examples(today: set[str]) -> None:
     ],
 )
 def test_additions_are_compatible(before: str, after: str) -> None:
-    assert not faults({before}, set(after.splitlines()))
+    assert not breaking_changes({before}, set(after.splitlines()))
 
 
 @pytest.mark.parametrize(
@@ -133,5 +133,5 @@ def test_additions_are_compatible(before: str, after: str) -> None:
     ],
 )
 def test_breaking_changes_are_reported(before: str, after: str, said: str) -> None:
-    (fault,) = faults({before}, set(after.splitlines()))
+    (fault,) = breaking_changes({before}, set(after.splitlines()))
     assert said in fault

@@ -9,8 +9,8 @@ import pytest
 
 from broker.client import Client
 from broker.errors import PreconditionFailed
-from tests.end_to_end.asking import raftmq
-from tests.upgrade.earlier import SECOND, NoHistory, Versions, check_out
+from tests.end_to_end.queries import raftmq
+from tests.upgrade.earlier import SECOND, MixedVersionCluster, NoHistory, check_out
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +20,7 @@ def test_task_commands_fall_back_to_result_or_explain_missing_history(tmp_path: 
         code = check_out(tmp_path / "earlier", SECOND)
     except NoHistory as why:
         pytest.skip(str(why))
-    with Versions(tmp_path, code, nodes=1) as cluster:
+    with MixedVersionCluster(tmp_path, code, nodes=1) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:
             with pytest.raises(PreconditionFailed, match="upgrade the nodes"):

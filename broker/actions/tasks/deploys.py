@@ -8,10 +8,10 @@ from msgspec import Meta
 
 from broker.actions.action import Action, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
-from broker.actions.moments import check_moment, moment_ms, now_ms
-from broker.tables import Columns, table_of
+from broker.actions.times import check_time, now_ms, resolve_time_ms
+from broker.tables import Columns, format_item_table
 from broker.wire.access import Role
-from broker.wire.status import age_text, moment_text, printable
+from broker.wire.status import age_text, printable, timestamp_text
 from broker.wire.tasks import Deploy
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 DEPLOYS: Final[Columns] = {
     "DEPLOY": lambda each: each.name,
-    "TIME": lambda each: moment_text(each.at_ms),
+    "TIME": lambda each: timestamp_text(each.at_ms),
     "AGE": lambda each: age_text(max(0, now_ms() - each.at_ms) / 1000),
     "NOTE": lambda each: each.note or None,
 }
@@ -51,15 +51,15 @@ class MarkDeploy(Action):
     vhost: Annotated[str, ONLY_HTTP] = "/"
 
     def __post_init__(self) -> None:
-        check_moment("at", self.at)
+        check_time("at", self.at)
 
     def act(self, client: Client) -> Deploy:
-        name, at_ms = self.name.strip(), moment_ms(client, "at", self.at) or 0
+        name, at_ms = self.name.strip(), resolve_time_ms(client, "at", self.at) or 0
         at_ms = client.tasks.mark_deploy(name, note=self.note, at_ms=at_ms)
         return Deploy(name=name, at_ms=at_ms, vhost=client.address.vhost, note=self.note)
 
     def report(self, client: Client, answer: Deploy) -> Report:
-        text = f"marked deploy '{printable(answer.name)}' at {moment_text(answer.at_ms)}"
+        text = f"marked deploy '{printable(answer.name)}' at {timestamp_text(answer.at_ms)}"
         return Report(text, {"name": answer.name, "at_ms": answer.at_ms})
 
 
@@ -77,7 +77,7 @@ class ListDeploys(ReadAction):
     def text(self, answer: list[Deploy]) -> str:
         if not answer:
             return "No deploy markers. Create one with `raftmq deploy mark NAME`."
-        return table_of(answer, DEPLOYS)
+        return format_item_table(answer, DEPLOYS)
 
 
 ACTIONS: Final = (MarkDeploy, ListDeploys)

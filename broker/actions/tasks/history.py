@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, InCommand
-from broker.actions.moments import check_moment, check_not_split, now_ms, with_deploy_named
-from broker.actions.progress import say, searching
+from broker.actions.progress import report_progress, report_search_progress
 from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks import history_as_text as as_text
-from broker.actions.tasks.run_filters import RunFilters, Since, TaskName, Until, span_of
+from broker.actions.tasks.run_filters import RunFilters, Since, TaskName, Until, parse_period
+from broker.actions.times import check_not_split, check_time, now_ms, pin_deploy_name
 from broker.errors import ConfigError
 from broker.wire import tasks as wire
 from broker.wire.access import Role
@@ -25,8 +25,8 @@ from broker.wire.tasks import FailureCause, HistorySize, TaskFilter
 
 if TYPE_CHECKING:
     from broker.client import Client
-    from broker.client.tasks.numbers import TaskNumbers
     from broker.client.tasks.runs import RunPage
+    from broker.client.tasks.stats import TaskNumbers
 
 OFF: Final = "off"
 
@@ -47,7 +47,7 @@ class _Search(RunFilters, ReadAction, kw_only=True):
         check_not_split("until", self.until, self.words)
         self.containing, self.words = " ".join((self.containing, *self.words)).strip(), ()
 
-    def _why_none(self, client: Client) -> str:
+    def _empty_result_hint(self, client: Client) -> str:
         """Return a hint that explains why a search may have found nothing."""
         if self.worker and "@" not in self.worker:
             return (
@@ -99,13 +99,13 @@ class ListRuns(_Search, kw_only=True):
     tracebacks: Annotated[bool, Meta(description="Include the tracebacks of failed runs.")] = False
 
     def act(self, client: Client) -> RunPage:
-        return self._page(client, self.wanted(client), self.after, self.limit)
+        return self._page(client, self.task_filter(client), self.after, self.limit)
 
-    def act_in_command(self, client: Client) -> RunPage:
-        wanted = self.wanted(client)
+    def act_for_cli(self, client: Client) -> RunPage:
+        wanted = self.task_filter(client)
         page = self._page(client, wanted, self.after, self.limit)
         while page.next is not None and len(page.runs) < self.limit:
-            searching(page.left)
+            report_search_progress(page.left)
             more = self._page(client, wanted, page.next, self.limit - len(page.runs))
             page = replace(more, runs=page.runs + more.runs)
         return page
@@ -130,7 +130,7 @@ class ListRuns(_Search, kw_only=True):
         return "\n".join(lines)
 
     def note(self, client: Client, answer: RunPage) -> str:
-        return "" if answer.runs else self._why_none(client)
+        return "" if answer.runs else self._empty_result_hint(client)
 
     def rows(self, answer: RunPage) -> Iterable[object]:
         return answer.runs
@@ -156,13 +156,13 @@ class ListFailures(_Search, kw_only=True):
     ] = 20
 
     def act(self, client: Client) -> list[FailureCause]:
-        causes = client.tasks.failures(self.wanted(client), progress=searching)
+        causes = client.tasks.failures(self.task_filter(client), progress=report_search_progress)
         return [cause for cause in causes if self.selects_task(cause.task)]
 
-    def act_in_command(self, client: Client) -> list[FailureCause]:
+    def act_for_cli(self, client: Client) -> list[FailureCause]:
         # The suggested commands are typically run after a fix, when `deploy` means a later time.
-        self.since = with_deploy_named(client, self.since)
-        self.until = with_deploy_named(client, self.until)
+        self.since = pin_deploy_name(client, self.since)
+        self.until = pin_deploy_name(client, self.until)
         return self.act(client)
 
     def text(self, answer: list[FailureCause]) -> str:
@@ -178,15 +178,15 @@ class ListFailures(_Search, kw_only=True):
         lines.append(f"  list the runs    {listing}")
         if first.error == CHORD_ERROR:  # a chord's body cannot be retried, but its parts can
             lines.append(f"  failed parts     {command_line('task show', first.example_id)}")
-        elif self.are_failed():
+        elif self.selects_only_failures():
             lines.append(f"  retry the tasks  {self.as_command('task retry', **same)}")
         return "\n".join(lines)
 
     def note(self, client: Client, answer: list[FailureCause]) -> str:
-        return "" if answer else self._why_none(client)
+        return "" if answer else self._empty_result_hint(client)
 
 
-class ShowNumbers(ReadAction, kw_only=True):
+class ShowTaskStats(ReadAction, kw_only=True):
     """Show run counts, failures, run times and wait times for each task name.
 
     The statistics cover the last hour by default, and go back at most a week. Use `--sort slow` to
@@ -218,8 +218,8 @@ class ShowNumbers(ReadAction, kw_only=True):
     ] = "runs"
 
     def __post_init__(self) -> None:
-        check_moment("since", self.since)
-        check_moment("until", self.until)
+        check_time("since", self.since)
+        check_time("until", self.until)
         self._step_ms()
         if self.task.isspace():
             raise ConfigError("task is blank: give a value, or omit it")
@@ -235,7 +235,7 @@ class ShowNumbers(ReadAction, kw_only=True):
         return step_ms
 
     def act(self, client: Client) -> TaskNumbers:
-        since_ms, until_ms = span_of(client, self.since, self.until)
+        since_ms, until_ms = parse_period(client, self.since, self.until)
         step_ms, hour_ms = self._step_ms(), wire.SPANS_MS[wire.FINE_MS]
         if since_ms is None and until_ms:
             since_ms = until_ms - hour_ms
@@ -244,16 +244,16 @@ class ShowNumbers(ReadAction, kw_only=True):
             raise ConfigError(
                 f"step '{excerpt(self.step)}' must be a multiple of 5m beyond the last hour"
             )
-        say("computing statistics")
+        report_progress("computing statistics")
         task = self.task.strip()
         return client.tasks.numbers(since_ms, until_ms=until_ms, step_ms=step_ms, task=task)
 
-    def act_in_command(self, client: Client) -> TaskNumbers:
+    def act_for_cli(self, client: Client) -> TaskNumbers:
         numbers = self.act(client)
         return replace(numbers, tasks=sorted(numbers.tasks, key=as_text.ORDERS[self.sort]))
 
     def text(self, answer: TaskNumbers) -> str:
-        return as_text.numbers_text(answer, until=self.until.strip())
+        return as_text.stats_text(answer, until=self.until.strip())
 
     def rows(self, answer: TaskNumbers) -> Iterable[object]:
         return answer.tasks
@@ -337,16 +337,16 @@ class SetHistoryLimits(Action):
 
     def report(self, client: Client, answer: HistorySize) -> Report:
         if not answer.keep_ms:
-            return Report(as_text.IS_OFF)
+            return Report(as_text.HISTORY_DISABLED)
         return Report(f"the history is kept {as_text.limits_text(answer)}")
 
 
 def _duration_ms(field: str, text: str) -> int:
     # Imported late to keep startup fast for commands that do not need the client.
-    from broker.client.session.durations import duration
+    from broker.client.session.durations import parse_duration
 
     try:
-        return round(duration(text) * 1000)
+        return round(parse_duration(text) * 1000)
     except (ValueError, OverflowError):
         raise ConfigError(
             f"{field} '{excerpt(text)}' is not a valid duration: use 90s, 15m, 2h or 30d"
@@ -378,4 +378,4 @@ def _bytes_max(text: str) -> int:
     return bytes_max
 
 
-ACTIONS: Final = (ListRuns, ListFailures, ShowNumbers, ShowHistorySize, SetHistoryLimits)
+ACTIONS: Final = (ListRuns, ListFailures, ShowTaskStats, ShowHistorySize, SetHistoryLimits)

@@ -5,26 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from broker.actions.moments import now_ms
-from broker.tables import Columns, fields, table_of
+from broker.actions.times import now_ms
+from broker.tables import Columns, fields, format_item_table
 from broker.wire.pressure import bytes_text
-from broker.wire.status import moment_text, printable
+from broker.wire.status import printable, timestamp_text
 from broker.wire.tasks import DAY_MS, FailureCause, HistorySize
 
 if TYPE_CHECKING:
-    from broker.client.tasks.numbers import Figures, TaskFigures, TaskNumbers
     from broker.client.tasks.runs import TaskRun
+    from broker.client.tasks.stats import Figures, TaskFigures, TaskNumbers
 
 CELL_MAX: Final = 60
 """Maximum length of the arguments or the error in a table cell, in characters."""
-IS_OFF: Final = (
+HISTORY_DISABLED: Final = (
     "the task history is disabled; enable it with `raftmq task history-limits --keep 7d`"
 )
 
 
 def clock_text(unix_ms: int) -> str:
     """Format a time in UTC without the zone, omitting the date if it is today."""
-    text = moment_text(unix_ms).removesuffix(" UTC")
+    text = timestamp_text(unix_ms).removesuffix(" UTC")
     return text.partition(" ")[2] if unix_ms // DAY_MS == now_ms() // DAY_MS else text
 
 
@@ -38,11 +38,11 @@ def seconds_text(seconds: float | None) -> str | None:
     return f"{number:.{int(number < 9.95)}f}".removesuffix(".0") + unit
 
 
-def counted(count: int, noun: str) -> str:
+def count_text(count: int, noun: str) -> str:
     return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
-def why_text(run: TaskRun) -> str:
+def run_error_text(run: TaskRun) -> str:
     """Return a run's exception and message, or the reason why the task did not run."""
     return ": ".join(filter(None, (run.error, run.message.partition("\n")[0])))
 
@@ -63,7 +63,7 @@ RUNS: Final[Columns] = {
     "TASK": lambda run: run.task,
     "STATE": lambda run: run.state,
     "ARGUMENTS": lambda run: _short(run.arguments),
-    "ERROR": lambda run: _short(why_text(run)),
+    "ERROR": lambda run: _short(run_error_text(run)),
     "TASK ID": lambda run: run.task_id,
     "RUN TIME": lambda run: seconds_text(run.ran_s),
     "WAIT TIME": lambda run: seconds_text(run.waited_s),
@@ -73,10 +73,10 @@ RUNS: Final[Columns] = {
 
 def runs_text(runs: Sequence[TaskRun]) -> str:
     """Format a table of runs, followed by their tracebacks."""
-    lines = [table_of(runs, RUNS, kept=3)]
+    lines = [format_item_table(runs, RUNS, kept=3)]
     for run in runs:
         if run.traceback:
-            head = printable(f"{run.task} {run.task_id} at {moment_text(run.ended_ms)}:")
+            head = printable(f"{run.task} {run.task_id} at {timestamp_text(run.ended_ms)}:")
             lines += ["", head, *traceback_lines(run.traceback)]
     return "\n".join(lines)
 
@@ -93,13 +93,11 @@ CAUSES: Final[Columns] = {
 
 def causes_text(causes: Sequence[FailureCause], limit: int) -> str:
     """Format a table of the first `limit` failure causes, and a count of the rest."""
-    text, rest = table_of(causes[:limit], CAUSES, kept=3), causes[limit:]
+    text, rest = format_item_table(causes[:limit], CAUSES, kept=3), causes[limit:]
     if not rest:
         return text
-    runs = counted(sum(cause.count for cause in rest), "run")
-    return (
-        f"{text}\n... and {counted(len(rest), 'more cause')} with {runs}; use --limit to see more"
-    )
+    runs = count_text(sum(cause.count for cause in rest), "run")
+    return f"{text}\n... and {count_text(len(rest), 'more cause')} with {runs}; use --limit to see more"
 
 
 # --- statistics ---------------------------------------------------------------------------
@@ -114,7 +112,7 @@ ORDERS: Final[Mapping[str, Callable[[TaskFigures], Any]]] = {
 }
 
 
-def _share(figures: Figures) -> str | None:
+def _failure_rate(figures: Figures) -> str | None:
     """Format the failure rate, without ever rounding to 0% or 100%."""
     if not figures.failed:
         return None
@@ -124,11 +122,11 @@ def _share(figures: Figures) -> str | None:
     return ">99%" if 99 < percent < 100 else f"{percent:.0f}%"
 
 
-NUMBERS: Final[Columns] = {
+STATS_COLUMNS: Final[Columns] = {
     "TASK": lambda each: each.task,
     "RUNS": lambda each: each.runs,
     "FAILED": lambda each: each.failed,
-    "FAIL %": _share,
+    "FAIL %": _failure_rate,
     "RUN P50": lambda each: seconds_text(each.ran_median_s),
     "RUN P95": lambda each: seconds_text(each.ran_p95_s),
     "RUN TOTAL": lambda each: seconds_text(each.ran_total_s),
@@ -140,14 +138,16 @@ NUMBERS: Final[Columns] = {
 }
 
 
-def numbers_text(numbers: TaskNumbers, until: str) -> str:
+def stats_text(numbers: TaskNumbers, until: str) -> str:
     """Format the totals and a row per task name. `until` is the option as the user typed it."""
-    span = f"since {moment_text(numbers.since_ms)}{printable(f', until {until}') if until else ''}"
+    span = (
+        f"since {timestamp_text(numbers.since_ms)}{printable(f', until {until}') if until else ''}"
+    )
     total = numbers.total
     if not total.runs:
         return f"No tasks have finished {span}."
-    failed = f"{total.failed:,} failed ({_share(total)})" if total.failed else "none failed"
-    return f"{counted(total.runs, 'run')} {span}; {failed}\n\n{table_of(numbers.tasks, NUMBERS)}"
+    failed = f"{total.failed:,} failed ({_failure_rate(total)})" if total.failed else "none failed"
+    return f"{count_text(total.runs, 'run')} {span}; {failed}\n\n{format_item_table(numbers.tasks, STATS_COLUMNS)}"
 
 
 # --- size and limits ----------------------------------------------------------------------
@@ -155,7 +155,7 @@ def numbers_text(numbers: TaskNumbers, until: str) -> str:
 
 def _keep_text(keep_ms: int) -> str:
     units = (("day", DAY_MS), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000))
-    whole = (counted(keep_ms // length, unit) for unit, length in units if not keep_ms % length)
+    whole = (count_text(keep_ms // length, unit) for unit, length in units if not keep_ms % length)
     return next(whole, f"{keep_ms} ms")
 
 
@@ -165,11 +165,11 @@ def limits_text(size: HistorySize) -> str:
 
 def size_text(size: HistorySize) -> str:
     if not size.keep_ms:
-        return IS_OFF
+        return HISTORY_DISABLED
     lines = fields(
         [
             ("runs", f"{size.tasks:,}"),
-            ("oldest", None if size.oldest_ms is None else moment_text(size.oldest_ms)),
+            ("oldest", None if size.oldest_ms is None else timestamp_text(size.oldest_ms)),
             ("size", bytes_text(size.bytes)),
             ("retention", limits_text(size)),
         ]
@@ -180,10 +180,10 @@ def size_text(size: HistorySize) -> str:
 def extent_text(size: HistorySize) -> str:
     """Describe the period that the history covers."""
     if not size.keep_ms:
-        return IS_OFF
+        return HISTORY_DISABLED
     if size.oldest_ms is None:
         return (
             "runs are recorded when tasks finish, provided that the workers use this version of "
             "RaftMQ"
         )
-    return f"the history covers tasks that finished since {moment_text(size.oldest_ms)}"
+    return f"the history covers tasks that finished since {timestamp_text(size.oldest_ms)}"

@@ -42,7 +42,7 @@ class ListSchedule(ReadAction):
             raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LIMIT_MAX:,}")
 
     def act(self, client: Client) -> ScheduleView:
-        from broker.actions.tasks.schedule.reading import ScheduleReader
+        from broker.actions.tasks.schedule.reader import ScheduleReader
 
         return ScheduleReader(client).view(self.limit)
 

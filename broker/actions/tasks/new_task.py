@@ -25,7 +25,7 @@ ETA_LEAD_MS: Final = 5000
 """How long before its ETA a task is delivered to a worker, which waits out the remainder. Tasks
 published through Celery use the same lead time.
 """
-SHOWN: Final = 1024
+REPR_CHARS_MAX: Final = 1024
 """Maximum length of the arguments shown in worker logs, in characters."""
 ENDED: Final = ("SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED")
 
@@ -59,7 +59,7 @@ class TaskTarget(NamedTuple):
     routing_key: str
 
 
-def message_of(body: NewTask, origin: str) -> tuple[str, Content, dict[str, Any]]:
+def build_task_message(body: NewTask, origin: str) -> tuple[str, Content, dict[str, Any]]:
     """Build a Celery message for a task, and return (task ID, message, publish options).
 
     Args:
@@ -106,7 +106,7 @@ def message_of(body: NewTask, origin: str) -> tuple[str, Content, dict[str, Any]
     return task_id, Content(properties, headers, payload), options
 
 
-def target_of(result: TaskResult | None, queue: str) -> TaskTarget | None:
+def retry_target(result: TaskResult | None, queue: str) -> TaskTarget | None:
     """Return the destination of a retry: `queue` if given, otherwise the original one.
 
     Return None if the result does not record the exchange; use `queue_for` in that case.
@@ -150,7 +150,7 @@ def queue_for(
     raise Refused(text, Code.PRECONDITION_FAILED)
 
 
-def again_of(id: str, result: TaskResult | None) -> NewTask:
+def task_from_result(id: str, result: TaskResult | None) -> NewTask:
     """Rebuild a finished task from its stored result, or raise `Refused` if that is impossible."""
     if result is None:
         raise Refused(f"there is no readable result of task '{id}'", Code.NOT_FOUND)
@@ -192,4 +192,4 @@ def _iso(unix_ms: int | None) -> str | None:
 
 def _repr(value: Any) -> str:
     text = repr(value)
-    return text if len(text) <= SHOWN else f"{text[:SHOWN]}..."
+    return text if len(text) <= REPR_CHARS_MAX else f"{text[:REPR_CHARS_MAX]}..."

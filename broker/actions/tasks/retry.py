@@ -13,21 +13,21 @@ from uuid import uuid4
 import msgspec
 
 from broker.actions.fields import Name
-from broker.actions.progress import searching
+from broker.actions.progress import report_search_progress
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.new_task import (
     TaskTarget,
-    again_of,
-    message_of,
+    build_task_message,
     queue_for,
-    target_of,
+    retry_target,
+    task_from_result,
 )
 from broker.actions.tasks.show import TaskResult, result_of
 from broker.client import Content, TaskFilter, TaskRun
 from broker.client.tasks import again
 from broker.client.tasks.again import FailedRun, NewMessage, Selection, Verdict
-from broker.client.tasks.new_message import content_in, renewed
-from broker.client.tasks.past import Past, has_failed, past_of
+from broker.client.tasks.history_lookup import TaskHistory, has_failed, read_task_history
+from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
 from broker.wire.plain_values import escape_surrogates
@@ -49,7 +49,7 @@ class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     force: bool = False  #: retry even if the task was already retried or has since succeeded
 
 
-class NewRun(NamedTuple):
+class RetryOutcome(NamedTuple):
     """The new task that was sent as a retry."""
 
     task_id: str
@@ -57,9 +57,9 @@ class NewRun(NamedTuple):
     already: bool = False  #: an earlier retry had already sent it
 
 
-def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
+def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome:
     """Retry a finished task under a new ID. `origin` is the sender that workers display."""
-    past = past_of(client, id, searching)
+    past = read_task_history(client, id, report_search_progress)
     if past.end is not None and is_failed_body(past.end.sent_ms, past.end.error):
         raise PreconditionFailed(
             f"task '{id}' is the body of a failed chord, and was never sent. With RaftMQ's "
@@ -72,34 +72,34 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
     if failed is None:
         return _from_result(client, id, past, how.queue, origin)
     content, priority = _message_of(client, failed, origin)
-    run = FailedRun.of(failed, has_message=True, content=content)
+    run = FailedRun.from_run(failed, has_message=True, content=content)
     queue = how.queue or run.queue
     if how.force:
-        again.announce(client, TaskFilter(task_id=id), 1)
+        again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
         new_id = str(uuid4())
-        message, options = renewed(content, new_id), {"key": task_key(new_id)}
+        message, options = build_retry_message(content, new_id), {"key": task_key(new_id)}
         client.publish(message, "", queue, mandatory=True, priority=priority, options=options)
-        again.note_sent(client, run, queue, new_id)
-        return NewRun(new_id, queue)
-    chosen = again.judged(client, Selection(TaskFilter()), [run], queue=queue)
+        again.record_retry(client, run, queue, new_id)
+        return RetryOutcome(new_id, queue)
+    chosen = again.assign_verdicts(client, Selection(TaskFilter()), [run], queue=queue)
     if chosen.verdicts[run] is Verdict.SENT:
-        again.announce(client, TaskFilter(task_id=id), 1)
-        new = NewMessage(run, renewed(content, run.new_id), priority)
-        again.send_once(client, chosen, [new], queue)
+        again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
+        new = NewMessage(run, build_retry_message(content, run.new_id), priority)
+        again.send_retry_batch(client, chosen, [new], queue)
     return _outcome(client, run, chosen.verdicts[run], queue)
 
 
-def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> NewRun:
+def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> RetryOutcome:
     if verdict is Verdict.SUCCEEDED:
         raise PreconditionFailed(f"task '{run.task_id}' has succeeded since it failed; {FORCE}")
     if verdict is Verdict.WITHOUT_QUEUE:
         raise NotFound(f"there is no queue '{queue}': specify another queue for the task")
-    note = again.note_of(client, run.new_id)
+    note = again.read_retry_note(client, run.new_id)
     if note is None:
         raise PreconditionFailed(
             f"task '{run.task_id}' has been queued or run again since it failed; {FORCE}"
         )
-    return NewRun(note.task_id, note.queue, verdict is Verdict.ALREADY)
+    return RetryOutcome(note.task_id, note.queue, verdict is Verdict.ALREADY)
 
 
 def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int]:
@@ -107,18 +107,18 @@ def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int
     at_ms = run.ended_ms
     wanted = TaskFilter(task_id=run.task_id, states=FAILED, since_ms=at_ms, until_ms=at_ms + 1)
     for _, kept in client.tasks.kept(wanted):
-        if kept is not None and (content := content_in(kept)) is not None:
+        if kept is not None and (content := decode_kept_message(kept)) is not None:
             return content, kept.priority
     result = _result(client, run.task_id)
     try:
-        task = again_of(run.task_id, result)
+        task = task_from_result(run.task_id, result)
     except Refused as error:
         why = (
             f"the history did not store this task's message (the limit is {KEPT_BYTES_MAX >> 10} "
             "KiB)"
         )
         raise PreconditionFailed(f"{why}; {error}") from error
-    _, content, _ = message_of(msgspec.structs.replace(task, task_id=run.task_id), origin)
+    _, content, _ = build_task_message(msgspec.structs.replace(task, task_id=run.task_id), origin)
     content.headers |= _displayed_arguments(result, run)
     return content, task.priority
 
@@ -139,10 +139,12 @@ def _result(client: Client, id: str) -> TaskResult | None:
     return result_of(client.results.get(f"{RESULT_KEY}{id}"), exact=True)
 
 
-def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -> NewRun:
+def _from_result(
+    client: Client, id: str, past: TaskHistory, queue: str, origin: str
+) -> RetryOutcome:
     result = _result(client, id)
     try:
-        task = again_of(id, result)
+        task = task_from_result(id, result)
     except Refused as error:
         if result is not None and past.end is None:
             raise
@@ -153,7 +155,7 @@ def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -
                 "tasks"
             )
         raise Refused(f"{error}; {why}", error.code) from error
-    target = target_of(result, queue)
+    target = retry_target(result, queue)
     if target is None:
         vhost = client.address.vhost
         exchanges, bindings = (
@@ -163,11 +165,11 @@ def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -
         kinds = {each["name"]: each["kind"] for each in exchanges}
         has_queue = again.has_queue(client, task.queue)
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
-    new_id, content, options = message_of(task, origin)
+    new_id, content, options = build_task_message(task, origin)
     content.headers |= _displayed_arguments(result, past.last)
     # A cluster that is being upgraded from a version without task history cannot audit this.
     with suppress(PreconditionFailed):
         client.tasks.size()  # raises before an old node receives an operation that it cannot decode
-        again.announce(client, TaskFilter(task_id=id), 1)
+        again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
-    return NewRun(new_id, target.routing_key)
+    return RetryOutcome(new_id, target.routing_key)

@@ -9,11 +9,11 @@ import msgspec
 
 from broker.actions.action import Plan, Report
 from broker.actions.fields import ONLY_HTTP
-from broker.actions.moments import DEPLOY
-from broker.actions.progress import say
+from broker.actions.progress import report_progress
 from broker.actions.shell_words import command_line
-from broker.actions.tasks.history_as_text import counted
+from broker.actions.tasks.history_as_text import count_text
 from broker.actions.tasks.run_filters import RunFilters
+from broker.actions.times import DEPLOY
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.status import printable
@@ -82,21 +82,21 @@ class RunAgain(RunFilters, kw_only=True):
                 "select tasks with a filter such as since, task or error; the state 'failed' "
                 "selects all failed tasks in the history"
             )
-        if not self.are_failed():
+        if not self.selects_only_failures():
             raise ConfigError("state: only failed tasks can be retried (failure, rejected or lost)")
 
-    def _chosen(self, client: Client) -> Selection:
-        from broker.client.tasks.again import choose
+    def _select(self, client: Client) -> Selection:
+        from broker.client.tasks.again import select_retries
 
-        chosen = choose(client, self.wanted(client), say)
+        chosen = select_retries(client, self.task_filter(client), report_progress)
         chosen.verdicts = {
             run: verdict for run, verdict in chosen.verdicts.items() if self.selects_task(run.task)
         }
         return chosen
 
     def plan(self, client: Client) -> Plan:
-        seen = _view(self._chosen(client), dry_run=True)
-        shown, others = msgspec.structs.asdict(seen), _left_out(seen)
+        seen = _view(self._select(client), dry_run=True)
+        shown, others = msgspec.structs.asdict(seen), _skipped_text(seen)
         if not seen.sent:
             text = f"nothing to retry: {others or 'no failed tasks match'}"
             if not others and self.since.strip().lower() == DEPLOY:
@@ -104,7 +104,7 @@ class RunAgain(RunFilters, kw_only=True):
                     "; --since deploy means the latest deploy, and `raftmq deploy list` shows "
                     "earlier ones"
                 )
-            return Plan(text, shown, is_needless=True)
+            return Plan(text, shown, is_noop=True)
         # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)
         names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
@@ -113,19 +113,19 @@ class RunAgain(RunFilters, kw_only=True):
             notes.append(f"{seen.lost:,} lost with a worker and may have partly run")
         if others:
             notes.append(f"skipped: {others}")
-        return Plan(f"retry {counted(seen.sent, 'task')} ({'; '.join(notes)})", shown)
+        return Plan(f"retry {count_text(seen.sent, 'task')} ({'; '.join(notes)})", shown)
 
     def act(self, client: Client) -> RerunView:
-        from broker.client.tasks.again import send
+        from broker.client.tasks.again import send_retries
 
-        chosen = self._chosen(client)
+        chosen = self._select(client)
         if not self.dry_run:
-            send(client, chosen, say)
+            send_retries(client, chosen, report_progress)
         return _view(chosen, dry_run=self.dry_run)
 
     def report(self, client: Client, answer: RerunView) -> Report:
-        others = _left_out(answer)
-        text = f"retried {counted(answer.sent, 'task')}"
+        others = _skipped_text(answer)
+        text = f"retried {count_text(answer.sent, 'task')}"
         text += f"; skipped: {others}" if others else ""
         if answer.sent:
             name = next(iter(answer.names)) if len(answer.names) == 1 else ""
@@ -148,7 +148,7 @@ def _view(chosen: Selection, *, dry_run: bool) -> RerunView:
     )
 
 
-def _left_out(seen: RerunView) -> str:
+def _skipped_text(seen: RerunView) -> str:
     reasons = (
         (seen.already, "already retried"),
         (seen.succeeded, "since succeeded"),

@@ -46,21 +46,21 @@ class RevokeTasks(Action):
     dry_run: Annotated[bool, ONLY_HTTP] = False
 
     def plan(self, client: Client) -> Plan:
-        from broker.client.queues.selection import would_revoke
+        from broker.client.queues.selection import preview_revoke
 
-        seen = would_revoke(client, self.task_ids)
+        seen = preview_revoke(client, self.task_ids)
         if not any(seen):
             nothing = "nothing to revoke: these tasks have no queued or in-flight messages"
-            return Plan(nothing, seen._asdict(), is_needless=True)
+            return Plan(nothing, seen._asdict(), is_noop=True)
         tasks = "1 task" if len(self.task_ids) == 1 else f"{len(self.task_ids):,} tasks"
         counts = f"{seen.removed} waiting, {seen.marked} in flight"
         return Plan(f"revoke {tasks} ({counts})", seen._asdict())
 
     def act(self, client: Client) -> RevokedView:
-        from broker.client.queues.selection import would_revoke
+        from broker.client.queues.selection import preview_revoke
 
         if self.dry_run:
-            return RevokedView(*would_revoke(client, self.task_ids), dry_run=True)
+            return RevokedView(*preview_revoke(client, self.task_ids), dry_run=True)
         return RevokedView(*client.revoke_tasks(self.task_ids), dry_run=False)
 
     def report(self, client: Client, answer: RevokedView) -> Report:

@@ -9,10 +9,10 @@ from msgspec import Meta
 
 from broker.actions.action import Action
 from broker.actions.fields import InCommand
-from broker.actions.moments import check_moment, moment_ms
 from broker.actions.shell_words import command_line
+from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import ConfigError
-from broker.wire.status import excerpt, moment_text
+from broker.wire.status import excerpt, timestamp_text
 from broker.wire.task_ends import CRASH_ERROR, CRASHED, FAILED, STATE_NAMES, EndState
 from broker.wire.tasks import TaskFilter
 
@@ -24,7 +24,7 @@ STATES: Final = {
     **{name: (EndState(number),) for number, name in enumerate(STATE_NAMES)},
     CRASHED: (EndState.RETRY,),  # combined with `CRASH_ERROR`
 }
-_ALSO: Final = {"succeeded": "success", "retried": "retry", "failures": "failure"}
+_STATE_ALIASES: Final = {"succeeded": "success", "retried": "retry", "failures": "failure"}
 
 _TIME: Final = InCommand(metavar="TIME")
 _NAME: Final = InCommand(metavar="NAME")
@@ -85,9 +85,9 @@ class RunFilters(Action, kw_only=True):
     group_id: Annotated[str, Meta(description="Only tasks in this group or chord."), _ID] = ""
 
     def __post_init__(self) -> None:
-        check_moment("since", self.since)
-        check_moment("until", self.until)
-        if not states_in(self.state) and self.state:
+        check_time("since", self.since)
+        check_time("until", self.until)
+        if not parse_states(self.state) and self.state:
             raise ConfigError(f"state '{excerpt(self.state)}' does not name a state")
         if self._wants_crashes and (self.error or self.state.strip(" ,").lower() != CRASHED):
             raise ConfigError("state crashed cannot be combined with other states or with error")
@@ -103,13 +103,13 @@ class RunFilters(Action, kw_only=True):
     def _wants_crashes(self) -> bool:
         return CRASHED in self.state.lower()
 
-    def wanted(self, client: Client) -> TaskFilter:
+    def task_filter(self, client: Client) -> TaskFilter:
         """Build the `TaskFilter` to send to the cluster."""
-        since_ms, until_ms = span_of(client, self.since, self.until)
+        since_ms, until_ms = parse_period(client, self.since, self.until)
         return TaskFilter(
             since_ms=since_ms or 0,
             until_ms=until_ms,
-            states=states_in(self.state),
+            states=parse_states(self.state),
             task=self.exact_task or self.task.strip(),
             queue=self.queue,
             worker=self.worker.strip(),
@@ -130,9 +130,9 @@ class RunFilters(Action, kw_only=True):
         """
         return self.exact_task in ("", name)
 
-    def are_failed(self) -> bool:
+    def selects_only_failures(self) -> bool:
         """Return whether `state` contains only failure states."""
-        return set(states_in(self.state)) <= set(FAILED)
+        return set(parse_states(self.state)) <= set(FAILED)
 
     def filters(self) -> dict[str, str]:
         """Return the non-empty filters, keyed by their HTTP parameter names."""
@@ -148,21 +148,24 @@ _FIELDS: Final = msgspec.structs.fields(RunFilters)
 FILTER_NAMES: Final = tuple(field.encode_name for field in _FIELDS)
 
 
-def span_of(client: Client, since: str, until: str) -> tuple[int | None, int]:
+def parse_period(client: Client, since: str, until: str) -> tuple[int | None, int]:
     """Parse `since` and `until` into Unix ms. If empty, they become None and 0 respectively."""
-    since_ms, until_ms = moment_ms(client, "since", since), moment_ms(client, "until", until)
+    since_ms, until_ms = (
+        resolve_time_ms(client, "since", since),
+        resolve_time_ms(client, "until", until),
+    )
     if since_ms and until_ms and since_ms > until_ms:
         raise ConfigError(
-            f"since is {moment_text(since_ms)}, which is after until, {moment_text(until_ms)}"
+            f"since is {timestamp_text(since_ms)}, which is after until, {timestamp_text(until_ms)}"
         )
     return since_ms, until_ms or 0
 
 
-def states_in(text: str) -> tuple[EndState, ...]:
+def parse_states(text: str) -> tuple[EndState, ...]:
     """Parse a list of state names. Raise `ConfigError` if one is unknown."""
     found: list[EndState] = []
     for word in text.lower().replace(",", " ").split():
-        states = STATES.get(_ALSO.get(word, word))
+        states = STATES.get(_STATE_ALIASES.get(word, word))
         if states is None:
             raise ConfigError(
                 f"state '{excerpt(word)}' is not one of {', '.join(STATES)}; the history contains "

@@ -8,14 +8,14 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.actions.progress import searching
+from broker.actions.progress import report_search_progress
 from broker.client import Client, TaskRun
 from broker.client.tasks.lookup import Report, TaskLookup
 from broker.client.tasks.status import Status, is_custom
 from broker.errors import AccessRefused
 from broker.wire.plain_values import map_strings
 from broker.wire.redaction import redact
-from broker.wire.task_ends import RESULT_KEY, EndState, end_of
+from broker.wire.task_ends import RESULT_KEY, EndState, build_run_record
 from broker.wire.task_json import UNREADABLE, decode_task_json
 
 RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
@@ -81,7 +81,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     again_id: str = ""  #: ID of the task that was sent to retry this one
 
 
-def look_up(
+def lookup_task(
     client: Client, task_id: str, report_of: Callable[[int], Report] | None = None
 ) -> TaskLookup:
     """Look up a task's messages and stored result, without reading the history."""
@@ -96,7 +96,7 @@ def look_up(
 
 
 def show_task(client: Client, task_id: str) -> TaskView:
-    return view_of(look_up(client, task_id).read_history(searching))
+    return view_of(lookup_task(client, task_id).read_history(report_search_progress))
 
 
 def view_of(found: TaskLookup) -> TaskView:
@@ -114,7 +114,10 @@ def view_of(found: TaskLookup) -> TaskView:
     holder = None if message is None else message.holder
     task, arguments = (last.task, last.arguments) if last is not None else ("", "")
     if message is not None:
-        task, arguments = message.task, end_of(message.headers, EndState.RETRY, 0).arguments
+        task, arguments = (
+            message.task,
+            build_run_record(message.headers, EndState.RETRY, 0).arguments,
+        )
     workers = [getattr(source, "worker", None) for source in (lost, found, result, last)]
     return TaskView(
         task_id=found.task_id,

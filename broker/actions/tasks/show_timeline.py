@@ -16,11 +16,11 @@ from broker.wire.task_ends import NAME_MAX
 if TYPE_CHECKING:
     from broker.client import Client
 
-LISTED: Final = 20
+LISTED_DEFAULT: Final = 20
 LISTED_MAX: Final = 10_000
 
 
-class TellStory(ReadAction):
+class ShowTimeline(ReadAction):
     """Show the timeline of a task, group or chord, and what it is waiting for.
 
     ID may also identify a task that has not been sent yet, as returned by `chord(...)` or
@@ -40,7 +40,7 @@ class TellStory(ReadAction):
             ge=1, le=LISTED_MAX, description="Maximum number of group members or children to list."
         ),
         InCommand(metavar="N"),
-    ] = LISTED
+    ] = LISTED_DEFAULT
 
     def __post_init__(self) -> None:
         self.id = self.id.strip()
@@ -50,14 +50,14 @@ class TellStory(ReadAction):
             raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LISTED_MAX:,}")
 
     def act(self, client: Client) -> Story:
-        from broker.actions.tasks.timeline.telling import Teller
+        from broker.actions.tasks.timeline.builder import TimelineBuilder
 
-        return Teller(client, self.id, self.limit).story()
+        return TimelineBuilder(client, self.id, self.limit).build()
 
     def text(self, answer: Story) -> str:
-        from broker.actions.tasks.timeline.as_text import story_text
+        from broker.actions.tasks.timeline.as_text import timeline_text
 
-        return story_text(answer)
+        return timeline_text(answer)
 
 
-ACTIONS: Final = (TellStory,)
+ACTIONS: Final = (ShowTimeline,)

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Final
 from msgspec import Meta
 
 from broker.actions.action import ReadAction
-from broker.actions.moments import check_moment, moment_ms
 from broker.actions.shell_words import command_line
-from broker.actions.tasks.history_as_text import counted
+from broker.actions.tasks.history_as_text import count_text
 from broker.actions.tasks.run_filters import Since
+from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import Refused
-from broker.tables import Columns, listed
-from broker.wire.status import moment_text, printable, process_text
+from broker.tables import Columns, format_listing
+from broker.wire.status import printable, process_text, timestamp_text
 from broker.wire.tasks import GoneWorker, LostTask
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ _PLACE: Final[Columns] = {
     "MESSAGE": lambda each: each.message,
 }
 LOST: Final[Columns] = {"LOST TASK": lambda each: each.task or None, **_PLACE}
-BACK: Final[Columns] = {"REQUEUED TASK": lambda each: each.task or None, **_PLACE}
+REQUEUED: Final[Columns] = {"REQUEUED TASK": lambda each: each.task or None, **_PLACE}
 
 
 class ListGoneWorkers(ReadAction):
@@ -52,10 +52,10 @@ class ListGoneWorkers(ReadAction):
     ] = False
 
     def __post_init__(self) -> None:
-        check_moment("since", self.since)
+        check_time("since", self.since)
 
     def act(self, client: Client) -> list[GoneWorker]:
-        since_ms = moment_ms(client, "since", self.since) or 0
+        since_ms = resolve_time_ms(client, "since", self.since) or 0
         gone = [
             each
             for each in client.tasks.gone_workers()
@@ -86,25 +86,27 @@ def _name_tasks(client: Client, unended: list[LostTask]) -> None:
 
 def _lines(gone: GoneWorker) -> list[str]:
     who = printable(gone.worker) + process_text(gone.pid, gone.host)
-    at = moment_text(gone.at_ms)
+    at = timestamp_text(gone.at_ms)
     how = f"stopped at {at}" if gone.goodbye else f"disconnected unexpectedly at {at}"
     fates = []
     if gone.returned:
         fates.append(
-            f"{counted(gone.returned, 'task')} {'was' if gone.returned == 1 else 'were'} requeued"
+            f"{count_text(gone.returned, 'task')} {'was' if gone.returned == 1 else 'were'} requeued"
         )
     if gone.lost:
-        lost = f"{gone.lost:,}" if gone.returned else counted(gone.lost, "task")
+        lost = f"{gone.lost:,}" if gone.returned else count_text(gone.lost, "task")
         fates.append(f"{lost} {'was' if gone.lost == 1 else 'were'} lost")
     lines = [f"{who} {how}; {', '.join(fates) or 'it had no tasks'}"]
     below = []
     if gone.tasks:
-        below += "\n".join(listed(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]).splitlines()
+        below += "\n".join(
+            format_listing(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]
+        ).splitlines()
         again = command_line("task retry", state="lost", worker=gone.worker)
         below.append(f"Once another worker has finalized them, retry them with: {again}")
     if gone.went_back:
         below += "\n".join(
-            listed(gone.went_back[:LISTED_MAX], BACK, gone.returned)[1:]
+            format_listing(gone.went_back[:LISTED_MAX], REQUEUED, gone.returned)[1:]
         ).splitlines()
     return [*lines, *(f"  {line}" for line in below), ""] if below else lines
 

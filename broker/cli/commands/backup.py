@@ -37,17 +37,17 @@ def backup(file: Path, verify: bool, url: str) -> None:
     Use `raftmq restore` to create a new cluster from the file.
     """
     # Imported late, so that other commands start without loading the server.
-    from broker.backup.create import checked, described, made
+    from broker.backup.create import create_backup, format_summary, verify_backup
     from broker.cli.commands.backup_source import NodeSource
 
     say = ProgressLine()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as on Ctrl-C
     try:
         if verify:
-            _give_way()
-            kept = checked(file, say)
+            _lower_priority()
+            kept = verify_backup(file, say)
         else:
-            kept = made(NodeSource(url), file, say, before_verifying=_give_way)
+            kept = create_backup(NodeSource(url), file, say, before_verifying=_lower_priority)
     except OSError as error:
         done = "cannot read" if verify else "no backup was made: cannot write"
         raise click.ClickException(f"{done} {file}: {error.strerror or error}") from error
@@ -57,10 +57,10 @@ def backup(file: Path, verify: bool, url: str) -> None:
         raise click.ClickException(f"{file}: {error}") from error
     finally:
         say.end()
-    click.echo(described(file, kept))
+    click.echo(format_summary(file, kept))
 
 
-def _give_way() -> None:
+def _lower_priority() -> None:
     """Lower this process's scheduling priority for the rest of its life."""
     if hasattr(os, "nice"):  # not available on Windows
         os.nice(NICE)

@@ -9,19 +9,19 @@ from typing import Final, TypeVar
 import click
 import msgspec
 
-from broker.cli.addresses import HttpSide, NodeSearch, NotReachable, without_login
-from broker.cli.connection import NoAnswer
-from broker.cli.http_view import NoTls
+from broker.cli.addresses import HttpEndpoint, NodeSearch, NotReachable, without_login
+from broker.cli.connection import NoResponse
+from broker.cli.http_client import NoTls
 from broker.cluster.backup import BackupAnswer, BackupPull, BackupRequest, BackupTicket
 
 T = TypeVar("T")
 
-ANSWER_S: Final = 15.0
+REQUEST_TIMEOUT_S: Final = 15.0
 """Request timeout. It exceeds the node's own timeout, so that the node's error arrives first."""
-PATIENCE_S: Final = 30.0
+RETRY_TIMEOUT_S: Final = 30.0
 """How long to retry when no node responds. This is enough for elections and restarts."""
-AGAIN_S: Final = 0.2
-REST_S_MAX: Final = 0.2
+RETRY_INTERVAL_S: Final = 0.2
+BACKOFF_S_MAX: Final = 0.2
 TICKET_UNKNOWN: Final = 409
 TRANSIENT: Final = (TICKET_UNKNOWN, 500, 502, 503, 504)
 
@@ -31,39 +31,39 @@ class NodeSource:
 
     def __init__(self, url: str) -> None:
         """Start a backup, or raise `ClickException` if no node accepts it."""
-        self._sides = list(NodeSearch([url]).sides())
-        self._tickets: dict[HttpSide, str] = {}
-        self.info = self._ask(self._begin, 0.0)
+        self._sides = list(NodeSearch([url]).endpoints())
+        self._tickets: dict[HttpEndpoint, str] = {}
+        self.info = self._with_failover(self._begin, 0.0)
 
     def part(self, shard: int, request: BackupRequest) -> BackupAnswer:
         """Return the next part of a shard."""
 
-        def ask(side: HttpSide) -> BackupAnswer:
+        def ask(side: HttpEndpoint) -> BackupAnswer:
             if side not in self._tickets:
                 self._begin(side)
             body = msgspec.json.encode(BackupPull(self._tickets[side], request))
-            answer = _answer(side, f"/cluster/backup/{shard}", body)
+            answer = _post(side, f"/cluster/backup/{shard}", body)
             return msgspec.msgpack.decode(answer, type=BackupAnswer)
 
         began = time.monotonic()
-        answer = self._ask(ask, PATIENCE_S)
+        answer = self._with_failover(ask, RETRY_TIMEOUT_S)
         if request.only_bodies:
             # Back off in proportion to the response time, which grows with the nodes' load.
-            time.sleep(min(time.monotonic() - began, REST_S_MAX))
+            time.sleep(min(time.monotonic() - began, BACKOFF_S_MAX))
         return answer
 
-    def _begin(self, side: HttpSide) -> BackupTicket:
-        info = msgspec.json.decode(_answer(side, "/cluster/backup", b"{}"), type=BackupTicket)
+    def _begin(self, side: HttpEndpoint) -> BackupTicket:
+        info = msgspec.json.decode(_post(side, "/cluster/backup", b"{}"), type=BackupTicket)
         self._tickets[side] = info.ticket
         return info
 
-    def _ask(self, ask: Callable[[HttpSide], T], patience_s: float) -> T:
+    def _with_failover(self, ask: Callable[[HttpEndpoint], T], patience_s: float) -> T:
         ends = time.monotonic() + patience_s
         while True:
             for side in tuple(self._sides):
                 try:
                     return ask(side)
-                except AnswerRefused as why:
+                except RequestRejected as why:
                     wrong = str(why)
                     if why.code not in TRANSIENT:
                         raise click.ClickException(f"no backup was made: {wrong}") from why
@@ -71,29 +71,29 @@ class NodeSource:
                 except (NotReachable, NoTls) as why:
                     wrong = str(why)
                 except OSError:
-                    wrong = f"no node responded at {without_login(side.place)}"
+                    wrong = f"no node responded at {without_login(side.url)}"
                 self._sides.append(self._sides.pop(0))
             if time.monotonic() > ends:
-                raise NoAnswer(f"no backup was made: {wrong}")
-            time.sleep(AGAIN_S)
+                raise NoResponse(f"no backup was made: {wrong}")
+            time.sleep(RETRY_INTERVAL_S)
 
 
-class AnswerRefused(Exception):
+class RequestRejected(Exception):
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
         self.code = code
 
 
-def _answer(side: HttpSide, path: str, body: bytes) -> bytes:
-    code, answer = side.ask(path, ANSWER_S, body)
+def _post(side: HttpEndpoint, path: str, body: bytes) -> bytes:
+    code, answer = side.request(path, REQUEST_TIMEOUT_S, body)
     if code == 200:
         return answer
     if code == 404 and path == "/cluster/backup":
-        place = without_login(side.place)
+        place = without_login(side.url)
         text = f"the node at {place} runs an earlier version of RaftMQ: upgrade it first"
-        raise AnswerRefused(code, text)
+        raise RequestRejected(code, text)
     try:
         text = msgspec.json.decode(answer, type=dict[str, str])["error"]
     except (msgspec.DecodeError, KeyError):
         text = f"the node responded with HTTP status {code}"
-    raise AnswerRefused(code, text)
+    raise RequestRejected(code, text)

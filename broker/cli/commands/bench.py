@@ -18,7 +18,7 @@ from uuid import uuid4
 import click
 import msgspec
 
-from broker.cli.connection import connected, json_option, options, tell, url_option
+from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.errors import ConnectFailed
 from broker.tables import table
 
@@ -31,7 +31,7 @@ SIZE_MAX: Final = 16 << 20
 PREFETCH: Final = 100
 READY_S: Final = 30.0
 _TIME: Final = struct.Struct("<q")
-_LEFT_MS: Final = 60_000
+_QUEUE_EXPIRY_MS: Final = 60_000
 """Expiry of the benchmark queue, so that the cluster deletes it if this process is killed."""
 
 
@@ -95,16 +95,16 @@ def bench(seconds: float, clients: int, size: int, batch: int, url: str, as_json
     queue = f"raftmq-bench-{uuid4().hex[:8]}"
     with ExitStack() as stack:
         first = stack.enter_context(connected(url))
-        first.declare_queue(queue, arguments={"x-expires": _LEFT_MS})
+        first.declare_queue(queue, arguments={"x-expires": _QUEUE_EXPIRY_MS})
         stack.callback(first.delete_queue, queue)
         others = [stack.enter_context(connected(url)) for _ in range(2 * clients)]
         run = _Run(queue, seconds, size, batch, parties=len(others) + 1)
-        run.go(others[:clients], others[clients:])
+        run.run(others[:clients], others[clients:])
         sent, got = run.figures(run.sent_ms), run.figures(run.got_ms)
     seen = BenchResult(
         seconds=seconds, clients=clients, size=size, batch=batch, published=sent, delivered=got
     )
-    tell(seen, as_json, lambda: describe(seen))
+    print_result(seen, as_json, lambda: describe(seen))
 
 
 class _Run:
@@ -117,13 +117,13 @@ class _Run:
         self._stop = threading.Event()
         self._errors: list[BaseException] = []
 
-    def go(self, publishers: list[Client], consumers: list[Client]) -> None:
+    def run(self, publishers: list[Client], consumers: list[Client]) -> None:
         """Run the benchmark, and re-raise the first error from any thread."""
         with ThreadPoolExecutor(len(publishers) + len(consumers)) as pool:
             works = [pool.submit(self._publish, client) for client in publishers]
             works += [pool.submit(self._consume, client) for client in consumers]
             for work in works:
-                work.add_done_callback(self._ended)
+                work.add_done_callback(self._on_thread_done)
             try:
                 self._start.wait(READY_S)
                 self._stop.wait(self._seconds)
@@ -139,7 +139,7 @@ class _Run:
         if errors:
             raise errors[0]
 
-    def _ended(self, work: Future[None]) -> None:
+    def _on_thread_done(self, work: Future[None]) -> None:
         if work.exception() is not None:
             self._stop.set()
             self._start.abort()

@@ -15,8 +15,15 @@ import msgspec
 
 from broker.cli.addresses import client_url
 from broker.cli.commands.completion import node_names
-from broker.cli.commands.doctor import members_at, nodes_at
-from broker.cli.connection import NoAnswer, json_option, options, seconds, tell, url_option
+from broker.cli.commands.doctor import fetch_members, fetch_node_statuses
+from broker.cli.connection import (
+    NoResponse,
+    json_option,
+    options,
+    print_result,
+    seconds,
+    url_option,
+)
 from broker.cli.output import RepeatableCommand, is_repeated
 from broker.cli.progress import ProgressLine
 from broker.tables import ranges_text
@@ -26,7 +33,7 @@ LAG_MAX: Final = 1000
 """Number of entries by which a follower may lag. It is not 0, because the nodes are queried
 sequentially and receive new entries in the meantime.
 """
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Interval between checks with --wait."""
 
 
@@ -62,33 +69,33 @@ def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None
         while True:
             seen, fault = None, None
             try:
-                seen = _look(name, url)
-            except NoAnswer as error:
+                seen = _query_and_check(name, url)
+            except NoResponse as error:
                 fault = error
-            if (seen is not None and seen.safe) or time.monotonic() + LOOK_S > ends:
+            if (seen is not None and seen.safe) or time.monotonic() + POLL_INTERVAL_S > ends:
                 break
             say(f"waiting: {seen.reasons[0]}" if seen and seen.reasons else "no node is responding")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
     if seen is None:
         assert fault is not None
         raise fault
-    tell(seen, as_json, describe(seen))
+    print_result(seen, as_json, describe(seen))
     if not seen.safe:
         raise SystemExit(1)
 
 
-def _look(name: str, url: str) -> StopCheck:
+def _query_and_check(name: str, url: str) -> StopCheck:
     """Query every node once and evaluate the responses."""
     url = client_url(url)
-    members = members_at(url)
+    members = fetch_members(url)
     if name not in [each.node for each in members.nodes if each.state != "removed"]:
         known = ", ".join(each.node for each in members.nodes if each.state != "removed")
         raise click.ClickException(f"there is no node '{name}'; the cluster has {known}")
-    nodes, silent = nodes_at(url)
-    return checked(name, members, nodes, silent)
+    nodes, silent = fetch_node_statuses(url)
+    return evaluate_stop(name, members, nodes, silent)
 
 
-def checked(
+def evaluate_stop(
     name: str, members: ClusterStatus, nodes: Mapping[str, NodeStatus], silent: Collection[str]
 ) -> StopCheck:
     """Check whether the cluster stays available without the named node.

@@ -12,8 +12,8 @@ from broker.actions.nodes_as_text import describe
 from broker.cli.commands.check_stop import check_stop
 from broker.cli.commands.log_level import log_level
 from broker.cli.node_commands import add_node_actions
-from broker.cli.node_requests import ask, url_option
-from broker.cli.output import Group, RepeatableCommand, is_repeated, json_option, tell
+from broker.cli.node_requests import request_any_node, url_option
+from broker.cli.output import Group, RepeatableCommand, is_repeated, json_option, print_result
 from broker.tables import table
 from broker.wire.status import decode_cluster
 
@@ -50,10 +50,12 @@ def limits(changes: tuple[str, ...], url: str, as_json: bool) -> None:
         raise click.UsageError("use either --set or --watch, not both")
     wanted = dict(map(_change, changes))
     body = msgspec.json.encode(wanted) if wanted else None
-    in_force = msgspec.json.decode(ask(url, "/cluster/limits", body), type=dict[str, int])
+    in_force = msgspec.json.decode(
+        request_any_node(url, "/cluster/limits", body), type=dict[str, int]
+    )
     rows = list(in_force.items())
     lines = [{"limit": name, "value": value} for name, value in rows]
-    tell(in_force, as_json, lambda: table(("LIMIT", "VALUE"), rows), lines)
+    print_result(in_force, as_json, lambda: table(("LIMIT", "VALUE"), rows), lines)
 
 
 @cluster.command("members", cls=RepeatableCommand)
@@ -61,8 +63,8 @@ def limits(changes: tuple[str, ...], url: str, as_json: bool) -> None:
 @json_option
 def members(url: str, as_json: bool) -> None:
     """List the cluster's nodes and the shards that each one stores."""
-    seen = decode_cluster(ask(url, "/cluster/members"))
-    tell(seen, as_json, lambda: describe(seen), seen.nodes)
+    seen = decode_cluster(request_any_node(url, "/cluster/members"))
+    print_result(seen, as_json, lambda: describe(seen), seen.nodes)
 
 
 cluster.add_command(check_stop)

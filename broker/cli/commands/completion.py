@@ -35,7 +35,7 @@ from broker.wire.status import decode_cluster
 
 COMPLETE = "_RAFTMQ_COMPLETE"
 """The environment variable that the shell sets when it requests completions."""
-PATIENCE_S = 1.0
+TIMEOUT_S = 1.0
 """Timeout for the cluster's response. It is short, because the user is waiting."""
 _LINE: Final = "_RAFTMQ_LINE"
 """The environment variable that holds the text before the cursor."""
@@ -95,7 +95,7 @@ class _Fish(FishComplete):
     )
 
 
-def serve_bash() -> None:
+def register_bash_completion() -> None:
     """Register the custom bash completion class with click."""
     add_completion_class(_Bash, "bash")
 
@@ -120,44 +120,44 @@ def completion(shell: str) -> None:
 
 def queue_names(ctx: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
     """Complete a queue name in the virtual host. Return [] if no node responds."""
-    return _named(ctx, "queues", begun)
+    return _complete_names(ctx, "queues", begun)
 
 
 def exchange_names(ctx: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
     """Complete an exchange name in the virtual host."""
-    return _named(ctx, "exchanges", begun)
+    return _complete_names(ctx, "exchanges", begun)
 
 
 def node_names(ctx: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
     """Complete a node name, excluding removed nodes."""
     search = NodeSearch([str(ctx.params.get("url") or "")])
     try:
-        for code, answer in search.answers("/cluster/members", PATIENCE_S):
+        for code, answer in search.responses("/cluster/members", TIMEOUT_S):
             if code == 200:
                 seen = decode_cluster(answer).nodes
-                return _fitting([each.node for each in seen if each.state != "removed"], begun)
+                return _matching([each.node for each in seen if each.state != "removed"], begun)
     except (ConfigError, msgspec.DecodeError):
         pass
     return []
 
 
-def _named(ctx: click.Context, kind: str, begun: str) -> list[str]:
+def _complete_names(ctx: click.Context, kind: str, begun: str) -> list[str]:
     from broker.client import Client
 
     try:
         url = client_url(str(ctx.params.get("url") or ""))
-        with Client(url, name="raftmq", connect_timeout=PATIENCE_S, timeout=PATIENCE_S) as client:
+        with Client(url, name="raftmq", connect_timeout=TIMEOUT_S, timeout=TIMEOUT_S) as client:
             seen = client.inspect(kind)
             vhost = client.address.vhost
     except (ConfigError, RaftMQError):
         return []
-    return _fitting(
+    return _matching(
         [each["name"] for each in seen if each["vhost"] == vhost and not each.get("exclusive")],
         begun,
     )
 
 
-def _fitting(names: Iterable[str], begun: str) -> list[str]:
+def _matching(names: Iterable[str], begun: str) -> list[str]:
     """Return the names that start with `begun`.
 
     Names with special characters are omitted, because a shell could split or execute them.

@@ -16,17 +16,17 @@ import msgspec
 from broker.actions.policy_effects import PolicyEffects, predict_effects
 from broker.cli.addresses import client_url
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
-from broker.cli.connection import connected, json_option, options, tell, url_option
-from broker.cli.node_requests import ask
+from broker.cli.connection import connected, json_option, options, print_result, url_option
+from broker.cli.node_requests import request_any_node
 from broker.cli.output import Group
 from broker.cli.progress import ProgressLine
 from broker.definitions import file_format as files
-from broker.definitions.arguments import WholeTable
+from broker.definitions.arguments import FullArgumentIndex
 from broker.errors import AccessRefused, InvalidArgument, Refused
 from broker.metadata.policy_conflicts import Resource
 from broker.metadata.routing import PREDECLARED
-from broker.system.text_files import decoded
-from broker.wire.base import converted
+from broker.system.text_files import decode_text
+from broker.wire.base import convert_struct
 from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.status import (
     BindingStatus,
@@ -85,8 +85,8 @@ def export(file: str, url: str) -> None:
     declare them at startup.
     """
     with connected(url) as client:
-        seen = lasting(_seen(client, url))
-    text = files.written(seen)
+        seen = without_auto_delete(_read_cluster(client, url))
+    text = files.dump_definitions(seen)
     if file == "-":
         click.echo(text, nl=False)
         return
@@ -94,7 +94,7 @@ def export(file: str, url: str) -> None:
         Path(file).write_text(text, encoding="utf-8")
     except OSError as error:
         raise click.ClickException(f"cannot write {file}: {error.strerror}") from error
-    click.echo(f"{_counted(_entries(seen))} written to {file}", err=True)
+    click.echo(f"{_counts_text(_entries(seen))} written to {file}", err=True)
 
 
 @definitions.command("import")
@@ -112,8 +112,8 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
     """
     with connected(url) as client:
         wanted, left_out = _read(file, client.address.vhost)
-        seen = _seen(client, url, users=bool(wanted.users), limits=bool(wanted.limits))
-        changes, same = planned(wanted, seen)
+        seen = _read_cluster(client, url, users=bool(wanted.users), limits=bool(wanted.limits))
+        changes, same = plan_changes(wanted, seen)
         effects = _policy_effects(client, changes)
         if effects.drops_from and not dry_run:
             _confirm_drops(effects.drops_from, yes=yes)
@@ -132,7 +132,7 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
                 continue
             try:
                 if not dry_run:
-                    importer.do(each)
+                    importer.apply(each)
                 done.append(each)
             except (Refused, click.ClickException) as error:
                 failed.append(f"{each}: {error}")
@@ -154,7 +154,7 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
         "warnings": effects.warnings(),
         "failed": failed,
     }
-    tell(answer, as_json, lambda: _text(done, same, remarks, passwords, dry_run=dry_run))
+    print_result(answer, as_json, lambda: _text(done, same, remarks, passwords, dry_run=dry_run))
     if failed:
         sys.exit(1)
 
@@ -162,7 +162,9 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
 # --- planning and applying changes --------------------------------------------------------
 
 
-def planned(wanted: files.Definitions, seen: files.Definitions) -> tuple[list[EntryChange], int]:
+def plan_changes(
+    wanted: files.Definitions, seen: files.Definitions
+) -> tuple[list[EntryChange], int]:
     """Compare a file with the cluster, and return (changes, number of unchanged entries).
 
     An import never resumes a paused queue or removes a role.
@@ -224,7 +226,7 @@ def _entries(seen: files.Definitions) -> Iterator[tuple[str, Any]]:
 def _policy_effects(client: Client, changes: list[EntryChange]) -> PolicyEffects:
     """Predict how the policies apply after these changes."""
     policies = [
-        converted(PolicyStatus, entry, settings=entry.definition)
+        convert_struct(PolicyStatus, entry, settings=entry.definition)
         for _, kind, entry in changes
         if kind == "policy"
     ]
@@ -252,11 +254,11 @@ class _Importer:
         self._url, self._stack, self._passwords = url, clients, passwords
         self._clients: dict[str, Client] = {}
 
-    def do(self, change: EntryChange) -> None:
+    def apply(self, change: EntryChange) -> None:
         """Apply one change. Raise `Refused` if the cluster rejects it."""
         action, kind, entry = change
         if kind == "limit":
-            ask(self._url, LIMITS, msgspec.json.encode({entry.name: entry.value}))
+            request_any_node(self._url, LIMITS, msgspec.json.encode({entry.name: entry.value}))
             return
         client = self._client(entry.vhost)
         match entry:
@@ -320,20 +322,20 @@ def _read(file: str, vhost: str) -> files.FileContents:
     path = Path("standard input" if file == "-" else file)
     try:
         data = sys.stdin.buffer.read() if file == "-" else path.read_bytes()
-        return files.read(decoded(path, data), vhost)
+        return files.read(decode_text(path, data), vhost)
     except OSError as error:
         raise click.UsageError(f"cannot read {path}: {error.strerror}") from error
-    except files.FileFault as fault:
+    except files.InvalidDefinitions as fault:
         raise click.UsageError(f"{path}: {fault}; nothing was changed") from fault
 
 
-def _seen(
+def _read_cluster(
     client: Client, url: str, *, users: bool = True, limits: bool = True
 ) -> files.Definitions:
     """Read the cluster's definitions, as far as the user's role allows."""
     policies, whole = client.policies(), _whole_arguments(client)
     return files.Definitions(
-        limits=_allowed("limits", lambda: _limits(url), {}) if limits else {},
+        limits=_read_if_permitted("limits", lambda: _limits(url), {}) if limits else {},
         exchanges=[
             files.ExchangeDefinition(
                 each.vhost,
@@ -342,7 +344,7 @@ def _seen(
                 each.durable,
                 each.auto_delete,
                 each.internal,
-                whole.of(each.vhost, "exchange", (each.name,), each.arguments),
+                whole.lookup(each.vhost, "exchange", (each.name,), each.arguments),
             )
             for each in msgspec.convert(client.inspect("exchanges"), list[ExchangeStatus])
             if each.name not in PREDECLARED
@@ -353,7 +355,7 @@ def _seen(
                 each.name,
                 each.durable,
                 each.auto_delete,
-                whole.of(each.vhost, "queue", (each.name,), each.arguments),
+                whole.lookup(each.vhost, "queue", (each.name,), each.arguments),
                 _is_paused_itself(each, policies),
             )
             for each in msgspec.convert(client.inspect("queues"), list[QueueStatus])
@@ -366,7 +368,7 @@ def _seen(
                 each.queue or each.destination,
                 "queue" if each.queue else "exchange",
                 each.routing_key,
-                whole.of(each.vhost, "binding", _ends(each), each.arguments),
+                whole.lookup(each.vhost, "binding", _ends(each), each.arguments),
             )
             for each in msgspec.convert(client.inspect("bindings"), list[BindingStatus])
         ],
@@ -376,23 +378,23 @@ def _seen(
             )
             for each in policies
         ],
-        users=_allowed("users", lambda: _users(client), []) if users else [],
+        users=_read_if_permitted("users", lambda: _users(client), []) if users else [],
     )
 
 
-def _whole_arguments(client: Client) -> WholeTable:
+def _whole_arguments(client: Client) -> FullArgumentIndex:
     try:
         rows = client.inspect("arguments")
     except InvalidArgument:  # the node runs an earlier version
-        return WholeTable(())
-    return WholeTable(msgspec.convert(rows, list[WholeArguments]))
+        return FullArgumentIndex(())
+    return FullArgumentIndex(msgspec.convert(rows, list[WholeArguments]))
 
 
 def _ends(seen: BindingStatus) -> tuple[str, ...]:
     return seen.exchange, seen.routing_key, seen.queue, seen.destination
 
 
-def lasting(seen: files.Definitions) -> files.Definitions:
+def without_auto_delete(seen: files.Definitions) -> files.Definitions:
     """Drop auto-delete queues, exchanges and their bindings, which applications redeclare."""
     exchanges = [each for each in seen.exchanges if not each.auto_delete]
     queues = [each for each in seen.queues if not each.auto_delete]
@@ -422,14 +424,14 @@ def _is_paused_itself(seen: QueueStatus, policies: list[Policy]) -> bool:
 
 
 def _limits(url: str) -> dict[str, int]:
-    return msgspec.json.decode(ask(url, LIMITS), type=dict[str, int])
+    return msgspec.json.decode(request_any_node(url, LIMITS), type=dict[str, int])
 
 
 def _users(client: Client) -> list[files.UserDefinition]:
     return [files.UserDefinition(each.name, each.grants) for each in client.users()]
 
 
-def _allowed(what: str, look: Callable[[], _T], otherwise: _T) -> _T:
+def _read_if_permitted(what: str, look: Callable[[], _T], otherwise: _T) -> _T:
     """Return `look()`, or warn and return `otherwise` if the user lacks permission."""
     try:
         return look()
@@ -441,7 +443,7 @@ def _allowed(what: str, look: Callable[[], _T], otherwise: _T) -> _T:
 # --- output -------------------------------------------------------------------------------
 
 
-def _counted(entries: Iterable[tuple[str, Any]]) -> str:
+def _counts_text(entries: Iterable[tuple[str, Any]]) -> str:
     """Format the number of entries of each kind."""
     counts = Counter(kind for kind, _ in entries)
     texts = [
@@ -466,7 +468,7 @@ def _text(
         if dry_run:
             lines += [f"would {action} {each}" for each in some]
         elif some:
-            lines.append(f"{past} {_counted((each.kind, each.entry) for each in some)}")
+            lines.append(f"{past} {_counts_text((each.kind, each.entry) for each in some)}")
     if same:
         lines.append(f"{same:,} unchanged")
     for title, texts in remarks.items():

@@ -23,15 +23,15 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.actions.policy_effects import current_conflicts
-from broker.cli.addresses import NodeSearch, at_nodes, client_url
-from broker.cli.commands.status import line
-from broker.cli.connection import NoAnswer, connected, json_option, tell, url_option
-from broker.cli.http_view import TIMEOUT_S, refusal_of
-from broker.cli.node.python_build import tell_slow_build
+from broker.cli.addresses import NodeSearch, client_url, with_nodes
+from broker.cli.commands.status import format_finding
+from broker.cli.connection import NoResponse, connected, json_option, print_result, url_option
+from broker.cli.http_client import TIMEOUT_S, access_error
+from broker.cli.node.python_build import warn_if_unoptimized
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
 from broker.errors import AccessRefused, ResourceExhausted
-from broker.findings import Finding, Measured, Pair, findings
+from broker.findings import DoctorMeasurements, Finding, NodePair, run_health_checks
 from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import table
 from broker.wire.pressure import Gauge, Level, bytes_text, owner_text
@@ -41,17 +41,17 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 WRITES: Final = 20
-PATIENCE_S: Final = 10.0
+PEER_TIMEOUT_S: Final = 10.0
 """Timeout for each peer's status. A node with a slow disk can take several seconds."""
-LIFE_S: Final = 1.0
+RESULT_TTL_S: Final = 1.0
 """TTL of the results that are written to measure latency."""
 
 
-class Examined(msgspec.Struct, frozen=True, kw_only=True):
+class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     """The measurements and warnings from a `raftmq doctor` run."""
 
     nodes: dict[str, NodeStatus]
-    pairs: list[Pair]
+    pairs: list[NodePair]
     write_ms: float | None  #: median latency of a confirmed write; None if none was confirmed
     findings: list[Finding]
     members: list[str] = []
@@ -71,19 +71,21 @@ def doctor(url: str, as_json: bool) -> None:
     were found.
     """
     url = client_url(url)
-    members = [each.node for each in members_at(url).nodes if each.state == "member"]
+    members = [each.node for each in fetch_members(url).nodes if each.state == "member"]
     with ProgressLine() as say:
         say("measuring write latency")
         write_ms, conflicts = _examine_as_client(url)
         say("querying all nodes")
-        nodes, silent = nodes_at(url)
+        nodes, silent = fetch_node_statuses(url)
     first = next(iter(nodes.values()))
     pairs = list(pairs_of(nodes))
     # Nodes of earlier versions do not report their version in `signs`.
     signs = {name: replace(each.signs, version=each.version) for name, each in nodes.items()}
     shadowed = [str(each) for each in conflicts if not each.is_override]
-    found = findings(first, signs, Measured(nodes, members, pairs, silent, shadowed))
-    seen = Examined(
+    found = run_health_checks(
+        first, signs, DoctorMeasurements(nodes, members, pairs, silent, shadowed)
+    )
+    seen = DoctorReport(
         nodes=nodes,
         pairs=pairs,
         write_ms=write_ms,
@@ -91,15 +93,15 @@ def doctor(url: str, as_json: bool) -> None:
         members=members,
         policy_conflicts=conflicts,
     )
-    tell(_plain(seen), as_json, lambda: describe(seen), found)
-    tell_slow_build(err=True)
+    print_result(_as_json(seen), as_json, lambda: describe(seen), found)
+    warn_if_unoptimized(err=True)
     sys.exit(1 if found else 0)
 
 
 # --- clock comparison --------------------------------------------------------------
 
 
-def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[Pair]:
+def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[NodePair]:
     """Yield the round-trip time and clock skew for each pair of nodes that reported both
     offsets.
     """
@@ -112,7 +114,7 @@ def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[Pair]:
     for one, other in combinations(sorted(nodes), 2):
         there, back = ahead.get((one, other)), ahead.get((other, one))
         if there is not None and back is not None:
-            yield Pair(
+            yield NodePair(
                 nodes=(one, other),
                 round_trip_ms=max(0, -there - back),
                 clocks_apart_ms=round((there - back) / 2),
@@ -133,7 +135,7 @@ def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict]]:
             conflicts = current_conflicts(client)
             return _write_ms(client), conflicts
     except click.ClickException as error:
-        if isinstance(error, NoAnswer) or isinstance(error.__cause__, ResourceExhausted):
+        if isinstance(error, NoResponse) or isinstance(error.__cause__, ResourceExhausted):
             return None, conflicts
         raise
 
@@ -144,14 +146,14 @@ def _write_ms(client: Client) -> float | None:
     for _ in range(WRITES):
         begin = time.perf_counter()
         try:
-            client.results.put(f"raftmq-doctor-{uuid4()}", b"", ttl=LIFE_S)
+            client.results.put(f"raftmq-doctor-{uuid4()}", b"", ttl=RESULT_TTL_S)
         except AccessRefused:
             return None
         times.append(time.perf_counter() - begin)
     return round(median(times) * 1000, 1)
 
 
-def nodes_at(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
+def fetch_node_statuses(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
     """Return (status of each node, names of running nodes that do not respond over HTTP).
 
     `url` must be a `raftmq://` URL. The first status is that of the node that responds at it.
@@ -162,7 +164,7 @@ def nodes_at(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
     for peer in first.peers:
         if peer.connected and peer.client_address:
             try:
-                nodes[peer.node] = _status_at(at_nodes(url, peer.client_address), PATIENCE_S)
+                nodes[peer.node] = _status_at(with_nodes(url, peer.client_address), PEER_TIMEOUT_S)
             except click.ClickException:
                 silent.append(peer.node)
     return nodes, silent
@@ -170,29 +172,29 @@ def nodes_at(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
 
 def _status_at(url: str, timeout_s: float = TIMEOUT_S) -> NodeStatus:
     try:
-        return decode_status(_answer(url, "/status", timeout_s))
+        return decode_status(_get(url, "/status", timeout_s))
     except msgspec.DecodeError as error:
         raise click.ClickException("a node returned a status that could not be decoded") from error
 
 
-def members_at(url: str) -> ClusterStatus:
+def fetch_members(url: str) -> ClusterStatus:
     """Fetch the cluster's member list."""
-    return decode_cluster(_answer(url, "/cluster/members"))
+    return decode_cluster(_get(url, "/cluster/members"))
 
 
-def _answer(url: str, path: str, timeout_s: float = TIMEOUT_S) -> bytes:
+def _get(url: str, path: str, timeout_s: float = TIMEOUT_S) -> bytes:
     search, refused = NodeSearch([url], timeout_s), ""
-    for code, answer in search.answers(path, timeout_s):
+    for code, answer in search.responses(path, timeout_s):
         if code == 200:
             return answer
-        refused = refused or refusal_of(code, answer)
-    raise click.ClickException(refused) if refused else NoAnswer(search.fault)
+        refused = refused or access_error(code, answer)
+    raise click.ClickException(refused) if refused else NoResponse(search.fault)
 
 
 # --- output -------------------------------------------------------------------------------
 
 
-def describe(seen: Examined) -> str:
+def describe(seen: DoctorReport) -> str:
     """Format the measurements and warnings for a terminal."""
     rows = [
         (
@@ -226,7 +228,7 @@ def describe(seen: Examined) -> str:
         )
     if overrides := [str(each) for each in seen.policy_conflicts if each.is_override]:
         parts.append("\n".join(overrides))
-    parts.append("\n".join(map(line, seen.findings)) or "no problems found")
+    parts.append("\n".join(map(format_finding, seen.findings)) or "no problems found")
     return "\n\n".join(parts)
 
 
@@ -255,7 +257,7 @@ def _sync_ms(status: NodeStatus) -> float:
     return status.signs.write_ms or status.signs.commit_ms
 
 
-def _plain(seen: Examined) -> dict[str, object]:
+def _as_json(seen: DoctorReport) -> dict[str, object]:
     return {
         "nodes": {
             name: {

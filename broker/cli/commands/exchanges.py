@@ -9,10 +9,10 @@ import msgspec
 
 from broker.cli.action_commands import add_actions
 from broker.cli.commands.completion import exchange_names
-from broker.cli.connection import connected, json_option, options, tell, url_option
+from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.cli.output import Group, RepeatableCommand
 from broker.errors import NotFound
-from broker.tables import Columns, pairs, table_of
+from broker.tables import Columns, format_item_table, pairs
 from broker.wire.status import BindingStatus
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def show_bindings(
     wanted: dict[str, Any] = {} if name is None else {kind: name}
     with connected(url) as client:
         told = client.inspect("bindings", **wanted)
-        if name is not None and not told and not _is_there(client, kind, name):
+        if name is not None and not told and not _exists(client, kind, name):
             raise NotFound(f"there is no {kind} '{name}'")
         hidden = set()
         if name is None and not (all_of_them or as_json):
@@ -67,10 +67,10 @@ def show_bindings(
         for each in msgspec.convert(told, list[BindingStatus])
         if (each.vhost, each.queue) not in hidden
     ]
-    tell(seen, as_json, lambda: table_of(seen, BINDINGS))
+    print_result(seen, as_json, lambda: format_item_table(seen, BINDINGS))
 
 
-def _is_there(client: Client, kind: str, name: str) -> bool:
+def _exists(client: Client, kind: str, name: str) -> bool:
     """Return whether the queue or exchange exists in any virtual host.
 
     Predeclared exchanges are listed only when a virtual host is specified.

@@ -17,11 +17,11 @@ from broker.actions.locks_as_text import LOCKS, holder_text
 from broker.actions.shell_words import command_line
 from broker.cli.action_commands import add_actions
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
-from broker.cli.connection import connected, json_option, options, tell, url_option
-from broker.cli.output import Group, RepeatableCommand, tell_pages
+from broker.cli.connection import connected, json_option, options, print_result, url_option
+from broker.cli.output import Group, RepeatableCommand, print_pages
 from broker.cli.terminal import echo
 from broker.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
-from broker.tables import table_of
+from broker.tables import format_item_table
 from broker.wire.locks import LOCKS_MAX, Broken, LockHolder, LockView
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def list_locks(domain: str | None, prefix: str, waiting: bool, url: str, as_json
 
     nothing = "No clients are waiting for a lock." if waiting else "No locks are held."
     with connected(url) as client:
-        tell_pages(pages(client), as_json, lambda locks: table_of(locks, LOCKS), nothing)
+        print_pages(pages(client), as_json, lambda locks: format_item_table(locks, LOCKS), nothing)
 
 
 @lock.command("graph", cls=RepeatableCommand)
@@ -84,7 +84,7 @@ def graph(domain: str | None, dot: bool, url: str, as_json: bool) -> None:
     with connected(url) as client:
         seen = client.locks.waits(domain)
     plain = {"edges": seen.edges, "cut": seen.cut}
-    tell(plain, as_json, lambda: graph_dot(seen) if dot else graph_text(seen), seen.edges)
+    print_result(plain, as_json, lambda: graph_dot(seen) if dot else graph_text(seen), seen.edges)
 
 
 @lock.command("deadlocks", cls=RepeatableCommand)
@@ -99,7 +99,7 @@ def deadlocks(domain: str | None, url: str, as_json: bool) -> None:
     with connected(url) as client:
         seen = client.locks.waits(domain)
     texts = [deadlock_text(each) for each in seen.deadlocks] or ["No recent deadlocks."]
-    tell(seen, as_json, lambda: "\n\n".join([*texts, graph_text(seen)]), seen.deadlocks)
+    print_result(seen, as_json, lambda: "\n\n".join([*texts, graph_text(seen)]), seen.deadlocks)
 
 
 @lock.command("break")
@@ -119,7 +119,7 @@ def break_lock(
     with connected(url) as client:
         seen = client.locks.show(name, domain)
         if seen is None or not (seen.held or seen.free_at_ms):
-            _tell(Broken(freed=0, holders=[]), f"{what} is not held", dry_run, as_json)
+            _print_broken(Broken(freed=0, holders=[]), f"{what} is not held", dry_run, as_json)
             return
         holders = [each for each in seen.holders if token is None or each.token == token]
         if token is not None and not holders:
@@ -129,7 +129,7 @@ def break_lock(
             )
         action = _action_text(what, holders, seen.held if token is None else 1)
         if dry_run:
-            _tell(
+            _print_broken(
                 Broken(freed=0, holders=holders),
                 f"would {action}\nnothing was changed",
                 True,
@@ -137,19 +137,19 @@ def break_lock(
             )
             return
         if len(holders) > 1 and not yes:
-            echo(_named(holders, seen.held), err=True)
-        confirm(_question(what, seen, holders), yes=yes)
+            echo(_holder_lines(holders, seen.held), err=True)
+        confirm(_prompt_text(what, seen, holders), yes=yes)
         broken = client.locks.break_seen(seen, token or 0)
-    _tell(broken, _done(what, seen, holders, broken), False, as_json)
+    _print_broken(broken, _result_text(what, seen, holders, broken), False, as_json)
 
 
 def _action_text(what: str, holders: list[LockHolder], held: int) -> str:
     if not holders:
         return f"end the delay after a lost lease, so that {what} is available immediately"
-    return f"take {what} from\n{_named(holders, held)}"
+    return f"take {what} from\n{_holder_lines(holders, held)}"
 
 
-def _question(what: str, seen: LockView, holders: list[LockHolder]) -> str:
+def _prompt_text(what: str, seen: LockView, holders: list[LockHolder]) -> str:
     """Return a one-line confirmation prompt. Multiple holders are listed before the prompt."""
     if not holders:
         return f"End the delay after a lost lease, so that {what} is available immediately?"
@@ -158,25 +158,25 @@ def _question(what: str, seen: LockView, holders: list[LockHolder]) -> str:
     return f"Take {what} from {holder_text(holders[0])}{more} ({seen.waiting:,} waiting)?"
 
 
-def _done(what: str, seen: LockView, holders: list[LockHolder], broken: Broken) -> str:
+def _result_text(what: str, seen: LockView, holders: list[LockHolder], broken: Broken) -> str:
     if not seen.held:
         return f"{what} is now available to the next waiter"
     if not broken.freed:
         return f"{what} was released before it could be broken"
-    text = f"{what} was taken from\n{_named(broken.holders, broken.freed)}"
+    text = f"{what} was taken from\n{_holder_lines(broken.holders, broken.freed)}"
     gone = len(holders) - len(broken.holders)
     return f"{text}\n{gone} of the holders had already released it" if gone else text
 
 
-def _named(holders: list[LockHolder], count: int) -> str:
+def _holder_lines(holders: list[LockHolder], count: int) -> str:
     lines = [f"  {holder_text(holder)}" for holder in holders]
     if count > len(holders):
         lines.append(f"  and {count - len(holders):,} more")
     return "\n".join(lines)
 
 
-def _tell(broken: Broken, text: str, dry_run: bool, as_json: bool) -> None:
-    tell({**msgspec.structs.asdict(broken), "dry_run": dry_run}, as_json, text)
+def _print_broken(broken: Broken, text: str, dry_run: bool, as_json: bool) -> None:
+    print_result({**msgspec.structs.asdict(broken), "dry_run": dry_run}, as_json, text)
 
 
 add_actions(lock)

@@ -7,11 +7,11 @@ from typing import Final
 import click
 import msgspec
 
-from broker.cli.addresses import NodeSearch, at_nodes, client_url
+from broker.cli.addresses import NodeSearch, client_url, with_nodes
 from broker.cli.commands.completion import node_names
-from broker.cli.commands.doctor import nodes_at
-from broker.cli.connection import NoAnswer, url_option
-from broker.cli.http_view import TIMEOUT_S, refusal_of
+from broker.cli.commands.doctor import fetch_node_statuses
+from broker.cli.connection import NoResponse, url_option
+from broker.cli.http_client import TIMEOUT_S, access_error
 from broker.tables import table
 
 LEVELS: Final = ("debug", "info", "warning", "error")
@@ -36,7 +36,7 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
     level permanently, start the nodes with --log-level.
     """
     url = client_url(url)
-    nodes, silent = nodes_at(url)
+    nodes, silent = fetch_node_statuses(url)
     if unknown := sorted(set(only) - {*nodes, *silent}):
         raise click.ClickException(
             f"there is no running node '{unknown[0]}'; the running nodes are "
@@ -45,14 +45,14 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
     wanted = sorted(set(only) or {*nodes, *silent})
     if level is None:
         rows = [
-            (name, _level(at_nodes(url, nodes[name].client_address)) if name in nodes else SILENT)
+            (name, _level(with_nodes(url, nodes[name].client_address)) if name in nodes else SILENT)
             for name in wanted
         ]
         click.echo(table(("NODE", "LOG LEVEL"), rows))
         return
     for name in wanted:
         if name in nodes:
-            _change(at_nodes(url, nodes[name].client_address), level)
+            _change(with_nodes(url, nodes[name].client_address), level)
     if missing := [name for name in wanted if name not in nodes]:
         raise click.ClickException(
             f"{', '.join(missing)} did not respond over HTTP and kept the previous level; the "
@@ -63,11 +63,11 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
 
 def _level(url: str) -> str:
     """Return the log level of the node at this URL, or the reason why it is unknown."""
-    for code, answer in NodeSearch([url]).answers("/log"):
+    for code, answer in NodeSearch([url]).responses("/log"):
         if code == 200:
             return str(msgspec.json.decode(answer, type=dict[str, str])["level"])
         if code not in (404, 405):
-            return refusal_of(code, answer) or f"unknown: HTTP status {code}"
+            return access_error(code, answer) or f"unknown: HTTP status {code}"
         return "unknown: the node runs an earlier version"
     return SILENT
 
@@ -75,10 +75,10 @@ def _level(url: str) -> str:
 def _change(url: str, level: str) -> None:
     search = NodeSearch([url])
     request = msgspec.json.encode({"level": level})
-    for code, answer in search.answers("/log", TIMEOUT_S, request, method="PUT"):
+    for code, answer in search.responses("/log", TIMEOUT_S, request, method="PUT"):
         if code == 200:
             return
         raise click.ClickException(
-            refusal_of(code, answer) or f"a node responded with HTTP status {code}"
+            access_error(code, answer) or f"a node responded with HTTP status {code}"
         )
-    raise NoAnswer(search.fault)
+    raise NoResponse(search.fault)

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from broker.cli.commands.completion import queue_names
-from broker.cli.connection import connected, json_option, options, seconds, tell, url_option
+from broker.cli.connection import connected, json_option, options, print_result, seconds, url_option
 from broker.wire.settings import PRIORITY_MAX
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def publish(
         )
     where = f"exchange '{exchange}' with routing key '{key}'" if exchange else f"queue '{key}'"
     answer = {"exchange": exchange, "routing_key": key, "bytes": len(data)}
-    tell(answer, as_json, f"published {len(data):,} bytes to {where}")
+    print_result(answer, as_json, f"published {len(data):,} bytes to {where}")
 
 
 @click.command("get")
@@ -107,7 +107,7 @@ def get(queue: str, count: int, url: str, as_json: bool) -> None:
         while taken < count and (delivery := channel.get(queue)) is not None:
             taken += 1
             if as_json:
-                click.echo(msgspec.json.encode(shown(delivery)))
+                click.echo(msgspec.json.encode(delivery_as_json(delivery)))
             else:
                 body = _body(delivery)
                 click.echo(for_terminal(body) if sys.stdout.isatty() else body)
@@ -126,7 +126,7 @@ def for_terminal(data: bytes) -> str:
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
 
 
-def shown(delivery: Delivery) -> dict[str, Any]:
+def delivery_as_json(delivery: Delivery) -> dict[str, Any]:
     """Convert a delivery to JSON data, with `body` for text and `base64` for binary content."""
     from broker.protocol import ProtocolError
 

@@ -18,23 +18,23 @@ from broker.actions.queues import queue_status
 from broker.actions.queues_as_text import messages_text
 from broker.actions.shell_words import command_line, quoted
 from broker.cli.action_commands import add_actions
-from broker.cli.choosing import (
-    change_messages,
-    filter_options,
-    hint_at_tasks,
-    selection,
-    state_option,
-)
 from broker.cli.commands.completion import queue_names
 from broker.cli.commands.exchanges import (
     all_bindings_option,
     show_bindings,
 )
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
-from broker.cli.connection import connected, json_option, options, tell, url_option
+from broker.cli.connection import connected, json_option, options, print_result, url_option
+from broker.cli.message_selection import (
+    change_messages,
+    filter_options,
+    selection,
+    state_option,
+    suggest_task_names,
+)
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
-from broker.tables import Columns, kind_text, table_of
+from broker.tables import Columns, format_item_table, kind_text
 from broker.wire.queues import LIMIT_MAX, MessageView, PageView
 from broker.wire.status import QueueStatus, age_text, printable
 
@@ -66,7 +66,7 @@ KEPT: Final = 5
 """Number of leading columns kept in a narrow terminal. They show why a queue is stalled."""
 
 queue_argument = click.argument("name", shell_complete=queue_names)
-careful_options = options(dry_run_option, yes_option, url_option, json_option)
+confirmation_options = options(dry_run_option, yes_option, url_option, json_option)
 target_options = options(
     click.option("--to", metavar="QUEUE", help="The destination queue."),
     click.option("--exchange", metavar="NAME", help="The destination exchange, instead of --to."),
@@ -99,13 +99,13 @@ def list_queues(all_of_them: bool, url: str, as_json: bool) -> None:
     always includes all queues.
     """
     with connected(url) as client:
-        seen, vhost = _queues_seen(client), client.address.vhost
+        seen, vhost = _fetch_queues(client), client.address.vhost
     if not all_of_them and not as_json:
         hidden = _hidden_text(seen, vhost)
         seen = [q for q in seen if q.vhost == vhost and not q.exclusive]
         if hidden:
             echo(hidden, err=True)
-    tell(seen, as_json, lambda: table_of(seen, QUEUES, kept=KEPT))
+    print_result(seen, as_json, lambda: format_item_table(seen, QUEUES, kept=KEPT))
 
 
 @queue.command("bindings", cls=RepeatableCommand)
@@ -134,10 +134,10 @@ def peek(name: str, count: int, url: str, as_json: bool) -> None:
         page = client.browse(name, limit=count)
     show = command_line("queue show", name)
     nothing = f"queue '{name}' has no ready messages; see `{show}`"
-    tell(
+    print_result(
         page.messages,
         as_json,
-        lambda: table_of(page.messages, PEEKED) if page.messages else nothing,
+        lambda: format_item_table(page.messages, PEEKED) if page.messages else nothing,
     )
 
 
@@ -169,10 +169,10 @@ def browse(
     as_json: bool,
 ) -> None:
     """Page through the messages in a queue, without consuming them."""
-    from broker.client.queues.selection import in_state
+    from broker.client.queues.selection import filter_by_state
 
     chosen = selection(name, state, task, older_than, ids)
-    place = _place(after)
+    place = _parse_cursor(after)
     messages: list[MessageView] = []
     looked = 0
     with connected(url) as client:
@@ -188,17 +188,17 @@ def browse(
                     older_than=each.older_than,
                     ids=each.ids,
                 )
-                messages += (in_state(page, state) if each.ids_in_state else page).messages
+                messages += (filter_by_state(page, state) if each.ids_in_state else page).messages
                 looked, place = looked + page.looked, page.next
                 if place is None or len(messages) >= limit:
                     break
             if len(messages) >= limit:
                 break
         if not messages and place is None:
-            hint_at_tasks(client, chosen)
+            suggest_task_names(client, chosen)
     if messages or as_json:
         whole = PageView(messages=messages, next=place, looked=looked)
-        tell(whole, as_json, lambda: table_of(messages, MESSAGES), messages)
+        print_result(whole, as_json, lambda: format_item_table(messages, MESSAGES), messages)
     elif place is None:
         show = command_line("queue show", name)
         more = "" if looked else f"; `{show}` counts the messages in other states"
@@ -215,7 +215,7 @@ def browse(
 @queue_argument
 @state_option("ready")
 @filter_options
-@careful_options
+@confirmation_options
 def purge(name: str, url: str, dry_run: bool, yes: bool, as_json: bool, **chosen: Any) -> None:
     """Remove the ready messages from a queue.
 
@@ -223,11 +223,11 @@ def purge(name: str, url: str, dry_run: bool, yes: bool, as_json: bool, **chosen
     In-flight messages are never removed.
     """
     if chosen == {"state": "ready", "task": None, "older_than": None, "ids": ()}:
-        seen = _seen(name, url)
+        seen = _fetch_status(name, url)
         what = _ready_text(seen)
         if dry_run:
             plain = {"matched": seen.ready, "done": 0, "skipped": {}, "dry_run": True}
-            tell(plain, as_json, f"would remove {what}; nothing was changed")
+            print_result(plain, as_json, f"would remove {what}; nothing was changed")
             return
         if seen.ready:
             confirm(f"Remove {what}?", yes=yes)
@@ -241,7 +241,7 @@ def purge(name: str, url: str, dry_run: bool, yes: bool, as_json: bool, **chosen
 @click.option("--rate", metavar="N/s", help="Maximum rate, such as 50/s.")
 @state_option("ready")
 @filter_options
-@careful_options
+@confirmation_options
 def move(name: str, **how: Any) -> None:
     """Move ready messages to another queue or exchange, without loss or duplication."""
     extra = click.get_current_context().args
@@ -255,7 +255,7 @@ def move(name: str, **how: Any) -> None:
 @queue_argument
 @state_option("parked")
 @filter_options
-@careful_options
+@confirmation_options
 def requeue(name: str, **how: Any) -> None:
     """Requeue a queue's dead letters, or with --state scheduled deliver scheduled messages now."""
     change_messages(name, "requeue", **how)
@@ -270,18 +270,18 @@ def requeue(name: str, **how: Any) -> None:
     help="The destination queue, instead of each message's original queue.",
 )
 @filter_options
-@careful_options
+@confirmation_options
 def redrive(name: str, **how: Any) -> None:
     """Return dead letters to their original queues, including those parked in this queue."""
     change_messages(name, "redrive", states=("ready", "parked"), **how)
 
 
-def _queues_seen(client: Client) -> list[QueueStatus]:
+def _fetch_queues(client: Client) -> list[QueueStatus]:
     seen = msgspec.convert(client.inspect("queues"), list[QueueStatus])
     return sorted(seen, key=lambda q: (q.vhost, q.name))
 
 
-def _seen(name: str, url: str) -> QueueStatus:
+def _fetch_status(name: str, url: str) -> QueueStatus:
     with connected(url) as client:
         return queue_status(client, name)
 
@@ -305,7 +305,7 @@ def _hidden_text(seen: list[QueueStatus], vhost: str) -> str:
     return f"{where}; not listed without --all: {' and '.join(parts)}" if parts else ""
 
 
-def _place(after: str | None) -> tuple[int, ...] | None:
+def _parse_cursor(after: str | None) -> tuple[int, ...] | None:
     if after is None:
         return None
     parts = after.split(",")
@@ -338,32 +338,32 @@ numbers_argument = click.argument("numbers", nargs=-1, required=True, metavar="N
 @message.command("delete")
 @of_queue_argument
 @numbers_argument
-@careful_options
+@confirmation_options
 def delete_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
     """Delete ready, scheduled or dead messages. In-flight messages are skipped."""
-    change_messages(queue, "remove", ids=_checked(numbers), **how)
+    change_messages(queue, "remove", ids=_check_numbers(numbers), **how)
 
 
 @message.command("move")
 @of_queue_argument
 @numbers_argument
 @target_options
-@careful_options
+@confirmation_options
 def move_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
     """Move messages to another queue or exchange. In-flight messages are skipped."""
-    change_messages(queue, "move", ids=_checked(numbers), **how)
+    change_messages(queue, "move", ids=_check_numbers(numbers), **how)
 
 
 @message.command("requeue")
 @of_queue_argument
 @numbers_argument
-@careful_options
+@confirmation_options
 def requeue_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
     """Make dead or scheduled messages ready for delivery now."""
-    change_messages(queue, "requeue", ids=_checked(numbers), **how)
+    change_messages(queue, "requeue", ids=_check_numbers(numbers), **how)
 
 
-def _checked(numbers: tuple[str, ...]) -> tuple[str, ...]:
+def _check_numbers(numbers: tuple[str, ...]) -> tuple[str, ...]:
     wrong = next((number for number in numbers if not number.isdecimal()), None)
     if wrong is not None:
         raise click.BadParameter(

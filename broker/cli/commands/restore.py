@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from broker.cli.node.data_directory import directory_errors
-from broker.cli.node.platform_check import refuse_windows
+from broker.cli.node.platform_check import reject_windows
 from broker.cli.progress import ProgressLine
-from broker.cli.settings.node_options import given_of, make_config, node_options
+from broker.cli.settings.node_options import explicit_settings, make_config, node_options
 from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
-from broker.wire.status import moment_text, printable
+from broker.wire.status import printable, timestamp_text
 
 if TYPE_CHECKING:
     from broker.backup.file_format import Backup
@@ -43,18 +43,18 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
     The command accepts the same options as `raftmq node`. Run it on every initial member of the new
     cluster, and then start them all.
     """
-    refuse_windows()
-    config = make_config(given_of(settings))
+    reject_windows()
+    config = make_config(explicit_settings(settings))
     id = _id_of(cluster_id)
     say = ProgressLine()
     from broker.backup.file_format import Backup
-    from broker.backup.restore import fill
-    from broker.backup.restored_state import restored
+    from broker.backup.restore import restore_data_directory
+    from broker.backup.restored_state import rebuild_cluster
 
     try:
         with directory_errors(), Backup(file) as backup:
-            _refuse(config, backup)
-            fill(config, id, backup, restored(backup), say)
+            _check_compatible(config, backup)
+            restore_data_directory(config, id, backup, rebuild_cluster(backup), say)
             header, until_ms = backup.header, backup.end.until_ms
     except OSError as error:
         where = error.filename or file  # the error may concern the data directory
@@ -68,7 +68,7 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
     click.echo(
         f"{config.data_dir}: node {config.node_id} of the new cluster "
         f"'{config.cluster_name}', with the data of '{printable(header.cluster)}' as of "
-        f"{moment_text(until_ms)}"
+        f"{timestamp_text(until_ms)}"
     )
     others = [peer.id for peer in config.cluster_nodes if peer.id != config.node_id]
     if others and not cluster_id:
@@ -94,7 +94,7 @@ def _id_of(text: str) -> bytes:
     return id
 
 
-def _refuse(config: Config, backup: Backup) -> None:
+def _check_compatible(config: Config, backup: Backup) -> None:
     """Raise `ConfigError` if the node's settings are incompatible with the backup."""
     shards = backup.header.shards
     if config.join:

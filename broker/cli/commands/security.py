@@ -7,10 +7,10 @@ from typing import Final
 import click
 import msgspec
 
-from broker.cli.connection import connected, json_option, options, tell, url_option
+from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.cli.output import Group, RepeatableCommand
-from broker.tables import Columns, table_of
-from broker.wire.access import SecurityView, not_ready
+from broker.tables import Columns, format_item_table
+from broker.wire.access import SecurityView, describe_locked_out
 from broker.wire.status import printable
 
 CUT_OFF: Final[Columns] = {
@@ -38,8 +38,8 @@ def security() -> None:
 def status(url: str, as_json: bool) -> None:
     """Show whether security is on, and which clients and nodes are not ready for it."""
     with connected(url) as client:
-        seen = without(client.security(), client.session)
-    tell(msgspec.to_builtins(seen), as_json, lambda: describe(seen))
+        seen = without_session(client.security(), client.session)
+    print_result(msgspec.to_builtins(seen), as_json, lambda: describe(seen))
 
 
 @security.command("on")
@@ -53,12 +53,12 @@ def on(force: bool, url: str) -> None:
     with connected(url) as client:
         seen = client.security()
         own = [each.why for each in seen.sessions if each.id == client.session]
-        others = without(seen, client.session)
+        others = without_session(seen, client.session)
         if own and not seen.on and not force:
             raise click.ClickException(
                 f"this command itself would be disconnected, so nothing was changed: {own[0]}"
             )
-        faults = not_ready(others)
+        faults = describe_locked_out(others)
         if faults and not force:
             raise click.ClickException(
                 f"{faults} would be disconnected, so nothing was changed: `raftmq security status` "
@@ -78,7 +78,7 @@ def off(url: str) -> None:
     click.echo("security is off: anyone who can reach a node can use it")
 
 
-def without(seen: SecurityView, session: int) -> SecurityView:
+def without_session(seen: SecurityView, session: int) -> SecurityView:
     """Return the security status without one session, normally the command's own."""
     others = [each for each in seen.sessions if each.id != session]
     return msgspec.structs.replace(seen, sessions=others)
@@ -93,9 +93,9 @@ def describe(seen: SecurityView) -> str:
     for why in dict.fromkeys(each.why for each in seen.sessions):
         alike = [each for each in seen.sessions if each.why == why]
         count = "1 client" if len(alike) == 1 else f"{len(alike):,} clients"
-        parts.append(f"{count}: {printable(why)}\n{table_of(alike, CUT_OFF)}")
+        parts.append(f"{count}: {printable(why)}\n{format_item_table(alike, CUT_OFF)}")
     if lacking:
-        parts.append(table_of(lacking, LACKING))
+        parts.append(format_item_table(lacking, LACKING))
     if not seen.on and len(parts) == 1:
         parts.append("All clients and nodes are ready for `raftmq security on`.")
     return "\n\n".join(parts)

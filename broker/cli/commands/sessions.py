@@ -6,11 +6,11 @@ from typing import Final
 
 import click
 
-from broker.actions.seen_sessions import seen_sessions
+from broker.actions.session_list import list_session_usage
 from broker.cli.action_commands import add_actions
-from broker.cli.connection import connected, json_option, tell, url_option
+from broker.cli.connection import connected, json_option, print_result, url_option
 from broker.cli.output import Group, RepeatableCommand
-from broker.tables import Columns, table_of
+from broker.tables import Columns, format_item_table
 
 SESSIONS: Final[Columns] = {
     "SESSION": lambda each: each.id,
@@ -42,8 +42,8 @@ def list_sessions(url: str, as_json: bool) -> None:
     `raftmq worker list`.
     """
     with connected(url) as client:
-        seen = seen_sessions(client)
-    tell(seen, as_json, lambda: table_of(seen, SESSIONS))
+        seen = list_session_usage(client)
+    print_result(seen, as_json, lambda: format_item_table(seen, SESSIONS))
 
 
 add_actions(session)

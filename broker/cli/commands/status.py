@@ -8,12 +8,12 @@ from collections.abc import Mapping
 import click
 import msgspec
 
-from broker.cli.addresses import HttpSide, NodeSearch, NotReachable
-from broker.cli.connection import NoAnswer
+from broker.cli.addresses import HttpEndpoint, NodeSearch, NotReachable
+from broker.cli.connection import NoResponse
 from broker.cli.contexts import address_option
-from broker.cli.http_view import refusal_of
-from broker.cli.output import RepeatableCommand, json_option, tell
-from broker.findings import Finding, findings
+from broker.cli.http_client import access_error
+from broker.cli.output import RepeatableCommand, json_option, print_result
+from broker.findings import Finding, run_health_checks
 from broker.tables import table
 from broker.wire.status import NodeStatus, ShardStatus, Signs, decode_status, printable
 
@@ -42,14 +42,14 @@ def status(urls: tuple[str, ...], as_json: bool) -> None:
     """
     search = NodeSearch(urls)
     seen, refused = None, ""
-    for code, answer in search.answers("/status"):
-        refused = refused or refusal_of(code, answer)
+    for code, answer in search.responses("/status"):
+        refused = refused or access_error(code, answer)
         if seen := _decoded(code, answer):
             break
     if seen is None:
-        raise click.ClickException(refused) if refused else NoAnswer(search.fault)
-    signs = _signs_at(search.asked) if seen.peers else {}
-    tell(seen, as_json, lambda: describe(seen, signs))
+        raise click.ClickException(refused) if refused else NoResponse(search.fault)
+    signs = _fetch_signs(search.last_endpoint) if seen.peers else {}
+    print_result(seen, as_json, lambda: describe(seen, signs))
     sys.exit(0 if seen.ready and not _rejects_messages(seen, signs) else 1)
 
 
@@ -65,25 +65,25 @@ def _decoded(code: int, answer: bytes) -> NodeStatus | None:
         return None
 
 
-def _signs_at(node: HttpSide | None) -> dict[str, Signs]:
+def _fetch_signs(node: HttpEndpoint | None) -> dict[str, Signs]:
     """Fetch all nodes' health data through one node. Return {} if it is too old or too slow."""
     assert node is not None
     try:
-        return msgspec.json.decode(node.ask("/cluster/nodes")[1], type=_Nodes).nodes
+        return msgspec.json.decode(node.request("/cluster/nodes")[1], type=_Nodes).nodes
     except (OSError, NotReachable, msgspec.DecodeError):
         return {}
 
 
 def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
     """Format a node's status for a terminal. `signs` is the health data of the other nodes."""
-    found = findings(seen, {**(signs or {}), seen.node: seen.signs})
+    found = run_health_checks(seen, {**(signs or {}), seen.node: seen.signs})
     state = "ready" if seen.ready else f"not ready: {seen.reason}"
     if seen.ready and _rejects_messages(seen, signs or {}):
         state = "ready, but new messages are rejected"
     sessions = f"{sum(s.connected for s in seen.sessions)} of {len(seen.sessions)} connected"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",
-        "\n".join(map(line, found)) or "no problems found",
+        "\n".join(map(format_finding, found)) or "no problems found",
         f"sessions: {sessions}   queues: {len(seen.queues)}",
         table(
             ("PEER", "CONNECTED", "LAST SEEN MS", "CLIENT ADDRESS"),
@@ -100,7 +100,7 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
     return "\n\n".join(parts)
 
 
-def line(finding: Finding) -> str:
+def format_finding(finding: Finding) -> str:
     """Format a warning and its advice as one line."""
     more = f"See `raftmq manual {finding.help}`."
     return f"{finding.severity}: {printable(finding.text)} {finding.advice} {more}"

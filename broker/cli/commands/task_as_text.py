@@ -8,9 +8,14 @@ import msgspec
 
 from broker.actions.messages_as_text import state_label
 from broker.actions.shell_words import command_line
-from broker.actions.tasks.history_as_text import clock_text, seconds_text, traceback_lines, why_text
-from broker.tables import Cell, Columns, fields, table_of
-from broker.wire.status import moment_text, printable
+from broker.actions.tasks.history_as_text import (
+    clock_text,
+    run_error_text,
+    seconds_text,
+    traceback_lines,
+)
+from broker.tables import Cell, Columns, fields, format_item_table
+from broker.wire.status import printable, timestamp_text
 
 if TYPE_CHECKING:
     from broker.actions.tasks.show import TaskLoss, TaskResult, TaskView
@@ -21,7 +26,7 @@ RUNS: Final[Columns] = {
     "STATE": lambda run: run.state,
     "RUN TIME": lambda run: seconds_text(run.ran_s),
     "WORKER": lambda run: run.worker or None,
-    "ERROR": lambda run: why_text(run) or None,
+    "ERROR": lambda run: run_error_text(run) or None,
 }
 
 
@@ -29,9 +34,9 @@ def task_text(seen: TaskView) -> str:
     """Format a task's state and latest run, a table of runs if it has several, and its
     traceback.
     """
-    from broker.client.tasks.past import Past
+    from broker.client.tasks.history_lookup import TaskHistory
 
-    result, run = seen.result, Past(seen.runs).last
+    result, run = seen.result, TaskHistory(seen.runs).last
     state = (
         f"{seen.state}: {loss_text(seen.lost)}"
         if seen.lost
@@ -48,25 +53,25 @@ def task_text(seen: TaskView) -> str:
     ]
     known += [
         ("worker", seen.worker or None),
-        ("since", None if seen.since_ms is None else moment_text(seen.since_ms)),
-        ("due", None if seen.due_ms is None else moment_text(seen.due_ms)),
+        ("since", None if seen.since_ms is None else timestamp_text(seen.since_ms)),
+        ("due", None if seen.due_ms is None else timestamp_text(seen.due_ms)),
     ]
     told: dict[str, Cell] = {"task": seen.task or None, "arguments": seen.arguments or None}
-    told = told if run is None else _of_run(run)
-    stored = {} if result is None else _of_result(result, has_run=run is not None)
-    lines = fields([*known, *(told | stored).items(), *_of_again(seen, run)])
+    told = told if run is None else _run_fields(run)
+    stored = {} if result is None else _result_fields(result, has_run=run is not None)
+    lines = fields([*known, *(told | stored).items(), *_retry_fields(seen, run)])
     if len(seen.runs) > 1:
-        lines += ["", table_of(reversed(seen.runs), RUNS)]
+        lines += ["", format_item_table(reversed(seen.runs), RUNS)]
     traceback = (result and result.traceback) or (run and run.traceback)
     return "\n".join([*lines, "", *traceback_lines(traceback)] if traceback else lines)
 
 
 def loss_text(loss: TaskLoss) -> str:
     worker = printable(loss.worker) or "its worker"
-    return f"lost with {worker} at {moment_text(loss.at_ms)}"
+    return f"lost with {worker} at {timestamp_text(loss.at_ms)}"
 
 
-def _of_run(run: TaskRun) -> dict[str, Cell]:
+def _run_fields(run: TaskRun) -> dict[str, Cell]:
     return {
         "task": run.task,
         "arguments": run.arguments or None,
@@ -75,16 +80,16 @@ def _of_run(run: TaskRun) -> dict[str, Cell]:
         "parent": None if run.parent_id in ("", run.task_id) else run.parent_id,
         "root": None if run.root_id in (run.task_id, run.parent_id) else run.root_id,
         "group": run.group_id or None,
-        "sent": None if run.sent_ms is None else moment_text(run.sent_ms),
+        "sent": None if run.sent_ms is None else timestamp_text(run.sent_ms),
         "wait time": seconds_text(run.waited_s),
         "run time": seconds_text(run.ran_s),
-        "finished": moment_text(run.ended_ms),
+        "finished": timestamp_text(run.ended_ms),
         "retries": run.retries or None,
-        "error": why_text(run) or None,
+        "error": run_error_text(run) or None,
     }
 
 
-def _of_result(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
+def _result_fields(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
     cells: dict[str, Cell] = {
         "task": result.name,
         "arguments": None if result.args is None else _json(result.args),
@@ -101,7 +106,7 @@ def _of_result(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
     return {name: cell for name, cell in {**cells, "result": value}.items() if cell is not None}
 
 
-def _of_again(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:
+def _retry_fields(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:
     if seen.again_id:
         return [("retried", f"as {seen.again_id}")]
     if (

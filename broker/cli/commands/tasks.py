@@ -11,17 +11,17 @@ import msgspec
 from broker.actions.messages_as_text import note_of, state_label
 from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks.retry_many import RunAgain
-from broker.actions.tasks.show_timeline import LISTED, LISTED_MAX, TellStory
+from broker.actions.tasks.show_timeline import LISTED_DEFAULT, LISTED_MAX, ShowTimeline
 from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
 from broker.cli.commands.task_as_text import loss_text, task_text
 from broker.cli.confirmation import dry_run_option, yes_option
-from broker.cli.connection import connected, json_option, options, seconds, tell, url_option
+from broker.cli.connection import connected, json_option, options, print_result, seconds, url_option
 from broker.cli.json_input import decode_json
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused, NotFound, RaftMQError
 from broker.tables import table
-from broker.wire.status import moment_text
+from broker.wire.status import timestamp_text
 from broker.wire.task_ends import RESULT_KEY
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
     with connected(url) as client, progress_of_actions():
         found = client.find_tasks(ids)
         missing = [id for id, places in found.items() if not places]
-        ended = _ended(client, missing)
+        ended = _final_states(client, missing)
         seen = [(id, place) for id, places in found.items() for place in places]
         notes = [] if as_json else _notes(client, [place for _, place in seen[:NOTES_MAX]])
     if seen or as_json:
@@ -71,7 +71,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
             for (id, place), note in zip(seen, chain(notes, repeat("")), strict=False)
         ]
         lines = [{"task_id": id, **place._asdict()} for id, place in seen]
-        tell(plain, as_json, lambda: table(heads, cells), lines)
+        print_result(plain, as_json, lambda: table(heads, cells), lines)
     for id, (status, how) in ended.items():
         # Use stderr even with --json, where scripts expect [] for a task without messages.
         more = ""
@@ -97,13 +97,13 @@ def _notes(client: Client, places: list[Found]) -> list[str]:
 
 def _note(client: Client, view: MessageView) -> str:
     from broker.actions.tasks.show import TaskLoss
-    from broker.client.tasks.past import lost_with
+    from broker.client.tasks.history_lookup import find_lost_worker
 
-    gone = lost_with(client, [(view.queue, view.id)]) if view.lost else None
+    gone = find_lost_worker(client, [(view.queue, view.id)]) if view.lost else None
     return note_of(view) if gone is None else loss_text(TaskLoss(gone.worker, gone.at_ms))
 
 
-def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
+def _final_states(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
     """Return (state, description) by ID for the tasks whose result or run the user may read.
 
     The state is "" for a task that has been retried.
@@ -128,7 +128,7 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
         elif result is not None and result.status == view.state:
             ended[id] = result.status, f"its result is {result.status}"
         elif view.runs:
-            at = moment_text(view.runs[0].ended_ms)
+            at = timestamp_text(view.runs[0].ended_ms)
             ended[id] = view.state, f"it finished as {view.state} at {at}"
     return ended
 
@@ -145,7 +145,7 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
     "--limit",
     type=click.IntRange(1, LISTED_MAX),
     metavar="N",
-    help=f"Maximum number of group members or child tasks in the timeline.  [default: {LISTED}]",
+    help=f"Maximum number of group members or child tasks in the timeline.  [default: {LISTED_DEFAULT}]",
 )
 @options(url_option, json_option)
 def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: bool) -> None:
@@ -170,7 +170,7 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
         seen = show_task(client, id)
         if wants_timeline:
             try:
-                story = TellStory(id=id, limit=limit or LISTED).act(client)
+                story = ShowTimeline(id=id, limit=limit or LISTED_DEFAULT).act(client)
             except NotFound:
                 if seen.state == "UNKNOWN" and not as_json:
                     search = command_line("task list", id)
@@ -181,7 +181,7 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
                     raise
                 note = f"the timeline is not available: {error}"
     value = {**msgspec.structs.asdict(seen), "timeline": story} if wants_timeline else seen
-    tell(value, as_json, lambda: _task_with_timeline(seen, story))
+    print_result(value, as_json, lambda: _task_with_timeline(seen, story))
     if note:
         echo(note, err=True)
     if seen.state == "UNKNOWN":
@@ -190,13 +190,13 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
 
 def _task_with_timeline(seen: TaskView, story: Story | None) -> str:
     """Format a task followed by its timeline, or only the timeline of a group or unsent task."""
-    from broker.actions.tasks.timeline.as_text import story_text
+    from broker.actions.tasks.timeline.as_text import timeline_text
 
     if story is None:
         return task_text(seen)
     if seen.state == "UNKNOWN":
-        return story_text(story)
-    return f"{task_text(seen)}\n\nTimeline: {story_text(story, with_details=False)}"
+        return timeline_text(story)
+    return f"{task_text(seen)}\n\nTimeline: {timeline_text(story, with_details=False)}"
 
 
 @task.command("again", help=RunAgain.help())
@@ -216,7 +216,7 @@ def again(
             raise click.UsageError("--force requires a TASK_ID")
         run_action(RunAgain(**filters), url, as_json, dry_run=dry_run, yes=yes)  # type: ignore[arg-type]
         return
-    from broker.actions.tasks.retry import Again, send_again
+    from broker.actions.tasks.retry import Again, retry_task
 
     how = Again(queue=filters.pop("queue"), force=force)
     if any(filters.values()):
@@ -227,8 +227,8 @@ def again(
     if dry_run:
         raise click.UsageError(f"--dry-run requires filters: use --task-id {quoted(id)}")
     with connected(url) as client, progress_of_actions():
-        new = send_again(client, id, how, "raftmq")
-    tell(new._asdict(), as_json, new.task_id)
+        new = retry_task(client, id, how, "raftmq")
+    print_result(new._asdict(), as_json, new.task_id)
     if new.already and not as_json:
         echo(
             "this run has already been retried, so nothing was sent: "
@@ -271,27 +271,27 @@ def send(
 
     task = NewTask(
         task=name,
-        args=_literal("--args", args, list),
-        kwargs=_literal("--kwargs", kwargs, dict),
+        args=_parse_json_option("--args", args, list),
+        kwargs=_parse_json_option("--kwargs", kwargs, dict),
         queue=queue,
         priority=priority,
         countdown=seconds(countdown, "--countdown") or 0.0,
     )
     with connected(url) as client:
         id = _send(client, task)
-    tell({"task_id": id, "queue": queue}, as_json, id)
+    print_result({"task_id": id, "queue": queue}, as_json, id)
 
 
 def _send(client: Client, task: NewTask) -> str:
     """Publish a task and return its ID."""
-    from broker.actions.tasks.new_task import message_of
+    from broker.actions.tasks.new_task import build_task_message
 
-    id, content, how = message_of(task, "raftmq")
+    id, content, how = build_task_message(task, "raftmq")
     client.publish(content, "", task.queue, mandatory=True, priority=task.priority, options=how)
     return id
 
 
-def _literal(option: str, text: str, kind: type[_T]) -> _T:
+def _parse_json_option(option: str, text: str, kind: type[_T]) -> _T:
     """Parse an option's JSON value, and check that it has the expected type."""
     what = "a list, such as '[1, 2]'" if kind is list else "an object, such as '{\"x\": 1}'"
     try:

@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from broker.cli.connection import NoAnswer, url_option
-from broker.cli.node_requests import ask
-from broker.cli.output import EVERY_S, RepeatableCommand, json_option, repeat_every, tell
-from broker.tables import Columns, fields, table_of
+from broker.cli.connection import NoResponse, url_option
+from broker.cli.node_requests import request_any_node
+from broker.cli.output import EVERY_S, RepeatableCommand, json_option, print_result, repeat_every
+from broker.tables import Columns, fields, format_item_table
 from broker.wire.status import NodeStatus, QueueStatus, age_text, decode_status, printable
 
 if TYPE_CHECKING:
     from broker.http.overview import OverviewView
 
-QUEUES_LEAST: Final = 5
+QUEUES_MIN: Final = 5
 QUEUES_PIPED: Final = 20
 FINDINGS: Final = 3
 _ORDER: Final = "broker.cli.commands.top.order"
@@ -77,19 +77,19 @@ QUEUES: Final[Columns] = {
 }
 
 
-class _Live(RepeatableCommand):
+class _LiveCommand(RepeatableCommand):
     """A command that refreshes automatically and reads key presses when run in a terminal."""
 
     def invoke(self, ctx: click.Context) -> Any:
         ctx.meta[_ORDER] = ctx.params["order"]
         if not ctx.params["as_json"] and not ctx.params["once"] and sys.stdout.isatty():
             repeat_every(ctx, EVERY_S)
-        with _keys_at_once():
+        with _cbreak_mode():
             return super().invoke(ctx)
 
     def wait(self, ctx: click.Context, length_s: float) -> None:
         """Wait until the next refresh is due or a key is pressed."""
-        if not _hears_keys():
+        if not _can_read_keys():
             time.sleep(length_s)
         elif select.select([sys.stdin], [], [], length_s)[0]:
             key = os.read(sys.stdin.fileno(), 1).decode("ascii", "ignore").lower()
@@ -98,15 +98,15 @@ class _Live(RepeatableCommand):
             ctx.meta[_ORDER] = next((o for o in ORDERS if o[0] == key), ctx.meta[_ORDER])
 
 
-def _hears_keys() -> bool:
+def _can_read_keys() -> bool:
     """Return whether key presses can be read. Windows has no termios and no `select` on stdin."""
     return sys.platform != "win32" and sys.stdin.isatty()
 
 
 @contextmanager
-def _keys_at_once() -> Iterator[None]:
+def _cbreak_mode() -> Iterator[None]:
     """Put the terminal in cbreak mode, so that keys are read without Enter and not echoed."""
-    if not (_hears_keys() and sys.stdout.isatty()):
+    if not (_can_read_keys() and sys.stdout.isatty()):
         yield
         return
     import termios
@@ -120,7 +120,7 @@ def _keys_at_once() -> Iterator[None]:
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
 
 
-@click.command("top", cls=_Live)
+@click.command("top", cls=_LiveCommand)
 @click.option(
     "--sort",
     "order",
@@ -138,19 +138,19 @@ def top(order: str, once: bool, url: str, as_json: bool) -> None:
     Press q to quit.
     """
     order = click.get_current_context().meta[_ORDER]
-    seen = look(url, order)
-    tell(seen, as_json, lambda: describe(seen, order, shutil.get_terminal_size().lines))
+    seen = fetch_view(url, order)
+    print_result(seen, as_json, lambda: describe(seen, order, shutil.get_terminal_size().lines))
 
 
-def look(url: str, order: str) -> TopView:
+def fetch_view(url: str, order: str) -> TopView:
     """Fetch the data for one screen. Raise `click.ClickException` if a request is rejected."""
     from broker.http.overview import OverviewView
 
-    overview = msgspec.json.decode(ask(url, "/overview"), type=OverviewView)
-    queues = msgspec.json.decode(ask(url, "/queues"), type=list[QueueStatus])
+    overview = msgspec.json.decode(request_any_node(url, "/overview"), type=OverviewView)
+    queues = msgspec.json.decode(request_any_node(url, "/queues"), type=list[QueueStatus])
     try:
-        nodes = loads(decode_status(ask(url, "/status")))
-    except NoAnswer:
+        nodes = node_loads(decode_status(request_any_node(url, "/status")))
+    except NoResponse:
         raise
     except click.ClickException:  # listing nodes requires access to all virtual hosts
         nodes = []
@@ -159,7 +159,7 @@ def look(url: str, order: str) -> TopView:
     return TopView(overview=overview, nodes=nodes, queues=kept)
 
 
-def loads(status: NodeStatus) -> list[NodeLoad]:
+def node_loads(status: NodeStatus) -> list[NodeLoad]:
     """Compute the load on every node from the status of one node."""
     leads = Counter(shard.leader for shard in status.shards)
     clients = Counter(session.node for session in status.sessions if session.connected)
@@ -191,14 +191,14 @@ def describe(seen: TopView, order: str, height: int) -> str:
         "",
     ]
     if seen.nodes:
-        lines += [*table_of(seen.nodes, NODES).splitlines(), ""]
+        lines += [*format_item_table(seen.nodes, NODES).splitlines(), ""]
     # Reserve 6 lines for the time, the table header, the count of omitted queues and the keys.
-    room = max(QUEUES_LEAST, height - len(lines) - 6) if is_live else QUEUES_PIPED
+    room = max(QUEUES_MIN, height - len(lines) - 6) if is_live else QUEUES_PIPED
     if seen.queues:
-        lines.append(table_of(seen.queues[:room], QUEUES, kept=4))
+        lines.append(format_item_table(seen.queues[:room], QUEUES, kept=4))
     else:
         lines.append("No queues.")
     if len(seen.queues) > room:
         lines.append(f"... and {len(seen.queues) - room:,} more queues")
-    keys = HELP if _hears_keys() else "Ctrl-C quits"
+    keys = HELP if _can_read_keys() else "Ctrl-C quits"
     return "\n".join([*lines, *([f"sorted by {order}; {keys}"] * is_live)])

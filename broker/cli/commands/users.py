@@ -10,15 +10,20 @@ from pathlib import Path
 
 import click
 
-from broker.actions.users import user_named
+from broker.actions.users import find_user
 from broker.cli.action_commands import add_actions
 from broker.cli.confirmation import prompt
 from broker.cli.connection import connected, options, url_option
 from broker.cli.output import Group
 from broker.cli.terminal import echo
-from broker.security.credentials import LEAST, password_in, read_password, without_blanks_behind
-from broker.system.text_files import decoded
-from broker.wire.access import EVERYWHERE, ROLES
+from broker.security.credentials import (
+    MIN_LENGTHS,
+    password_in,
+    read_password,
+    strip_trailing_blanks,
+)
+from broker.system.text_files import decode_text
+from broker.wire.access import ALL_VHOSTS, ROLES
 
 role_option = click.option(
     "--role",
@@ -58,12 +63,12 @@ def add(name: str, role: str, vhosts: tuple[str, ...], password_file: str | None
       raftmq user add shop --vhost shop
       raftmqs://shop:PASSWORD@192.0.2.1/shop
     """
-    grants = dict.fromkeys(_places(role, vhosts), role)
+    grants = dict.fromkeys(_vhosts_or_default(role, vhosts), role)
     password = _password_from(password_file)
     with connected(url) as client:
         known = client.add_user(name, grants, password)
     places = ", ".join(grants)
-    _tell_password(f"added user '{name}': {role} in {places}", known if not password else "")
+    _print_password(f"added user '{name}': {role} in {places}", known if not password else "")
 
 
 @user.command("grant")
@@ -74,7 +79,7 @@ def grant(name: str, role: str, vhosts: tuple[str, ...], url: str) -> None:
 
     Connections that are downgraded to the monitor role are closed. All others stay open.
     """
-    places = _places(role, vhosts)
+    places = _vhosts_or_default(role, vhosts)
     with connected(url) as client:
         client.set_user(name, grants=dict.fromkeys(places, role))
     echo(f"user '{name}' now has the {role} role in {', '.join(places)}")
@@ -87,7 +92,7 @@ def grant(name: str, role: str, vhosts: tuple[str, ...], url: str) -> None:
 def revoke(name: str, vhosts: tuple[str, ...], url: str) -> None:
     """Revoke a user's role in a virtual host, and end their sessions there immediately."""
     with connected(url) as client:
-        missing = [vhost for vhost in vhosts if vhost not in user_named(client, name).grants]
+        missing = [vhost for vhost in vhosts if vhost not in find_user(client, name).grants]
         if missing:
             raise click.ClickException(f"user '{name}' has no role in {', '.join(missing)}")
         client.set_user(name, grants=dict.fromkeys(vhosts))
@@ -107,21 +112,21 @@ def password(name: str, keep_old: str | None, password_file: str | None, url: st
 
     Existing connections stay open.
     """
-    from broker.security.credentials import generated
+    from broker.security.credentials import generate_password
 
     given = _password_from(password_file)
-    new = given or generated()
+    new = given or generate_password()
     with connected(url) as client:
         client.set_user(name, password=new, keep_old=_keep_s(keep_old))
     kept = f"; the old one stays valid for {keep_old}" if keep_old else ""
-    _tell_password(f"user '{name}' has a new password{kept}", "" if given else new)
+    _print_password(f"user '{name}' has a new password{kept}", "" if given else new)
 
 
-def _places(role: str, vhosts: tuple[str, ...]) -> tuple[str, ...]:
-    return vhosts or (EVERYWHERE if role == "admin" else "/",)
+def _vhosts_or_default(role: str, vhosts: tuple[str, ...]) -> tuple[str, ...]:
+    return vhosts or (ALL_VHOSTS if role == "admin" else "/",)
 
 
-def _tell_password(done: str, generated: str) -> None:
+def _print_password(done: str, generated: str) -> None:
     """Print the result, with only a generated password on stdout so that scripts can capture it."""
     if not generated:
         echo(done)
@@ -137,14 +142,14 @@ def _password_from(file: str | None) -> str | None:
         given = prompt("Password", hide_input=True, confirmation_prompt=True)
     elif file == "-":
         place = "standard input"
-        found = password_in(decoded(Path(place), sys.stdin.buffer.read()), place)
-        given = without_blanks_behind(found.decode("utf-8", "surrogateescape"))
+        found = password_in(decode_text(Path(place), sys.stdin.buffer.read()), place)
+        given = strip_trailing_blanks(found.decode("utf-8", "surrogateescape"))
     else:
         found = read_password(file, "--password-file")
-        given = without_blanks_behind(found.decode("utf-8", "surrogateescape"))
-    if len(given) < LEAST["admin_password"]:
+        given = strip_trailing_blanks(found.decode("utf-8", "surrogateescape"))
+    if len(given) < MIN_LENGTHS["admin_password"]:
         echo(
-            f"the password is short and easy to guess: use {LEAST['admin_password']} characters "
+            f"the password is short and easy to guess: use {MIN_LENGTHS['admin_password']} characters "
             "or more, or let the command generate one",
             err=True,
         )
@@ -152,10 +157,10 @@ def _password_from(file: str | None) -> str | None:
 
 
 def _keep_s(text: str | None) -> float:
-    from broker.client.session.durations import duration
+    from broker.client.session.durations import parse_duration
 
     try:
-        return duration(text) if text is not None else 0.0
+        return parse_duration(text) if text is not None else 0.0
     except ValueError as error:
         raise click.BadParameter(f"{text!r} is {error}", param_hint="--keep-old") from error
 

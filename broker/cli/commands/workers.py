@@ -10,9 +10,9 @@ import msgspec
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.workers import ListGoneWorkers
 from broker.cli.action_commands import add_actions, show_action
-from broker.cli.connection import connected, json_option, options, tell, url_option
+from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.cli.output import Group, RepeatableCommand
-from broker.tables import Columns, table_of
+from broker.tables import Columns, format_item_table
 from broker.wire.status import SessionStatus, printable
 
 if TYPE_CHECKING:
@@ -91,7 +91,9 @@ def list_workers(lost: bool, since: str, died: bool, url: str, as_json: bool) ->
         f"No workers are connected to virtual host '{printable(vhost)}'. "
         f"`{command_line('worker list --lost')}` lists those that have disconnected."
     )
-    tell(workers, as_json, lambda: table_of(workers, WORKERS) if workers else empty)
+    print_result(
+        workers, as_json, lambda: format_item_table(workers, WORKERS) if workers else empty
+    )
 
 
 def connected_workers(client: Client) -> list[ConnectedWorker]:

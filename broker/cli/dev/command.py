@@ -27,10 +27,10 @@ import click
 from click.core import ParameterSource
 
 from broker.cli.dev.local_cluster import LocalCluster, LocalNode
-from broker.cli.environment import DATA_FILE, Settled
+from broker.cli.environment import DATA_FILE, LoadedSettings
 from broker.cli.node.data_directory import directory
-from broker.cli.node.platform_check import refuse_windows
-from broker.cli.settings.names import FOUNDING
+from broker.cli.node.platform_check import reject_windows
+from broker.cli.settings.names import PERMANENT_SETTINGS
 from broker.errors import ConfigError
 
 NODES_MAX = 9
@@ -69,12 +69,12 @@ class _Signals:
 )
 def dev(nodes: int, port: int, http_port: int | None, data_dir: str | None) -> None:
     """Run a local cluster for development."""
-    refuse_windows()
+    reject_windows()
     context = click.get_current_context()
     if data_dir is not None:
         is_given = context.get_parameter_source("nodes") is not ParameterSource.DEFAULT
         nodes = _nodes_of(Path(data_dir), nodes if is_given else None) or nodes
-        _check_names(context.find_object(Settled), Path(data_dir))
+        _check_names(context.find_object(LoadedSettings), Path(data_dir))
     with _folder(data_dir) as folder:
         cluster = LocalCluster(folder, nodes, port=port, http_port=http_port, on_line=_print)
         try:
@@ -109,13 +109,17 @@ def _nodes_of(folder: Path, wanted: int | None) -> int | None:
     return count
 
 
-def _check_names(settled: Settled | None, folder: Path) -> None:
+def _check_names(settled: LoadedSettings | None, folder: Path) -> None:
     """Raise `ConfigError` if a variable for a permanent setting of a new cluster is misspelled."""
     if settled is None:
         return
     own = {"node_id", "cluster_nodes", "cluster_name", "join", "data_dir"}
-    given = {name for name in FOUNDING if name in own or os.environ.get(f"RAFTMQ_{name.upper()}")}
-    settled.refuse_founding(dict.fromkeys(given, ""), folder / "n1")
+    given = {
+        name
+        for name in PERMANENT_SETTINGS
+        if name in own or os.environ.get(f"RAFTMQ_{name.upper()}")
+    }
+    settled.check_permanent_settings(dict.fromkeys(given, ""), folder / "n1")
 
 
 def _serve(cluster: LocalCluster, told: _Signals) -> int:
@@ -123,7 +127,7 @@ def _serve(cluster: LocalCluster, told: _Signals) -> int:
     while not cluster.ready:
         dead = next((node for node in cluster.nodes if not node.running), None)
         if dead is not None:
-            return _died_at_start(dead)
+            return _report_startup_failure(dead)
         if time.monotonic() > deadline:
             why = cluster.why_not_ready
             click.echo(f"raftmq: the cluster is not ready after {START_S:g} s: {why}", err=True)
@@ -159,7 +163,7 @@ def _watch(cluster: LocalCluster, told: _Signals) -> int:
     return 0
 
 
-def _died_at_start(node: LocalNode) -> int:
+def _report_startup_failure(node: LocalNode) -> int:
     assert node.process is not None
     code = node.process.returncode
     click.echo(

@@ -28,7 +28,7 @@ import click
 
 from broker.cli.dev.child_program import child_program, lifeline
 from broker.cli.dev.local_cluster import LocalCluster, LocalNode, free_ports
-from broker.cli.node.platform_check import refuse_windows
+from broker.cli.node.platform_check import reject_windows
 from broker.tables import table
 
 QUEUE = "celery"
@@ -57,22 +57,22 @@ class DemoFailed(Exception):
 )
 def demo(tasks: int) -> None:
     """Demonstrate failover: kill the leader under a Celery workload and count lost tasks."""
-    refuse_windows()
+    reject_windows()
     with tempfile.TemporaryDirectory(prefix="raftmq-demo-") as folder:
         show = _Demo(Path(folder), tasks)
         try:
             good = show.run()
         except DemoFailed as error:
-            show.explain()
+            show.print_logs()
             click.echo(f"raftmq: the demo failed: {error}", err=True)
             good = False
         finally:
-            show.end()
+            show.stop()
     sys.exit(0 if good else 1)
 
 
 @dataclass(slots=True)
-class Pauses:
+class ConfirmGaps:
     """Counts confirmed publishes and tracks the longest gap between two of them."""
 
     count: int = 0
@@ -101,23 +101,23 @@ class _Demo:
             folder, NODES, port=free_ports(NODES), cluster_name="demo", on_line=self._on_line
         )
         self.worker: subprocess.Popen[bytes] | None = None
-        self.pauses = Pauses()
+        self.pauses = ConfirmGaps()
         self.began = time.monotonic()
 
     def run(self) -> bool:
         """Run the demo. Return whether every task ran exactly once and the killed node caught
         up.
         """
-        self.say(f"starting {NODES} nodes, data in {self.folder}")
+        self.log(f"starting {NODES} nodes, data in {self.folder}")
         self.cluster.start()
         wait_for(self._is_ready, READY_S, "the nodes to be ready")
-        self.say(f"the cluster is ready at {self.cluster.url}")
-        self.say(f"dashboard: {self.cluster.nodes[0].http_url}/")
+        self.log(f"the cluster is ready at {self.cluster.url}")
+        self.log(f"dashboard: {self.cluster.nodes[0].http_url}/")
         send = self._publisher()
         self._start_worker()
         send(0)
         wait_for(lambda: self.executed(), FIRST_TASK_S, "the worker to run the first task")
-        self.say("the worker is running (prefork, 2 processes)")
+        self.log("the worker is running (prefork, 2 processes)")
 
         third = self.tasks // 3
         self.pauses.begin(time.monotonic())
@@ -126,13 +126,13 @@ class _Demo:
         killed = self._kill_leader()
         for number in range(third, 2 * third):
             send(number)
-        self.say(f"restarting {killed.id} with its existing data")
+        self.log(f"restarting {killed.id} with its existing data")
         self.cluster.start_node(killed)
         for number in range(2 * third, self.tasks):
             send(number)
-        self.say(f"all {self.tasks} publishes are confirmed")
+        self.log(f"all {self.tasks} publishes are confirmed")
         self._wait_executed()
-        rejoined = self._wait_level(killed)
+        rejoined = self._wait_caught_up(killed)
         return self._report(rejoined=rejoined, killed=killed)
 
     # --- steps ----------------------------------------------------------------------------
@@ -153,7 +153,7 @@ class _Demo:
             app_module.record.delay(number)
             self.pauses.confirmed(time.monotonic())
             if number and number % step == 0:
-                self.say(f"confirmed {number:>5}   executed {sum(self.executed().values()):>5}")
+                self.log(f"confirmed {number:>5}   executed {sum(self.executed().values()):>5}")
 
         return send
 
@@ -174,7 +174,7 @@ class _Demo:
         leader = wait_for(lambda: self.cluster.leader_of(shard), READY_S, "a leader")
         assert leader is not None
         self.cluster.kill(leader)
-        self.say(f"kill -9 {leader.id}, the leader of shard {shard} with queue {QUEUE!r}")
+        self.log(f"kill -9 {leader.id}, the leader of shard {shard} with queue {QUEUE!r}")
         return leader
 
     def _shard_of_queue(self) -> int:
@@ -191,10 +191,10 @@ class _Demo:
         try:
             wait_for(all_there, EXECUTED_S, "all tasks to be executed")
         except DemoFailed:
-            self.explain()  # the report shows how many tasks are missing
+            self.print_logs()  # the report shows how many tasks are missing
 
-    def _wait_level(self, killed: LocalNode) -> bool:
-        self.say(f"waiting for {killed.id} to catch up")
+    def _wait_caught_up(self, killed: LocalNode) -> bool:
+        self.log(f"waiting for {killed.id} to catch up")
 
         def level() -> bool:
             applied = self.cluster.applied()
@@ -231,17 +231,17 @@ class _Demo:
             return Counter()
         return Counter(int(line) for line in self.file.read_bytes().splitlines())
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         click.echo(f"{time.monotonic() - self.began:6.1f} s  {text}")
 
-    def explain(self) -> None:
+    def print_logs(self) -> None:
         """Print the last lines of the node and worker logs."""
         worker = self.worker_log.read_text(errors="replace") if self.worker_log.exists() else ""
         for line in [*self.node_lines[-LOG_LINES_SHOWN:], "--- worker ---"]:
             click.echo(line, err=True)
         click.echo("\n".join(worker.splitlines()[-LOG_LINES_SHOWN:]), err=True)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop the worker, then the nodes."""
         if self.worker is not None and self.worker.poll() is None:
             self.worker.send_signal(signal.SIGTERM)

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from broker.cli.dev.child_program import child_program, lifeline
-from broker.cli.http_view import status_of
+from broker.cli.http_client import status_of
 from broker.config import join_address
 from broker.errors import ConfigError
 from broker.wire.status import NodeStatus

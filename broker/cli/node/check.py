@@ -17,8 +17,8 @@ import click
 from click.core import ParameterSource
 
 from broker.cli.dev.local_cluster import port_fault
-from broker.cli.environment import DATA_FILE, Settled
-from broker.cli.node.python_build import tell_slow_build
+from broker.cli.environment import DATA_FILE, LoadedSettings
+from broker.cli.node.python_build import warn_if_unoptimized
 from broker.cli.settings.exposed_files import exposed_files
 from broker.cli.settings.node_options import make_config
 from broker.config import (
@@ -26,9 +26,9 @@ from broker.config import (
     SECRETS,
     Config,
     Peer,
-    alone,
     join_address,
     option,
+    single_node_members,
     split_address,
     variable,
     variables,
@@ -41,17 +41,17 @@ from raftlog.store_errors import StoreError
 _PASSWORD = re.compile(r"(//[^/@\s:]*):[^/@\s]+@")
 
 
-def check(given: Mapping[str, Any], log_level: str, settled: Settled) -> int:
+def check(given: Mapping[str, Any], log_level: str, settled: LoadedSettings) -> int:
     """Print all settings and any errors, and return the exit code."""
     faults: list[str] = []
     config = None
     try:
         config = make_config(dict(given))
-        settled.refuse_founding(given, Path(config.data_dir))
+        settled.check_permanent_settings(given, Path(config.data_dir))
     except ConfigError as error:
         faults.append(str(error))
     rows = [
-        (option(field.name), *_in_force(field.name, field.default, given, config, settled))
+        (option(field.name), *_effective_value(field.name, field.default, given, config, settled))
         for field in fields(Config)
     ]
     rows.append(("--log-level", log_level, _source("log_level", settled)))
@@ -81,7 +81,7 @@ def check(given: Mapping[str, Any], log_level: str, settled: Settled) -> int:
             faults.append(str(error))
     for fault in faults:
         click.echo(f"raftmq: {fault}", err=True)
-    tell_slow_build()
+    warn_if_unoptimized()
     if warning := aiohttp_warning():
         click.echo(warning)
     if not faults:
@@ -89,19 +89,23 @@ def check(given: Mapping[str, Any], log_level: str, settled: Settled) -> int:
     return 2 if faults else 0
 
 
-def _in_force(
-    name: str, default: object, given: Mapping[str, Any], config: Config | None, settled: Settled
+def _effective_value(
+    name: str,
+    default: object,
+    given: Mapping[str, Any],
+    config: Config | None,
+    settled: LoadedSettings,
 ) -> tuple[str, str]:
     """Return the effective value of a setting and its source."""
     value = given.get(name, default) if config is None else getattr(config, name)
     if name in given:
-        return _shown(name, value), _source(name, settled)
+        return _format_value(name, value), _source(name, settled)
     if config is not None and name == "cluster_nodes":
-        default = alone(config.node_id, config.peer_port)
-    return _shown(name, value), "default" if value == default else "data directory"
+        default = single_node_members(config.node_id, config.peer_port)
+    return _format_value(name, value), "default" if value == default else "data directory"
 
 
-def _source(name: str, settled: Settled) -> str:
+def _source(name: str, settled: LoadedSettings) -> str:
     source = click.get_current_context().get_parameter_source(name)
     if source is not ParameterSource.ENVIRONMENT:
         return "command line" if source is ParameterSource.COMMANDLINE else "default"
@@ -113,7 +117,7 @@ def _field_of(variable: str) -> str:
     return variable.removeprefix("RAFTMQ_").lower()
 
 
-def _shown(name: str, value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     """Format a setting's value, with secrets masked."""
     if name == "cluster_nodes" and not isinstance(value, str):
         return ",".join(map(_address, value))
@@ -139,14 +143,14 @@ def _certificate(config: Config) -> str:
     import ssl
 
     from broker.security.tls import TlsFault, expected_name
-    from broker.server.net.certificates import Certificates, peer_context, shaken
+    from broker.server.net.certificates import Certificates, handshake_in_memory, peer_context
 
     certificates, strict = Certificates(config), peer_context(config)
     strict.verify_flags |= ssl.VERIFY_X509_STRICT
     host = expected_name(split_address(config.client_address)[0])
     text = f"{config.tls_cert} is valid for {int(certificates.left_s // 86_400)} more days"
     try:
-        shaken(certificates.server(), strict, host)
+        handshake_in_memory(certificates.server(), strict, host)
     except TlsFault as fault:
         text += (
             f"\nHTTPS clients on Python 3.13 or later will reject it: {fault}. If "
@@ -159,18 +163,18 @@ def _certificate(config: Config) -> str:
 def _exposure(config: Config) -> str:
     """Describe who can access the node. Raise the same errors as startup would."""
     # Imported late to keep startup fast.
-    from broker.server.exposure import refuse_open
+    from broker.server.exposure import check_exposure
 
-    return refuse_open(config)
+    return check_exposure(config)
 
 
 def _directory(config: Config) -> str:
     """Describe the data directory. Raise the same errors as startup would."""
     # Imported late to keep startup fast.
-    from broker.cluster.members.identity import founding_charter
+    from broker.cluster.members.identity import founding_identity
     from broker.server.joining import stored_owner
     from raftlog.group_state import Identity
-    from raftlog.store.peek import refuse_foreign
+    from raftlog.store.peek import check_unlocked_and_owned
 
     path = Path(config.data_dir).absolute()
     place = next(one for one in (path, *path.parents) if one.exists())
@@ -179,9 +183,9 @@ def _directory(config: Config) -> str:
     owner = stored_owner(path)
     charter = owner.charter if owner is not None else None
     if charter is None or charter.name != config.cluster_name:
-        charter = founding_charter(config)
+        charter = founding_identity(config)
     stored = Identity(owner.cluster, owner.node) if owner is not None else None
-    refuse_foreign(path, stored, Identity(charter.cluster.hex(), config.node_id))
+    check_unlocked_and_owned(path, stored, Identity(charter.cluster.hex(), config.node_id))
     if owner is not None:
         charter.check(config)
         return f"{path} contains the data of node {owner.node} of cluster {charter.name!r}"

@@ -7,7 +7,7 @@ import sys
 from broker.errors import ConfigError
 
 
-def refuse_windows() -> None:
+def reject_windows() -> None:
     """Raise `ConfigError` on Windows. Used by commands that run nodes or open their data."""
     if sys.platform == "win32":
         raise ConfigError(

@@ -35,7 +35,7 @@ def is_slow_here() -> bool:
     return is_slow(sysconfig.get_config_var("CONFIG_ARGS"))
 
 
-def tell_slow_build(*, err: bool = False) -> None:
+def warn_if_unoptimized(*, err: bool = False) -> None:
     """Print a warning if the interpreter is unoptimized, to stderr if `err` is true."""
     if is_slow_here():
         click.echo(f"{sys.base_prefix}: {SLOW}", err=err)

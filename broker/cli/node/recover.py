@@ -25,11 +25,11 @@ from broker.cli.node.data_directory import directory, directory_errors
 from broker.cli.progress import ProgressLine
 from broker.errors import ConfigError, RaftMQError
 from broker.tables import table
-from broker.wire.status import moment_text, printable
+from broker.wire.status import printable, timestamp_text
 
 if TYPE_CHECKING:
     from broker.backup.create import BackupSummary
-    from broker.backup.surviving_disks import Disk, ShardCopy
+    from broker.backup.surviving_disks import Disk, ShardReplica
 
 MAP_BYTES: Final = 1 << 40
 """A map size larger than any data file. Only a few small records are written."""
@@ -59,21 +59,21 @@ def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -
     `raftmq restore` to create a new cluster from FILE. The nodes that own these directories can
     never be started again.
     """
-    from broker.backup.create import described
-    from broker.backup.surviving_disks import copies_of, has_majority
+    from broker.backup.create import format_summary
+    from broker.backup.surviving_disks import find_replicas, has_majority
 
     with ExitStack() as opened, directory_errors():
-        disks = _opened(opened, directories)
-        copies = copies_of(disks)
+        disks = _open_disks(opened, directories)
+        copies = find_replicas(disks)
         if has_majority(disks, copies):
             raise ConfigError(
                 "these disks form a majority, so no recovery is needed: start their nodes. If one "
                 "of them cannot start, omit its directory"
             )
-        losses = losses_of(disks, copies)
-        click.echo(f"{_shown(disks, copies)}\n\n{losses}")
+        losses = describe_losses(disks, copies)
+        click.echo(f"{_replica_table(disks, copies)}\n\n{losses}")
         name = disks[0].charter.name
-        _agree(name, accept_loss)
+        _confirm_cluster_name(name, accept_loss)
         try:
             with ProgressLine() as say:
                 kept = save(file, disks, copies, losses, say)
@@ -84,10 +84,10 @@ def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -
         except RaftMQError as error:
             raise click.ClickException(f"{file}: {error}") from error
         _seal(disks, file)
-    click.echo(described(file, kept))
+    click.echo(format_summary(file, kept))
 
 
-def _opened(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
+def _open_disks(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
     """Open the data directories. Raise `ConfigError` unless all belong to the same cluster."""
     from broker.backup.surviving_disks import Disk
     from broker.server.joining import stored_owner
@@ -109,27 +109,27 @@ def _opened(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
     return disks
 
 
-def _shown(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> str:
+def _replica_table(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]) -> str:
     rows: list[tuple[str | int, ...]] = []
     for number, found in copies.items():
         if not found:
             rows.append((number, "-", "-", "-", "-", "completely lost"))
             continue
         best, others = found[0], ", ".join(f"{c.node}: {c.last}" for c in found[1:])
-        at = moment_text(ms) if (ms := best.written_ms()) else "-"
+        at = timestamp_text(ms) if (ms := best.written_ms()) else "-"
         rows.append((number, best.node, best.last, at, best.commit, others or "-"))
     heads = ("SHARD", "FROM", "LAST ENTRY", "WRITTEN", "COMMITTED", "OTHER DISKS")
     nodes = ", ".join(disk.node for disk in disks)
     return f"cluster '{printable(disks[0].charter.name)}', disks of {nodes}\n\n{table(heads, rows)}"
 
 
-def losses_of(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> str:
+def describe_losses(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]) -> str:
     """Describe the data that may be missing after the recovery."""
     from broker.server.node import DIFFERED
 
     gone = [str(number) for number, found in copies.items() if not found]
     times = [ms for found in copies.values() if found and (ms := found[0].written_ms())]
-    until = f" up to {moment_text(max(times, default=0))}"
+    until = f" up to {timestamp_text(max(times, default=0))}"
     text = (
         f"These disks have changes{until}. Later ones may be lost: messages, results and settings. "
         "So may earlier ones of a shard whose copy was behind. Messages that were consumed later "
@@ -143,7 +143,7 @@ def losses_of(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> str:
     return text
 
 
-def _agree(name: str, given: str | None) -> None:
+def _confirm_cluster_name(name: str, given: str | None) -> None:
     """Require the operator to confirm by giving the cluster's name."""
     if given is None:
         if not sys.stdin.isatty():
@@ -156,23 +156,23 @@ def _agree(name: str, given: str | None) -> None:
 def save(
     file: Path,
     disks: Sequence[Disk],
-    copies: dict[int, list[ShardCopy]],
+    copies: dict[int, list[ShardReplica]],
     losses: str,
     say: Callable[[str], None],
 ) -> BackupSummary:
     """Write a backup from the best replicas, in the same format as an online backup."""
-    from broker.backup.create import made
+    from broker.backup.create import create_backup
     from broker.backup.surviving_disks import DiskSource
 
     source = DiskSource(disks[0].charter.name, copies)
-    return made(source, file, say, losses=losses, before_verifying=source.close)
+    return create_backup(source, file, say, losses=losses, before_verifying=source.close)
 
 
 def _seal(disks: Sequence[Disk], file: Path) -> None:
     """Mark the data directories so that their nodes can never start again."""
     from broker.server.node import DIFFERED
 
-    when = moment_text(time.time_ns() // 1_000_000)
+    when = timestamp_text(time.time_ns() // 1_000_000)
     text = f"its cluster was recovered from its disk at {when}; restore {file} to go on"
     for disk in disks:
         disk.store.write_meta(DIFFERED, text.encode())

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 import click
 
 from broker.cli.node.data_directory import directory_errors
-from broker.cli.node.verify import as_text, shown, verified
-from broker.cli.settings.node_options import given_of, make_config, node_options
+from broker.cli.node.verify import as_text, build_report, report_as_json
+from broker.cli.settings.node_options import explicit_settings, make_config, node_options
 from broker.config import Config
 from broker.errors import ConfigError
 from broker.wire.peers import EntryPart
 from raftlog.messages import Entry
-from raftlog.store_errors import Place, RepairRefused
+from raftlog.store_errors import RecordLocation, RepairRefused
 
 if TYPE_CHECKING:
     from raftlog.store.repair import Repair
@@ -45,7 +45,7 @@ class RepairSources(Protocol):
     def nodes(self) -> list[str]:
         """The names of the peers."""
 
-    def ask(
+    def fetch(
         self, node: str, group: int, incarnation: int, *, entries: list[int], bodies: list[int]
     ) -> EntryPart | None:
         """Fetch a peer's copies of entries and bodies, or return None if it does not respond."""
@@ -58,7 +58,7 @@ def repair(**settings: Any) -> None:
 
     The command accepts the same options as `raftmq node`, and listens on the node's peer port.
     """
-    config = make_config(given_of(settings))
+    config = make_config(explicit_settings(settings))
     with directory_errors():
         code = repair_node(config, click.echo)
     sys.exit(code)
@@ -73,7 +73,7 @@ def repair_node(config: Config, say: Callable[[str], None]) -> int:
 
     path = Path(config.data_dir)
     report = verify_directory(path)
-    say(as_text(shown(path, report)).splitlines()[0])
+    say(as_text(report_as_json(path, report)).splitlines()[0])
     if not report.damages:
         return 0
     with open_repair(path) as opened:
@@ -85,14 +85,17 @@ def repair_node(config: Config, say: Callable[[str], None]) -> int:
             )
         cluster = bytes.fromhex(owner.cluster)
         with RepairLink(config, cluster=cluster, disk=opened.disk_id) as link:
-            heal(opened, link, [damage.place for damage in report.damages], say)
-    found = verified(path)
+            repair_records(opened, link, [damage.place for damage in report.damages], say)
+    found = build_report(path)
     say(as_text(found) if not found.damages else f"{as_text(found)}\n{REPLACE}")
     return 1 if found.damages else 0
 
 
-def heal(
-    opened: Repair, sources: RepairSources, places: Iterable[Place], say: Callable[[str], None]
+def repair_records(
+    opened: Repair,
+    sources: RepairSources,
+    places: Iterable[RecordLocation],
+    say: Callable[[str], None],
 ) -> None:
     """Repair the damaged records where possible, and report the outcome for each."""
     healing = NodeRepair(opened, sources, say)
@@ -111,15 +114,15 @@ def heal(
                 entries.setdefault(place.group, []).append(place.number)
                 continue
             if place.database == "messages":
-                healing.body(place.group, place.number)
+                healing.repair_body(place.group, place.number)
                 continue
         say(f"{place}: not repaired: this record cannot be copied from another node")
     for group, indices in entries.items():
-        for run in runs(sorted(indices)):
-            healing.run(group, run)
+        for run in consecutive_ranges(sorted(indices)):
+            healing.repair_entries(group, run)
 
 
-def runs(indices: list[int]) -> Iterator[list[int]]:
+def consecutive_ranges(indices: list[int]) -> Iterator[list[int]]:
     """Group consecutive indexes, because adjacent damaged entries can only be verified together."""
     run: list[int] = []
     for index in indices:
@@ -138,7 +141,7 @@ class NodeRepair:
         self._opened, self._sources, self._say = opened, sources, say
         self._away: set[str] = set()
 
-    def run(self, group: int, indices: list[int]) -> None:
+    def repair_entries(self, group: int, indices: list[int]) -> None:
         """Repair a range of consecutive log entries."""
         what = (
             f"entry {indices[0]}" if len(indices) == 1 else f"entries {indices[0]} to {indices[-1]}"
@@ -157,9 +160,9 @@ class NodeRepair:
                 continue
             self._say(f"{what} of group {group}: repaired with a copy from node {node}")
             return
-        self._say(f"{what} of group {group}: not repaired: {why}{self._who_was_away()}")
+        self._say(f"{what} of group {group}: not repaired: {why}{self._unreachable_note()}")
 
-    def body(self, group: int, id: int) -> None:
+    def repair_body(self, group: int, id: int) -> None:
         """Repair a message body."""
         why = "no other node has it"
         for node in self._sources.nodes:
@@ -172,7 +175,7 @@ class NodeRepair:
                     continue
                 self._say(f"body {id} of group {group}: repaired with a copy from node {node}")
                 return
-        self._say(f"body {id} of group {group}: not repaired: {why}{self._who_was_away()}")
+        self._say(f"body {id} of group {group}: not repaired: {why}{self._unreachable_note()}")
 
     def _fetch(self, node: str, group: int, indices: list[int], copies: dict[int, Entry]) -> None:
         """Fetch from a peer the entries that are not yet in `copies`."""
@@ -191,13 +194,13 @@ class NodeRepair:
         if node in self._away:
             return None
         incarnation = self._opened.incarnation(group)
-        part = self._sources.ask(node, group, incarnation, entries=entries, bodies=bodies)
+        part = self._sources.fetch(node, group, incarnation, entries=entries, bodies=bodies)
         if part is None:
             self._away.add(node)
             self._say(f"node {node} is not responding")
         return part
 
-    def _who_was_away(self) -> str:
+    def _unreachable_note(self) -> str:
         if not self._away:
             return ""
         return (

@@ -11,16 +11,16 @@ import asyncio
 import time
 from types import TracebackType
 
-from broker.cluster.peers import Head
+from broker.cluster.peers import FrameHeader
 from broker.config import Config, join_address
 from broker.errors import ConfigError
 from broker.security.credentials import Secret
-from broker.server.net.certificates import Certificates, report_node
-from broker.server.net.dealer_socket import Outgoing
-from broker.server.net.proofs import Proofs
+from broker.server.net.certificates import Certificates, log_incoming_tls_failure
+from broker.server.net.dealer_socket import PeerLink
+from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.router_socket import Port
+from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.net.transport import PEER_BYTES_MAX
-from broker.server.net.watch import Watch
 from broker.wire.peers import (
     EntryPart,
     EntryPull,
@@ -29,16 +29,16 @@ from broker.wire.peers import (
     encode_peer_frame,
 )
 
-ASK_AGAIN_S = 1.0
+RETRY_INTERVAL_S = 1.0
 """Retry interval. A response is lost if the peer has not yet connected back."""
-PATIENCE_S = 8.0
+TIMEOUT_S = 8.0
 """Timeout after which a peer is considered unreachable."""
 
 
 class RepairLink:
     """A context manager that holds connections to all peers.
 
-    The event loop runs only during `ask`. With a certificate the connections use TLS, like those of
+    The event loop runs only during `fetch`. With a certificate the connections use TLS, like those of
     a running node.
     """
 
@@ -50,7 +50,7 @@ class RepairLink:
         """
         own = config.peer(config.node_id)
         # Advertise no client address, so that no client is redirected here.
-        self._head = Head(
+        self._head = FrameHeader(
             cluster, config.node_id, time.time_ns(), "", disk, join_address(own.host, own.peer_port)
         )
         self._number = 0
@@ -63,7 +63,7 @@ class RepairLink:
                 frames_max=0,
                 message_bytes_max=PEER_BYTES_MAX,
                 tls=certificates.server if certificates is not None else lambda: None,
-                on_fault=report_node,
+                on_fault=log_incoming_tls_failure,
             )
         except OSError as error:
             raise ConfigError(
@@ -71,12 +71,14 @@ class RepairLink:
                 f"({error.strerror or error}): stop node {config.node_id} first"
             ) from error
         self._loop = asyncio.new_event_loop()
-        self._watch = Watch(self._loop)
+        self._watch = SocketWatcher(self._loop)
         self._came = asyncio.Event()
         self._port.listen(self._watch, self._came.set)
-        proofs = Proofs(Secret(config, "cluster_secret"), lambda: config.require_security)
+        proofs = PeerAuthenticator(
+            Secret(config, "cluster_secret"), lambda: config.require_security
+        )
         self._links = {
-            peer.id: Outgoing(
+            peer.id: PeerLink(
                 self._watch,
                 peer.host,
                 peer.peer_port,
@@ -110,7 +112,7 @@ class RepairLink:
         """The names of the peers."""
         return list(self._links)
 
-    def ask(
+    def fetch(
         self, node: str, group: int, incarnation: int, *, entries: list[int], bodies: list[int]
     ) -> EntryPart | None:
         """Fetch a peer's copies, which may be a partial set. Return None if it does not respond."""
@@ -119,12 +121,12 @@ class RepairLink:
         return self._loop.run_until_complete(self._ask(node, pull))
 
     async def _ask(self, node: str, pull: EntryPull) -> EntryPart | None:
-        end = time.monotonic() + PATIENCE_S
+        end = time.monotonic() + TIMEOUT_S
         while time.monotonic() < end:
             self._frames += 1
             frame = self._head.frame(self._frames, 0, [pull])
             self._links[node].send(encode_peer_frame(frame))
-            part = await self._answer(pull.number, node, time.monotonic() + ASK_AGAIN_S)
+            part = await self._answer(pull.number, node, time.monotonic() + RETRY_INTERVAL_S)
             if part is not None:
                 return part
         return None

@@ -19,15 +19,15 @@ from typing import Any
 import click
 
 from broker.cli.dev.local_cluster import port_fault
-from broker.cli.environment import Settled
+from broker.cli.environment import LoadedSettings
 from broker.cli.node.check import check
 from broker.cli.node.compact import compact
-from broker.cli.node.platform_check import refuse_windows
+from broker.cli.node.platform_check import reject_windows
 from broker.cli.node.recover import recover
 from broker.cli.node.repair import repair
 from broker.cli.node.verify import verify
 from broker.cli.output import Group
-from broker.cli.settings.node_options import given_of, make_config, node_options
+from broker.cli.settings.node_options import explicit_settings, make_config, node_options
 from broker.config import Config
 from broker.errors import ConfigError, FormatTooNew, StateDiffered
 from raftlog.store_errors import (
@@ -40,7 +40,7 @@ from raftlog.store_errors import (
 )
 
 LOG_LEVELS = ("debug", "info", "warning", "error")
-NOT_OURS = (
+UNUSABLE_STORE_ERRORS = (
     StoreUnusable,
     StoreLocked,
     StoreOfOtherCluster,
@@ -80,20 +80,20 @@ def node(log_level: str, log_format: str, only_check: bool, **settings: Any) -> 
     Every option can also be set through an environment variable, such as RAFTMQ_NODE_ID for
     --node-id.
     """
-    refuse_windows()
+    reject_windows()
     context = click.get_current_context()
     if context.invoked_subcommand is not None:
         return
-    settled = context.find_object(Settled) or Settled()
-    given = given_of(settings)
+    settled = context.find_object(LoadedSettings) or LoadedSettings()
+    given = explicit_settings(settings)
     if only_check:
         sys.exit(check(given, log_level, settled))
     config = make_config(given)
-    settled.refuse_founding(given, Path(config.data_dir))
+    settled.check_permanent_settings(given, Path(config.data_dir))
     # Imported late to keep startup fast.
-    from broker.server.log_lines import write_log
+    from broker.server.log_format import configure_logging
 
-    write_log(config.node_id, log_level, as_json=log_format == "json")
+    configure_logging(config.node_id, log_level, as_json=log_format == "json")
     sys.exit(run(config, given))
 
 
@@ -114,7 +114,7 @@ def run(config: Config, given: Collection[str] = ()) -> int:
         raise ConfigError(fault)
     try:
         return run_node(config, given)
-    except NOT_OURS as error:
+    except UNUSABLE_STORE_ERRORS as error:
         raise ConfigError(str(error)) from error
     except (StoreError, StateDiffered) as error:
         click.echo(f"raftmq: {error}", err=True)

@@ -19,7 +19,7 @@ from raftlog.store_errors import StoreCorrupt
 if TYPE_CHECKING:
     from raftlog.store.verify import Report
 
-WHAT_NOW = (
+NEXT_STEPS = (
     "`raftmq node repair` can replace damaged entries and bodies with copies from the other "
     "nodes. Do not start this node before that, and never start it with an empty directory under "
     "its old name."
@@ -56,7 +56,7 @@ def verify(data_dir: str, as_json: bool) -> None:
     """Check a stopped node's data for damaged records, without changing anything."""
     with directory_errors(), ProgressLine() as say:
         say(f"reading all records of {data_dir}")
-        found = verified(Path(data_dir))
+        found = build_report(Path(data_dir))
     if as_json:
         click.echo(msgspec.json.format(msgspec.json.encode(found), indent=2))
     else:
@@ -64,7 +64,7 @@ def verify(data_dir: str, as_json: bool) -> None:
     sys.exit(1 if found.damages else 0)
 
 
-def verified(path: Path) -> ReportShown:
+def build_report(path: Path) -> ReportShown:
     """Verify a data directory. Raise `StoreError` if it cannot currently be read."""
     # Imported late, because other commands do not need LMDB.
     from raftlog.store.verify import verify_directory
@@ -74,10 +74,10 @@ def verified(path: Path) -> ReportShown:
     except StoreCorrupt as error:
         text = str(error)
         return ReportShown(str(path), None, None, [], 0, [DamageShown(text)], [text])
-    return shown(path, report)
+    return report_as_json(path, report)
 
 
-def shown(path: Path, report: Report) -> ReportShown:
+def report_as_json(path: Path, report: Report) -> ReportShown:
     """Convert a verification report into its JSON form."""
     owner = report.identity
     return ReportShown(
@@ -98,4 +98,4 @@ def as_text(found: ReportShown) -> str:
     if not count:
         return f"{of}: {found.records} records, none of them damaged"
     lines = [f"{of}: {found.records} records, {count} damaged"]
-    return "\n".join([*lines, *(f"  {line}" for line in found.text), WHAT_NOW])
+    return "\n".join([*lines, *(f"  {line}" for line in found.text), NEXT_STEPS])

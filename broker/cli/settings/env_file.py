@@ -1,7 +1,7 @@
 """Reading of `.env` files, including detection of lines that are probably mistakes.
 
 The file is often shared with a whole project, so only the RaftMQ lines must be valid. A line that
-resembles a setting but is not one is reported as a `Misread`, with its location but not its value.
+resembles a setting but is not one is reported as a `IgnoredSetting`, with its location but not its value.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dotenv.parser import Binding, parse_stream
 from dotenv.variables import Atom, Literal, Variable, parse_variables
 
 from broker.errors import ConfigError
-from broker.system.text_files import decoded
+from broker.system.text_files import decode_text
 
 PREFIX = "RAFTMQ_"
 _OURS = re.compile(r"(?<![A-Z0-9_])RAFT_?MQ[_-]?[A-Z0-9][A-Z0-9_-]*", re.IGNORECASE)
@@ -30,7 +30,7 @@ _COMMENTS = (";", "//", "--", "REM ", "rem ")
 
 
 @dataclass(frozen=True, slots=True)
-class Misread:
+class IgnoredSetting:
     """A line or variable that looks like a setting but has no effect."""
 
     name: str  #: name of the apparent setting; "" if the line is not meant for RaftMQ
@@ -44,7 +44,7 @@ class EnvFile:
 
     values: dict[str, str] = field(default_factory=dict)
     places: dict[str, str] = field(default_factory=dict)
-    misread: list[Misread] = field(default_factory=list)
+    misread: list[IgnoredSetting] = field(default_factory=list)
 
 
 def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
@@ -61,20 +61,20 @@ def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
             "(empty) to start without it"
         ) from error
     # In East Asian encodings, a backslash byte can be part of a character rather than an escape.
-    text = re.sub("([\udc80-\udcff])\\\\", r"\1", decoded(path, data))
+    text = re.sub("([\udc80-\udcff])\\\\", r"\1", decode_text(path, data))
     found = EnvFile()
     scope: dict[str, str | None] = dict(environment)
     for binding in parse_stream(io.StringIO(text, newline="")):
         where = f"{path} line {_line_of(binding)}"
         if binding.error or (binding.key is not None and not binding.key.startswith(PREFIX)):
-            found.misread += _misread(binding, where)
+            found.misread += _ignored_settings(binding, where)
         elif binding.key is not None and binding.value is None:
-            found.misread.append(Misread(binding.key, where, _NO_EQUALS))
+            found.misread.append(IgnoredSetting(binding.key, where, _NO_EQUALS))
         elif binding.key is not None:
             found.values[binding.key] = _value(binding, where, scope)
             found.places[binding.key] = where
             if _TYPOGRAPHIC.fullmatch(found.values[binding.key]):
-                found.misread.append(Misread(binding.key, where, _PART_OF_VALUE))
+                found.misread.append(IgnoredSetting(binding.key, where, _PART_OF_VALUE))
         if binding.key is not None and binding.value is not None:
             scope[binding.key] = "".join(atom.resolve(scope) for atom in _atoms(binding))
     return found
@@ -111,7 +111,7 @@ def _value(binding: Binding, where: str, scope: Mapping[str, str | None]) -> str
     return value
 
 
-def _misread(binding: Binding, where: str) -> list[Misread]:
+def _ignored_settings(binding: Binding, where: str) -> list[IgnoredSetting]:
     """Return the warnings for a line that cannot be parsed or sets no RAFTMQ_ variable."""
     text = binding.original.string.strip()
     if text.startswith(_COMMENTS):
@@ -119,14 +119,16 @@ def _misread(binding: Binding, where: str) -> list[Misread]:
     name = _OURS.search(text.partition("=")[0])
     if name is not None:
         sets = not binding.error and binding.value is not None
-        return [Misread(name[0], where, NO_SETTING if sets else _NO_EQUALS)]
+        return [IgnoredSetting(name[0], where, NO_SETTING if sets else _NO_EQUALS)]
     # An unclosed quote swallows the following lines into the value.
     swallowed = [
-        Misread(ours, where, "is ignored, because it is inside a quote that starts on this line")
+        IgnoredSetting(
+            ours, where, "is ignored, because it is inside a quote that starts on this line"
+        )
         for ours in _LINE_OF_OURS.findall(text)
     ]
     if binding.error and not swallowed:
-        return [Misread("", where, "is ignored, because it is not of the form NAME=value")]
+        return [IgnoredSetting("", where, "is ignored, because it is not of the form NAME=value")]
     return swallowed
 
 

@@ -9,7 +9,7 @@ from difflib import SequenceMatcher
 import click
 
 PREFIX = "RAFTMQ_"
-FOUNDING = (
+PERMANENT_SETTINGS = (
     *("node_id", "cluster_nodes", "cluster_name", "join", "data_dir"),
     *("shards", "replication_factor"),
 )
@@ -17,7 +17,7 @@ FOUNDING = (
 JOINING = ("cluster_nodes", "cluster_name", "shards", "replication_factor")
 """The permanent settings that a joining node receives from the cluster."""
 
-ELSEWHERE = frozenset(
+NON_OPTION_VARIABLES = frozenset(
     {
         "RAFTMQ_ENV_FILE",  # read before any option
         "RAFTMQ_CA",  # broker/security/tls.py
@@ -45,10 +45,10 @@ _ADDRESS = re.compile(r"(tcp|udp|sctp)://\S+")
 _ALIKE = 0.65  #: minimum similarity of two words in the same position
 _ALIKE_IN_PART = 0.8  #: minimum similarity of words if the names differ in word count
 _ALIKE_JOINED = 0.85  #: minimum similarity of whole names, ignoring underscores
-_STRANGERS = (False, 0, 0.0)
+_UNRELATED = (False, 0, 0.0)
 
 
-def is_of_a_service(name: str, value: str) -> bool:
+def is_injected_service_variable(name: str, value: str) -> bool:
     """Return whether Kubernetes or Docker injected a variable for a service named `raftmq`."""
     if _SERVICE.fullmatch(name):
         return True
@@ -80,8 +80,8 @@ def nearest(name: str, known: Iterable[str]) -> str:
     typed = _words(name)
     if not typed:
         return ""
-    likeness, best = max((_likeness(typed, _words(other)), other) for other in known)
-    return best if likeness > _STRANGERS else ""
+    likeness, best = max((_similarity(typed, _words(other)), other) for other in known)
+    return best if likeness > _UNRELATED else ""
 
 
 def _words(name: str) -> list[str]:
@@ -90,8 +90,8 @@ def _words(name: str) -> list[str]:
     return [word for word in text.split("_") if word]
 
 
-def _likeness(typed: list[str], other: list[str]) -> tuple[bool, int, float]:
-    """Return a sort key that grows with similarity, or `_STRANGERS` for unrelated names."""
+def _similarity(typed: list[str], other: list[str]) -> tuple[bool, int, float]:
+    """Return a sort key that grows with similarity, or `_UNRELATED` for unrelated names."""
     joined = _ratio("".join(typed), "".join(other))
     if joined >= _ALIKE_JOINED:
         return True, 0, joined
@@ -103,7 +103,7 @@ def _likeness(typed: list[str], other: list[str]) -> tuple[bool, int, float]:
     else:
         short, long = sorted((typed, other), key=len)
         alike = all(any(_ratio(word, one) >= _ALIKE_IN_PART for one in long) for word in short)
-    return (False, 1 + len(set(typed) & set(other)), joined) if alike else _STRANGERS
+    return (False, 1 + len(set(typed) & set(other)), joined) if alike else _UNRELATED
 
 
 def _ratio(one: str, other: str) -> float:

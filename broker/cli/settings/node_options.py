@@ -20,20 +20,20 @@ from broker.config import (
     PEER_PORT,
     SECRETS,
     Config,
-    alone,
     option,
     options,
     parse_cluster_nodes,
+    single_node_members,
     variable,
     variables,
 )
 from broker.errors import ConfigError
 from broker.security.credentials import check_secrets
 from broker.system.option_checks import NodeSetting
-from broker.system.text_files import expanded
+from broker.system.text_files import expand_home
 
 HOSTS = ("host", "peer_host", "http_host")
-AS_THEY_ARE = ("cluster_name", "data_dir", *SECRETS)
+UNSTRIPPED = ("cluster_name", "data_dir", *SECRETS)
 """Settings that are not stripped, because existing names and paths may end in whitespace."""
 
 
@@ -51,11 +51,11 @@ class _Integer(click.types.IntParamType):
             return int(value)
         # Imported late to keep startup fast.
         from broker.client.session.checks import count
-        from broker.client.session.durations import duration, size
+        from broker.client.session.durations import parse_duration, size
 
         try:
             if self._is_time:
-                return round(duration(value, 0.001) * 1000)
+                return round(parse_duration(value, 0.001) * 1000)
             return size(value) if self._is_size else count(value)
         except ValueError as error:
             why = error if self._is_time or self._is_size else "not a valid integer"
@@ -69,7 +69,7 @@ class _Setting(NodeSetting):
         return f"{super().get_error_hint(*context)} (env var: {variable(self.name or '')!r})"
 
 
-def _refuse_to_show(context: click.Context, own: click.Parameter, value: str) -> str:
+def _reject_secret_argument(context: click.Context, own: click.Parameter, value: str) -> str:
     """Reject a secret given on the command line, where other users could read it."""
     assert own.name is not None
     if context.get_parameter_source(own.name) is ParameterSource.COMMANDLINE:
@@ -122,13 +122,13 @@ def _option(field: Field[Any]) -> Callable[[Callable[..., None]], Callable[..., 
         is_flag=is_switch,
         default=default,
         show_default=bool(default),
-        callback=_refuse_to_show if field.name in SECRETS else None,
+        callback=_reject_secret_argument if field.name in SECRETS else None,
         help=field.metadata["help"],
         hidden=not field.metadata["is_common"],
     )
 
 
-def given_of(settings: dict[str, Any]) -> dict[str, Any]:
+def explicit_settings(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that were set explicitly, omitting defaults."""
     source = click.get_current_context().get_parameter_source
     return {
@@ -141,8 +141,8 @@ def given_of(settings: dict[str, Any]) -> dict[str, Any]:
 def make_config(given: dict[str, Any]) -> Config:
     """Build the `Config` from the given settings. Raise `ConfigError` if one is invalid."""
     given = {
-        name: expanded(value.strip())
-        if isinstance(value, str) and name not in AS_THEY_ARE
+        name: expand_home(value.strip())
+        if isinstance(value, str) and name not in UNSTRIPPED
         else value
         for name, value in given.items()
     }
@@ -151,12 +151,12 @@ def make_config(given: dict[str, Any]) -> Config:
         given = {**given, "cluster_nodes": nodes}
     hosts = {name: given[name].strip("[]") for name in HOSTS if name in given}  # IPv6 brackets
     given = {**given, **hosts}
-    config = Config(**_completed(given))
+    config = Config(**_with_stored_settings(given))
     check_secrets(config)
     return config
 
 
-def _completed(given: dict[str, Any]) -> dict[str, Any]:
+def _with_stored_settings(given: dict[str, Any]) -> dict[str, Any]:
     """Add the settings that the node stored when it joined, so that restarts can omit them."""
     # Imported late to keep startup fast.
     from broker.server.joining import stored_owner
@@ -167,7 +167,10 @@ def _completed(given: dict[str, Any]) -> dict[str, Any]:
     if owner is None or owner.charter is None or owner.node != node_id:
         if given.get("join") or "cluster_nodes" in given:
             return given
-        return {**given, "cluster_nodes": alone(node_id, given.get("peer_port", PEER_PORT))}
+        return {
+            **given,
+            "cluster_nodes": single_node_members(node_id, given.get("peer_port", PEER_PORT)),
+        }
     given = {**given, "join": ""}
     if all(peer.id != owner.node for peer in given.get("cluster_nodes", ())):
         owner.charter.check_given(given)
@@ -175,5 +178,5 @@ def _completed(given: dict[str, Any]) -> dict[str, Any]:
         if "peer_port" in given:  # the node announces its new port to its peers
             own = partial(replace, peer_port=given["peer_port"])
             peers = tuple(own(peer) if peer.id == node_id else peer for peer in peers)
-        given |= {"cluster_nodes": peers, **owner.charter.founded()}
+        given |= {"cluster_nodes": peers, **owner.charter.fixed_settings()}
     return given

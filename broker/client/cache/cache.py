@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from broker.client.cache.calls import MISSING, UNKNOWN, WAIT, CacheCalls, lock_of
+from broker.client.cache.calls import MISSING, UNKNOWN, WAIT, CacheCalls, compute_lock_arguments
 from broker.client.cache.coherence import CacheCoherence
 from broker.client.cache.copies import CachedData, CacheSettings
 from broker.client.cache.memoized import CallKeys, Key, Memoized, P, T
@@ -34,7 +34,7 @@ from broker.client.session.checks import (
 )
 from broker.errors import ConfigError, InvalidArgument
 
-__all__ = ["UNKNOWN", "Cache", "CacheStats", "checked_options", "lock_of"]
+__all__ = ["UNKNOWN", "Cache", "CacheStats", "checked_options", "compute_lock_arguments"]
 
 POLICIES: Final = ("lru", "lfu")
 
@@ -80,18 +80,18 @@ class Cache(CacheCalls):
         value = self.held(key, default)
         if value is not UNKNOWN:
             return value
-        return run(self.reads(key, default, timeout))
+        return run(self.read_value(key, default, timeout))
 
     def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, Any]:
         """Return a dict with the values of those keys that exist.
 
         The read is not atomic: each value was current at some point during the call.
         """
-        return run(self.reads_many(keys, timeout))
+        return run(self.read_values(keys, timeout))
 
     def look(self, key: str, *, timeout: float | None = None) -> tuple[Any, int] | None:
         """Return a key's (value, version) for `compare_and_set`, or None if it is missing."""
-        return run(self.looks(key, timeout))
+        return run(self.read_versioned(key, timeout))
 
     # --- writing --------------------------------------------------------------------------
 
@@ -194,7 +194,9 @@ class Cache(CacheCalls):
         value = self.held(key, MISSING)
         if value is not MISSING and value is not UNKNOWN:
             return value
-        return run(self.computes(self.client, key, function, ttl, wait=wait, timeout=timeout))
+        return run(
+            self.read_or_compute(self.client, key, function, ttl, wait=wait, timeout=timeout)
+        )
 
     def memoize(
         self, ttl: float = 0.0, *, key: Key = None, name: str = "", wait: float | None = WAIT
@@ -258,14 +260,14 @@ class Cache(CacheCalls):
 
     def find(self, keys: Iterable[str], timeout: float | None = None) -> dict[str, CachedData]:
         """Return the undecoded entries of those keys that exist."""
-        return run(self.finds(keys, timeout))
+        return run(self.read_entries(keys, timeout))
 
     def run(self, plan: Plan[T], timeout: float | None) -> T:
         """Execute a plan, blocking if necessary, and return its result."""
-        edited = self.edited(plan)
+        edited = self.try_local_edit(plan)
         if edited is not None:
             return plan.answer((edited.answer,))
-        return run(self.performs(plan, timeout))
+        return run(self.execute_plan(plan, timeout))
 
 
 # --- options ------------------------------------------------------------------------------

@@ -20,21 +20,21 @@ from broker.client.cache.copies import (
     CacheSettings,
     CopyCounts,
     CopyTable,
-    Edited,
-    Look,
+    EditResult,
+    ReadRequest,
 )
 from broker.client.cache.local_copy import LocalCopy
 from broker.client.cache.plans import CachePlans, Plan, T
 from broker.client.cache.serializers import SERIALIZERS
 from broker.client.locks.base_lock import BaseLock
-from broker.client.locks.locking import BlockingLocks, Locking
-from broker.client.locks.time_left import TimeLeft
+from broker.client.locks.deadline import LockDeadline
+from broker.client.locks.locking import BlockingLocks, LockFactory
 from broker.client.session.awaiting import WaitStrategy
 from broker.client.session.checks import (
-    bounded,
     check_key,
     checked_seconds,
     checked_wait,
+    truncate_with_hash,
 )
 from broker.client.session.io_thread import IoThread
 from broker.client.session.lease_clock import lease_clock
@@ -114,7 +114,7 @@ class CacheCalls:
             return checked_seconds("timeout", timeout, 0.0)
         return self.client.timeout if self._timeout is None else self._timeout
 
-    def edited(self, plan: Plan[Any]) -> Edited | None:
+    def try_local_edit(self, plan: Plan[Any]) -> EditResult | None:
         """Apply a plan's write locally if this process owns the key. Otherwise return None."""
         if plan.edit is None or self._table is None:
             return None
@@ -133,52 +133,56 @@ class CacheCalls:
 
     # --- reading --------------------------------------------------------------------------
 
-    async def reads(self, key: str, default: Any, timeout: float | None) -> Any:
+    async def read_value(self, key: str, default: Any, timeout: float | None) -> Any:
         """Return a key's value from a local copy or the leader, or `default` if it is missing."""
         check_key("key", key)
-        found = (await self.finds((key,), timeout)).get(key)
+        found = (await self.read_entries((key,), timeout)).get(key)
         return default if found is None else self.plans.read(found)
 
-    async def reads_many(self, keys: Iterable[str], timeout: float | None) -> dict[str, Any]:
+    async def read_values(self, keys: Iterable[str], timeout: float | None) -> dict[str, Any]:
         """Return the values of those keys that exist, from local copies or the leaders."""
-        found = await self.finds(keys, timeout)
+        found = await self.read_entries(keys, timeout)
         return {key: self.plans.read(each) for key, each in found.items()}
 
-    async def looks(self, key: str, timeout: float | None) -> tuple[Any, int] | None:
+    async def read_versioned(self, key: str, timeout: float | None) -> tuple[Any, int] | None:
         """Return a key's value and version, or None if it is missing."""
         check_key("key", key)
-        found = (await self.finds((key,), timeout)).get(key)
+        found = (await self.read_entries((key,), timeout)).get(key)
         return None if found is None else (self.plans.read(found), found.version)
 
-    async def finds(self, keys: Iterable[str], timeout: float | None) -> dict[str, CachedData]:
+    async def read_entries(
+        self, keys: Iterable[str], timeout: float | None
+    ) -> dict[str, CachedData]:
         """Return the undecoded entries of those keys that exist."""
         seconds = self.seconds(timeout)
         names = tuple(keys) if not isinstance(keys, str | bytes) else keys
         ends = time.monotonic() + seconds
         try:
-            return await self._finds(names, seconds)
+            return await self._read_with_fallback(names, seconds)
         except SessionExpired:
             if not self.client.reopens:
                 raise
             left = max(0.0, ends - time.monotonic())
-            return await self._finds(names, left)  # retry in a new session
+            return await self._read_with_fallback(names, left)  # retry in a new session
 
-    async def _finds(self, names: Iterable[str], seconds: float) -> dict[str, CachedData]:
-        plan = self.plans.look(names)
+    async def _read_with_fallback(
+        self, names: Iterable[str], seconds: float
+    ) -> dict[str, CachedData]:
+        plan = self.plans.fetch(names)
         if not self.fallback:
-            return await self.performs(plan, seconds)
+            return await self.execute_plan(plan, seconds)
         ends = time.monotonic() + seconds
         try:
-            return await self.performs(plan, seconds / 2)
+            return await self.execute_plan(plan, seconds / 2)
         except (CacheUnavailable, ResourceExhausted):
             left = max(0.0, ends - time.monotonic())
-            return await self.performs(self.plans.look(names, newest=True), left)
+            return await self.execute_plan(self.plans.fetch(names, newest=True), left)
 
     # --- plan execution -------------------------------------------------------------------
 
-    async def performs(self, plan: Plan[T], timeout: float | None) -> T:
+    async def execute_plan(self, plan: Plan[T], timeout: float | None) -> T:
         """Execute a plan and return its result."""
-        edited = self.edited(plan)
+        edited = self.try_local_edit(plan)
         if edited is not None:
             return plan.answer((edited.answer,))
         seconds = self.seconds(timeout)
@@ -186,13 +190,13 @@ class CacheCalls:
         io = await self.waits.io_thread(self.client, seconds)
         coherence, asks = io.part(CacheCoherence), plan.asks(self.bind(io))
         for ask in asks:
-            io.submit(coherence.ask, ask)
+            io.submit(coherence.submit, ask)
         try:
             values = [
                 await self.waits.answer(io, ask, max(0.0, ends - time.monotonic())) for ask in asks
             ]
         except DeadlineExceeded:
-            if any(isinstance(ask, Look) for ask in asks):
+            if any(isinstance(ask, ReadRequest) for ask in asks):
                 text = f"the client could not confirm the current value in cache {self.name!r}"
                 raise CacheUnavailable(f"{text} within {seconds:g} s") from None
             raise
@@ -204,9 +208,9 @@ class CacheCalls:
 
     # --- computing ------------------------------------------------------------------------
 
-    async def computes(
+    async def read_or_compute(
         self,
-        locks: Locking[Any, Any],
+        locks: LockFactory[Any, Any],
         key: str,
         function: Callable[[], Any],
         ttl: float = 0.0,
@@ -215,36 +219,36 @@ class CacheCalls:
         timeout: float | None = None,
     ) -> Any:
         """Implement `Cache.get_or_compute`, using `locks` with the same wait strategy."""
-        value = await self._reads(key, timeout)
+        value = await self._read_or_missing(key, timeout)
         if value is not MISSING:
             return value
-        named = lock_of(self.name, key)
+        named = compute_lock_arguments(self.name, key)
         alone: BaseLock = locks.lock(mode="exclusive", **named)
         together: BaseLock = locks.lock(mode="shared", **named)
-        span = TimeLeft(checked_wait(wait), 0.0)
+        span = LockDeadline(checked_wait(wait), 0.0)
         while True:
             lock = alone
             try:
-                await alone._acquires(alone._agent(), 0)
+                await alone._acquire_token(alone._agent(), 0)
             except LockTimeout:
                 lock = together  # wait in shared mode, so that all waiters resume together
-                await together._acquires(together._agent(), span.left())
+                await together._acquire_token(together._agent(), span.left())
             try:
                 if lock is alone:
-                    return await self._computes(key, function, ttl, timeout)
-                value = await self._reads(key, timeout)
+                    return await self._compute_and_store(key, function, ttl, timeout)
+                value = await self._read_or_missing(key, timeout)
             finally:
                 with suppress(LockError, DeadlineExceeded):
                     # A lost lock only means that two processes may have computed the value.
-                    await lock._releases(lock._agent())
+                    await lock._release_and_wait(lock._agent())
             if value is not MISSING:
                 return value
 
-    async def _reads(self, key: str, timeout: float | None) -> Any:
+    async def _read_or_missing(self, key: str, timeout: float | None) -> Any:
         value = self.held(key, MISSING)
-        return value if value is not UNKNOWN else await self.reads(key, MISSING, timeout)
+        return value if value is not UNKNOWN else await self.read_value(key, MISSING, timeout)
 
-    async def _computes(
+    async def _compute_and_store(
         self,
         key: str,
         function: Callable[[], Any],
@@ -252,21 +256,21 @@ class CacheCalls:
         timeout: float | None,
     ) -> Any:
         io = await self.waits.io_thread(self.client, self.seconds(timeout))
-        with self.bind(io).watched(key) as watch:
-            value = await self._reads(key, timeout)
+        with self.bind(io).watch_key(key) as watch:
+            value = await self._read_or_missing(key, timeout)
             if value is MISSING:
                 value = await self.waits.compute(function)
-                await self.performs(self.plans.deposit(watch, value, ttl), timeout)
+                await self.execute_plan(self.plans.store_computed(watch, value, ttl), timeout)
                 value = self.plans.as_stored(value)
             return value
 
 
-def lock_of(cache: str, key: str) -> dict[str, Any]:
+def compute_lock_arguments(cache: str, key: str) -> dict[str, Any]:
     """Return the `Client.lock` arguments for the lock that guards computing a key's value."""
     name = "/".join((cache, key))  # an f-string would use an enum member's name, not its value
     domain = blake2b(name.encode(), digest_size=1).digest()[0] % LOCK_DOMAINS
     return {
-        "name": bounded(name, LOCK_NAME_BYTES_MAX),
+        "name": truncate_with_hash(name, LOCK_NAME_BYTES_MAX),
         "domain": f"raftmq.cache.{domain}",
         "ttl": LOCK_TTL,
         "note": "computes what is to be cached",

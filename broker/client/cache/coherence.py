@@ -17,20 +17,20 @@ from functools import partial
 from typing import Any, Final
 
 from broker.client.cache.copies import (
-    CacheAsk,
+    CacheRequest,
     CacheSettings,
     CopyTable,
-    Deposit,
-    Edition,
-    Flush,
-    Look,
-    WriteCall,
+    EditRequest,
+    FlushRequest,
+    ReadRequest,
+    StoreComputedRequest,
+    WriteRequest,
 )
 from broker.client.cache.leases import DirectoryLeases
 from broker.client.cache.local_copy import DirectoryLease
 from broker.client.cache.ownership import Ownership
 from broker.client.cache.reads_writes import CacheReads, CacheWrites
-from broker.client.session.core import Part, Takers
+from broker.client.session.core import MessageHandlers, SessionComponent
 from broker.client.session.sender import Sender
 from broker.errors import (
     ClientClosed,
@@ -40,11 +40,11 @@ from broker.errors import (
 )
 from broker.protocol import Invalidated, TellCopies, Welcome
 from broker.system.native_threads import reentrant_lock
-from broker.wire.cache import CopyEvent, Renewed, gone, stepped
+from broker.wire.cache import CopyEvent, Renewed, drop_counter_name, transition_counter_name
 from broker.wire.placement import cache_shard
 
 
-class CacheCoherence(Part):
+class CacheCoherence(SessionComponent):
     """Session component that keeps local cache copies coherent with the cluster."""
 
     def __init__(self, sender: Sender, vhost: str) -> None:
@@ -56,8 +56,8 @@ class CacheCoherence(Part):
         self.leases = DirectoryLeases(sender, self)
         self._reads = CacheReads(sender, self.leases)
         self._writes = CacheWrites(sender)
-        self._rights = Ownership(sender, self.leases, self._reads, self._tables)
-        self._asks: dict[CacheAsk, None] = {}
+        self._ownership = Ownership(sender, self.leases, self._reads, self._tables)
+        self._asks: dict[CacheRequest, None] = {}
 
     # --- thread-safe interface for callers ------------------------------------------------
 
@@ -83,7 +83,7 @@ class CacheCoherence(Part):
 
     # --- application calls, run on the I/O thread -----------------------------------------
 
-    def ask(self, ask: CacheAsk) -> None:
+    def submit(self, ask: CacheRequest) -> None:
         """Start processing a cache request, which eventually resolves or fails."""
         if self.error is not None:
             ask.fail(self.error)
@@ -92,26 +92,26 @@ class CacheCoherence(Part):
         ask.asks = self._asks
         self._asks[ask] = None
         match ask:
-            case Look(newest=True):
-                self._rights.look_newest(ask, ask.keys)
-            case Look():
-                self._reads.look(ask, ask.keys)
-            case WriteCall():
+            case ReadRequest(newest=True):
+                self._ownership.read_uncached(ask, ask.keys)
+            case ReadRequest():
+                self._reads.read(ask, ask.keys)
+            case WriteRequest():
                 self._writes.write(ask)
-            case Flush():
+            case FlushRequest():
                 self._writes.flush(ask)
-            case Edition():
-                self._rights.change(ask)
-            case Deposit():
-                self._rights.deposit(ask)
+            case EditRequest():
+                self._ownership.change(ask)
+            case StoreComputedRequest():
+                self._ownership.deposit(ask)
             case _:
                 raise AssertionError(ask)
 
-    def drop(self, ask: CacheAsk) -> None:
+    def drop(self, ask: CacheRequest) -> None:
         """Abandon a request. An operation that was already sent may still be applied."""
         ask.fail(DeadlineExceeded("the caller abandoned the request"))
 
-    def calls(self) -> list[CacheAsk]:
+    def calls(self) -> list[CacheRequest]:
         """Return all pending cache requests."""
         return list(self._asks)
 
@@ -127,7 +127,7 @@ class CacheCoherence(Part):
         self.error = ClientClosed("the client is closed")
         for table in self._tables():
             for key in list(table.owned):
-                self._rights.give_back(table, key, CopyEvent.EVICT)
+                self._ownership.return_key(table, key, CopyEvent.EVICT)
         self.leases.close()
 
     def fail(self, error: RaftMQError) -> None:
@@ -140,7 +140,7 @@ class CacheCoherence(Part):
         for ask in self.calls():
             ask.fail(error)
 
-    def forked(self, error: RaftMQError) -> None:
+    def after_fork(self, error: RaftMQError) -> None:
         """Drop all copies in a forked child, because only the parent receives invalidations."""
         self._end(error)
         for table in self._tables():
@@ -152,10 +152,10 @@ class CacheCoherence(Part):
 
     # --- session hooks --------------------------------------------------------------------
 
-    def takers(self) -> Takers:
-        return {Invalidated: self.invalidated}
+    def message_handlers(self) -> MessageHandlers:
+        return {Invalidated: self.on_invalidated}
 
-    def welcomed(self, welcome: Welcome) -> None:
+    def on_welcome(self, welcome: Welcome) -> None:
         self.shards = welcome.shards
 
     def due_ms(self, in_service: bool) -> int | None:
@@ -170,16 +170,16 @@ class CacheCoherence(Part):
         if self.error is not None or not self.tables:
             return
         if in_service:
-            self.leases.beat()
+            self.leases.run_timers()
         for table in self._tables():
             if table.save_ms is not None and self.now_ms() >= table.save_ms:
-                self._rights.save(table)
-            while (kept := table.surplus()) is not None:
+                self._ownership.write_back(table)
+            while (kept := table.next_eviction()) is not None:
                 self._drop(table, kept.key)
 
     def _drop(self, table: CopyTable, key: str) -> None:
         if key in table.owned:
-            self._rights.give_back(table, key, CopyEvent.EVICT)
+            self._ownership.return_key(table, key, CopyEvent.EVICT)
         else:
             table.step(key, CopyEvent.EVICT)
 
@@ -188,40 +188,40 @@ class CacheCoherence(Part):
         if self.error is None:
             self.leases.resumed()
 
-    def resynced(self, shard: int, term: int) -> None:
+    def on_resync(self, shard: int, term: int) -> None:
         """Renew a shard's lease after a leader change or possible message loss."""
         if self.error is None:
             self.leases.resynced(shard, term)
 
-    def invalidated(self, answer: Invalidated) -> None:
+    def on_invalidated(self, answer: Invalidated) -> None:
         """Handle an invalidation from a shard leader."""
         if self.error is None:
-            self.leases.invalidated(answer)
+            self.leases.on_invalidated(answer)
 
     # --- lease events ---------------------------------------------------------------------
 
-    def carry_out(self, lease: DirectoryLease, told: Invalidated | Renewed) -> None:
+    def apply_invalidation(self, lease: DirectoryLease, told: Invalidated | Renewed) -> None:
         """Drop the invalidated copies and return the recalled keys."""
         as_of = told.as_of
         if told.everything:
-            self._void_all(lease, as_of)
+            self._invalidate_shard(lease, as_of)
         for cache, key in told.keys:
             if (table := self.tables.get(cache)) is not None:
-                self._void(table, key, as_of)
+                self._invalidate_key(table, key, as_of)
         for cache, prefix in told.prefixes:
             if (table := self.tables.get(cache)) is not None:
-                under_way = [key for key in table.under_way if key.startswith(prefix)]
-                for key in dict.fromkeys(table.keys_with(prefix) + under_way):
+                under_way = [key for key in table.pending if key.startswith(prefix)]
+                for key in dict.fromkeys(table.keys_with_prefix(prefix) + under_way):
                     if table.lease_of(key) is lease:
-                        self._void(table, key, as_of)
+                        self._invalidate_key(table, key, as_of)
                 table.break_watches(lease, prefix)
         for cache, key in told.recalled:
             table = self.tables.get(cache)
             if table is not None and not self._is_newer(table, key, as_of):
-                self._rights.recall(table, key, as_of)
+                self._ownership.recall(table, key, as_of)
 
-    def _void(self, table: CopyTable, key: str, as_of: int) -> None:
-        work = table.under_way.get(key)
+    def _invalidate_key(self, table: CopyTable, key: str, as_of: int) -> None:
+        work = table.pending.get(key)
         if work is not None:
             work.floor = max(work.floor, as_of)
             if work.claim is not None:
@@ -231,7 +231,7 @@ class CacheCoherence(Part):
         elif not self._is_newer(table, key, as_of):
             # The key is apparently being deleted, but this message may be a duplicate or the
             # deletion may be abandoned, so write back any changes instead of discarding them.
-            self._rights.give_back(table, key, CopyEvent.INVALIDATE)
+            self._ownership.return_key(table, key, CopyEvent.INVALIDATE)
         table.break_watch(key)
 
     @staticmethod
@@ -240,58 +240,58 @@ class CacheCoherence(Part):
         kept = table.owned.get(key)
         return kept is not None and kept.owned_at > as_of
 
-    def _void_all(self, lease: DirectoryLease, as_of: int) -> None:
+    def _invalidate_shard(self, lease: DirectoryLease, as_of: int) -> None:
         """Drop all copies from a shard and return its owned keys.
 
         The responses show whether this session still owned them.
         """
         for table in self._tables():
-            under_way = [key for key, work in table.under_way.items() if work.lease is lease]
-            for key in dict.fromkeys(table.keys_at(lease) + under_way):
-                self._void(table, key, as_of)
+            under_way = [key for key, work in table.pending.items() if work.lease is lease]
+            for key in dict.fromkeys(table.keys_under_lease(lease) + under_way):
+                self._invalidate_key(table, key, as_of)
             table.break_watches(lease)
 
     def leave_term(self, lease: DirectoryLease) -> None:
         """Drop all copies from a shard that has a new leader."""
         for table in self._tables():
-            for key in table.keys_at(lease):
+            for key in table.keys_under_lease(lease):
                 table.step(key, CopyEvent.TERM)
             table.break_watches(lease)
 
-    def lose_rights(self, lease: DirectoryLease, as_of: int) -> None:
+    def lose_ownership(self, lease: DirectoryLease, as_of: int) -> None:
         """Give up ownership of a shard's keys after the session was fenced at index `as_of`."""
         for table in self._tables():
-            self._rights.fence(table, lease, as_of)
+            self._ownership.fence(table, lease, as_of)
             table.break_watches(lease)
 
 
-TELL_MS: Final = 5_000
+REPORT_INTERVAL_MS: Final = 5_000
 """Minimum interval between statistics reports."""
 
 
-class CopyReports(Part):
+class CacheStatsReporter(SessionComponent):
     """Session component that reports cache statistics to the cluster, which aggregates them."""
 
     def __init__(self, sender: Sender, cache: CacheCoherence) -> None:
         self._sender, self._cache = sender, cache
-        self._told: Counter[str] = Counter()
-        self._next_ms = cache.now_ms() + TELL_MS
+        self._reported: Counter[str] = Counter()
+        self._next_ms = cache.now_ms() + REPORT_INTERVAL_MS
 
     def finish_turn(self, in_service: bool) -> None:
         """Send a report if the reporting interval has elapsed."""
         if in_service and self._cache.tables and (now := self._cache.now_ms()) >= self._next_ms:
-            self._next_ms = now + TELL_MS
-            self.tell()
+            self._next_ms = now + REPORT_INTERVAL_MS
+            self.send_report()
 
     def close(self) -> None:
-        self.tell()
+        self.send_report()
 
-    def tell(self) -> None:
+    def send_report(self) -> None:
         """Send the counter increments since the last report, if there are any."""
         counts = self._counts()
-        news = dict(counts - self._told)
+        news = dict(counts - self._reported)
         if news:
-            self._told = counts
+            self._reported = counts
             # The report is informational, so errors, such as from an older node, are ignored.
             self._sender.send(lambda seq: TellCopies(seq, news))
 
@@ -301,6 +301,10 @@ class CopyReports(Part):
             counts = table.counts
             with table.lock:
                 total.update(hits=counts.hits, misses=counts.misses, lost=counts.lost)
-                total.update({gone(event): count for event, count in counts.gone.items()})
-                total.update({stepped(*pair): count for pair, count in counts.steps.items()})
+                total.update(
+                    {drop_counter_name(event): count for event, count in counts.gone.items()}
+                )
+                total.update(
+                    {transition_counter_name(*pair): count for pair, count in counts.steps.items()}
+                )
         return total

@@ -17,23 +17,23 @@ from secrets import randbelow
 from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from broker.client.cache.eviction import Frequent, Recent
+from broker.client.cache.eviction import LfuPolicy, LruPolicy
 from broker.client.cache.local_copy import DirectoryLease, LocalCopy
 from broker.client.session.calls import Call
 from broker.errors import RaftMQError
 from broker.protocol import AddCached, DeleteCached, FlushCache, PutCached, TouchCached
-from broker.wire.cache import READABLE, STEPS, Act, Copy, CopyEvent, Step
+from broker.wire.cache import READABLE, STEPS, Copy, CopyAction, CopyEvent, Step
 
 NEVER: Final = 1 << 62
 """The `ends_ms` of a value that does not expire."""
-AS_IT_WAS: Final = NEVER - 1
+UNKNOWN_EXPIRY: Final = NEVER - 1
 """The `ends_ms` of a key that became owned without being read, so its expiry is unknown here."""
 
 Data: TypeAlias = "bytes | int | None"
 """A value in its stored form, or None if the key does not exist."""
 CacheWrite: TypeAlias = "PutCached | DeleteCached | AddCached | TouchCached"
 BEFORE_ALL: Final = -1
-KEPT_BYTES: Final = 380
+COPY_OVERHEAD_BYTES: Final = 380
 """Memory overhead of a copy beyond its key and value: the object, its fields and dict entries."""
 LOCAL_VERSIONS: Final = 1 << 52
 """Range of the negative version numbers used for writes that the leader has not seen yet.
@@ -95,7 +95,7 @@ class CopyTable:
         """
         self.options, self.name = options, options.name
         self.lock = lock
-        self.eviction = Recent() if options.policy == "lru" else Frequent()
+        self.eviction = LruPolicy() if options.policy == "lru" else LfuPolicy()
         self.copies = self.eviction.copies
         self.counts = CopyCounts()
         self.bytes = 0
@@ -103,14 +103,14 @@ class CopyTable:
         #: owned keys with changes that have not been written back
         self.changed: dict[str, LocalCopy] = {}
         self.save_ms: int | None = None  #: time of the next write-back
-        self.under_way: dict[str, KeyWork] = {}
+        self.pending: dict[str, PendingKeyOperations] = {}
         self.watches: dict[str, ChangeWatch] = {}
         self._lease_of, self._now_ms, self._wake = lease_of, now_ms, wake
         self._version = -1 - randbelow(LOCAL_VERSIONS)
 
     # --- reading --------------------------------------------------------------------------
 
-    def found(self, key: str) -> CachedData | None:
+    def get_entry(self, key: str) -> CachedData | None:
         """Return a key's entry if it has a valid local copy, otherwise None."""
         with self.lock:
             kept = self.copies.get(key)
@@ -127,43 +127,43 @@ class CopyTable:
         kept = self.copies.get(key)
         if kept is not None:
             return kept.lease
-        work = self.under_way.get(key)
+        work = self.pending.get(key)
         return self._lease_of(key) if work is None else work.lease
 
-    def keys_at(self, lease: DirectoryLease) -> list[str]:
+    def keys_under_lease(self, lease: DirectoryLease) -> list[str]:
         """Return the cached keys that `lease` covers.
 
         `list` takes an atomic snapshot, because other threads may modify the table.
         """
         return [kept.key for kept in list(self.copies.values()) if kept.lease is lease]
 
-    def keys_with(self, prefix: str) -> list[str]:
+    def keys_with_prefix(self, prefix: str) -> list[str]:
         """Return the cached keys that start with `prefix`."""
         return [key for key in list(self.copies) if key.startswith(prefix)]
 
     # --- state transitions ----------------------------------------------------------------
 
-    def work_on(self, key: str) -> KeyWork:
+    def pending_for(self, key: str) -> PendingKeyOperations:
         """Return a key's record of pending operations, creating it if necessary.
 
         Call `settle` whenever one of those operations completes.
         """
-        work = self.under_way.get(key)
+        work = self.pending.get(key)
         if work is None:
-            work = self.under_way[key] = KeyWork(key, self.lease_of(key))
+            work = self.pending[key] = PendingKeyOperations(key, self.lease_of(key))
         return work
 
-    def settle(self, work: KeyWork) -> None:
+    def settle(self, work: PendingKeyOperations) -> None:
         """Resume the requests that were blocked on a key, and remove its record if it is idle."""
         if work.waiting and not self._is_blocked(work):
             waiting, work.waiting = work.waiting, []
             for ask, run in waiting:
                 if not ask.done:
                     run()
-        if work.is_over and self.under_way.get(work.key) is work:
-            del self.under_way[work.key]
+        if work.is_idle and self.pending.get(work.key) is work:
+            del self.pending[work.key]
 
-    def _is_blocked(self, work: KeyWork) -> bool:
+    def _is_blocked(self, work: PendingKeyOperations) -> bool:
         return bool(work.returns or work.writes or work.claim)
 
     def state(self, key: str) -> Copy:
@@ -171,10 +171,10 @@ class CopyTable:
         kept = self.copies.get(key)
         if kept is not None:
             return kept.state
-        work = self.under_way.get(key)
+        work = self.pending.get(key)
         return Copy.INVALID if work is None else work.state
 
-    def step(self, key: str, event: CopyEvent, coming: LocalCopy | None = None) -> Act:
+    def step(self, key: str, event: CopyEvent, coming: LocalCopy | None = None) -> CopyAction:
         """Apply an event to a key's state, and return the action that the caller must take.
 
         A copy that the event invalidates is removed before this returns. `coming` is the new copy
@@ -193,23 +193,23 @@ class CopyTable:
                 self.counts.gone[event] += 1
                 self._remove(kept)
                 kept = None
-            work = self.under_way.get(key)
+            work = self.pending.get(key)
             if to in READABLE:
                 if work is not None:
                     work.state = Copy.INVALID
-                if act is Act.KEEP:
+                if act is CopyAction.KEEP:
                     assert kept is None and coming is not None
                     kept = coming
                     self._add(kept)
                 assert kept is not None
-                self._stand(kept, to)
+                self._set_state(kept, to)
             elif work is not None:
                 work.state = to
             else:
                 assert to is Copy.INVALID, (key, to)
             return act
 
-    def _stand(self, kept: LocalCopy, state: Copy) -> None:
+    def _set_state(self, kept: LocalCopy, state: Copy) -> None:
         kept.state = state
         if state in _OWN:
             self.owned[kept.key] = kept
@@ -222,7 +222,7 @@ class CopyTable:
         kept.size = _size(kept.key, kept.data)
         self.bytes += kept.size
         self.eviction.add(kept)
-        self.notified(kept.key)
+        self.mark_tracked(kept.key)
 
     def _remove(self, kept: LocalCopy) -> None:
         kept.ends_ms = 0  # invalidates the copy for concurrent readers; see `LocalCopy`
@@ -231,7 +231,7 @@ class CopyTable:
         self.owned.pop(kept.key, None)
         self.changed.pop(kept.key, None)
 
-    def surplus(self) -> LocalCopy | None:
+    def next_eviction(self) -> LocalCopy | None:
         """Return the next copy to evict, or None if the table is within its capacity."""
         with self.lock:
             full = self.bytes > self.options.capacity_bytes and self.copies
@@ -246,7 +246,7 @@ class CopyTable:
         if lock is not None:
             self.lock = lock
         self.copies.clear()
-        for table in (self.owned, self.changed, self.under_way):
+        for table in (self.owned, self.changed, self.pending):
             table.clear()
         for key in list(self.watches):
             self.break_watch(key)
@@ -255,7 +255,7 @@ class CopyTable:
     # --- watches ---------------------------------------------------------------------------
 
     @contextmanager
-    def watched(self, key: str) -> Iterator[ChangeWatch]:
+    def watch_key(self, key: str) -> Iterator[ChangeWatch]:
         """Watch a key for changes for the duration of the block, starting when it is read.
 
         A key has at most one watch, so starting another breaks the first.
@@ -270,11 +270,11 @@ class CopyTable:
                 if self.watches.get(key) is watch:
                     self.watches.pop(key, None)
 
-    def notified(self, key: str) -> None:
+    def mark_tracked(self, key: str) -> None:
         """Record that the leader will now notify this session before the key is modified."""
         watch = self.watches.get(key)
         if watch is not None:
-            watch.told = True
+            watch.is_tracked = True
 
     def break_watch(self, key: str) -> None:
         """Mark a key's watch as broken, because the key has or may have changed."""
@@ -290,7 +290,7 @@ class CopyTable:
 
     # --- local writes ---------------------------------------------------------------------
 
-    def edit(self, key: str, edit: Edit) -> Edited | None:
+    def edit(self, key: str, edit: Edit) -> EditResult | None:
         """Modify a key locally. Return None unless the session owns it under a valid lease."""
         with self.lock:
             kept = self.owned.get(key)
@@ -303,10 +303,10 @@ class CopyTable:
                 size = _size(key, kept.data)
                 self.bytes += size - kept.size
                 kept.size = size
-                self._changed(kept, now)
+                self._mark_dirty(kept, now)
             return edited
 
-    def own(self, kept: LocalCopy, asks: Iterable[Edition]) -> bool:
+    def own(self, kept: LocalCopy, asks: Iterable[EditRequest]) -> bool:
         """Take ownership of a key and apply the waiting edits before it can be recalled.
 
         Return False if the stored value is unknown or the lease has expired.
@@ -324,10 +324,10 @@ class CopyTable:
                 return False
             self.step(kept.key, CopyEvent.OWNED, kept)
             if changed:
-                self._changed(kept, now)
+                self._mark_dirty(kept, now)
             return True
 
-    def _edit(self, kept: LocalCopy, edit: Edit, now: int) -> Edited:
+    def _edit(self, kept: LocalCopy, edit: Edit, now: int) -> EditResult:
         stands = now < kept.ends_ms and kept.data is not None
         data, version = (kept.data, kept.version) if stands else (None, 0)
         edited = edit(data, version, self._version - 1)
@@ -341,7 +341,7 @@ class CopyTable:
                 kept.ends_ms = NEVER
         return edited
 
-    def _changed(self, kept: LocalCopy, now: int) -> None:
+    def _mark_dirty(self, kept: LocalCopy, now: int) -> None:
         if kept.state is Copy.MODIFIED:
             return
         if self.save_ms is None:
@@ -351,7 +351,7 @@ class CopyTable:
 
 
 def _size(key: str, data: Data) -> int:
-    return KEPT_BYTES + getsizeof(key) + getsizeof(data)
+    return COPY_OVERHEAD_BYTES + getsizeof(key) + getsizeof(data)
 
 
 # --- cache requests -----------------------------------------------------------------------
@@ -365,7 +365,7 @@ class CachedData(NamedTuple):
     ends_ms: int
 
 
-class Edited(NamedTuple):
+class EditResult(NamedTuple):
     """The outcome of a local write."""
 
     answer: Any  #: the value to return to the caller
@@ -374,7 +374,7 @@ class Edited(NamedTuple):
     ttl_ms: int | None = None  #: new TTL; 0 for no expiry, None to keep the current one
 
 
-Edit: TypeAlias = "Callable[[Data, int, int], Edited]"
+Edit: TypeAlias = "Callable[[Data, int, int], EditResult]"
 """A local write, called with the current data, the current version and the next version."""
 
 
@@ -385,7 +385,7 @@ class _Unread(bytes):
 UNREAD: Final = _Unread()
 
 
-class CacheAsk(Call):
+class CacheRequest(Call):
     """Base class for an application's cache requests, each of which resolves or fails."""
 
     __slots__ = ("asks", "table")
@@ -393,7 +393,9 @@ class CacheAsk(Call):
     def __init__(self, table: CopyTable) -> None:
         super().__init__()
         self.table = table
-        self.asks: dict[CacheAsk, None] | None = None  #: the pending set that contains this request
+        self.asks: dict[CacheRequest, None] | None = (
+            None  #: the pending set that contains this request
+        )
 
     def resolve(self, value: Any = None) -> None:
         self._leave()
@@ -408,7 +410,7 @@ class CacheAsk(Call):
             self.asks.pop(self, None)
 
 
-class Look(CacheAsk):
+class ReadRequest(CacheRequest):
     """Request to read keys. It resolves with a dict of `CachedData` by key.
 
     With `newest`, the keys are always read from the leader and are not cached, so no lease is
@@ -430,7 +432,7 @@ class Look(CacheAsk):
             self.resolve(self.found)
 
 
-class WriteCall(CacheAsk):
+class WriteRequest(CacheRequest):
     """Request to write a key through its leader. It resolves with a `Written` once durable."""
 
     __slots__ = ("generation", "operation", "sent_ms")
@@ -442,7 +444,7 @@ class WriteCall(CacheAsk):
         self.sent_ms = 0
 
 
-class Flush(CacheAsk):
+class FlushRequest(CacheRequest):
     """Request to delete all keys with a prefix. It resolves with the number deleted."""
 
     __slots__ = ("operation",)
@@ -452,7 +454,7 @@ class Flush(CacheAsk):
         self.operation = FlushCache(0, table.name, prefix)
 
 
-class Edition(CacheAsk):
+class EditRequest(CacheRequest):
     """Request to modify a key locally as soon as the session owns it.
 
     It resolves with the edit's result. A `blind` edit does not need the stored value and may be
@@ -466,7 +468,7 @@ class Edition(CacheAsk):
         self.key, self.edit, self.blind = key, edit, blind
 
 
-class Deposit(CacheAsk):
+class StoreComputedRequest(CacheRequest):
     """Request to store a computed value if the key is still missing and has not been modified.
 
     It resolves with whether the value was stored.
@@ -499,7 +501,7 @@ class Claim:
 
 
 @dataclass(slots=True, eq=False)
-class KeyWork:
+class PendingKeyOperations:
     """The pending operations for one key. The record is removed when there are none."""
 
     key: str
@@ -512,8 +514,8 @@ class KeyWork:
     """
     reading: bool = False
     since: int = 0  #: `DirectoryLease.written` when the read was sent
-    asked: list[Look] = field(default_factory=list)  #: requests served by the pending read
-    late: list[Look] = field(default_factory=list)
+    asked: list[ReadRequest] = field(default_factory=list)  #: requests served by the pending read
+    late: list[ReadRequest] = field(default_factory=list)
     """Requests that arrived during the read. They can use its result only if still valid."""
     writes: int = 0
     outcome: WriteOutcome = field(default_factory=WriteOutcome)
@@ -521,11 +523,11 @@ class KeyWork:
     returned: int = BEFORE_ALL
     """Log index of the last `ReturnCached`, which satisfies all earlier recalls."""
     claim: Claim | None = None
-    waiting: list[tuple[CacheAsk, Callable[[], None]]] = field(default_factory=list)
+    waiting: list[tuple[CacheRequest, Callable[[], None]]] = field(default_factory=list)
     """Requests to resume once the pending operations no longer block them."""
 
     @property
-    def is_over(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the key has no pending operations or waiting requests."""
         return not (self.reading or self.writes or self.returns or self.claim or self.waiting)
 
@@ -539,9 +541,11 @@ class ChangeWatch:
     not reported.
     """
 
-    __slots__ = ("broken", "key", "told")
+    __slots__ = ("broken", "is_tracked", "key")
 
     def __init__(self, key: str, *, told: bool) -> None:
         self.key = key
-        self.told = told  #: the leader reports changes; otherwise only local ones are detected
+        self.is_tracked = (
+            told  #: the leader reports changes; otherwise only local ones are detected
+        )
         self.broken = False  #: the key was or may have been modified, or a write was attempted

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from broker.client.cache.local_copy import LocalCopy
 
 
-class Recent:
+class LruPolicy:
     """LRU policy: holds copies by key and evicts the least recently used first."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Recent:
         return next(iter(self.copies.values()))
 
 
-class Frequent(Recent):
+class LfuPolicy(LruPolicy):
     """LFU policy: holds copies by key and evicts the least frequently used first."""
 
     def __init__(self) -> None:

@@ -28,10 +28,10 @@ from broker.client.session.sender import Sender
 from broker.errors import RaftMQError
 from broker.wire.cache import CacheLease, Renewed
 
-BEATS: Final = 3
+RENEWALS_PER_TTL: Final = 3
 """Number of renewals per TTL while a lease is in use."""
 MARGIN_MS: Final = 10
-AGAIN_MS: Final = 20
+RETRY_RENEWAL_MS: Final = 20
 """Retry delay after a renewal that the leader could not decide."""
 
 Names: TypeAlias = "Iterable[tuple[str, str]]"
@@ -40,13 +40,13 @@ Names: TypeAlias = "Iterable[tuple[str, str]]"
 class LeasedCopies(Protocol):
     """Interface through which lease events update the session's cached copies."""
 
-    def carry_out(self, lease: DirectoryLease, told: p.Invalidated | Renewed) -> None:
+    def apply_invalidation(self, lease: DirectoryLease, told: p.Invalidated | Renewed) -> None:
         """Drop the invalidated copies and return the recalled keys, synchronously."""
 
     def leave_term(self, lease: DirectoryLease) -> None:
         """Drop all copies from this shard, because its new leader does not track them."""
 
-    def lose_rights(self, lease: DirectoryLease, as_of: int) -> None:
+    def lose_ownership(self, lease: DirectoryLease, as_of: int) -> None:
         """Give up ownership of this shard's keys, which other sessions may now own.
 
         Data read at or before log index `as_of` is no longer valid.
@@ -71,7 +71,7 @@ class DirectoryLeases:
         self.counts = LeaseCounts()
         self._sender, self._copies = sender, copies
         self._leases: dict[int, DirectoryLease] = {}
-        self._due_ms: int | None = None  #: when `beat` must next run, if at all
+        self._due_ms: int | None = None  #: when `run_timers` must next run, if at all
 
     def lease(self, shard: int, ttl_ms: int) -> DirectoryLease:
         """Return a shard's lease, creating it with the duration `ttl_ms` if necessary.
@@ -86,12 +86,12 @@ class DirectoryLeases:
     def when_live(self, lease: DirectoryLease, ask: Call, run: Callable[[], None]) -> None:
         """Call `run` once the lease is valid, or fail `ask` if it cannot be obtained."""
         now = self._sender.lease_clock()
-        is_asked = any(_lasts_ms(lease, renewal.sent_ms) > now for renewal in lease.renewals)
+        is_asked = any(_deadline_after(lease, renewal.sent_ms) > now for renewal in lease.renewals)
         if not lease.waiting:
             self.counts.lapses += lease.joined
         lease.waiting.append((ask, run))
         if not is_asked and not lease.joining:
-            self._look_at(lease, now)
+            self._schedule(lease, now)
 
     def suspend(self, lease: DirectoryLease) -> None:
         """Stop serving copies until the lease is renewed, after a response that contradicts it."""
@@ -119,10 +119,10 @@ class DirectoryLeases:
     # --- timers ---------------------------------------------------------------------------
 
     def due_ms(self) -> int | None:
-        """Return the time at which `beat` must next run, or None."""
+        """Return the time at which `run_timers` must next run, or None."""
         return self._due_ms
 
-    def beat(self) -> None:
+    def run_timers(self) -> None:
         """Join shards as needed and renew the leases that are in use."""
         if self._due_ms is None or (now := self._sender.lease_clock()) < self._due_ms:
             return
@@ -130,11 +130,11 @@ class DirectoryLeases:
         for lease in self._leases.values():
             if lease.look_ms is not None and now >= lease.look_ms:
                 lease.look_ms = None
-                self._look_after(lease, now)
+                self._maintain(lease, now)
             if lease.look_ms is not None:
-                self._look_at(lease, lease.look_ms)
+                self._schedule(lease, lease.look_ms)
 
-    def _look_after(self, lease: DirectoryLease, now: int) -> None:
+    def _maintain(self, lease: DirectoryLease, now: int) -> None:
         if lease.joining:
             return
         if not lease.joined:
@@ -143,30 +143,30 @@ class DirectoryLeases:
         elif lease.used or lease.waiting or lease.urgent:
             self._renew(lease, now)
         elif lease.is_live(now):
-            lease.look_ms = now + lease.ttl_ms // BEATS
+            lease.look_ms = now + lease.ttl_ms // RENEWALS_PER_TTL
 
-    def _look_at(self, lease: DirectoryLease, due_ms: int) -> None:
+    def _schedule(self, lease: DirectoryLease, due_ms: int) -> None:
         lease.look_ms = due_ms if lease.look_ms is None else min(due_ms, lease.look_ms)
         if self._due_ms is None or due_ms < self._due_ms:
             self._due_ms = due_ms
 
     def _renew_soon(self, lease: DirectoryLease) -> None:
         lease.urgent = True
-        self._look_at(lease, self._sender.lease_clock())
+        self._schedule(lease, self._sender.lease_clock())
 
     # --- leader messages ------------------------------------------------------------------
 
-    def invalidated(self, answer: p.Invalidated) -> None:
+    def on_invalidated(self, answer: p.Invalidated) -> None:
         """Apply an invalidation from a leader, then acknowledge it."""
         lease = self._leases.get(answer.shard)
         if lease is None or answer.term < lease.term:
             return  # from a deposed leader, which needs no acknowledgement
-        self.hear_term(lease, answer.term)
+        self.observe_term(lease, answer.term)
         self.counts.invalidations += 1
-        self._copies.carry_out(lease, answer)
-        self._see(lease, answer.number)
+        self._copies.apply_invalidation(lease, answer)
+        self._acknowledge(lease, answer.number)
 
-    def hear_term(self, lease: DirectoryLease, term: int) -> None:
+    def observe_term(self, lease: DirectoryLease, term: int) -> None:
         """Handle a leader change if `term` is newer than the lease's term.
 
         The new leader does not track existing copies, so all of them are dropped before this
@@ -187,20 +187,20 @@ class DirectoryLeases:
         """Renew a shard's lease after a leader change or possible message loss."""
         lease = self._leases.get(shard)
         if lease is not None and term >= lease.term:
-            self.hear_term(lease, term)
-            self._ask_anew(lease)
+            self.observe_term(lease, term)
+            self._renew_if_active(lease)
 
     def resumed(self) -> None:
         """Renew all leases after a reconnect, since messages may have been lost."""
         for lease in self._leases.values():
-            self._ask_anew(lease)
+            self._renew_if_active(lease)
 
-    def _ask_anew(self, lease: DirectoryLease) -> None:
+    def _renew_if_active(self, lease: DirectoryLease) -> None:
         """Renew an active lease. The response lists all copies invalidated in the meantime."""
         if lease.joined and (lease.waiting or lease.is_live(self._sender.lease_clock())):
             self._renew_soon(lease)
 
-    def _see(self, lease: DirectoryLease, number: int) -> None:
+    def _acknowledge(self, lease: DirectoryLease, number: int) -> None:
         lease.seen = max(lease.seen, number)
         if lease.seeing:
             self._sender.forget(lease.seeing)  # acknowledgements are cumulative
@@ -232,11 +232,13 @@ class DirectoryLeases:
         self._sender.send(lambda seq: p.JoinCache(seq, shard, ttl_ms), joined, refused)
 
     def _renew(self, lease: DirectoryLease, now: int) -> None:
-        for renewal in [each for each in lease.renewals if _lasts_ms(lease, each.sent_ms) <= now]:
+        for renewal in [
+            each for each in lease.renewals if _deadline_after(lease, each.sent_ms) <= now
+        ]:
             lease.renewals.remove(renewal)  # too old to extend the deadline
             self._sender.forget(renewal.seq)
         lease.used = lease.urgent = False
-        lease.look_ms = now + lease.ttl_ms // BEATS
+        lease.look_ms = now + lease.ttl_ms // RENEWALS_PER_TTL
         self.counts.renewals += 1
         renewal = CacheRenewal(now)
         lease.renewals.append(renewal)
@@ -248,29 +250,33 @@ class DirectoryLeases:
 
         renewal.seq = self._sender.send(
             lambda seq: p.RenewCache(seq, shard, term, epoch, seen),
-            lambda value: self._renewed(lease, renewal, value),
+            lambda value: self._on_renewal_response(lease, renewal, value),
             refused,
         )
 
-    def _renewed(self, lease: DirectoryLease, renewal: CacheRenewal, value: Any) -> None:
+    def _on_renewal_response(
+        self, lease: DirectoryLease, renewal: CacheRenewal, value: Any
+    ) -> None:
         lease.renewals.remove(renewal)
         told = None if value is None else Renewed(*value)
         if told is None or told.term < lease.term:  # undecided, or from a deposed leader
             lease.urgent = True
-            self._look_at(lease, self._sender.lease_clock() + AGAIN_MS)
+            self._schedule(lease, self._sender.lease_clock() + RETRY_RENEWAL_MS)
         elif told.lease in (CacheLease.FENCED, CacheLease.UNKNOWN):
-            self._fenced(lease, told.as_of, known=told.lease == CacheLease.FENCED)
+            self._on_fenced(lease, told.as_of, known=told.lease == CacheLease.FENCED)
         elif told.lease == CacheLease.TERM or told.term != lease.term:
-            self.hear_term(lease, told.term)
+            self.observe_term(lease, told.term)
             self._renew_soon(lease)
         else:
-            self._live(lease, renewal, told)
+            self._extend(lease, renewal, told)
 
-    def _live(self, lease: DirectoryLease, renewal: CacheRenewal, told: Renewed) -> None:
-        self._copies.carry_out(lease, told)  # apply invalidations before extending the deadline
+    def _extend(self, lease: DirectoryLease, renewal: CacheRenewal, told: Renewed) -> None:
+        self._copies.apply_invalidation(
+            lease, told
+        )  # apply invalidations before extending the deadline
         if told.number > lease.seen:
-            self._see(lease, told.number)
-        lease.deadline_ms = max(lease.deadline_ms, _lasts_ms(lease, renewal.sent_ms))
+            self._acknowledge(lease, told.number)
+        lease.deadline_ms = max(lease.deadline_ms, _deadline_after(lease, renewal.sent_ms))
         if not lease.is_live(self._sender.lease_clock()):
             if lease.waiting:
                 self._renew_soon(lease)
@@ -280,7 +286,7 @@ class DirectoryLeases:
             if not ask.done:
                 run()
 
-    def _fenced(self, lease: DirectoryLease, as_of: int, *, known: bool) -> None:
+    def _on_fenced(self, lease: DirectoryLease, as_of: int, *, known: bool) -> None:
         """Handle a lease that the leader has ended, after which others may own this session's keys.
 
         `known` is true if the leader still has a record of the session.
@@ -290,7 +296,7 @@ class DirectoryLeases:
         lease.generation += 1
         self._forget_renewals(lease)
         self.counts.fencings += known
-        self._copies.lose_rights(lease, as_of)
+        self._copies.lose_ownership(lease, as_of)
         if not known:
             lease.seen = 0
             self._copies.leave_term(lease)
@@ -308,6 +314,6 @@ class DirectoryLeases:
             ask.fail(error)
 
 
-def _lasts_ms(lease: DirectoryLease, sent_ms: int) -> int:
+def _deadline_after(lease: DirectoryLease, sent_ms: int) -> int:
     """Return the deadline guaranteed by a successful renewal that was sent at `sent_ms`."""
     return sent_ms + lease.ttl_ms * 99 // 100 - MARGIN_MS

@@ -24,8 +24,8 @@ from typing import Any, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
 from broker.client.session.checks import (
     KEY_BYTES_MAX,
-    bounded,
     check_text,
+    truncate_with_hash,
 )
 from broker.errors import InvalidArgument
 
@@ -88,7 +88,7 @@ def name_of_call(
                     f"{option}: the function has no argument {one!r}; its arguments are: {known}"
                 )
         given = {one: given[one] for one in names}
-    texts = (f"{one}={_text_of(option, one, given[one])}" for one in sorted(given))
+    texts = (f"{one}={_encode_argument(option, one, given[one])}" for one in sorted(given))
     return f"({','.join(texts)})"
 
 
@@ -104,9 +104,9 @@ def _arguments(
     return bound.arguments, ""
 
 
-def _text_of(option: str, name: str, value: Any) -> str:
+def _encode_argument(option: str, name: str, value: Any) -> str:
     try:
-        return _text(value)
+        return _encode_value(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgument(
             f"{option}: argument {name!r} cannot be part of a key ({error}): list only the "
@@ -114,17 +114,17 @@ def _text_of(option: str, name: str, value: Any) -> str:
         ) from error
 
 
-def _text(value: Any) -> str:
+def _encode_value(value: Any) -> str:
     """Encode a value as JSON, or as `type(value)` for the types that JSON lacks."""
     if value is None or isinstance(value, str | int | float):
         return json.dumps(value, ensure_ascii=False)
     if isinstance(value, list | tuple):
-        return f"[{','.join(map(_text, value))}]"
+        return f"[{','.join(map(_encode_value, value))}]"
     if isinstance(value, dict):
-        pairs = sorted(f"{_text(key)}:{_text(one)}" for key, one in value.items())
+        pairs = sorted(f"{_encode_value(key)}:{_encode_value(one)}" for key, one in value.items())
         return f"{{{','.join(pairs)}}}"
     if isinstance(value, set | frozenset):
-        return f"set({','.join(sorted(map(_text, value)))})"
+        return f"set({','.join(sorted(map(_encode_value, value)))})"
     if isinstance(value, bytes):
         return f"bytes({value.hex()})"
     for kind in _PLAIN:
@@ -143,17 +143,17 @@ class CallKeys:
         """Prefix the keys with `name`, or with the function's qualified name if it is empty."""
         self._function, self._key = function, key
         check_text("name", name)
-        self.name = name or _name_of(function)
+        self.name = name or _unique_name(function)
         first = next(iter(inspect.signature(function).parameters), "")
         self._without = (first,) if first in _BOUND else ()
 
-    def of(self, *args: Any, **kwargs: Any) -> str:
+    def key_for(self, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call, truncated and hashed if it is too long."""
         call = name_of_call("key", self._key, self._function, args, kwargs, without=self._without)
-        return bounded(self.name + call, KEY_BYTES_MAX)
+        return truncate_with_hash(self.name + call, KEY_BYTES_MAX)
 
 
-def _name_of(function: Callable[..., Any]) -> str:
+def _unique_name(function: Callable[..., Any]) -> str:
     """Return a function's qualified name. Raise `InvalidArgument` if it may be ambiguous."""
     name = f"{function.__module__}.{function.__qualname__}"
     if function.__name__ == "<lambda>":
@@ -169,7 +169,7 @@ def _name_of(function: Callable[..., Any]) -> str:
     return name
 
 
-class Decorated(Generic[P, T]):
+class BaseMemoized(Generic[P, T]):
     """The non-blocking methods shared by `Memoized` and `AsyncMemoized`."""
 
     def __init__(
@@ -182,17 +182,17 @@ class Decorated(Generic[P, T]):
 
     def cache_key(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Return the cache key for a call with these arguments."""
-        return self._keys.of(*args, **kwargs)
+        return self._keys.key_for(*args, **kwargs)
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self if instance is None else BoundMemoized(self, instance)
 
 
-class Memoized(Decorated[P, T]):
+class Memoized(BaseMemoized[P, T]):
     """A function whose results are cached, created by `Cache.memoize`."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        key = self._keys.of(*args, **kwargs)
+        key = self._keys.key_for(*args, **kwargs)
         value: T = self._cache.get_or_compute(
             key, lambda: self._function(*args, **kwargs), self._ttl, wait=self._wait
         )
@@ -200,7 +200,7 @@ class Memoized(Decorated[P, T]):
 
     def forget(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, and return whether there was one."""
-        return bool(self._cache.delete(self._keys.of(*args, **kwargs)))
+        return bool(self._cache.delete(self._keys.key_for(*args, **kwargs)))
 
 
 class BoundMemoized:

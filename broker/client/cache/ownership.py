@@ -20,17 +20,17 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from broker.client.cache.copies import (
-    AS_IT_WAS,
     NEVER,
+    UNKNOWN_EXPIRY,
     UNREAD,
-    CacheAsk,
     CachedData,
+    CacheRequest,
     Claim,
     CopyTable,
-    Deposit,
-    Edition,
-    KeyWork,
-    Look,
+    EditRequest,
+    PendingKeyOperations,
+    ReadRequest,
+    StoreComputedRequest,
 )
 from broker.client.cache.leases import DirectoryLeases
 from broker.client.cache.local_copy import DirectoryLease, LocalCopy
@@ -42,10 +42,10 @@ from broker.errors import (
     ResourceExhausted,
 )
 from broker.protocol import OwnCached, ReturnCached
-from broker.wire.cache import Act, Copy, CopyEvent, OwnedChange, Written
+from broker.wire.cache import Copy, CopyAction, CopyEvent, OwnedChange, Written
 
 
-class _Made(NamedTuple):
+class _LocalChange(NamedTuple):
     """A local change in the form in which `ReturnCached` sends it to the leader."""
 
     change: OwnedChange
@@ -54,8 +54,8 @@ class _Made(NamedTuple):
     version: int = 0
 
 
-_UNCHANGED: Final = _Made(OwnedChange.NONE)
-_TTLS: Final = {NEVER: 0, AS_IT_WAS: -1}
+_UNCHANGED: Final = _LocalChange(OwnedChange.NONE)
+_TTLS: Final = {NEVER: 0, UNKNOWN_EXPIRY: -1}
 
 
 class Ownership:
@@ -72,15 +72,15 @@ class Ownership:
 
     # --- acquiring ownership --------------------------------------------------------------
 
-    def change(self, ask: Edition) -> None:
+    def change(self, ask: EditRequest) -> None:
         """Apply a local write, first acquiring ownership of the key if necessary."""
         edited = ask.table.edit(ask.key, ask.edit)
         if edited is not None:
             ask.resolve(edited.answer)
         else:
-            self._want(ask, ask.key, partial(self.change, ask))
+            self._request_ownership(ask, ask.key, partial(self.change, ask))
 
-    def deposit(self, ask: Deposit) -> None:
+    def deposit(self, ask: StoreComputedRequest) -> None:
         """Store a computed value unless the key was modified during the computation.
 
         Ownership makes this check atomic: the owner has received all earlier invalidations, and no
@@ -89,9 +89,9 @@ class Ownership:
         if ask.watch.broken:
             ask.resolve(False)
         else:
-            self._want(ask, ask.watch.key, partial(self.deposit, ask))
+            self._request_ownership(ask, ask.watch.key, partial(self.deposit, ask))
 
-    def _want(self, ask: CacheAsk, key: str, again: Callable[[], None]) -> None:
+    def _request_ownership(self, ask: CacheRequest, key: str, again: Callable[[], None]) -> None:
         """Request ownership of a key, and call `again` once the request can make progress."""
         table = ask.table
         lease = table.lease_of(key)
@@ -99,29 +99,33 @@ class Ownership:
         if not lease.is_live(self._sender.lease_clock()):
             self._leases.when_live(lease, ask, again)
             return
-        work = table.work_on(key)
+        work = table.pending_for(key)
         work.waiting.append((ask, again))
         if work.returns:
             return  # a `ReturnCached` resent after a new grant would undo later writes
-        before = table.found(key)
-        if table.step(key, CopyEvent.CLAIM) is Act.OWN:
+        before = table.get_entry(key)
+        if table.step(key, CopyEvent.CLAIM) is CopyAction.OWN:
             self._claim(table, work, before)
 
-    def _claim(self, table: CopyTable, work: KeyWork, before: CachedData | None) -> None:
+    def _claim(
+        self, table: CopyTable, work: PendingKeyOperations, before: CachedData | None
+    ) -> None:
         claim = work.claim = Claim(work.lease.epoch, before)
         self._sender.send(
             lambda seq: OwnCached(seq, table.name, work.key, claim.epoch),
-            lambda value: self._owned(table, work, claim, Written(*value)),
-            lambda error: self._refused(table, work, claim, error),
+            lambda value: self._on_ownership_granted(table, work, claim, Written(*value)),
+            lambda error: self._on_claim_rejected(table, work, claim, error),
         )
 
-    def _owned(self, table: CopyTable, work: KeyWork, claim: Claim, written: Written) -> None:
+    def _on_ownership_granted(
+        self, table: CopyTable, work: PendingKeyOperations, claim: Claim, written: Written
+    ) -> None:
         work.lease.written = max(work.lease.written, written.as_of)
         if work.claim is not claim:
             return  # the key was recalled in the meantime
         before, number = claim.before, written.number
-        if not self._is_right(work, claim, written):
-            self._pass(table, work)
+        if not self._is_grant_valid(work, claim, written):
+            self._abandon_claim(table, work)
             table.settle(work)
         elif not table.options.volatile:
             self._deposit(table, work, written)
@@ -130,127 +134,140 @@ class Ownership:
         elif before is not None and before.version == written.version:
             self._own(table, work, written, before)
         elif number is not None:
-            self._own(table, work, written, CachedData(number, written.version, AS_IT_WAS))
-        elif any(ask.blind and not ask.done for ask in _editions(work)):
-            self._own(table, work, written, CachedData(UNREAD, written.version, AS_IT_WAS))
+            self._own(table, work, written, CachedData(number, written.version, UNKNOWN_EXPIRY))
+        elif any(ask.blind and not ask.done for ask in _waiting_edits(work)):
+            self._own(table, work, written, CachedData(UNREAD, written.version, UNKNOWN_EXPIRY))
         else:
-            look = Look(table, (work.key,))
-            look.waiters.append(_WhenDone(partial(self._read, table, work, claim, written, look)))
-            self._reads.look(look, look.keys)
+            look = ReadRequest(table, (work.key,))
+            look.waiters.append(
+                _CallbackWaiter(partial(self._on_value_read, table, work, claim, written, look))
+            )
+            self._reads.read(look, look.keys)
 
     @staticmethod
-    def _is_right(work: KeyWork, claim: Claim, written: Written) -> bool:
+    def _is_grant_valid(work: PendingKeyOperations, claim: Claim, written: Written) -> bool:
         """Return whether a grant is still valid, with no fencing or deletion since it was made."""
         return claim.epoch == work.lease.epoch and written.as_of > work.floor
 
-    def _read(
-        self, table: CopyTable, work: KeyWork, claim: Claim, written: Written, look: Look
+    def _on_value_read(
+        self,
+        table: CopyTable,
+        work: PendingKeyOperations,
+        claim: Claim,
+        written: Written,
+        look: ReadRequest,
     ) -> None:
         """Finish taking ownership of a key once its value has been read."""
         if work.claim is not claim:
             return
         if look.error is not None:
-            self._refused(table, work, claim, look.error)
-        elif self._is_right(work, claim, written):
+            self._on_claim_rejected(table, work, claim, look.error)
+        elif self._is_grant_valid(work, claim, written):
             self._own(table, work, written, look.found[work.key])
         else:
-            self._pass(table, work)
+            self._abandon_claim(table, work)
             table.settle(work)
 
-    def _own(self, table: CopyTable, work: KeyWork, written: Written, found: CachedData) -> None:
+    def _own(
+        self, table: CopyTable, work: PendingKeyOperations, written: Written, found: CachedData
+    ) -> None:
         work.claim = None
         kept = LocalCopy(work.key, work.lease, *found, owned_at=written.as_of)
-        if not table.own(kept, [ask for ask in _editions(work) if not ask.done]):
-            self.give_back(table, work.key, CopyEvent.RECALL)  # no edit was applied, so retry
+        if not table.own(kept, [ask for ask in _waiting_edits(work) if not ask.done]):
+            self.return_key(table, work.key, CopyEvent.RECALL)  # no edit was applied, so retry
         table.settle(work)
 
-    def _deposit(self, table: CopyTable, work: KeyWork, written: Written) -> None:
+    def _deposit(self, table: CopyTable, work: PendingKeyOperations, written: Written) -> None:
         """Return a newly owned key immediately, along with the computed value to store."""
         work.claim = None
         made, depositor = _UNCHANGED, None
-        for ask in [ask for ask, _ in work.waiting if isinstance(ask, Deposit) and not ask.done]:
+        for ask in [
+            ask for ask, _ in work.waiting if isinstance(ask, StoreComputedRequest) and not ask.done
+        ]:
             if written.version or ask.watch.broken:
                 ask.resolve(False)
             elif work.lease.is_live(self._sender.lease_clock()):  # or we may have missed a write
-                made, depositor = _Made(OwnedChange.VALUE, ask.data, ask.ttl_ms), ask
+                made, depositor = _LocalChange(OwnedChange.VALUE, ask.data, ask.ttl_ms), ask
         table.step(work.key, CopyEvent.RECALL)
         self._return(table, work, made, depositor=depositor)
 
-    def _refused(self, table: CopyTable, work: KeyWork, claim: Claim, error: RaftMQError) -> None:
+    def _on_claim_rejected(
+        self, table: CopyTable, work: PendingKeyOperations, claim: Claim, error: RaftMQError
+    ) -> None:
         if work.claim is not claim:
             return
-        self._pass(table, work)
+        self._abandon_claim(table, work)
         if isinstance(error, PreconditionFailed):
             self._leases.suspend(work.lease)  # the session was fenced and must rejoin
-        elif not (isinstance(error, ResourceExhausted) and self._make_room(work.lease)):
+        elif not (isinstance(error, ResourceExhausted) and self._return_some_keys(work.lease)):
             waiting, work.waiting = work.waiting, []
             for ask, _ in waiting:
                 ask.fail(error)
         table.settle(work)
 
-    def _make_room(self, lease: DirectoryLease) -> bool:
+    def _return_some_keys(self, lease: DirectoryLease) -> bool:
         """Return an eighth of each cache's owned keys to a leader that has reached its limit.
 
         The least recently used keys go first. Return False if no keys were owned.
         """
         is_room = False
         for table in self._tables():
-            owned = [key for key in table.keys_at(lease) if key in table.owned]
+            owned = [key for key in table.keys_under_lease(lease) if key in table.owned]
             for key in owned[: -(-len(owned) // 8)]:
-                self.give_back(table, key, CopyEvent.EVICT)
+                self.return_key(table, key, CopyEvent.EVICT)
                 is_room = True
         return is_room
 
     @staticmethod
-    def _pass(table: CopyTable, work: KeyWork) -> None:
+    def _abandon_claim(table: CopyTable, work: PendingKeyOperations) -> None:
         work.claim = None
         table.step(work.key, CopyEvent.PASSED)
 
     # --- uncached reads -------------------------------------------------------------------
 
-    def look_newest(self, ask: Look, keys: Iterable[str]) -> None:
+    def read_uncached(self, ask: ReadRequest, keys: Iterable[str]) -> None:
         """Read keys from their leaders, after writing back this session's own changes."""
         table, known = ask.table, []
         for key in keys:
             if key in table.owned:
-                self.give_back(table, key, CopyEvent.EVICT)
+                self.return_key(table, key, CopyEvent.EVICT)
             if table.state(key) is Copy.RETURNING:
-                again = partial(self.look_newest, ask, (key,))
-                table.work_on(key).waiting.append((ask, again))
+                again = partial(self.read_uncached, ask, (key,))
+                table.pending_for(key).waiting.append((ask, again))
             else:
                 known.append(key)
-        self._reads.look_newest(ask, known)
+        self._reads.read_uncached(ask, known)
 
     # --- returning keys -------------------------------------------------------------------
 
     def recall(self, table: CopyTable, key: str, as_of: int) -> None:
         """Return a key that the leader recalled at index `as_of`, unless it was returned since."""
-        work = table.under_way.get(key)
+        work = table.pending.get(key)
         if work is None or as_of >= work.returned:
-            self.give_back(table, key, CopyEvent.RECALL)
+            self.return_key(table, key, CopyEvent.RECALL)
 
-    def give_back(self, table: CopyTable, key: str, event: CopyEvent) -> None:
+    def return_key(self, table: CopyTable, key: str, event: CopyEvent) -> None:
         """Return a key and its changes to the leader. `event` is the cause, such as `EVICT`."""
-        work = table.work_on(key)
+        work = table.pending_for(key)
         if key in table.owned:
             table.break_watch(key)  # the leader may stop sending invalidations for this key
         with table.lock:  # no local write can happen after this block
             changed = table.changed.get(key)
-            made = _UNCHANGED if changed is None else self._made_of(changed)
+            made = _UNCHANGED if changed is None else self._change_of(changed)
             is_sent = work.returns and key not in table.owned
             act = table.step(key, event)
-        if act is Act.GIVE_BACK and not is_sent:
+        if act is CopyAction.GIVE_BACK and not is_sent:
             work.claim = None
             self._return(table, work, made)
         table.settle(work)
 
-    def save(self, table: CopyTable) -> None:
+    def write_back(self, table: CopyTable) -> None:
         """Write back all local changes while keeping ownership of the keys."""
         table.save_ms = None
         with table.lock:
-            changed = [(kept, self._made_of(kept)) for kept in table.changed.values()]
+            changed = [(kept, self._change_of(kept)) for kept in table.changed.values()]
         for kept, made in changed:
-            work = table.work_on(kept.key)
+            work = table.pending_for(kept.key)
             if not work.returns:
                 self._return(table, work, made, kept)
         if table.changed:
@@ -259,9 +276,9 @@ class Ownership:
     def fence(self, table: CopyTable, lease: DirectoryLease, as_of: int) -> None:
         """Drop ownership of a shard's keys after the session was fenced at log index `as_of`."""
         for key in [key for key, kept in list(table.owned.items()) if kept.lease is lease]:
-            if table.step(key, CopyEvent.FENCED) is Act.LOSE:
+            if table.step(key, CopyEvent.FENCED) is CopyAction.LOSE:
                 table.counts.lost += 1
-        for key, work in table.under_way.items():
+        for key, work in table.pending.items():
             if work.lease is not lease:
                 continue
             work.floor = max(work.floor, as_of)  # the leader does not notify a former owner
@@ -271,10 +288,10 @@ class Ownership:
     def _return(
         self,
         table: CopyTable,
-        work: KeyWork,
-        made: _Made,
+        work: PendingKeyOperations,
+        made: _LocalChange,
         kept: LocalCopy | None = None,
-        depositor: Deposit | None = None,
+        depositor: StoreComputedRequest | None = None,
     ) -> None:
         """Send `ReturnCached` with the change `made`.
 
@@ -290,23 +307,23 @@ class Ownership:
             work.returned = max(work.returned, as_of)
             work.lease.written = max(work.lease.written, as_of)
             if kept is not None:
-                self._saved(table, kept, made.version, done=done)
+                self._on_written_back(table, kept, made.version, done=done)
             elif depositor is not None:
                 depositor.resolve(done)
             elif changed and not done:
                 table.counts.lost += 1
-            self._over(table, work)
+            self._finish_return(table, work)
 
         def refused(error: RaftMQError) -> None:
             if kept is not None:
-                self._saved(table, kept, made.version, done=False)
+                self._on_written_back(table, kept, made.version, done=False)
             elif depositor is not None:
                 depositor.fail(error)
             else:
                 table.counts.lost += changed
             if changed:
                 self._return(table, work, _UNCHANGED)  # return ownership anyway, without the change
-            self._over(table, work)
+            self._finish_return(table, work)
 
         self._sender.send(
             lambda seq: ReturnCached(
@@ -316,15 +333,15 @@ class Ownership:
             refused,
         )
 
-    def _made_of(self, kept: LocalCopy) -> _Made:
+    def _change_of(self, kept: LocalCopy) -> _LocalChange:
         left_ms = kept.ends_ms - self._sender.lease_clock()
         if kept.data is None or left_ms <= 0:
-            return _Made(OwnedChange.DELETED, version=kept.version)
+            return _LocalChange(OwnedChange.DELETED, version=kept.version)
         ttl_ms = _TTLS.get(kept.ends_ms, left_ms)
-        return _Made(OwnedChange.VALUE, kept.data, ttl_ms, kept.version)
+        return _LocalChange(OwnedChange.VALUE, kept.data, ttl_ms, kept.version)
 
     @staticmethod
-    def _saved(table: CopyTable, kept: LocalCopy, version: int, *, done: bool) -> None:
+    def _on_written_back(table: CopyTable, kept: LocalCopy, version: int, *, done: bool) -> None:
         with table.lock:
             if table.owned.get(kept.key) is not kept:
                 return  # the key has since been returned with its latest changes
@@ -335,18 +352,18 @@ class Ownership:
                 table.step(kept.key, CopyEvent.SAVED)
 
     @staticmethod
-    def _over(table: CopyTable, work: KeyWork) -> None:
+    def _finish_return(table: CopyTable, work: PendingKeyOperations) -> None:
         work.returns -= 1
         if not work.returns and table.state(work.key) is Copy.RETURNING:
             table.step(work.key, CopyEvent.RETURNED)
         table.settle(work)
 
 
-def _editions(work: KeyWork) -> list[Edition]:
-    return [ask for ask, _ in work.waiting if isinstance(ask, Edition)]
+def _waiting_edits(work: PendingKeyOperations) -> list[EditRequest]:
+    return [ask for ask, _ in work.waiting if isinstance(ask, EditRequest)]
 
 
-class _WhenDone:
+class _CallbackWaiter:
     """Call waiter that runs a function on the I/O thread when the call completes."""
 
     __slots__ = ("set",)

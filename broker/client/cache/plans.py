@@ -11,22 +11,22 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from broker.client.cache.copies import (
-    CacheAsk,
     CachedData,
+    CacheRequest,
     CacheSettings,
     CacheWrite,
     ChangeWatch,
     CopyTable,
     Data,
-    Deposit,
     Edit,
-    Edited,
-    Edition,
-    Flush,
-    Look,
-    WriteCall,
+    EditRequest,
+    EditResult,
+    FlushRequest,
+    ReadRequest,
+    StoreComputedRequest,
+    WriteRequest,
 )
-from broker.client.cache.serializers import NUMBER_MAX, decoded, encoded, serializer_of
+from broker.client.cache.serializers import NUMBER_MAX, deserialize, serialize, serializer_of
 from broker.client.session.checks import (
     check_key,
     check_number,
@@ -61,7 +61,7 @@ class Plan(Generic[T]):
         answer: Computes the call's return value from the results of those requests.
     """
 
-    asks: Callable[[CopyTable], Sequence[CacheAsk]]
+    asks: Callable[[CopyTable], Sequence[CacheRequest]]
     answer: Callable[[Sequence[Any]], T]
     edit: tuple[str, Edit] | None = None
     """The key and its edit, if the plan consists of a single local write."""
@@ -76,15 +76,15 @@ class CachePlans:
 
     def read(self, found: CachedData) -> Any:
         """Decode a cache entry's value, or return None if it has none."""
-        return None if found.data is None else decoded(self._serializer, found.data)
+        return None if found.data is None else deserialize(self._serializer, found.data)
 
     def as_stored(self, value: Any) -> Any:
         """Round-trip a value through the serializer, to match what a later read returns."""
-        return decoded(self._serializer, self.encoded(value))
+        return deserialize(self._serializer, self.encode_value(value))
 
-    def encoded(self, value: Any) -> bytes | int:
+    def encode_value(self, value: Any) -> bytes | int:
         """Serialize a value, enforcing the size limit of a volatile cache."""
-        data = encoded(self._serializer, value)
+        data = serialize(self._serializer, value)
         if self._volatile and isinstance(data, bytes) and len(data) > VOLATILE_BYTES_MAX:
             text = f"value has {len(data)} bytes; the limit is {VOLATILE_BYTES_MAX}"
             raise ContentTooLarge(f"{text} in a volatile cache")
@@ -92,11 +92,11 @@ class CachePlans:
 
     # --- reading --------------------------------------------------------------------------
 
-    def look(self, keys: Iterable[str], *, newest: bool = False) -> Plan[dict[str, CachedData]]:
+    def fetch(self, keys: Iterable[str], *, newest: bool = False) -> Plan[dict[str, CachedData]]:
         """Plan a read, which yields the `CachedData` of those keys that exist."""
         asked = checked_keys(keys)
         return Plan(
-            lambda table: (Look(table, asked, newest=newest),) if asked else (),
+            lambda table: (ReadRequest(table, asked, newest=newest),) if asked else (),
             lambda values: {
                 key: found
                 for each in values
@@ -111,7 +111,7 @@ class CachePlans:
         """Plan a write of several values, which yields their versions."""
         checked_keys(values)
         ttl_ms = ttl_in_ms(ttl)
-        stored = [(key, self.encoded(value)) for key, value in values.items()]
+        stored = [(key, self.encode_value(value)) for key, value in values.items()]
         if self._volatile:
             return self._edits([(key, _put(data, ttl_ms, ANY)) for key, data in stored], list)
         return self._writes(
@@ -129,7 +129,7 @@ class CachePlans:
         """Plan a write conditional on `version` (0 for a missing key), which yields its success."""
         check_key("key", key)
         check_number("version", version, -NUMBER_MAX, NUMBER_MAX)
-        data, ttl_ms = self.encoded(value), ttl_in_ms(ttl)
+        data, ttl_ms = self.encode_value(value), ttl_in_ms(ttl)
         if self._volatile:
             edit = _put(data, ttl_ms, version)
             return self._edits([(key, edit)], lambda answers: answers[0] is not None)
@@ -137,17 +137,20 @@ class CachePlans:
             return Plan(lambda _: (), lambda _: False)
         return self._writes([PutCached(0, self._name, key, data, ttl_ms, version)], _is_done)
 
-    def deposit(self, watch: ChangeWatch, value: Any, ttl: float) -> Plan[bool]:
+    def store_computed(self, watch: ChangeWatch, value: Any, ttl: float) -> Plan[bool]:
         """Plan storing a computed value unless `watch` is broken, which yields its success."""
-        data, ttl_ms = self.encoded(value), ttl_in_ms(ttl)
+        data, ttl_ms = self.encode_value(value), ttl_in_ms(ttl)
         if self._volatile:
             edit = _put_unbroken(watch, data, ttl_ms)
             return self._edits([(watch.key, edit)], lambda answers: answers[0] is not None)
         if watch.broken:
             return Plan(lambda _: (), lambda _: False)
-        if not watch.told:
+        if not watch.is_tracked:
             return self.put_if(watch.key, value, 0, ttl)
-        return Plan(lambda table: (Deposit(table, watch, data, ttl_ms),), lambda values: values[0])
+        return Plan(
+            lambda table: (StoreComputedRequest(table, watch, data, ttl_ms),),
+            lambda values: values[0],
+        )
 
     def delete(self, keys: Iterable[str]) -> Plan[int]:
         """Plan a deletion, which yields the number of keys that existed."""
@@ -172,7 +175,7 @@ class CachePlans:
         def total(answers: Sequence[Written]) -> int:
             number = answers[0].number
             if not answers[0].done or number is None:
-                raise _nothing_to_add_to(key)
+                raise _missing_counter_error(key)
             return number
 
         return self._writes([AddCached(0, self._name, key, by, ttl_ms, initial)], total)
@@ -189,13 +192,13 @@ class CachePlans:
         """Plan the deletion of all keys with a prefix, which yields their number."""
         if check_text("prefix", prefix):
             check_key("prefix", prefix)
-        return Plan(lambda table: (Flush(table, prefix),), lambda values: values[0])
+        return Plan(lambda table: (FlushRequest(table, prefix),), lambda values: values[0])
 
     @staticmethod
     def _writes(
         operations: Sequence[CacheWrite], answer: Callable[[Sequence[Written]], T]
     ) -> Plan[T]:
-        return Plan(lambda table: [WriteCall(table, each) for each in operations], answer)
+        return Plan(lambda table: [WriteRequest(table, each) for each in operations], answer)
 
     @staticmethod
     def _edits(
@@ -211,7 +214,7 @@ class CachePlans:
             return answer(answers)
 
         return Plan(
-            lambda table: [Edition(table, key, edit, blind=blind) for key, edit in edits],
+            lambda table: [EditRequest(table, key, edit, blind=blind) for key, edit in edits],
             answered,
             edits[0] if len(edits) == 1 else None,
         )
@@ -227,10 +230,10 @@ def _put(data: bytes | int, ttl_ms: int, expected: int) -> Edit:
     The edit's result is the new version, or None on a version mismatch.
     """
 
-    def edit(_: Data, version: int, next_version: int) -> Edited:
+    def edit(_: Data, version: int, next_version: int) -> EditResult:
         if expected not in (ANY, version):
-            return Edited(None)
-        return Edited(next_version, True, data, ttl_ms)
+            return EditResult(None)
+        return EditResult(next_version, True, data, ttl_ms)
 
     return edit
 
@@ -239,37 +242,37 @@ def _put_unbroken(watch: ChangeWatch, data: bytes | int, ttl_ms: int) -> Edit:
     """Return an edit that stores `data` if the key is missing and `watch` is not broken."""
     put = _put(data, ttl_ms, 0)
 
-    def edit(stands: Data, version: int, next_version: int) -> Edited:
-        return Edited(None) if watch.broken else put(stands, version, next_version)
+    def edit(stands: Data, version: int, next_version: int) -> EditResult:
+        return EditResult(None) if watch.broken else put(stands, version, next_version)
 
     return edit
 
 
-def _delete(data: Data, _: int, __: int) -> Edited:
-    return Edited(data is not None, data is not None)
+def _delete(data: Data, _: int, __: int) -> EditResult:
+    return EditResult(data is not None, data is not None)
 
 
 def _add(by: int, initial: int | None, ttl_ms: int) -> Edit:
-    def edit(data: Data, _: int, __: int) -> Edited:
+    def edit(data: Data, _: int, __: int) -> EditResult:
         if isinstance(data, bytes):
-            return Edited(PreconditionFailed("the value of this key is not a number"))
+            return EditResult(PreconditionFailed("the value of this key is not a number"))
         before = initial if data is None else data
         if before is None:
-            return Edited(_nothing_to_add_to("this key"))
+            return EditResult(_missing_counter_error("this key"))
         total = before + by
         if not -NUMBER_MAX <= total <= NUMBER_MAX:
-            return Edited(InvalidArgument(f"the result {total} does not fit in 64 bits"))
-        return Edited(total, True, total, ttl_ms or None)
+            return EditResult(InvalidArgument(f"the result {total} does not fit in 64 bits"))
+        return EditResult(total, True, total, ttl_ms or None)
 
     return edit
 
 
 def _touch(ttl_ms: int) -> Edit:
-    def edit(data: Data, _: int, __: int) -> Edited:
-        return Edited(data is not None, data is not None, data, ttl_ms)
+    def edit(data: Data, _: int, __: int) -> EditResult:
+        return EditResult(data is not None, data is not None, data, ttl_ms)
 
     return edit
 
 
-def _nothing_to_add_to(key: str) -> NotFound:
+def _missing_counter_error(key: str) -> NotFound:
     return NotFound(f"{key!r} has no value to increment; pass an initial value")

@@ -29,18 +29,18 @@ from broker.client.cache.copies import (
     CachedData,
     CopyTable,
     Data,
-    Flush,
-    KeyWork,
-    Look,
-    WriteCall,
+    FlushRequest,
+    PendingKeyOperations,
+    ReadRequest,
     WriteOutcome,
+    WriteRequest,
 )
 from broker.client.cache.leases import DirectoryLeases
 from broker.client.cache.local_copy import DirectoryLease, LocalCopy
-from broker.client.session.checks import parts
+from broker.client.session.checks import chunked
 from broker.client.session.sender import Sender
 from broker.errors import RaftMQError
-from broker.wire.cache import Act, Copy, CopyEvent, Read, Written
+from broker.wire.cache import Copy, CopyAction, CopyEvent, Read, Written
 
 KEYS_PER_OPERATION: Final = 1_000
 
@@ -51,13 +51,13 @@ class CacheReads:
     def __init__(self, sender: Sender, leases: DirectoryLeases) -> None:
         self._sender, self._leases = sender, leases
 
-    def look(self, ask: Look, keys: Collection[str]) -> None:
+    def read(self, ask: ReadRequest, keys: Collection[str]) -> None:
         """Read keys for a request, from valid local copies or from the leaders."""
         table, now = ask.table, self._sender.lease_clock()
         wanted: list[str] = []
         unsure: dict[DirectoryLease, list[str]] = {}
         for key in keys:
-            found = table.found(key)
+            found = table.get_entry(key)
             if found is not None:
                 table.counts.hits += 1
                 ask.add(key, found)
@@ -65,16 +65,16 @@ class CacheReads:
             lease = table.lease_of(key)
             lease.used = True
             if lease.is_live(now):
-                if self._ask(ask, key):
+                if self._register_read(ask, key):
                     wanted.append(key)
             else:
                 unsure.setdefault(lease, []).append(key)
         for lease, some in unsure.items():
-            self._leases.when_live(lease, ask, partial(self.look, ask, some))
-        for part in parts(wanted, KEYS_PER_OPERATION):
-            self._read(table, part)
+            self._leases.when_live(lease, ask, partial(self.read, ask, some))
+        for part in chunked(wanted, KEYS_PER_OPERATION):
+            self._send_read(table, part)
 
-    def look_newest(self, ask: Look, keys: Collection[str]) -> None:
+    def read_uncached(self, ask: ReadRequest, keys: Collection[str]) -> None:
         """Read keys from the leaders without using a lease or caching the results."""
 
         def answered(some: tuple[str, ...], values: Any) -> None:
@@ -82,20 +82,20 @@ class CacheReads:
             again = []
             for key, value in zip(some, values, strict=True):
                 if value:
-                    ask.add(key, _found(Read(*value), sent_ms))
+                    ask.add(key, _to_entry(Read(*value), sent_ms))
                 else:
                     again.append(key)
             if again and not ask.done:
-                self.look_newest(ask, again)
+                self.read_uncached(ask, again)
 
-        for part in parts(keys, KEYS_PER_OPERATION):
+        for part in chunked(keys, KEYS_PER_OPERATION):
             self._sender.send(
                 lambda seq, part=part: p.ReadCache(seq, ask.table.name, part, newest=True),  # type: ignore[misc]
                 partial(answered, part),
                 ask.fail,
             )
 
-    def _ask(self, ask: Look, key: str) -> bool:
+    def _register_read(self, ask: ReadRequest, key: str) -> bool:
         """Register a request for a key, and return whether a new read must be sent.
 
         Return False if a read is already pending or another operation blocks the key.
@@ -103,9 +103,9 @@ class CacheReads:
         table = ask.table
         if key in table.copies:
             table.step(key, CopyEvent.EVICT)  # the copy has expired
-        work = table.work_on(key)
-        if table.step(key, CopyEvent.READ) is Act.WAIT:
-            work.waiting.append((ask, partial(self.look, ask, (key,))))
+        work = table.pending_for(key)
+        if table.step(key, CopyEvent.READ) is CopyAction.WAIT:
+            work.waiting.append((ask, partial(self.read, ask, (key,))))
             return False
         table.counts.misses += 1
         if work.reading:
@@ -115,23 +115,25 @@ class CacheReads:
         work.asked.append(ask)
         return True
 
-    def _read(self, table: CopyTable, keys: tuple[str, ...]) -> None:
+    def _send_read(self, table: CopyTable, keys: tuple[str, ...]) -> None:
         sent_ms = self._sender.lease_clock()
         self._sender.send(
             lambda seq: p.ReadCache(seq, table.name, keys),
-            lambda value: self._answered(table, keys, sent_ms, value),
-            lambda error: self._refused(table, keys, error),
+            lambda value: self._on_response(table, keys, sent_ms, value),
+            lambda error: self._on_rejected(table, keys, error),
         )
 
-    def _answered(self, table: CopyTable, keys: tuple[str, ...], sent_ms: int, values: Any) -> None:
-        again: dict[Look, list[str]] = {}
+    def _on_response(
+        self, table: CopyTable, keys: tuple[str, ...], sent_ms: int, values: Any
+    ) -> None:
+        again: dict[ReadRequest, list[str]] = {}
         for key, value in zip(keys, values, strict=True):
-            work = table.under_way[key]
+            work = table.pending[key]
             asked, late = work.asked, work.late
             work.reading, work.asked, work.late = False, [], []
             read = Read(*value) if value else None  # 0 means that it did not fit in the response
             if read is not None:
-                self._leases.hear_term(work.lease, read.term)
+                self._leases.observe_term(work.lease, read.term)
             # A deposed leader may respond with stale data. Trust the response only while the lease
             # is valid, because no other leader can have accepted a write in that time.
             if (
@@ -140,13 +142,13 @@ class CacheReads:
                 or read.as_of < work.since
                 or not work.lease.is_live(self._sender.lease_clock())
             ):
-                self._pass(table, work)
+                self._skip_caching(table, work)
                 late = asked + late
             else:
-                found = _found(read, sent_ms)
+                found = _to_entry(read, sent_ms)
                 if read.keep:
-                    table.notified(key)
-                if self._keep(table, work, read, found):
+                    table.mark_tracked(key)
+                if self._cache_if_valid(table, work, read, found):
                     asked, late = asked + late, []
                 for ask in asked:
                     ask.add(key, found)
@@ -155,9 +157,11 @@ class CacheReads:
                     again.setdefault(ask, []).append(key)
             table.settle(work)
         for ask, some in again.items():
-            self.look(ask, some)
+            self.read(ask, some)
 
-    def _keep(self, table: CopyTable, work: KeyWork, read: Read, found: CachedData) -> bool:
+    def _cache_if_valid(
+        self, table: CopyTable, work: PendingKeyOperations, read: Read, found: CachedData
+    ) -> bool:
         """Cache a value unless the key may have changed since the read. Return whether it did."""
         if (
             not read.keep
@@ -165,29 +169,29 @@ class CacheReads:
             or read.as_of <= work.floor
             or read.as_of < max(work.outcome.as_of, work.returned)
         ):
-            self._pass(table, work)
+            self._skip_caching(table, work)
             return False
         kept = LocalCopy(work.key, work.lease, found.data, found.version, found.ends_ms)
         table.step(work.key, CopyEvent.KEPT, kept)
         return True
 
     @staticmethod
-    def _pass(table: CopyTable, work: KeyWork) -> None:
+    def _skip_caching(table: CopyTable, work: PendingKeyOperations) -> None:
         if table.state(work.key) is Copy.READING:
             table.step(work.key, CopyEvent.PASSED)
 
-    def _refused(self, table: CopyTable, keys: Iterable[str], error: RaftMQError) -> None:
+    def _on_rejected(self, table: CopyTable, keys: Iterable[str], error: RaftMQError) -> None:
         for key in keys:
-            work = table.under_way[key]
+            work = table.pending[key]
             asked = work.asked + work.late
             work.reading, work.asked, work.late = False, [], []
-            self._pass(table, work)
+            self._skip_caching(table, work)
             for ask in asked:
                 ask.fail(error)
             table.settle(work)
 
 
-def _found(read: Read, sent_ms: int) -> CachedData:
+def _to_entry(read: Read, sent_ms: int) -> CachedData:
     """Convert a read response to a cache entry with an expiry time on the lease clock.
 
     The expiry is slightly early, because it is measured from when the request was sent.
@@ -206,13 +210,13 @@ class CacheWrites:
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
 
-    def write(self, ask: WriteCall) -> None:
+    def write(self, ask: WriteRequest) -> None:
         """Send a write, once any conflicting operations on the key have completed."""
         table, key = ask.table, ask.operation.key
-        work = table.work_on(key)
+        work = table.pending_for(key)
         act = table.step(key, CopyEvent.WRITE)
         table.break_watch(key)  # the leader notifies only other sessions of this write
-        if act is Act.WAIT:
+        if act is CopyAction.WAIT:
             work.waiting.append((ask, lambda: self.write(ask)))
             return
         work.writes += 1
@@ -220,32 +224,34 @@ class CacheWrites:
         ask.generation = lease.generation if lease.is_live(ask.sent_ms) else NO_GENERATION
         self._sender.send(
             lambda seq: msgspec.structs.replace(ask.operation, seq=seq),
-            lambda value: self._written(ask, work, Written(*value)),
-            lambda error: self._refused(ask, work, error),
+            lambda value: self._on_written(ask, work, Written(*value)),
+            lambda error: self._on_rejected(ask, work, error),
         )
 
-    def flush(self, ask: Flush) -> None:
+    def flush(self, ask: FlushRequest) -> None:
         """Send a flush. The leaders invalidate all affected copies, including this session's."""
         self._sender.send(
             lambda seq: msgspec.structs.replace(ask.operation, seq=seq), ask.resolve, ask.fail
         )
 
-    def _written(self, ask: WriteCall, work: KeyWork, written: Written) -> None:
+    def _on_written(self, ask: WriteRequest, work: PendingKeyOperations, written: Written) -> None:
         before, lease = work.outcome, work.lease
         lease.written = max(lease.written, written.as_of)
         if (written.as_of, written.version) >= (before.as_of, before.version):
-            kept = _made(ask, work, written)
+            kept = _copy_after_write(ask, work, written)
             if written.as_of == before.as_of and not (written.version and before.version):
                 kept = None  # one of the two writes is a deletion, and their order is unknown
             work.outcome = WriteOutcome(written.as_of, written.version, ask.generation, kept)
-        self._over(ask.table, work)
+        self._finish_write(ask.table, work)
         ask.resolve(written)
 
-    def _refused(self, ask: WriteCall, work: KeyWork, error: RaftMQError) -> None:
-        self._over(ask.table, work)
+    def _on_rejected(
+        self, ask: WriteRequest, work: PendingKeyOperations, error: RaftMQError
+    ) -> None:
+        self._finish_write(ask.table, work)
         ask.fail(error)
 
-    def _over(self, table: CopyTable, work: KeyWork) -> None:
+    def _finish_write(self, table: CopyTable, work: PendingKeyOperations) -> None:
         """Finish a write. If it was the last one pending, cache its value if still valid."""
         work.writes -= 1
         if work.writes:
@@ -265,7 +271,9 @@ class CacheWrites:
         table.settle(work)
 
 
-def _made(ask: WriteCall, work: KeyWork, written: Written) -> LocalCopy | None:
+def _copy_after_write(
+    ask: WriteRequest, work: PendingKeyOperations, written: Written
+) -> LocalCopy | None:
     """Return the copy produced by a write, or None if the response does not determine it."""
     operation = ask.operation
     if not written.done or written.crowded:

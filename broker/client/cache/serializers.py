@@ -42,7 +42,7 @@ def _checked_bytes(value: object) -> bytes:
     return value
 
 
-def _same(value: bytes) -> bytes:
+def _identity(value: bytes) -> bytes:
     return value
 
 
@@ -78,7 +78,7 @@ SERIALIZERS: Final = {
     "msgpack": Serializer(_MSGPACK.encode, msgspec.msgpack.Decoder().decode),
     "json": Serializer(_as_json, msgspec.json.Decoder().decode),
     "pickle": Serializer(_pickled, pickle.loads),
-    "bytes": Serializer(_checked_bytes, _same),
+    "bytes": Serializer(_checked_bytes, _identity),
 }
 
 
@@ -91,10 +91,10 @@ def serializer_of(name: str) -> Serializer:
         raise ConfigError(f"serializer is {name!r}; it must be one of {known}") from None
 
 
-def encoded(serializer: Serializer, value: Any) -> bytes | int:
+def serialize(serializer: Serializer, value: Any) -> bytes | int:
     """Serialize a value for storage. Raise `InvalidArgument` if it is not serializable."""
     is_number = type(value) is int and -NUMBER_MAX <= value <= NUMBER_MAX
-    if is_number and serializer.decode is not _same:
+    if is_number and serializer.decode is not _identity:
         return value  # type: ignore[no-any-return]
     try:
         return serializer.encode(value)
@@ -102,6 +102,6 @@ def encoded(serializer: Serializer, value: Any) -> bytes | int:
         raise InvalidArgument(f"value cannot be stored: {error}") from error
 
 
-def decoded(serializer: Serializer, data: bytes | int) -> Any:
+def deserialize(serializer: Serializer, data: bytes | int) -> Any:
     """Deserialize a stored value. Integers are returned unchanged by every serializer."""
     return data if type(data) is int else serializer.decode(data)  # type: ignore[arg-type]

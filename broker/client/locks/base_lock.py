@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias, TypeVar
 
-from broker.client.locks.acquires import Acquires, RequestGuard
+from broker.client.locks.acquisitions import Acquisitions, RequestGuard
 from broker.client.locks.admin import Locks
 from broker.client.locks.calls import (
     Acquire,
@@ -28,10 +28,10 @@ from broker.client.locks.calls import (
     OnLoss,
     Release,
 )
-from broker.client.locks.errors import lost, not_holder, who_holds
+from broker.client.locks.deadline import LockDeadline
+from broker.client.locks.errors import lost, not_holder_error, with_holders
 from broker.client.locks.owners import current_agent
 from broker.client.locks.requests import LockRequests
-from broker.client.locks.time_left import TimeLeft
 from broker.client.session.awaiting import WaitStrategy
 from broker.client.session.checks import check_text, checked_wait
 from broker.client.session.io_thread import IoThread
@@ -43,7 +43,7 @@ from broker.wire.locks import Mode
 Seconds: TypeAlias = float | None
 SomeBaseLock = TypeVar("SomeBaseLock", bound="BaseLock")
 
-LOOK_S = 1.0
+HOLDER_LOOKUP_TIMEOUT_S = 1.0
 """Timeout, in seconds, for looking up a lock's holders to include in an error message."""
 
 
@@ -81,8 +81,8 @@ class BaseLock:
         self._owner = owner
         self._on_lost = on_lost
         self._confirm = confirm
-        self._mine = Acquires()
-        self._only: Hold | None = None  #: if set, this object is bound to that one grant
+        self._acquisitions = Acquisitions()
+        self._bound_hold: Hold | None = None  #: if set, this object is bound to that one grant
 
     # --- non-blocking methods -------------------------------------------------------------
 
@@ -136,13 +136,13 @@ class BaseLock:
         """
         hold = self._current_hold()
         if hold is None:
-            raise self._nothing(self._agent())
-        return token_of(hold)
+            raise self._not_held_error(self._agent())
+        return checked_token(hold)
 
     def abandon(self) -> None:
         """Release all of this owner's acquisitions through this object, without blocking."""
-        for acquire in self._mine.of(self._agent(), self._only):
-            self._mine.forget(acquire)
+        for acquire in self._acquisitions.for_owner(self._agent(), self._bound_hold):
+            self._acquisitions.forget(acquire)
 
     def latest(self: SomeBaseLock) -> SomeBaseLock | None:
         """Return a lock object bound to this owner's latest grant, or None if there is none.
@@ -150,28 +150,30 @@ class BaseLock:
         The grant may have been lost. The returned object ignores later grants.
         """
         hold = self._hold(self._agent())
-        return None if hold is None else self._of(hold)
+        return None if hold is None else self._bound_to(hold)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} {self.mode} {self.state.value}>"
 
     # --- helpers for blocking methods -----------------------------------------------------
 
-    def _seen(self, error: NotHolder) -> NotHolder:
-        """Add the lock's current holders to the error, if the cluster responds within `LOOK_S`."""
+    def _add_holders_to_error(self, error: NotHolder) -> NotHolder:
+        """Add the lock's current holders to the error, if the cluster responds within `HOLDER_LOOKUP_TIMEOUT_S`."""
         if not self._session.is_open:
             return error
         try:
-            view = Locks(self._session.call).show(self.name, self.domain, timeout=LOOK_S)
+            view = Locks(self._session.call).show(
+                self.name, self.domain, timeout=HOLDER_LOOKUP_TIMEOUT_S
+            )
         except RaftMQError:
             return error
-        return who_holds(error, view)
+        return with_holders(error, view)
 
     def _agent(self) -> int:
         return current_agent() if self._owner is None else self._owner
 
     def _hold(self, agent: int) -> Hold | None:
-        acquire = self._mine.last(agent, self._only)
+        acquire = self._acquisitions.last(agent, self._bound_hold)
         return None if acquire is None else acquire.hold
 
     def _current_hold(self) -> Hold | None:
@@ -180,54 +182,54 @@ class BaseLock:
         An object bound to a lost hold keeps reporting it, even after another thread releases it.
         """
         hold = self._hold(self._agent())
-        if hold is None and self._only is not None and self._only.lost:
-            return self._only
+        if hold is None and self._bound_hold is not None and self._bound_hold.lost:
+            return self._bound_hold
         return hold
 
-    def _nothing(self, agent: int) -> LockError:
+    def _not_held_error(self, agent: int) -> LockError:
         """Return the error for an owner that has no acquisition through this object."""
-        if self._only is not None and self._only.lost:
-            return lost(self._only)
-        return not_holder((self._spec.domain, self._spec.name, agent))
+        if self._bound_hold is not None and self._bound_hold.lost:
+            return lost(self._bound_hold)
+        return not_holder_error((self._spec.domain, self._spec.name, agent))
 
-    def _span(self, wait: Wait) -> TimeLeft:
+    def _deadline_for(self, wait: Wait) -> LockDeadline:
         seconds = self._wait_s if isinstance(wait, type) else checked_wait(wait)
-        return TimeLeft(seconds, self._session.timeout)
+        return LockDeadline(seconds, self._session.timeout)
 
-    def _convert(self, agent: int, mode: Mode, span: TimeLeft) -> Convert:
+    def _convert(self, agent: int, mode: Mode, span: LockDeadline) -> Convert:
         """Build the request that changes the owner's hold to `mode`."""
-        acquire = self._mine.last(agent, self._only)
+        acquire = self._acquisitions.last(agent, self._bound_hold)
         if acquire is None or acquire.hold is None:
-            raise self._nothing(agent)
+            raise self._not_held_error(agent)
         if acquire.hold.lost:
             raise lost(acquire.hold)
-        convert = Convert(acquire.hold, mode, span.ends_ms, tries=span.tries)
+        convert = Convert(acquire.hold, mode, span.ends_ms, tries=span.non_blocking)
         convert.io = acquire.io
         return convert
 
-    def _of(self: SomeBaseLock, hold: Hold) -> SomeBaseLock:
+    def _bound_to(self: SomeBaseLock, hold: Hold) -> SomeBaseLock:
         """Return a copy of this lock object that is bound to one hold and its owner."""
         one = copy.copy(self)
-        one._owner, one._only = hold.key[2], hold
+        one._owner, one._bound_hold = hold.key[2], hold
         return one
 
-    def _without_owner(self: SomeBaseLock) -> Callable[[Hold], SomeBaseLock]:
+    def _lost_lock_factory(self: SomeBaseLock) -> Callable[[Hold], SomeBaseLock]:
         """Return a factory for the lock object that is passed to `on_lost`.
 
         The factory has no strong reference to this object or its acquisitions, because garbage
         collection must still be able to release those made by `with` blocks.
         """
-        bare, mine = copy.copy(self), weakref.ref(self._mine)
-        bare._mine = Acquires()
+        bare, mine = copy.copy(self), weakref.ref(self._acquisitions)
+        bare._acquisitions = Acquisitions()
 
         def of(hold: Hold) -> SomeBaseLock:
-            one = bare._of(hold)
-            one._mine = mine() or one._mine
+            one = bare._bound_to(hold)
+            one._acquisitions = mine() or one._acquisitions
             return one
 
         return of
 
-    def _release(self, agent: int) -> tuple[Release, bool]:
+    def _send_release(self, agent: int) -> tuple[Release, bool]:
         """Send the release of the owner's latest acquisition, unless the lock was lost.
 
         Return the release, and whether the lock was guaranteed to be held until then.
@@ -235,7 +237,7 @@ class BaseLock:
         Releases are idempotent per acquisition, so an interrupted release can be resent. If two
         threads of one owner release the same acquisition, the second moves on to the next one.
         """
-        while (acquire := self._mine.last(agent, self._only)) is not None:
+        while (acquire := self._acquisitions.last(agent, self._bound_hold)) is not None:
             io, hold = acquire.io, acquire.hold
             assert io is not None and hold is not None
             try:
@@ -243,12 +245,12 @@ class BaseLock:
                 release = Release(acquire, hold)
                 if not hold.lost:
                     self._submit(io, release)
-                if self._mine.remove(acquire):
+                if self._acquisitions.remove(acquire):
                     return release, was_held
             except BaseException:
-                self._mine.forget(acquire)
+                self._acquisitions.forget(acquire)
                 raise
-        raise self._nothing(agent)
+        raise self._not_held_error(agent)
 
     # --- coroutines shared by threads and asyncio -----------------------------------------
 
@@ -256,37 +258,41 @@ class BaseLock:
         self, agent: int, wait: Wait, *, for_block: bool = False
     ) -> RequestGuard:
         """Acquire the lock and return a guard that releases it unless the caller sets `kept`."""
-        span, on_lost = self._span(wait), self._on_lost
+        span, on_lost = self._deadline_for(wait), self._on_lost
         while True:
             io = await self._waits.io_thread(self._session, span.left())
             listener = None if on_lost is None else self._listener(io, on_lost)
-            request = Acquire(self._spec, agent, span.ends_ms, tries=span.tries, listener=listener)
+            request = Acquire(
+                self._spec, agent, span.ends_ms, tries=span.non_blocking, listener=listener
+            )
             request.for_block = for_block
-            guard = RequestGuard(self._mine, request)
+            guard = RequestGuard(self._acquisitions, request)
             try:
                 self._submit(io, request)
-                await self._granted(io, request, span)
+                await self._wait_for_grant(io, request, span)
                 if guard.hold.state(lease_clock()) is LockState.VALID:
-                    self._mine.add(request)
-                    if self._only is not None:
-                        self._only = guard.hold
+                    self._acquisitions.add(request)
+                    if self._bound_hold is not None:
+                        self._bound_hold = guard.hold
                     return guard
             except BaseException:
                 guard.undo()
                 raise
             guard.undo()  # the lease expired after the grant, so try again
 
-    async def _acquires(self, agent: int, wait: Wait) -> int:
+    async def _acquire_token(self, agent: int, wait: Wait) -> int:
         guard = await self._guarded_acquire(agent, wait)
         token = guard.hold.token
         guard.kept = True
         return token
 
-    async def _releases(self, agent: int) -> None:
+    async def _release_and_wait(self, agent: int) -> None:
         try:
-            release, was_held = self._release(agent)
+            release, was_held = self._send_release(agent)
         except NotHolder as error:
-            raise await self._waits.run_blocking(partial(self._seen, error)) from None
+            raise await self._waits.run_blocking(
+                partial(self._add_holders_to_error, error)
+            ) from None
         io, hold = release.io, release.hold
         if io is None:
             raise lost(hold)
@@ -301,31 +307,33 @@ class BaseLock:
 
     async def _change_mode(self, agent: int, mode: Mode, wait: Wait) -> int:
         """Upgrade or downgrade the lock to `mode`, and return the fencing token."""
-        span = self._span(wait)
+        span = self._deadline_for(wait)
         try:
             request = self._convert(agent, mode, span)
         except NotHolder as error:
-            raise await self._waits.run_blocking(partial(self._seen, error)) from None
+            raise await self._waits.run_blocking(
+                partial(self._add_holders_to_error, error)
+            ) from None
         hold = request.hold
         if hold.mode is mode and not hold.is_changing:
-            return token_of(hold)
-        io, guard = request.io, RequestGuard(self._mine, request)
+            return checked_token(hold)
+        io, guard = request.io, RequestGuard(self._acquisitions, request)
         assert io is not None
         hold.is_changing = True
         try:
             self._submit(io, request)
-            await self._granted(io, request, span)
+            await self._wait_for_grant(io, request, span)
         except BaseException:
             guard.undo()
             raise
         guard.kept = True
         hold.is_changing = False
-        return token_of(hold)
+        return checked_token(hold)
 
-    async def _ends_block(self, error: BaseException | None) -> None:
+    async def _exit_block(self, error: BaseException | None) -> None:
         """Release the lock when a `with` block exits. `error` is the block's exception, if any."""
         try:
-            await self._releases(self._agent())
+            await self._release_and_wait(self._agent())
         except DeadlineExceeded:
             pass  # held throughout the block; it is released later or its lease expires
         except RaftMQError as failure:
@@ -334,21 +342,21 @@ class BaseLock:
             if not isinstance(error, LockLost) and hasattr(error, "add_note"):
                 error.add_note(f"and {failure}")
 
-    async def _releases_all(self) -> None:
+    async def _release_all(self) -> None:
         """Release all of this owner's acquisitions, ignoring any that were lost."""
         while self.latest() is not None:
             try:
-                await self._releases(self._agent())
+                await self._release_and_wait(self._agent())
             except NotHolder:
                 return  # another thread or task is releasing the rest
             except LockError:
                 pass  # this acquisition was already lost
 
-    async def _granted(self, io: IoThread, request: LockCall, span: TimeLeft) -> None:
+    async def _wait_for_grant(self, io: IoThread, request: LockCall, span: LockDeadline) -> None:
         try:
             await self._waits.answer(io, request, span.left())
         except DeadlineExceeded:
-            raise span.timed_out(request) from None
+            raise span.timeout_error(request) from None
 
     def _listener(self, io: IoThread, on_lost: Callable[..., object]) -> OnLoss:
         """Return a callback that runs `on_lost` outside the I/O thread."""
@@ -360,7 +368,7 @@ class BaseLock:
         io.submit(io.part(LockRequests).add, request)
 
 
-def token_of(hold: Hold) -> int:
+def checked_token(hold: Hold) -> int:
     """Return a hold's fencing token. Raise `LockLost` unless the hold is guaranteed valid."""
     if not hold.lost and hold.lease.is_live(lease_clock()):
         return hold.token

@@ -78,7 +78,7 @@ class Lease:
     requests: dict[Acquire, None] = field(default_factory=dict)
 
     @property
-    def needed(self) -> bool:
+    def in_use(self) -> bool:
         """Whether any hold or request depends on this lease."""
         return bool(self.holds or self.requests)
 
@@ -86,14 +86,14 @@ class Lease:
         """Return whether the lease is guaranteed to exist at `now_ms`."""
         return not self.gone and now_ms < self.deadline_ms
 
-    def lasts_ms(self, sent_ms: int) -> int:
+    def deadline_after(self, sent_ms: int) -> int:
         """Return the deadline guaranteed by a successful renewal that was sent at `sent_ms`."""
         return sent_ms + self.ttl_ms * 99 // 100 - MARGIN_MS
 
-    def renewed(self, sent_ms: int) -> None:
+    def extend(self, sent_ms: int) -> None:
         """Extend the deadline after a successful renewal that was first sent at `sent_ms`."""
         self.asked_ms = max(self.asked_ms, sent_ms)
-        self.deadline_ms = max(self.deadline_ms, self.lasts_ms(sent_ms))
+        self.deadline_ms = max(self.deadline_ms, self.deadline_after(sent_ms))
 
 
 @dataclass(slots=True, eq=False)
@@ -146,7 +146,17 @@ class Stage(Enum):
 class LockCall(Call):
     """Base class for requests to acquire, convert or release a lock."""
 
-    __slots__ = ("dropped", "ends_ms", "io", "key", "lease", "sent_ms", "seq", "stage", "tries")
+    __slots__ = (
+        "dropped",
+        "ends_ms",
+        "io",
+        "key",
+        "lease",
+        "non_blocking",
+        "sent_ms",
+        "seq",
+        "stage",
+    )
 
     def __init__(self, key: Key, ends_ms: int | None = None, *, tries: bool = False) -> None:
         """Create a request in the `QUEUED` stage.
@@ -159,7 +169,7 @@ class LockCall(Call):
         super().__init__()
         self.key = key
         self.ends_ms = ends_ms
-        self.tries = tries
+        self.non_blocking = tries
         self.stage = Stage.QUEUED
         self.seq = 0  #: seq of the operation, once sent
         self.sent_ms = 0
@@ -178,7 +188,7 @@ class LockCall(Call):
         It exceeds the caller's own timeout, so that only the caller's clock decides when to give
         up.
         """
-        if self.tries:
+        if self.non_blocking:
             return 0
         if self.ends_ms is None:
             return -1

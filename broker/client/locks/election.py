@@ -55,18 +55,18 @@ class BaseLeadership(Generic[SomeLock]):
         """
         return self._lock.check()
 
-    async def _resigns(self) -> None:
+    async def _resign(self) -> None:
         try:
-            await self._lock._releases(self._lock._agent())
+            await self._lock._release_and_wait(self._lock._agent())
         finally:
-            await self._lock._releases_all()
+            await self._lock._release_all()
 
-    async def _ends_block(self, error: BaseException | None) -> None:
+    async def _exit_block(self, error: BaseException | None) -> None:
         if self._lock.state is not LockState.FREE:
             try:
-                await self._lock._ends_block(error)
+                await self._lock._exit_block(error)
             finally:
-                await self._lock._releases_all()
+                await self._lock._release_all()
 
 
 class Leadership(BaseLeadership[Lock]):
@@ -74,7 +74,7 @@ class Leadership(BaseLeadership[Lock]):
 
     def resign(self) -> None:
         """Give up leadership. Raise `LockLost` if it had already been lost."""
-        run(self._resigns())
+        run(self._resign())
 
     def __enter__(self) -> Leadership:
         return self
@@ -84,7 +84,7 @@ class Leadership(BaseLeadership[Lock]):
 
         An exception raised by the block takes precedence.
         """
-        run(self._ends_block(error))
+        run(self._exit_block(error))
 
 
 SomeLeadership = TypeVar("SomeLeadership", bound=BaseLeadership[Any])
@@ -108,10 +108,10 @@ class Candidate(Generic[SomeLock, SomeLeadership]):
         self._session, self._on_lost = client, on_lost
         spec = spec._replace(note=spec.note or f"{socket.gethostname()}:{os.getpid()}")
         # keeps the lock object alive for `on_lost`
-        lost = None if on_lost is None else self._lost
+        lost = None if on_lost is None else self._notify_lost
         self._lock = self._new_lock(client, spec, owner=new_agent(), on_lost=lost, confirm=True)
 
-    def _leads(self) -> SomeLock | None:
+    def _current_lock(self) -> SomeLock | None:
         """Return the lock object for the current term, or None if this is not the leader."""
         while (latest := self._lock.latest()) is not None:
             if latest.held:
@@ -119,11 +119,11 @@ class Candidate(Generic[SomeLock, SomeLeadership]):
             latest.abandon()  # lost, but not yet released by the application
         return None
 
-    def _leader(self) -> str | None:
+    def _leader_note(self) -> str | None:
         view = Locks(self._session.call).show(self.name, self.domain)
         return view.holders[0].note if view is not None and view.holders else None
 
-    def _lost(self, lock: SomeLock, reason: str) -> object:
+    def _notify_lost(self, lock: SomeLock, reason: str) -> object:
         assert self._on_lost is not None
         return self._on_lost(self._new_leadership(lock), reason)
 
@@ -147,12 +147,12 @@ class Election(Candidate[Lock, Leadership]):
         Raises:
             LockTimeout: Another candidate was still the leader after `wait` seconds.
         """
-        return Leadership(self._leads() or self._lock.acquired(wait))
+        return Leadership(self._current_lock() or self._lock.acquired(wait))
 
     def leader(self) -> str | None:
         """Return the current leader's note, or None if there is no leader."""
-        return self._leader()
+        return self._leader_note()
 
     def resign(self) -> None:
         """Give up leadership. Do nothing if this candidate is not the leader."""
-        run(self._lock._releases_all())
+        run(self._lock._release_all())

@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 Participant: TypeAlias = tuple[int, int, str, str, int, int]
 """A member of a deadlock cycle, as (session, agent, domain, name, mode, token). See `Deadlock`."""
 
-CYCLE_SAID_MAX = 12
+CYCLE_SHOWN_MAX = 12
 """Maximum number of cycle members in a message. `Deadlock.cycle` has all that the cluster sent."""
 
-LEASE_RAN_OUT = (
+LEASE_EXPIRED = (
     "its lease expired before a renewal reached the cluster, so another client may now hold it"
 )
 BROKEN = "an operator released it"
@@ -27,25 +27,25 @@ FORGOTTEN = "the cluster no longer has a record of it"
 CLOSED = "the client was closed, which released the lock"
 INHERITED = "it was acquired by the parent process before the fork"
 _LATE = "its lease was not renewed in time, so another client may hold it now or acquire it soon"
-_REASONS = {LockOutcome.LOST: LEASE_RAN_OUT, LockOutcome.BROKEN: BROKEN}
+_REASONS = {LockOutcome.LOST: LEASE_EXPIRED, LockOutcome.BROKEN: BROKEN}
 
 
-def reason_of(outcome: int) -> str:
+def loss_reason(outcome: int) -> str:
     """Return the explanation for a `LockOutcome` that ended a hold involuntarily."""
     return _REASONS.get(LockOutcome(outcome), FORGOTTEN)
 
 
-def session_over(error: RaftMQError) -> str:
+def session_ended_reason(error: RaftMQError) -> str:
     """Return the explanation for locks that were lost because the session ended."""
     return f"the client's session has ended ({error}); create a new client"
 
 
-def lock_of(domain: str, name: str) -> str:
+def describe_lock(domain: str, name: str) -> str:
     """Format a lock's name and domain for an error message."""
     return f"lock {name!r} in domain {domain!r}" if domain else f"lock {name!r}"
 
 
-def late_text(ttl_ms: int) -> str:
+def overdue_reason(ttl_ms: int) -> str:
     """Return the explanation for a hold whose lease renewal is overdue."""
     return f"{_LATE} (ttl {ttl_ms / 1000:g} s)"
 
@@ -55,26 +55,26 @@ def lost(hold: Hold, reason: str | None = None) -> LockError:
     domain, name, _ = hold.key
     if hold.inherited:
         text = (
-            f"{lock_of(domain, name)} is not held by this process: {INHERITED}. Acquire it in "
+            f"{describe_lock(domain, name)} is not held by this process: {INHERITED}. Acquire it in "
             "this process"
         )
         return NotHolder(text, name=name, domain=domain)
     if reason is None:
-        reason = hold.lost or late_text(hold.lease.ttl_ms)
+        reason = hold.lost or overdue_reason(hold.lease.ttl_ms)
     text = (
-        f"{lock_of(domain, name)} with token {hold.token} was lost: {reason}"
+        f"{describe_lock(domain, name)} with token {hold.token} was lost: {reason}"
         if hold.lost
-        else f"{lock_of(domain, name)} with token {hold.token} may be lost: {reason}"
+        else f"{describe_lock(domain, name)} with token {hold.token} may be lost: {reason}"
     )
     text += ". Stop the work it protects. To continue, release the lock and acquire it again"
     return LockLost(text, name=name, domain=domain, token=hold.token)
 
 
-def not_holder(key: Key) -> NotHolder:
+def not_holder_error(key: Key) -> NotHolder:
     """Return the error for a caller that does not hold the lock."""
     domain, name, agent = key
     return NotHolder(
-        f"{lock_of(domain, name)} is not held by this thread or task (owner {agent}) through this "
+        f"{describe_lock(domain, name)} is not held by this thread or task (owner {agent}) through this "
         "object. Release it in the thread or task that acquired it, or pass the same owner= in "
         "all of them",
         name=name,
@@ -82,7 +82,7 @@ def not_holder(key: Key) -> NotHolder:
     )
 
 
-def who_holds(error: NotHolder, view: LockView | None) -> NotHolder:
+def with_holders(error: NotHolder, view: LockView | None) -> NotHolder:
     """Return a copy of `error` that also names the current holders, taken from `view`."""
     return NotHolder(f"{error}. Currently {_holders(view)}", name=error.name, domain=error.domain)
 
@@ -98,17 +98,17 @@ def _holders(view: LockView | None) -> str:
     )
 
 
-def busy(request: LockCall) -> LockTimeout:
+def busy_error(request: LockCall) -> LockTimeout:
     """Return the error for a non-blocking request that found the lock busy."""
     domain, name, _ = request.key
     text = (
-        f"{lock_of(domain, name)} is busy: other clients hold it or are waiting for it. "
-        f"{_left(request)}"
+        f"{describe_lock(domain, name)} is busy: other clients hold it or are waiting for it. "
+        f"{_describe_remaining_hold(request)}"
     )
-    return LockTimeout(f"{text}. {_looking(domain, name)}", name=name, domain=domain)
+    return LockTimeout(f"{text}. {_holders_hint(domain, name)}", name=name, domain=domain)
 
 
-def timed_out(request: LockCall, wait: float | None, *, unanswered: bool) -> LockTimeout:
+def lock_timeout_error(request: LockCall, wait: float | None, *, unanswered: bool) -> LockTimeout:
     """Return the error for a request that was not granted in time.
 
     If the cluster grants it later, the client rolls the grant back.
@@ -122,32 +122,32 @@ def timed_out(request: LockCall, wait: float | None, *, unanswered: bool) -> Loc
     within = "in time" if wait is None else f"within {wait:g} s"
     if unanswered:
         text = (
-            f"the cluster did not confirm {within} whether {lock_of(domain, name)} was "
-            f"{_wanted(request)}. {_left(request)}{_late(request)}. Check with `raftmq status` "
+            f"the cluster did not confirm {within} whether {describe_lock(domain, name)} was "
+            f"{_requested_action(request)}. {_describe_remaining_hold(request)}{_describe_late_grant(request)}. Check with `raftmq status` "
             "that the cluster has a majority, then try again"
         )
     else:
         text = (
-            f"{lock_of(domain, name)} was not {_wanted(request)} {within}: other clients hold it "
-            f"or are waiting for it. {_left(request)}. {_looking(domain, name)}"
+            f"{describe_lock(domain, name)} was not {_requested_action(request)} {within}: other clients hold it "
+            f"or are waiting for it. {_describe_remaining_hold(request)}. {_holders_hint(domain, name)}"
         )
     return LockTimeout(text, name=name, domain=domain)
 
 
-def _wanted(request: LockCall) -> str:
+def _requested_action(request: LockCall) -> str:
     if not isinstance(request, Convert):
         return "granted"
     return "upgraded" if request.mode is Mode.EXCLUSIVE else "downgraded"
 
 
-def _left(request: LockCall) -> str:
+def _describe_remaining_hold(request: LockCall) -> str:
     """Describe what the owner still holds after the request failed."""
     if not isinstance(request, Convert):
         return "The lock is not held"
     return f"The lock is still held in {request.hold.mode.name.lower()} mode"
 
 
-def _late(request: LockCall) -> str:
+def _describe_late_grant(request: LockCall) -> str:
     """Describe what happens if the cluster grants the request after the timeout."""
     if not isinstance(request, Convert):
         return "; if it is granted later, the client releases it immediately"
@@ -156,22 +156,24 @@ def _late(request: LockCall) -> str:
     return ", until the downgrade reaches the cluster"
 
 
-def deadlock(key: Key, cycle: Iterable[Participant] | None, session: int) -> Deadlock:
+def deadlock_error(key: Key, cycle: Iterable[Participant] | None, session: int) -> Deadlock:
     """Return the error for a request that would deadlock. `session` is this client's id."""
     domain, name, _ = key
     around: list[Participant] = list(cycle or ())
     lines = []
-    for at, one in enumerate(around[:CYCLE_SAID_MAX]):
+    for at, one in enumerate(around[:CYCLE_SHOWN_MAX]):
         of = around[(at + 1) % len(around)]
         mode = Mode(one[4]).name.lower()
         by = f"which {_owner(of, session)} " + (
             f"holds with token {of[5]}" if of[5] else "requested earlier"
         )
-        lines.append(f"{_owner(one, session)} waits for {lock_of(one[2], one[3])} ({mode}), {by}")
-    text = f"waiting for {lock_of(domain, name)} would deadlock"
+        lines.append(
+            f"{_owner(one, session)} waits for {describe_lock(one[2], one[3])} ({mode}), {by}"
+        )
+    text = f"waiting for {describe_lock(domain, name)} would deadlock"
     if lines:
         text += ": " + "; ".join(lines)
-    if len(around) > CYCLE_SAID_MAX:
+    if len(around) > CYCLE_SHOWN_MAX:
         text += f"; ... (at least {len(around)} owners in the cycle)"
     text += (
         ". The request was canceled, but this client still holds its other locks. Release "
@@ -188,7 +190,7 @@ def _owner(one: Participant, session: int) -> str:
 _HINT: Final = " To see the holders, call "
 
 
-def _looking(domain: str, name: str) -> str:
+def _holders_hint(domain: str, name: str) -> str:
     where = f", domain={domain!r}" if domain else ""
     return f"{_HINT}client.locks.show({name!r}{where})".lstrip()
 

@@ -21,16 +21,16 @@ from typing import Any, Protocol
 
 from broker import protocol as p
 from broker.client.locks.calls import Lease
-from broker.client.session.checks import parts
+from broker.client.session.checks import chunked
 from broker.client.session.sender import Sender
 from broker.errors import RaftMQError, ResourceExhausted
 from broker.protocol import REQUESTS_MAX
 
-BEATS = 3
+RENEWALS_PER_TTL = 3
 """Number of renewals per TTL."""
 IDLE_MS_MAX = 10_000
 """A lease is closed after being idle for this long or for half its TTL, whichever is shorter."""
-UNSURE_MS = 200
+RETRY_RENEWAL_MS = 200
 """Retry delay after a renewal for which the cluster could not confirm or deny the lease."""
 
 
@@ -47,7 +47,7 @@ class LeaseListener(Protocol):
     def lease_late(self, lease: Lease) -> None:
         """Handle a lease whose deadline passed without a confirmed renewal."""
 
-    def lease_back(self, lease: Lease) -> None:
+    def lease_recovered(self, lease: Lease) -> None:
         """Handle the successful renewal of a lease that was past its deadline."""
 
 
@@ -69,7 +69,7 @@ class Leases:
         self._renewals: dict[str, list[_Renewal]] = {}  #: pending renewals by domain
         self._numbers = 0
         self._closes = 0  #: number of leases closed so far
-        self._due_ms: int | None = None  #: when `beat` must next run, if at all
+        self._due_ms: int | None = None  #: when `run_timers` must next run, if at all
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -79,47 +79,47 @@ class Leases:
     def lease(self, domain: str, ttl_ms: int) -> Lease:
         """Return the lease for this domain and TTL, opening one if necessary."""
         lease = self._leases.get((domain, ttl_ms))
-        if lease is not None and lease.open and not lease.needed:
+        if lease is not None and lease.open and not lease.in_use:
             if self._sender.lease_clock() >= lease.deadline_ms:
                 self._end(lease)  # idle leases are not renewed, so it has expired or soon will
                 lease = None
             else:
-                self._look_at(min(lease.deadline_ms, self._beat_ms(lease)))
-        return lease or self._opened(domain, ttl_ms)
+                self._schedule(min(lease.deadline_ms, self._renewal_due_ms(lease)))
+        return lease or self._create(domain, ttl_ms)
 
     def left(self, lease: Lease) -> None:
         """Start the lease's idle timer if its last hold or request has been removed."""
-        if not lease.needed:
+        if not lease.in_use:
             lease.idle_ms = self._sender.lease_clock()
-            self._look_at(lease.idle_ms + _idle_ms(lease))
+            self._schedule(lease.idle_ms + _idle_ms(lease))
 
-    def missing(self, lease: Lease) -> None:
+    def handle_missing(self, lease: Lease) -> None:
         """Handle a lease that no longer exists in the cluster."""
         if not lease.gone:
             self._end(lease)
             self._listener.lease_gone(lease)
 
-    def await_back(self, lease: Lease) -> None:
+    def await_recovery(self, lease: Lease) -> None:
         """Renew a lease that is past its deadline, and notify the listener on success.
 
         The lease is marked late right away, because an earlier renewal may be confirmed before the
-        next `beat`.
+        next `run_timers`.
         """
-        self._notice(lease, self._sender.lease_clock())
+        self._report_if_overdue(lease, self._sender.lease_clock())
         self.renew_soon(lease)
 
     def renew_soon(self, lease: Lease) -> None:
         """Schedule the lease for renewal in the next loop iteration."""
         now = self._sender.lease_clock()
         lease.asked_ms = now - lease.ttl_ms
-        self._look_at(now)
+        self._schedule(now)
 
     def renew_all_soon(self, shard: int | None = None) -> list[Lease]:
         """Schedule renewal of all leases in use, optionally only on `shard`, and return them."""
         leases = [
             lease
             for lease in self._leases.values()
-            if lease.needed and lease.open and shard in (None, lease.shard)
+            if lease.in_use and lease.open and shard in (None, lease.shard)
         ]
         for lease in leases:
             self.renew_soon(lease)
@@ -136,10 +136,10 @@ class Leases:
     # --- timers ---------------------------------------------------------------------------
 
     def due_ms(self) -> int | None:
-        """Return the time at which `beat` must next run, or None."""
+        """Return the time at which `run_timers` must next run, or None."""
         return self._due_ms
 
-    def beat(self, in_service: bool) -> None:
+    def run_timers(self, in_service: bool) -> None:
         """Renew leases that are in use, close idle ones and report overdue ones."""
         if self._due_ms is None or (now := self._sender.lease_clock()) < self._due_ms:
             return
@@ -147,11 +147,11 @@ class Leases:
         due: dict[str, None] = {}
         along: dict[str, list[Lease]] = {}  # by domain: candidates to batch with a due renewal
         for lease in list(self._leases.values()):
-            if lease.needed:
-                self._notice(lease, now)
-                if lease.open and now >= lease.asked_ms + lease.ttl_ms // BEATS // 2:
+            if lease.in_use:
+                self._report_if_overdue(lease, now)
+                if lease.open and now >= lease.asked_ms + lease.ttl_ms // RENEWALS_PER_TTL // 2:
                     along.setdefault(lease.domain, []).append(lease)
-                    if now >= self._beat_ms(lease):
+                    if now >= self._renewal_due_ms(lease):
                         due[lease.domain] = None
             elif lease.open and in_service and now >= lease.idle_ms + _idle_ms(lease):
                 self._close(lease)
@@ -159,34 +159,34 @@ class Leases:
             for domain in due:
                 self._renew(domain, along[domain], now)
         for lease in self._leases.values():
-            self._look_at(self._next_ms(lease, in_service, now))
+            self._schedule(self._next_ms(lease, in_service, now))
 
     @staticmethod
-    def _beat_ms(lease: Lease) -> int:
-        return lease.asked_ms + lease.ttl_ms // BEATS
+    def _renewal_due_ms(lease: Lease) -> int:
+        return lease.asked_ms + lease.ttl_ms // RENEWALS_PER_TTL
 
     def _next_ms(self, lease: Lease, in_service: bool, now: int) -> int | None:
         if not lease.open:
             return None  # `OpenLease` is still pending
-        if not lease.needed:
+        if not lease.in_use:
             return lease.idle_ms + _idle_ms(lease) if in_service else None
         dues = [] if lease.late else [lease.deadline_ms]
         if in_service:
-            dues.append(self._beat_ms(lease))
+            dues.append(self._renewal_due_ms(lease))
         return min(dues, default=None)
 
-    def _look_at(self, due_ms: int | None) -> None:
+    def _schedule(self, due_ms: int | None) -> None:
         if due_ms is not None and (self._due_ms is None or due_ms < self._due_ms):
             self._due_ms = due_ms
 
-    def _notice(self, lease: Lease, now: int) -> None:
+    def _report_if_overdue(self, lease: Lease, now: int) -> None:
         if lease.open and not lease.late and now >= lease.deadline_ms:
             lease.late = True
             self._listener.lease_late(lease)
 
     # --- operations -----------------------------------------------------------------------
 
-    def _opened(self, domain: str, ttl_ms: int) -> Lease:
+    def _create(self, domain: str, ttl_ms: int) -> Lease:
         self._numbers += 1
         now = self._sender.lease_clock()
         lease = self._leases[domain, ttl_ms] = Lease(domain, self._numbers, ttl_ms, now)
@@ -199,7 +199,7 @@ class Leases:
         def opened(shard: Any) -> None:
             lease.open, lease.shard = True, shard
             if not lease.gone:
-                self._renewed(lease, sent_ms)
+                self._extend(lease, sent_ms)
                 self._listener.lease_opened(lease)
 
         def refused(error: RaftMQError) -> None:
@@ -218,7 +218,7 @@ class Leases:
 
     def _close_idle(self) -> bool:
         """Close all unused leases and return whether there were any."""
-        idle = [lease for lease in self._leases.values() if lease.open and not lease.needed]
+        idle = [lease for lease in self._leases.values() if lease.open and not lease.in_use]
         for lease in idle:
             self._close(lease)
         return bool(idle)
@@ -238,11 +238,12 @@ class Leases:
         under_way = self._renewals.setdefault(domain, [])
         for renewal in list(under_way):
             if all(
-                lease.gone or lease.lasts_ms(renewal.sent_ms) <= now for lease in renewal.leases
+                lease.gone or lease.deadline_after(renewal.sent_ms) <= now
+                for lease in renewal.leases
             ):
                 under_way.remove(renewal)  # too old to extend the deadline
                 self._sender.forget(renewal.seq)
-        for some in parts(leases, REQUESTS_MAX):
+        for some in chunked(leases, REQUESTS_MAX):
             for lease in some:
                 lease.asked_ms = now
             self._send_renewal(_Renewal(some, now), domain)
@@ -252,38 +253,40 @@ class Leases:
         self._renewals[domain].append(renewal)
         renewal.seq = self._sender.send(
             lambda seq: p.RenewLeases(seq, domain, numbers),
-            lambda value: self._answered(domain, renewal, value),
-            lambda _: self._over(domain, renewal),
+            lambda value: self._on_renewal_response(domain, renewal, value),
+            lambda _: self._remove_renewal(domain, renewal),
         )
 
-    def _answered(self, domain: str, renewal: _Renewal, lives: Any) -> None:
-        self._over(domain, renewal)
+    def _on_renewal_response(self, domain: str, renewal: _Renewal, lives: Any) -> None:
+        self._remove_renewal(domain, renewal)
         for lease, is_there in zip(renewal.leases, lives, strict=True):
             if lease.gone:
                 continue
             if is_there:
-                self._renewed(lease, renewal.sent_ms)
+                self._extend(lease, renewal.sent_ms)
             elif is_there is False:
-                self.missing(lease)
+                self.handle_missing(lease)
             else:
                 now = self._sender.lease_clock()
-                lease.asked_ms = min(lease.asked_ms, now + UNSURE_MS - lease.ttl_ms // BEATS)
-                self._look_at(now + UNSURE_MS)
+                lease.asked_ms = min(
+                    lease.asked_ms, now + RETRY_RENEWAL_MS - lease.ttl_ms // RENEWALS_PER_TTL
+                )
+                self._schedule(now + RETRY_RENEWAL_MS)
 
-    def _over(self, domain: str, renewal: _Renewal) -> None:
+    def _remove_renewal(self, domain: str, renewal: _Renewal) -> None:
         under_way = self._renewals.get(domain, [])
         if renewal in under_way:
             under_way.remove(renewal)
         if not under_way:
             self._renewals.pop(domain, None)
 
-    def _renewed(self, lease: Lease, sent_ms: int) -> None:
-        lease.renewed(sent_ms)
+    def _extend(self, lease: Lease, sent_ms: int) -> None:
+        lease.extend(sent_ms)
         if lease.late and self._sender.lease_clock() < lease.deadline_ms:
             lease.late = False
-            self._listener.lease_back(lease)
-        if lease.needed:
-            self._look_at(min(lease.deadline_ms, self._beat_ms(lease)))
+            self._listener.lease_recovered(lease)
+        if lease.in_use:
+            self._schedule(min(lease.deadline_ms, self._renewal_due_ms(lease)))
 
 
 def _idle_ms(lease: Lease) -> int:

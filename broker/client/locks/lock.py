@@ -65,7 +65,7 @@ class Lock(BaseLock):
         statement, which would acquire the lock a second time.
         """
         guard = run(self._guarded_acquire(self._agent(), wait))
-        one = self._of(guard.hold)
+        one = self._bound_to(guard.hold)
         guard.kept = True
         return one
 
@@ -81,7 +81,7 @@ class Lock(BaseLock):
             DeadlineExceeded: The call had to wait and the cluster did not respond within the
                 client's `timeout`. The client releases the lock as soon as it can.
         """
-        run(self._releases(self._agent()))
+        run(self._release_and_wait(self._agent()))
 
     def upgrade(self, wait: Wait = Own) -> int:
         """Upgrade from shared to exclusive mode and return the new fencing token.
@@ -113,10 +113,10 @@ class Lock(BaseLock):
         The error keeps the caller from assuming that the block was protected. If the block itself
         raised an exception, that exception propagates with a note about the failed release.
         """
-        run(self._ends_block(error))
+        run(self._exit_block(error))
 
     def _listener(self, io: IoThread, on_lost: Callable[..., object]) -> OnLoss:
-        call, lock_of = io.platform.caller("raftmq-lock-lost"), self._without_owner()
+        call, lock_of = io.platform.background_runner("raftmq-lock-lost"), self._lost_lock_factory()
 
         def tell(hold: Hold, reason: str) -> None:
             on_lost(lock_of(hold), reason)

@@ -65,7 +65,7 @@ SomeElection = TypeVar("SomeElection", bound=Candidate[Any, Any])
 OnLost = Callable[[SomeLock, str], object]
 
 
-class Locking(Generic[SomeLock, SomeElection]):
+class LockFactory(Generic[SomeLock, SomeElection]):
     """Creates locks, semaphores and elections. Nothing is sent until one is acquired.
 
     The factory methods share these arguments.
@@ -127,7 +127,7 @@ class Locking(Generic[SomeLock, SomeElection]):
     ) -> SomeLock:
         """Create a distributed lock in "exclusive" or "shared" mode.
 
-        See `Locking` for the other arguments.
+        See `LockFactory` for the other arguments.
         """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, checked_mode(mode), 0, ttl, delay, note)
@@ -148,7 +148,7 @@ class Locking(Generic[SomeLock, SomeElection]):
     ) -> RWLock[SomeLock]:
         """Create a reader-writer lock, whose `read` and `write` methods return lock objects.
 
-        See `Locking` for the arguments.
+        See `LockFactory` for the arguments.
         """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, Mode.SHARED, 0, ttl, delay, note)
@@ -174,7 +174,7 @@ class Locking(Generic[SomeLock, SomeElection]):
     ) -> SomeLock:
         """Create a semaphore that up to `limit` owners can hold concurrently.
 
-        All users of the semaphore must pass the same limit. See `Locking` for the other arguments.
+        All users of the semaphore must pass the same limit. See `LockFactory` for the other arguments.
         """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, Mode.PERMIT, checked_limit(limit), ttl, delay, note)
@@ -192,14 +192,14 @@ class Locking(Generic[SomeLock, SomeElection]):
         """Create a candidate in a leader election, in which the holder of lock `name` leads.
 
         `note` identifies this candidate to others, and defaults to its host name and process id.
-        See `Locking` for the other arguments.
+        See `LockFactory` for the other arguments.
         """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, Mode.EXCLUSIVE, 0, ttl, 0.0, note)
         return self._new_election(self._locks_session(), spec, on_lost=on_lost)
 
 
-class BlockingLocks(Locking[Lock, Election], Session):
+class BlockingLocks(LockFactory[Lock, Election], Session):
     """`Client` mixin that creates blocking locks and elections."""
 
     _new_lock, _new_election = Lock, Election

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from broker.client.locks.calls import Acquire, Key, LockRequest, Owner, Release
 
 
-class Releases:
+class PendingReleases:
     """A session's pending lock releases."""
 
     def __init__(self) -> None:
@@ -28,10 +28,10 @@ class Releases:
         if release.acquire.listener in listeners:
             listeners.remove(release.acquire.listener)
 
-    def hold_up(self, request: LockRequest) -> bool:
+    def block_if_needed(self, request: LockRequest) -> bool:
         """Return whether a request must wait for a release. If so, `done` later returns its key."""
         for release in self._by_owner.get(request.owner, ()):
-            if not (isinstance(request, Acquire) and _is_undone_by(release, request)):
+            if not (isinstance(request, Acquire) and _is_reacquire(release, request)):
                 self._held_up.setdefault(request.owner, {})[request.key] = None
                 return True
         return False
@@ -50,7 +50,7 @@ class Releases:
         self._held_up.clear()
 
 
-def _is_undone_by(release: Release, acquire: Acquire) -> bool:
+def _is_reacquire(release: Release, acquire: Acquire) -> bool:
     """Return whether `acquire` reacquires the released lock with the same mode and TTL."""
     spec, hold = acquire.spec, release.hold
     return (

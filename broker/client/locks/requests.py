@@ -12,10 +12,10 @@ The requests of one owner for one lock are processed in sequence:
 A caller may abandon a request at any time without leaking a lock. The client keeps resending it
 until the cluster responds, and then cancels the wait or releases the grant before it sends the
 owner's next request for that lock. A notification about a request may arrive before the response,
-twice, or never; `RequestChecks` polls to cover the last case. Notifications that do not match the
+twice, or never; `RequestPoller` polls to cover the last case. Notifications that do not match the
 request's stage are ignored.
 
-A release never waits for the lock, and its caller need not wait for the response. `Releases`
+A release never waits for the lock, and its caller need not wait for the response. `PendingReleases`
 decides which requests may follow it immediately.
 
 A grant counts only while its lease is guaranteed to exist. All methods run on the I/O thread.
@@ -39,9 +39,9 @@ from broker.client.locks.calls import (
     Stage,
 )
 from broker.client.locks.leases import Leases
-from broker.client.locks.releases import Releases
-from broker.client.locks.request_checks import RequestChecks
-from broker.client.session.core import Part, Takers
+from broker.client.locks.releases import PendingReleases
+from broker.client.locks.request_poller import RequestPoller
+from broker.client.session.core import MessageHandlers, SessionComponent
 from broker.client.session.sender import Sender
 from broker.errors import ClientClosed, NotFound, PreconditionFailed, RaftMQError
 from broker.protocol import CancelLock, LockNews, Welcome
@@ -49,13 +49,13 @@ from broker.wire.locks import LockOutcome, Mode
 
 
 @dataclass(slots=True, eq=False)
-class _Place:
+class _OwnerQueue:
     """The hold and pending requests of one owner for one lock."""
 
     key: Key
     hold: Hold | None = None
     requests: list[LockRequest | Release] = field(default_factory=list)
-    """Pending requests in order. The first is in progress or blocked by `Releases`.
+    """Pending requests in order. The first is in progress or blocked by `PendingReleases`.
 
     A `Release` is removed from the list as soon as it is sent.
     """
@@ -68,7 +68,7 @@ class _Place:
     def next_to_begin(self) -> LockRequest | Release | None:
         """Return the next request to start, or None if there is none or one is in progress.
 
-        Releases go first, because other requests may be blocked on them (see `Releases`), and a
+        Releases go first, because other requests may be blocked on them (see `PendingReleases`), and a
         release queued behind such a request would never be sent.
         """
         if not self.requests or self.requests[0].stage is not Stage.QUEUED:
@@ -79,7 +79,7 @@ class _Place:
         return self.requests[0]
 
 
-class LockRequests(Part):
+class LockRequests(SessionComponent):
     """Session component that acquires, maintains and releases locks."""
 
     def __init__(self, sender: Sender) -> None:
@@ -88,15 +88,15 @@ class LockRequests(Part):
         self.error: RaftMQError | None = None  #: set once the session has ended
         self._sender = sender
         self.leases = Leases(sender, self)
-        self._places: dict[Key, _Place] = {}
+        self._owner_queues: dict[Key, _OwnerQueue] = {}
         #: keyed by operation seq, which is how the cluster identifies requests and holds
         self._by_seq: dict[int, LockRequest | Hold] = {}
-        self._releases = Releases()
-        self._checks = RequestChecks(sender, self._open_requests, self._checked)
+        self._releases = PendingReleases()
+        self._checks = RequestPoller(sender, self._open_requests, self._on_polled_status)
 
     def __len__(self) -> int:
         """Return the number of (owner, lock) pairs being tracked."""
-        return len(self._places)
+        return len(self._owner_queues)
 
     # --- application calls ----------------------------------------------------------------
 
@@ -105,9 +105,9 @@ class LockRequests(Part):
         if self.error is not None:
             request.fail(self.error)
             return
-        place = self._places.get(request.key)
+        place = self._owner_queues.get(request.key)
         if place is None:
-            place = self._places[request.key] = _Place(request.key)
+            place = self._owner_queues[request.key] = _OwnerQueue(request.key)
         if isinstance(request, Release):
             self._releases.add(request)
             place.put_next(request)
@@ -126,16 +126,18 @@ class LockRequests(Part):
             case Stage.WAITING:
                 self._cancel(request)
             case Stage.LATE:
-                self._give_back(request)
+                self._roll_back_grant(request)
                 self._settle(request)
             case Stage.SETTLED:
-                self._give_back(request)
+                self._roll_back_grant(request)
             case Stage.SENT:
                 pass  # the response determines what to roll back
 
     def calls(self) -> list[LockRequest | Release]:
         """Return all pending requests, except releases that have already been sent."""
-        return [each for place in list(self._places.values()) for each in list(place.requests)]
+        return [
+            each for place in list(self._owner_queues.values()) for each in list(place.requests)
+        ]
 
     def close(self) -> None:
         """Release all locks. Releases that were already sent still receive their responses."""
@@ -155,16 +157,16 @@ class LockRequests(Part):
             self.error = error
             if not isinstance(error, ClientClosed):
                 for hold in self._holds():
-                    hold.lost = errors.session_over(error)
+                    hold.lost = errors.session_ended_reason(error)
                     hold.notify(hold.lost)
         self._end(str(error), requests)
 
-    def forked(self, error: RaftMQError) -> None:
+    def after_fork(self, error: RaftMQError) -> None:
         """Mark all locks as belonging to the parent, in a forked child."""
         self.error = error
         for hold in self._holds():
             hold.inherited, hold.lost = True, errors.INHERITED
-        self._places.clear()
+        self._owner_queues.clear()
         self._releases.clear()
 
     def _end(self, reason: str, requests: Iterable[LockRequest | Release]) -> None:
@@ -178,14 +180,14 @@ class LockRequests(Part):
             request.fail(self.error)
 
     def _holds(self) -> list[Hold]:
-        return [place.hold for place in list(self._places.values()) if place.hold is not None]
+        return [place.hold for place in list(self._owner_queues.values()) if place.hold is not None]
 
     # --- session hooks --------------------------------------------------------------------
 
-    def takers(self) -> Takers:
-        return {LockNews: self.news}
+    def message_handlers(self) -> MessageHandlers:
+        return {LockNews: self.on_notification}
 
-    def welcomed(self, welcome: Welcome) -> None:
+    def on_welcome(self, welcome: Welcome) -> None:
         self.session = welcome.session
 
     def due_ms(self, in_service: bool) -> int | None:
@@ -199,34 +201,36 @@ class LockRequests(Part):
     def finish_turn(self, in_service: bool) -> None:
         """Renew leases, report overdue ones and poll the status of requests."""
         if self.error is None:
-            self.leases.beat(in_service)
+            self.leases.run_timers(in_service)
             if in_service:
-                self._checks.beat()
+                self._checks.send_due_polls()
 
     def resumed(self, *, moved: bool = False) -> None:
         """Renew and poll immediately after a reconnect, since notifications may have been lost."""
-        self._ask_anew(None)
+        self._renew_and_poll(None)
 
-    def resynced(self, shard: int, term: int) -> None:
+    def on_resync(self, shard: int, term: int) -> None:
         """Renew and poll a shard's leases after a leader change or possible message loss."""
-        self._ask_anew(shard)
+        self._renew_and_poll(shard)
 
-    def _ask_anew(self, shard: int | None) -> None:
+    def _renew_and_poll(self, shard: int | None) -> None:
         now = self.now_ms()
         for lease in self.leases.renew_all_soon(shard):
-            self._checks.at(lease.domain, now)
+            self._checks.schedule(lease.domain, now)
 
-    def news(self, answer: LockNews) -> None:
+    def on_notification(self, answer: LockNews) -> None:
         """Handle a notification that a request was granted or has ended."""
         entry = self._by_seq.get(answer.request)
         if isinstance(entry, LockRequest) and entry.stage is Stage.SENT:
             self._sender.forget(entry.seq)  # the notification supersedes the response
         self._update(entry, answer.outcome, answer.token, answer.cycle)
 
-    def _checked(self, seq: int, outcome: int, token: int, cycle: Any) -> None:
+    def _on_polled_status(self, seq: int, outcome: int, token: int, cycle: Any) -> None:
         """Handle the polled status of a request or hold."""
         entry = self._by_seq.get(seq)
-        if isinstance(entry, Hold) and (not entry.acquires or self._places[entry.key].requests):
+        if isinstance(entry, Hold) and (
+            not entry.acquires or self._owner_queues[entry.key].requests
+        ):
             return  # the owner is releasing or converting the hold
         self._update(entry, outcome, token, cycle)
 
@@ -235,7 +239,7 @@ class LockRequests(Part):
     ) -> None:
         if isinstance(entry, Hold):
             if outcome not in (LockOutcome.GRANTED, LockOutcome.WAITING):
-                self._lose(entry, errors.reason_of(outcome))
+                self._mark_lost(entry, errors.loss_reason(outcome))
         elif entry is not None:
             self._handle_outcome(entry, outcome, token, cycle)
 
@@ -268,16 +272,16 @@ class LockRequests(Part):
 
     def lease_gone(self, lease: Lease) -> None:
         for hold in list(lease.holds):
-            self._lose(hold, errors.LEASE_RAN_OUT)
+            self._mark_lost(hold, errors.LEASE_EXPIRED)
         for request in list(lease.requests):
             if request.stage in (Stage.WAITING, Stage.LATE):
                 self._lease_ended(request)
 
     def lease_late(self, lease: Lease) -> None:
         for hold in list(lease.holds):
-            hold.notify(errors.late_text(lease.ttl_ms))
+            hold.notify(errors.overdue_reason(lease.ttl_ms))
 
-    def lease_back(self, lease: Lease) -> None:
+    def lease_recovered(self, lease: Lease) -> None:
         for request in self.calls():
             if (
                 not isinstance(request, Release)
@@ -288,27 +292,27 @@ class LockRequests(Part):
 
     # --- sending requests -----------------------------------------------------------------
 
-    def _begin_next(self, place: _Place) -> None:
+    def _begin_next(self, place: _OwnerQueue) -> None:
         """Start an owner's queued requests for a lock, until one has to wait."""
         requests = place.requests
         while (request := place.next_to_begin()) is not None:
             if isinstance(request, Release):
                 requests.remove(request)
                 self._release(request)
-            elif self._releases.hold_up(request):
+            elif self._releases.block_if_needed(request):
                 return
             elif isinstance(request, Acquire):
                 self._start_acquire(place, request)
-            elif (error := _end_of(request.hold)) is None:
+            elif (error := _ended_hold_error(request.hold)) is None:
                 self._send(request)
             else:
                 del requests[0]
                 request.stage = Stage.SETTLED
                 request.fail(error)
         if not requests and place.hold is None:
-            self._places.pop(place.key, None)
+            self._owner_queues.pop(place.key, None)
 
-    def _start_acquire(self, place: _Place, request: Acquire) -> None:
+    def _start_acquire(self, place: _OwnerQueue, request: Acquire) -> None:
         """Assign a lease and send the request once it is open. Reentry reuses the hold's lease."""
         if place.hold is not None:
             lease = place.hold.lease
@@ -324,8 +328,8 @@ class LockRequests(Part):
         request.sent_ms, request.stage = self.now_ms(), Stage.SENT
         request.seq = self._sender.send(
             request.operation,
-            lambda value: self._answered(request, value),
-            lambda error: self._refused(request, error),
+            lambda value: self._on_response(request, value),
+            lambda error: self._on_rejected(request, error),
         )
         self._by_seq[request.seq] = request
 
@@ -334,7 +338,7 @@ class LockRequests(Part):
     def _release(self, release: Release) -> None:
         """Send a release, unless the acquisition is already released or the hold has ended."""
         acquire, hold = release.acquire, release.hold
-        error = _end_of(hold)
+        error = _ended_hold_error(hold)
         if acquire.released:
             release.resolve()
         elif error is not None:
@@ -344,29 +348,29 @@ class LockRequests(Part):
             hold.acquires -= 1
             self._sender.send(
                 release.operation,
-                lambda value: self._released(release, value),
-                lambda refusal: self._not_released(release, refusal),
+                lambda value: self._on_released(release, value),
+                lambda refusal: self._on_release_rejected(release, refusal),
                 call=release,
             )
             return
         self._release_done(release)
 
-    def _released(self, release: Release, value: Any) -> None:
+    def _on_released(self, release: Release, value: Any) -> None:
         left, _ = value
         if not left:
             self._free(release.hold)
         self._release_done(release)
 
-    def _not_released(self, release: Release, error: RaftMQError) -> None:
+    def _on_release_rejected(self, release: Release, error: RaftMQError) -> None:
         if isinstance(error, PreconditionFailed | NotFound):
-            self._lose(release.hold, f"the cluster rejected the release: {error}")
+            self._mark_lost(release.hold, f"the cluster rejected the release: {error}")
             error = errors.lost(release.hold)
         release.fail(error)
         self._release_done(release)
 
     def _release_done(self, release: Release) -> None:
         for key in self._releases.done(release):
-            place = self._places.get(key)
+            place = self._owner_queues.get(key)
             if place is not None:
                 self._begin_next(place)
 
@@ -378,21 +382,21 @@ class LockRequests(Part):
 
     # --- responses and notifications ------------------------------------------------------
 
-    def _answered(self, request: LockRequest, value: Any) -> None:
+    def _on_response(self, request: LockRequest, value: Any) -> None:
         outcome, token, _, cycle = value
         if isinstance(request, Acquire) and request.lease is not None and not request.lease.late:
-            request.lease.renewed(request.sent_ms)
+            request.lease.extend(request.sent_ms)
         self._handle_outcome(request, outcome, token, cycle)
 
-    def _refused(self, request: LockRequest, error: RaftMQError) -> None:
+    def _on_rejected(self, request: LockRequest, error: RaftMQError) -> None:
         if isinstance(request, Acquire) and isinstance(error, NotFound):
             lease = request.lease
             assert lease is not None
-            self.leases.missing(lease)
+            self.leases.handle_missing(lease)
             self._lease_ended(request)
             return
         if isinstance(request, Convert):
-            self._checks.at(request.key[0], self.now_ms())  # the hold may have ended
+            self._checks.schedule(request.key[0], self.now_ms())  # the hold may have ended
         self._settle(request, error)
 
     def _handle_outcome(self, request: LockRequest, outcome: int, token: int, cycle: Any) -> None:
@@ -412,19 +416,19 @@ class LockRequests(Part):
                     if request.dropped:
                         self._cancel(request)
             case LockOutcome.GRANTED:
-                self._granted(request, token)
+                self._on_granted(request, token)
             case LockOutcome.BUSY:
-                self._settle(request, errors.busy(request))
+                self._settle(request, errors.busy_error(request))
             case LockOutcome.TIMEOUT | LockOutcome.CANCELLED:
-                self._settle(request, errors.timed_out(request, None, unanswered=False))
+                self._settle(request, errors.lock_timeout_error(request, None, unanswered=False))
             case LockOutcome.DEADLOCK:
-                self._settle(request, errors.deadlock(request.key, cycle, self.session))
+                self._settle(request, errors.deadlock_error(request.key, cycle, self.session))
             case LockOutcome.UNKNOWN if isinstance(request, Convert):
                 self._retry(request)  # not applied, or the cluster would recognize this request
             case _:
                 self._lease_ended(request)
 
-    def _granted(self, request: LockRequest, token: int) -> None:
+    def _on_granted(self, request: LockRequest, token: int) -> None:
         self._by_seq.pop(request.seq, None)
         if isinstance(request, Convert):
             hold = request.hold
@@ -437,22 +441,22 @@ class LockRequests(Part):
             hold = request.hold = self._hold_for(request, token)
             hold.acquires += 1
         if request.dropped:
-            self._give_back(request)
+            self._roll_back_grant(request)
             self._settle(request)
         elif hold.lease.is_live(self.now_ms()):
             self._settle(request)
         else:
             request.stage = Stage.LATE
-            self.leases.await_back(hold.lease)
+            self.leases.await_recovery(hold.lease)
 
     def _hold_for(self, request: Acquire, token: int) -> Hold:
         """Return the hold for a grant, reusing the owner's existing one if the token matches."""
-        place = self._places[request.key]
+        place = self._owner_queues[request.key]
         hold = place.hold
         if hold is not None and hold.token != token:
             if hold.acquires:
                 # a new token implies that the old hold ended
-                self._lose(hold, errors.LEASE_RAN_OUT)
+                self._mark_lost(hold, errors.LEASE_EXPIRED)
             else:
                 self._free(hold)  # its release was applied, but that response is still to come
             hold = None
@@ -462,7 +466,7 @@ class LockRequests(Part):
             request.lease.holds[hold] = None
             place.hold = hold
             self._by_seq[request.seq] = hold
-            self._checks.holds(request.key[0])
+            self._checks.schedule_for_holder(request.key[0])
         return hold
 
     def _settle(self, request: LockRequest, error: RaftMQError | None = None) -> None:
@@ -473,7 +477,7 @@ class LockRequests(Part):
         request.stage = Stage.SETTLED
         if error is None and request.dropped:
             error = ClientClosed("the caller abandoned the request")
-        place = self._places.get(request.key)
+        place = self._owner_queues.get(request.key)
         if place is not None and request in place.requests:
             place.requests.remove(request)
         if error is not None:
@@ -494,7 +498,7 @@ class LockRequests(Part):
     def _lease_ended(self, request: LockRequest) -> None:
         """Handle a request whose lease ended: retry an acquisition, or fail a conversion."""
         if isinstance(request, Convert):
-            self._lose(request.hold, errors.LEASE_RAN_OUT)
+            self._mark_lost(request.hold, errors.LEASE_EXPIRED)
             if request.stage is not Stage.SETTLED:
                 self._settle(request, errors.lost(request.hold))
         else:
@@ -507,10 +511,10 @@ class LockRequests(Part):
         if request.dropped:
             self._settle(request)
         elif request.ends_ms is not None and self.now_ms() >= request.ends_ms:
-            self._settle(request, errors.timed_out(request, None, unanswered=False))
+            self._settle(request, errors.lock_timeout_error(request, None, unanswered=False))
         else:
             request.stage = Stage.QUEUED
-            self._begin_next(self._places[request.key])
+            self._begin_next(self._owner_queues[request.key])
 
     def _cancel(self, request: LockRequest) -> None:
         sent = request.seq
@@ -528,26 +532,26 @@ class LockRequests(Part):
         domain = request.key[0]
         self._sender.send(lambda seq: CancelLock(seq, domain, sent), ended, lambda _: ended(gone))
 
-    def _give_back(self, request: LockRequest) -> None:
+    def _roll_back_grant(self, request: LockRequest) -> None:
         """Roll back the grant of an abandoned request, ahead of the owner's next request."""
         hold = request.hold
         if isinstance(request, Acquire):
             if hold is not None:
                 self.add(Release(request, hold))
         elif request.mode is Mode.EXCLUSIVE and request.hold.mode is Mode.EXCLUSIVE:
-            place = self._places.get(request.key)
+            place = self._owner_queues.get(request.key)
             if place is not None:
                 place.put_next(Convert(request.hold, Mode.SHARED))
                 self._begin_next(place)
 
-    def _lose(self, hold: Hold, reason: str) -> None:
+    def _mark_lost(self, hold: Hold, reason: str) -> None:
         """Mark a hold as lost, notify its listeners and fail any waiting conversion."""
         if hold.lost or hold.over:
             return
         hold.lost = reason
         self._remove_hold(hold)
         hold.notify(reason)
-        place = self._places.get(hold.key)
+        place = self._owner_queues.get(hold.key)
         if place is not None and place.requests:
             request = place.requests[0]
             if isinstance(request, Convert) and request.stage in (Stage.WAITING, Stage.LATE):
@@ -557,15 +561,15 @@ class LockRequests(Part):
         self._by_seq.pop(hold.seq, None)
         hold.lease.holds.pop(hold, None)
         self.leases.left(hold.lease)
-        place = self._places.get(hold.key)
+        place = self._owner_queues.get(hold.key)
         if place is not None and place.hold is hold:
             place.hold = None
             if not place.requests:
-                del self._places[place.key]
+                del self._owner_queues[place.key]
 
 
-def _end_of(hold: Hold) -> RaftMQError | None:
+def _ended_hold_error(hold: Hold) -> RaftMQError | None:
     """Return the error for using a lost or released hold, or None if it is still active."""
     if hold.lost:
         return errors.lost(hold)
-    return errors.not_holder(hold.key) if hold.over else None
+    return errors.not_holder_error(hold.key) if hold.over else None

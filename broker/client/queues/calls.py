@@ -18,10 +18,10 @@ from broker.client.session.calls import WINDOW, WINDOW_BYTES, Call, PublishGroup
 from broker.client.session.checks import (
     check_message,
     check_name,
-    payload_of,
-    takes,
+    encode_payload,
+    signature_of,
 )
-from broker.client.session.io_thread import IoThread, raise_anew
+from broker.client.session.io_thread import IoThread, raise_copy
 from broker.client.session.session import Session
 from broker.errors import (
     ConfigError,
@@ -96,14 +96,14 @@ class Pipeline:
             self._io = io
             self._group = PublishGroup(self._group.window, self._group.window_bytes)
         if type(payload) is not bytes:
-            payload = payload_of(payload)  # type: ignore[arg-type]
+            payload = encode_payload(payload)  # type: ignore[arg-type]
         check_publish(io, exchange, routing_key, payload)
         check_message(mandatory, priority, options)
         group = self._group
         size = len(payload)
         if (
-            group.under_way + len(io.commands) >= group.window
-            or group.bytes_under_way > group.window_bytes - size
+            group.unconfirmed + len(io.commands) >= group.window
+            or group.unconfirmed_bytes > group.window_bytes - size
         ):
             io.wait_for_space(group, size, session.timeout if timeout is None else timeout)
         pending = Pending(group, io, session.timeout)
@@ -125,7 +125,7 @@ class Pipeline:
         io.wait(call, self._session.timeout if timeout is None else timeout)
         error, group.error = group.error, None
         if error is not None:
-            raise_anew(error)
+            raise_copy(error)
 
     def __enter__(self) -> Pipeline:
         return self
@@ -174,7 +174,7 @@ class Publishing(Session):
         ends = time.monotonic() + (self.timeout if timeout is None else timeout)
         io = self.io_thread(timeout)
         if type(payload) is not bytes:
-            payload = payload_of(payload)  # type: ignore[arg-type]
+            payload = encode_payload(payload)  # type: ignore[arg-type]
         check_publish(io, exchange, routing_key, payload)
         check_message(mandatory, priority, options)
         call = Call()
@@ -183,7 +183,7 @@ class Publishing(Session):
         )
         self.wait(io, call, ends)
 
-    @takes(Pipeline.publish)
+    @signature_of(Pipeline.publish)
     def publish_nowait(self, *args: Any, **options: Any) -> Pending:
         """Publish without waiting for the confirm. `flush` or `Pending.wait` raises any error.
 

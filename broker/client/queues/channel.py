@@ -7,9 +7,9 @@ from itertools import count
 from typing import Any
 
 from broker import protocol as p
-from broker.client.queues.consuming import Consuming
-from broker.client.queues.deliveries import FETCHER, Consumer, Delivery
-from broker.client.queues.keys import hold_ms_of
+from broker.client.queues.consuming import ConsumerManager
+from broker.client.queues.deliveries import FETCH_CONSUMER_ID, Consumer, Delivery
+from broker.client.queues.keys import checked_hold_ms
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
 from broker.client.session.checks import (
@@ -26,7 +26,7 @@ from broker.errors import (
 from broker.wire.commands import Outcome
 from broker.wire.plain_values import plain
 
-_consumer_ids = count(FETCHER + 1)  # unique per process, and therefore per session
+_consumer_ids = count(FETCH_CONSUMER_ID + 1)  # unique per process, and therefore per session
 
 
 class Channel:
@@ -40,7 +40,7 @@ class Channel:
         self.client: Any = client  #: the `Client` that owns this channel
         self.closed = False
         self._io = io
-        self._consuming = io.part(Consuming)
+        self._consuming = io.part(ConsumerManager)
         self._window = ChannelWindow()
         self._fetchers: dict[tuple[str, bool], Consumer] = {}
 
@@ -66,7 +66,7 @@ class Channel:
             raise InvalidArgument(
                 f"prefetch is {count!r}; it must be a number of messages, or 0 for no limit"
             )
-        io = self._live()
+        io = self._checked_io()
         io.submit(self._consuming.set_prefetch, self._window, count, read_ahead)
 
     def consume(
@@ -93,7 +93,7 @@ class Channel:
         """
         check_name("queue", queue)
         check_sendable(p.Consume(0, 0, queue, 1, exclusive, priority, arguments))
-        io = self._live()
+        io = self._checked_io()
         id = next(_consumer_ids)
         consumer = Consumer(
             id=id,
@@ -111,7 +111,7 @@ class Channel:
         call = Call()
         io.submit(self._consuming.consume, call, consumer)
         try:
-            io.wait(call, self._seconds(timeout))
+            io.wait(call, self._timeout_or_default(timeout))
         except BaseException:  # including interrupts: the caller has no consumer to cancel
             if not call.done or call.error is None:
                 consumer.deaf = True
@@ -124,25 +124,25 @@ class Channel:
 
         After `DeadlineExceeded`, the cancellation continues in the background.
         """
-        io = self._live()
+        io = self._checked_io()
         call = Call()
         io.submit(self._consuming.cancel, call, consumer)
-        io.wait(call, self._seconds(timeout))
+        io.wait(call, self._timeout_or_default(timeout))
 
     def get(
         self, queue: str, no_ack: bool = False, timeout: float | None = None
     ) -> Delivery | None:
         """Fetch a single message, or return None if the queue has no ready message."""
         check_name("queue", queue)
-        io = self._live()
+        io = self._checked_io()
         fetcher = self._fetchers.get((queue, no_ack))
         if fetcher is None:
-            fetcher = Consumer(FETCHER, queue, self, "", self._window, no_ack)
+            fetcher = Consumer(FETCH_CONSUMER_ID, queue, self, "", self._window, no_ack)
             self._fetchers[queue, no_ack] = fetcher
         call = Call()
         io.submit(self._consuming.get, call, fetcher)
         try:
-            delivery: Delivery | None = io.wait(call, self._seconds(timeout))
+            delivery: Delivery | None = io.wait(call, self._timeout_or_default(timeout))
         except DeadlineExceeded as error:
             io.submit(self._consuming.abandon, call, error)
             raise
@@ -154,7 +154,7 @@ class Channel:
         This method is thread-safe and does not block. The client resends the settlement until the
         broker confirms it. Deliveries that are already settled are ignored.
         """
-        io, ahead = self._live(), self._window.ahead
+        io, ahead = self._checked_io(), self._window.ahead
         if not ahead.kept or len(self._consuming.events.queue) <= self._window.limit // 2:
             io.submit(self._consuming.settle, tuple(deliveries), int(outcome))
             return
@@ -170,14 +170,14 @@ class Channel:
         called. If the session ends first, the message goes to another consumer with `is_lost` set.
         Call this only if `delivery.message.may_begin` is true. It does not block.
         """
-        self._live().submit(self._consuming.settle, (delivery,), int(Outcome.BEGUN))
+        self._checked_io().submit(self._consuming.settle, (delivery,), int(Outcome.BEGUN))
 
     def end(self, delivery: Delivery, outcome: Outcome = Outcome.ENDED) -> None:
         """Report that work has finished on a message that was passed to `begin`.
 
         The outcomes `REQUEUE`, `DROP` and `RELEASE` have the same effect as in `settle`.
         """
-        self._live().submit(self._consuming.end, delivery, int(outcome))
+        self._checked_io().submit(self._consuming.end, delivery, int(outcome))
 
     def start(self, delivery: Delivery) -> None:
         """Record that work on a message starts now, for its queue's and key's rate limits.
@@ -186,7 +186,7 @@ class Channel:
         one rate window after it is settled. This method does not block.
         """
         if delivery.message.is_counted:
-            self._live().submit(self._consuming.start, delivery)
+            self._checked_io().submit(self._consuming.start, delivery)
 
     def hold(self, delivery: Delivery, seconds: float, *, has_begun: bool = False) -> None:
         """Return a message to its queue position and put its fairness key on hold.
@@ -207,11 +207,13 @@ class Channel:
                 "cannot put the key on hold: the message was fetched with get, or a node runs an "
                 "earlier version of RaftMQ"
             )
-        self._live().submit(self._consuming.hold, delivery, hold_ms_of(seconds), has_begun)
+        self._checked_io().submit(
+            self._consuming.hold, delivery, checked_hold_ms(seconds), has_begun
+        )
 
     def recover(self) -> None:
         """Requeue all of this channel's unacknowledged messages, without blocking."""
-        io = self._live()
+        io = self._checked_io()
         io.submit(self._consuming.recover, self._window)
 
     def close(self, timeout: float | None = None) -> None:
@@ -227,9 +229,9 @@ class Channel:
             return
         call = Call()
         io.submit(self._consuming.close_channel, call, self._window)
-        io.wait(call, self._seconds(timeout))
+        io.wait(call, self._timeout_or_default(timeout))
 
-    def _live(self) -> IoThread:
+    def _checked_io(self) -> IoThread:
         io = self._io
         if io.error is not None:
             io.check()
@@ -237,5 +239,5 @@ class Channel:
             raise ClientClosed("the channel is closed")
         return io
 
-    def _seconds(self, timeout: float | None) -> float:
+    def _timeout_or_default(self, timeout: float | None) -> float:
         return float(self.client.timeout) if timeout is None else timeout

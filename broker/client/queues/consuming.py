@@ -30,11 +30,11 @@ from typing import Any
 
 from broker import protocol as p
 from broker.client.queues.deliveries import (
+    ACK_DELAY_MS,
     AHEAD_BYTES_MAX,
-    ENDED_MS,
-    FETCHER,
+    COMPLETION_DELAY_MS,
+    FETCH_CONSUMER_ID,
     NO_ACK_WINDOW,
-    SETTLED_MS,
     Consumer,
     ConsumerCancelled,
     Delivery,
@@ -46,7 +46,7 @@ from broker.client.queues.events import Events
 from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
 from broker.client.queues.read_ahead import ReadAhead
 from broker.client.session.calls import Barrier, Call
-from broker.client.session.core import Part, Takers
+from broker.client.session.core import MessageHandlers, SessionComponent
 from broker.client.session.sender import Sender
 from broker.errors import RaftMQError
 from broker.protocol import MEMORY_SHARD
@@ -61,7 +61,7 @@ _ACK, _REQUEUE, _RELEASE = int(Outcome.ACK), int(Outcome.REQUEUE), int(Outcome.R
 _BEGUN, _ENDED = int(Outcome.BEGUN), int(Outcome.ENDED)
 
 
-class Consuming(Part):
+class ConsumerManager(SessionComponent):
     """Session component that tracks consumers and their in-flight messages."""
 
     def __init__(self, sender: Sender) -> None:
@@ -81,7 +81,7 @@ class Consuming(Part):
     def consume(self, call: Call, consumer: Consumer) -> None:
         """Start a consumer. `call` resolves once the queue has registered it."""
         self._flush_settlements()
-        self._stop_ahead(consumer.window.ahead)
+        self._stop_read_ahead(consumer.window.ahead)
         assert consumer.id not in self.consumers
         self.consumers[consumer.id] = consumer
         if not consumer.no_ack:
@@ -95,7 +95,7 @@ class Consuming(Part):
         if consumer.id not in self.consumers:
             call.resolve()
             return
-        self._leave(consumer)
+        self._leave_window(consumer)
         if consumer.cancel is not None:
             Barrier(call, [consumer.cancel])
             return
@@ -109,7 +109,7 @@ class Consuming(Part):
 
         def fetched(answer: p.Fetched | None) -> None:
             if answer is not None:
-                self._fetched(call, fetcher, answer)
+                self._on_fetched(call, fetcher, answer)
 
         self._sender.send(lambda seq: p.FetchMessage(seq, fetcher.queue), fetched, call=call)
 
@@ -123,7 +123,7 @@ class Consuming(Part):
         """Set a channel's prefetch limit (0 for none) and update its running consumers."""
         window.ahead.allowed = reads_ahead
         if not reads_ahead:
-            self._stop_ahead(window.ahead)
+            self._stop_read_ahead(window.ahead)
         self._send_windows(window.resize(count))
 
     def settle(self, deliveries: Iterable[Delivery], outcome: int) -> None:
@@ -165,7 +165,7 @@ class Consuming(Part):
     def start(self, delivery: Delivery) -> None:
         """Report that work on a message has started, for rate limiting."""
         if not delivery.checkouts.lost:
-            self._sender.send(lambda seq: p.StartMessage(seq, *_named(delivery)))
+            self._sender.send(lambda seq: p.StartMessage(seq, *_delivery_identity(delivery)))
 
     def hold(self, delivery: Delivery, hold_ms: int, has_begun: bool) -> None:
         """Release a message and put its fairness key on hold, in a single operation."""
@@ -176,14 +176,16 @@ class Consuming(Part):
             self._release(delivery.checkouts, delivery.message)
         if self._settling:
             (consumer, checkouts, _), ids = self._settling.popitem()
-            answered = self._when_settled(consumer, checkouts, _RELEASE, tuple(ids))
+            answered = self._settlement_callback(consumer, checkouts, _RELEASE, tuple(ids))
             self._sender.send(
-                lambda seq: p.HoldMessage(seq, *_named(delivery), hold_ms), answered, answered
+                lambda seq: p.HoldMessage(seq, *_delivery_identity(delivery), hold_ms),
+                answered,
+                answered,
             )
 
     def recover(self, window: ChannelWindow) -> None:
         """Requeue all of a channel's unacknowledged messages."""
-        self._stop_ahead(window.ahead)
+        self._stop_read_ahead(window.ahead)
         held = [
             delivery
             for view in self._shards.values()
@@ -207,11 +209,11 @@ class Consuming(Part):
 
     # --- session hooks --------------------------------------------------------------------
 
-    def takers(self) -> Takers:
+    def message_handlers(self) -> MessageHandlers:
         return {
-            p.MessageDelivery: self._delivered,
-            p.Fetched: lambda answer: self._sender.answered(answer.seq, answer),
-            p.Cancelled: self._cancelled,
+            p.MessageDelivery: self._on_delivery,
+            p.Fetched: lambda answer: self._sender.resolve(answer.seq, answer),
+            p.Cancelled: self._on_cancelled,
         }
 
     def is_bound(self) -> bool:
@@ -225,42 +227,42 @@ class Consuming(Part):
 
     def finish_turn(self, in_service: bool) -> None:
         if self.events.taken:
-            self.settle(self.events.settled(), _ACK)
+            self.settle(self.events.drain_taken(), _ACK)
         for window in [each for each in self._windows if each.dirty or each.ahead.kept]:
             if window.ahead.allowed:
-                self._hand_on(window, in_service)
-            self._send_windows(window.steer())
+                self._deliver_buffered(window, in_service)
+            self._send_windows(window.rebalance())
             if not window.credits:
                 del self._windows[window]
-        if self._settling and not self._may_wait():
+        if self._settling and not self._can_delay_settlements():
             self._flush_settlements()
         if self._resync:
             self._flush_settlements()
             shards, self._resync = self._resync, {}
             for shard in shards:
-                self._send_held(shard)
+                self._send_attach(shard)
 
     def due_ms(self, in_service: bool) -> int | None:
         keeps = in_service and any(window.ahead.kept for window in self._windows)
-        return self._sender.lease_clock() + SETTLED_MS if keeps else self._ends_due_ms
+        return self._sender.lease_clock() + ACK_DELAY_MS if keeps else self._ends_due_ms
 
     def announce(self) -> None:
-        if self.events.news:
+        if self.events.has_new_events:
             self.events.announce()
 
     def resumed(self, *, moved: bool) -> None:
         self._flush_settlements()
         for consumer in self.consumers.values():
             if consumer.checkouts is not None:
-                self._miss(self._shards[consumer.checkouts.shard])
+                self._open_gap(self._shards[consumer.checkouts.shard])
         for view in self._shards.values():
             if view.held_seq:
-                self._miss(view)  # the deliveries triggered by `AttachSession` may be lost
+                self._open_gap(view)  # the deliveries triggered by `AttachSession` may be lost
         if moved:
             self._resync.pop(MEMORY_SHARD, None)
-            self._lose_memory_queues()
+            self._reset_memory_queues()
 
-    def resynced(self, shard: int, term: int) -> None:
+    def on_resync(self, shard: int, term: int) -> None:
         view = self._shards[shard]
         if term < view.term:
             return
@@ -269,7 +271,7 @@ class Consuming(Part):
             consumer.checkouts is not None and consumer.checkouts.shard == shard
             for consumer in self.consumers.values()
         ):
-            self._miss(view)
+            self._open_gap(view)
 
     def fail(self, error: RaftMQError) -> None:
         for consumer in self.consumers.values():
@@ -279,54 +281,54 @@ class Consuming(Part):
     def ended(self) -> None:
         self.events.announce()
 
-    def forked(self, error: RaftMQError) -> None:
-        self.events.forked()
+    def after_fork(self, error: RaftMQError) -> None:
+        self.events.after_fork()
 
     # --- deliveries -----------------------------------------------------------------------
 
-    def _delivered(self, message: p.MessageDelivery) -> None:
+    def _on_delivery(self, message: p.MessageDelivery) -> None:
         view = self._shards[message.shard]
         if message.term < view.term:
             return
         if message.term > view.term:
             if view.term:
-                self._miss(view)  # the new leader's `Resync` was lost or delayed
+                self._open_gap(view)  # the new leader's `Resync` was lost or delayed
             view.term = message.term
         checkouts = view.queues[message.queue]
         id = message.id
         if id in checkouts.held or (
-            id in checkouts.settling and not self._is_ours_again(view, checkouts, message)
+            id in checkouts.settling and not self._is_redelivery(view, checkouts, message)
         ):
             return
         consumer = self.consumers.get(message.consumer)
         if consumer is None or consumer.deaf:
-            if message.consumer != FETCHER:
+            if message.consumer != FETCH_CONSUMER_ID:
                 self._release(checkouts, message)
             return
         credit, window = consumer.credit, consumer.window
         if credit is not None:
             ahead = window.ahead
             if ahead.allowed and (message.priority or len(message.payload) > AHEAD_BYTES_MAX):
-                self._stop_ahead(ahead)
-                ahead.put_off(window.settled + window.unsettled)
+                self._stop_read_ahead(ahead)
+                ahead.restart_measurement(window.settled + window.unsettled)
             if ahead.kept or ahead.ending or (ahead.consumer and (window.is_full or view.gap)):
-                self._keep(view, Delivery(consumer, checkouts, message), message)
+                self._buffer_delivery(view, Delivery(consumer, checkouts, message), message)
                 return
             if ahead.allowed and not window.unsettled:
                 ahead.begin(self._sender.lease_clock())
-            if not window.arrive(credit):
+            if not window.admit_delivery(credit):
                 self._release(checkouts, message)
                 return
         delivery = Delivery(consumer, checkouts, message)
         checkouts.held[id] = delivery
         if consumer.checkouts is None and not view.gap:
-            self._miss(view)  # the reply to `Consume` was lost, so deliveries may be too
+            self._open_gap(view)  # the reply to `Consume` was lost, so deliveries may be too
         if view.gap:
             view.behind[message.queue, id] = message
             return
         self.events.add(delivery)
 
-    def _fetched(self, call: Call, fetcher: Consumer, message: p.Fetched) -> None:
+    def _on_fetched(self, call: Call, fetcher: Consumer, message: p.Fetched) -> None:
         checkouts = self._shards[message.shard].queues[message.queue]
         delivery = Delivery(fetcher, checkouts, message)
         checkouts.held[message.id] = delivery
@@ -337,7 +339,7 @@ class Consuming(Part):
             if fetcher.no_ack:
                 self.settle((delivery,), _ACK)
 
-    def _is_ours_again(
+    def _is_redelivery(
         self, view: ShardView, checkouts: QueueCheckouts, message: p.MessageDelivery
     ) -> bool:
         outcome, count = checkouts.settling[message.id]
@@ -354,12 +356,12 @@ class Consuming(Part):
 
     # --- gaps -----------------------------------------------------------------------------
 
-    def _miss(self, view: ShardView) -> None:
+    def _open_gap(self, view: ShardView) -> None:
         """Open a gap and schedule an `AttachSession`, because deliveries may have been lost."""
         view.gap = True
         self._resync[view.number] = None
 
-    def _send_held(self, shard: int) -> None:
+    def _send_attach(self, shard: int) -> None:
         """Send `AttachSession` with the messages and consumers that the session has on a shard.
 
         The shard resends all other messages that are in flight to the session, and reports the
@@ -395,7 +397,7 @@ class Consuming(Part):
         """Close a gap and pass on the held-back deliveries in the order they were sent."""
         view.gap = False
         if view.behind:
-            for delivery in view.kept_back():
+            for delivery in view.held_back_deliveries():
                 ahead = delivery.consumer.window.ahead
                 if ahead.consumer is delivery.consumer:
                     ahead.kept.append(delivery)
@@ -403,7 +405,7 @@ class Consuming(Part):
                     self.events.add(delivery)
             view.behind.clear()
 
-    def _lose_memory_queues(self) -> None:
+    def _reset_memory_queues(self) -> None:
         """Reset the in-memory queues and resubscribe their consumers after a node change.
 
         These queues existed only on the previous node, so their messages are lost.
@@ -418,7 +420,7 @@ class Consuming(Part):
             if not isinstance(op, p.SettleMessages | p.CreditConsumer | p.AttachSession | p.Cancel):
                 continue
             if op.shard == MEMORY_SHARD:
-                self._sender.answered(op.seq)  # the old node will never respond
+                self._sender.resolve(op.seq)  # the old node will never respond
         for consumer in self.consumers.values():
             if consumer.checkouts is not None and consumer.checkouts.lost:
                 consumer.checkouts = None
@@ -428,7 +430,7 @@ class Consuming(Part):
 
     # --- settlements ----------------------------------------------------------------------
 
-    def _may_wait(self) -> bool:
+    def _can_delay_settlements(self) -> bool:
         """Return whether the queued settlements can be delayed for batching.
 
         Only recent task completions can. Nothing waits on them, and sending them together with the
@@ -438,7 +440,7 @@ class Consuming(Part):
             return False
         now_ms = self._sender.lease_clock()
         if self._ends_due_ms is None:
-            self._ends_due_ms = now_ms + ENDED_MS
+            self._ends_due_ms = now_ms + COMPLETION_DELAY_MS
         return now_ms < self._ends_due_ms
 
     def _flush_settlements(self) -> None:
@@ -451,7 +453,7 @@ class Consuming(Part):
             ends = [known.get((checkouts, id), b"") for id in ids] if known else []
             if outcome == _BEGUN or not any(ends):
                 ends = []
-            for part in _parts(len(ids), ends):
+            for part in _settlement_slices(len(ids), ends):
                 self._settle(consumer, checkouts, outcome, tuple(ids[part]), tuple(ends[part]))
 
     def _settle(
@@ -463,14 +465,14 @@ class Consuming(Part):
         ends: tuple[bytes, ...],
     ) -> None:
         # Treat a rejection as success: it means that the queue or the messages no longer exist.
-        answered = self._when_settled(consumer, checkouts, outcome, ids)
+        answered = self._settlement_callback(consumer, checkouts, outcome, ids)
         self._sender.send(
             lambda seq: p.SettleMessages(seq, checkouts.shard, checkouts.queue, outcome, ids, ends),
             answered,
             answered,
         )
 
-    def _when_settled(
+    def _settlement_callback(
         self,
         consumer: Consumer | None,
         checkouts: QueueCheckouts,
@@ -491,7 +493,7 @@ class Consuming(Part):
                     del settling[id]
             if not checkouts.doubtful.isdisjoint(ids):
                 checkouts.doubtful.difference_update(ids)
-                self._miss(self._shards[checkouts.shard])
+                self._open_gap(self._shards[checkouts.shard])
             if consumer is None or consumer.id not in self.consumers:
                 self._drop_idle(checkouts)
 
@@ -517,7 +519,7 @@ class Consuming(Part):
 
         def refused(_: object) -> None:
             if call is None:
-                self._end(consumer)
+                self._end_consumer(consumer)
             else:
                 self._forget_consumer(consumer)
 
@@ -531,17 +533,17 @@ class Consuming(Part):
                 consumer.priority,
                 consumer.arguments,
             ),
-            lambda value: self._consumes(consumer, window, value, seq),
+            lambda value: self._on_consume_accepted(consumer, window, value, seq),
             refused,
             call=call,
         )
 
-    def _consumes(self, consumer: Consumer, window: int, value: Any, seq: int) -> None:
+    def _on_consume_accepted(self, consumer: Consumer, window: int, value: Any, seq: int) -> None:
         """Handle the response to a `Consume` that requested the prefetch window `window`."""
         shard, queue = value
         consumer.checkouts = self._shards[shard].queues[queue]
-        if self._sender.was_repeated(seq):
-            self._miss(self._shards[shard])  # the first response and its deliveries may be lost
+        if self._sender.was_resent(seq):
+            self._open_gap(self._shards[shard])  # the first response and its deliveries may be lost
         credit = consumer.credit
         if credit is not None and not credit.left:
             if credit.window == window:
@@ -563,12 +565,12 @@ class Consuming(Part):
             lambda seq: p.Cancel(seq, shard, consumer.id), answered, answered, call=call
         )
 
-    def _cancelled(self, answer: p.Cancelled) -> None:
+    def _on_cancelled(self, answer: p.Cancelled) -> None:
         consumer = self.consumers.get(answer.consumer)
         if consumer is not None:
-            self._end(consumer)
+            self._end_consumer(consumer)
 
-    def _end(self, consumer: Consumer) -> None:
+    def _end_consumer(self, consumer: Consumer) -> None:
         """Remove a consumer that the broker canceled. Its in-flight messages stay valid."""
         self._forget_consumer(consumer)
         if consumer.cancel is None:
@@ -578,22 +580,22 @@ class Consuming(Part):
 
     def _forget_consumer(self, consumer: Consumer) -> None:
         self.consumers.pop(consumer.id, None)
-        self._leave(consumer)
+        self._leave_window(consumer)
         if consumer.window_seq:
             self._sender.forget(consumer.window_seq)
         if consumer.checkouts is not None:
             view = self._shards.get(consumer.checkouts.shard)
             if view is not None and view.behind:
                 # Release the held-back deliveries so that the next consumer gets them in order.
-                ours = [each for each in view.kept_back() if each.consumer is consumer]
+                ours = [each for each in view.held_back_deliveries() if each.consumer is consumer]
                 self.settle(ours, _RELEASE)
             self._drop_idle(consumer.checkouts)
 
     # --- prefetch windows -----------------------------------------------------------------
 
-    def _leave(self, consumer: Consumer) -> None:
+    def _leave_window(self, consumer: Consumer) -> None:
         if consumer.credit is not None:
-            self._stop_ahead(consumer.window.ahead)
+            self._stop_read_ahead(consumer.window.ahead)
             consumer.window.leave(consumer.credit)
 
     def _send_windows(self, changed: list[ConsumerCredit]) -> None:
@@ -610,7 +612,7 @@ class Consuming(Part):
             return
         if consumer.window_seq:
             self._sender.forget(consumer.window_seq)
-        shard, window = checkouts.shard, credit.window + consumer.window.ahead.room
+        shard, window = checkouts.shard, credit.window + consumer.window.ahead.extra_window
 
         def answered(_: object) -> None:
             if consumer.window_seq == seq:
@@ -623,7 +625,9 @@ class Consuming(Part):
 
     # --- read-ahead -----------------------------------------------------------------------
 
-    def _keep(self, view: ShardView, delivery: Delivery, message: p.MessageDelivery) -> None:
+    def _buffer_delivery(
+        self, view: ShardView, delivery: Delivery, message: p.MessageDelivery
+    ) -> None:
         """Buffer a message that arrived beyond the prefetch limit, or release it."""
         ahead = delivery.consumer.window.ahead
         if ahead.consumer is not delivery.consumer:  # read-ahead has stopped for this consumer
@@ -635,28 +639,30 @@ class Consuming(Part):
         else:
             ahead.kept.append(delivery)
 
-    def _hand_on(self, window: ChannelWindow, in_service: bool) -> None:
+    def _deliver_buffered(self, window: ChannelWindow, in_service: bool) -> None:
         """Deliver buffered messages up to the prefetch limit, then start or stop read-ahead."""
         ahead = window.ahead
         while ahead.kept and not window.is_full:
             delivery = ahead.kept.popleft()
             assert delivery.consumer.credit is not None
-            window.arrive(delivery.consumer.credit)
+            window.admit_delivery(delivery.consumer.credit)
             self.events.add(delivery)
-        if ahead.consumer is not None and not (in_service and self._is_whole(ahead.consumer)):
+        if ahead.consumer is not None and not (
+            in_service and self._is_replicated_without_gap(ahead.consumer)
+        ):
             return  # releasing the buffer during a gap would reorder messages
         has_more, now_ms = window.unsettled > 0, self._sender.lease_clock()
         is_fast = ahead.is_fast(window.settled, now_ms, has_more=has_more)
         if not (is_fast and window.may_read_ahead):
-            self._stop_ahead(ahead)
+            self._stop_read_ahead(ahead)
         elif ahead.consumer is None and not ahead.ending:
             (credit,) = window.credits  # any other consumers are being canceled or use `no_ack`
             consumer = next(each for each in self.consumers.values() if each.credit is credit)
-            if self._is_whole(consumer) and not self._is_releasing(consumer):
+            if self._is_replicated_without_gap(consumer) and not self._is_releasing(consumer):
                 ahead.consumer = consumer
                 self._send_window(consumer)
 
-    def _is_whole(self, consumer: Consumer) -> bool:
+    def _is_replicated_without_gap(self, consumer: Consumer) -> bool:
         """Return whether the consumer's queue is replicated and its shard has no gap."""
         checkouts = consumer.checkouts
         if checkouts is None or checkouts.shard == MEMORY_SHARD:
@@ -669,7 +675,7 @@ class Consuming(Part):
         assert consumer.checkouts is not None
         return any(outcome == _RELEASE for outcome, _ in consumer.checkouts.settling.values())
 
-    def _stop_ahead(self, ahead: ReadAhead[Consumer, Delivery]) -> None:
+    def _stop_read_ahead(self, ahead: ReadAhead[Consumer, Delivery]) -> None:
         """Stop reading ahead and release the buffered messages."""
         consumer, ahead.consumer = ahead.consumer, None
         if consumer is None:
@@ -678,7 +684,7 @@ class Consuming(Part):
         # Shrink the window first, or the shard would redeliver the released messages.
         self._send_window(consumer)
         assert consumer.checkouts is not None
-        behind = self._shards[consumer.checkouts.shard].kept_back()
+        behind = self._shards[consumer.checkouts.shard].held_back_deliveries()
         kept = [*ahead.kept, *(each for each in behind if each.consumer is consumer)]
         ahead.kept.clear()
         for delivery in kept:
@@ -686,7 +692,7 @@ class Consuming(Part):
                 self._release(delivery.checkouts, delivery.message)
 
 
-def _parts(count: int, ends: list[bytes]) -> Iterator[slice]:
+def _settlement_slices(count: int, ends: list[bytes]) -> Iterator[slice]:
     """Yield slices that split `count` settlements into operations within the size limits.
 
     `ends` has one `TaskEnd` record per settlement, or is empty.
@@ -701,7 +707,7 @@ def _parts(count: int, ends: list[bytes]) -> Iterator[slice]:
         yield slice(first, first + IDS_MAX)
 
 
-def _named(delivery: Delivery) -> tuple[int, int, int, int]:
+def _delivery_identity(delivery: Delivery) -> tuple[int, int, int, int]:
     """Return the (shard, queue, message id, token) that identify a delivery."""
     checkouts = delivery.checkouts
     return checkouts.shard, checkouts.queue, delivery.message.id, delivery.token

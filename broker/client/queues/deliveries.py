@@ -18,9 +18,9 @@ from broker.protocol import Content, Fetched, MessageDelivery, decode_content
 from broker.wire.commands import Outcome
 from broker.wire.queues import Ending
 
-SETTLED_MS = 5
+ACK_DELAY_MS = 5
 """Maximum time for which a fast consumer's acknowledgement is delayed for batching."""
-ENDED_MS = 10
+COMPLETION_DELAY_MS = 10
 """Maximum time for which the completion of a `BEGUN` task is delayed for batching."""
 AHEAD_BYTES_MAX = 16 << 10
 """Maximum size of a message that can be read ahead."""
@@ -28,7 +28,7 @@ AHEAD_BYTES_MAX = 16 << 10
 NO_ACK_WINDOW = 1_000
 """Prefetch window of a `no_ack` consumer."""
 
-FETCHER = 0
+FETCH_CONSUMER_ID = 0
 """The consumer id used for `Channel.get`. Real consumer ids start at 1."""
 
 
@@ -76,7 +76,7 @@ class ShardView:
         """Whether any delivery is ambiguous, meaning either new or a duplicate."""
         return any(checkouts.doubtful for checkouts in self.queues.values())
 
-    def kept_back(self) -> list[Delivery]:
+    def held_back_deliveries(self) -> list[Delivery]:
         """Return the deliveries held back by the gap, in the order in which they were sent."""
         found = []
         for message in sorted(self.behind.values(), key=lambda message: message.token):

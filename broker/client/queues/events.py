@@ -12,7 +12,7 @@ from broker.client.session.wake_signal import WakeSignal
 Event: TypeAlias = Delivery | ConsumerCancelled
 
 
-SETTLED_TOGETHER = 256
+AUTO_ACK_BATCH = 256
 """Batch size for the automatic acknowledgements of `no_ack` consumers."""
 
 _inherited: list[object] = []  # objects inherited across a fork; never used or freed
@@ -24,7 +24,7 @@ class Events(Mailbox[Event]):
     def __init__(self) -> None:
         super().__init__()
         self.queue: deque[Event] = deque()
-        self.news = False  #: events were added since the last `announce`
+        self.has_new_events = False  #: events were added since the last `announce`
         self.taken: deque[Delivery] = deque()
         """Received `no_ack` deliveries that have not been acknowledged yet."""
         self._ready: WakeSignal | None = None
@@ -35,22 +35,22 @@ class Events(Mailbox[Event]):
     def add(self, *events: Event) -> None:
         """Append events to the queue. `announce` wakes the waiting callers later."""
         self.queue.extend(events)
-        self.news = True
+        self.has_new_events = True
 
-    def settled(self) -> list[Delivery]:
+    def drain_taken(self) -> list[Delivery]:
         """Remove and return all deliveries in `taken`."""
         return [self.taken.popleft() for _ in range(len(self.taken))]
 
     def announce(self) -> None:
         """Wake waiting callers because there are new events or the session has ended."""
-        self.news = False
+        self.has_new_events = False
         ready = self._ready
         if ready is not None and not self._signalled:
             self._signalled = True
             ready.set()
         self.wake()
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         """Keep the inherited descriptor from being closed in a forked child."""
         _inherited.append(self._ready)
 
@@ -61,7 +61,7 @@ class Events(Mailbox[Event]):
         ready = self._ready
         if ready is None:
             ready = self._ready = WakeSignal()
-            self._quiet(io)
+            self._clear_ready_signal(io)
         return ready.fd
 
     def is_empty(self) -> bool:
@@ -74,20 +74,20 @@ class Events(Mailbox[Event]):
             try:
                 event = events.popleft()
             except IndexError:
-                self._quiet(io)
+                self._clear_ready_signal(io)
                 return None
             if type(event) is Delivery:
                 if event.checkouts.held.get(event.message.id) is not event:
                     continue  # the message was requeued when its channel closed
                 if event.consumer.no_ack:
                     self.taken.append(event)
-                    if not events or len(self.taken) >= SETTLED_TOGETHER:
+                    if not events or len(self.taken) >= AUTO_ACK_BATCH:
                         io.wake_up()
             if not events:
-                self._quiet(io)
+                self._clear_ready_signal(io)
             return event
 
-    def _quiet(self, io: IoThread) -> None:
+    def _clear_ready_signal(self, io: IoThread) -> None:
         """Clear the descriptor's readable state, unless a new event has arrived meanwhile."""
         ready = self._ready
         if ready is None:

@@ -9,7 +9,7 @@ from broker.client.session.checks import check_name, check_sendable
 from broker.client.session.session import Session
 from broker.errors import InvalidArgument, PreconditionFailed
 from broker.wire.features import Feature
-from broker.wire.keys import HOLD_MS_MAX, LARGEST, KeysView, key_fault
+from broker.wire.keys import HOLD_MS_MAX, TOP_KEYS, KeysView, key_error
 from broker.wire.plain_values import plain
 
 
@@ -23,7 +23,7 @@ class KeyCalls(Session):
     def queue_keys(
         self,
         queue: str,
-        limit: int = LARGEST,
+        limit: int = TOP_KEYS,
         *,
         key: str | int | None = None,
         timeout: float | None = None,
@@ -35,9 +35,9 @@ class KeyCalls(Session):
             limit: Maximum number of keys, from 1 to 1,000.
             key: Return only this key.
         """
-        name = None if key is None else _checked(key)
+        name = None if key is None else _checked_key(key)
         asked = p.ListKeys(0, queue, limit, name)
-        return msgspec.convert(self._about_keys(asked, timeout), KeysView)
+        return msgspec.convert(self._send_key_request(asked, timeout), KeysView)
 
     def set_key(
         self,
@@ -63,8 +63,8 @@ class KeyCalls(Session):
             raise InvalidArgument(
                 "running is 0; it must be at least 1. To pause a key, put it on hold"
             )
-        given = p.SetKey(0, queue, _checked(key), weight, running or 0, rate or "")
-        self._about_keys(given, timeout)
+        given = p.SetKey(0, queue, _checked_key(key), weight, running or 0, rate or "")
+        self._send_key_request(given, timeout)
 
     def hold_key(
         self, queue: str, key: str | int, seconds: float, *, timeout: float | None = None
@@ -73,9 +73,11 @@ class KeyCalls(Session):
 
         Pass 0 to lift the hold.
         """
-        self._about_keys(p.HoldKey(0, queue, _checked(key), hold_ms_of(seconds)), timeout)
+        self._send_key_request(
+            p.HoldKey(0, queue, _checked_key(key), checked_hold_ms(seconds)), timeout
+        )
 
-    def _about_keys(
+    def _send_key_request(
         self, operation: p.ListKeys | p.SetKey | p.HoldKey, timeout: float | None
     ) -> object:
         check_name("queue", operation.queue)
@@ -88,15 +90,15 @@ class KeyCalls(Session):
         return self.call(lambda seq: msgspec.structs.replace(operation, seq=seq), timeout)
 
 
-def hold_ms_of(seconds: object) -> int:
+def checked_hold_ms(seconds: object) -> int:
     """Convert a hold duration to milliseconds. Raise `InvalidArgument` if it is out of range."""
     if not isinstance(seconds, int | float) or not 0 <= seconds * 1000 <= HOLD_MS_MAX:
         raise InvalidArgument(f"a hold must last between 0 seconds and 31 days, not {seconds!r}")
     return round(seconds * 1000)
 
 
-def _checked(key: str | int) -> str:
+def _checked_key(key: str | int) -> str:
     key = plain(key)
-    if fault := key_fault(key):
+    if fault := key_error(key):
         raise InvalidArgument(f"key {fault}")
     return str(key)

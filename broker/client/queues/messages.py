@@ -12,11 +12,11 @@ from typing import NamedTuple
 import msgspec
 
 from broker import protocol as p
-from broker.client.session.checks import check_name, check_text, parts
+from broker.client.session.checks import check_name, check_text, chunked
 from broker.client.session.session import Session
 from broker.errors import InvalidArgument
 from broker.protocol import task_key
-from broker.wire.queues import CHOSEN_MAX, REVOKED_MAX, TASKS_MAX, MessageView, PageView
+from broker.wire.queues import REVOKED_MAX, SELECTED_MAX, TASKS_MAX, MessageView, PageView
 
 
 class Page(NamedTuple):
@@ -135,7 +135,7 @@ class Messages(Session):
         published with a task key, as the Celery transport does.
         """
         found: dict[str, list[Found]] = {id: [] for id in _checked_ids(task_ids)}
-        for part in parts(found, TASKS_MAX):
+        for part in chunked(found, TASKS_MAX):
             for task, *where in self.call(lambda seq, ids=part: p.FindTasks(seq, ids), timeout):  # type: ignore[misc]
                 found[task].append(Found(*where))
         return found
@@ -149,7 +149,7 @@ class Messages(Session):
     ) -> dict[str, list[Found | Removed]]:
         """Return the `trace_task` result for each task id."""
         found: dict[str, list[Found | Removed]] = {id: [] for id in _checked_ids(task_ids)}
-        for part in parts(found, TASKS_MAX):
+        for part in chunked(found, TASKS_MAX):
             request = partial(p.FindTasks, task_ids=part, removed=True)
             for task, *row in self.call(request, timeout):
                 found[task].append(Removed(*row) if row[2] == p.ENDING else Found(*row))
@@ -207,7 +207,7 @@ class Messages(Session):
         In-flight messages are marked instead, so that the broker drops them if they are requeued.
         """
         removed = marked = 0
-        for part in parts(map(task_key, _checked_ids(task_ids)), REVOKED_MAX):
+        for part in chunked(map(task_key, _checked_ids(task_ids)), REVOKED_MAX):
             here, held = self.call(lambda seq, keys=part: p.RevokeTasks(seq, keys), timeout)  # type: ignore[misc]
             removed, marked = removed + here, marked + held
         return Revoked(removed, marked)
@@ -222,7 +222,7 @@ class Messages(Session):
         check_name("queue", queue)
         return sum(
             int(self.call(lambda seq, part=part: build(seq, queue, part), timeout))  # type: ignore[misc]
-            for part in list(parts(ids, CHOSEN_MAX)) or [()]
+            for part in list(chunked(ids, SELECTED_MAX)) or [()]
         )
 
 

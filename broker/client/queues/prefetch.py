@@ -31,7 +31,7 @@ the broker confirms the settlement, because the same queue usually refills it in
 After a window is raised, the new slots are reserved until the broker confirms the window. This
 hysteresis lets two backlogged queues stabilize at limit/2 each without per-message adjustments, and
 if one queue drains, the other gets its slots within one round trip. With no operations pending, no
-slot is reserved and `steer` reopens closed windows, so no consumer starves.
+slot is reserved and `rebalance` reopens closed windows, so no consumer starves.
 
 The application never has more than `limit` messages, even while a shard uses a stale window.
 """
@@ -42,7 +42,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from broker.client.queues.read_ahead import AHEAD, ReadAhead
+from broker.client.queues.read_ahead import READ_AHEAD_MESSAGES, ReadAhead
 
 UNLIMITED = 10_000
 """Effective limit for prefetch 0. AMQP treats 0 as unlimited, but client memory must be bounded."""
@@ -64,7 +64,7 @@ class ConsumerCredit:
 class ChannelWindow:
     """Sans-I/O state of a channel's prefetch window.
 
-    The caller reports each event and then sends the window updates that `steer` returns.
+    The caller reports each event and then sends the window updates that `rebalance` returns.
     """
 
     limit: int = UNLIMITED
@@ -73,7 +73,7 @@ class ChannelWindow:
     ahead: ReadAhead[Any, Any] = field(default_factory=ReadAhead)
     """Read-ahead state. `Any` avoids a circular import of `Consumer` and `Delivery`."""
     credits: list[ConsumerCredit] = field(default_factory=list)
-    dirty: bool = False  #: `steer` may need to adjust windows
+    dirty: bool = False  #: `rebalance` may need to adjust windows
     bounces: int = 0  #: total number of bounces, for tests and diagnostics
     _waiting: deque[ConsumerCredit] = field(default_factory=deque)
 
@@ -85,7 +85,7 @@ class ChannelWindow:
     @property
     def may_read_ahead(self) -> bool:
         """Whether the channel has a single consumer and a limit small enough for read-ahead."""
-        return len(self.credits) == 1 and self.limit < AHEAD
+        return len(self.credits) == 1 and self.limit < READ_AHEAD_MESSAGES
 
     def join(self) -> ConsumerCredit:
         """Add a consumer and return its credit, which has the window to subscribe with."""
@@ -102,7 +102,7 @@ class ChannelWindow:
             self._stop_waiting(credit)
             self.dirty = True
 
-    def arrive(self, credit: ConsumerCredit) -> bool:
+    def admit_delivery(self, credit: ConsumerCredit) -> bool:
         """Account for a new delivery. Return False if it exceeds the limit and must bounce."""
         if self.unsettled >= self.limit:
             self._bounce(credit)
@@ -149,7 +149,7 @@ class ChannelWindow:
                 changed.append(credit)
         return changed
 
-    def steer(self) -> list[ConsumerCredit]:
+    def rebalance(self) -> list[ConsumerCredit]:
         """Rebalance the windows and return the changed credits, in the order to send them."""
         self.dirty = False
         if (
@@ -160,13 +160,13 @@ class ChannelWindow:
             return []
         before = [(credit, credit.window) for credit in self.credits]
         if self._waiting:
-            self._shut_bounced()
-            self._make_room()
+            self._close_bounced_windows()
+            self._shrink_for_waiting()
         elif self.unsettled >= self.limit:
             self._trim()
         told = {id(credit): window for credit, window in before}
         cut = [credit for credit in self.credits if credit.window != told[id(credit)]]
-        raised = self._raise()
+        raised = self._distribute_free_slots()
         return cut + [credit for credit in raised if credit not in cut]
 
     def _bounce(self, credit: ConsumerCredit) -> None:
@@ -176,12 +176,12 @@ class ChannelWindow:
             credit.waiting = True
             self._waiting.append(credit)
 
-    def _shut_bounced(self) -> None:
+    def _close_bounced_windows(self) -> None:
         for credit in self._waiting:
             if credit.window != credit.held:
                 self._cut(credit, min(credit.window, credit.held))
 
-    def _make_room(self) -> None:
+    def _shrink_for_waiting(self) -> None:
         """Shrink other windows to their fair share, to free a slot for a waiting consumer."""
         active = sum(
             1
@@ -206,8 +206,8 @@ class ChannelWindow:
             if credit.window > fair:
                 self._cut(credit, fair)
 
-    def _raise(self) -> list[ConsumerCredit]:
-        spare = self.limit - self.unsettled - sum(map(_reserved, self.credits))
+    def _distribute_free_slots(self) -> list[ConsumerCredit]:
+        spare = self.limit - self.unsettled - sum(map(_reserved_slots, self.credits))
         raised: list[ConsumerCredit] = []
         while spare > 0 and self._waiting:
             amount = max(1, spare // len(self._waiting))
@@ -242,7 +242,7 @@ class ChannelWindow:
             self._waiting.remove(credit)
 
 
-def _reserved(credit: ConsumerCredit) -> int:
+def _reserved_slots(credit: ConsumerCredit) -> int:
     """Return the number of free slots reserved for a consumer that will likely fill them soon."""
     room = credit.window - credit.held
     if room <= 0:

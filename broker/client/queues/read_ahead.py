@@ -1,7 +1,7 @@
 """Read-ahead, which buffers extra messages so that a fast consumer never waits for the broker.
 
-    slow --`FAST_MESSAGES` settled within `FAST_MS`------> fast: the shard sends `AHEAD` extra
-         <--none settled for `KEPT_MS`, or slower pace--         messages, which are buffered
+    slow --`FAST_MESSAGES` settled within `FAST_MS`------> fast: the shard sends `READ_AHEAD_MESSAGES` extra
+         <--none settled for `BUFFERED_MS_MAX`, or slower pace--         messages, which are buffered
 
 The application still sees no more than its prefetch limit. When the consumer slows down, the client
 releases the buffered messages to their queue positions so that other consumers can receive them.
@@ -17,11 +17,11 @@ ConsumerT = TypeVar("ConsumerT")
 DeliveryT = TypeVar("DeliveryT")
 
 
-AHEAD = 32
+READ_AHEAD_MESSAGES = 32
 FAST_MESSAGES = 16
 FAST_MS = 40
 """A consumer is fast if it processes `FAST_MESSAGES` within this time, not counting idle time."""
-KEPT_MS = 20
+BUFFERED_MS_MAX = 20
 """Maximum time for which messages stay buffered behind an unexpectedly slow task."""
 
 
@@ -40,16 +40,16 @@ class ReadAhead(Generic[ConsumerT, DeliveryT]):
     _begun_ms: int | None = None  #: start of the current busy period, or None if idle
 
     @property
-    def room(self) -> int:
+    def extra_window(self) -> int:
         """Number of messages that the shard may send beyond the limit."""
-        return 0 if self.consumer is None else AHEAD
+        return 0 if self.consumer is None else READ_AHEAD_MESSAGES
 
     def begin(self, now_ms: int) -> None:
         """Start a busy period, unless one is already in progress."""
         if self._begun_ms is None:
             self._begun_ms = self._settled_ms = now_ms
 
-    def put_off(self, number: int) -> None:
+    def restart_measurement(self, number: int) -> None:
         """Restart the measurement at message `number`, after a message that cannot be buffered."""
         self._since, self._spent_ms = number, 0
 
@@ -70,5 +70,5 @@ class ReadAhead(Generic[ConsumerT, DeliveryT]):
                 spent_ms, self._since, self._spent_ms = self._spent_ms, settled, 0
                 return spent_ms <= FAST_MS
         return self.consumer is not None and not (
-            self.kept and now_ms - self._settled_ms >= KEPT_MS
+            self.kept and now_ms - self._settled_ms >= BUFFERED_MS_MAX
         )

@@ -4,7 +4,7 @@
 
 Pages use a cursor into the queue's order, so acting on one page does not shift the next. Messages
 that enter the queue after the cursor in the meantime are selected too. To guarantee termination,
-the action stops after examining the number of messages that `standing` counted.
+the action stops after examining the number of messages that `count_in_state` counted.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from broker.client.queues.messages import Messages, Page, Revoked
-from broker.client.session.checks import parts
+from broker.client.session.checks import chunked
 from broker.errors import NotFound
 from broker.wire.queues import LIMIT_MAX, MessageView
 
@@ -72,7 +72,7 @@ def pages(
     client: Messages, chosen: Selection, *, after: Cursor = None, size: int = LIMIT_MAX
 ) -> Iterator[Page]:
     """Yield the matching messages in order, without bodies, in pages of up to `size`."""
-    for ids in list(parts(chosen.ids, LIMIT_MAX)) or [()]:
+    for ids in list(chunked(chosen.ids, LIMIT_MAX)) or [()]:
         while True:
             page = client.browse(
                 chosen.queue,
@@ -85,18 +85,18 @@ def pages(
                 ids=ids,
                 preview=0,
             )
-            yield in_state(page, chosen.state) if ids and chosen.ids_in_state else page
+            yield filter_by_state(page, chosen.state) if ids and chosen.ids_in_state else page
             after = page.next
             if after is None:
                 break
 
 
-def in_state(page: Page, state: str) -> Page:
+def filter_by_state(page: Page, state: str) -> Page:
     """Filter a page by state, which a lookup by id does not do."""
     return page._replace(messages=[each for each in page.messages if each.state == state])
 
 
-def act(
+def apply_action(
     client: Messages,
     chosen: Selection,
     action: Action,
@@ -116,7 +116,7 @@ def act(
         after: `ActionResult.next` from a previous call, to resume where it stopped.
         limit: Maximum number of matching messages.
         looks: Maximum number of pages.
-        most: Maximum number of messages to examine; see `standing`.
+        most: Maximum number of messages to examine; see `count_in_state`.
         rate: Maximum number of messages per second.
     """
     seen = 0
@@ -128,7 +128,7 @@ def act(
             messages, cut = messages[: limit - total.matched], True
         if messages:
             total.add(action(messages))
-            total.next = cursor_behind(messages[-1]) if cut else page.next
+            total.next = cursor_after(messages[-1]) if cut else page.next
         else:
             total.next = page.next
         seen += page.looked
@@ -139,7 +139,7 @@ def act(
     return total
 
 
-def standing(client: Messages, chosen: Selection) -> int | None:
+def count_in_state(client: Messages, chosen: Selection) -> int | None:
     """Return the queue's current message count in the selected state, to bound an action.
 
     Without this bound, an action would also process later arrivals, and would never finish if
@@ -153,7 +153,7 @@ def standing(client: Messages, chosen: Selection) -> int | None:
     return None
 
 
-def cursor_behind(message: MessageView) -> tuple[int, ...]:
+def cursor_after(message: MessageView) -> tuple[int, ...]:
     """Return the cursor for a page that starts after `message`."""
     match message.state:
         case "ready":
@@ -177,12 +177,12 @@ def action_of(
 
 def remove(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
     """Return an action that removes messages."""
-    return _about(partial(client.remove_messages, queue), _held, dry_run=dry_run)
+    return _make_action(partial(client.remove_messages, queue), _skip_if_busy, dry_run=dry_run)
 
 
 def wake(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
     """Return an action that makes scheduled or parked messages ready."""
-    return _about(partial(client.wake_messages, queue), _awake, dry_run=dry_run)
+    return _make_action(partial(client.wake_messages, queue), _skip_if_ready, dry_run=dry_run)
 
 
 def move(
@@ -201,12 +201,12 @@ def move(
                 leads[key] = False
         if not leads.get(key, True):
             return "no queue there takes its routing key (say another with --routing-key)"
-        return _bound(message)
+        return _skip_if_unmovable(message)
 
     def publish(ids: list[int]) -> int:
         return client.move_messages(queue, ids, exchange, routing_key)
 
-    return _about(publish, stays, dry_run=dry_run)
+    return _make_action(publish, stays, dry_run=dry_run)
 
 
 def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
@@ -240,7 +240,7 @@ def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
     return action
 
 
-def would_revoke(client: Messages, task_ids: Iterable[str]) -> Revoked:
+def preview_revoke(client: Messages, task_ids: Iterable[str]) -> Revoked:
     """Return the counts that `revoke_tasks` would report now, ignoring messages being moved."""
     places = [place for found in client.find_tasks(task_ids).values() for place in found]
     states = Counter(place.state for place in places)
@@ -257,7 +257,7 @@ def origin_of(message: MessageView) -> str:
     return ""
 
 
-def _about(
+def _make_action(
     do: Callable[[list[int]], int], stays: Callable[[MessageView], str], *, dry_run: bool
 ) -> Action:
     """Return an action that calls `do` with the ids of all messages that are not skipped.
@@ -282,20 +282,25 @@ def _about(
     return action
 
 
-def _held(message: MessageView) -> str:
-    return _HELD.get(message.state, "")
+def _skip_if_busy(message: MessageView) -> str:
+    return _BUSY_REASONS.get(message.state, "")
 
 
-def _awake(message: MessageView) -> str:
-    return "it is ready already" if message.state == "ready" else _held(message)
+def _skip_if_ready(message: MessageView) -> str:
+    return "it is ready already" if message.state == "ready" else _skip_if_busy(message)
 
 
-def _bound(message: MessageView) -> str:
+def _skip_if_unmovable(message: MessageView) -> str:
     if message.revoked:
         return "its task is revoked, as a worker is to say"
     return (
-        "its task has lost its worker, as another one is to say" if message.lost else _held(message)
+        "its task has lost its worker, as another one is to say"
+        if message.lost
+        else _skip_if_busy(message)
     )
 
 
-_HELD = {"checked_out": "a consumer has it", "departing": "it is on its way to another queue"}
+_BUSY_REASONS = {
+    "checked_out": "a consumer has it",
+    "departing": "it is on its way to another queue",
+}

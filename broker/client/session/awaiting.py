@@ -44,7 +44,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     # would keep the result, such as a lock, alive.
     results: list[T] = []
     try:
-        yielded = next(_put(coroutine, results).__await__(), None)
+        yielded = next(_store_result(coroutine, results).__await__(), None)
     except RuntimeError as error:
         # Python converts a `StopIteration` that escapes a coroutine to `RuntimeError`. Restore the
         # application's original exception, unless the conversion happened in a generator.
@@ -55,5 +55,5 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     return results[0]
 
 
-async def _put(coroutine: Coroutine[Any, Any, T], results: list[T]) -> None:
+async def _store_result(coroutine: Coroutine[Any, Any, T], results: list[T]) -> None:
     results.append(await coroutine)

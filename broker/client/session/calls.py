@@ -16,7 +16,7 @@ from broker.client.session.wake_signal import WakeSignal, close_all
 from broker.errors import RaftMQError
 
 
-class Notice(Protocol):
+class CallWaiter(Protocol):
     """A waiter on a `Call`. Its `set` method is invoked once, when the call completes."""
 
     def set(self) -> None: ...
@@ -32,13 +32,13 @@ class PublishGroup:
     Only the I/O thread modifies it, but any thread may read it.
     """
 
-    __slots__ = ("bytes_under_way", "error", "under_way", "window", "window_bytes")
+    __slots__ = ("error", "unconfirmed", "unconfirmed_bytes", "window", "window_bytes")
 
     def __init__(self, window: int = WINDOW, window_bytes: int = WINDOW_BYTES) -> None:
         """Limit unconfirmed publishes to `window` messages and about `window_bytes` bytes."""
         self.window, self.window_bytes = window, window_bytes
-        self.under_way = 0
-        self.bytes_under_way = 0
+        self.unconfirmed = 0
+        self.unconfirmed_bytes = 0
         self.error: RaftMQError | None = None
 
 
@@ -52,7 +52,7 @@ class Call:
         self.error: RaftMQError | None = None
         self.group = group
         self.value: Any = None
-        self.waiters: list[Notice] = []
+        self.waiters: list[CallWaiter] = []
 
     def is_done(self) -> bool:
         """Return `done`, which another thread may have set since it was last read."""

@@ -35,7 +35,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def takes(
+def signature_of(
     like: Callable[Concatenate[Any, P], Any],
 ) -> Callable[[Callable[..., R]], Callable[Concatenate[Any, P], R]]:
     """Return a decorator that gives a forwarding method the parameters of `like`.
@@ -135,14 +135,14 @@ def checked_wait(wait: float | None) -> float | None:
 T = TypeVar("T")
 
 
-def parts(items: Iterable[T], size: int) -> Iterator[tuple[T, ...]]:
+def chunked(items: Iterable[T], size: int) -> Iterator[tuple[T, ...]]:
     """Split the items into tuples of `size`, in order; the last tuple may be shorter."""
     left = iter(items)
     while part := tuple(islice(left, size)):
         yield part
 
 
-def bounded(text: str, most: int) -> str:
+def truncate_with_hash(text: str, most: int) -> str:
     """Truncate `text` to at most `most` UTF-8 bytes, appending its SHA-256 if it was altered.
 
     Lone surrogates, which JSON allows but UTF-8 does not, are removed.
@@ -165,12 +165,12 @@ def check_sendable(operation: AnyOperation) -> None:
     try:
         decode_operations(encode_operations(0, [operation]))
     except ProtocolError as error:
-        raise InvalidArgument(_named(str(error), operation)) from error
+        raise InvalidArgument(_with_field_name(str(error), operation)) from error
     except UNENCODABLE as error:
-        raise InvalidArgument(f"{_unencodable(operation)}: {error}") from error
+        raise InvalidArgument(f"{_first_unencodable_field(operation)}: {error}") from error
 
 
-def payload_of(content: Content) -> bytes:
+def encode_payload(content: Content) -> bytes:
     """Encode a message for `publish`. Raise `InvalidArgument` if it is not serializable."""
     if isinstance(given := plain(content), bytes):  # a bytes subclass is already encoded
         return given
@@ -192,7 +192,7 @@ def check_message(mandatory: bool, priority: Any, options: dict[str, Any] | None
         raise InvalidArgument("options must be a dict with string keys and serializable values")
 
 
-def _named(text: str, operation: AnyOperation) -> str:
+def _with_field_name(text: str, operation: AnyOperation) -> str:
     found = _FIELD.search(text)
     if found is None:
         return text
@@ -200,7 +200,7 @@ def _named(text: str, operation: AnyOperation) -> str:
     return f"{field}: {text[: found.start()]}{' of a key' if '`key`' in found[0] else ''}"
 
 
-def _unencodable(operation: AnyOperation) -> str:
+def _first_unencodable_field(operation: AnyOperation) -> str:
     """Return the name of the operation's first field that cannot be encoded."""
     for field in msgspec.structs.fields(operation):
         if not _is_encodable(getattr(operation, field.name)):

@@ -1,7 +1,7 @@
 """The sans-I/O state machine of a client session.
 
 `SessionCore` opens the session and resumes it on each new link. Each service (queues, locks,
-caches, results) plugs in a `Part`, which sends operations and handles their responses.
+caches, results) plugs in a `SessionComponent`, which sends operations and handles their responses.
 
     link up ----> hello() --Welcome--> in service --link_lost()--> waiting for the next link
                      \\--Denied (fatal)--> error                     (hello() resumes)
@@ -41,29 +41,29 @@ from broker.wire.features import Feature
 from broker.wire.keys import HoldKey, ListKeys, SetKey
 from broker.wire.tasks import RecordRun, TaskOperation
 
-_OTHER_LINK = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FRAME)
+_LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FRAME)
 """`Denied` codes that affect only the current link. The session can resume on another node."""
 
-_NEEDED: Final[Mapping[type, int]] = {
+_REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys(get_args(TaskOperation), Feature.TASK_RECORDS),
     **dict.fromkeys((ListKeys, SetKey, HoldKey), Feature.KEYS),
     RecordRun: Feature.RECORDED_RUNS,
 }
 """The feature level that a node needs in order to decode each type of operation."""
-_NEWEST_NEEDED: Final = max(_NEEDED.values())
+_NEWEST_REQUIRED_FEATURE: Final = max(_REQUIRED_FEATURE.values())
 
-Takers: TypeAlias = "Mapping[type[Any], Callable[[Any], None]]"
-SomePart = TypeVar("SomePart", bound="Part")
+MessageHandlers: TypeAlias = "Mapping[type[Any], Callable[[Any], None]]"
+SomeComponent = TypeVar("SomeComponent", bound="SessionComponent")
 
 
-class Part:
+class SessionComponent:
     """Base class for a service's session component, which sends operations and handles responses.
 
     The hooks do nothing by default, so a service overrides only those it needs. They run on the I/O
     thread unless documented otherwise.
     """
 
-    def takers(self) -> Takers:
+    def message_handlers(self) -> MessageHandlers:
         """Return the handlers for messages pushed by the broker, keyed by message type."""
         return {}
 
@@ -93,7 +93,7 @@ class Part:
 
     # --- connection events ----------------------------------------------------------------
 
-    def welcomed(self, welcome: Welcome) -> None:
+    def on_welcome(self, welcome: Welcome) -> None:
         """Handle a node's acceptance of the session."""
 
     def resumed(self, *, moved: bool) -> None:
@@ -102,7 +102,7 @@ class Part:
         `moved` is true if the session is now on a different node, or its node has restarted.
         """
 
-    def resynced(self, shard: int, term: int) -> None:
+    def on_resync(self, shard: int, term: int) -> None:
         """Handle possible message loss from a shard, whose leader may have changed in `term`."""
 
     # --- shutdown -------------------------------------------------------------------------
@@ -116,14 +116,14 @@ class Part:
     def ended(self) -> None:
         """Wake all waiting callers because the I/O thread is exiting."""
 
-    def forked(self, error: RaftMQError) -> None:
+    def after_fork(self, error: RaftMQError) -> None:
         """Invalidate state in a forked child, because the session belongs to the parent."""
 
 
 class SessionCore:
     """State of a session: its link status, pending operations and service components."""
 
-    def __init__(self, sender: Sender, parts: Iterable[Part], hello: Hello) -> None:
+    def __init__(self, sender: Sender, parts: Iterable[SessionComponent], hello: Hello) -> None:
         """Create a session that is not yet open.
 
         Args:
@@ -155,26 +155,26 @@ class SessionCore:
         self._repeat_all = False
         self._terms: dict[int, int] = {}  #: shard -> highest term seen in a `Resync`
         self._by_type = {type(part): part for part in self.parts}
-        self._takers: dict[type[Any], Callable[[Any], None]] = {
-            Confirmed: self._confirmed,
-            Replied: self._replied,
-            RefusedAnswer: self._refused,
-            Resync: self._resynced,
-            Beat: self._beat,
-            Welcome: self._welcomed,
-            Denied: self._denied,
+        self._handlers: dict[type[Any], Callable[[Any], None]] = {
+            Confirmed: self._on_confirmed,
+            Replied: self._on_replied,
+            RefusedAnswer: self._on_rejected,
+            Resync: self._on_resync,
+            Beat: self._on_heartbeat,
+            Welcome: self._on_welcome,
+            Denied: self._on_denied,
         }
         for part in self.parts:
-            self._takers.update(part.takers())
+            self._handlers.update(part.message_handlers())
         # These hooks run on every iteration, so skip the components that do not override them.
-        self._before_request = self._own("before_request")
-        self._finish_turn = self._own("finish_turn")
-        self._announce = self._own("announce")
-        self._due_ms = self._own("due_ms")
+        self._before_request = self._overridden_hooks("before_request")
+        self._finish_turn = self._overridden_hooks("finish_turn")
+        self._announce = self._overridden_hooks("announce")
+        self._due_ms = self._overridden_hooks("due_ms")
 
-    def _own(self, method: str) -> list[Callable[..., Any]]:
+    def _overridden_hooks(self, method: str) -> list[Callable[..., Any]]:
         """Return the bound hook named `method` from each component that overrides it."""
-        empty = getattr(Part, method)
+        empty = getattr(SessionComponent, method)
         return [
             getattr(part, method) for part in self.parts if getattr(type(part), method) is not empty
         ]
@@ -184,9 +184,9 @@ class SessionCore:
         """Whether the session has state, such as consumers, that a new one could not take over."""
         return any(part.is_bound() for part in self.parts)
 
-    def part(self, kind: type[SomePart]) -> SomePart:
+    def part(self, kind: type[SomeComponent]) -> SomeComponent:
         """Return the component of type `kind`."""
-        return cast("SomePart", self._by_type[kind])
+        return cast("SomeComponent", self._by_type[kind])
 
     # --- connection events ----------------------------------------------------------------
 
@@ -255,7 +255,7 @@ class SessionCore:
             finish_turn(in_service)
         if self._repeat_all:
             self._repeat_all = False
-            self.sender.send_all_again()
+            self.sender.resend_all()
 
     def announce(self) -> None:
         """Wake callers that wait for events. Call this after sending the iteration's frames."""
@@ -276,7 +276,7 @@ class SessionCore:
         if not self.in_service or self.error is not None:
             return []
         operations = self.sender.take(now_ms)
-        if self.feature is None or self.feature >= _NEWEST_NEEDED or not operations:
+        if self.feature is None or self.feature >= _NEWEST_REQUIRED_FEATURE or not operations:
             return operations
         return list(filter(self._check_supported, operations)) or self.take(now_ms)
 
@@ -286,51 +286,51 @@ class SessionCore:
         Sending it would end the session. The check happens at send time because the session can
         move to an older node while the operation is pending.
         """
-        if (self.feature or 0) >= _NEEDED.get(type(operation), 0):
+        if (self.feature or 0) >= _REQUIRED_FEATURE.get(type(operation), 0):
             return True
         text = f"node {self.node} runs an earlier version of RaftMQ: upgrade it first"
-        self.sender.refused(operation.seq, refusal(Code.PRECONDITION_FAILED, text))
+        self.sender.reject(operation.seq, refusal(Code.PRECONDITION_FAILED, text))
         return False
 
     # --- responses ------------------------------------------------------------------------
 
     def receive(self, answers: list[AnyAnswer]) -> None:
         """Dispatch the responses in one frame."""
-        takers = self._takers
+        takers = self._handlers
         for answer in answers:
             takers[type(answer)](answer)
 
-    def _confirmed(self, answer: Confirmed) -> None:
-        answered = self.sender.answered
+    def _on_confirmed(self, answer: Confirmed) -> None:
+        answered = self.sender.resolve
         for seq in answer.seqs:
             answered(seq)
 
-    def _replied(self, answer: Replied) -> None:
-        self.sender.answered(answer.seq, answer.value)
+    def _on_replied(self, answer: Replied) -> None:
+        self.sender.resolve(answer.seq, answer.value)
 
-    def _refused(self, answer: RefusedAnswer) -> None:
+    def _on_rejected(self, answer: RefusedAnswer) -> None:
         error = refusal(answer.code, answer.text)
         if answer.code == Code.SESSION_EXPIRED:
             self.fail(SessionExpired(answer.text))
         elif answer.seq == 0:
             self.fail(error)  # the node could not decode the frame, so resending cannot help
         else:
-            self.sender.refused(answer.seq, error)
+            self.sender.reject(answer.seq, error)
 
-    def _beat(self, answer: Beat) -> None:
+    def _on_heartbeat(self, answer: Beat) -> None:
         self.serving, self.nearer, self.why = answer.serving, answer.nearer, answer.why
         if answer.nodes:
             self.nodes = list(answer.nodes)
 
-    def _resynced(self, answer: Resync) -> None:
+    def _on_resync(self, answer: Resync) -> None:
         if answer.term < self._terms.get(answer.shard, 0):
             return  # from a deposed leader
         self._terms[answer.shard] = answer.term
         self._repeat_all = True
         for part in self.parts:
-            part.resynced(answer.shard, answer.term)
+            part.on_resync(answer.shard, answer.term)
 
-    def _welcomed(self, answer: Welcome) -> None:
+    def _on_welcome(self, answer: Welcome) -> None:
         resumed = self.session != 0
         moved = resumed and (answer.node, answer.boot) != (self.node, self.boot)
         assert not resumed or answer.session == self.session
@@ -342,12 +342,12 @@ class SessionCore:
         self.in_service, self.why = True, ""
         self._repeat_all = resumed
         for part in self.parts:
-            part.welcomed(answer)
+            part.on_welcome(answer)
             if resumed:
                 part.resumed(moved=moved)
 
-    def _denied(self, answer: Denied) -> None:
-        if answer.code in _OTHER_LINK:
+    def _on_denied(self, answer: Denied) -> None:
+        if answer.code in _LINK_ONLY_CODES:
             self.denied = answer
         elif answer.code == Code.SESSION_EXPIRED:
             self.fail(SessionExpired(answer.text))

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 BACKOFF_MIN_MS = 50
 BACKOFF_MAX_MS = 1_000
-PATIENCE_MAX = 4
+TIMEOUT_FACTOR_MAX = 4
 
 
-_learnt: dict[tuple[str, ...], list[str]] = {}
+_discovered_nodes: dict[tuple[str, ...], list[str]] = {}
 """The last known cluster members for each URL's node list, shared by all clients in the process.
 
 This lets a new session connect even if the nodes in the URL no longer exist.
@@ -33,12 +33,12 @@ class Dialer:
     _named: list[str] = field(default_factory=list)  #: cluster members, as last reported
 
     @classmethod
-    def of_url(cls, nodes: Iterable[str]) -> Dialer:
+    def from_url(cls, nodes: Iterable[str]) -> Dialer:
         """Create a dialer for a URL's nodes plus those discovered by earlier clients."""
         url = tuple(nodes)
-        return cls(list(dict.fromkeys((*url, *_learnt.get(url, ())))), _url=url)
+        return cls(list(dict.fromkeys((*url, *_discovered_nodes.get(url, ())))), _url=url)
 
-    def learn(self, nodes: list[str]) -> None:
+    def update_nodes(self, nodes: list[str]) -> None:
         """Merge in the cluster members that a node reports. Nodes in the URL are always kept.
 
         A node that is absent from the report is dropped only if it has also failed, because a node
@@ -49,7 +49,7 @@ class Dialer:
         self._named, known = nodes, {*self._url, *nodes}
         stay = [node for node in self.nodes if node in known or not self.failures.get(node)]
         self.nodes = list(dict.fromkeys((*stay, *nodes)))
-        _learnt[self._url] = self.nodes
+        _discovered_nodes[self._url] = self.nodes
 
     def next(self) -> str:
         """Return the next node to try."""
@@ -63,13 +63,13 @@ class Dialer:
         return bool(self._left)
 
     @property
-    def patience(self) -> int:
+    def timeout_factor(self) -> int:
         """Multiplier for the connect timeout: 1 in the first round, then 2, then 4.
 
         If a whole round fails, the nodes or this machine may just be overloaded. With a fixed
         timeout, every attempt could be abandoned shortly before it would succeed.
         """
-        return min(1 << min(self._rounds, 10), PATIENCE_MAX)
+        return min(1 << min(self._rounds, 10), TIMEOUT_FACTOR_MAX)
 
     def failed(self, node: str, chance: float) -> int:
         """Record a failed attempt and return the delay before the next one.
@@ -83,7 +83,7 @@ class Dialer:
         self._rounds += 1
         return int(backoff * (0.5 + chance / 2))
 
-    def served(self, node: str) -> None:
+    def record_success(self, node: str) -> None:
         """Record that `node` accepted the session, and reset the backoff."""
         self.failures[node] = 0
         self._left = []

@@ -26,7 +26,7 @@ _NUMBER_MAX: Final = 1e30
 """Upper bound that keeps the result finite when a caller converts it to a smaller unit."""
 
 
-def duration(text: str, unit_s: float = 1.0) -> float:
+def parse_duration(text: str, unit_s: float = 1.0) -> float:
     """Parse a duration and return it in seconds. Raise `ValueError` if it is invalid.
 
     `unit_s` is the unit, in seconds, that is assumed for a bare number.

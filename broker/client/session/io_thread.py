@@ -35,17 +35,17 @@ from broker.client.session.calls import Call, NoSignal, PublishGroup
 from broker.client.session.core import SessionCore
 from broker.client.session.dialer import Dialer
 from broker.client.session.lease_clock import lease_clock
-from broker.client.session.link import GOODBYE_LINGER_MS, Link, NewLink
+from broker.client.session.link import GOODBYE_LINGER_MS, Link, LinkFactory
 from broker.client.session.login import PASSWORD_KEY, LoginData
-from broker.client.session.thread_line import Place, ThreadLine
+from broker.client.session.thread_gate import GateTicket, ThreadGate
 from broker.client.session.waiting import Platform, Waiter
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ClientClosed, ConnectFailed, DeadlineExceeded, RaftMQError, Unavailable
 from broker.protocol import ProtocolError, decode_answers, encode_operations
-from broker.system.host_names import NAMES, Names
+from broker.system.host_names import RESOLVER, Resolver
 
 CONNECT_MS = 500
-"""Handshake timeout before the next node is tried. `Dialer.patience` extends it in later rounds."""
+"""Handshake timeout before the next node is tried. `Dialer.timeout_factor` extends it in later rounds."""
 WELCOME_MS = 2_000
 """Time allowed for a node to open or resume the session."""
 REFUSED_MS = 1_000
@@ -62,7 +62,7 @@ NOT_SERVING_MS = 2_000
 """The client fails over to another node if its node reports being unavailable for this long."""
 SLEEP_MS = 1_200
 """Maximum sleep. It just exceeds the heartbeat interval, so an idle client wakes once per beat."""
-FRAMES_PER_TURN = 64
+FRAMES_PER_ITERATION = 64
 
 T = TypeVar("T")
 Command: TypeAlias = "tuple[Callable[..., None], tuple[Any, ...]]"
@@ -70,7 +70,7 @@ Command: TypeAlias = "tuple[Callable[..., None], tuple[Any, ...]]"
 _inherited: list[object] = []  # objects inherited across a fork; never used or freed
 _threads: weakref.WeakSet[IoThread] = weakref.WeakSet()
 _context: zmq.Context[zmq.Socket[bytes]] | None = None
-_line = ThreadLine()
+_line = ThreadGate()
 
 
 class IoThread:
@@ -86,8 +86,8 @@ class IoThread:
         *,
         connect_ms: int,
         reconnect_ms: int,
-        names: Names = NAMES,
-        new_link: NewLink = Link,
+        names: Resolver = RESOLVER,
+        new_link: LinkFactory = Link,
         login: Callable[[], LoginData] | None = None,
     ) -> None:
         """Start the thread, which immediately begins to connect.
@@ -111,21 +111,21 @@ class IoThread:
         self.resumed = 0  #: number of reconnects
         self.platform = Platform()
         self.asked: deque[Call] = deque()  #: `*_nowait` calls, some possibly completed
-        self._leaving: list[Call] = []  #: resolved once all earlier operations are sent
+        self._send_waiters: list[Call] = []  #: resolved once all earlier operations are sent
         self._reconnect_ms = reconnect_ms
-        self._place = Place(_line)
+        self._place = GateTicket(_line)
         self._asleep = False
         self._woken = False
         self._abandoned = False
         self._wake = WakeSignal()
         self._space_waiters: deque[tuple[PublishGroup, int, int, Waiter]] = deque()
         self._closing: int | None = None  #: deadline for a clean shutdown
-        self._dialer = Dialer.of_url(nodes)
+        self._dialer = Dialer.from_url(nodes)
         self._names = names
         self._new_link = new_link
         self._login = login
         self._link: Link | None = None
-        self._passed: list[Link] = []  #: links to skipped silent nodes that may yet respond
+        self._skipped_links: list[Link] = []  #: links to skipped silent nodes that may yet respond
         self._nearer: Link | None = None  #: link to a nearer node, while it is connecting
         self._nearer_ends = 0
         self._move_at = 0  #: earliest time of the next move
@@ -135,8 +135,8 @@ class IoThread:
         self._attempt_ends = 0
         self._halfway = 0  #: midpoint between this attempt's start and the overall deadline
         self._dial_at = 0
-        self._heard = 0
-        self._unfit_since = 0  #: when the node first reported being unavailable, or 0
+        self._last_received_ms = 0
+        self._unavailable_since = 0  #: when the node first reported being unavailable, or 0
         self._last_failure = "no node was tried"
         self._refused_only = True
         now = _now_ms()
@@ -179,9 +179,9 @@ class IoThread:
             waiter = self.platform.waiter()
             call.waiters.append(waiter)
             if not (call.is_done() or waiter.wait(timeout) or call.is_done()):
-                raise no_answer(timeout, self.why_silent)
+                raise timeout_error(timeout, self.unavailable_reason)
         if call.error is not None:
-            raise_anew(call.error)
+            raise_copy(call.error)
         return call.value
 
     def wait_until_sent(self) -> None:
@@ -190,7 +190,7 @@ class IoThread:
         This also waits through a reconnect, and raises the client's error if that fails.
         """
         call = Call()
-        self.submit(self._leaving.append, call)
+        self.submit(self._send_waiters.append, call)
         self.wait(call, None)
 
     @property
@@ -200,14 +200,14 @@ class IoThread:
         return "" if link is None else link.node
 
     @property
-    def why_silent(self) -> str:
+    def unavailable_reason(self) -> str:
         """The reason that calls get no response, or "" if none is known."""
         return self.core.why or ("" if self.core.in_service else self._last_failure)
 
     def check(self) -> None:
         """Raise the error that ended the session, if there is one."""
         if self.error is not None:
-            raise_anew(self.error)
+            raise_copy(self.error)
 
     def wait_for_space(self, group: PublishGroup, size: int, timeout: float) -> None:
         """Block until the group's publish window has capacity for `size` more bytes.
@@ -223,7 +223,7 @@ class IoThread:
             self.check()
             if not waiter.wait(ends - time.monotonic()):
                 raise DeadlineExceeded(
-                    f"{group.under_way} messages ({group.bytes_under_way} bytes) are still not "
+                    f"{group.unconfirmed} messages ({group.unconfirmed_bytes} bytes) are still not "
                     f"confirmed after {timeout:g} s, so this message was not sent"
                 )
             self.check()
@@ -235,8 +235,8 @@ class IoThread:
         two iterations may overshoot the byte limit.
         """
         return (
-            group.under_way + len(self.commands) >= group.window
-            or 0 < group.bytes_under_way > group.window_bytes - size
+            group.unconfirmed + len(self.commands) >= group.window
+            or 0 < group.unconfirmed_bytes > group.window_bytes - size
         )
 
     def close(self, timeout: float) -> None:
@@ -254,16 +254,16 @@ class IoThread:
         if self.pid == os.getpid():
             self.wake_up()
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         """Fail all calls in a forked child, leaving the parent's connections intact."""
         self.error = ClientClosed("this client belongs to the parent process")
-        for link in filter(None, (self._link, self._nearer, *self._passed)):
-            link.forked()
+        for link in filter(None, (self._link, self._nearer, *self._skipped_links)):
+            link.after_fork()
         _inherited.append((self._link, self._nearer, self._zmq, self._wake, self._idle))
         calls = [args[0] for _, args in self.commands if args and isinstance(args[0], Call)]
         calls += self.core.calls()
         for part in self.core.parts:
-            part.forked(self.error)
+            part.after_fork(self.error)
         for call in [*calls, self.opened, self.ended]:
             call.waiters.clear()  # the waiting threads do not exist in the child
             call.fail(self.error)
@@ -273,7 +273,7 @@ class IoThread:
     def _run(self) -> None:
         try:
             with self._place:
-                while self._turn():
+                while self._run_iteration():
                     pass
         except RaftMQError as error:
             self._end(error)
@@ -284,18 +284,18 @@ class IoThread:
         else:
             self._end(self.core.error or ClientClosed("the client is closed"))
 
-    def _turn(self) -> bool:
+    def _run_iteration(self) -> bool:
         """Run one loop iteration. Return False when the session has ended."""
         self._place.begin_turn()
         if self._abandoned:
-            self._send_last()
+            self._send_final_frames()
             return False
         core = self.core
         self._woken = False
         self._run_commands()
         now = _now_ms()
-        if self._passed:
-            self._look_back(now)
+        if self._skipped_links:
+            self._check_skipped_links(now)
         link = self._link
         if link is None:
             self._dial(now)
@@ -310,13 +310,13 @@ class IoThread:
         if link is not None and core.in_service:
             while operations := core.take(now):
                 if not link.send(encode_operations(core.floor, operations)):
-                    self._lose(now, "the connection was lost")
+                    self._drop_link(now, "the connection was lost")
                     break
             else:
-                if self._leaving:
+                if self._send_waiters:
                     link.await_written()
-                while self._leaving and not link.holds_back:
-                    self._leaving.pop().resolve()
+                while self._send_waiters and not link.has_unsent_data:
+                    self._send_waiters.pop().resolve()
         core.announce()
         if self._space_waiters:
             self._wake_publishers()
@@ -325,7 +325,7 @@ class IoThread:
         self._sleep(now)
         return True
 
-    def _send_last(self) -> None:
+    def _send_final_frames(self) -> None:
         """Flush fire-and-forget commands, such as lock releases, before abandoning the link."""
         core, link = self.core, self._link
         if link is None or not core.in_service or core.error is not None:
@@ -344,7 +344,7 @@ class IoThread:
             act(*args)
 
     def _sleep(self, now: int) -> None:
-        ends = self._due(now)
+        ends = self._next_wakeup_ms(now)
         self._place.end_turn()
         self._asleep = True
         if self.commands or self._woken or self._abandoned:
@@ -360,7 +360,7 @@ class IoThread:
         self._place.begin_turn()  # must come first, because the next line releases the GIL
         self._wake.clear()
 
-    def _due(self, now: int) -> int:
+    def _next_wakeup_ms(self, now: int) -> int:
         """Return the time of the next timer, at which the thread must wake without any input."""
         ends = now + SLEEP_MS
         if self._link is None:
@@ -368,15 +368,15 @@ class IoThread:
         elif not self.core.in_service:
             ends = min(ends, self._attempt_ends, self._give_up_at)
         else:
-            ends = min(ends, self._heard + SILENCE_MS + 1)
-            if self._unfit_since:
-                ends = min(ends, self._unfit_since + NOT_SERVING_MS + 1)
-            repeat = self.core.sender.repeat_due_ms()
+            ends = min(ends, self._last_received_ms + SILENCE_MS + 1)
+            if self._unavailable_since:
+                ends = min(ends, self._unavailable_since + NOT_SERVING_MS + 1)
+            repeat = self.core.sender.resend_due_ms()
             if repeat is not None:
                 ends = min(ends, repeat)
             if self._nearer is not None:
                 ends = min(ends, now + NEARER_POLL_MS)
-        if self._passed:
+        if self._skipped_links:
             ends = min(ends, now + NEARER_POLL_MS)
         due = self.core.due_ms()
         if due is not None:
@@ -389,7 +389,7 @@ class IoThread:
         for _ in range(len(self._space_waiters)):
             entry = self._space_waiters.popleft()
             group, count, size, waiter = entry
-            if group.under_way <= count and group.bytes_under_way <= size:
+            if group.unconfirmed <= count and group.unconfirmed_bytes <= size:
                 waiter.set()
             else:
                 self._space_waiters.append(entry)
@@ -423,18 +423,18 @@ class IoThread:
             _, args = self.commands.popleft()
             if args and isinstance(args[0], Call):
                 args[0].fail(error)
-        while self._leaving:
-            self._leaving.pop().fail(error)
+        while self._send_waiters:
+            self._send_waiters.pop().fail(error)
         while self._space_waiters:
             self._space_waiters.popleft()[3].set()
         for part in self.core.parts:
             part.ended()
         self.opened.fail(error)
-        for link in (self._link, self._nearer, *self._passed):
+        for link in (self._link, self._nearer, *self._skipped_links):
             if link is not None:
                 link.close()
         self._link = self._nearer = None
-        self._passed = []
+        self._skipped_links = []
         self._wake = NoSignal()  # a caller about to set the old signal still holds a reference
         self.ended.resolve()
 
@@ -451,7 +451,7 @@ class IoThread:
         node = self._dialer.next()
         self._hello_sent = False
         self._link = self._new_link(self._zmq, node, self._wake, self._names)
-        self._attempt_ends = _now_ms() + CONNECT_MS * self._dialer.patience
+        self._attempt_ends = _now_ms() + CONNECT_MS * self._dialer.timeout_factor
         self._halfway = (now + self._give_up_at) // 2
 
     def _is_refused(self, now: int) -> bool:
@@ -463,48 +463,48 @@ class IoThread:
         )
 
     def _receive(self, link: Link, now: int) -> None:
-        link.look()
+        link.poll_events()
         core = self.core
-        for _ in range(FRAMES_PER_TURN):
+        for _ in range(FRAMES_PER_ITERATION):
             frame = link.receive()
             if frame is None:
                 break
-            self._heard = now
+            self._last_received_ms = now
             was_in_service = core.in_service
             try:
                 answers = decode_answers(frame)
             except ProtocolError as error:
-                self._lose(
+                self._drop_link(
                     now,
                     f"{link.node} is not a client port, or runs an incompatible version: {error}",
                 )
                 return
             core.receive(answers)
             if core.in_service and not was_in_service:
-                self._welcomed(link)
+                self._on_welcome(link)
             elif not core.in_service and core.serving:
                 self._attempt_ends = now + WELCOME_MS  # the node asks for more time
         if core.error is not None:
             return
         if core.in_service:
-            self._dialer.learn(core.nodes)
+            self._dialer.update_nodes(core.nodes)
         if core.denied is not None:
-            self._lose(now, f"{link.node} rejected the session: {core.denied.text}")
+            self._drop_link(now, f"{link.node} rejected the session: {core.denied.text}")
         elif link.down:
             self._refused_only = self._refused_only and link.refused
-            self._lose(now, f"{link.node} is {link.fault}")
+            self._drop_link(now, f"{link.node} is {link.fault}")
         elif core.in_service:
-            self._watch(link, now)
+            self._check_link_health(link, now)
         elif link.up and not self._hello_sent:
             self._send_hello(link, now)
-        elif link.is_delayed and now < self._delay_ends(link):
+        elif link.is_delayed and now < self._delay_deadline(link):
             self._attempt_ends = now + CONNECT_MS  # the timeout covers only connecting
         elif now >= self._attempt_ends or now >= self._give_up_at:
             self._refused_only = False
             may_answer = link.is_unanswered and link.is_delayed
-            self._lose(now, self._timeout_reason(link, now), keeps_open=may_answer)
+            self._drop_link(now, self._timeout_reason(link, now), keeps_open=may_answer)
 
-    def _delay_ends(self, link: Link) -> int:
+    def _delay_deadline(self, link: Link) -> int:
         """Return the deadline for a delayed link.
 
         A silent node gets only half of the remaining time if other nodes are still untried.
@@ -513,14 +513,14 @@ class IoThread:
             return self._halfway
         return self._give_up_at
 
-    def _look_back(self, now: int) -> None:
+    def _check_skipped_links(self, now: int) -> None:
         """Switch back to a skipped node that has responded, unless a later link is already up."""
-        for link in tuple(self._passed):
+        for link in tuple(self._skipped_links):
             present = self._link
             if present is None or not present.up:
-                link.look()
+                link.poll_events()
                 if not (link.down or link.is_unanswered):
-                    self._passed.remove(link)
+                    self._skipped_links.remove(link)
                     self._link, self._hello_sent = link, False
                     self._attempt_ends = now + CONNECT_MS
                     if present is not None:
@@ -528,7 +528,7 @@ class IoThread:
                     return
                 if link.is_delayed and not link.down:
                     continue
-            self._passed.remove(link)
+            self._skipped_links.remove(link)
             link.close()
 
     def _timeout_reason(self, link: Link, now: int) -> str:
@@ -536,7 +536,9 @@ class IoThread:
             return self._last_failure  # this attempt was cut short, so report the previous one
         what = "did not open the session" if self._hello_sent else "did not complete the handshake"
         # A heartbeat proves that the address is a node's client port.
-        is_known = self.core.why or (self._hello_sent and self._heard > self._hello_sent_at)
+        is_known = self.core.why or (
+            self._hello_sent and self._last_received_ms > self._hello_sent_at
+        )
         hint = "the node may be busy, or this may not be a node's client port"
         return f"{link.node} {what} in time{'' if is_known else f': {hint}'}"
 
@@ -565,7 +567,7 @@ class IoThread:
             self._nearer = self._new_link(self._zmq, address, self._wake, self._names)
             self._nearer_ends = now + CONNECT_MS
             return
-        nearer.look()
+        nearer.poll_events()
         if old is None or not core.in_service or self._closing is not None:
             self._move_at = now + MOVE_AGAIN_MS
         elif nearer.up:
@@ -584,26 +586,26 @@ class IoThread:
         self._nearer = None
         nearer.close()
 
-    def _welcomed(self, link: Link) -> None:
+    def _on_welcome(self, link: Link) -> None:
         link.served = True
-        self._dialer.served(link.node)
-        self._unfit_since = 0
+        self._dialer.record_success(link.node)
+        self._unavailable_since = 0
         if self.opened.done and not self._moving:
             self.resumed += 1
         self._moving = False
         self.opened.resolve()
 
-    def _watch(self, link: Link, now: int) -> None:
-        if now - self._heard > SILENCE_MS:
-            self._lose(now, f"{link.node} has not sent anything for {SILENCE_MS} ms")
+    def _check_link_health(self, link: Link, now: int) -> None:
+        if now - self._last_received_ms > SILENCE_MS:
+            self._drop_link(now, f"{link.node} has not sent anything for {SILENCE_MS} ms")
         elif self.core.serving:
-            self._unfit_since = 0
-        elif not self._unfit_since:
-            self._unfit_since = now
-        elif now - self._unfit_since > NOT_SERVING_MS:
-            self._lose(now, f"{link.node} cannot reach a majority")
+            self._unavailable_since = 0
+        elif not self._unavailable_since:
+            self._unavailable_since = now
+        elif now - self._unavailable_since > NOT_SERVING_MS:
+            self._drop_link(now, f"{link.node} cannot reach a majority")
 
-    def _lose(self, now: int, why: str, *, keeps_open: bool = False) -> None:
+    def _drop_link(self, now: int, why: str, *, keeps_open: bool = False) -> None:
         link = self._link
         assert link is not None
         self._last_failure = why
@@ -615,9 +617,9 @@ class IoThread:
             self._dial_at = now + self._dialer.failed(link.node, random.random())
         self.core.link_lost()
         self._moving = False
-        self._unfit_since = 0
+        self._unavailable_since = 0
         if keeps_open:
-            self._passed.append(link)
+            self._skipped_links.append(link)
         else:
             link.close()
         self._link = None
@@ -661,19 +663,19 @@ class Mailbox(Generic[T]):
                 self._waiters.popleft().set()
 
 
-def no_answer(timeout: float | None, why: str = "") -> DeadlineExceeded:
+def timeout_error(timeout: float | None, why: str = "") -> DeadlineExceeded:
     """Return the error for a call that got no response within `timeout` seconds."""
     within = "" if timeout is None else f" within {round(timeout, 3):g} s"
     text = f"no response{within}; the operation may or may not have been applied"
     return DeadlineExceeded(f"{text} ({why})" if why else text)
 
 
-def raise_anew(error: RaftMQError) -> None:
+def raise_copy(error: RaftMQError) -> None:
     """Raise a copy of `error`, so that tracebacks do not accumulate across callers."""
     raise copy.copy(error) from error.__cause__
 
 
-def end_process() -> None:
+def shut_down_context() -> None:
     """Let libzmq flush the final `Goodbye` frames at exit, if all I/O threads have stopped."""
     global _context
     if _context is not None and all(io.ended.done for io in _threads):
@@ -699,9 +701,9 @@ def _shared_context() -> zmq.Context[zmq.Socket[bytes]]:
 
 def _after_fork() -> None:
     global _context, _line
-    _line = ThreadLine()
+    _line = ThreadGate()
     for io in list(_threads):
-        io.forked()
+        io.after_fork()
     _threads.clear()
     if _context is not None:
         _inherited.append(_context)

@@ -23,7 +23,7 @@ from zmq.utils.monitor import parse_monitor_message
 from broker.client.session.url import PORT
 from broker.client.session.wake_signal import WakeSignal
 from broker.client.session.write_barrier import WriteBarrier
-from broker.system.host_names import NAMES, Lookup, Names
+from broker.system.host_names import RESOLVER, Lookup, Resolver
 
 HEARTBEAT_MS = 1_000
 SILENCE_MS = 3_000
@@ -51,7 +51,7 @@ class Link:
         context: zmq.Context[zmq.Socket[bytes]],
         node: str,
         wake: WakeSignal,
-        names: Names = NAMES,
+        names: Resolver = RESOLVER,
     ) -> None:
         """Start connecting to `node` (host:port). Other threads set `wake` to interrupt `wait`."""
         self.node = node
@@ -74,7 +74,7 @@ class Link:
         self._lookup: Lookup | None = names.look_up(self._host, wake.set)
         self._poller = zmq.Poller()
         self._poller.register(wake.fd, zmq.POLLIN)
-        self._find()
+        self._finish_lookup()
 
     @property
     def is_delayed(self) -> bool:
@@ -102,29 +102,29 @@ class Link:
             timeout_ms = min(timeout_ms, int(self._lookup.left_s * 1000) + 1)
         self._poller.poll(timeout_ms)
 
-    def look(self) -> None:
+    def poll_events(self) -> None:
         """Process the socket monitor's events and update `up` and `down`."""
         if self._lookup is not None:
-            self._find()
+            self._finish_lookup()
         while self._monitor is not None and self._monitor.get(zmq.EVENTS) & _POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
             if event == _UP:
                 self.up = True
             elif self.up:
-                self._end()
+                self._mark_down()
                 return
             else:
                 if event & (_ENDED | _NO_ZMTP):
                     self.fault = CLOSED_EARLY if event & _ENDED else NOT_A_CLIENT_PORT
                 self._connect_next()
 
-    def _end(self) -> None:
+    def _mark_down(self) -> None:
         """Mark an established link as down."""
         self.down = True
         if not self.served:
             self.fault = CLOSED_EARLY
 
-    def _find(self) -> None:
+    def _finish_lookup(self) -> None:
         """Start connecting once name resolution has finished or timed out."""
         lookup = self._lookup
         assert lookup is not None
@@ -138,7 +138,7 @@ class Link:
         self._connect_next()
 
     def _connect_next(self) -> None:
-        self._drop()
+        self._close_socket()
         while self._left:
             self._address = self._left.pop(0)
             try:
@@ -148,8 +148,8 @@ class Link:
                 # For example, an IPv6 address on a machine without IPv6.
                 if self.fault == NOT_REACHABLE:
                     self.fault = f"{NOT_REACHABLE}: {error}"
-                self._names.failed(self._host, self._port, self._address)
-                self._drop()
+                self._names.mark_failed(self._host, self._port, self._address)
+                self._close_socket()
         self.down = True
 
     def _connect(self, address: str) -> None:
@@ -178,14 +178,14 @@ class Link:
         self._poller.register(socket, zmq.POLLIN)
         self._poller.register(self._monitor, zmq.POLLIN)
 
-    def _drop(self, *, linger_ms: int = 0) -> None:
+    def _close_socket(self, *, linger_ms: int = 0) -> None:
         """Close the socket. Report its address as failed, unless the node accepted the session."""
         socket, monitor = self._socket, self._monitor
         self._socket = self._monitor = None
         if socket is None:
             return
         if not self.served:
-            self._names.failed(self._host, self._port, self._address)
+            self._names.mark_failed(self._host, self._port, self._address)
         for each in (socket, monitor):
             if each in self._poller:
                 self._poller.unregister(each)
@@ -206,7 +206,7 @@ class Link:
         return True
 
     @property
-    def holds_back(self) -> bool:
+    def has_unsent_data(self) -> bool:
         """Whether sent data is still buffered in this process.
 
         Always false here, because libzmq does not expose this. See `await_written`.
@@ -229,18 +229,18 @@ class Link:
     def close(self, *, linger_ms: int = 0) -> None:
         """Close the link without blocking. Frames not sent within `linger_ms` are discarded."""
         self._lookup = None
-        self._drop(linger_ms=linger_ms)
+        self._close_socket(linger_ms=linger_ms)
         if self._barrier is not None:
             self._barrier.close()
             self._barrier = None
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         """Handle a fork in the child process, without disturbing the parent's connection."""
 
 
-class NewLink(Protocol):
-    """Factory that starts a connection to a node and returns a `Link`, `ClearLink` or `TlsLink`."""
+class LinkFactory(Protocol):
+    """Factory that starts a connection to a node and returns a `Link`, `PlaintextLink` or `TlsLink`."""
 
     def __call__(
-        self, context: zmq.Context[zmq.Socket[bytes]], node: str, wake: WakeSignal, names: Names
+        self, context: zmq.Context[zmq.Socket[bytes]], node: str, wake: WakeSignal, names: Resolver
     ) -> Link: ...

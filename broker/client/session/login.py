@@ -16,7 +16,11 @@ from typing import Final, NamedTuple
 
 from broker.client.session.url import Address
 from broker.errors import ConfigError
-from broker.security.credentials import own_password, own_user, read_password
+from broker.security.credentials import (
+    password_from_environment,
+    read_password,
+    user_from_environment,
+)
 from broker.wire.access import GUEST
 
 PASSWORD_KEY: Final = "password"
@@ -25,7 +29,7 @@ PASSWORD_KEY: Final = "password"
 
 PROGRAM_MAX: Final = 60
 """Maximum length of a program's name, in characters."""
-_OF_CELERY: Final = ("worker", "beat", "flower", "events")
+_CELERY_SUBCOMMANDS: Final = ("worker", "beat", "flower", "events")
 
 
 def program_name(words: Sequence[str]) -> str:
@@ -33,7 +37,7 @@ def program_name(words: Sequence[str]) -> str:
     path = Path(words[0]) if words else Path()
     name = path.parent.name if path.name == "__main__.py" else path.name
     if name == "celery":
-        name = " ".join([name, *[word for word in words[1:] if word in _OF_CELERY][:1]])
+        name = " ".join([name, *[word for word in words[1:] if word in _CELERY_SUBCOMMANDS][:1]])
     name = "python" if name in ("", "-c", "-") else name
     return name[:PROGRAM_MAX].encode("utf-8", "replace").decode()
 
@@ -55,21 +59,21 @@ class Login:
     def __init__(self, address: Address) -> None:
         """Read the initial password. Raise `ConfigError` if it cannot be read."""
         self._address = address
-        self._password = self._find()
+        self._password = self._read_password()
 
     def __call__(self) -> LoginData:
         """Return the current credentials, reusing the last password if its file is unreadable."""
         with suppress(ConfigError):  # another process may be rewriting the file
-            self._password = self._find()
+            self._password = self._read_password()
         address = self._address
         is_named = address.user != GUEST or address.password
-        user = address.user if is_named else own_user() or GUEST
+        user = address.user if is_named else user_from_environment() or GUEST
         return LoginData(user, {PASSWORD_KEY: self._password} if self._password else {})
 
-    def _find(self) -> bytes:
+    def _read_password(self) -> bytes:
         address = self._address
         if address.password:
             return address.password.encode()
         if address.password_file:
             return read_password(address.password_file, "URL option password_file:")
-        return own_password()
+        return password_from_environment()

@@ -3,7 +3,7 @@
     send, publish --> pending, unsent --take()--> on the wire --answered, refused--> removed
                                   ^                     |
                                   +---------------------+
-          resent in order after `repeat_ms` without a response, or by `send_all_again`
+          resent in order after `repeat_ms` without a response, or by `resend_all`
 
 The broker deduplicates operations, so each is applied once however often it is sent. `floor` lets
 the broker discard the responses that it no longer needs for deduplication. This module is used only
@@ -53,8 +53,8 @@ class Sender:
         self.lease_clock = lease_clock
         self._repeat_ms = repeat_ms
         self._unanswered: dict[int, Entry] = {}
-        self._fresh: list[AnyOperation] = []
-        self._fresh_bytes = 0
+        self._unsent: list[AnyOperation] = []
+        self._unsent_bytes = 0
         self._sent: list[tuple[int, list[int]]] = []  #: heap of (resend time, seqs)
         self._repeated: set[int] = set()  #: seqs that were sent more than once
 
@@ -92,8 +92,8 @@ class Sender:
         self.seq = seq + 1
         op = build(seq)
         self._unanswered[seq] = (op, call, answered, refused)
-        self._fresh.append(op)
-        self._fresh_bytes += _weight(op)
+        self._unsent.append(op)
+        self._unsent_bytes += _payload_size(op)
         return seq
 
     def publish(
@@ -109,24 +109,24 @@ class Sender:
         """Queue a `Publish` operation. (Hot path.)"""
         group = call.group
         if group is not None:
-            group.under_way += 1
-            group.bytes_under_way += len(payload)
+            group.unconfirmed += 1
+            group.unconfirmed_bytes += len(payload)
         seq = self.seq
         self.seq = seq + 1
         op = Publish(seq, exchange, routing_key, mandatory, priority, options, payload)
         self._unanswered[seq] = (op, call, None, None)
-        self._fresh.append(op)
-        self._fresh_bytes += len(payload)
+        self._unsent.append(op)
+        self._unsent_bytes += len(payload)
 
     def forget(self, seq: int) -> None:
         """Stop resending an operation and ignore its response."""
         entry = self._unanswered.pop(seq, None)
         if entry is not None:
             op = entry[0]
-            for place, fresh in enumerate(self._fresh):
+            for place, fresh in enumerate(self._unsent):
                 if fresh is op:
-                    del self._fresh[place]
-                    self._fresh_bytes -= _weight(op)
+                    del self._unsent[place]
+                    self._unsent_bytes -= _payload_size(op)
                     break
 
     def withdraw(self, call: Call) -> None:
@@ -148,18 +148,18 @@ class Sender:
         while sent and sent[0][0] <= now_ms:
             due = [seq for seq in heappop(sent)[1] if seq in self._unanswered]
             if due:
-                self._note_repeats(due)
+                self._record_resends(due)
                 again = [self._unanswered[seq][0] for seq in due]
-                self._fresh_bytes += sum(map(_weight, again))
-                self._fresh[:0] = again
-        fresh = self._fresh
+                self._unsent_bytes += sum(map(_payload_size, again))
+                self._unsent[:0] = again
+        fresh = self._unsent
         if not fresh:
             return []
-        if len(fresh) <= FRAME_OPERATIONS_MAX and self._fresh_bytes <= FRAME_BYTES_MAX:
-            taken, self._fresh, self._fresh_bytes = fresh, [], 0
+        if len(fresh) <= FRAME_OPERATIONS_MAX and self._unsent_bytes <= FRAME_BYTES_MAX:
+            taken, self._unsent, self._unsent_bytes = fresh, [], 0
         else:
             taken = self._first_frame()
-            if (size := _weight(taken[0])) > FRAME_BYTES_MAX:
+            if (size := _payload_size(taken[0])) > FRAME_BYTES_MAX:
                 now_ms += min(size // LARGE_BYTES_PER_MS, LARGE_DELAY_MS_MAX)
         seqs = [op.seq for op in taken]  # type: ignore[union-attr]
         heappush(sent, (now_ms + self._repeat_ms, seqs))
@@ -167,43 +167,43 @@ class Sender:
 
     def _first_frame(self) -> list[AnyOperation]:
         size = count = 0
-        for op in self._fresh:
-            bytes_ = _weight(op)
+        for op in self._unsent:
+            bytes_ = _payload_size(op)
             if count and (size + bytes_ > FRAME_BYTES_MAX or count >= FRAME_OPERATIONS_MAX):
                 break
             size += bytes_
             count += 1
-        taken = self._fresh[:count]
-        del self._fresh[:count]
-        self._fresh_bytes -= size
+        taken = self._unsent[:count]
+        del self._unsent[:count]
+        self._unsent_bytes -= size
         return taken
 
-    def has_fresh(self) -> bool:
+    def has_unsent(self) -> bool:
         """Return whether any operation is waiting to be sent."""
-        return bool(self._fresh)
+        return bool(self._unsent)
 
-    def repeat_due_ms(self) -> int | None:
+    def resend_due_ms(self) -> int | None:
         """Return the time at which the next resend is due, or None."""
         return self._sent[0][0] if self._sent else None
 
-    def send_all_again(self) -> None:
+    def resend_all(self) -> None:
         """Resend all pending operations, because earlier frames may have been lost."""
         self._sent.clear()
-        self._note_repeats(self._unanswered)
-        self._fresh = [entry[0] for entry in self._unanswered.values()]
-        self._fresh_bytes = sum(map(_weight, self._fresh))
+        self._record_resends(self._unanswered)
+        self._unsent = [entry[0] for entry in self._unanswered.values()]
+        self._unsent_bytes = sum(map(_payload_size, self._unsent))
 
-    def was_repeated(self, seq: int) -> bool:
+    def was_resent(self, seq: int) -> bool:
         """Return whether an operation was resent, in which case its first response may be lost."""
         return seq in self._repeated
 
-    def _note_repeats(self, seqs: Iterable[int]) -> None:
+    def _record_resends(self, seqs: Iterable[int]) -> None:
         self._repeated.intersection_update(self._unanswered)
         self._repeated.update(seqs)
 
     # --- responses ------------------------------------------------------------------------
 
-    def answered(self, seq: int, value: Any = None) -> None:
+    def resolve(self, seq: int, value: Any = None) -> None:
         """Complete an operation that the broker has applied. (Hot path.)"""
         entry = self._unanswered.pop(seq, None)
         if entry is None:
@@ -216,7 +216,7 @@ class Sender:
                 _leave_group(op, call)
             call.resolve(value)
 
-    def refused(self, seq: int, error: RaftMQError) -> None:
+    def reject(self, seq: int, error: RaftMQError) -> None:
         """Fail an operation that the broker has rejected."""
         entry = self._unanswered.pop(seq, None)
         if entry is None:
@@ -232,7 +232,7 @@ class Sender:
         """Fail all pending calls with `error` because the session has ended."""
         entries = list(self._unanswered.values())
         self._unanswered.clear()
-        self._fresh.clear()
+        self._unsent.clear()
         for op, call, _, _ in entries:
             if call is not None:
                 call.fail(error)
@@ -255,11 +255,11 @@ class Sender:
 
 def _leave_group(op: AnyOperation, call: Call) -> None:
     if type(op) is Publish and call.group is not None:
-        call.group.under_way -= 1
-        call.group.bytes_under_way -= len(op.payload)
+        call.group.unconfirmed -= 1
+        call.group.unconfirmed_bytes -= len(op.payload)
 
 
-def _weight(op: AnyOperation) -> int:
+def _payload_size(op: AnyOperation) -> int:
     """Return an operation's payload size, which counts toward `FRAME_BYTES_MAX`."""
     kind = type(op)
     if kind is Publish:

@@ -24,24 +24,24 @@ import zmq
 from broker.client.session.calls import Call
 from broker.client.session.checks import check_sendable
 from broker.client.session.core import SessionCore
-from broker.client.session.io_thread import IoThread, end_process, raise_anew
+from broker.client.session.io_thread import IoThread, raise_copy, shut_down_context
 from broker.client.session.lease_clock import lease_clock
-from broker.client.session.link import Link, NewLink
+from broker.client.session.link import Link, LinkFactory
 from broker.client.session.login import Login, LoginData, program_name
 from broker.client.session.sender import Build
-from broker.client.session.tls_link import ClearLink
+from broker.client.session.tls_link import PlaintextLink
 from broker.client.session.url import Address, parse_url
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ClientClosed, ConfigError, ConnectFailed, DeadlineExceeded, RaftMQError
 from broker.protocol import Inspect
 from broker.system.at_exit import at_exit
-from broker.system.host_names import Names
+from broker.system.host_names import Resolver
 from broker.version import __version__
 
 CLOSE_S = 5.0
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
 _child = 0
-"""Id of the process in which `_end_with_child` last registered its finalizer."""
+"""Id of the process in which `_register_child_finalizer` last registered its finalizer."""
 
 SomeSession = TypeVar("SomeSession", bound="Session")
 
@@ -57,7 +57,7 @@ class SessionSettings(NamedTuple):
     name: str
 
 
-def check_above_0(**settings: float) -> None:
+def check_positive(**settings: float) -> None:
     """Raise `ConfigError` if any of the given settings is not positive."""
     for setting, value in settings.items():
         if value <= 0:
@@ -85,11 +85,11 @@ class Session:
         self.in_clear = ""
         """For a client embedded in a node, that node's host:port, which is reached without TLS."""
         self.leaves_at_once = False
-        """Whether frames are written straight to the kernel instead of libzmq. See `ClearLink`."""
-        new_links(self.address)  # fail early if a TLS file is unusable
+        """Whether frames are written straight to the kernel instead of libzmq. See `PlaintextLink`."""
+        link_factory(self.address)  # fail early if a TLS file is unusable
         self.login: Callable[[], LoginData] = Login(self.address)
         """Returns the credentials for each login. Clients embedded in a node replace it."""
-        check_above_0(timeout=settings.timeout, connect_timeout=settings.connect_timeout)
+        check_positive(timeout=settings.timeout, connect_timeout=settings.connect_timeout)
         for setting, value in (("grace", settings.grace), ("reconnect", settings.reconnect)):
             if value < 0:
                 raise ConfigError(f"{setting} is {value}; it cannot be negative")
@@ -232,7 +232,7 @@ class Session:
             seconds = min(seconds, max(0.0, timeout))
         ends, left_s = time.monotonic() + seconds, seconds
         while True:
-            io, given_s = self._present_or_new(left_s)
+            io, given_s = self._get_or_start_thread(left_s)
             try:
                 self._await_opening(io)
                 return io
@@ -242,7 +242,7 @@ class Session:
                 if not is_cut_short or left_s <= 0 or io.core.session:
                     raise
 
-    def _present_or_new(self, connect_s: float) -> tuple[IoThread, float]:
+    def _get_or_start_thread(self, connect_s: float) -> tuple[IoThread, float]:
         """Return the I/O thread, starting one if needed, and its connect timeout in seconds."""
         with self._opening:
             io = self._io
@@ -258,7 +258,7 @@ class Session:
             elif io is not None and io.error is not None and self.reopens:
                 io = io if io.core.is_bound else None
             if io is None:
-                _end_with_child()
+                _register_child_finalizer()
                 io = self._io = self._new_io_thread(connect_s)
                 self._connect_s = connect_s
             return io, self._connect_s
@@ -266,7 +266,7 @@ class Session:
     def _await_opening(self, io: IoThread) -> None:
         try:
             if io.error is not None:
-                raise_anew(io.error)
+                raise_copy(io.error)
             io.wait(io.opened, self._settings.connect_timeout + 1.0)
         except RaftMQError as error:
             with self._opening:
@@ -301,28 +301,30 @@ class Session:
             address.nodes,
             connect_ms=int(connect_s * 1000),
             reconnect_ms=int(self._settings.reconnect * 1000),
-            new_link=new_links(address, self.in_clear, leaves_at_once=self.leaves_at_once),
+            new_link=link_factory(address, self.in_clear, leaves_at_once=self.leaves_at_once),
             login=self.login,
         )
 
 
-def new_links(address: Address, in_clear: str = "", *, leaves_at_once: bool = False) -> NewLink:
+def link_factory(
+    address: Address, in_clear: str = "", *, leaves_at_once: bool = False
+) -> LinkFactory:
     """Return the factory that creates links to the cluster's nodes.
 
     `in_clear` is the address of a node to reach without TLS. Raise `ConfigError` if a TLS file is
     unusable.
     """
     if not address.tls:
-        return ClearLink if leaves_at_once else Link
+        return PlaintextLink if leaves_at_once else Link
     # Imported lazily because the `ssl` module is slow to load.
     from broker.client.session.tls_link import TlsLink
-    from broker.security.tls import Trust, context_for
+    from broker.security.tls import TlsFiles, context_for
 
-    trust = Trust(address.ca, address.cert, address.key)
+    trust = TlsFiles(address.ca, address.cert, address.key)
     context_for(trust)
 
     def new_link(
-        context: zmq.Context[zmq.Socket[bytes]], node: str, wake: WakeSignal, names: Names
+        context: zmq.Context[zmq.Socket[bytes]], node: str, wake: WakeSignal, names: Resolver
     ) -> Link:
         if node == in_clear:
             return Link(context, node, wake, names)
@@ -338,10 +340,10 @@ def _at_exit() -> None:
     """
     for session in list(_sessions):
         session.close(1.0)
-    end_process()
+    shut_down_context()
 
 
-def _end_with_child() -> None:
+def _register_child_finalizer() -> None:
     """Register `_at_exit` as a finalizer if this is a `multiprocessing` child.
 
     Such processes run finalizers on exit, but not `atexit` handlers.

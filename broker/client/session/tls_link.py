@@ -26,9 +26,15 @@ import zmq
 
 from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT, Link
 from broker.client.session.wake_signal import WakeSignal
-from broker.security.tls import Tls, TlsFault, Trust, client_fault, context_for, expected_name
-from broker.system.host_names import NAMES, Names
-from broker.wire.zmtp import Wire, ZmtpError, framed, heading, opening
+from broker.security.tls import Tls, TlsFault, TlsFiles, client_fault, context_for, expected_name
+from broker.system.host_names import RESOLVER, Resolver
+from broker.wire.zmtp import (
+    ZmtpDecoder,
+    ZmtpError,
+    encode_frame,
+    encode_handshake,
+    encode_long_header,
+)
 
 HANDSHAKE_S = 5.0
 """Timeout for each of the node's replies during the TLS handshake.
@@ -37,7 +43,7 @@ It is long because all clients of a failed node reconnect together, and a node h
 sequentially.
 """
 RECEIVE_BYTES = 64 << 10
-RECEIVES_AT_ONCE = 16
+READS_PER_POLL_MAX = 16
 """Maximum consecutive reads before the client processes what it received and sends its output."""
 WAITING_MAX = 1000
 """The link stops reading while more than this number of received messages are unprocessed."""
@@ -55,19 +61,19 @@ class TlsLink(Link):
 
     def __init__(
         self,
-        trust: Trust,
+        trust: TlsFiles,
         context: Any,
         node: str,
         wake: WakeSignal,
-        names: Names = NAMES,
+        names: Resolver = RESOLVER,
     ) -> None:
         """Start connecting with the TLS files in `trust`. `context` is unused."""
         self._trust = trust
-        self._tls: Tls | Clear | None = None  #: None until the socket is connected
-        self._wire = Wire(_TYPES, MESSAGE_BYTES_MAX)
+        self._tls: Tls | NullEncryption | None = None  #: None until the socket is connected
+        self._wire = ZmtpDecoder(_TYPES, MESSAGE_BYTES_MAX)
         self._error = 0  #: errno if `connect` failed immediately, otherwise 0
         self._handshake_ends = 0.0
-        self._has_heard = False
+        self._has_received = False
         self._messages: deque[bytes] = deque()
         self._unsent: deque[memoryview] = deque()
         super().__init__(context, node, wake, names)
@@ -82,7 +88,7 @@ class TlsLink(Link):
     @property
     def is_unanswered(self) -> bool:
         """Whether the node accepted the TCP connection but has not sent any data."""
-        return self._tls is not None and not self._has_heard
+        return self._tls is not None and not self._has_received
 
     @property
     def is_private(self) -> bool:
@@ -94,10 +100,10 @@ class TlsLink(Link):
         if not self._messages:
             super().wait(timeout_ms)
 
-    def look(self) -> None:
+    def poll_events(self) -> None:
         """Read incoming data, flush buffered output, and update `up` and `down`."""
         if self._lookup is not None:
-            self._find()
+            self._finish_lookup()
         if self._socket is None or self.down:
             return
         try:
@@ -114,7 +120,7 @@ class TlsLink(Link):
     def _fail(self, fault: str) -> None:
         """Mark an established link as down, or try the next address if still connecting."""
         if self.up:
-            self._end()
+            self._mark_down()
             return
         self.fault = fault
         self._connect_next()
@@ -123,7 +129,7 @@ class TlsLink(Link):
         """Send the TLS alert before failing, so that the node logs the reason too."""
         assert self._tls is not None
         with suppress(OSError):
-            self._socket.send(self._tls.take())
+            self._socket.send(self._tls.pending_output())
         self._fail(client_fault(fault, self._host, ca=self._trust.ca))
 
     def _connect(self, address: str) -> None:
@@ -131,8 +137,8 @@ class TlsLink(Link):
             address, self._port, 0, _socket.SOCK_STREAM, 0, _socket.AI_NUMERICHOST
         )
         family, kind, protocol, _, place = found[0]
-        self._tls, self._wire = None, Wire(_TYPES, MESSAGE_BYTES_MAX)
-        self._has_heard = False
+        self._tls, self._wire = None, ZmtpDecoder(_TYPES, MESSAGE_BYTES_MAX)
+        self._has_received = False
         self._unsent.clear()
         self._socket = connecting = _socket.socket(family, kind, protocol)
         connecting.setblocking(False)
@@ -163,17 +169,17 @@ class TlsLink(Link):
         self._handshake_ends = time.monotonic() + HANDSHAKE_S
         buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._tls = self._new_encryption(buffer)
-        self._tls.seal(opening(b"DEALER"))
-        self._write(self._tls.take())
+        self._tls.encrypt(encode_handshake(b"DEALER"))
+        self._write(self._tls.pending_output())
         return True
 
-    def _new_encryption(self, buffer: memoryview) -> Tls | Clear:
+    def _new_encryption(self, buffer: memoryview) -> Tls | NullEncryption:
         return Tls(context_for(self._trust), expected_name(self._host), buffer)
 
     def _read(self) -> None:
         tls, wire = self._tls, self._wire
         assert tls is not None
-        for _ in range(RECEIVES_AT_ONCE):
+        for _ in range(READS_PER_POLL_MAX):
             if len(self._messages) > WAITING_MAX:
                 return
             try:
@@ -183,15 +189,15 @@ class TlsLink(Link):
             if not data:
                 raise ConnectionResetError
             if not self.up:  # the node is making progress, so extend the deadline
-                self._has_heard = True
+                self._has_received = True
                 self._handshake_ends = time.monotonic() + HANDSHAKE_S
-            said = tls.open(data)
-            self._write(tls.take())
+            said = tls.decrypt(data)
+            self._write(tls.pending_output())
             if said:
                 self._messages += wire.receive(said)
                 self.up = wire.ready
                 if wire.answers:
-                    self._write(tls.seal(wire.answers))
+                    self._write(tls.encrypt(wire.answers))
                     wire.answers = b""
             if len(data) < RECEIVE_BYTES:
                 return
@@ -230,9 +236,9 @@ class TlsLink(Link):
         if self._socket is None or self._tls is None or self.down:
             return False
         if len(frame) > JOINED_BYTES_MAX:
-            data = self._tls.seal(heading(len(frame)), frame)
+            data = self._tls.encrypt(encode_long_header(len(frame)), frame)
         else:
-            data = self._tls.seal(framed(frame))
+            data = self._tls.encrypt(encode_frame(frame))
         try:
             self._write(data)
         except OSError:
@@ -241,7 +247,7 @@ class TlsLink(Link):
         return True
 
     @property
-    def holds_back(self) -> bool:
+    def has_unsent_data(self) -> bool:
         """Whether sent data is still buffered in this process."""
         return bool(self._unsent)
 
@@ -252,19 +258,19 @@ class TlsLink(Link):
         """Return the next frame from the node, or None if there is none."""
         return self._messages.popleft() if self._messages else None
 
-    def _drop(self, *, linger_ms: int = 0) -> None:
+    def _close_socket(self, *, linger_ms: int = 0) -> None:
         dropped, self._socket = self._socket, None
         if dropped is None:
             return
         if not self.served:
-            self._names.failed(self._host, self._port, self._address)
+            self._names.mark_failed(self._host, self._port, self._address)
         if dropped.fileno() in self._poller:
             self._poller.unregister(dropped.fileno())
         if linger_ms and self.up and not self.down:
-            self._send_rest(dropped, linger_ms / 1000)
+            self._flush_and_drain(dropped, linger_ms / 1000)
         dropped.close()
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         """Close the forked child's copy of the socket.
 
         Otherwise the connection would outlive the parent, and the node would not detect the
@@ -273,7 +279,7 @@ class TlsLink(Link):
         if self._socket is not None:
             self._socket.close()
 
-    def _send_rest(self, dropped: Any, linger_s: float) -> None:
+    def _flush_and_drain(self, dropped: Any, linger_s: float) -> None:
         """Flush buffered output, then read until the node closes the connection.
 
         Closing a socket with unread data makes the kernel reset the connection, and the node could
@@ -294,7 +300,7 @@ class TlsLink(Link):
                 pass
 
 
-class Clear:
+class NullEncryption:
     """Stand-in for `Tls` that passes data through unencrypted."""
 
     __slots__ = ("_early", "_opened")
@@ -302,37 +308,39 @@ class Clear:
     def __init__(self) -> None:
         self._early, self._opened = b"", False
 
-    def open(self, data: bytes) -> bytes:
+    def decrypt(self, data: bytes) -> bytes:
         return data
 
-    def seal(self, *data: bytes) -> bytes:
+    def encrypt(self, *data: bytes) -> bytes:
         if self._opened:
             return b"".join(data)
         self._early += b"".join(data)
         return b""
 
-    def take(self) -> bytes:
+    def pending_output(self) -> bytes:
         """Return the data queued before the first call, which `Tls` sends after its handshake."""
         early, self._early, self._opened = self._early, b"", True
         return early
 
 
-class ClearLink(TlsLink):
+class PlaintextLink(TlsLink):
     """A `TlsLink` without encryption, used to write frames directly to the kernel.
 
-    While `holds_back` is false, all frames are in the kernel and will be sent even if the process
+    While `has_unsent_data` is false, all frames are in the kernel and will be sent even if the process
     is killed. libzmq cannot guarantee this because it sends from a background thread. The drawback
     is that if the application holds the GIL for 3 s, the link misses the node's PINGs and the node
     closes the connection.
     """
 
-    def __init__(self, context: Any, node: str, wake: WakeSignal, names: Names = NAMES) -> None:
-        super().__init__(Trust(), context, node, wake, names)
+    def __init__(
+        self, context: Any, node: str, wake: WakeSignal, names: Resolver = RESOLVER
+    ) -> None:
+        super().__init__(TlsFiles(), context, node, wake, names)
 
     @property
     def is_delayed(self) -> bool:
         """Whether the link is resolving the host. A plaintext handshake needs no extra time."""
         return self._lookup is not None
 
-    def _new_encryption(self, buffer: memoryview) -> Clear:
-        return Clear()
+    def _new_encryption(self, buffer: memoryview) -> NullEncryption:
+        return NullEncryption()

@@ -109,7 +109,7 @@ def eventlet_calls() -> _EventletCalls:
     return calls
 
 
-def green_caller(library: str) -> Callable[[Callable[[], None]], None]:
+def greenlet_spawner(library: str) -> Callable[[Callable[[], None]], None]:
     """Return a thread-safe function that spawns a greenlet in the current thread."""
     if library == "gevent":
         from gevent import get_hub, spawn
@@ -168,13 +168,13 @@ class Platform:
         """Return a native reentrant lock. Its holder must not switch greenlets."""
         return reentrant_lock()
 
-    def caller(self, name: str) -> Callable[[Callable[[], None]], None]:
+    def background_runner(self, name: str) -> Callable[[Callable[[], None]], None]:
         """Return a function that runs a possibly blocking callback in the background.
 
         Each callback gets its own thread, or a greenlet in the current thread.
         """
         if self.green:
-            return green_caller(self._library)
+            return greenlet_spawner(self._library)
         return lambda run: threading.Thread(target=run, name=name, daemon=True).start()
 
 

@@ -25,7 +25,7 @@ from msgspec.structs import asdict, replace
 
 from broker.client.queues.messages import Found
 from broker.client.session.checks import KEY_BYTES_MAX
-from broker.client.tasks.new_message import content_in, id_after, renewed
+from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
@@ -47,11 +47,11 @@ CLAIM_KEY: Final = "raftmq-again-queue-"
 SENT_KEY: Final = "raftmq-again-sent-"
 """Result store key prefixes, followed by `FailedRun.new_id`, for the queue claim and the `Note`."""
 
-_ENDS: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *FAILED)
+_FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *FAILED)
 """The final states of a task."""
 
 T = TypeVar("T")
-Say = Callable[[str], object]
+ProgressReporter = Callable[[str], object]
 
 
 class Verdict(Enum):
@@ -77,11 +77,13 @@ class FailedRun(NamedTuple):
     long_id: str = ""  #: the full task id, if the history truncated it to `task_id`
 
     @classmethod
-    def of(cls, run: TaskRun, *, has_message: bool, content: Content | None = None) -> FailedRun:
+    def from_run(
+        cls, run: TaskRun, *, has_message: bool, content: Content | None = None
+    ) -> FailedRun:
         """Build a `FailedRun` from a history entry and, if available, its message `content`."""
         id = None if content is None else content.headers["id"]
         long_id = id if isinstance(id, str) and id != run.task_id else ""
-        new_id, is_lost = id_after(run), run.state == "lost"
+        new_id, is_lost = retry_id(run), run.state == "lost"
         return cls(
             run.task_id, run.task, run.queue, run.ended_ms, new_id, is_lost, has_message, long_id
         )
@@ -123,7 +125,7 @@ class Note(msgspec.Struct, frozen=True):
     queue: str
 
 
-def _quiet(text: str) -> None:
+def _ignore_progress(text: str) -> None:
     pass
 
 
@@ -141,16 +143,18 @@ def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> d
         The number of runs for each outcome: `sent`, `already`, `succeeded`, `without_message`
         and `without_queue`.
     """
-    chosen = choose(client, wanted)
+    chosen = select_retries(client, wanted)
     if not dry_run:
-        send(client, chosen)
+        send_retries(client, chosen)
     return chosen.counts()
 
 
 # --- selecting runs -----------------------------------------------------------------------
 
 
-def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
+def select_retries(
+    client: Client, wanted: TaskFilter, say: ProgressReporter = _ignore_progress
+) -> Selection:
     """Return the failed runs that match a filter and their verdicts, without sending anything.
 
     `say` is called with a progress message after each step.
@@ -160,9 +164,9 @@ def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
         raise InvalidArgument("only tasks in the states failure, rejected and lost can be retried")
     began_ms = int(time.time() * 1000)
     kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs left"))
-    contents = ((run, content_in(message)) for run, message in islice(kept, RUNS_MAX + 1))
+    contents = ((run, decode_kept_message(message)) for run, message in islice(kept, RUNS_MAX + 1))
     runs = [
-        FailedRun.of(run, has_message=content is not None, content=content)
+        FailedRun.from_run(run, has_message=content is not None, content=content)
         for run, content in contents
     ]
     if len(runs) > RUNS_MAX:
@@ -170,11 +174,15 @@ def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
             f"more than {RUNS_MAX:,} failed runs match: narrow the range with since and until"
         )
     until_ms = max((run.ended_ms + 1 for run in runs), default=wanted.until_ms or began_ms)
-    return judged(client, Selection(replace(wanted, until_ms=until_ms)), runs, say)
+    return assign_verdicts(client, Selection(replace(wanted, until_ms=until_ms)), runs, say)
 
 
-def judged(
-    client: Client, chosen: Selection, runs: Sequence[FailedRun], say: Say = _quiet, queue: str = ""
+def assign_verdicts(
+    client: Client,
+    chosen: Selection,
+    runs: Sequence[FailedRun],
+    say: ProgressReporter = _ignore_progress,
+    queue: str = "",
 ) -> Selection:
     """Assign a verdict to each run, store the verdicts in `chosen` and return it.
 
@@ -185,7 +193,7 @@ def judged(
     for at, some in enumerate(_batches(verdicts)):
         say(f"checking {at * BATCH:,} of {len(verdicts):,} failed runs")
         notes = client.results.get_many(SENT_KEY + run.new_id for run in some)
-        successful = _successful(client, [run.full_id for run in some])
+        successful = _succeeded_ids(client, [run.full_id for run in some])
         places = client.find_tasks(id for run in some for id in (run.full_id, run.new_id) if id)
         letters = _dead_letters(client, some, places)
         for run, note in zip(some, notes, strict=True):
@@ -197,7 +205,7 @@ def judged(
             elif own:
                 chosen.letters[run.task_id] = own
     left = chosen.runs(Verdict.SENT)
-    last, succeeded = _later_ends(client, left, say)
+    last, succeeded = _latest_final_runs(client, left, say)
     missing = {name for name in {queue or run.queue for run in left} if not has_queue(client, name)}
     for run in left:
         if succeeded.get(run.task_id, -1) >= run.ended_ms:
@@ -215,7 +223,7 @@ class _StoredState(msgspec.Struct):
     status: str
 
 
-def _successful(client: Client, task_ids: Iterable[str]) -> set[str]:
+def _succeeded_ids(client: Client, task_ids: Iterable[str]) -> set[str]:
     """Return the ids whose stored result is a success, skipping ids too long to be a key."""
     ids = [id for id in task_ids if len((RESULT_KEY + id).encode()) <= KEY_BYTES_MAX]
     results = client.results.get_many(RESULT_KEY + id for id in ids)
@@ -250,13 +258,13 @@ def _dead_letters(
             if not client.declare_queue(queue, passive=True).consumers:
                 for ids in _batches(found):
                     seen = client.browse(queue, ids=ids, limit=BATCH, preview=0).messages
-                    if any(each.expires_ms for each in seen) and _passes_on(client, queue):
+                    if any(each.expires_ms for each in seen) and _forwards_expired(client, queue):
                         seen = [each for each in seen if each.expires_ms is None]
                     letters.update(found[each.id] for each in seen if each.deaths)
     return letters
 
 
-def _passes_on(client: Client, queue: str) -> bool:
+def _forwards_expired(client: Client, queue: str) -> bool:
     """Return whether a queue dead-letters its expired messages, as a retry delay queue does."""
     return any(
         (each["vhost"], each["name"]) == (client.address.vhost, queue)
@@ -275,14 +283,14 @@ def has_queue(client: Client, queue: str) -> bool:
     return True
 
 
-def _later_ends(
-    client: Client, runs: Sequence[FailedRun], say: Say
+def _latest_final_runs(
+    client: Client, runs: Sequence[FailedRun], say: ProgressReporter
 ) -> tuple[dict[str, int], dict[str, int]]:
     """Return the latest finish time and latest success time of these runs' old and new ids."""
     last: dict[str, int] = {}
     succeeded: dict[str, int] = {}
     ids = {id for run in runs for id in (run.task_id, run.new_id)}
-    for wanted in _searches(client, runs, say):
+    for wanted in _history_filters(client, runs, say):
         for found in client.tasks.runs(wanted):
             if found.task_id in ids:
                 last.setdefault(found.task_id, found.ended_ms)
@@ -291,7 +299,9 @@ def _later_ends(
     return last, succeeded
 
 
-def _searches(client: Client, runs: Sequence[FailedRun], say: Say) -> Iterator[TaskFilter]:
+def _history_filters(
+    client: Client, runs: Sequence[FailedRun], say: ProgressReporter
+) -> Iterator[TaskFilter]:
     """Yield history filters that find all later final runs of these tasks.
 
     For each task name, choose the cheaper strategy: one search per id, which skips nearly all
@@ -302,7 +312,9 @@ def _searches(client: Client, runs: Sequence[FailedRun], say: Say) -> Iterator[T
         by_name.setdefault(run.task, []).append(run)
     done = 0
     for name, named in by_name.items():
-        whole = TaskFilter(since_ms=min(run.ended_ms for run in named), states=_ENDS, task=name)
+        whole = TaskFilter(
+            since_ms=min(run.ended_ms for run in named), states=_FINAL_STATES, task=name
+        )
         later = client.tasks.history(whole, limit=1, within=0).left
         if len(named) * (SEARCH_US + later * PASS_US) > later * READ_US:
             say(f"searching {later:,} runs for later runs of {name}")
@@ -319,27 +331,33 @@ def _searches(client: Client, runs: Sequence[FailedRun], say: Say) -> Iterator[T
 # --- sending ------------------------------------------------------------------------------
 
 
-def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
+def send_retries(
+    client: Client, chosen: Selection, say: ProgressReporter = _ignore_progress
+) -> None:
     """Retry the runs whose verdict is `SENT`, newest first.
 
     Verdicts are updated for runs that another caller has retried in the meantime. After an error,
-    call `choose` and `send` again to process the rest.
+    call `select_retries` and `send_retries` again to process the rest.
     """
     left = {run.new_id: run for run in chosen.runs(Verdict.SENT)}
     total = len(left)
     if total:
-        announce(client, chosen.wanted, total)
+        audit_bulk_retry(client, chosen.wanted, total)
 
     def messages() -> Iterator[NewMessage]:
         for found, kept in client.tasks.kept(chosen.wanted):
-            if kept and (old := content_in(kept)) and (run := left.pop(id_after(found), None)):
-                yield NewMessage(run, renewed(old, run.new_id), kept.priority)
+            if (
+                kept
+                and (old := decode_kept_message(kept))
+                and (run := left.pop(retry_id(found), None))
+            ):
+                yield NewMessage(run, build_retry_message(old, run.new_id), kept.priority)
             if not left:
                 return
 
     for some in _batches(messages() if left else ()):
         try:
-            send_once(client, chosen, some)
+            send_retry_batch(client, chosen, some)
         except Refused as error:
             rest = "some tasks may have been sent; repeat with the same filters to send the rest"
             raise type(error)(f"{error}; {rest}", error.code) from error
@@ -348,7 +366,7 @@ def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
     chosen.verdicts |= dict.fromkeys(left.values(), Verdict.WITHOUT_MESSAGE)
 
 
-def announce(client: Client, wanted: TaskFilter, count: int) -> None:
+def audit_bulk_retry(client: Client, wanted: TaskFilter, count: int) -> None:
     """Record a bulk retry in the audit log, since individual publishes are not logged."""
     given = {name: value for name, value in asdict(wanted).items() if value}
     if wanted.states:
@@ -356,14 +374,14 @@ def announce(client: Client, wanted: TaskFilter, count: int) -> None:
     client.call(lambda seq: AnnounceAgain(seq, given, count), None)
 
 
-def send_once(
+def send_retry_batch(
     client: Client, chosen: Selection, messages: Sequence[NewMessage], queue: str = ""
 ) -> None:
     """Publish one batch of retries, to `queue` or by default to each run's original queue."""
     results = client.results
-    queues = _claimed(client, {each.run.new_id: queue or each.run.queue for each in messages})
+    queues = _claim_queues(client, {each.run.new_id: queue or each.run.queue for each in messages})
     ttl = _note_ttl(client)
-    left = _whose_letters_left(client, chosen, [each.run for each in messages])
+    left = _runs_with_moved_dead_letters(client, chosen, [each.run for each in messages])
     chosen.verdicts |= dict.fromkeys(left, Verdict.ALREADY)
     messages = [each for each in messages if each.run not in left]
     pipeline = client.pipeline()
@@ -388,12 +406,14 @@ def send_once(
             note = msgspec.json.encode(Note(run.new_id, queues[run.new_id]))
             notes[run] = results.put_nowait(SENT_KEY + run.new_id, note, ttl=ttl, final=True)
     chosen.verdicts |= {run: Verdict.ALREADY for run, put in notes.items() if not put.wait()}
-    _drop(client, [place for run in notes for place in chosen.letters.get(run.task_id, ())])
+    _remove_dead_letters(
+        client, [place for run in notes for place in chosen.letters.get(run.task_id, ())]
+    )
     if refusal is not None:
         raise refusal
 
 
-def _whose_letters_left(
+def _runs_with_moved_dead_letters(
     client: Client, chosen: Selection, runs: Sequence[FailedRun]
 ) -> set[FailedRun]:
     """Return the runs whose dead letters have moved since selection, and so may run anyway."""
@@ -404,7 +424,7 @@ def _whose_letters_left(
     return {run for run, places in before.items() if set(now.get(run.full_id, ())) != places}
 
 
-def _claimed(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
+def _claim_queues(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
     """Claim a target queue for each new id, and return the winning claims.
 
     The first claim wins, because deduplication works only within a single queue.
@@ -421,7 +441,7 @@ def _claimed(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
     return queues
 
 
-def _drop(client: Client, letters: Collection[Found]) -> None:
+def _remove_dead_letters(client: Client, letters: Collection[Found]) -> None:
     """Remove the dead letters of retried tasks, so that a redrive cannot run them again."""
     for queue in {place.queue for place in letters}:
         with suppress(NotFound):
@@ -433,15 +453,15 @@ def _note_ttl(client: Client) -> float:
     return (client.tasks.size().keep_ms + DAY_MS) / 1000
 
 
-def note_sent(client: Client, run: FailedRun, queue: str, new_id: str) -> None:
+def record_retry(client: Client, run: FailedRun, queue: str, new_id: str) -> None:
     """Record that a failed run was retried under a caller-chosen id, and drop its dead letters."""
     note, ttl = msgspec.json.encode(Note(new_id, queue)), _note_ttl(client)
     client.results.put(SENT_KEY + run.new_id, note, ttl=ttl, final=True, unless_final=False)
-    _drop(client, _dead_letters(client, [run], client.find_tasks([run.full_id])))
+    _remove_dead_letters(client, _dead_letters(client, [run], client.find_tasks([run.full_id])))
 
 
-def note_of(client: Client, new_id: str) -> Note | None:
-    """Return the record of a run's retry, or None. `new_id` comes from `id_after`."""
+def read_retry_note(client: Client, new_id: str) -> Note | None:
+    """Return the record of a run's retry, or None. `new_id` comes from `retry_id`."""
     note = client.results.get(SENT_KEY + new_id)
     try:
         return None if note is None else msgspec.json.decode(note, type=Note)

@@ -10,8 +10,8 @@ import msgspec
 
 from broker.client.session.checks import check_sendable
 from broker.client.session.sender import Build
-from broker.client.tasks.numbers import TaskNumbers, numbers_of
-from broker.client.tasks.runs import RunPage, TaskRun, run_of
+from broker.client.tasks.runs import RunPage, TaskRun, to_task_run
+from broker.client.tasks.stats import TaskNumbers, aggregate_stats
 from broker.errors import InvalidArgument
 from broker.wire import tasks as wire
 from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
@@ -67,8 +67,8 @@ class Tasks:
         ends = None if within is None else time.monotonic() + within
         runs: list[TaskRun] = []
         while True:
-            found = self._step(wanted, after, limit - len(runs), tracebacks, False, timeout)
-            runs += map(run_of, found.rows)
+            found = self._search_page(wanted, after, limit - len(runs), tracebacks, False, timeout)
+            runs += map(to_task_run, found.rows)
             after = found.next
             if after is None or len(runs) >= limit or (ends and time.monotonic() >= ends):
                 return RunPage(runs=runs, next=found.next, left=found.left)
@@ -82,7 +82,7 @@ class Tasks:
         timeout: float | None = None,
     ) -> Iterator[TaskRun]:
         """Iterate over all matching runs, newest first, excluding any that finish meanwhile."""
-        return map(run_of, self._rows(wanted, tracebacks, False, progress, timeout))
+        return map(to_task_run, self._rows(wanted, tracebacks, False, progress, timeout))
 
     def record(self, queue: str, end: TaskEnd, *, timeout: float | None = None) -> None:
         """Record a run that has no message to settle, such as the body of a failed chord.
@@ -90,7 +90,7 @@ class Tasks:
         Raises:
             PreconditionFailed: A node's version does not support this operation.
         """
-        self._call(_with(wire.RecordRun, queue, encode_end(end)), timeout)
+        self._call(_builder(wire.RecordRun, queue, encode_end(end)), timeout)
 
     def kept(
         self,
@@ -104,7 +104,7 @@ class Tasks:
         Messages are stored only for failed tasks, and only if they are not too large.
         """
         rows = self._rows(wanted, False, True, progress, timeout)
-        return ((run_of(row), row.end.kept) for row in rows)
+        return ((to_task_run(row), row.end.kept) for row in rows)
 
     def _rows(
         self,
@@ -116,13 +116,13 @@ class Tasks:
     ) -> Iterator[wire.EndedTask]:
         after: Sequence[int] | None = ()
         while after is not None:
-            found = self._step(wanted, after, 250, tracebacks, messages, timeout)
+            found = self._search_page(wanted, after, 250, tracebacks, messages, timeout)
             yield from found.rows
             after = found.next
             if progress is not None:
                 progress(found.left)
 
-    def _step(
+    def _search_page(
         self,
         wanted: TaskFilter,
         after: Sequence[int] | None,
@@ -157,7 +157,7 @@ class Tasks:
         after: tuple[int, ...] | None = ()
         fold = False
         while after is not None:
-            value = self._call(_with(wire.ListFailures, wanted, after, fold), timeout)
+            value = self._call(_builder(wire.ListFailures, wanted, after, fold), timeout)
             found = msgspec.convert(value, wire.FoundCauses)
             wire.add_causes(causes, found.causes)
             if len(causes) > EXACT_CAUSES_MAX:
@@ -187,7 +187,7 @@ class Tasks:
             keep_ms: Retention period. 0 disables the history, and None leaves it unchanged.
             bytes_max: Size limit per node, from 1 MiB to 16 GiB. None leaves it unchanged.
         """
-        self._call(_with(wire.KeepHistory, keep_ms, bytes_max), timeout)
+        self._call(_builder(wire.KeepHistory, keep_ms, bytes_max), timeout)
 
     # --- statistics -----------------------------------------------------------------------
 
@@ -225,11 +225,11 @@ class Tasks:
         pages: list[bytes] = []
         after: tuple[int, ...] | None = ()
         while after is not None:
-            value = self._call(_with(wire.CountTasks, slice_ms, since_ms, after), timeout)
+            value = self._call(_builder(wire.CountTasks, slice_ms, since_ms, after), timeout)
             found = msgspec.convert(value, wire.FoundSlices)
             pages += found.pages
             after, now_ms = found.next, found.now_ms
-        return numbers_of(
+        return aggregate_stats(
             pages, since_ms=since_ms, until_ms=until_ms, now_ms=now_ms, step_ms=step_ms, task=task
         )
 
@@ -251,8 +251,8 @@ class Tasks:
         `at_ms` is Unix time in ms, or 0 for now. Repeating a name within ten minutes refers to the
         same deploy.
         """
-        return int(self._call(_with(wire.MarkDeploy, name, note, at_ms), timeout))
+        return int(self._call(_builder(wire.MarkDeploy, name, note, at_ms), timeout))
 
 
-def _with(kind: Callable[..., Any], *fields: object) -> Build:
+def _builder(kind: Callable[..., Any], *fields: object) -> Build:
     return lambda seq: kind(seq, *fields)

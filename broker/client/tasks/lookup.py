@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.client.queues.messages import Found, Removed
 from broker.client.tasks import status
-from broker.client.tasks.past import Past, lost_with, past_of
+from broker.client.tasks.history_lookup import TaskHistory, find_lost_worker, read_task_history
 from broker.client.tasks.status import Evidence, Source, Status
 from broker.errors import Refused
 from broker.wire.queues import MessageView
@@ -55,13 +55,15 @@ class TaskLookup:
         self.places.sort(key=lambda place: _PLACE_ORDER.index(place.state))
         self._messages: dict[Evidence, tuple[MessageView, str]] = {}
         self._evidence = [self._read(place) for place in self.places[:MESSAGES_MAX]]
-        self._evidence += [status.of_place(p.queue, p.state) for p in self.places[MESSAGES_MAX:]]
+        self._evidence += [
+            status.location_evidence(p.queue, p.state) for p in self.places[MESSAGES_MAX:]
+        ]
         if self.removed is not None:
-            self._evidence.append(status.of_removal(self.removed.ending))
+            self._evidence.append(status.removal_evidence(self.removed.ending))
         self.result = read_result()
         if self.result is not None:
-            self._evidence.append(status.of_result(self.result))
-        self.past = Past()
+            self._evidence.append(status.result_evidence(self.result))
+        self.past = TaskHistory()
         self.lost_with: GoneWorker | None = None
 
     @property
@@ -72,7 +74,7 @@ class TaskLookup:
     def state(self) -> str:
         """The status as a Celery-style state name."""
         stored_state = None if self.result is None else self.result["status"]
-        return status.in_celery_style(self.status, stored_state)
+        return status.celery_state_name(self.status, stored_state)
 
     @property
     def message(self) -> MessageView | None:
@@ -95,17 +97,19 @@ class TaskLookup:
         return message.deliveries > (message.holder is not None)
 
     def read_history(self, progress: Callable[[int], object] = lambda left: None) -> TaskLookup:
-        """Add evidence from the task history and return self. See `past_of` for `progress`."""
+        """Add evidence from the task history and return self. See `read_task_history` for `progress`."""
         if not self.needs_history:
             return self
-        self.past = past = past_of(self._client, self.task_id, progress)
-        self._evidence += [status.of_run(run.state, run.sent_ms, run.ended_ms) for run in past.runs]
+        self.past = past = read_task_history(self._client, self.task_id, progress)
+        self._evidence += [
+            status.run_evidence(run.state, run.sent_ms, run.ended_ms) for run in past.runs
+        ]
         places = [(place.queue, place.id) for place in self.places]
         if self.status is Status.LOST or (past.last is not None and past.last.state == "lost"):
-            self.lost_with = lost_with(self._client, places, self.task_id)
+            self.lost_with = find_lost_worker(self._client, places, self.task_id)
         # the user cannot read messages but can list lost workers
         elif places and not self._messages:
-            self.lost_with = lost_with(self._client, places)
+            self.lost_with = find_lost_worker(self._client, places)
             if self.lost_with is not None:
                 self._evidence[: len(places)] = [Evidence(Source.MESSAGE, Status.LOST)]
         return self
@@ -119,14 +123,16 @@ class TaskLookup:
         with suppress(Refused):  # the user lacks permission, or the queue was deleted
             message = self._client.message(place.queue, place.id, preview=0)
         if message is None:
-            return status.of_place(place.queue, place.state)
+            return status.location_evidence(place.queue, place.state)
         worker, is_reported = "", False
         if (holder := message.holder) is not None:
             report = self._report_of(holder.session)
             worker = str(report.get("worker") or f"{holder.host}:{holder.pid}")
             is_reported = message.task_id in started_tasks(report)
         has_consumers = not message.deaths or _has_consumers(self._client, message.queue)
-        evidence = status.of_message(message, is_reported=is_reported, has_consumers=has_consumers)
+        evidence = status.message_evidence(
+            message, is_reported=is_reported, has_consumers=has_consumers
+        )
         self._messages.setdefault(evidence, (message, worker))
         return evidence
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from broker.client.session.core import Part, Takers
+from broker.client.session.core import MessageHandlers, SessionComponent
 from broker.wire.tasks import TasksRevoked
 
 
-class Revocations(Part):
+class Revocations(SessionComponent):
     """Passes revoked task keys to a callback immediately, even if the application is busy."""
 
     def __init__(self) -> None:
         self.on_revoked: Callable[[tuple[int, ...]], None] = lambda keys: None
         """Callback that runs on the I/O thread. It must not block or raise."""
 
-    def takers(self) -> Takers:
+    def message_handlers(self) -> MessageHandlers:
         return {TasksRevoked: lambda news: self.on_revoked(news.keys)}

@@ -44,7 +44,7 @@ class RunPage(msgspec.Struct, frozen=True, kw_only=True):
     left: int = 0  #: number of runs not yet scanned
 
 
-def run_of(row: EndedTask) -> TaskRun:
+def to_task_run(row: EndedTask) -> TaskRun:
     """Convert a wire-format history entry to a `TaskRun`."""
     end = row.end
     has_run = end.ran_us >= 0

@@ -89,7 +89,7 @@ def decide(evidence: Iterable[Evidence]) -> Evidence:
     result = next(iter(found[Source.RESULT]), None)
     if result is not None and last_run is not None and _precedes(result, last_run):
         result = None
-    messages = [each for each in found[Source.MESSAGE] if not _is_over(each, result, runs)]
+    messages = [each for each in found[Source.MESSAGE] if not _is_finished(each, result, runs)]
     if messages:
         message = min(messages, key=lambda each: (_ORDER.index(each.status), -each.sent_ms))
         if message.status is Status.RESERVED and result and result.status is Status.RUNNING:
@@ -131,7 +131,7 @@ def _covers(result: Evidence, message: Evidence) -> bool:
     return result.sent_ms + (SLACK_MS if has_run else 0) >= message.sent_ms
 
 
-def _is_over(message: Evidence, result: Evidence | None, runs: list[Evidence]) -> bool:
+def _is_finished(message: Evidence, result: Evidence | None, runs: list[Evidence]) -> bool:
     """Return whether a task has finished even though its message was still present."""
     is_stored = result is not None and _is_final(result) and _covers(result, message)
     if is_stored and result is not None and result.status is Status.SUCCEEDED:
@@ -173,7 +173,7 @@ _BY_RESULT_STATE: Final = {
 }
 
 
-def of_message(
+def message_evidence(
     message: MessageView, *, is_reported: bool = False, has_consumers: bool = True
 ) -> Evidence:
     """Return the evidence provided by a message.
@@ -207,20 +207,20 @@ def of_message(
     return Evidence(source, status, message.published_ms, now_ms, message.id)
 
 
-def of_place(queue: str, state: str) -> Evidence:
+def location_evidence(queue: str, state: str) -> Evidence:
     """Return the evidence for a message of which only the queue and state are known."""
     if queue == FAILED_TASKS:
         return Evidence(Source.COPY, Status.DEAD)
     return Evidence(Source.MESSAGE, _BY_MESSAGE_STATE[state])
 
 
-def of_removal(ending: int) -> Evidence:
+def removal_evidence(ending: int) -> Evidence:
     """Return the evidence for a removed message whose task is pending finalization."""
     status = Status.MERGED if ending == Ending.MERGED else Status.REVOKED
     return Evidence(Source.MESSAGE, status)
 
 
-def of_result(meta: Mapping[str, Any]) -> Evidence:
+def result_evidence(meta: Mapping[str, Any]) -> Evidence:
     """Return the evidence provided by a Celery result.
 
     A custom state such as PROGRESS means that the task is running, unless the task's caller could
@@ -238,7 +238,7 @@ def is_custom(stored_state: str | None) -> bool:
     return stored_state is not None and stored_state not in _BY_RESULT_STATE
 
 
-def of_run(state: str, sent_ms: int | None, ended_ms: int) -> Evidence:
+def run_evidence(state: str, sent_ms: int | None, ended_ms: int) -> Evidence:
     """Return the evidence provided by a run. `sent_ms` is None for a failed chord's body."""
     return Evidence(Source.RUN, Status(state), sent_ms or ended_ms, ended_ms, is_unsent=not sent_ms)
 
@@ -290,7 +290,7 @@ _STORED_AS: Final = {
 """For each status that Celery lacks, the states that its result may be stored with."""
 
 
-def in_celery_style(status: Status, stored_state: str | None) -> str:
+def celery_state_name(status: Status, stored_state: str | None) -> str:
     """Return the state name used by `task_state`, `raftmq task show` and `GET /tasks/{id}`.
 
     If the result is readable, a final state matches what the caller's `AsyncResult` shows.

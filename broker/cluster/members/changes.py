@@ -55,11 +55,11 @@ class Verdict:
     text: str
 
 
-def _no(text: str) -> Verdict:
+def _rejection(text: str) -> Verdict:
     return Verdict(Code.PRECONDITION_FAILED, text)
 
 
-class Changes:
+class MembershipChanges:
     """Tracks change requests made at this node, and evaluates them on the leader of shard 0."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -73,21 +73,21 @@ class Changes:
     def begin(
         self, kind: str, node: str, host: str, port: int, shards: tuple[int, ...] = ()
     ) -> int:
-        """Register a change request and return its number, for use with `answer`."""
+        """Register a change request and return its number, for use with `poll`."""
         self._count += 1
         if len(self._pending) >= PENDING_MAX:
             self.end(next(iter(self._pending)))
         self._pending[self._count] = Change(self._count, kind, node, host, port, shards)
         return self._count
 
-    def answer(self, number: int) -> Verdict | None:
+    def poll(self, number: int) -> Verdict | None:
         """Return the response to a request. If there is none yet, send or resend the request."""
         change = self._pending.get(number)
         if change is None or number in self._verdicts:
             return self._verdicts.get(number)
         cluster = self._cluster
         if cluster.shard_zero.in_service:
-            verdict = self._judge(change)
+            verdict = self._evaluate(change)
             if verdict is not None:
                 self._verdicts[number] = verdict
             return verdict
@@ -95,7 +95,9 @@ class Changes:
         if peer is not None:
             needed = Feature.CHOSEN_LEADERS if change.kind in LEADER_CHANGES else 0
             if 0 < peer.features < (NEWEST if change.kind == "finalize" else needed):
-                return _no(f"node {peer.node} runs an earlier version of RaftMQ: upgrade it first")
+                return _rejection(
+                    f"node {peer.node} runs an earlier version of RaftMQ: upgrade it first"
+                )
             peer.records.append(change)
         return None
 
@@ -104,22 +106,22 @@ class Changes:
         self._pending.pop(number, None)
         self._verdicts.pop(number, None)
 
-    def told(self, record: Changed) -> None:
+    def handle_response(self, record: Changed) -> None:
         """Record the leader's response to a request."""
         if record.number in self._pending:
             self._verdicts[record.number] = Verdict(record.code, record.text)
 
     # --- on the leader of shard 0 ---------------------------------------------------------
 
-    def asked(self, peer: RemoteNode, record: Change) -> None:
+    def handle_request(self, peer: RemoteNode, record: Change) -> None:
         """Evaluate a change request forwarded by a peer, and respond once it is decided."""
         if not self._cluster.shard_zero.in_service:
             return
-        verdict = self._judge(record)
+        verdict = self._evaluate(record)
         if verdict is not None:
             peer.records.append(Changed(record.number, verdict.code, verdict.text))
 
-    def _judge(self, change: Change) -> Verdict | None:
+    def _evaluate(self, change: Change) -> Verdict | None:
         """Evaluate a request. Return the response, or None while the change is being proposed."""
         if not self._cluster.members.version:
             return None  # the node list is about to be created
@@ -133,7 +135,7 @@ class Changes:
             case "finalize":
                 return self._finalize()
             case kind if kind in LEADER_CHANGES:
-                return self._choose(change)
+                return self._change_leaders(change)
             case _:
                 return Verdict(Code.INVALID_ARGUMENT, f"unknown type of change {change.kind!r}")
 
@@ -142,7 +144,7 @@ class Changes:
         if cluster.shard_zero.machine.features >= NEWEST:
             return Verdict(OK, "the upgrade is finalized and all features are enabled")
         if why := cluster.outdated_node(NEWEST):
-            return _no(why)
+            return _rejection(why)
         cluster.submit(TOPOLOGY, encode(FeaturesReach(int(NEWEST))))
         return None
 
@@ -170,20 +172,24 @@ class Changes:
         if known is not None:
             return self._add_known(known, change)
         if raft_id(name) in map(raft_id, (node.name for node in members)):
-            return _no(f"{name} has the same internal ID as another node: choose a different name")
+            return _rejection(
+                f"{name} has the same internal ID as another node: choose a different name"
+            )
         for node in members.present:
             if (node.host, node.port) == (change.host, change.port):
-                return _no(
+                return _rejection(
                     f"{join_address(change.host, change.port)} is already used by {node.name}: "
                     "specify the address of the new node"
                 )
         if not is_loopback(change.host) and all(is_loopback(n.host) for n in members.present):
-            return _no(self._why_unreachable(name))
+            return _rejection(self._why_unreachable(name))
         if len(members.present) >= NODES_MAX:
-            return _no(f"the cluster has reached the limit of {NODES_MAX} nodes: remove one first")
-        running = self._running()
+            return _rejection(
+                f"the cluster has reached the limit of {NODES_MAX} nodes: remove one first"
+            )
+        running = self._change_in_progress()
         if running:
-            return _no(running)
+            return _rejection(running)
         command = NodeAdd(members.version, name, change.host, change.port)
         self._cluster.submit(TOPOLOGY, encode(command))
         return None
@@ -201,7 +207,7 @@ class Changes:
     def _add_known(self, known: NodeRecord, change: Change) -> Verdict:
         name = known.name
         if known.state is NodeState.REMOVED:
-            return _no(
+            return _rejection(
                 f"{name} was removed, and node names cannot be reused: choose a different name"
             )
         if known.state is NodeState.JOINING and (known.host, known.port) == (
@@ -214,7 +220,7 @@ class Changes:
                 "and --join set to the peer address of an existing node; then run `raftmq "
                 f"cluster promote {name}`",
             )
-        return _no(
+        return _rejection(
             f"{name} already exists at {join_address(known.host, known.port)} (state: "
             f"{known.state.value})"
         )
@@ -228,13 +234,13 @@ class Changes:
         if node.state is NodeState.MEMBER:
             return Verdict(OK, f"{name} is a member and will receive its share of the shards")
         if node.state is NodeState.LEAVING:
-            return _no(f"{name} is leaving: add a new node with a different name")
-        running = self._running()
+            return _rejection(f"{name} is leaving: add a new node with a different name")
+        running = self._change_in_progress()
         if running:
-            return _no(running)
+            return _rejection(running)
         peer = cluster.peers.get(name)
-        if not node.disk or peer is None or not cluster.takes_part(peer):
-            return _no(
+        if not node.disk or peer is None or not cluster.counts_for_quorum(peer):
+            return _rejection(
                 f"{name} cannot be reached at {join_address(node.host, node.port)}: start it with "
                 f"--node-id {name} and --join, then promote it"
             )
@@ -246,17 +252,17 @@ class Changes:
             else 0
         )
         if peer.features < max(needed, cluster.shard_zero.machine.features):
-            return _no(f"node {name} runs an earlier version of RaftMQ: upgrade it first")
-        if not cluster.shard_zero.is_level(peer.raft_id):
-            return _no(f"{name} is still catching up on shard 0: try again in a moment")
+            return _rejection(f"node {name} runs an earlier version of RaftMQ: upgrade it first")
+        if not cluster.shard_zero.is_caught_up(peer.raft_id):
+            return _rejection(f"{name} is still catching up on shard 0: try again in a moment")
         voters = [*self._voters(), name]
         # Until now every member held every shard. All replicas are being placed for the first time,
         # so they can be placed evenly.
         is_first = len(voters) == cluster.config.replication_factor + 1
         is_even = is_first and not cluster.lacks(Feature.EVEN_START)
-        fault = self._fault(voters, is_even=is_even)
+        fault = self._quorum_error(voters, is_even=is_even)
         if fault:
-            return _no(f"cannot promote {name}: {fault}")
+            return _rejection(f"cannot promote {name}: {fault}")
         cluster.submit(TOPOLOGY, encode(NodePromote(members.version, name, is_even)))
         return None
 
@@ -275,21 +281,21 @@ class Changes:
             )
         left = [other for other in self._voters() if other != name]
         if not left:
-            return _no(f"cannot remove {name} because it is the only member")
-        running = self._running()
+            return _rejection(f"cannot remove {name} because it is the only member")
+        running = self._change_in_progress()
         # Allow removing a failed node during another change, or groups that are moving to it would
         # wait forever.
         if running and node.changed != members.version and self._is_live(name):
-            return _no(running)
-        fault = self._fault(left)
+            return _rejection(running)
+        fault = self._quorum_error(left)
         if fault:
-            return _no(f"cannot remove {name}: {fault}")
+            return _rejection(f"cannot remove {name}: {fault}")
         self._cluster.submit(TOPOLOGY, encode(NodeRemove(members.version, name)))
         return None
 
     # --- leadership -----------------------------------------------------------------------
 
-    def _choose(self, change: Change) -> Verdict | None:
+    def _change_leaders(self, change: Change) -> Verdict | None:
         """Change the preferred leaders. The current leaders then transfer leadership themselves.
 
         Only "rebalance" also moves replicas.
@@ -299,13 +305,13 @@ class Changes:
         if change.kind != "rebalance" and (node is None or node.state is NodeState.REMOVED):
             return self._not_listed(name)
         if why := cluster.lacks(Feature.CHOSEN_LEADERS):
-            return _no(why)
+            return _rejection(why)
         command: NodeDrain | LeadersChoose
         if change.kind == "drain":
             if cluster.is_drained(name):
                 return Verdict(OK, f"{name} is drained: other nodes lead its shards")
-            if fault := self._undrainable(name):
-                return _no(fault)
+            if fault := self._drain_error(name):
+                return _rejection(fault)
             command = NodeDrain(name, drained=True)
         elif change.kind == "undrain":
             if not cluster.is_drained(name):
@@ -328,26 +334,28 @@ class Changes:
                 return Verdict(OK, "shard leaders will be spread evenly across the nodes")
             text = "replicas are moving; run `raftmq cluster members` to see the progress"
             return Verdict(OK, text)
-        why = cluster.lacks(Feature.EVEN_COPIES) or self._running()
-        if not why and (fault := self._fault(self._voters(), is_even=True)):
+        why = cluster.lacks(Feature.EVEN_COPIES) or self._change_in_progress()
+        if not why and (fault := self._quorum_error(self._voters(), is_even=True)):
             why = f"after rebalancing, {fault}"
         if why:
-            return _no(f"cannot move replicas: {why}")
+            return _rejection(f"cannot move replicas: {why}")
         cluster.submit(TOPOLOGY, encode(CopiesSpread(members.version)))
         return None
 
     def _transfer(self, name: str, shards: tuple[int, ...]) -> Verdict | None:
         cluster = self._cluster
-        stored = [number for number, kept in cluster.kept.items() if raft_id(name) in kept.voters]
+        stored = [
+            number for number, kept in cluster.replica_sets.items() if raft_id(name) in kept.voters
+        ]
         if missing := sorted(set(shards).difference(stored)):
-            return _no(
+            return _rejection(
                 f"{name} is not a voter of shard {missing[0]}: choose one of the nodes that "
                 "`raftmq cluster members` lists for this shard"
             )
         if cluster.is_drained(name):
-            return _no(f"{name} is drained: run `raftmq cluster undrain {name}` first")
+            return _rejection(f"{name} is drained: run `raftmq cluster undrain {name}` first")
         if not self._is_live(name):
-            return _no(f"{name} cannot be reached: start it first")
+            return _rejection(f"{name} cannot be reached: start it first")
         wanted = tuple(sorted(shards or stored))
         if all(cluster.members.leaders.get(number) == name for number in wanted):
             what = "shard" if len(wanted) == 1 else "shards"
@@ -356,12 +364,12 @@ class Changes:
         cluster.submit(TOPOLOGY, encode(LeadersChoose(name, wanted)))
         return None
 
-    def _undrainable(self, name: str) -> str:
+    def _drain_error(self, name: str) -> str:
         """Return why a node cannot be drained, or "" if other nodes can lead its shards."""
         cluster, own = self._cluster, raft_id(name)
         names = {id: cluster.names.get(id, "") for id in cluster.connected()}
         able = {id for id, other in names.items() if not cluster.is_drained(other)}
-        for number, kept in sorted(cluster.kept.items()):
+        for number, kept in sorted(cluster.replica_sets.items()):
             if own in kept.voters and not able.intersection(kept.voters) - {own}:
                 return (
                     f"no other node can lead shard {number} because all are drained or "
@@ -381,7 +389,7 @@ class Changes:
         names = ", ".join(node.name for node in self._cluster.members.present)
         return Verdict(Code.NOT_FOUND, f"node {name} not found; the cluster's nodes are {names}")
 
-    def _running(self) -> str:
+    def _change_in_progress(self) -> str:
         """Describe the change in progress, or return "" if there is none."""
         members = self._cluster.members
         if members.is_settled():
@@ -394,7 +402,8 @@ class Changes:
         moving = [
             str(number)
             for number in range(self._cluster.config.shards)
-            if (kept := self._cluster.kept.get(number)) is None or kept.version != members.version
+            if (kept := self._cluster.replica_sets.get(number)) is None
+            or kept.version != members.version
         ]
         shards = f"shards {', '.join(moving)} have" if moving else "it has"
         other = "replicas are moving" if members.version > 1 else "the cluster is being created"
@@ -403,12 +412,12 @@ class Changes:
             "finished: wait until `raftmq cluster members` shows that it is complete"
         )
 
-    def _fault(self, voters: list[str], *, is_even: bool = False) -> str:
+    def _quorum_error(self, voters: list[str], *, is_even: bool = False) -> str:
         """Return why a shard would lack a quorum with these members, or "" if none would."""
         cluster = self._cluster
         live = cluster.connected()
         for number in range(cluster.config.shards):
-            kept = cluster.kept.get(number)
+            kept = cluster.replica_sets.get(number)
             if kept is None:
                 return f"the replicas of shard {number} are not known yet: try again"
             now = [node for node in kept.voters if node in live]

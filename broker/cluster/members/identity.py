@@ -45,7 +45,7 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
         now = {peer.id: peer for peer in config.cluster_nodes}
         return tuple(now.get(peer.id, peer) for peer in self.peers())
 
-    def founded(self) -> dict[str, str | int]:
+    def fixed_settings(self) -> dict[str, str | int]:
         """Return the settings that the cluster was created with."""
         return {
             "cluster_name": self.name,
@@ -61,7 +61,7 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
 
     def check_given(self, given: Mapping[str, object]) -> None:
         """Raise `ConfigError` if any of the given settings differs from the cluster's."""
-        for field, own in self.founded().items():
+        for field, own in self.fixed_settings().items():
             if given.get(field, own) != own:
                 option = "--" + field.replace("_", "-")
                 raise ConfigError(
@@ -96,7 +96,7 @@ _answer = msgspec.msgpack.Decoder(JoinAnswer)
 _charter = msgspec.msgpack.Decoder(ClusterIdentity)
 
 
-def founding_charter(config: Config) -> ClusterIdentity:
+def founding_identity(config: Config) -> ClusterIdentity:
     """Return the cluster identity that follows from a founding node's settings."""
     nodes = tuple((peer.id, peer.host, peer.peer_port) for peer in config.cluster_nodes)
     return ClusterIdentity(
@@ -109,12 +109,12 @@ def founding_charter(config: Config) -> ClusterIdentity:
     )
 
 
-def encode_charter(charter: ClusterIdentity) -> bytes:
+def encode_identity(charter: ClusterIdentity) -> bytes:
     """Encode a cluster identity for storage."""
     return msgspec.msgpack.encode(charter)
 
 
-def decode_charter(data: bytes) -> ClusterIdentity:
+def decode_identity(data: bytes) -> ClusterIdentity:
     """Decode a stored cluster identity. Raise `msgspec.DecodeError` if the data is invalid."""
     return _charter.decode(data)
 
@@ -124,11 +124,11 @@ def encode_join(message: JoinAsk | JoinAnswer) -> bytes:
     return JOIN_BYTE + msgspec.msgpack.encode(message)
 
 
-def decode_ask(frame: bytes) -> JoinAsk:
+def decode_join_request(frame: bytes) -> JoinAsk:
     """Decode a `JoinAsk` frame. Raise `msgspec.DecodeError` if it is invalid."""
     return _ask.decode(memoryview(frame)[1:])
 
 
-def decode_answer(frame: bytes) -> JoinAnswer:
+def decode_join_response(frame: bytes) -> JoinAnswer:
     """Decode a `JoinAnswer` frame. Raise `msgspec.DecodeError` if it is invalid."""
     return _answer.decode(memoryview(frame)[1:])

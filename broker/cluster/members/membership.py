@@ -24,8 +24,8 @@ from broker.cluster.members.own_membership import (
     REMOVED_CODE,
     WIPED_CODE,
     OwnMembership,
-    removed,
-    wiped,
+    removed_message,
+    wrong_directory_message,
 )
 from broker.cluster.peers import RemoteNode
 from broker.config import raft_id, split_address
@@ -41,9 +41,9 @@ NAME = "cluster"
 
 KNOWN_MAX = 1000
 """Maximum number of peer names remembered until restart. Frames from further ones are dropped."""
-STRANGERS_MAX = 64
+LOGGED_REJECTIONS_MAX = 64
 """Maximum number of nodes for which dropped frames are logged."""
-STRANGER_MS = 10_000
+UNLISTED_PEER_MS = 10_000
 """How long an unlisted or dismissed peer is remembered after its last frame."""
 DISMISS_MS = 1000
 ADDRESS_MS = 2000
@@ -65,19 +65,19 @@ class NodeList:
             peer.id: (peer.host, peer.peer_port) for peer in cluster.config.cluster_nodes
         }
         self._began_ms = cluster.now_ms
-        self._seen = -1  #: the last node list revision that `follow` has applied
+        self._seen = -1  #: the last node list revision that `sync_peers` has applied
         self._refused: set[str] = set()  #: nodes whose rejection has been logged
-        self.follow()
+        self.sync_peers()
 
     # --- following the node list ----------------------------------------------------------
 
-    def follow(self) -> None:
+    def sync_peers(self) -> None:
         """Update the peers if the node list has changed."""
         cluster, members = self._cluster, self._cluster.members
         if self._seen == members.revision:
             return
         self._seen = members.revision
-        listed = cluster.listed()
+        listed = cluster.listed_nodes()
         names = {raft_id(node.name): node.name for node in (*members, *listed)}
         names |= {raft_id(peer.id): peer.id for peer in cluster.config.cluster_nodes}
         names |= {peer.raft_id: peer.node for peer in self._unlisted.values()}
@@ -92,26 +92,26 @@ class NodeList:
                 if peer is None:
                     peer = cluster.peers[node.name] = self._peer(node.name)
                 peer.listed, peer.unlisted = (node.host, node.port), False
-                peer.host, peer.port = self._place(peer)
+                peer.host, peer.port = self._address_of(peer)
                 peer.known_disk = node.disk
         own = members.get(cluster.node)
         if own is not None:
-            self._judge_self(own)
+            self._check_own_disk(own)
 
-    def _judge_self(self, own: NodeRecord) -> None:
+    def _check_own_disk(self, own: NodeRecord) -> None:
         """Stop this node if the node list records a different disk ID for it.
 
         The list may have been created without this node's participation.
         """
         cluster = self._cluster
         if own.disk and cluster.head.disk != own.disk:
-            cluster.dismissed = (WIPED_CODE, wiped(own.name))
+            cluster.dismissed = (WIPED_CODE, wrong_directory_message(own.name))
 
     def expire(self) -> None:
         """Forget unlisted peers that have stopped sending frames."""
         cluster = self._cluster
         for name, peer in list(self._unlisted.items()):
-            if cluster.now_ms - peer.heard_ms > STRANGER_MS:
+            if cluster.now_ms - peer.heard_ms > UNLISTED_PEER_MS:
                 del self._unlisted[name]
                 cluster.peers.pop(name, None)
 
@@ -119,12 +119,12 @@ class NodeList:
         """Return the (host, port) of every peer whose address is known."""
         endpoints = {}
         for peer in self._cluster.peers.values():
-            peer.host, peer.port = place = self._place(peer)
+            peer.host, peer.port = place = self._address_of(peer)
             if all(place):
                 endpoints[peer.node] = place
         return endpoints
 
-    def _place(self, peer: RemoteNode) -> tuple[str, int]:
+    def _address_of(self, peer: RemoteNode) -> tuple[str, int]:
         """Return the address to use for a peer.
 
         The address that the peer advertises takes precedence, followed by this node's settings and
@@ -138,7 +138,7 @@ class NodeList:
         known = list(dict.fromkeys(place for place in places if all(place)))
         if not known:
             return "", 0
-        if cluster.is_heard(peer):
+        if cluster.is_reachable(peer):
             return known[0]
         lost_ms = peer.heard_ms + cluster.config.link_lost_ms
         silent_ms = cluster.now_ms - max(lost_ms, self._began_ms)
@@ -150,10 +150,10 @@ class NodeList:
         """Return the peer that sent a frame, or None if the frame must be dropped."""
         cluster, name = self._cluster, frame.sender
         if frame.cluster != cluster.id or name == cluster.node:
-            self._refuse(name, "it belongs to another cluster")
+            self._log_rejection(name, "it belongs to another cluster")
             return None
         if frame.target and frame.target != cluster.node:
-            self._refuse(
+            self._log_rejection(
                 name,
                 f"its frames are addressed to node '{frame.target}', which previously used this "
                 "address",
@@ -163,19 +163,23 @@ class NodeList:
             return None
         record = cluster.members.get(name)
         if record is not None and record.state is NodeState.REMOVED:
-            self._refuse(name, "it was removed")
-            self._dismiss(self._unlisted_peer(frame), REMOVED_CODE, removed(name), frame.disk)
+            self._log_rejection(name, "it was removed")
+            self._dismiss(
+                self._unlisted_peer(frame), REMOVED_CODE, removed_message(name), frame.disk
+            )
             return None
         peer = cluster.peers.get(name)
         if peer is None:
             peer = self._unlisted_peer(frame)
             if peer is None:
-                self._refuse(name, "it is not a member of the cluster")
+                self._log_rejection(name, "it is not a member of the cluster")
                 return None
         known = record.disk if record is not None else b""
         if (known or peer.disk) and frame.disk != (known or peer.disk):
-            self._refuse(name, "its data directory is not the one registered with the cluster")
-            self._dismiss(peer, WIPED_CODE, wiped(name), frame.disk)
+            self._log_rejection(
+                name, "its data directory is not the one registered with the cluster"
+            )
+            self._dismiss(peer, WIPED_CODE, wrong_directory_message(name), frame.disk)
             return None
         self._refused.discard(name)
         peer.disk, peer.endpoint = frame.disk, frame.endpoint
@@ -208,9 +212,9 @@ class NodeList:
             peer.number_out += 1
         return peer
 
-    def _refuse(self, name: str, why: str) -> None:
+    def _log_rejection(self, name: str, why: str) -> None:
         self._cluster.counters.malformed_frames += 1
-        if name not in self._refused and len(self._refused) < STRANGERS_MAX:
+        if name not in self._refused and len(self._refused) < LOGGED_REJECTIONS_MAX:
             self._refused.add(name)
             self._cluster.log(f"ignoring node '{excerpt(name)}' because {why}")
 
@@ -218,18 +222,18 @@ class NodeList:
         if peer is None:
             return
         peer.trusted = False
-        if self._cluster.now_ms - peer.told_ms >= DISMISS_MS:
-            peer.told_ms = self._cluster.now_ms
+        if self._cluster.now_ms - peer.dismissed_ms >= DISMISS_MS:
+            peer.dismissed_ms = self._cluster.now_ms
             peer.records.append(Dismissed(code, text, disk))
 
-    def answer(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
+    def handle_join_request(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
         """Return the response to a join request."""
-        answer = self._answer(ask.node, charter)
+        answer = self._join_response(ask.node, charter)
         if ask.founds is None:
             return answer
         return msgspec.structs.replace(answer, founds=charter, exists=self._cluster.exists())
 
-    def _answer(self, name: str, charter: ClusterIdentity) -> JoinAnswer:
+    def _join_response(self, name: str, charter: ClusterIdentity) -> JoinAnswer:
         cluster = self._cluster
         record = cluster.members.get(name)
         if not cluster.serving():
@@ -240,10 +244,10 @@ class NodeList:
                 "HOST:PEERPORT` with the address at which the other nodes can reach it"
             )
         if record.state in (NodeState.REMOVED, NodeState.LEAVING):
-            return JoinAnswer(removed(name), final=True)
+            return JoinAnswer(removed_message(name), final=True)
         if record.disk:
-            return JoinAnswer(wiped(name), final=True)
-        nodes = tuple((node.name, node.host, node.port) for node in cluster.listed())
+            return JoinAnswer(wrong_directory_message(name), final=True)
+        nodes = tuple((node.name, node.host, node.port) for node in cluster.listed_nodes())
         return JoinAnswer(charter=msgspec.structs.replace(charter, nodes=nodes))
 
     # --- node list updates by the leader of shard 0 ---------------------------------------
@@ -259,13 +263,13 @@ class NodeList:
             return
         for node in cluster.members.present:
             if node.name == cluster.node:
-                self._note(node, cluster.head.disk, cluster.head.endpoint)
+                self._record_contact(node, cluster.head.disk, cluster.head.endpoint)
                 continue
             peer = cluster.peers.get(node.name)
-            if peer is not None and peer.disk and cluster.is_heard(peer):
-                self._note(node, peer.disk, peer.endpoint)
+            if peer is not None and peer.disk and cluster.is_reachable(peer):
+                self._record_contact(node, peer.disk, peer.endpoint)
         self._spread_first_copies()
-        self._note_zones()
+        self._record_zones()
 
     def _spread_first_copies(self) -> None:
         """Spread a new cluster's replicas evenly once its last founding node has connected.
@@ -282,7 +286,7 @@ class NodeList:
         if missing <= cluster.live() and not cluster.lacks(Feature.EVEN_START):
             cluster.submit(TOPOLOGY, encode(CopiesSpread(members.version)))
 
-    def _note_zones(self) -> None:
+    def _record_zones(self) -> None:
         """Record the nodes' zones, initially waiting until every member has reported one.
 
         That way shards move once, instead of after each node's restart. A node that reports no zone
@@ -299,7 +303,7 @@ class NodeList:
         if changed and members.is_settled() and not cluster.lacks(Feature.ZONES):
             cluster.submit(TOPOLOGY, encode(ZonesSet(members.version, changed)))
 
-    def _note(self, node: NodeRecord, disk: bytes, endpoint: str) -> None:
+    def _record_contact(self, node: NodeRecord, disk: bytes, endpoint: str) -> None:
         host, port = split_address(endpoint)
         moved = bool(host) and (host, port) != (node.host, node.port)
         if disk and ((node.disk == disk and moved) or not node.disk):

@@ -7,7 +7,7 @@ single frame never stops a node, regardless of its sender:
     has a different disk ID for this node                     the node stops
     has this node's disk ID                                   nothing; the peers are mistaken
     has no disk ID, and a majority of peers dismiss it        the node stops
-    ... a minority keeps doing so, and there is no leader     the node stops after `SURE_MS`
+    ... a minority keeps doing so, and there is no leader     the node stops after `CONFIRM_DISMISSAL_MS`
 
 A node whose disk ID is disputed ignores all frames until the dispute is resolved. Peers may be
 relying on data from its lost disk, so it must not vote or acknowledge anything.
@@ -26,8 +26,8 @@ REMOVED_CODE = 0
 WIPED_CODE = 2
 """Exit code of a node with an unexpected data directory, which requires operator action."""
 
-SURE_MS = 10_000
-FOR_EVER = 0
+CONFIRM_DISMISSAL_MS = 10_000
+ANY_BOOT = 0
 """Placeholder boot ID for a dispute that only ends when a node confirms this disk ID."""
 
 
@@ -45,8 +45,8 @@ class OwnMembership:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._voices: dict[str, _MembershipReport] = {}
-        self._doubts: dict[str, int] = {}
+        self._reports: dict[str, _MembershipReport] = {}
+        self._disputes: dict[str, int] = {}
         """Peers that expect a different disk ID for this node, mapped to their boot ID at the
         time.
         """
@@ -55,31 +55,33 @@ class OwnMembership:
         """Return whether to accept a frame, which requires this node's disk ID to be undisputed."""
         disk = self._cluster.head.disk
         if frame.target_disk == disk or self._is_registered():
-            self._doubts.clear()
+            self._disputes.clear()
             if frame.target_disk in (b"", disk):
                 return True
-            self._cluster.dropped(
+            self._cluster.report_malformed(
                 f"dropped a frame from {frame.sender[:64]!r} because it is addressed to a "
                 "different data directory"
             )
             return False
         if frame.target_disk:
-            self._doubt(frame.sender, frame.boot)
-            self._hear(frame.sender, WIPED_CODE, wiped(self._cluster.node))
-        elif self._doubts.get(frame.sender) == frame.boot:
+            self._record_dispute(frame.sender, frame.boot)
+            self._record_report(
+                frame.sender, WIPED_CODE, wrong_directory_message(self._cluster.node)
+            )
+        elif self._disputes.get(frame.sender) == frame.boot:
             # The node list never drops a disk ID, so this process's earlier claim was a mistake.
-            del self._doubts[frame.sender]
-        return not self._doubts
+            del self._disputes[frame.sender]
+        return not self._disputes
 
-    def told(self, sender: str, record: Dismissed) -> None:
+    def handle_dismissal(self, sender: str, record: Dismissed) -> None:
         """Process a peer's notice that this node has been dismissed."""
         if record.disk != self._cluster.head.disk:
             return  # addressed to another process that used this name
         if record.code != REMOVED_CODE:
             if self._is_registered():
                 return
-            self._doubt(sender, FOR_EVER)
-        self._hear(sender, record.code, record.text)
+            self._record_dispute(sender, ANY_BOOT)
+        self._record_report(sender, record.code, record.text)
 
     def _is_registered(self) -> bool:
         """Return whether the node list records this node's disk ID, which never changes once
@@ -88,41 +90,43 @@ class OwnMembership:
         own = self._cluster.members.get(self._cluster.node)
         return own is not None and own.disk == self._cluster.head.disk
 
-    def _doubt(self, sender: str, boot: int) -> None:
-        if not self._doubts:
-            self._cluster.dropped(
+    def _record_dispute(self, sender: str, boot: int) -> None:
+        if not self._disputes:
+            self._cluster.report_malformed(
                 f"node {self._cluster.node} is temporarily ignoring its peers because node "
                 f"{sender[:64]!r} expects it to have a different data directory"
             )
-            self._doubts[sender] = boot
-        elif sender in self._doubts or sender in self._others():
-            self._doubts[sender] = boot
+            self._disputes[sender] = boot
+        elif sender in self._disputes or sender in self._others():
+            self._disputes[sender] = boot
 
-    def _hear(self, sender: str, code: int, text: str) -> None:
+    def _record_report(self, sender: str, code: int, text: str) -> None:
         """Record a peer's claim, and stop this node if there is enough evidence."""
         cluster, others = self._cluster, self._others()
         if sender not in others:
             return
         now_ms, lately_ms = cluster.now_ms, cluster.now_ms - cluster.config.link_lost_ms
-        voice = self._voices.get(sender)
+        voice = self._reports.get(sender)
         if voice is None or voice.code != code or voice.last_ms < lately_ms:
-            voice = self._voices[sender] = _MembershipReport(code, now_ms, now_ms)
+            voice = self._reports[sender] = _MembershipReport(code, now_ms, now_ms)
         voice.last_ms = now_ms
         same = [
             other
-            for other in self._voices.values()
+            for other in self._reports.values()
             if other.code == code and other.last_ms >= lately_ms
         ]
-        is_sure = now_ms - voice.since_ms >= SURE_MS and not cluster.shard_zero.raft.leader
+        is_sure = (
+            now_ms - voice.since_ms >= CONFIRM_DISMISSAL_MS and not cluster.shard_zero.raft.leader
+        )
         if len(same) >= majority(len(others)) or is_sure:
             cluster.dismissed = (code, text)
 
     def _others(self) -> set[str]:
         """Return the names of the other nodes in the local node list."""
-        return {node.name for node in self._cluster.listed()} - {self._cluster.node}
+        return {node.name for node in self._cluster.listed_nodes()} - {self._cluster.node}
 
 
-def removed(name: str) -> str:
+def removed_message(name: str) -> str:
     """Return the message for a node that was removed."""
     return (
         f"node {name} was removed from the cluster; you can delete its data directory. To use "
@@ -130,7 +134,7 @@ def removed(name: str) -> str:
     )
 
 
-def wiped(name: str) -> str:
+def wrong_directory_message(name: str) -> str:
     """Return the message for a node that has an unexpected data directory."""
     return (
         f"node {name} is not using the data directory that is registered with the cluster, so its "

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster, Kept
+from broker.cluster.cluster import Cluster, ReplicaSet
 from broker.cluster.members.membership import NodeList
 from broker.cluster.peers import RemoteNode
 from broker.cluster.replica_moves import HandOver, NothingToDo, Target, majority, next_move
 from broker.config import raft_id
 from broker.metadata.nodes import NodeState
-from broker.shard.shard import Shard, is_level
+from broker.shard.shard import Shard, is_caught_up
 from broker.wire.commands import (
     ClusterSettle,
     encode,
@@ -20,30 +20,30 @@ from raftlog.membership import Change as MemberChange
 from raftlog.messages import Membership
 from raftlog.ready import Status
 
-TELL_MS = 2000
+ANNOUNCE_MS = 2000
 """Interval at which leaders announce their groups' replicas. Changes are announced immediately."""
 HAND_OVER_MS = 1000
 """Time after which an unfinished leadership transfer is retried."""
 
 
-class Rebalance:
+class Rebalancer:
     """Reconciles the membership of each Raft group with the node list."""
 
     def __init__(self, cluster: Cluster, nodes: NodeList) -> None:
         self._cluster, self._nodes = cluster, nodes
         self.given_up: set[int] = set()  #: groups that this node must drop
-        self._told_ms = 0
-        self._told: dict[int, Kept] = {}
+        self._announced_ms = 0
+        self._announced: dict[int, ReplicaSet] = {}
         self._handed_over_ms: dict[int, int] = {}
-        self._said: dict[int, str] = {}
+        self._logged: dict[int, str] = {}
 
     def run(self) -> None:
         """Run one reconciliation pass. Called several times per second."""
-        self._nodes.follow()
+        self._nodes.sync_peers()
         self._nodes.expire()
         self._nodes.register()
         self._move()
-        self._tell()
+        self._announce_groups()
         self._settle()
 
     # --- moving replicas ------------------------------------------------------------------
@@ -73,7 +73,7 @@ class Rebalance:
         target = cluster.target(shard.number)
         if shard.number != TOPOLOGY:
             return target
-        kept = [cluster.kept.get(number) for number in range(1, cluster.config.shards)]
+        kept = [cluster.replica_sets.get(number) for number in range(1, cluster.config.shards)]
         busy = [
             id
             for id in (raft_id(n.name) for n in cluster.members.in_state(NodeState.LEAVING))
@@ -87,11 +87,13 @@ class Rebalance:
     def _move_one(self, shard: Shard, target: Target, live: set[int]) -> bool:
         """Advance a group's move by one step. Return whether the other groups must wait for it."""
         membership = shard.raft.membership
-        if _is_there(membership, target):
-            self._say(shard, "")
+        if _matches_target(membership, target):
+            self._log_progress(shard, "")
             return False
         status = shard.raft.status()
-        move = next_move(membership, target, leader=shard.raft.id, level=_level(status), live=live)
+        move = next_move(
+            membership, target, leader=shard.raft.id, level=_caught_up(status), live=live
+        )
         match move:
             case None:
                 return False
@@ -100,7 +102,7 @@ class Rebalance:
                 return True
             case NothingToDo(why=why, for_nodes=nodes):
                 names = ", ".join(self._cluster.names.get(node, "?") for node in nodes)
-                self._say(shard, f"{why}: {names}" if names else why)
+                self._log_progress(shard, f"{why}: {names}" if names else why)
                 return not nodes or any(node in live for node in nodes)
             case MemberChange():
                 self._propose(shard, move)
@@ -113,35 +115,37 @@ class Rebalance:
             return  # an earlier change is still pending; the next pass retries
         names = self._cluster.names
         steps = [f"{step.kind.name} {names.get(step.node, '?')}" for step in change.steps]
-        self._say(shard, ", ".join(steps).lower().replace("_", " "))
+        self._log_progress(shard, ", ".join(steps).lower().replace("_", " "))
 
     def _hand_over(self, shard: Shard, to: int) -> None:
         now_ms, number = self._cluster.now_ms, shard.number
         if now_ms - self._handed_over_ms.get(number, -HAND_OVER_MS) >= HAND_OVER_MS:
             self._handed_over_ms[number] = now_ms
-            self._say(shard, f"transferring leadership to {self._cluster.names.get(to, '?')}")
+            self._log_progress(
+                shard, f"transferring leadership to {self._cluster.names.get(to, '?')}"
+            )
             shard.raft.transfer_leader(to)
 
-    def _say(self, shard: Shard, text: str) -> None:
-        if self._said.get(shard.number, "") != text:
-            self._said[shard.number] = text
+    def _log_progress(self, shard: Shard, text: str) -> None:
+        if self._logged.get(shard.number, "") != text:
+            self._logged[shard.number] = text
             self._cluster.log(
                 f"shard {shard.number}: {text or 'replicas are on their target nodes'}"
             )
 
     # --- announcing replicas --------------------------------------------------------------
 
-    def _tell(self) -> None:
+    def _announce_groups(self) -> None:
         cluster = self._cluster
         led = {
-            number: self._kept(shard)
+            number: self._replica_set(shard)
             for number, shard in cluster.shards.items()
             if shard.in_service
         }
-        cluster.kept.update(led)
-        if led == self._told and cluster.now_ms - self._told_ms < TELL_MS:
+        cluster.replica_sets.update(led)
+        if led == self._announced and cluster.now_ms - self._announced_ms < ANNOUNCE_MS:
             return
-        self._told, self._told_ms = led, cluster.now_ms
+        self._announced, self._announced_ms = led, cluster.now_ms
         record = Groups(
             [
                 (number, kept.term, kept.version, list(kept.voters), list(kept.learners))
@@ -151,10 +155,10 @@ class Rebalance:
         for peer in cluster.peers.values():
             peer.records.append(record)
 
-    def _kept(self, shard: Shard) -> Kept:
+    def _replica_set(self, shard: Shard) -> ReplicaSet:
         raft, membership = shard.raft, shard.raft.membership
         version = self._cluster.members.version
-        told = self._told.get(shard.number)
+        told = self._announced.get(shard.number)
         if (
             told is not None
             and told.version == version > 0
@@ -165,19 +169,19 @@ class Rebalance:
         ):
             return told  # a safe group stays safe, so skip the progress check
         target = self._cluster.target(shard.number)
-        if not _is_there(membership, target) or not _is_safe(raft.status(), shard.changed_at):
+        if not _matches_target(membership, target) or not _is_safe(raft.status(), shard.changed_at):
             version = 0
         voters = tuple(sorted({*membership.voters, *membership.outgoing}))
-        return Kept(raft.term, version, voters, membership.learners)
+        return ReplicaSet(raft.term, version, voters, membership.learners)
 
-    def told(self, peer: RemoteNode, record: Groups) -> None:
+    def handle_groups(self, peer: RemoteNode, record: Groups) -> None:
         """Record a leader's report of its groups' replicas, and mark obsolete local replicas."""
         cluster = self._cluster
         for number, term, version, voters, learners in record.groups:
-            known = cluster.kept.get(number)
+            known = cluster.replica_sets.get(number)
             if known is not None and known.term > term:
                 continue
-            cluster.kept[number] = Kept(term, version, tuple(voters), tuple(learners))
+            cluster.replica_sets[number] = ReplicaSet(term, version, tuple(voters), tuple(learners))
             shard, own = cluster.shards.get(number), raft_id(cluster.node)
             if (
                 number != TOPOLOGY
@@ -186,11 +190,11 @@ class Rebalance:
                 and term >= shard.raft.term
                 and own not in voters
                 and own not in learners
-                and not self.keeps(number)
+                and not self.should_hold(number)
             ):
                 self.given_up.add(number)
 
-    def keeps(self, number: int) -> bool:
+    def should_hold(self, number: int) -> bool:
         """Return whether this node should hold a replica of a group, according to its node list."""
         if not 0 <= number < self._cluster.config.shards:
             return False
@@ -203,12 +207,12 @@ class Rebalance:
         members = cluster.members
         if not cluster.shard_zero.in_service or not members.version or members.is_settled():
             return
-        kept = [cluster.kept.get(number) for number in range(cluster.config.shards)]
+        kept = [cluster.replica_sets.get(number) for number in range(cluster.config.shards)]
         if all(group is not None and group.version == members.version for group in kept):
             cluster.submit(TOPOLOGY, encode(ClusterSettle(members.version)))
 
 
-def _is_there(membership: Membership, target: Target) -> bool:
+def _matches_target(membership: Membership, target: Target) -> bool:
     return (
         not membership.outgoing
         and set(membership.voters) == set(target.voters)
@@ -216,8 +220,8 @@ def _is_there(membership: Membership, target: Target) -> bool:
     )
 
 
-def _level(status: Status) -> set[int]:
-    return {node for node, progress in status.progress.items() if is_level(progress, status)}
+def _caught_up(status: Status) -> set[int]:
+    return {node for node, progress in status.progress.items() if is_caught_up(progress, status)}
 
 
 def _is_safe(status: Status, changed_at: int) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.cluster.snapshots.living_bodies import LivingBodies
+from broker.cluster.snapshots.living_bodies import LiveBodyReader
 from broker.shard.shard import Shard
 from broker.wire.commands import last_id
 
@@ -21,7 +21,7 @@ def copied_bytes(shard: Shard) -> int:
     seen = bodies_bytes = 0
     for sample in range(SAMPLES):
         after = before * sample // SAMPLES
-        reached, bodies = LivingBodies(SAMPLE_BYTES).part(shard, after, before)
+        reached, bodies = LiveBodyReader(SAMPLE_BYTES).part(shard, after, before)
         seen += len(bodies)
         bodies_bytes += sum([len(body) for _, body in bodies])
         if reached == before and not sample:

@@ -95,7 +95,7 @@ class IncomingSnapshot:
 
     # --- offers ---------------------------------------------------------------------------
 
-    def offered(self, giver: str, request: SnapshotRequest, now_ms: int) -> None:
+    def handle_offer(self, giver: str, request: SnapshotRequest, now_ms: int) -> None:
         """Process a leader's offer, switching to it if it is newer.
 
         A repeated offer only confirms that it is still valid.
@@ -105,12 +105,12 @@ class IncomingSnapshot:
             return
         if giver != self.giver:
             self.giver = giver
-            self._aim(request.snapshot.index)
+            self._switch_checkpoint(request.snapshot.index)
         elif request.snapshot.index > self.index:
-            self._aim(request.snapshot.index)
+            self._switch_checkpoint(request.snapshot.index)
         self.request = request
 
-    def _aim(self, index: int) -> None:
+    def _switch_checkpoint(self, index: int) -> None:
         """Switch to another checkpoint or sender. The state is fetched again; bodies are kept."""
         self.index, self.chunks, self.mark, self.asked_ms = index, 0, None, None
         if isinstance(self.part, State):
@@ -123,7 +123,7 @@ class IncomingSnapshot:
         return self.to < last_id(self.index)
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all parts are on disk or included in a write."""
         return not self.needs_bodies and self.mark is not None and self.chunks == self.mark.chunks
 
@@ -141,7 +141,7 @@ class IncomingSnapshot:
             return PullBodies(self.group, self.storage.incarnation, self.index, self.to)
         return PullState(self.group, self.storage.incarnation, self.index, self.chunks)
 
-    def arrived(self, part: Bodies | State, now_ms: int) -> bool:
+    def accept_part(self, part: Bodies | State, now_ms: int) -> bool:
         """Accept a part. Return False if it is not the one that was requested."""
         if self.part is not None or self.asked_ms is None:
             return False
@@ -165,7 +165,7 @@ class IncomingSnapshot:
             return False
         mark = Mark(part.index, part.term, part.membership, part.chunks)
         if part.index != self.index:
-            self._aim(part.index)
+            self._switch_checkpoint(part.index)
         elif part.data:
             self.part = part
         elif part.number < part.chunks:
@@ -191,6 +191,6 @@ class IncomingSnapshot:
         return PROGRESS_INDEX, 0, _encode(Progress(self.to, index, self.giver if index else ""))
 
 
-def progress_over() -> tuple[int, int, bytes]:
+def empty_progress_chunk() -> tuple[int, int, bytes]:
     """Return an empty `Progress` chunk to write with the snapshot, resetting the transfer state."""
     return PROGRESS_INDEX, 0, _encode(Progress())

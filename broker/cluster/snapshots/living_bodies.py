@@ -15,12 +15,12 @@ from broker.wire.commands import index_of, last_id
 IDS_MAX = 16_384
 """Maximum number of live IDs fetched in one lookup."""
 
-STRETCHES_MAX = 16
+RANGES_MAX = 16
 """Maximum number of ranges that one part may cover when few IDs are live."""
 
 
 @dataclass(slots=True)
-class LivingRange:
+class LiveRange:
     """The IDs in the range (`after`, `to`] that were live at the time of the lookup."""
 
     after: int = 0
@@ -29,13 +29,13 @@ class LivingRange:
     entries: int = 1024  #: number of log entries that a lookup covers
 
 
-class LivingBodies:
+class LiveBodyReader:
     """Reads live bodies in consecutive parts."""
 
     def __init__(self, part_bytes: int) -> None:
         """`part_bytes` is the target size of a part. A single body may exceed it."""
         self._part_bytes = part_bytes
-        self._stretches: dict[int, LivingRange] = {}
+        self._stretches: dict[int, LiveRange] = {}
 
     def forget(self, number: int) -> None:
         """Drop a shard's cached IDs because no further parts are expected."""
@@ -47,8 +47,8 @@ class LivingBodies:
         """
         bodies: list[tuple[int, bytes]] = []
         size = 0
-        for _ in range(STRETCHES_MAX):
-            stretch = self._stretch(shard, after, to)
+        for _ in range(RANGES_MAX):
+            stretch = self._range_after(shard, after, to)
             ids = stretch.ids
             assert ids is not None
             for id in ids[bisect_right(ids, after) :]:
@@ -72,16 +72,16 @@ class LivingBodies:
         own snapshot, by an entry that it hasn't applied yet. That cannot happen once the shard is
         in service.
         """
-        data = shard.encoded(id)
+        data = shard.read_encoded_command(id)
         if data is None:
             alive = shard.in_service and shard.machine.ids_between(id, id)
             assert not alive, f"the body of message {id} is missing"
             return None
         return bytes(data)
 
-    def _stretch(self, shard: Shard, after: int, to: int) -> LivingRange:
+    def _range_after(self, shard: Shard, after: int, to: int) -> LiveRange:
         """Return the cached range that continues from `after`, or look up a new one."""
-        stretch = self._stretches.setdefault(shard.number, LivingRange())
+        stretch = self._stretches.setdefault(shard.number, LiveRange())
         if stretch.ids is not None and stretch.after <= after < stretch.to <= to:
             return stretch
         machine, low, shrunk = shard.machine, after + 1, False

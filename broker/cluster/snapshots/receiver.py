@@ -6,16 +6,16 @@ from msgspec.structs import replace
 
 from broker.cluster.cluster import Cluster
 from broker.cluster.peers import RemoteNode
-from broker.cluster.snapshots.allowance import Allowance
-from broker.cluster.snapshots.incoming_snapshot import IncomingSnapshot, progress_over
+from broker.cluster.snapshots.incoming_snapshot import IncomingSnapshot, empty_progress_chunk
+from broker.cluster.snapshots.token_bucket import TokenBucket
 from broker.shard.machine import FORMAT, format_of
 from broker.shard.shard import Shard
 from broker.wire.peers import Bodies, State
 from raftlog.messages import SnapshotRequest
 from raftlog.write import GroupWrite
 
-GROUPS_AT_ONCE = 2
-ASK_AGAIN_MS = 1000
+CONCURRENT_TRANSFERS_MAX = 2
+RETRY_MS = 1000
 SILENCE_MS = 30_000
 """Time without a part or an offer after which a transfer is abandoned. Its data stays on disk."""
 
@@ -26,14 +26,14 @@ class SnapshotReceiver:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._transfers: dict[int, IncomingSnapshot] = {}
-        self._allowance = Allowance(cluster.config.snapshot_bytes_per_s, cluster.now_ms)
+        self._allowance = TokenBucket(cluster.config.snapshot_bytes_per_s, cluster.now_ms)
 
     # --- input ----------------------------------------------------------------------------
 
-    def offered(self, peer: RemoteNode, shard: Shard, request: SnapshotRequest) -> None:
+    def handle_offer(self, peer: RemoteNode, shard: Shard, request: SnapshotRequest) -> None:
         """Process a snapshot offer. It goes directly to Raft if no data needs to be fetched."""
         snapshot, raft = request.snapshot, shard.raft
-        if request.term < raft.term or snapshot.index == 0 or not raft.lacks(snapshot):
+        if request.term < raft.term or snapshot.index == 0 or not raft.needs_snapshot(snapshot):
             raft.step(request)
             return
         cluster, number = self._cluster, shard.number
@@ -48,31 +48,31 @@ class SnapshotReceiver:
                 f"{snapshot.index} from node {peer.node}"
             )
         elif not transfer.stepped:
-            transfer.offered(peer.node, request, cluster.now_ms)
+            transfer.handle_offer(peer.node, request, cluster.now_ms)
         shard.receiving = transfer.giver
         self._pull()
 
-    def bodies(self, peer: RemoteNode, record: Bodies) -> None:
+    def handle_bodies(self, peer: RemoteNode, record: Bodies) -> None:
         """Process the response to `PullBodies`."""
-        self._arrived(peer, record, sum([len(body) for _, body in record.bodies]))
+        self._handle_part(peer, record, sum([len(body) for _, body in record.bodies]))
 
-    def state(self, peer: RemoteNode, record: State) -> None:
+    def handle_state(self, peer: RemoteNode, record: State) -> None:
         """Process the response to `PullState`."""
-        self._arrived(peer, record, len(record.data))
+        self._handle_part(peer, record, len(record.data))
 
-    def _arrived(self, peer: RemoteNode, record: Bodies | State, size: int) -> None:
+    def _handle_part(self, peer: RemoteNode, record: Bodies | State, size: int) -> None:
         transfer = self._transfers.get(record.group)
         if transfer is None or transfer.giver != peer.node:
             return
         if isinstance(record, State) and not record.number and format_of(record.data) > FORMAT:
             format = format_of(record.data)
             shard = self._cluster.shards[record.group]
-            self._end(
+            self._cancel(
                 shard,
                 f"it has format {format}, but this version only supports formats up to {FORMAT}",
             )
             return
-        if transfer.arrived(record, self._cluster.now_ms):
+        if transfer.accept_part(record, self._cluster.now_ms):
             self._allowance.take(size)
             self._cluster.counters.snapshot_bytes_received += size
 
@@ -86,11 +86,11 @@ class SnapshotReceiver:
                 self._transfers.pop(number, None)
             elif transfer.stepped:
                 continue
-            elif not shard.raft.lacks(transfer.snapshot):
-                self._end(shard, "the replica has caught up from the log")
+            elif not shard.raft.needs_snapshot(transfer.snapshot):
+                self._cancel(shard, "the replica has caught up from the log")
             elif now_ms - transfer.heard_ms > SILENCE_MS:
-                self._end(shard, f"node {transfer.giver} has stopped sending")
-            elif transfer.asked_ms is not None and now_ms - transfer.asked_ms >= ASK_AGAIN_MS:
+                self._cancel(shard, f"node {transfer.giver} has stopped sending")
+            elif transfer.asked_ms is not None and now_ms - transfer.asked_ms >= RETRY_MS:
                 transfer.asked_ms = None
         self._pull()
 
@@ -106,7 +106,7 @@ class SnapshotReceiver:
             return None
         return transfer
 
-    def _end(self, shard: Shard, why: str) -> None:
+    def _cancel(self, shard: Shard, why: str) -> None:
         cluster = self._cluster
         del self._transfers[shard.number]
         shard.receiving = ""
@@ -119,13 +119,13 @@ class SnapshotReceiver:
         cluster, active = self._cluster, 0
         for number in sorted(self._transfers):
             transfer = self._transfers[number]
-            if transfer.whole:
+            if transfer.is_complete:
                 continue
             peer = cluster.peers.get(transfer.giver)
-            if peer is None or not cluster.is_heard(peer):
+            if peer is None or not cluster.is_reachable(peer):
                 continue
             active += 1
-            if active > GROUPS_AT_ONCE or not self._allowance.left:
+            if active > CONCURRENT_TRANSFERS_MAX or not self._allowance.left:
                 return
             if transfer.asked_ms is None and transfer.part is None:
                 transfer.asked_ms = cluster.now_ms
@@ -148,10 +148,10 @@ class SnapshotReceiver:
         if transfer is None:
             return None
         if installs:
-            return GroupWrite(shard.number, chunks=(progress_over(),))
+            return GroupWrite(shard.number, chunks=(empty_progress_chunk(),))
         if transfer.part is None:
             return None
-        if transfer.stepped or not shard.raft.lacks(transfer.snapshot):
+        if transfer.stepped or not shard.raft.needs_snapshot(transfer.snapshot):
             transfer.part = None
             return None
         return transfer.write()
@@ -161,23 +161,28 @@ class SnapshotReceiver:
         if self._transfers:
             self._pull()
 
-    def written(self) -> None:
+    def submit_completed(self) -> None:
         """Pass completed snapshots to Raft. Call this when all writes are on disk."""
         if not self._transfers:
             return
         for number, transfer in list(self._transfers.items()):
             shard = self._cluster.shards.get(number)
-            if shard is None or transfer.stepped or not transfer.whole or transfer.part is not None:
+            if (
+                shard is None
+                or transfer.stepped
+                or not transfer.is_complete
+                or transfer.part is not None
+            ):
                 continue
             if self._transfer(shard) is None:
                 continue
             # The leader of the newer term will send its own offer if necessary.
             if transfer.request.term < shard.raft.term:
                 continue
-            transfer.stepped = shard.raft.lacks(transfer.snapshot)
+            transfer.stepped = shard.raft.needs_snapshot(transfer.snapshot)
             shard.raft.step(replace(transfer.request, snapshot=transfer.snapshot))
 
-    def installed(self, shard: Shard) -> None:
+    def finish_install(self, shard: Shard) -> None:
         """Complete a transfer after the snapshot has replaced the group's log and state."""
         cluster = self._cluster
         shard.receiving = ""

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from broker.cluster.cluster import Cluster
 from broker.cluster.peers import RemoteNode
-from broker.cluster.snapshots.living_bodies import LivingBodies
+from broker.cluster.snapshots.living_bodies import LiveBodyReader
 from broker.shard.shard import Shard
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import last_id
 from broker.wire.peers import Bodies, PullBodies, PullState, State
 from raftlog.messages import Membership, SnapshotRequest
@@ -38,22 +38,22 @@ class SnapshotSender:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._offers: dict[tuple[int, int], Offer] = {}
-        self._told: set[tuple[int, int]] = set()  #: offers that have been logged
-        self._bodies = LivingBodies(cluster.config.snapshot_part_bytes)
+        self._logged: set[tuple[int, int]] = set()  #: offers that have been logged
+        self._bodies = LiveBodyReader(cluster.config.snapshot_part_bytes)
 
-    def offered(self, shard: Shard, request: SnapshotRequest) -> None:
+    def record_offer(self, shard: Shard, request: SnapshotRequest) -> None:
         """Record that Raft has offered a snapshot to a member."""
         cluster, key = self._cluster, (shard.number, request.target)
         node, index = cluster.names.get(request.target, ""), request.snapshot.index
         self._offers[key] = Offer(node, index, cluster.now_ms)
-        if index and key not in self._told:
-            self._told.add(key)
+        if index and key not in self._logged:
+            self._logged.add(key)
             cluster.log(
                 f"node {cluster.node} offered node {node} a snapshot of shard {shard.number} at "
                 f"index {index}"
             )
 
-    def lost(self, node: str) -> None:
+    def fail_offers_to(self, node: str) -> None:
         """Fail all offers to a node whose link was reset, so that Raft probes it again."""
         for key, offer in list(self._offers.items()):
             if offer.node == node:
@@ -67,11 +67,11 @@ class SnapshotSender:
         """
         for (number, member), offer in list(self._offers.items()):
             shard = self._cluster.shards.get(number)
-            if shard is None or not shard.raft.is_sent_snapshot(member):
+            if shard is None or not shard.raft.is_sending_snapshot(member):
                 if shard is not None and self._has_arrived(shard, member, offer):
                     self._cluster.counters.snapshots_sent += 1
                 self._forget(number, member)
-                self._told.discard((number, member))
+                self._logged.discard((number, member))
             elif self._cluster.now_ms - offer.pulled_ms > PULL_SILENCE_MS:
                 self._fail(number, member)
 
@@ -82,7 +82,7 @@ class SnapshotSender:
 
     def _fail(self, number: int, member: int) -> None:
         shard = self._cluster.shards.get(number)
-        if shard is not None and shard.raft.is_sent_snapshot(member):
+        if shard is not None and shard.raft.is_sending_snapshot(member):
             shard.raft.report_snapshot(member, ok=False)
             self._cluster.counters.snapshots_failed += self._offers[number, member].begun
         self._forget(number, member)
@@ -96,7 +96,7 @@ class SnapshotSender:
 
     def pull_bodies(self, peer: RemoteNode, pull: PullBodies) -> None:
         """Send the next part of the live bodies."""
-        shard = self._pulled(peer, pull)
+        shard = self._record_pull(peer, pull)
         if shard is None or pull.index > shard.applied:
             return
         to, bodies = self._bodies.part(shard, pull.after, last_id(pull.index))
@@ -105,7 +105,7 @@ class SnapshotSender:
 
     def pull_state(self, peer: RemoteNode, pull: PullState) -> None:
         """Send a checkpoint chunk, or only the current checkpoint's metadata if it has changed."""
-        shard = self._pulled(peer, pull)
+        shard = self._record_pull(peer, pull)
         if shard is None:
             return
         mark, data = shard.storage.checkpoint, b""
@@ -116,9 +116,9 @@ class SnapshotSender:
         if mark.index == pull.index and 0 <= pull.number < mark.chunks:
             data = shard.storage.chunk(pull.number)
             self._cluster.counters.snapshot_bytes_sent += len(data)
-        peer.parts.append(converted(State, mark, pull, data=data))
+        peer.parts.append(convert_struct(State, mark, pull, data=data))
 
-    def _pulled(self, peer: RemoteNode, pull: PullBodies | PullState) -> Shard | None:
+    def _record_pull(self, peer: RemoteNode, pull: PullBodies | PullState) -> Shard | None:
         """Record a pull and return its shard, or None if this node cannot serve it.
 
         The leader doesn't have to be in service yet: if the other replica is down, committing the

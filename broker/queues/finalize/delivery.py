@@ -11,8 +11,8 @@ from itertools import islice
 from typing import Protocol
 
 from broker.queues.consumers import COUNT_MAX, COUNT_SHIFT, Rotation, Subscription
-from broker.queues.finalize.pending import OUT_MAX, Out, Unended
-from broker.queues.message_attributes import Attributes
+from broker.queues.finalize.pending import IN_FLIGHT_MAX, InFlightRemoval, PendingFinalizations
+from broker.queues.message_attributes import MessageAttributes
 from broker.queues.waiting import SINCE_SHIFT
 from broker.shard.contract import Context
 from broker.wire.effects import Deliver
@@ -20,7 +20,7 @@ from broker.wire.features import Feature
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome, Reason
 
 
-class EndingQueue(Protocol):
+class FinalizingQueue(Protocol):
     """The part of a queue's interface that this module uses."""
 
     id: int
@@ -30,43 +30,49 @@ class EndingQueue(Protocol):
     rotation: Rotation
 
     @property
-    def unended(self) -> Unended | None: ...
+    def pending_finalizations(self) -> PendingFinalizations | None: ...
 
-    def made_attributes(self) -> Attributes: ...
+    def ensure_attributes(self) -> MessageAttributes: ...
 
     def park(self, id: int, priority: int, deliveries: int, reason: Reason) -> None: ...
 
 
-def deliver_marked(queue: EndingQueue, unended: Unended) -> None:
+def deliver_marked(queue: FinalizingQueue, unended: PendingFinalizations) -> None:
     """Deliver marked messages for as long as a worker has free capacity."""
-    workers = _with_room(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if unended.marked else []
+    workers = (
+        _workers_with_capacity(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if unended.marked else []
+    )
     room = sum(worker.window - len(worker.held) for worker in workers)
     for id in list(islice(unended.marked, room)):
         ending, priority, deliveries, _, released_by = unended.marked.pop(id)
-        worker = _next_after(workers, released_by) if released_by else _with_most_room(workers)
+        worker = (
+            _next_worker_after(workers, released_by)
+            if released_by
+            else _least_loaded_worker(workers)
+        )
         _check_out(queue, workers, worker, id, priority, deliveries + 1, (ending, ""))
 
 
-def deliver_removed(queue: EndingQueue, unended: Unended, most: int) -> int:
+def deliver_removed(queue: FinalizingQueue, unended: PendingFinalizations, most: int) -> int:
     """Deliver up to `most` removed messages to workers with capacity. Return the count."""
-    most = min(most, OUT_MAX - len(unended.out))
-    workers = _with_room(queue, ENDS_REMOVED) if unended.waiting and most > 0 else []
+    most = min(most, IN_FLIGHT_MAX - len(unended.out))
+    workers = _workers_with_capacity(queue, ENDS_REMOVED) if unended.waiting and most > 0 else []
     done = 0
     while workers and unended.waiting and done < most:
         waiting = unended.waiting
-        cause, ids = waiting.oldest() if _is_turn_of_oldest(queue, done) else waiting.smallest()
+        cause, ids = waiting.oldest() if _should_pick_oldest(queue, done) else waiting.smallest()
         id = ids.first
         waiting.remove(id)
-        unended.out[id] = Out(cause, queue.made_attributes().parked.pop(id, None))
+        unended.out[id] = InFlightRemoval(cause, queue.ensure_attributes().parked.pop(id, None))
         ending = unended.ending_of(id)
         assert ending is not None
         count = unended.counts.get(id, 0) + 1
-        _check_out(queue, workers, _with_most_room(workers), id, 0, count, ending)
+        _check_out(queue, workers, _least_loaded_worker(workers), id, 0, count, ending)
         done += 1
     return done
 
 
-def _is_turn_of_oldest(queue: EndingQueue, done: int) -> bool:
+def _should_pick_oldest(queue: FinalizingQueue, done: int) -> bool:
     """Return true for about every second delivery, without state that needs checkpointing.
 
     The parity of the log index would not work, because deliveries may happen only in every second
@@ -76,12 +82,12 @@ def _is_turn_of_oldest(queue: EndingQueue, done: int) -> bool:
     return context.features >= Feature.FAIR_SHARES and (context.index.bit_count() + done) % 2 == 0
 
 
-def settle_removed(queue: EndingQueue, id: int, count: int, outcome: int) -> None:
+def settle_removed(queue: FinalizingQueue, id: int, count: int, outcome: int) -> None:
     """Settle a removed message that was in flight. `count` is its number of deliveries."""
-    unended = queue.unended
+    unended = queue.pending_finalizations
     assert unended is not None
     cause, parked = unended.out.pop(id)
-    queue.made_attributes().forget(id)
+    queue.ensure_attributes().forget(id)
     if parked is not None:
         queue.park(id, *parked)
     if outcome == Outcome.RELEASE:
@@ -89,14 +95,14 @@ def settle_removed(queue: EndingQueue, id: int, count: int, outcome: int) -> Non
     elif outcome == Outcome.REQUEUE:
         unended.counts[id] = min(count, COUNT_MAX - 1)
         if id in unended.merged:
-            unended.put_off(id, queue.context.now_ms)
+            unended.postpone(id, queue.context.now_ms)
         else:
             unended.waiting.add(id, cause)
     else:
         unended.forget(id)
 
 
-def _with_room(queue: EndingQueue, *abilities: str) -> list[Subscription]:
+def _workers_with_capacity(queue: FinalizingQueue, *abilities: str) -> list[Subscription]:
     return [
         consumer
         for consumer in queue.consumers.values()
@@ -105,17 +111,17 @@ def _with_room(queue: EndingQueue, *abilities: str) -> list[Subscription]:
     ]
 
 
-def _with_most_room(workers: list[Subscription]) -> Subscription:
+def _least_loaded_worker(workers: list[Subscription]) -> Subscription:
     return max(workers, key=lambda each: each.window - len(each.held))
 
 
-def _next_after(workers: list[Subscription], session: int) -> Subscription:
+def _next_worker_after(workers: list[Subscription], session: int) -> Subscription:
     """Return the next worker in session order, to eventually reach the task's current worker."""
     return min(workers, key=lambda each: (each.session <= session, each.session, each.id))
 
 
 def _check_out(
-    queue: EndingQueue,
+    queue: FinalizingQueue,
     workers: list[Subscription],
     worker: Subscription,
     id: int,
@@ -127,7 +133,7 @@ def _check_out(
     index, count = queue.context.index, min(count, COUNT_MAX)
     worker.held[id] = index << SINCE_SHIFT | count << COUNT_SHIFT | priority
     queue.checked_out[id] = worker
-    queue.made_attributes().voided[id] = ending[0]
+    queue.ensure_attributes().voided[id] = ending[0]
     queue.context.effects.append(
         Deliver(worker.session, worker.id, queue.id, id, count, index, *ending)
     )

@@ -17,28 +17,28 @@ from typing import Final
 from broker.cluster.cluster import Cluster
 from broker.metadata.records import QueueRecord
 from broker.protocol import Content, ProtocolError, decode_content, headers_of
-from broker.queues.finalize.pending import HOUR_MS, Cause, Unended
+from broker.queues.finalize.pending import HOUR_MS, PendingFinalizations, RemovalCause
 from broker.queues.machine import QueueMachine
 from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.features import Feature
-from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, MessageState, why_ended
-from broker.wire.task_ends import MESSAGE_MAX, EndState, cut, encode_end, end_of
+from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, MessageState, removal_reason
+from broker.wire.task_ends import MESSAGE_MAX, EndState, build_run_record, encode_end, truncate_text
 
-SORTED_MAX: Final = 250
+BATCH_MAX: Final = 250
 """Maximum number of messages in one `EndsSort` or `EndsWake`."""
 READ_MAX: Final = 4 << 20
 """Approximate maximum number of bytes read for one `EndsSort`."""
-LOOKED_MAX: Final = 1000
+EXAMINED_MAX: Final = 1000
 """Maximum number of merged calls examined per shard and tick."""
-KEPT_MS: Final = 24 * HOUR_MS
+RETENTION_MS: Final = 24 * HOUR_MS
 """How long a removed task waits for a worker. This matches Celery's default result expiry."""
 _NO_CALLBACKS: Final = b'{"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
 """Suffix of a task's JSON body if the task has no callbacks, chain or chord."""
 
 
 @dataclass(slots=True)
-class _Led:
+class _LeaderState:
     """Local state for a shard that this node leads."""
 
     shard: Shard
@@ -50,20 +50,20 @@ class _Led:
     """Queues that have unclassified messages and whose last command was not an `EndsSort`."""
 
 
-class EndSorting:
+class FinalizationProposer:
     """Proposes finalization commands for the shards that this node leads."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._led: dict[int, _Led] = {}
+        self._led: dict[int, _LeaderState] = {}
 
     def lead(self, shard: Shard) -> None:
-        self._led[shard.number] = _Led(shard)
+        self._led[shard.number] = _LeaderState(shard)
 
     def follow(self, number: int) -> None:
         self._led.pop(number, None)
 
-    def applied(self, number: int) -> None:
+    def on_applied(self, number: int) -> None:
         """Record that a shard has applied its pending finalization command."""
         if (led := self._led.get(number)) is not None:
             led.is_busy = False
@@ -73,21 +73,21 @@ class EndSorting:
         for number, led in self._led.items():
             if led.is_busy or not led.shard.in_service:
                 continue
-            if (command := self._next(led)) is not None:
+            if (command := self._next_command(led)) is not None:
                 led.is_busy = True
                 self._cluster.enable(led.shard, Feature.FAIR_SHARES)
                 led.shard.submit(command)
                 self._led[number] = self._led.pop(number)
                 return
 
-    def _next(self, led: _Led) -> c.AnyCommand | None:
-        by_name = led.shard.machine[QueueMachine].unended
+    def _next_command(self, led: _LeaderState) -> c.AnyCommand | None:
+        by_name = led.shard.machine[QueueMachine].pending_finalizations
         if not led.names:
             led.names = list(by_name)
             led.following = {name: ids for name, ids in led.following.items() if name in by_name}
             led.sort_next &= by_name.keys()
         looked = 0
-        while led.names and looked < LOOKED_MAX:
+        while led.names and looked < EXAMINED_MAX:
             name = led.names.pop()
             if (unended := by_name.get(name)) is None:
                 continue
@@ -97,60 +97,72 @@ class EndSorting:
         return None
 
     def _command_for(
-        self, led: _Led, name: tuple[str, str], unended: Unended
+        self, led: _LeaderState, name: tuple[str, str], unended: PendingFinalizations
     ) -> c.AnyCommand | None:
         """Alternate between `EndsSort` and the other commands, so that neither starves."""
         if unended.unsorted and name in led.sort_next:
             led.sort_next.remove(name)
-            return self._sort(led.shard, name, unended)
-        command = self._wake(led, name, unended) or self._forget(led.shard, name, unended)
+            return self._classify_command(led.shard, name, unended)
+        command = self._wake_command(led, name, unended) or self._forget_command(
+            led.shard, name, unended
+        )
         if not unended.unsorted:
             return command
         if command is not None:
             led.sort_next.add(name)
-        return command or self._sort(led.shard, name, unended)
+        return command or self._classify_command(led.shard, name, unended)
 
-    def _wake(self, led: _Led, name: tuple[str, str], unended: Unended) -> c.EndsWake | None:
+    def _wake_command(
+        self, led: _LeaderState, name: tuple[str, str], unended: PendingFinalizations
+    ) -> c.EndsWake | None:
         if not unended.following:
             return None
         left = led.following[name] = led.following.get(name) or list(reversed(unended.following))
         queues, record = led.shard.machine[QueueMachine], self._cluster.topology.queue_named(*name)
         due: list[int] = []
-        for _ in range(min(len(left), LOOKED_MAX)):
+        for _ in range(min(len(left), EXAMINED_MAX)):
             id = left.pop()
             again_ms = unended.following.get(id)
             if again_ms is None or again_ms > self._cluster.unix_ms:
                 continue
-            first = None if record is None else queues.seen(record.id, unended.merged[id].message)
+            first = (
+                None
+                if record is None
+                else queues.message_state(record.id, unended.merged[id].message)
+            )
             if first is None or first.state is MessageState.PARKED:
                 due.append(id)
-                if len(due) == SORTED_MAX:
+                if len(due) == BATCH_MAX:
                     break
         return c.EndsWake(*name, tuple(due)) if due else None
 
-    def _forget(self, shard: Shard, name: tuple[str, str], unended: Unended) -> c.EndsForget | None:
+    def _forget_command(
+        self, shard: Shard, name: tuple[str, str], unended: PendingFinalizations
+    ) -> c.EndsForget | None:
         now_ms = self._cluster.unix_ms
         has_queue = self._cluster.topology.queue_named(*name) is not None
         oldest_ms = unended.oldest_ms(has_queue=has_queue)
-        if oldest_ms is None or oldest_ms > now_ms - KEPT_MS:
+        if oldest_ms is None or oldest_ms > now_ms - RETENTION_MS:
             return None
-        return c.EndsForget(*name, now_ms - KEPT_MS, has_queue)
+        return c.EndsForget(*name, now_ms - RETENTION_MS, has_queue)
 
-    def _sort(self, shard: Shard, name: tuple[str, str], unended: Unended) -> c.EndsSort:
+    def _classify_command(
+        self, shard: Shard, name: tuple[str, str], unended: PendingFinalizations
+    ) -> c.EndsSort:
         record = self._cluster.topology.queue_named(*name)
         ids: list[int] = []
         ends: list[bytes] = []
         awaited: list[int] = []
         read_max, size = shard.bytes_read + READ_MAX, 0
-        for id, cause in unended.unsorted.next_batch(SORTED_MAX):
+        for id, cause in unended.unsorted.next_batch(BATCH_MAX):
             message = shard.message(id)
-            task = _task_in(message.payload)
+            task = _decode_task(message.payload)
             ids.append(id)
-            if task is None or not self._needs_end(shard, record, cause, message, task):
+            if task is None or not self._needs_finalization(shard, record, cause, message, task):
                 ends.append(b"")
             else:
                 detail = unended.merged[id].task_id if id in unended.merged else cause.by
-                ends.append(_record(task, cause.ending, detail, shard.time_of(id)))
+                ends.append(_encode_history_record(task, cause.ending, detail, shard.time_of(id)))
                 if _may_be_awaited(task):
                     awaited.append(id)
             size += len(message.payload)
@@ -158,11 +170,11 @@ class EndSorting:
                 break
         return c.EndsSort(*name, tuple(ids), tuple(ends), tuple(awaited), size)
 
-    def _needs_end(
+    def _needs_finalization(
         self,
         shard: Shard,
         record: QueueRecord | None,
-        cause: Cause,
+        cause: RemovalCause,
         message: c.Enqueue,
         task: Content,
     ) -> bool:
@@ -173,7 +185,7 @@ class EndSorting:
         has_workers = record is not None and queues.has_workers(record.id)
         if DEATHS in headers and not has_workers:
             return False  # the task was finalized when it was dead-lettered
-        if cause.by != DEAD_LETTER or record is None or not queues.knows(record.id):
+        if cause.by != DEAD_LETTER or record is None or not queues.has_queue(record.id):
             return True
         is_over = cause.ending == Ending.EXPIRED and headers.get("expires") is not None
         if not is_over and not has_workers:
@@ -186,9 +198,11 @@ class EndSorting:
             record.vhost, settings.dead_exchange, key, partial(headers_of, message.payload)
         )
         records = [self._cluster.topology.queue_by_id(queue) for _, queue in targets or ()]
-        return not any(self._goes_on(each, is_over=is_over) for each in records if each is not None)
+        return not any(
+            self._can_reach_worker(each, is_over=is_over) for each in records if each is not None
+        )
 
-    def _goes_on(self, target: QueueRecord, *, is_over: bool) -> bool:
+    def _can_reach_worker(self, target: QueueRecord, *, is_over: bool) -> bool:
         """Return whether a dead letter in `target` can reach a worker without intervention.
 
         `is_over` means that the task's `expires` has passed. It can then no longer run, so only
@@ -200,12 +214,12 @@ class EndSorting:
         queues = shard.machine[QueueMachine]
         if queues.has_workers(target.id):
             return True
-        settings = self._cluster.topology.governed(target).settings
+        settings = self._cluster.topology.effective_settings(target).settings
         passes_on = settings.dead_exchange is not None and settings.ttl_ms is not None
         return not is_over and (passes_on or queues.counts(target.id)[2] > 0)
 
 
-def _task_in(payload: bytes) -> Content | None:
+def _decode_task(payload: bytes) -> Content | None:
     """Return a message's content if it is a Celery task, otherwise None."""
     try:
         content = decode_content(payload)
@@ -226,8 +240,8 @@ def _may_be_awaited(task: Content) -> bool:
     return not (is_alone and task.body.endswith(_NO_CALLBACKS))
 
 
-def _record(task: Content, ending: int, detail: str, sent_ms: int) -> bytes:
+def _encode_history_record(task: Content, ending: int, detail: str, sent_ms: int) -> bytes:
     state = EndState.MERGED if ending == Ending.MERGED else EndState.REVOKED
-    end = end_of(task.headers, state, sent_ms)
-    end.message = cut(why_ended(ending, detail), MESSAGE_MAX)
+    end = build_run_record(task.headers, state, sent_ms)
+    end.message = truncate_text(removal_reason(ending, detail), MESSAGE_MAX)
     return encode_end(end)

@@ -30,9 +30,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from broker.queues.deduplication import FirstCall
-from broker.queues.message_attributes import Parked
-from broker.queues.ready_ids import ReadyIds, ready_ids_from
-from broker.queues.task_keys import KeyLog
+from broker.queues.message_attributes import ParkedMessage
+from broker.queues.ready_ids import ReadyIds, restore_ready_ids
+from broker.queues.task_keys import TaskKeyLog
 from broker.wire.queues import DEAD_LETTER, Ending
 
 UNSORTED_MAX: Final = 5_000_000
@@ -47,7 +47,7 @@ MERGED_MAX: Final = 100_000
 """Maximum number of unfinalized merged calls per queue. Further calls are neither finalized nor
 recorded in the history.
 """
-OUT_MAX: Final = 100
+IN_FLIGHT_MAX: Final = 100
 """Maximum number of removed tasks in flight per queue, which bounds the delay for a new task."""
 OVERTAKING_MAX: Final = 50
 """Maximum number of removed tasks that may overtake ready messages. The allowance is renewed at
@@ -56,14 +56,14 @@ most once per `OVERTAKING_MS`, and only when a ready message can be delivered.
 OVERTAKING_MS: Final = 1000
 GROUPS_MAX: Final = 64
 """Maximum number of distinct causes. Beyond it, the user name is dropped."""
-TIDIED_MAX: Final = 16
+PRUNED_PER_ENTRY_MAX: Final = 16
 """Maximum number of queues that each log entry checks for empty state to discard."""
 HOUR_MS: Final = 3_600_000
-AGAIN_MS: Final = (250, 500, 1000, 2000, 4000, 8000)
+BACKOFF_MS: Final = (250, 500, 1000, 2000, 4000, 8000)
 """Backoff delays for a merged call after a worker has found no result for it."""
 
 
-class Cause(NamedTuple):
+class RemovalCause(NamedTuple):
     """Why messages were removed."""
 
     ending: int
@@ -71,7 +71,7 @@ class Cause(NamedTuple):
     until_ms: int = 0  #: end of the hour in which they were removed
 
 
-class Marked(NamedTuple):
+class MarkedMessage(NamedTuple):
     """A message that waits for a worker to finalize it, with its delivery state."""
 
     ending: int
@@ -81,18 +81,18 @@ class Marked(NamedTuple):
     released_by: int = 0  #: session that could not finalize the task, so the next worker is tried
 
 
-class Out(NamedTuple):
+class InFlightRemoval(NamedTuple):
     """A removed task that is in flight to a worker."""
 
-    cause: Cause
-    parked: Parked | None  #: if set, the message is parked again afterward
+    cause: RemovalCause
+    parked: ParkedMessage | None  #: if set, the message is parked again afterward
 
 
 @dataclass(slots=True)
-class Groups:
+class IdsByCause:
     """Message ids grouped by removal cause, at 8 bytes per id. No group is empty."""
 
-    groups: list[tuple[Cause, ReadyIds]] = field(default_factory=list)
+    groups: list[tuple[RemovalCause, ReadyIds]] = field(default_factory=list)
 
     def __len__(self) -> int:
         return sum(len(ids) for _, ids in self.groups)
@@ -104,7 +104,7 @@ class Groups:
         for _, ids in self.groups:
             yield from ids
 
-    def add(self, id: int, cause: Cause) -> None:
+    def add(self, id: int, cause: RemovalCause) -> None:
         for other, ids in self.groups:
             if other == cause:
                 ids.put(id)
@@ -114,10 +114,10 @@ class Groups:
         else:
             self.groups.append((cause, ReadyIds(array("Q", (id,)))))
 
-    def cause_of(self, id: int) -> Cause | None:
+    def cause_of(self, id: int) -> RemovalCause | None:
         return next((cause for cause, ids in self.groups if id in ids), None)
 
-    def remove(self, id: int) -> Cause | None:
+    def remove(self, id: int) -> RemovalCause | None:
         """Remove an id and return its cause, or None if the id is not present."""
         for at, (cause, ids) in enumerate(self.groups):
             if ids.discard(id):
@@ -126,18 +126,18 @@ class Groups:
                 return cause
         return None
 
-    def smallest(self) -> tuple[Cause, ReadyIds]:
+    def smallest(self) -> tuple[RemovalCause, ReadyIds]:
         """Return the smallest group, so that one expired task does not wait for a large purge.
 
         Callers alternate with `oldest`, because a steady trickle of tasks is always the smallest.
         """
         return min(self.groups, key=lambda group: len(group[1]))
 
-    def oldest(self) -> tuple[Cause, ReadyIds]:
+    def oldest(self) -> tuple[RemovalCause, ReadyIds]:
         """Return the group with the oldest message."""
         return min(self.groups, key=lambda group: group[1].first)
 
-    def next_batch(self, size: int) -> list[tuple[int, Cause]]:
+    def next_batch(self, size: int) -> list[tuple[int, RemovalCause]]:
         """Return up to `size` ids with their causes, alternating the oldest and smallest group.
 
         The oldest message comes first, so every message is reached eventually.
@@ -149,14 +149,14 @@ class Groups:
 
 
 @dataclass(slots=True)
-class Unended:
+class PendingFinalizations:
     """The tasks of one queue that are pending finalization."""
 
-    unsorted: Groups = field(default_factory=Groups)
-    waiting: Groups = field(default_factory=Groups)
+    unsorted: IdsByCause = field(default_factory=IdsByCause)
+    waiting: IdsByCause = field(default_factory=IdsByCause)
     following: dict[int, int] = field(default_factory=dict)  #: message id -> earliest next check
-    out: dict[int, Out] = field(default_factory=dict)
-    marked: dict[int, Marked] = field(default_factory=dict)  #: in delivery order
+    out: dict[int, InFlightRemoval] = field(default_factory=dict)
+    marked: dict[int, MarkedMessage] = field(default_factory=dict)  #: in delivery order
     merged: dict[int, FirstCall] = field(default_factory=dict)  #: merged calls in any state
     #: nonzero delivery counts of removed tasks
     counts: dict[int, int] = field(default_factory=dict)
@@ -170,7 +170,7 @@ class Unended:
     def __bool__(self) -> bool:
         return bool(self.unsorted or self.waiting or self.following or self.out or self.marked)
 
-    def sort(self, id: int, *, is_awaited: bool, has_room: bool) -> bool:
+    def classify(self, id: int, *, is_awaited: bool, has_room: bool) -> bool:
         """Keep an unclassified message for a worker or discard it. Return False if absent."""
         cause = self.unsorted.remove(id)
         if cause is None:
@@ -183,7 +183,7 @@ class Unended:
             self.forget(id)
         return True
 
-    def note_release(self, id: int, session: int) -> None:
+    def record_release(self, id: int, session: int) -> None:
         """Record which session released a message, if the message is marked."""
         if (marked := self.marked.get(id)) is not None:
             self.marked[id] = marked._replace(released_by=session)
@@ -193,9 +193,9 @@ class Unended:
         if self.following.pop(id, None) is not None:
             self.waiting.add(id, cause_at(now_ms, Ending.MERGED))
 
-    def put_off(self, id: int, now_ms: int) -> None:
+    def postpone(self, id: int, now_ms: int) -> None:
         """Postpone a merged call, with backoff, because a worker found no result for it."""
-        self.following[id] = now_ms + AGAIN_MS[min(self.counts[id], len(AGAIN_MS)) - 1]
+        self.following[id] = now_ms + BACKOFF_MS[min(self.counts[id], len(BACKOFF_MS)) - 1]
 
     def cancel(self, id: int) -> None:
         """Cancel the finalization of a parked message, because its task will run after all."""
@@ -207,7 +207,7 @@ class Unended:
         self.merged.pop(id, None)
         self.counts.pop(id, None)
 
-    def forget_before(self, before_ms: int, *, has_queue: bool) -> None:
+    def discard_before(self, before_ms: int, *, has_queue: bool) -> None:
         """Discard the tasks that have been waiting for a worker since `before_ms` or earlier."""
         old = [ids for cause, ids in self.waiting.groups if cause.until_ms <= before_ms]
         self.waiting.groups = [each for each in self.waiting.groups if each[0].until_ms > before_ms]
@@ -217,7 +217,7 @@ class Unended:
             self.marked = {id: each for id, each in self.marked.items() if each.at_ms > before_ms}
 
     def oldest_ms(self, *, has_queue: bool) -> int | None:
-        """Return the earliest cutoff at which `forget_before` would discard a task, or None."""
+        """Return the earliest cutoff at which `discard_before` would discard a task, or None."""
         times = [cause.until_ms for cause, _ in self.waiting.groups]
         if self.marked and not has_queue:
             times.append(next(iter(self.marked.values())).at_ms)
@@ -261,43 +261,45 @@ class Unended:
         assert set(ids) >= {*self.merged, *self.counts}
 
 
-def cause_at(now_ms: int, ending: int, by: str = "") -> Cause:
-    """Return the `Cause` for a removal at `now_ms`."""
-    return Cause(int(ending), by, now_ms - now_ms % HOUR_MS + HOUR_MS)
+def cause_at(now_ms: int, ending: int, by: str = "") -> RemovalCause:
+    """Return the `RemovalCause` for a removal at `now_ms`."""
+    return RemovalCause(int(ending), by, now_ms - now_ms % HOUR_MS + HOUR_MS)
 
 
 @dataclass(slots=True)
-class ShardEnds:
+class ShardFinalizations:
     """The pending finalizations of a shard. All of its queues share this object."""
 
-    keys: KeyLog = field(default_factory=KeyLog)  #: only a message with a task key can be a task
+    keys: TaskKeyLog = field(
+        default_factory=TaskKeyLog
+    )  #: only a message with a task key can be a task
     is_on: bool = False  #: see `EndsBegin`
-    by_name: dict[tuple[str, str], Unended] = field(default_factory=dict)
+    by_name: dict[tuple[str, str], PendingFinalizations] = field(default_factory=dict)
     """Keyed by (virtual host, queue name). Empty values are discarded within a few log entries."""
 
-    def made(self, vhost: str, name: str) -> Unended:
+    def get_or_create(self, vhost: str, name: str) -> PendingFinalizations:
         found = self.by_name.get((vhost, name))
         if found is None:
-            found = self.by_name[vhost, name] = Unended()
+            found = self.by_name[vhost, name] = PendingFinalizations()
         return found
 
-    def note(self, vhost: str, name: str, id: int, cause: Cause) -> None:
+    def track_removed(self, vhost: str, name: str, id: int, cause: RemovalCause) -> None:
         """Track a removed message for finalization, if it may be a task."""
         if self.is_on and self.keys.has_between(id, id):
-            unsorted = self.made(vhost, name).unsorted
+            unsorted = self.get_or_create(vhost, name).unsorted
             if len(unsorted) < UNSORTED_MAX:
                 unsorted.add(id, cause)
 
-    def note_all(self, vhost: str, name: str, ids: ReadyIds, cause: Cause) -> None:
+    def track_all_removed(self, vhost: str, name: str, ids: ReadyIds, cause: RemovalCause) -> None:
         """Track a set of removed messages for finalization. The set is not copied."""
         if self.is_on and ids and self.keys.has_between(ids.first, 1 << 64):
-            unsorted = self.made(vhost, name).unsorted
+            unsorted = self.get_or_create(vhost, name).unsorted
             if len(unsorted) < UNSORTED_MAX:
                 unsorted.groups.append((cause, ids))
 
-    def tidy(self) -> None:
+    def prune_empty(self) -> None:
         """Check the first few queues, discarding empty state and moving the rest to the end."""
-        for name in list(islice(self.by_name, TIDIED_MAX)):
+        for name in list(islice(self.by_name, PRUNED_PER_ENTRY_MAX)):
             if unended := self.by_name.pop(name):
                 self.by_name[name] = unended
 
@@ -305,60 +307,62 @@ class ShardEnds:
 # --- checkpoints --------------------------------------------------------------------------
 
 
-class UnendedState(msgspec.Struct, frozen=True, array_like=True):
-    """The checkpoint state of `Unended`. Dicts keep their order, which all replicas share."""
+class PendingFinalizationsState(msgspec.Struct, frozen=True, array_like=True):
+    """The checkpoint state of `PendingFinalizations`. Dicts keep their order, which all replicas share."""
 
     vhost: str
     name: str
-    unsorted: list[tuple[Cause, bytes]]
-    waiting: list[tuple[Cause, bytes]]
+    unsorted: list[tuple[RemovalCause, bytes]]
+    waiting: list[tuple[RemovalCause, bytes]]
     following: dict[int, int]
-    out: dict[int, Out]
-    marked: dict[int, Marked]
+    out: dict[int, InFlightRemoval]
+    marked: dict[int, MarkedMessage]
     merged: dict[int, FirstCall]
     counts: dict[int, int]
     overtaking: int
     renewed_ms: int
 
 
-class EndsState(msgspec.Struct, frozen=True, array_like=True):
-    """The checkpoint state of `ShardEnds`, without the task keys."""
+class ShardFinalizationsState(msgspec.Struct, frozen=True, array_like=True):
+    """The checkpoint state of `ShardFinalizations`, without the task keys."""
 
     is_on: bool = False
-    queues: list[UnendedState] = []
+    queues: list[PendingFinalizationsState] = []
 
 
-_decoder = msgspec.msgpack.Decoder(EndsState)
+_decoder = msgspec.msgpack.Decoder(ShardFinalizationsState)
 
 
-def ends_state(ends: ShardEnds) -> EndsState:
+def finalizations_state(ends: ShardFinalizations) -> ShardFinalizationsState:
     queues = [
-        UnendedState(vhost, name, _packed(each.unsorted), _packed(each.waiting), **_alike(each))
+        PendingFinalizationsState(
+            vhost, name, _packed(each.unsorted), _packed(each.waiting), **_copied_fields(each)
+        )
         for (vhost, name), each in ends.by_name.items()
     ]
-    return EndsState(ends.is_on, queues)
+    return ShardFinalizationsState(ends.is_on, queues)
 
 
-def ends_from(saved: msgspec.Raw, keys: KeyLog) -> ShardEnds:
+def restore_finalizations(saved: msgspec.Raw, keys: TaskKeyLog) -> ShardFinalizations:
     state = _decoder.decode(saved)
     by_name = {
-        (each.vhost, each.name): Unended(
-            _unpacked(each.unsorted), _unpacked(each.waiting), **_alike(each)
+        (each.vhost, each.name): PendingFinalizations(
+            _unpacked(each.unsorted), _unpacked(each.waiting), **_copied_fields(each)
         )
         for each in state.queues
     }
-    return ShardEnds(keys, state.is_on, by_name)
+    return ShardFinalizations(keys, state.is_on, by_name)
 
 
-def _alike(unended: Unended | UnendedState) -> dict[str, Any]:
+def _copied_fields(unended: PendingFinalizations | PendingFinalizationsState) -> dict[str, Any]:
     """Return the fields that are copied unchanged to and from a checkpoint."""
     names = ("following", "out", "marked", "merged", "counts", "overtaking", "renewed_ms")
     return {name: getattr(unended, name) for name in names}
 
 
-def _packed(groups: Groups) -> list[tuple[Cause, bytes]]:
+def _packed(groups: IdsByCause) -> list[tuple[RemovalCause, bytes]]:
     return [(cause, ids.packed()) for cause, ids in groups.groups]
 
 
-def _unpacked(groups: list[tuple[Cause, bytes]]) -> Groups:
-    return Groups([(cause, ready_ids_from(packed)) for cause, packed in groups])
+def _unpacked(groups: list[tuple[RemovalCause, bytes]]) -> IdsByCause:
+    return IdsByCause([(cause, restore_ready_ids(packed)) for cause, packed in groups])

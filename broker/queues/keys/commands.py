@@ -13,16 +13,16 @@ from broker.shard.contract import Answer, Apply, Refusal
 from broker.shard.machine import MISROUTED
 from broker.wire import commands as c
 from broker.wire.base import Command
-from broker.wire.keys import KEYS_PER_QUEUE_MAX, USUAL
+from broker.wire.keys import DEFAULT_KEY_SETTINGS, KEYS_PER_QUEUE_MAX
 
 TOO_MANY_KEYS: Final = (
     f"the queue knows {KEYS_PER_QUEUE_MAX} keys, which is its limit: use fewer keys, or more queues"
 )
 
 
-def has_room_for(queue: Queue, key: str) -> bool:
+def can_track_key(queue: Queue, key: str) -> bool:
     """Return whether a queue already tracks this fairness key or has capacity for another."""
-    return not isinstance(queue, KeyedQueue) or queue.turns.has_room_for(key)
+    return not isinstance(queue, KeyedQueue) or queue.turns.can_track_key(key)
 
 
 class KeyCommands:
@@ -52,10 +52,10 @@ class KeyCommands:
         found = self._queue_of(command)
         if found is None:
             return
-        queue = self._state.with_keys(found)
+        queue = self._state.as_keyed_queue(found)
         queue.hold(command.id, command.hold_ms)
         queue.settle(command.session, c.Outcome.RELEASE, (command.id,))
-        self._state.sessions[command.session].forget_former_consumers()
+        self._state.sessions[command.session].prune_former_consumers()
         queue.deliver()
         queue.drop_beyond_limits()
 
@@ -63,10 +63,10 @@ class KeyCommands:
         found = self._state.queues.get(command.queue)
         if found is None or found.retired:
             return MISROUTED
-        if not has_room_for(found, command.key):
-            is_needless = command.settings in (None, USUAL) and not command.hold_ms
+        if not can_track_key(found, command.key):
+            is_needless = command.settings in (None, DEFAULT_KEY_SETTINGS) and not command.hold_ms
             return None if is_needless else Refusal(Code.RESOURCE_EXHAUSTED, TOO_MANY_KEYS)
-        queue = self._state.with_keys(found)
+        queue = self._state.as_keyed_queue(found)
         queue.change(command.key, command.settings, command.hold_ms)
         queue.deliver()
         return None

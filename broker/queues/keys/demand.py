@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.turns import Key, Turns
+from broker.queues.keys.scheduler import FairnessKey, FairScheduler
 from broker.queues.queue import Queue
 from broker.wire.key_limits import RUNNING_MAX
 
@@ -20,15 +20,15 @@ throttled queue would look idle between two starts, and be scaled to zero."""
 
 def demand_of(queue: Queue, now_ms: int) -> int:
     """Return how many idle worker slots would get work now."""
-    ready = 0 if queue.settings.paused else _deliverable(queue, now_ms)
+    ready = 0 if queue.settings.paused else _deliverable_count(queue, now_ms)
     if queue.settings.single_active:
         ready = 0 if queue.checked_out else min(ready, 1)
     # Finalizing takes milliseconds, so one slot is enough even after a large purge.
-    unended = queue.unended
+    unended = queue.pending_finalizations
     return ready + bool(unended is not None and (unended.waiting or unended.marked or unended.out))
 
 
-def _deliverable(queue: Queue, now_ms: int) -> int:
+def _deliverable_count(queue: Queue, now_ms: int) -> int:
     if not isinstance(queue, KeyedQueue):
         return queue.ready
     turns = queue.turns
@@ -38,11 +38,11 @@ def _deliverable(queue: Queue, now_ms: int) -> int:
     return min(1, _within_limits(turns, queue.ready, now_ms + LOOKAHEAD_MS))
 
 
-def _within_limits(turns: Turns, ready: int, at_ms: int) -> int:
+def _within_limits(turns: FairScheduler, ready: int, at_ms: int) -> int:
     """Return how many ready messages the holds and limits would allow at time `at_ms`."""
     limits = turns.limits
     largest = [key for key in turns.largest(EXACT_KEYS_MAX) if key.ready]
-    count = sum(_of_key(turns, key, at_ms) for key in largest)
+    count = sum(_deliverable_for_key(turns, key, at_ms) for key in largest)
     if uncounted := ready - sum(key.ready for key in largest):
         eligible = len(turns.round) - sum(key.rank != 0 for key in largest)
         per_key = min(
@@ -52,13 +52,13 @@ def _within_limits(turns: Turns, ready: int, at_ms: int) -> int:
         )
         count += min(uncounted, eligible * per_key)
     if limits.running is not None:
-        count = min(count, limits.running - turns.at_work)
+        count = min(count, limits.running - turns.running_count)
     if limits.rate is not None:
         count = min(count, turns.starts.available(limits.rate, at_ms))
     return max(count, 0)
 
 
-def _of_key(turns: Turns, key: Key, at_ms: int) -> int:
+def _deliverable_for_key(turns: FairScheduler, key: FairnessKey, at_ms: int) -> int:
     count = 0 if key.held_ms > at_ms else key.ready
     if (most := turns.running_max(key)) is not None:
         count = min(count, most - key.running)

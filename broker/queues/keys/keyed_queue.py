@@ -4,7 +4,7 @@
 
 A queue is converted only while it needs these features, so other queues pay no overhead. A
 `KeyedQueue` stores its messages like any queue. It also reports ready and running messages to its
-`Turns`, which selects the next message.
+`FairScheduler`, which selects the next message.
 
 Invariant between commands: either no consumer has free capacity, or every key with ready messages
 is blocked.
@@ -17,9 +17,9 @@ from dataclasses import fields
 from typing import Final
 
 from broker.queues.consumers import Subscription
-from broker.queues.keys.turns import ENDINGS, Key, Turns
+from broker.queues.keys.scheduler import EXEMPT_KEY_NUMBER, FairnessKey, FairScheduler
 from broker.queues.queue import Queue
-from broker.queues.waiting import SINCE_SHIFT, Withdrawn
+from broker.queues.waiting import SINCE_SHIFT, WithdrawnMessage
 from broker.structures.due_times import NEVER
 from broker.wire.key_limits import NO_LIMITS
 from broker.wire.keys import KeySettings
@@ -35,7 +35,9 @@ class KeyedQueue(Queue):
 
     __slots__ = ("_changed", "_left", "turns")
 
-    def __init__(self, queue: Queue, changed: dict[int, None], turns: Turns | None = None) -> None:
+    def __init__(
+        self, queue: Queue, changed: dict[int, None], turns: FairScheduler | None = None
+    ) -> None:
         """Take over the state of a queue.
 
         Args:
@@ -48,24 +50,24 @@ class KeyedQueue(Queue):
         self.plain = False
         self._changed = changed
         self._left: list[int] = []  #: messages that may have left the queue in the current entry
-        self.turns = turns or Turns(self.settings.limits or NO_LIMITS)
+        self.turns = turns or FairScheduler(self.settings.limits or NO_LIMITS)
         if turns is None:
-            self._adopt()
+            self._assign_default_key()
             changed[self.id] = None
 
-    def _adopt(self) -> None:
+    def _assign_default_key(self) -> None:
         """Assign the queue's existing messages to the default key ""."""
         turns, now = self.turns, self.context.now_ms
         if self.filled:
             ready = [(p, ids.packed()) for p, ids in enumerate(self.by_priority) if ids]
-            turns.add_unnamed(ready, now)
+            turns.import_ready(ready, now)
         for id in () if self.attributes is None else sorted(self.attributes.voided):
             for priority, ready_ids in enumerate(self.by_priority):
                 if ready_ids is not None and id in ready_ids:
                     turns.remove(id, priority, now)
                     turns.add(turns.endings, id, priority, now)
         for id in sorted(self.checked_out):
-            turns.place(turns.adopt(self._key(id), id).key, now)
+            turns.reindex(turns.track_in_flight(self._key(id), id).key, now)
 
     def end_entry(self) -> Queue:
         """Release the keys of departed messages, and return the queue to use from now on.
@@ -77,16 +79,16 @@ class KeyedQueue(Queue):
         for id in self._left:
             is_here = self.holds(id) or id in marked
             if not is_here and self.transfers.number_of(self.id, id) is None:
-                turns.forget(id, now)
+                turns.release_message(id, now)
         self._left.clear()
         if (unnamed := turns.by_name.get("")) is not None and not unnamed.filled:
-            turns.place(unnamed, now)  # it may have been created for an already expired message
-        self.due_queues.plan(self.id, self.next_due())
+            turns.reindex(unnamed, now)  # it may have been created for an already expired message
+        self.due_queues.schedule(self.id, self.next_due())
         if turns.by_name or self.filled or self.checked_out or self.settings.limits is not None:
             return self
         return Queue(**{name: getattr(self, name) for name in _FIELDS})
 
-    def may_have_left(self, id: int) -> None:
+    def record_possible_departure(self, id: int) -> None:
         """Record that a message may have left the queue by the end of this entry."""
         self._left.append(id)
         self._changed[self.id] = None
@@ -98,38 +100,38 @@ class KeyedQueue(Queue):
         They keep their keys, because a message that exceeded the delivery limit is parked afterward
         and may be retried.
         """
-        unended = self.unended
+        unended = self.pending_finalizations
         return () if unended is None else unended.marked
 
-    def _staying(self) -> tuple[int, ...]:
+    def _retained_ids(self) -> tuple[int, ...]:
         """Return the ids of all messages that may still have a fairness key."""
         return (*self.messages(), *self._marked, *self.transfers.ids(self.id))
 
-    def _key(self, id: int) -> Key:
+    def _key(self, id: int) -> FairnessKey:
         """Return the key under which a message is scheduled."""
         self._changed[self.id] = None
-        return self.turns.endings if self.ending_of(id) else self.turns.key(id)
+        return self.turns.endings if self.ending_of(id) else self.turns.key_for(id)
 
     # --- ready messages -------------------------------------------------------------------
 
-    def _may_pass(self, id: int) -> bool:
-        if not self.rotation.first or self.has_turn():
+    def _can_deliver_directly(self, id: int) -> bool:
+        if not self.rotation.first or self.has_deliverable():
             return False
         key = self._key(id)
         if key.filled or not self.turns.may_run(key, self.context.now_ms):
             return False
-        self.turns.line_up(key)
+        self.turns.start_waiting(key)
         return True
 
-    def has_turn(self) -> bool:
-        return self.turns.first(self.context.now_ms) is not None
+    def has_deliverable(self) -> bool:
+        return self.turns.next_key(self.context.now_ms) is not None
 
     def add_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
         super().add_ready(id, priority, deliveries, expires)
         self.turns.add(self._key(id), id, priority, self.context.now_ms)
 
     def take(self) -> tuple[int, int] | None:
-        key = self.turns.first(self.context.now_ms)
+        key = self.turns.next_key(self.context.now_ms)
         if key is None:
             return None
         id, priority = self.turns.take(key)
@@ -139,27 +141,27 @@ class KeyedQueue(Queue):
             self.filled ^= 1 << priority
         return id, priority
 
-    def _is_dead(self, id: int, priority: int) -> bool:
-        is_dead = super()._is_dead(id, priority)
+    def _dead_letter_if_expired(self, id: int, priority: int) -> bool:
+        is_dead = super()._dead_letter_if_expired(id, priority)
         if is_dead:
-            self.turns.place(self.turns.key(id), self.context.now_ms)
+            self.turns.reindex(self.turns.key_for(id), self.context.now_ms)
         return is_dead
 
-    def withdraw(self, id: int) -> Withdrawn | None:
+    def withdraw(self, id: int) -> WithdrawnMessage | None:
         gone = super().withdraw(id)
         if gone is not None:
-            self.may_have_left(id)
+            self.record_possible_departure(id)
             if gone.due_ms is None and gone.parked is None:
                 self.turns.remove(id, gone.priority, self.context.now_ms)
         return gone
 
-    def _note_removed(self, id: int, ending: Ending, by: str = "") -> None:
-        super()._note_removed(id, ending, by)
-        self.may_have_left(id)
+    def _schedule_finalization(self, id: int, ending: Ending, by: str = "") -> None:
+        super()._schedule_finalization(id, ending, by)
+        self.record_possible_departure(id)
 
     def _dead_letter(self, id: int, priority: int, deliveries: int, reason: Reason) -> None:
         super()._dead_letter(id, priority, deliveries, reason)
-        self.may_have_left(id)
+        self.record_possible_departure(id)
 
     def _first_to_drop(self) -> int:
         """Choose the victim from the key with the most ready messages, which filled the queue."""
@@ -170,7 +172,7 @@ class KeyedQueue(Queue):
 
     def clear(self, out: Collection[int]) -> int:
         count = super().clear(out)
-        self.turns.keep_only(self._staying(), self.context.now_ms)
+        self.turns.keep_only(self._retained_ids(), self.context.now_ms)
         self._changed[self.id] = None
         return count
 
@@ -182,17 +184,17 @@ class KeyedQueue(Queue):
 
     def _check_out(self, id: int, priority: int, count: int) -> None:
         super()._check_out(id, priority, count)
-        self.turns.run(self._key(id), id, self.context.now_ms)
+        self.turns.record_delivery(self._key(id), id, self.context.now_ms)
 
     def fetch(self, former_consumer: Subscription) -> tuple[int, int] | None:
         found = super().fetch(former_consumer)
         if found is not None:
-            self.turns.run(self._key(found[0]), found[0], self.context.now_ms)
+            self.turns.record_delivery(self._key(found[0]), found[0], self.context.now_ms)
         return found
 
-    def begin(self, worker: Subscription, ids: Iterable[int]) -> None:
-        held = self._held_by(worker.session, ids)
-        super().begin(worker, held)
+    def mark_started(self, worker: Subscription, ids: Iterable[int]) -> None:
+        held = self._in_flight_to(worker.session, ids)
+        super().mark_started(worker, held)
         for id in held:
             self.start(id)
 
@@ -204,29 +206,29 @@ class KeyedQueue(Queue):
     def hold(self, id: int, hold_ms: int) -> None:
         """Put the key of a started message on hold. An existing longer hold is kept."""
         now, running = self.context.now_ms, self.turns.running.get(id)
-        if running is not None and running.key.number != ENDINGS:
+        if running is not None and running.key.number != EXEMPT_KEY_NUMBER:
             self.turns.start(id, now)
             self.turns.hold(running.key, max(running.key.held_ms, now + hold_ms), now)
 
     def settle(self, session: int, outcome: int, ids: Iterable[int]) -> None:
-        held = self._held_by(session, ids)
+        held = self._in_flight_to(session, ids)
         super().settle(session, outcome, held)
         for id in held:
-            self._stop(id, self.turns.undo if outcome == _RELEASE else self.turns.end)
+            self._stop(id, self.turns.revert_delivery if outcome == _RELEASE else self.turns.end)
 
-    def take_back(self, holder: Subscription) -> None:
+    def reclaim_messages(self, holder: Subscription) -> None:
         held = sorted(holder.held.items())
-        super().take_back(holder)
+        super().reclaim_messages(holder)
         for id, packed in held:
             is_unseen = packed >> SINCE_SHIFT == self.context.index  # the delivery is withdrawn
-            self._stop(id, self.turns.undo if is_unseen else self.turns.end)
+            self._stop(id, self.turns.revert_delivery if is_unseen else self.turns.end)
 
     def _stop(self, id: int, how: Callable[[int, int], None]) -> None:
         if id in self.turns.running:  # deliveries from `finalize/delivery.py` bypass the scheduler
             how(id, self.context.now_ms)
-        self.may_have_left(id)
+        self.record_possible_departure(id)
 
-    def _held_by(self, session: int, ids: Iterable[int]) -> list[int]:
+    def _in_flight_to(self, session: int, ids: Iterable[int]) -> list[int]:
         """Return the distinct ids in `ids` that are in flight to a session."""
         holders = self.checked_out
         return [id for id in dict.fromkeys(ids) if id in holders and holders[id].session == session]
@@ -237,9 +239,9 @@ class KeyedQueue(Queue):
         """Change a key's settings or hold, where None means unchanged. Call `deliver` afterward."""
         turns, now = self.turns, self.context.now_ms
         if settings is not None:
-            turns.set(turns.named(name), settings, now)
+            turns.set_key_settings(turns.get_or_create_key(name), settings, now)
         if hold_ms is not None:
-            turns.hold(turns.named(name), now + hold_ms, now)
+            turns.hold(turns.get_or_create_key(name), now + hold_ms, now)
 
     def configure(self, settings: QueueSettings, index: int) -> None:
         self.turns.configure(settings.limits or NO_LIMITS, self.context.now_ms)
@@ -257,10 +259,10 @@ class KeyedQueue(Queue):
         due = self.next_due()
         return super()._is_behind() or (due is not None and 0 < due <= self.context.now_ms)
 
-    def pass_time(self, limit: int) -> int:
+    def process_due(self, limit: int) -> int:
         self._changed[self.id] = None
-        done = self.turns.pass_time(self.context.now_ms, limit)
-        return done + super().pass_time(limit - done)
+        done = self.turns.process_timers(self.context.now_ms, limit)
+        return done + super().process_due(limit - done)
 
     def check(self) -> None:
         super().check()
@@ -270,12 +272,12 @@ class KeyedQueue(Queue):
         assert turns.limits == (self.settings.limits or NO_LIMITS)
         assert turns.running.keys() <= self.checked_out.keys()
         assert all(id in turns.running or self.ending_of(id) for id in self.checked_out)
-        here = set(self._staying())
+        here = set(self._retained_ids())
         assert all(id in here for id, _ in turns.key_of)
         assert len(turns.lanes) == self.ready
         for lane, id in turns.lanes:
             number, priority = divmod(lane, 16)
             assert id in self.ready_ids(priority)
-            assert (number == ENDINGS) == (
-                bool(self.ending_of(id)) or turns.key_of.second_of(id) == ENDINGS
+            assert (number == EXEMPT_KEY_NUMBER) == (
+                bool(self.ending_of(id)) or turns.key_of.second_of(id) == EXEMPT_KEY_NUMBER
             )

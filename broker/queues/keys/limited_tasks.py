@@ -18,7 +18,7 @@ from broker.wire.features import Feature
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import EXEMPT, KEY_LOGGED
 
-HOUSEKEEPING: Final = frozenset(
+MAINTENANCE_TASKS: Final = frozenset(
     {"celery.chord_unlock", "celery.accumulate", "celery.backend_cleanup"}
 )
 """Celery's built-in tasks that run no application code. A chord may poll with one every second."""
@@ -37,7 +37,7 @@ class _TaskContent(msgspec.Struct, array_like=True):
 _decoder = msgspec.msgpack.Decoder(_TaskContent)
 
 
-class LimitedTasks:
+class LimitedTaskAdjuster:
     """Adjusts tasks that are published to a queue with limits."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -55,7 +55,7 @@ class LimitedTasks:
         headers = _task_headers(payload) if limits or KEY_LOGGED in options else None
         if headers is None:
             return options
-        if headers.task in HOUSEKEEPING and self._cluster.uses(Feature.EXEMPT_TASKS):
+        if headers.task in MAINTENANCE_TASKS and self._cluster.use_feature(Feature.EXEMPT_TASKS):
             return {**options, KEY_LOGGED: EXEMPT}
         if not limits:
             return options
@@ -69,7 +69,9 @@ class LimitedTasks:
         topology, found = self._topology, []
         for _, queue in targets:
             record = topology.queue_by_id(queue)
-            if record is not None and (limits := topology.governed(record).settings.limits):
+            if record is not None and (
+                limits := topology.effective_settings(record).settings.limits
+            ):
                 found.append(limits)
         return found
 

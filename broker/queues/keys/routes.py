@@ -12,10 +12,10 @@ from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire import keys as wire
 from broker.wire import plans
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import encode
 from broker.wire.features import Feature
-from broker.wire.key_limits import RUNNING_MAX, limits_fault, named_limits, rate_of
+from broker.wire.key_limits import RUNNING_MAX, extract_limits, limits_error, rate_of
 
 _PACKED_KEY: Final = msgspec.msgpack.encode(wire.KEY)
 
@@ -35,19 +35,19 @@ class _Content(msgspec.Struct, array_like=True):
 _content = msgspec.msgpack.Decoder(_Content)
 
 
-class KeyPlans:
+class KeyPlanner:
     """Plans the commands and queries for fairness keys."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._topology = cluster, cluster.topology
 
-    def _too_early(self) -> str:
+    def _unsupported_reason(self) -> str:
         """Return why fairness keys cannot be used yet, or "" if they can."""
         cluster = self._cluster
-        return "" if cluster.uses(Feature.KEYS) else cluster.lacks(Feature.KEYS)
+        return "" if cluster.use_feature(Feature.KEYS) else cluster.lacks(Feature.KEYS)
 
-    def _require(self) -> None:
-        if why := self._too_early():
+    def _require_support(self) -> None:
+        if why := self._unsupported_reason():
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
 
     def logged_options(self, operation: p.Publish) -> dict[str, Any] | None:
@@ -64,9 +64,9 @@ class KeyPlans:
             return operation.options  # the payload is not a `Content`
         if key is None or key == "":
             return operation.options
-        if fault := wire.key_fault(key):
+        if fault := wire.key_error(key):
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, f"header {wire.KEY} {fault}")
-        if self._too_early():
+        if self._unsupported_reason():
             return operation.options
         return {**(operation.options or {}), wire.KEY_LOGGED: str(key)}
 
@@ -75,27 +75,27 @@ class KeyPlans:
 
         Raise `OperationRefused` if a new queue's limits are invalid or not supported yet.
         """
-        if operation.passive or not named_limits(operation.arguments, "x-"):
+        if operation.passive or not extract_limits(operation.arguments, "x-"):
             return False
-        fault = limits_fault(operation.arguments, "x-") or self._too_early()
+        fault = limits_error(operation.arguments, "x-") or self._unsupported_reason()
         # If the queue exists despite the error, an earlier release declared it.
         if fault and self._topology.queue_named(caller.vhost, operation.name) is None:
             text = f"queue '{operation.name}': {fault}"
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, text)
         return not fault
 
-    def of_consumer(
+    def consumer_command(
         self, caller: plans.Caller, operation: p.StartMessage | p.HoldMessage
     ) -> c.Start | c.Hold:
         """Return the command for a consumer's `StartMessage` or `HoldMessage`."""
         if isinstance(operation, p.HoldMessage):
-            plans.refuse_if(plans.number_fault(operation, (("hold_ms", 0, wire.HOLD_MS_MAX),)))
-        self._require()
+            plans.reject_if(plans.range_error(operation, (("hold_ms", 0, wire.HOLD_MS_MAX),)))
+        self._require_support()
         if isinstance(operation, p.HoldMessage):
-            return converted(c.Hold, operation, caller)
-        return converted(c.Start, operation, caller)
+            return convert_struct(c.Hold, operation, caller)
+        return convert_struct(c.Start, operation, caller)
 
-    def on_queue(
+    def plan_key_operation(
         self,
         caller: plans.Caller,
         operation: p.SetKey | p.HoldKey | p.ListKeys,
@@ -103,27 +103,29 @@ class KeyPlans:
         place: plans.Place,
     ) -> plans.Plan:
         """Return the plan for changing or listing the fairness keys of a queue."""
-        if fault := wire.key_fault(operation.key or ""):
-            plans.refuse_if(f"key {fault}")
+        if fault := wire.key_error(operation.key or ""):
+            plans.reject_if(f"key {fault}")
         if isinstance(operation, p.ListKeys):
-            plans.refuse_if(plans.number_fault(operation, (("limit", 1, wire.KEYS_LISTED_MAX),)))
-            if self._too_early():
+            plans.reject_if(plans.range_error(operation, (("limit", 1, wire.KEYS_LISTED_MAX),)))
+            if self._unsupported_reason():
                 return p.Replied(operation.seq, wire.KeysView())
-            return plans.ask(place, wire.KEYS, converted(wire.KeysQuestion, operation, queue=queue))
+            return plans.make_query(
+                place, wire.KEYS, convert_struct(wire.KeysQuestion, operation, queue=queue)
+            )
         if isinstance(operation, p.SetKey):
-            change = converted(
+            change = convert_struct(
                 c.KeyChange, operation, caller, queue=queue, settings=_settings(operation)
             )
         else:
-            plans.refuse_if(plans.number_fault(operation, (("hold_ms", 0, wire.HOLD_MS_MAX),)))
-            change = converted(c.KeyChange, operation, caller, queue=queue)
-        self._require()
+            plans.reject_if(plans.range_error(operation, (("hold_ms", 0, wire.HOLD_MS_MAX),)))
+            change = convert_struct(c.KeyChange, operation, caller, queue=queue)
+        self._require_support()
         return [plans.Send(place, encode(change))]
 
 
 def _settings(operation: p.SetKey) -> wire.KeySettings:
     bounds = (("weight", 1, wire.WEIGHT_MAX), ("running", 0, RUNNING_MAX))
-    plans.refuse_if(plans.number_fault(operation, bounds))
+    plans.reject_if(plans.range_error(operation, bounds))
     rate = rate_of(operation.rate) if operation.rate else None
     if isinstance(rate, str):
         raise plans.OperationRefused(Code.INVALID_ARGUMENT, f"rate {rate}")

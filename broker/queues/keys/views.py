@@ -4,19 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from broker.queues.keys.turns import Key, Turns
-from broker.wire.key_limits import described_limits
-from broker.wire.keys import LARGEST, USUAL, KeyCount, KeysQuestion, KeysView, KeyView
+from broker.queues.keys.scheduler import FairnessKey, FairScheduler
+from broker.wire.key_limits import limits_as_settings
+from broker.wire.keys import (
+    DEFAULT_KEY_SETTINGS,
+    TOP_KEYS,
+    KeyCount,
+    KeysQuestion,
+    KeysView,
+    KeyView,
+)
 
 
-def largest_keys(turns: Turns) -> list[KeyCount]:
+def largest_keys(turns: FairScheduler) -> list[KeyCount]:
     """Return the keys with the most ready messages, omitting idle keys."""
-    keys = turns.largest(LARGEST)
+    keys = turns.largest(TOP_KEYS)
     return [KeyCount(key.name, key.ready, key.running) for key in keys if key.ready or key.running]
 
 
 def keys_view(
-    turns: Turns, question: KeysQuestion, now_ms: int, time_of: Callable[[int], int]
+    turns: FairScheduler, question: KeysQuestion, now_ms: int, time_of: Callable[[int], int]
 ) -> KeysView:
     """Answer a `KeysQuestion`. `time_of` maps a message id to its publish time in Unix ms."""
     if question.key is None:
@@ -27,11 +34,13 @@ def keys_view(
     return KeysView(
         keys=[_view(turns, key, now_ms, time_of) for key in keys],
         total=len(turns.by_name),
-        limits=described_limits(turns.limits),
+        limits=limits_as_settings(turns.limits),
     )
 
 
-def _view(turns: Turns, key: Key, now_ms: int, time_of: Callable[[int], int]) -> KeyView:
+def _view(
+    turns: FairScheduler, key: FairnessKey, now_ms: int, time_of: Callable[[int], int]
+) -> KeyView:
     priorities = [p for p in range(key.filled.bit_length()) if key.filled >> p & 1]
     oldest = min((turns.oldest(key, priority) for priority in priorities), default=None)
     return KeyView(
@@ -39,10 +48,10 @@ def _view(turns: Turns, key: Key, now_ms: int, time_of: Callable[[int], int]) ->
         ready=key.ready,
         running=key.running,
         oldest_age_s=None if oldest is None else max(0, now_ms - time_of(oldest)) / 1000,
-        waits_for=turns.waits_for(key, now_ms) if key.ready else "",
+        waits_for=turns.blocking_limit(key, now_ms) if key.ready else "",
         held_until_ms=key.held_ms if key.held_ms > now_ms else None,
         weight=key.settings.weight,
         running_max=turns.running_max(key),
         rate=str(turns.rate(key) or ""),
-        has_settings=key.settings is not USUAL,
+        has_settings=key.settings is not DEFAULT_KEY_SETTINGS,
     )

@@ -47,11 +47,11 @@ _head = msgspec.msgpack.Decoder(_Head)
 _TAGS: Final = frozenset(map(tag_of, get_args(ResultCommand)))
 
 
-def _is_on_result(command: bytes) -> bool:
+def _is_result_command(command: bytes) -> bool:
     return command[0] < ARRAY_16 and command[1] in _TAGS
 
 
-class Archived(NamedTuple):
+class ArchivedResult(NamedTuple):
     block: int
     slot: int
     record: Record
@@ -100,7 +100,7 @@ class Archiver:
         """Index up to `count_max` new blocks and return how many were indexed."""
         ids = self._unindexed()[:count_max]
         for done, id in enumerate(ids):
-            data = self.shard.encoded(id)
+            data = self.shard.read_encoded_command(id)
             if data is None and not self.shard.in_service:
                 return done  # the block is removed by an entry that is not applied yet
             seal = self._seal_at(id) if data is None else decode(data)
@@ -120,7 +120,7 @@ class Archiver:
                     self._index.remove(id)
         self.resume()
 
-    def find(self, key: bytes) -> Archived | None:
+    def find(self, key: bytes) -> ArchivedResult | None:
         """Return the archived result for a key, or None."""
         blocks = self._machine.blocks.by_id
         if self._index is None or not blocks:
@@ -136,11 +136,11 @@ class Archiver:
                 record = self._reader.record(slot)
                 if not record.has_expired(self.shard.machine.now_ms):
                     value = b"" if record.flags & IS_NUMBER else self._reader.value(slot)
-                    return Archived(id, slot, record, value)
+                    return ArchivedResult(id, slot, record, value)
         return None
 
     def _seal_at(self, id: int) -> ResultsSeal:
-        seal: object = self.shard.stored(id)
+        seal: object = self.shard.read_value_command(id)
         assert isinstance(seal, ResultsSeal), id
         return seal
 
@@ -182,12 +182,14 @@ class Archiver:
         """Number of in-memory results that are eligible for archiving."""
         return self._machine.archivable_count
 
-    def seal_some(self) -> None:
+    def seal_step(self) -> None:
         """Perform one step of building the next block, and propose the block when complete."""
         if self._builder is None:
             self._builder = sealing.BlockBuilder(self.shard, self._block_results)
         elif self._builder.step():
-            waiting = (each for each in self.shard.inbox.of_clients() if _is_on_result(each))
+            waiting = (
+                each for each in self.shard.inbox.client_commands() if _is_result_command(each)
+            )
             self.shard.submit(self._builder.finish({_head.decode(each).key for each in waiting}))
             self._proposed, self._builder = set(self._builder.keys), None
 

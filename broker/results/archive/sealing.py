@@ -62,7 +62,7 @@ class BlockBuilder:
             if self._machine.packed_record(key) != packed or cell_of(key) in self._cells:
                 continue
             place, flags, _ = unpack(packed)
-            value = b"" if flags & IS_NUMBER else shard.stored(place).value
+            value = b"" if flags & IS_NUMBER else shard.read_value_command(place).value
             if flags & IS_EXPENDABLE and len(value) <= LARGE_BYTES:
                 self.keys.append(key)
                 self._cells.add(cell_of(key))

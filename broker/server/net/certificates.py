@@ -24,11 +24,11 @@ from broker.security.tls import (
     Fault,
     Tls,
     TlsFault,
-    Trust,
+    TlsFiles,
     WatchedFiles,
     client_context,
     expected_name,
-    sentence,
+    fault_message,
     server_context,
 )
 
@@ -36,14 +36,14 @@ LOOK_S: Final = 10.0
 WARN_S: Final = 21 * 86_400.0
 """How long before the certificate expires the node starts logging a daily warning."""
 DAY_S: Final = 86_400.0
-_NAMES: Final = Trust("--tls-ca", "--tls-cert", "--tls-key")
+_NAMES: Final = TlsFiles("--tls-ca", "--tls-cert", "--tls-key")
 
 log = logging.getLogger("raftmq.tls")
 
 
 def peer_context(config: Config) -> ssl.SSLContext:
     """Return the TLS context for connecting to peers. Raise `ConfigError` if a file is invalid."""
-    return client_context(Trust(config.tls_ca, config.tls_cert, config.tls_key), _NAMES)
+    return client_context(TlsFiles(config.tls_ca, config.tls_cert, config.tls_key), _NAMES)
 
 
 class Certificates:
@@ -51,7 +51,7 @@ class Certificates:
 
     def __init__(self, config: Config) -> None:
         """Load the certificate. Raise `ConfigError` if clients or peers would reject it."""
-        self._trust = Trust(config.tls_ca, config.tls_cert, config.tls_key)
+        self._trust = TlsFiles(config.tls_ca, config.tls_cert, config.tls_key)
         self._asked = (
             (
                 split_address(config.client_address)[0],
@@ -76,23 +76,25 @@ class Certificates:
         """Seconds until the certificate expires."""
         return self._ends - time.time()
 
-    def look(self, *, at_once: bool = False) -> None:
+    def reload_if_changed(self, *, at_once: bool = False) -> None:
         """Reload the files if they have changed, and warn if the certificate expires soon.
 
         With `at_once`, invalid files are reported immediately; see `WatchedFiles`.
         """
         kept = "cannot reload the certificate; keeping the previous one: %s"
-        if self._files.look(self._load, lambda error: log.error(kept, error), at_once=at_once):
-            log.info("new connections use the new certificate, valid until %s", self._end())
+        if self._files.reload_if_changed(
+            self._load, lambda error: log.error(kept, error), at_once=at_once
+        ):
+            log.info("new connections use the new certificate, valid until %s", self._expiry_text())
         if self.left_s < WARN_S and time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + DAY_S
             log.warning(
                 "the certificate in %s expires on %s: replace the file; no restart is needed",
                 self._trust.cert,
-                self._end(),
+                self._expiry_text(),
             )
 
-    def _end(self) -> str:
+    def _expiry_text(self) -> str:
         return datetime.fromtimestamp(self._ends, timezone.utc).strftime("%Y-%m-%d %H:%M UTC")
 
     def _load(self) -> None:
@@ -100,16 +102,16 @@ class Certificates:
         peer = client_context(self._trust, _NAMES)
         for host, how in self._asked:
             try:
-                shown = shaken(server, peer, expected_name(host))
+                shown = handshake_in_memory(server, peer, expected_name(host))
             except TlsFault as fault:
-                raise ConfigError(_own_fault(self._trust, fault, host, how)) from fault
+                raise ConfigError(_certificate_error(self._trust, fault, host, how)) from fault
             except ValueError as error:
                 raise ConfigError(f"{host}, {how}, is not a valid host name") from error
         self._server, self._peer = server, peer
         self._ends = ssl.cert_time_to_seconds(str(shown["notAfter"]))
 
 
-_OWN: Final = {
+_OWN_CERTIFICATE_ERRORS: Final = {
     Fault.UNKNOWN_CA: (
         "is not signed by a CA that this system trusts: specify its CA file with --tls-ca"
     ),
@@ -122,24 +124,26 @@ _OWN: Final = {
 }
 
 
-def _own_fault(trust: Trust, fault: TlsFault, host: str, how: str) -> str:
+def _certificate_error(trust: TlsFiles, fault: TlsFault, host: str, how: str) -> str:
     if fault.fault is Fault.UNKNOWN_CA and trust.ca:
         return (
             f"--tls-ca {trust.ca} does not contain the CA that signed --tls-cert {trust.cert}: "
             "specify that CA's file. If there are intermediate CAs, add their certificates to "
             "--tls-cert"
         )
-    text = sentence(_OWN, fault, told=fault.told, host=host, how=how)
+    text = fault_message(_OWN_CERTIFICATE_ERRORS, fault, told=fault.told, host=host, how=how)
     return f"--tls-cert {trust.cert} {text}"
 
 
-def shaken(server: ssl.SSLContext, client: ssl.SSLContext, host: str) -> dict[str, object]:
+def handshake_in_memory(
+    server: ssl.SSLContext, client: ssl.SSLContext, host: str
+) -> dict[str, object]:
     """Perform an in-memory TLS handshake. Return the server's certificate or raise `TlsFault`."""
     accepts, connects = Tls(server), Tls(client, host)
     while not accepts.ready:
-        accepts.open(connects.take())
-        if answer := accepts.take():
-            connects.open(answer)
+        accepts.decrypt(connects.pending_output())
+        if answer := accepts.pending_output():
+            connects.decrypt(answer)
     return connects.peer_certificate()
 
 
@@ -148,44 +152,44 @@ def shaken(server: ssl.SSLContext, client: ssl.SSLContext, host: str) -> dict[st
 
 OnFault: TypeAlias = "Callable[[str, TlsFault], None]"
 
-SAY_AGAIN_S: Final = 60.0
+REPEAT_INTERVAL_S: Final = 60.0
 """Minimum interval between identical log messages."""
-SAID_MAX: Final = 100
-STRANGERS_S: Final = 1.0
+SUPPRESSED_MAX: Final = 100
+INCOMING_INTERVAL_S: Final = 1.0
 """Minimum interval between log messages caused by incoming connections."""
-_said: dict[str, float] = {}
+_suppressed_until: dict[str, float] = {}
 
 
-def _say(text: str) -> bool:
+def _warn_once(text: str) -> bool:
     """Log a warning unless it was logged recently. Return whether it was logged."""
     now = time.monotonic()
-    if now < _said.get(text, 0.0):
+    if now < _suppressed_until.get(text, 0.0):
         return False
-    if len(_said) >= SAID_MAX:
-        _said.clear()
-    _said[text] = now + SAY_AGAIN_S
+    if len(_suppressed_until) >= SUPPRESSED_MAX:
+        _suppressed_until.clear()
+    _suppressed_until[text] = now + REPEAT_INTERVAL_S
     log.warning("%s", text)
     return True
 
 
-def _say_of_others(text: str) -> None:
-    """Log a warning about an incoming connection, at most once per `STRANGERS_S`."""
+def _warn_incoming(text: str) -> None:
+    """Log a warning about an incoming connection, at most once per `INCOMING_INTERVAL_S`."""
     now = time.monotonic()
-    if now >= _said.get("", 0.0) and _say(text):
-        _said[""] = now + STRANGERS_S
+    if now >= _suppressed_until.get("", 0.0) and _warn_once(text):
+        _suppressed_until[""] = now + INCOMING_INTERVAL_S
 
 
-def report_refused(address: str, why: str) -> None:
+def log_rejected_peer(address: str, why: str) -> None:
     """Log that a connection to the peer port failed authentication."""
-    _say_of_others(f"rejected a peer connection from {address}: {why}")
+    _warn_incoming(f"rejected a peer connection from {address}: {why}")
 
 
-def report_refusal(text: str) -> None:
+def log_rejected_by_peer(text: str) -> None:
     """Log that a peer rejected this node's connection."""
-    _say(text)
+    _warn_once(text)
 
 
-_OF_CLIENTS: Final = {
+_CLIENT_ERRORS: Final = {
     Fault.CLEAR_TEXT: (
         "{address} requested TLS, but this node has no certificate: set --tls-cert and "
         "--tls-key, or use raftmq:// in the client"
@@ -207,18 +211,18 @@ _OF_CLIENTS: Final = {
 }
 
 
-def report_client(address: str, fault: TlsFault) -> None:
+def log_client_tls_failure(address: str, fault: TlsFault) -> None:
     """Log why a client's TLS handshake failed and how to fix it."""
-    _say_of_others(sentence(_OF_CLIENTS, fault, told=True, address=address))
+    _warn_incoming(fault_message(_CLIENT_ERRORS, fault, told=True, address=address))
 
 
-def report_node(address: str, fault: TlsFault) -> None:
+def log_incoming_tls_failure(address: str, fault: TlsFault) -> None:
     """Log a failed TLS handshake of a connecting peer. The peer logs the remedy itself."""
     if fault.fault is not Fault.CLEAR_TEXT:
-        _say_of_others(f"the TLS handshake with the node at {address} failed: {fault}")
+        _warn_incoming(f"the TLS handshake with the node at {address} failed: {fault}")
 
 
-_OF_LINKS: Final = {
+_PEER_LINK_ERRORS: Final = {
     Fault.UNKNOWN_CA: (
         "its certificate is signed by a CA that is not in this node's --tls-ca: use one CA for "
         "all nodes, or add every CA to that file"
@@ -234,13 +238,13 @@ _OF_LINKS: Final = {
 }
 
 
-def report_link(place: str, fault: TlsFault) -> None:
+def log_outgoing_tls_failure(place: str, fault: TlsFault) -> None:
     """Log why TLS failed on an outgoing connection to a peer."""
     if fault.fault is Fault.CLEAR_TEXT:
-        _say(
+        _warn_once(
             f"the node at {place} has no certificate: traffic to it is not encrypted until "
             "--tls-cert and --tls-key are set on that node"
         )
     else:
-        why = sentence(_OF_LINKS, fault, told=False)
-        _say(f"cannot connect to the node at {place}: {why}")
+        why = fault_message(_PEER_LINK_ERRORS, fault, told=False)
+        _warn_once(f"cannot connect to the node at {place}: {why}")

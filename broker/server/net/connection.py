@@ -23,16 +23,16 @@ from collections import deque
 from collections.abc import Callable
 
 from broker.security.tls import HANDSHAKE, Tls, TlsFault
-from broker.server.net.watch import Watch
+from broker.server.net.socket_watcher import SocketWatcher
 from broker.wire.zmtp import (
     PING,
-    STRANGER_BYTES_MAX,
-    Wire,
+    UNKNOWN_SENDER_BYTES_MAX,
+    ZmtpDecoder,
     ZmtpError,
-    framed,
-    heading,
-    proving,
-    refusing,
+    encode_error,
+    encode_frame,
+    encode_long_header,
+    encode_proof,
 )
 
 READ = selectors.EVENT_READ
@@ -43,13 +43,13 @@ STRANGER_RECEIVE_BYTES = 16 << 10
 """Maximum size of one read from a connection that is not trusted yet."""
 LARGE_BYTES = 2 << 20
 """Size above which a message needs admission. Batches of small operations stay below it."""
-RECEIVES_AT_ONCE = 16
+READS_PER_EVENT_MAX = 16
 """Maximum number of consecutive reads from one connection before others are served."""
-SENT_AT_ONCE = 64
+BUFFERS_PER_SEND_MAX = 64
 """Maximum number of buffers passed to one system call."""
 JOINED_BYTES_MAX = 64 << 10
 """Size above which a message is sent separately from its header, to avoid a copy."""
-ANSWERS_BEHIND = 100
+PONG_BACKLOG_MAX = 100
 """Number of unsent frames at which PINGs are no longer answered.
 
 Either the other side isn't reading, or the pending frames already show that this side is alive.
@@ -112,9 +112,9 @@ class Connection:
 
     def __init__(
         self,
-        watch: Watch,
+        watch: SocketWatcher,
         sock: socket.socket,
-        wire: Wire,
+        wire: ZmtpDecoder,
         opening: bytes,
         on_messages: Callable[[Connection], None],
         on_end: Callable[[Connection], None],
@@ -154,9 +154,9 @@ class Connection:
         """Called with the size of a large message while it is being received."""
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._look_for()
+        self._update_events()
         if on_hello is None:
-            self._say(opening)
+            self._send_control(opening)
             self._send_handshake()
 
     def origin(self) -> tuple[str, bool]:
@@ -174,22 +174,22 @@ class Connection:
         If `tls` is None, the node has no certificate. It then replies in plaintext and closes the
         connection, so that the other side can report the cause.
         """
-        if self._has_gone():
+        if self._is_disconnected():
             self.close()
         if self.closed:
             return False
         opening, self._opening = self._opening, b""
         first, self._first = self._first, b""
         self._tls = tls
-        self._say(opening)
+        self._send_control(opening)
         if tls is None:
             self.close()
         else:
             self.resume()
-            self._take(first)
+            self._process(first)
         return True
 
-    def _has_gone(self) -> bool:
+    def _is_disconnected(self) -> bool:
         """Return whether the other side disconnected while waiting for its handshake."""
         try:
             return not self._socket.recv(1, socket.MSG_PEEK)
@@ -208,15 +208,15 @@ class Connection:
         """The proof of cluster membership that the other side has sent."""
         return self.wire.proof
 
-    def prove(self, proof: bytes) -> None:
+    def send_proof(self, proof: bytes) -> None:
         """Send an updated proof of cluster membership. Proofs are only sent over TLS."""
         if self.sealed and not self.closed:
-            self._say(proving(proof))
+            self._send_control(encode_proof(proof))
 
-    def refuse(self, why: str) -> None:
+    def reject(self, why: str) -> None:
         """Send a rejection reason to the other side and close the connection."""
         if not self.closed:
-            self._say(refusing(why))
+            self._send_control(encode_error(why))
             self.messages.clear()
             self.close()
 
@@ -244,11 +244,11 @@ class Connection:
         if len(message) > JOINED_BYTES_MAX and not self._unsent:
             self._send_long(message)
         else:
-            data = framed(message)
-            self._send(data if self._tls is None else self._tls.seal(data))
+            data = encode_frame(message)
+            self._send(data if self._tls is None else self._tls.encrypt(data))
         return not self.deaf
 
-    def beat(self, silent_max: int, stalled_max: int = 0) -> None:
+    def heartbeat(self, silent_max: int, stalled_max: int = 0) -> None:
         """Handle one heartbeat interval: send a PING if idle, and close the connection on timeout.
 
         Timeouts are counted in heartbeats rather than by the clock, because a node that was
@@ -265,12 +265,12 @@ class Connection:
         self.silent += 1
         if self._tls is not None and not self._tls.ready:
             silent_max = max(silent_max, HANDSHAKE_BEATS)
-        if self.silent >= silent_max and not (self.silent < stalled_max and self._stalls()):
+        if self.silent >= silent_max and not (self.silent < stalled_max and self._is_host_alive()):
             self.close()
         elif self.wire.ready and not self.deaf:
-            self._say(PING)
+            self._send_control(PING)
 
-    def _stalls(self) -> bool:
+    def _is_host_alive(self) -> bool:
         """Return whether this is a TLS connection whose machine recently sent a TCP ACK."""
         if self._tls is None or not self.wire.ready or not hasattr(socket, "TCP_INFO"):
             return False
@@ -284,13 +284,13 @@ class Connection:
         """Stop reading, so that TCP applies backpressure to the other side."""
         if self._reading:
             self._reading = False
-            self._look_for()
+            self._update_events()
 
     def resume(self) -> None:
         """Resume reading, unless the connection is on hold."""
         if not self._reading and not self._is_held:
             self._reading = True
-            self._look_for()
+            self._update_events()
 
     def hold(self, is_held: bool) -> None:
         """Put reading on hold, which overrides `resume`, or release the hold."""
@@ -317,7 +317,7 @@ class Connection:
         self._unsent.clear()
         self._watch.loop.call_soon(self._on_end, self)
 
-    def _look_for(self) -> None:
+    def _update_events(self) -> None:
         if not self.closed:
             events = (READ if self._reading else 0) | (WRITE if self._unsent else 0)
             self._watch.set(self._socket, events, self._event)
@@ -330,7 +330,7 @@ class Connection:
 
     def _readable(self) -> None:
         """Read a bounded amount of data, because one loop iteration writes all of it to disk."""
-        for _ in range(RECEIVES_AT_ONCE):
+        for _ in range(READS_PER_EVENT_MAX):
             wanted = self.receive_bytes
             if not self._reading or self.closed or self._receive() < wanted:
                 return
@@ -347,9 +347,9 @@ class Connection:
             self.close()
             return 0
         self.heard = True
-        return self._take(bytes(_buffer[:count]))
+        return self._process(bytes(_buffer[:count]))
 
-    def _take(self, data: bytes) -> int:
+    def _process(self, data: bytes) -> int:
         """Process received bytes. Return their count, or 0 if reading must stop."""
         count = len(data)
         if self._opening:
@@ -360,16 +360,16 @@ class Connection:
                 self._on_hello(self)
                 return 0
             opening, self._opening = self._opening, b""
-            self._say(opening)
+            self._send_control(opening)
         wire, was_ready = self.wire, self.wire.ready
         if not was_ready:
             self._early_bytes += count
-            if self._early_bytes > STRANGER_BYTES_MAX:
+            if self._early_bytes > UNKNOWN_SENDER_BYTES_MAX:
                 self.close()
                 return 0
         try:
             if self._tls is not None:
-                data = self._open(data)
+                data = self._decrypt(data)
                 if not data:
                     return count
             messages = wire.receive(data)
@@ -382,8 +382,8 @@ class Connection:
             self.close()
             return 0
         if wire.answers:
-            if not self.deaf and len(self._unsent) < ANSWERS_BEHIND:
-                self._say(wire.answers)
+            if not self.deaf and len(self._unsent) < PONG_BACKLOG_MAX:
+                self._send_control(wire.answers)
             wire.answers = b""
         if messages:
             self.messages += messages
@@ -395,19 +395,19 @@ class Connection:
             self.request_large()
         return count
 
-    def _open(self, data: bytes) -> bytes:
+    def _decrypt(self, data: bytes) -> bytes:
         assert self._tls is not None
-        said = self._tls.open(data)
+        said = self._tls.decrypt(data)
         self._send_handshake()
         return said
 
     def _send_handshake(self) -> None:
-        if self._tls is not None and (data := self._tls.take()):
+        if self._tls is not None and (data := self._tls.pending_output()):
             self._send(data)
 
-    def _say(self, data: bytes) -> None:
+    def _send_control(self, data: bytes) -> None:
         if self._tls is not None:
-            data = self._tls.seal(data)
+            data = self._tls.encrypt(data)
             if not data:
                 return  # buffered until the handshake completes
         self._send(data)
@@ -425,13 +425,13 @@ class Connection:
             return
         if count < len(data):
             self._unsent.append(memoryview(data)[count:])
-            self._look_for()
+            self._update_events()
 
     def _send_long(self, message: bytes) -> None:
         """Send a long message without copying it. The send buffer must be empty."""
-        head = heading(len(message))
+        head = encode_long_header(len(message))
         if self._tls is not None:
-            self._send(self._tls.seal(head, message))
+            self._send(self._tls.encrypt(head, message))
             return
         try:
             count = self._socket.sendmsg((head, message))
@@ -446,22 +446,22 @@ class Connection:
             self._unsent.append(memoryview(message)[count - len(head) :])
         else:
             return
-        self._look_for()
+        self._update_events()
 
     def _writable(self) -> None:
         unsent = self._unsent
         try:
-            count = self._socket.sendmsg(list(unsent)[:SENT_AT_ONCE])
+            count = self._socket.sendmsg(list(unsent)[:BUFFERS_PER_SEND_MAX])
         except BlockingIOError:
             return
         except OSError:
             self.deaf = True
             unsent.clear()
-            self._look_for()
+            self._update_events()
             return
         while unsent and count >= len(unsent[0]):
             count -= len(unsent.popleft())
         if unsent:
             unsent[0] = unsent[0][count:]
         else:
-            self._look_for()
+            self._update_events()

@@ -22,13 +22,13 @@ from collections.abc import Callable
 
 from broker.config import join_address
 from broker.security.tls import Fault, Tls, expected_name
-from broker.server.net.certificates import report_link, report_refusal
+from broker.server.net.certificates import log_outgoing_tls_failure, log_rejected_by_peer
 from broker.server.net.connection import Connection
-from broker.server.net.proofs import Proofs
-from broker.server.net.watch import Watch
-from broker.system.host_names import NAMES, Names
+from broker.server.net.peer_auth import PeerAuthenticator
+from broker.server.net.socket_watcher import SocketWatcher
+from broker.system.host_names import RESOLVER, Resolver
 from broker.wire.status import excerpt
-from broker.wire.zmtp import REASON_BYTES_MAX, Wire, opening
+from broker.wire.zmtp import REASON_BYTES_MAX, ZmtpDecoder, encode_handshake
 
 WAIT_MIN_S = 0.05
 WAIT_MAX_S = 0.5
@@ -38,20 +38,20 @@ _TYPES = frozenset({b"ROUTER"})
 _ANSWER_BYTES_MAX = 1 << 20
 
 
-class Outgoing:
+class PeerLink:
     """A link to a peer. It starts connecting when created, which requires a running event loop."""
 
     def __init__(
         self,
-        watch: Watch,
+        watch: SocketWatcher,
         host: str,
         port: int,
         *,
         on_reset: Callable[[], None],
         keeps: int = 0,
-        names: Names = NAMES,
+        names: Resolver = RESOLVER,
         tls: Callable[[], ssl.SSLContext] | None = None,
-        proofs: Proofs | None = None,
+        proofs: PeerAuthenticator | None = None,
         on_answer: Callable[[bytes], None] = lambda _: None,
     ) -> None:
         """Start connecting to `host` and `port`.
@@ -86,15 +86,15 @@ class Outgoing:
         if connection is None or not connection.send(frame):
             self._kept.append(frame)
 
-    def prove(self, proof: bytes) -> None:
+    def send_proof(self, proof: bytes) -> None:
         """Send an updated proof of cluster membership if the peer is connected."""
         if self._connection is not None:
-            self._connection.prove(proof)
+            self._connection.send_proof(proof)
 
-    def beat(self, silent_max: int) -> None:
-        """See `Connection.beat`."""
+    def heartbeat(self, silent_max: int) -> None:
+        """See `Connection.heartbeat`."""
         if self._connection is not None:
-            self._connection.beat(silent_max)
+            self._connection.heartbeat(silent_max)
 
     def close(self) -> None:
         """Close the link immediately and stop reconnecting."""
@@ -107,21 +107,21 @@ class Outgoing:
     async def _keep_connected(self) -> None:
         wait_s = WAIT_MIN_S
         while True:
-            await self._look_up()
+            await self._resolve()
             for address in self._names.addresses(self._host, self._port):
                 # Try the next address on failure. This one is retried in the next round.
                 with contextlib.suppress(OSError, OverflowError, asyncio.TimeoutError):
-                    if await self._try(address):
+                    if await self._try_address(address):
                         wait_s = WAIT_MIN_S
                         self._on_reset()
                         break
                 if self._closed:
                     return
-                self._names.failed(self._host, self._port, address)
+                self._names.mark_failed(self._host, self._port, address)
             await asyncio.sleep(wait_s * (0.5 + random.random() / 2))
             wait_s = min(2 * wait_s, WAIT_MAX_S)
 
-    async def _try(self, address: str) -> bool:
+    async def _try_address(self, address: str) -> bool:
         """Connect and use the connection until it ends. Return whether it ever became ready."""
         contexts = [None] if self._tls is None else [self._tls(), None]
         for context in contexts:
@@ -132,18 +132,18 @@ class Outgoing:
                 connected.close()
                 return False
             tls = None if context is None else Tls(context, expected_name(self._host))
-            connection = await self._use(connected, tls)
+            connection = await self._run_connection(connected, tls)
             if connection.wire.refusal:
                 place, refusal = join_address(self._host, self._port), connection.wire.refusal
                 self.fault = (
                     f"the node at {place} rejected the connection: "
                     f"{excerpt(refusal, REASON_BYTES_MAX)}"
                 )
-                report_refusal(self.fault)
+                log_rejected_by_peer(self.fault)
                 return False
             if connection.fault is None or connection.wire.ready:
                 return connection.wire.ready
-            report_link(join_address(self._host, self._port), connection.fault)
+            log_outgoing_tls_failure(join_address(self._host, self._port), connection.fault)
             if connection.fault.fault is not Fault.CLEAR_TEXT:
                 return False
         return False
@@ -151,7 +151,7 @@ class Outgoing:
     def _needs_tls(self) -> bool:
         return self._proofs is not None and self._proofs.asked()
 
-    async def _look_up(self) -> None:
+    async def _resolve(self) -> None:
         """Start resolving the host name and wait briefly for the result."""
         loop = self._watch.loop
         ended: asyncio.Future[None] = loop.create_future()
@@ -184,7 +184,7 @@ class Outgoing:
             raise
         return connecting
 
-    async def _use(self, connected: socket.socket, tls: Tls | None) -> Connection:
+    async def _run_connection(self, connected: socket.socket, tls: Tls | None) -> Connection:
         """Run ZMTP on a connected socket and return the connection once it has ended."""
         ended: asyncio.Future[None] = self._watch.loop.create_future()
 
@@ -192,18 +192,20 @@ class Outgoing:
             if not ended.done():
                 ended.set_result(None)
 
-        wire = Wire(_TYPES, _ANSWER_BYTES_MAX)
+        wire = ZmtpDecoder(_TYPES, _ANSWER_BYTES_MAX)
         # The proof is sent only after the peer's certificate has been verified.
         proof = self._proofs.own if tls is not None and self._proofs is not None else b""
-        first = opening(b"DEALER", proof=proof)
-        connection = Connection(self._watch, connected, wire, first, self._said, on_end, tls=tls)
+        first = encode_handshake(b"DEALER", proof=proof)
+        connection = Connection(
+            self._watch, connected, wire, first, self._handle_messages, on_end, tls=tls
+        )
         self._connection = connection
         await ended
         if self._connection is connection:
             self._connection = None
         return connection
 
-    def _said(self, connection: Connection) -> None:
+    def _handle_messages(self, connection: Connection) -> None:
         """Pass received frames to `on_answer`, and send buffered frames now that the link is up."""
         while connection.messages:
             self._on_answer(connection.messages.popleft())

@@ -4,7 +4,7 @@
                                          other: plaintext ---------------------^
     idle --first byte of a request--> receiving --complete--> responding --> idle
 
-This module doesn't parse HTTP. The HTTP server reports the progress of each request to its `Visit`.
+This module doesn't parse HTTP. The HTTP server reports the progress of each request to its `HttpConnection`.
 
 | waiting for                 | timeout                                     | on timeout     |
 |-----------------------------|---------------------------------------------|----------------|
@@ -32,11 +32,11 @@ from functools import partial
 from typing import Any, Final, cast
 
 from broker.security.tls import HANDSHAKE, fault_of
-from broker.server.net.certificates import report_client
+from broker.server.net.certificates import log_client_tls_failure
 from broker.server.net.connection import READ
-from broker.server.net.router_socket import ListeningSockets, Turns
+from broker.server.net.router_socket import ListeningSockets, RoundRobinQueue
+from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.net.unknown_connections import UnknownConnections, share_of_files
-from broker.server.net.watch import Watch
 
 FIRST_BYTE_S: Final = 60.0
 """Generous because browsers open connections in advance and may leave them unused for a while."""
@@ -52,13 +52,13 @@ LOOK_S: Final = 2.0
 HANDSHAKES_AT_ONCE: Final = 2
 """Maximum number of TLS handshakes started before yielding to the event loop."""
 CONNECTIONS_MAX: Final = 500
-FULL_S: Final = 60.0
+LIMIT_WARNING_S: Final = 60.0
 """Minimum interval between warnings that the connection limit has been reached."""
 
 log = logging.getLogger("raftmq.port")
 
 
-class Visit(asyncio.Protocol):
+class HttpConnection(asyncio.Protocol):
     """An HTTP connection: tracks timeouts between the transport and the server's protocol.
 
     The server calls `begin_answer`, `end_request` and `end_answer`.
@@ -86,7 +86,7 @@ class Visit(asyncio.Protocol):
         accepted: socket.socket,
         address: str,
         serve: Callable[[], asyncio.BaseProtocol],
-        ended: Callable[[Visit], None],
+        ended: Callable[[HttpConnection], None],
     ) -> None:
         """Wrap an accepted socket. `ended` is called when either side closes the connection."""
         self.socket, self.address = accepted, address
@@ -116,7 +116,7 @@ class Visit(asyncio.Protocol):
         else:
             self.socket.close()
 
-    def refuse(self) -> None:
+    def time_out(self) -> None:
         """Respond with 408 Request Timeout and discard the rest of the request.
 
         The connection is closed after `SHUTDOWN_S`, or immediately if no request has started.
@@ -128,7 +128,7 @@ class Visit(asyncio.Protocol):
         self.is_refused, self._since = True, self._loop.time()
         self.transport.write(_TOO_SLOW)
 
-    def is_late(self, now: float) -> bool:
+    def has_timed_out(self, now: float) -> bool:
         """Return whether the connection has timed out."""
         transport = self.transport
         if self._unread is not None and transport is not None:
@@ -218,56 +218,56 @@ class HttpPort:
         """
         self._serve, self._tls = serve, tls
         self._loop = asyncio.get_running_loop()
-        self._watch = Watch(self._loop)
-        self._visits: UnknownConnections[Visit] = UnknownConnections()
-        self._silent: set[Visit] = set()  #: still waiting for their first byte
-        self._hellos: Turns[Visit] = Turns()
+        self._watch = SocketWatcher(self._loop)
+        self._visits: UnknownConnections[HttpConnection] = UnknownConnections()
+        self._silent: set[HttpConnection] = set()  #: still waiting for their first byte
+        self._hellos: RoundRobinQueue[HttpConnection] = RoundRobinQueue()
         self._connections_max = share_of_files(CONNECTIONS_MAX)
         self._looks = False
-        self._full_at = -FULL_S  #: when the connection limit was last logged
+        self._full_at = -LIMIT_WARNING_S  #: when the connection limit was last logged
         self._listener = ListeningSockets(host, port)
-        self._listener.listen(self._watch, self._accept, self._make_room)
+        self._listener.listen(self._watch, self._accept, self._evict)
 
     def close(self) -> None:
         """Stop accepting. Connections already handed to the HTTP server stay open."""
         self._listener.close()
         for visit in list(self._visits):
             if visit.transport is None:
-                self._end(visit)
+                self._close_connection(visit)
         self._watch.close()
 
     def _accept(self, accepted: socket.socket, address: str) -> None:
         accepted.setblocking(False)
         if len(self._visits) >= self._connections_max:
-            self._make_room()
-        visit = Visit(accepted, address, self._serve, self._visits.discard)
+            self._evict()
+        visit = HttpConnection(accepted, address, self._serve, self._visits.discard)
         self._visits.add(visit, address)
         self._silent.add(visit)
-        self._watch.set(accepted, READ, partial(self._begin, visit))
+        self._watch.set(accepted, READ, partial(self._handle_first_byte, visit))
         if not self._looks:
             self._looks = True
-            self._loop.call_later(LOOK_S, self._look)
+            self._loop.call_later(LOOK_S, self._close_timed_out)
 
-    def _look(self) -> None:
+    def _close_timed_out(self) -> None:
         """Close the connections that have timed out."""
         now = self._loop.time()
-        for visit in [visit for visit in self._visits if visit.is_late(now)]:
+        for visit in [visit for visit in self._visits if visit.has_timed_out(now)]:
             if visit.transport is None:
-                self._end(visit)
+                self._close_connection(visit)
             else:
-                visit.refuse()
+                visit.time_out()
         self._looks = bool(self._visits)
         if self._looks:
-            self._loop.call_later(LOOK_S, self._look)
+            self._loop.call_later(LOOK_S, self._close_timed_out)
 
-    def _make_room(self) -> bool:
+    def _evict(self) -> bool:
         """Evict one connection. Return False if there are no connections."""
         if not self._visits:
             return False
-        same = self._visits.of_most()
+        same = self._visits.largest_group()
         waiting = (each for each in same if each.is_coming or not each.is_answered)
         visit = next(waiting, self._visits.first)
-        if self._loop.time() - self._full_at >= FULL_S:
+        if self._loop.time() - self._full_at >= LIMIT_WARNING_S:
             self._full_at = self._loop.time()
             log.warning(
                 "the HTTP port has reached its limit of %d connections, %d of which are from %s: "
@@ -276,21 +276,21 @@ class HttpPort:
                 len(same),
                 visit.address,
             )
-        self._end(visit)
+        self._close_connection(visit)
         return True
 
-    def _end(self, visit: Visit) -> None:
+    def _close_connection(self, visit: HttpConnection) -> None:
         self._visits.discard(visit)
         self._forget(visit)
         visit.close()
 
-    def _forget(self, visit: Visit) -> None:
+    def _forget(self, visit: HttpConnection) -> None:
         """Stop waiting for a connection's first byte."""
         if visit in self._silent:
             self._silent.discard(visit)
             self._watch.forget(visit.socket)
 
-    def _begin(self, visit: Visit, _: int) -> None:
+    def _handle_first_byte(self, visit: HttpConnection, _: int) -> None:
         if visit not in self._visits:
             return  # it has just been evicted
         try:
@@ -300,7 +300,7 @@ class HttpPort:
         except OSError:
             first = b""
         if not first:
-            self._end(visit)
+            self._close_connection(visit)
             return
         self._forget(visit)
         if self._tls is None or first[0] != HANDSHAKE:
@@ -308,20 +308,20 @@ class HttpPort:
             return
         self._hellos.add(visit, visit.address)
         if len(self._hellos) == 1:
-            self._loop.call_soon(self._shake)
+            self._loop.call_soon(self._start_handshakes)
 
-    def _shake(self) -> None:
+    def _start_handshakes(self) -> None:
         assert self._tls is not None
         for visit in self._hellos.take(HANDSHAKES_AT_ONCE):
             if visit in self._visits:
                 self._hand_over(visit, self._tls())
         if self._hellos:
-            self._loop.call_soon(self._shake)
+            self._loop.call_soon(self._start_handshakes)
 
-    def _hand_over(self, visit: Visit, context: ssl.SSLContext | None) -> None:
+    def _hand_over(self, visit: HttpConnection, context: ssl.SSLContext | None) -> None:
         visit.task = self._loop.create_task(self._serve_at(visit, context))
 
-    async def _serve_at(self, visit: Visit, context: ssl.SSLContext | None) -> None:
+    async def _serve_at(self, visit: HttpConnection, context: ssl.SSLContext | None) -> None:
         limits: dict[str, Any] = {}
         if context is not None:
             limits = {"ssl_handshake_timeout": HANDSHAKE_S, "ssl_shutdown_timeout": SHUTDOWN_S}
@@ -330,7 +330,7 @@ class HttpPort:
                 lambda: visit, visit.socket, ssl=context, **limits
             )
         except ssl.SSLError as error:
-            report_client(visit.address, fault_of(error))
+            log_client_tls_failure(visit.address, fault_of(error))
         except OSError:
             pass  # the other side disconnected or timed out
         finally:

@@ -28,7 +28,7 @@ from typing import Any, Generic, TypeAlias
 
 from broker.config import WILDCARDS
 from broker.security.tls import Fault, Tls, TlsFault
-from broker.server.net.certificates import OnFault, report_client, report_refused
+from broker.server.net.certificates import OnFault, log_client_tls_failure, log_rejected_peer
 from broker.server.net.connection import (
     LARGE_BYTES,
     READ,
@@ -37,10 +37,10 @@ from broker.server.net.connection import (
     Connection,
 )
 from broker.server.net.large_messages import LargeMessages
-from broker.server.net.proofs import Proofs
+from broker.server.net.peer_auth import PeerAuthenticator
+from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.net.unknown_connections import T, UnknownConnections, share_of_files, source_of
-from broker.server.net.watch import Watch
-from broker.wire.zmtp import BEGINNING_BYTES, STRANGER_BYTES_MAX, Wire, opening
+from broker.wire.zmtp import PREFIX_BYTES, UNKNOWN_SENDER_BYTES_MAX, ZmtpDecoder, encode_handshake
 
 BACKLOG = 8192
 """Length of the kernel's accept queue, capped by `net.core.somaxconn`.
@@ -77,22 +77,22 @@ BEAT_SPREAD_S = 0.8
 
 _NO_ROOM = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _TYPES = frozenset({b"DEALER", b"REQ", b"ROUTER"})
-_OPENING = opening(b"ROUTER")
+_OPENING = encode_handshake(b"ROUTER")
 
 log = logging.getLogger("raftmq.port")
 
-Knows: TypeAlias = Callable[[bytes, bytes], bool]
+TrustCheck: TypeAlias = Callable[[bytes, bytes], bool]
 """Takes (identity, message prefix) and returns whether the sender may send large messages."""
 
 
 Find: TypeAlias = "Callable[..., list[tuple[Any, ...]]]"
 """The type of `socket.getaddrinfo`."""
 
-OF_ONE_SOURCE = 2
+PER_SOURCE_MAX = 2
 """Maximum number of handshakes per source address in one batch."""
 
 
-class Turns(Generic[T]):
+class RoundRobinQueue(Generic[T]):
     """A queue of connections that is served round-robin by source address."""
 
     def __init__(self) -> None:
@@ -108,13 +108,13 @@ class Turns(Generic[T]):
         self._count += 1
 
     def take(self, most: int) -> list[T]:
-        """Remove and return up to `most` connections, at most `OF_ONE_SOURCE` per source."""
+        """Remove and return up to `most` connections, at most `PER_SOURCE_MAX` per source."""
         taken: list[T] = []
         for source in [*islice(self._by_source, most)]:
             if len(taken) == most:
                 break
             same = self._by_source.pop(source)
-            count = min(OF_ONE_SOURCE, len(same), most - len(taken))
+            count = min(PER_SOURCE_MAX, len(same), most - len(taken))
             taken += [same.popleft() for _ in range(count)]
             if same:
                 self._by_source[source] = same  # move the source to the back
@@ -126,15 +126,15 @@ class Turns(Generic[T]):
 
 
 class ListeningSockets:
-    """The listening sockets of a port, bound on creation by `bound_at`."""
+    """The listening sockets of a port, bound on creation by `bind_sockets`."""
 
     def __init__(self, host: str, port: int, find: Find = socket.getaddrinfo) -> None:
-        self._sockets = bound_at(host, port, find)
-        self._watch: Watch | None = None
+        self._sockets = bind_sockets(host, port, find)
+        self._watch: SocketWatcher | None = None
 
     def listen(
         self,
-        watch: Watch,
+        watch: SocketWatcher,
         on_accept: Callable[[socket.socket, str], None],
         make_room: Callable[[], bool],
     ) -> None:
@@ -154,11 +154,11 @@ class ListeningSockets:
                 self._watch.forget(listening)
             listening.close()
 
-    def _begin(self, watch: Watch, listening: socket.socket) -> None:
+    def _begin(self, watch: SocketWatcher, listening: socket.socket) -> None:
         if listening.fileno() >= 0:
             watch.set(listening, READ, partial(self._accept, watch, listening))
 
-    def _accept(self, watch: Watch, listening: socket.socket, _: int) -> None:
+    def _accept(self, watch: SocketWatcher, listening: socket.socket, _: int) -> None:
         for _ in range(ACCEPTS_AT_ONCE):
             try:
                 accepted, place = listening.accept()
@@ -188,9 +188,9 @@ class Port:
         message_bytes_max: int,
         find: Find = socket.getaddrinfo,
         tls: Callable[[], ssl.SSLContext | None] = lambda: None,
-        on_fault: OnFault = report_client,
+        on_fault: OnFault = log_client_tls_failure,
         strangers_max: int | None = None,
-        proofs: Proofs | None = None,
+        proofs: PeerAuthenticator | None = None,
         large_bytes_per_s: int = 0,
     ) -> None:
         """Bind the port.
@@ -213,34 +213,36 @@ class Port:
         self._listener = ListeningSockets(host, port, find)
         self._frames_max, self._message_bytes_max = frames_max, message_bytes_max
         self._connections: set[Connection] = set()
-        self._silent: UnknownConnections[Connection] = UnknownConnections()
+        self._untrusted: UnknownConnections[Connection] = UnknownConnections()
         """Connections that were untrusted when they were last checked."""
         self._strangers_max = share_of_files(strangers_max or SILENT_MAX)
         self._proofs = proofs
         self._by_identity: dict[bytes, Connection] = {}
-        self._turns: deque[Connection] = deque()  #: connections with messages, no duplicates
+        self._ready: deque[Connection] = deque()  #: connections with messages, no duplicates
         self._numbers = itertools.count(1)
         self._tls, self._on_fault = tls, on_fault
-        self._hellos: Turns[Connection] = Turns()  #: waiting for a TLS handshake
+        self._hellos: RoundRobinQueue[Connection] = (
+            RoundRobinQueue()
+        )  #: waiting for a TLS handshake
         self._hellos_since = 0.0  #: when the last batch of handshakes yielded to the loop
-        self._watch: Watch | None = None
+        self._watch: SocketWatcher | None = None
         self._on_messages: Callable[[], None] = lambda: None
-        self._knows: Knows | None = None
+        self._knows: TrustCheck | None = None
         self._large_bytes_per_s = large_bytes_per_s
         self._large: LargeMessages | None = None
 
     def listen(
-        self, watch: Watch, on_messages: Callable[[], None], knows: Knows | None = None
+        self, watch: SocketWatcher, on_messages: Callable[[], None], knows: TrustCheck | None = None
     ) -> None:
         """Start accepting connections. `on_messages` is called when messages are available.
 
-        `knows` decides which senders may send more than `STRANGER_BYTES_MAX` at a time. If it is
+        `knows` decides which senders may send more than `UNKNOWN_SENDER_BYTES_MAX` at a time. If it is
         None, all senders may.
         """
         self._watch, self._on_messages, self._knows = watch, on_messages, knows
         if self._large_bytes_per_s:
             self._large = LargeMessages(watch.loop, self._large_bytes_per_s)
-        self._listener.listen(watch, partial(self._accept, watch), self._make_room)
+        self._listener.listen(watch, partial(self._accept, watch), self._evict_untrusted)
 
     def limit_large_messages(self, bytes_max: float, entries: int) -> None:
         """Update the large message limit. `entries` is the total applied in all shards."""
@@ -252,11 +254,11 @@ class Port:
 
     def __bool__(self) -> bool:
         """Return whether any messages are waiting to be consumed."""
-        return bool(self._turns)
+        return bool(self._ready)
 
     def take(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield (identity, message) round-robin until no messages are left."""
-        turns = self._turns
+        turns = self._ready
         while turns:
             connection = turns.popleft()
             messages = connection.messages
@@ -301,27 +303,31 @@ class Port:
         connection = self._by_identity.get(identity)
         return ("?", False) if connection is None else connection.origin()
 
-    def beat(self, silent_max: int, stalled_max: int = 0) -> None:
-        """Run the heartbeat of every connection; see `Connection.beat`.
+    def heartbeat(self, silent_max: int, stalled_max: int = 0) -> None:
+        """Run the heartbeat of every connection; see `Connection.heartbeat`.
 
         If there are many connections, they are split into stable groups that are spread over
         `BEAT_SPREAD_S`.
         """
         if len(self._connections) <= BEATS_AT_ONCE or self._watch is None:
-            self._beat(list(self._connections), silent_max, stalled_max)
+            self._heartbeat_group(list(self._connections), silent_max, stalled_max)
             return
         groups: list[list[Connection]] = [[] for _ in range(BEAT_GROUPS)]
         for connection in self._connections:
             groups[connection.number % BEAT_GROUPS].append(connection)
         for place, group in enumerate(groups):
             delay_s = BEAT_SPREAD_S * place / BEAT_GROUPS
-            self._watch.loop.call_later(delay_s, self._beat, group, silent_max, stalled_max)
+            self._watch.loop.call_later(
+                delay_s, self._heartbeat_group, group, silent_max, stalled_max
+            )
 
-    def _beat(self, connections: list[Connection], silent_max: int, stalled_max: int) -> None:
+    def _heartbeat_group(
+        self, connections: list[Connection], silent_max: int, stalled_max: int
+    ) -> None:
         for connection in connections:
             if connection.closed:
                 continue
-            connection.beat(silent_max, stalled_max)
+            connection.heartbeat(silent_max, stalled_max)
             if self._proofs is not None and connection.identity and not connection.closed:
                 self._admit(connection)
 
@@ -331,30 +337,36 @@ class Port:
         for connection in list(self._connections):
             connection.close()
 
-    def _accept(self, watch: Watch, accepted: socket.socket, address: str) -> None:
-        wire = Wire(_TYPES, self._message_bytes_max)
+    def _accept(self, watch: SocketWatcher, accepted: socket.socket, address: str) -> None:
+        wire = ZmtpDecoder(_TYPES, self._message_bytes_max)
         connection = Connection(
-            watch, accepted, wire, _OPENING, self._heard, self._ended, on_hello=self._hello
+            watch,
+            accepted,
+            wire,
+            _OPENING,
+            self._handle_messages,
+            self._handle_close,
+            on_hello=self._queue_handshake,
         )
         connection.address = address
         connection.on_large = None if self._large is None else self._large.request
         connection.receive_bytes = STRANGER_RECEIVE_BYTES
         if self._knows is not None:
-            wire.limit_strangers(partial(self._is_known, self._knows, connection))
+            wire.limit_unknown_senders(partial(self._is_known, self._knows, connection))
         self._connections.add(connection)
-        self._silent.add(connection, address)
-        while len(self._silent) > self._strangers_max:
-            self._make_room()
+        self._untrusted.add(connection, address)
+        while len(self._untrusted) > self._strangers_max:
+            self._evict_untrusted()
 
-    def _make_room(self) -> bool:
+    def _evict_untrusted(self) -> bool:
         """Free one slot for an untrusted connection. Return False if no slot is in use."""
-        if not self._silent:
+        if not self._untrusted:
             return False
-        each = self._silent.first
+        each = self._untrusted.first
         if self._is_trusted(each, b""):  # it may have opened a session since the last check
             self._trust(each)
         else:
-            self._silent.discard(each)
+            self._untrusted.discard(each)
             each.close()
         return True
 
@@ -362,17 +374,17 @@ class Port:
         """Return the number of connections that are waiting for a TLS handshake."""
         return len(self._hellos)
 
-    def _hello(self, connection: Connection) -> None:
+    def _queue_handshake(self, connection: Connection) -> None:
         """Queue a connection that has started a TLS handshake."""
         self._hellos.add(connection, connection.address)
         if len(self._hellos) == 1 and self._watch is not None:
-            self._shake_soon(self._watch)
+            self._schedule_handshakes(self._watch)
 
-    def _shake_soon(self, watch: Watch) -> None:
+    def _schedule_handshakes(self, watch: SocketWatcher) -> None:
         self._hellos_since = time.monotonic()
-        watch.loop.call_soon(self._shake)
+        watch.loop.call_soon(self._run_handshakes)
 
-    def _shake(self) -> None:
+    def _run_handshakes(self) -> None:
         context, hellos, began = self._tls(), self._hellos, time.monotonic()
         ends = began + min(began - self._hellos_since, HANDSHAKES_S_MAX)
         try:
@@ -385,41 +397,41 @@ class Port:
                     break
         finally:
             if hellos and self._watch is not None:
-                self._shake_soon(self._watch)
+                self._schedule_handshakes(self._watch)
 
     def _is_trusted(self, connection: Connection, message: bytes) -> bool:
         """Return whether a connection can be trusted, given the message it has sent."""
         if self._knows is None:
             return bool(message)
-        return self._is_known(self._knows, connection, message[:BEGINNING_BYTES])
+        return self._is_known(self._knows, connection, message[:PREFIX_BYTES])
 
     @staticmethod
-    def _is_known(knows: Knows, connection: Connection, beginning: bytes) -> bool:
+    def _is_known(knows: TrustCheck, connection: Connection, beginning: bytes) -> bool:
         return knows(connection.identity, beginning)
 
-    def _heard(self, connection: Connection) -> None:
+    def _handle_messages(self, connection: Connection) -> None:
         if not connection.identity:
             if not self._admit(connection):
                 return
-            self._name(connection)
+            self._assign_identity(connection)
         messages = connection.messages
         if not messages:
             return
         bytes_max = WAITING_BYTES_MAX
-        if connection in self._silent:
+        if connection in self._untrusted:
             if self._is_trusted(connection, messages[0]):
                 self._trust(connection)
             else:
-                bytes_max = STRANGER_BYTES_MAX
+                bytes_max = UNKNOWN_SENDER_BYTES_MAX
         if len(messages) >= self._frames_max > 0 or connection.waiting_bytes > bytes_max:
             connection.pause()
         if not connection.queued:
             connection.queued = True
-            self._turns.append(connection)
+            self._ready.append(connection)
         self._on_messages()
 
     def _trust(self, connection: Connection) -> None:
-        self._silent.discard(connection)
+        self._untrusted.discard(connection)
         connection.receive_bytes = RECEIVE_BYTES
 
     def _admit(self, connection: Connection) -> bool:
@@ -427,15 +439,15 @@ class Port:
         proofs = self._proofs
         if proofs is None:
             return True
-        fault = proofs.fault(connection)
+        fault = proofs.rejection_reason(connection)
         if fault:
-            connection.refuse(fault)
-            report_refused(connection.address, fault)
-        elif proofs.is_right(connection):
+            connection.reject(fault)
+            log_rejected_peer(connection.address, fault)
+        elif proofs.is_authenticated(connection):
             self._trust(connection)
         return not fault
 
-    def _name(self, connection: Connection) -> None:
+    def _assign_identity(self, connection: Connection) -> None:
         """Assign a new unique number as the connection's identity.
 
         The identity that the other side claims is ignored. Otherwise a client could claim another
@@ -444,30 +456,30 @@ class Port:
         connection.identity = next(self._numbers).to_bytes(8, "big")
         self._by_identity[connection.identity] = connection
 
-    def _ended(self, connection: Connection) -> None:
+    def _handle_close(self, connection: Connection) -> None:
         if connection.fault is not None:
             self._on_fault(connection.address, connection.fault)
         connection.wire.end()  # break the reference cycle, because garbage collections are rare
         if self._large is not None:
             self._large.release(connection)
         self._connections.discard(connection)
-        self._silent.discard(connection)
+        self._untrusted.discard(connection)
         if not connection.messages:
             self._by_identity.pop(connection.identity, None)
 
 
-def bound_at(host: str, port: int, find: Find = socket.getaddrinfo) -> list[socket.socket]:
+def bind_sockets(host: str, port: int, find: Find = socket.getaddrinfo) -> list[socket.socket]:
     """Return a listening socket for each of the host's addresses that is local to this machine.
 
     Raise `OSError` if there is no such address or the port is in use.
     """
-    places = _where(host, port, find)
+    places = _listen_addresses(host, port, find)
     bound: list[socket.socket] = []
     foreign: OSError | None = None
     try:
         for family, address in places:
             try:
-                bound.append(_bound_at(family, address))
+                bound.append(_bind_socket(family, address))
             except OSError as error:
                 if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                     raise
@@ -481,12 +493,12 @@ def bound_at(host: str, port: int, find: Find = socket.getaddrinfo) -> list[sock
     return bound
 
 
-def _bound_at(family: int, address: Any) -> socket.socket:
+def _bind_socket(family: int, address: Any) -> socket.socket:
     bound = socket.socket(family, socket.SOCK_STREAM)
     try:
         bound.setblocking(False)
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if _takes(RECEIVE_BUFFER_BYTES):
+        if _allows_buffer_size(RECEIVE_BUFFER_BYTES):
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
         if family == socket.AF_INET6:
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
@@ -499,7 +511,7 @@ def _bound_at(family: int, address: Any) -> socket.socket:
     return bound
 
 
-def _takes(size: int) -> bool:
+def _allows_buffer_size(size: int) -> bool:
     """Return whether the system allows a receive buffer of the given size.
 
     If it doesn't, requesting that size would set a smaller buffer and also disable autotuning.
@@ -509,7 +521,7 @@ def _takes(size: int) -> bool:
         return probe.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) >= size
 
 
-def _where(host: str, port: int, find: Find) -> list[tuple[int, Any]]:
+def _listen_addresses(host: str, port: int, find: Find) -> list[tuple[int, Any]]:
     """Return (family, address) for each address to listen on."""
     if host in WILDCARDS:
         dual = host != "0.0.0.0" and socket.has_dualstack_ipv6()

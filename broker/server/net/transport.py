@@ -23,12 +23,12 @@ from typing import Any
 
 from broker.config import Config, join_address
 from broker.errors import ConfigError
-from broker.server.net.certificates import Certificates, report_node
+from broker.server.net.certificates import Certificates, log_incoming_tls_failure
 from broker.server.net.connection import STALLED_BEATS
-from broker.server.net.dealer_socket import Outgoing
-from broker.server.net.proofs import Proofs
+from broker.server.net.dealer_socket import PeerLink
+from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.router_socket import Port
-from broker.server.net.watch import Watch
+from broker.server.net.socket_watcher import SocketWatcher
 
 BEAT_MS = 1000
 CLIENT_FRAMES_MAX = 1000
@@ -58,21 +58,24 @@ class Transport:
     """A node's client and peer connections. Use only from the event loop."""
 
     def __init__(
-        self, config: Config, certificates: Certificates | None = None, proofs: Proofs | None = None
+        self,
+        config: Config,
+        certificates: Certificates | None = None,
+        proofs: PeerAuthenticator | None = None,
     ) -> None:
         """Bind the ports. Raise `ConfigError` if an address is not available.
 
         Without `certificates`, only plaintext is used. Without `proofs`, all peers are trusted.
         """
         self._certificates, self._proofs = certificates, proofs
-        self._said = proofs.own if proofs is not None else b""
+        self._sent_proof = proofs.own if proofs is not None else b""
         self._silent_max = -(-config.link_lost_ms // BEAT_MS)
         self._places: dict[str, tuple[str, int]] = {}
-        self._links: dict[str, Outgoing] = {}
-        self._part_links: dict[str, Outgoing] = {}
-        self._watch: Watch | None = None
+        self._links: dict[str, PeerLink] = {}
+        self._part_links: dict[str, PeerLink] = {}
+        self._watch: SocketWatcher | None = None
         tls = certificates.server if certificates is not None else lambda: None
-        self.clients = _bound(
+        self.clients = _bind_port(
             config.host,
             config.port,
             "port",
@@ -82,14 +85,14 @@ class Transport:
             tls=tls,
         )
         try:
-            self.peers = _bound(
+            self.peers = _bind_port(
                 config.peer_host,
                 config.peer_port,
                 "peer-port",
                 frames_max=0,
                 message_bytes_max=PEER_BYTES_MAX,
                 tls=tls,
-                on_fault=report_node,
+                on_fault=log_incoming_tls_failure,
                 strangers_max=PEER_STRANGERS_MAX,
                 proofs=proofs,
             )
@@ -114,13 +117,13 @@ class Transport:
         Only trusted senders may send large frames: clients for whose identity `serves` returns
         True, and peers whose frames start with the `cluster` ID.
         """
-        self._watch = watch = Watch(loop)
+        self._watch = watch = SocketWatcher(loop)
         self._on_reset = on_reset
         self.clients.listen(watch, on_frames, lambda identity, _: serves(identity))
         self.peers.listen(watch, on_frames, lambda _, beginning: cluster in beginning)
-        self._beating = loop.call_later(BEAT_MS / 1000, self._beat, loop)
+        self._beating = loop.call_later(BEAT_MS / 1000, self._heartbeat, loop)
 
-    def follow(self, endpoints: dict[str, tuple[str, int]]) -> None:
+    def update_peers(self, endpoints: dict[str, tuple[str, int]]) -> None:
         """Connect to the given nodes and disconnect from all others."""
         for node in [node for node in self._links if endpoints.get(node) != self._places[node]]:
             self._links.pop(node).close()
@@ -134,10 +137,10 @@ class Transport:
 
     def _link(
         self, place: tuple[str, int], *, on_reset: Callable[[], None], keeps: int = 0
-    ) -> Outgoing:
+    ) -> PeerLink:
         assert self._watch is not None
         tls = self._certificates.peer if self._certificates is not None else None
-        return Outgoing(
+        return PeerLink(
             self._watch, *place, on_reset=on_reset, keeps=keeps, tls=tls, proofs=self._proofs
         )
 
@@ -147,7 +150,7 @@ class Transport:
         if link is not None:
             link.send(frame)
 
-    def answer_stranger(self, identity: bytes, frame: bytes) -> None:
+    def send_join_response(self, identity: bytes, frame: bytes) -> None:
         """Respond over the peer port connection that a request arrived on, if it is still open."""
         self.peers.send(identity, frame, frames_max=UNREAD_FRAMES_MAX)
 
@@ -181,22 +184,22 @@ class Transport:
             self._beating.cancel()
             self._watch.close()
 
-    def _beat(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._beating = loop.call_later(BEAT_MS / 1000, self._beat, loop)
-        self.clients.beat(self._silent_max, STALLED_BEATS)
+    def _heartbeat(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._beating = loop.call_later(BEAT_MS / 1000, self._heartbeat, loop)
+        self.clients.heartbeat(self._silent_max, STALLED_BEATS)
         links = (*self._links.values(), *self._part_links.values())
         if self._proofs is not None:
-            self._proofs.look()
-            if self._proofs.own != self._said:
-                self._said = self._proofs.own
+            self._proofs.reload_if_changed()
+            if self._proofs.own != self._sent_proof:
+                self._sent_proof = self._proofs.own
                 for link in links:
-                    link.prove(self._said)
-        self.peers.beat(self._silent_max)
+                    link.send_proof(self._sent_proof)
+        self.peers.heartbeat(self._silent_max)
         for link in links:
-            link.beat(self._silent_max)
+            link.heartbeat(self._silent_max)
 
 
-def _bound(host: str, port: int, option: str, **how: Any) -> Port:
+def _bind_port(host: str, port: int, option: str, **how: Any) -> Port:
     """Create a `Port` with the arguments in `how`. Raise `ConfigError` if binding fails."""
     try:
         return Port(host, port, **how)

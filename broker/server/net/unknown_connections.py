@@ -80,9 +80,9 @@ class UnknownConnections(Generic[T]):
     @property
     def first(self) -> T:
         """The next connection to evict."""
-        return next(iter(self.of_most()))
+        return next(iter(self.largest_group()))
 
-    def of_most(self) -> Collection[T]:
+    def largest_group(self) -> Collection[T]:
         """Return the connections of the source that has the most, oldest first."""
         return self._by_source[next(iter(self._by_count[self._most]))]
 

@@ -13,21 +13,21 @@ from click.testing import CliRunner
 
 from broker.actions.action import (
     Action,
+    ActionDefinition,
     Arguments,
-    Definition,
     DoneView,
     Plan,
     ReadAction,
     Report,
 )
-from broker.actions.catalogue import ALL, OF_CLIENTS
+from broker.actions.catalog import ALL, CLIENT_ACTIONS
 from broker.actions.fields import ONLY_COMMAND
 from broker.cli import action_commands, cli
 from broker.cli.output import RepeatableCommand
 from broker.errors import Code, Refused
 from broker.http.action_endpoints import endpoint
-from broker.http.answers import BadRequest
-from broker.http.audited import RECORDS
+from broker.http.auditing import RECORDS
+from broker.http.responses import BadRequest
 from broker.wire.access import Role
 from tests.reference.pages import endpoints
 
@@ -154,7 +154,7 @@ def test_numeric_path_parameter_is_converted_to_int() -> None:
 
 
 def test_catalog_lists_every_action() -> None:
-    found, left = set(), [Definition]
+    found, left = set(), [ActionDefinition]
     while left:
         kind = left.pop()
         left += kind.__subclasses__()
@@ -163,7 +163,7 @@ def test_catalog_lists_every_action() -> None:
     assert found == set(ALL)
 
 
-@pytest.mark.parametrize("action", OF_CLIENTS)
+@pytest.mark.parametrize("action", CLIENT_ACTIONS)
 def test_action_command_has_matching_help_and_options(action: type[Action]) -> None:
     kind, verb = action.command.split()
     group = cli.commands[kind]
@@ -177,10 +177,10 @@ def test_action_command_has_matching_help_and_options(action: type[Action]) -> N
 
 
 @pytest.mark.parametrize("action", ALL)
-def test_action_has_operation_id_and_audit_name(action: type[Definition]) -> None:
+def test_action_has_operation_id_and_audit_name(action: type[ActionDefinition]) -> None:
     record = RECORDS.get((action.method, action.path))
     if issubclass(action, ReadAction):
         assert record is None and action.method == "GET"
     else:
-        assert record is not None and record.did == action.name_in_records()
-    assert action.name_for_clients() in {route.name for route in endpoints()}
+        assert record is not None and record.did == action.audit_name()
+    assert action.operation_id() in {route.name for route in endpoints()}

@@ -12,12 +12,12 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from broker.actions.catalogue import OF_CLIENTS
+from broker.actions.catalog import CLIENT_ACTIONS
 from broker.cli import action_commands, cli
 from broker.client.queues.messages import Found, Revoked
 from broker.client.queues.topology import Policy, QueueInfo
-from broker.client.tasks.numbers import numbers_of
 from broker.client.tasks.runs import RunPage
+from broker.client.tasks.stats import aggregate_stats
 from broker.tasks.causes import failure_of
 from broker.wire.access import UserView
 from broker.wire.cache import CachedView, CacheView, DirectoryView
@@ -244,7 +244,7 @@ class Cluster:
         history=lambda wanted, **how: RunPage(runs=[], next=None),
         kept=lambda wanted, **how: [],
         failures=lambda wanted, **how: [failure_of(FAILURE)],
-        numbers=lambda since_ms, **how: numbers_of([], since_ms=0, now_ms=0, **how),
+        numbers=lambda since_ms, **how: aggregate_stats([], since_ms=0, now_ms=0, **how),
         size=HistorySize,
         keep=lambda **limits: None,
         mark_deploy=lambda name, **how: 1,
@@ -302,4 +302,4 @@ def test_json_output_keys_are_stable(
 
 
 def test_every_action_has_expected_json_keys() -> None:
-    assert {action.command for action in OF_CLIENTS} == {" ".join(w.split()[:2]) for w in KEYS}
+    assert {action.command for action in CLIENT_ACTIONS} == {" ".join(w.split()[:2]) for w in KEYS}

@@ -14,10 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from broker import protocol as p
-from broker.backup.create import checked, made
-from broker.backup.file_format import Backup, BackupBroken, BackupHeader, NewBackup
+from broker.backup.create import create_backup, verify_backup
+from broker.backup.file_format import Backup, BackupHeader, BackupWriter, CorruptBackup
 from broker.backup.restore import write_shards
-from broker.backup.restored_state import restored
+from broker.backup.restored_state import rebuild_cluster
 from broker.cli.commands.restore import restore
 from broker.cluster.backup import (
     BackupAnswer,
@@ -37,8 +37,8 @@ from broker.wire.peers import TransferAnswers
 from broker.wire.placement import shard_of
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import Entry
-from tests.broker.parties import Locking, Party
-from tests.broker.three_nodes import NODES, without
+from tests.broker.lock_cluster import LockClient, LockCluster
+from tests.broker.three_nodes import NODES, drop_records
 from tests.support.cluster import python_environment
 
 SHARDS = 4
@@ -52,7 +52,7 @@ class Engines:
     The `between` callback runs before each request.
     """
 
-    def __init__(self, old: Locking, between: Callable[[], object] = lambda: None) -> None:
+    def __init__(self, old: LockCluster, between: Callable[[], object] = lambda: None) -> None:
         self.old, self.between, self.asked = old, between, 0
         self.info = BackupTicket("shop", SHARDS, "1", "")
 
@@ -67,25 +67,25 @@ class Engines:
         return msgspec.msgpack.decode(told[0], type=BackupAnswer)
 
 
-def taken(old: Locking, file: Path, between: Callable[[], object] = lambda: None) -> None:
-    made(Engines(old, between), file, lambda text: None)
+def take_backup(old: LockCluster, file: Path, between: Callable[[], object] = lambda: None) -> None:
+    create_backup(Engines(old, between), file, lambda text: None)
 
 
-def new_cluster(file: Path) -> Locking:
+def new_cluster(file: Path) -> LockCluster:
     """Return a new three-node cluster restored from the backup file."""
 
     def disk(config: Config) -> MemoryStore:
         store = MemoryStore(voters(config), f"new disk of {config.node_id}".encode())
         with Backup(file) as backup:
-            write_shards(store, config, backup, restored(backup), lambda text: None)
+            write_shards(store, config, backup, rebuild_cluster(backup), lambda text: None)
         return store
 
-    return Locking(shards=SHARDS, disks=disk)
+    return LockCluster(shards=SHARDS, disks=disk)
 
 
 def test_restore_reports_data_directory_it_cannot_create(tmp_path: Path) -> None:
     file = tmp_path / "shop.backup"
-    taken(Locking(shards=SHARDS), file)
+    take_backup(LockCluster(shards=SHARDS), file)
     where = file / "n1"
     words = [str(file), "--shards", str(SHARDS), "--data-dir", str(where)]
     done = CliRunner().invoke(restore, words, env={"RAFTMQ_ENV_FILE": ""})
@@ -93,7 +93,7 @@ def test_restore_reports_data_directory_it_cannot_create(tmp_path: Path) -> None
     assert f"Error: {where}: Not a directory" in done.output
 
 
-def consumed(party: Party, *queues: str) -> dict[str, list[tuple[bytes, int]]]:
+def consume_all(party: LockClient, *queues: str) -> dict[str, list[tuple[bytes, int]]]:
     """Consume the queues and return each queue's messages as (payload, delivery count)."""
     found = {}
     for queue in queues:
@@ -109,7 +109,7 @@ def consumed(party: Party, *queues: str) -> dict[str, list[tuple[bytes, int]]]:
 
 
 def test_restored_cluster_has_state_of_original(tmp_path: Path) -> None:
-    old = Locking(shards=SHARDS, replay_commands_max=80)
+    old = LockCluster(shards=SHARDS, replay_commands_max=80)
     ann, bob = old.join("n1"), old.join("n2")
     confirmed: list[bytes] = []
 
@@ -135,7 +135,7 @@ def test_restored_cluster_has_state_of_original(tmp_path: Path) -> None:
     before = len(confirmed)
 
     file = tmp_path / "shop"
-    taken(old, file, lambda: (publish(), bob.renew()))
+    take_backup(old, file, lambda: (publish(), bob.renew()))
     assert any(shard.storage.checkpoint for shard in old.engines["n1"].shards.values())
 
     new = new_cluster(file)
@@ -146,7 +146,7 @@ def test_restored_cluster_has_state_of_original(tmp_path: Path) -> None:
     for engine in new.engines.values():
         for shard in engine.shards.values():
             shard.machine.check()
-    found = consumed(cat, "q0", "q1", "q2", "q3")
+    found = consume_all(cat, "q0", "q1", "q2", "q3")
     assert found.pop("q3") == [(b"held", 2)]
     bodies = sorted(int(body) for messages in found.values() for body, _ in messages)
     assert before <= len(bodies) < len(confirmed)
@@ -165,9 +165,9 @@ def test_restored_cluster_has_state_of_original(tmp_path: Path) -> None:
 def test_backup_keeps_messages_in_transit_between_shards(seed: int, tmp_path: Path) -> None:
     """No message is lost despite dropped transfer confirmations and skewed leader clocks."""
     chance = random.Random(seed)
-    old = Locking(shards=SHARDS, replay_commands_max=chance.choice((40, 4000)))
+    old = LockCluster(shards=SHARDS, replay_commands_max=chance.choice((40, 4000)))
     old.clocks = {name: chance.randrange(-200, 200) for name in NODES}
-    old.on_frame = lambda source, target, frame: without(
+    old.on_frame = lambda source, target, frame: drop_records(
         frame, lambda record: isinstance(record, TransferAnswers) and chance.random() < 0.5
     )
     ann = old.join("n1")
@@ -195,7 +195,7 @@ def test_backup_keeps_messages_in_transit_between_shards(seed: int, tmp_path: Pa
     for _ in range(20):
         publish()
     before = confirmed
-    taken(old, tmp_path / "shop", publish)
+    take_backup(old, tmp_path / "shop", publish)
 
     new = new_cluster(tmp_path / "shop")
     bob = new.join("n1")
@@ -204,7 +204,7 @@ def test_backup_keeps_messages_in_transit_between_shards(seed: int, tmp_path: Pa
             bob.ask(p.Publish(bob.next(), "", source, False, 0, None, b"-1"))
     # The new cluster's clock starts at 0 and must catch up, because shard time never decreases.
     new.run((old.now_ms - new.now_ms) // 50 + 60)
-    found = consumed(bob, *(target for _, target in pairs))
+    found = consume_all(bob, *(target for _, target in pairs))
     for at, (_, target) in enumerate(pairs):
         assert [body for body, _ in found[target]].count(b"-1") == 8
         numbers = {int(body) for body, _ in found[target]} - {-1}
@@ -217,23 +217,23 @@ def test_backup_keeps_messages_in_transit_between_shards(seed: int, tmp_path: Pa
 
 
 def test_corrupt_or_truncated_backup_is_rejected(tmp_path: Path) -> None:
-    old = Locking(shards=SHARDS)
+    old = LockCluster(shards=SHARDS)
     ann = old.join("n1")
     ann.ask(p.DeclareQueue(ann.next(), "q"))
     ann.ask(p.Publish(ann.next(), "", "q", False, 0, None, b"body"))
     file = tmp_path / "shop"
-    taken(old, file)
+    take_backup(old, file)
     whole = file.read_bytes()
-    assert checked(file, lambda text: None).bodies == 1
+    assert verify_backup(file, lambda text: None).bodies == 1
     assert file.stat().st_mode & 0o777 == 0o600
     chance = random.Random(1)
     for at in [0, 20, len(whole) - 1, *chance.sample(range(len(whole)), 40)]:
         file.write_bytes(whole[:at] + bytes([whole[at] ^ 4]) + whole[at + 1 :])
-        with pytest.raises(BackupBroken):
-            checked(file, lambda text: None)
+        with pytest.raises(CorruptBackup):
+            verify_backup(file, lambda text: None)
         file.write_bytes(whole[:at])
-        with pytest.raises(BackupBroken):
-            checked(file, lambda text: None)
+        with pytest.raises(CorruptBackup):
+            verify_backup(file, lambda text: None)
 
 
 def test_backup_part_encoding_matches_earlier_releases() -> None:
@@ -250,18 +250,18 @@ def test_backup_part_encoding_matches_earlier_releases() -> None:
 
 
 def test_backup_in_newer_format_is_rejected(tmp_path: Path) -> None:
-    with NewBackup(tmp_path / "later", BackupHeader(2, "shop", 4, "9.0", 0)) as new:
+    with BackupWriter(tmp_path / "later", BackupHeader(2, "shop", 4, "9.0", 0)) as new:
         new._file.flush()
         with pytest.raises(
-            BackupBroken, match="has format 2, but this version supports only format 1"
+            CorruptBackup, match="has format 2, but this version supports only format 1"
         ):
             Backup(new.partial)
 
 
 def test_failed_backup_leaves_previous_file_intact(tmp_path: Path) -> None:
-    old = Locking(shards=SHARDS)
+    old = LockCluster(shards=SHARDS)
     file = tmp_path / "shop"
-    taken(old, file)
+    take_backup(old, file)
     whole = file.read_bytes()
 
     def interrupt() -> None:
@@ -269,12 +269,12 @@ def test_failed_backup_leaves_previous_file_intact(tmp_path: Path) -> None:
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        taken(old, file, interrupt)
+        take_backup(old, file, interrupt)
     most, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # simulates a full disk
     try:
         with pytest.raises(OSError, match="File too large"):
-            taken(old, file)
+            take_backup(old, file)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (most, hard))
     assert [*tmp_path.iterdir()] == [file] and file.read_bytes() == whole
@@ -284,14 +284,14 @@ def test_partial_file_of_killed_backup_is_removed_by_next_backup(tmp_path: Path)
     path = tmp_path / "shop [1].backup"
     begin = (
         "import os, sys; from pathlib import Path\n"
-        "from broker.backup.file_format import BackupHeader, NewBackup\n"
-        "NewBackup(Path(sys.argv[1]), BackupHeader(1, 'shop', 4, '1.0', 0))\n"
+        "from broker.backup.file_format import BackupHeader, BackupWriter\n"
+        "BackupWriter(Path(sys.argv[1]), BackupHeader(1, 'shop', 4, '1.0', 0))\n"
         "os.kill(os.getpid(), 9)"
     )
     environment = python_environment()
     subprocess.run([sys.executable, "-c", begin, path], env=environment, check=False, timeout=60)
     (left,) = tmp_path.iterdir()
-    with NewBackup(path, BackupHeader(1, "shop", 4, "1.0", 0)) as new:
+    with BackupWriter(path, BackupHeader(1, "shop", 4, "1.0", 0)) as new:
         assert not left.exists()
         subprocess.run(
             [sys.executable, "-c", begin, path], env=environment, check=False, timeout=60
@@ -303,5 +303,5 @@ def test_backup_does_not_overwrite_unrelated_file(tmp_path: Path) -> None:
     file = tmp_path / "orders.csv"
     file.write_text("7,tea")
     with pytest.raises(ConfigError, match="is not a backup"):
-        taken(Locking(shards=SHARDS), file)
+        take_backup(LockCluster(shards=SHARDS), file)
     assert file.read_text() == "7,tea"

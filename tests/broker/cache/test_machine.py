@@ -22,7 +22,7 @@ from broker.wire import effects as e
 from broker.wire.cache import OwnedChange
 from broker.wire.commands import command_id
 from broker.wire.placement import cache_key
-from tests.support.at_length import at_length
+from tests.support.long_variants import long_variant
 
 LIMITS = Limits(
     cache_keys_per_shard_max=5, cache_sessions_per_shard_max=2, cache_rights_per_session_max=3
@@ -369,7 +369,7 @@ class CacheAgainstModel(RuleBasedStateMachine):
             cache = each[CacheMachine]
             for name in NAMES:
                 key = cache_key("/", *name)
-                assert cache.look(key) == self.stored(key)
+                assert cache.stored_value(key) == self.stored(key)
                 assert cache.owner(key) == self.owners.get(key)
             for session in (8, 9, 10):
                 self.check_node(each, session)
@@ -406,4 +406,4 @@ class CacheAgainstModel(RuleBasedStateMachine):
 
 TestCacheAgainstModel = CacheAgainstModel.TestCase
 TestCacheAgainstModel.settings = settings(max_examples=35, stateful_step_count=60, deadline=None)
-TestCacheAgainstModelAtLength = at_length(TestCacheAgainstModel)
+TestCacheAgainstModelAtLength = long_variant(TestCacheAgainstModel)

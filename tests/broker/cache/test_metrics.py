@@ -58,7 +58,7 @@ def test_key_gauge_covers_only_shards_in_service() -> None:
 
 def test_every_state_transition_has_series_from_start() -> None:
     counts = CacheCounts(reads=5, heeded=2)
-    counts.turn(KeyState.QUIET, KeyState.CLEARING, 0)
+    counts.count_transition(KeyState.QUIET, KeyState.CLEARING, 0)
     seen = samples(counts, DirectoryView())
     assert {name: value for name, value in seen.items() if name.startswith("turns")} == {
         "turns_total['quiet', 'recalling']": 0,
@@ -73,7 +73,7 @@ def test_every_state_transition_has_series_from_start() -> None:
 
 def test_client_reports_are_labeled_by_reason_and_state() -> None:
     counts = CacheCounts()
-    counts.tell({"hits": 3, "gone.evict": 2, "steps.shared>invalid": 4})
+    counts.add_client_counts({"hits": 3, "gone.evict": 2, "steps.shared>invalid": 4})
     seen = samples(counts, DirectoryView())
     assert (seen["hits_total[]"], seen["misses_total[]"]) == (3, 0)
     assert (seen["gone_total['evict']"], seen["gone_total['invalidate']"]) == (2, 0)
@@ -84,9 +84,9 @@ def test_client_reports_are_labeled_by_reason_and_state() -> None:
 def test_round_histograms_are_labeled_by_state() -> None:
     counts = CacheCounts()
     for ms in (0, 1, 2, 4, 2_020, 200_000):
-        counts.turn(KeyState.CLEARING, KeyState.WRITING, ms)
-    counts.turn(KeyState.RECALLING, KeyState.QUIET, 30)
-    counts.turn(KeyState.WRITING, KeyState.QUIET, 5)
+        counts.count_transition(KeyState.CLEARING, KeyState.WRITING, ms)
+    counts.count_transition(KeyState.RECALLING, KeyState.QUIET, 30)
+    counts.count_transition(KeyState.WRITING, KeyState.QUIET, 5)
     seen = samples(counts, DirectoryView())
     buckets = {
         bound: seen[f"round_seconds_bucket['clearing', '{bound}']"]

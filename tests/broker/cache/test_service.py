@@ -13,18 +13,18 @@ from broker.metadata.machine import MetadataMachine
 from broker.wire.cache import CacheLease, OwnedChange
 from broker.wire.commands import CacheExpire, CacheFence
 from broker.wire.peers import Answered, AnyRecord
-from tests.broker.parties import SHARD, Locking, Party
-from tests.broker.three_nodes import without
+from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
+from tests.broker.three_nodes import drop_records
 
 TICK_MS = 50
 TTL_MS = 2000
 COUNTED_MS = TTL_MS + TTL_MS // 100 + 1
 
 
-class Reader(Party):
+class Reader(LockClient):
     """A session that holds cached copies and acknowledges invalidations only on demand."""
 
-    def __init__(self, party: Party) -> None:
+    def __init__(self, party: LockClient) -> None:
         self.__dict__ = party.__dict__
         self.term = self.epoch = self.number = 0
 
@@ -52,12 +52,12 @@ class Reader(Party):
         written = self.ask(p.PutCached(self.next(), "c", key, value, **fields))
         return None if written is None else (written[0], written[1])
 
-    def told(self) -> list[p.Invalidated]:
+    def invalidations(self) -> list[p.Invalidated]:
         return [each for each in self.heard if isinstance(each, p.Invalidated)]
 
-    def see(self) -> None:
+    def acknowledge(self) -> None:
         """Acknowledge the latest invalidation."""
-        self.number = self.told()[-1].number
+        self.number = self.invalidations()[-1].number
         self.ask(p.SeeInvalidated(self.next(), SHARD, self.term, self.number))
 
     def answer(self, seq: int) -> Any:
@@ -65,7 +65,7 @@ class Reader(Party):
         return found.value if isinstance(found, p.Replied) else None
 
 
-class Caching(Locking):
+class CacheCluster(LockCluster):
     """A three-node cluster with cache clients."""
 
     def reader(self, node: str = "n1", ttl_ms: int = TTL_MS, **fields: object) -> Reader:
@@ -81,8 +81,8 @@ class Caching(Locking):
                 reader.renew_copies()
 
 
-def two(**settings: int) -> tuple[Caching, Reader, Reader]:
-    cluster = Caching(**settings)
+def two(**settings: int) -> tuple[CacheCluster, Reader, Reader]:
+    cluster = CacheCluster(**settings)
     return cluster, cluster.reader("n1"), cluster.reader("n2")
 
 
@@ -91,8 +91,8 @@ def test_uncached_key_is_written_immediately_and_writer_keeps_copy() -> None:
     done, version = ann.put(b"one")
     assert done and version > 0
     assert bob.put(b"two") is None  # ann still has a copy of her write
-    assert ann.told()[-1].keys == [("c", "k")]
-    ann.see()
+    assert ann.invalidations()[-1].keys == [("c", "k")]
+    ann.acknowledge()
     assert bob.answer(bob.seq)[0] is True
     assert bob.read() == [(True, b"two")]
 
@@ -104,11 +104,11 @@ def test_write_waits_for_invalidations_and_blocks_reads() -> None:
     assert bob.read() == [(True, None)]
     assert cid.put(b"new") is None
     write = cid.seq
-    ann.see()
+    ann.acknowledge()
     assert cid.answer(write) is None
     assert cid.read("k", newest=True) is None  # blocked while bob can read the old value
     read = cid.seq
-    bob.see()
+    bob.acknowledge()
     assert cid.answer(write)[0] is True
     assert cid.answer(read)[0][5] == b"new"
 
@@ -116,29 +116,29 @@ def test_write_waits_for_invalidations_and_blocks_reads() -> None:
 def test_waiting_writes_are_batched_and_leave_no_copies() -> None:
     cluster, ann, bob = two()
     cid = cluster.reader("n3")
-    shard = cluster.led(SHARD)
+    shard = cluster.leader_replica(SHARD)
     assert ann.read() == [(True, None)]
     writes = []
     for writer in (bob, cid, bob, ann):
         assert writer.ask(p.AddCached(writer.next(), "c", "k", 1, initial=0)) is None
         writes.append((writer, writer.seq))
     last = shard.raft.last_index
-    ann.see()
+    ann.acknowledge()
     answers = [writer.answer(seq) for writer, seq in writes]
     assert shard.raft.last_index == last + 1
     assert sorted(answer[3] for answer in answers) == [1, 2, 3, 4]
     assert all(answer[0] and answer[4] for answer in answers), (
         "batched writes must not be cacheable"
     )
-    told = len(ann.told() + bob.told() + cid.told())
+    told = len(ann.invalidations() + bob.invalidations() + cid.invalidations())
     assert ann.put(b"alone") == (True, shard.raft.last_index << 20)
-    assert len(ann.told() + bob.told() + cid.told()) == told
+    assert len(ann.invalidations() + bob.invalidations() + cid.invalidations()) == told
     assert bob.put() is None, "a single writer keeps a copy"
 
 
 def test_writes_of_one_session_are_batched_despite_its_copy() -> None:
     cluster, ann, _ = two()
-    shard = cluster.led(SHARD)
+    shard = cluster.leader_replica(SHARD)
     assert ann.put(1) == (True, shard.raft.last_index << 20)
     last, adds = shard.raft.last_index, []
     cluster.do(cluster.leader_of(SHARD), lambda engine: setattr(engine.shards[SHARD], "full", True))
@@ -146,7 +146,7 @@ def test_writes_of_one_session_are_batched_despite_its_copy() -> None:
         ann.ask(p.AddCached(ann.next(), "c", "k", 1))
         adds.append(ann.seq)
     cluster.run_until(lambda: ann.answer(adds[0]) is not None)
-    ann.see()
+    ann.acknowledge()
     cluster.run_until(lambda: all(ann.answer(seq) is not None for seq in adds))
     assert shard.raft.last_index <= last + 4
     assert [ann.answer(seq)[3] for seq in adds] == list(range(2, 52))
@@ -158,7 +158,7 @@ def test_large_writes_limit_batch_size() -> None:
     for _ in range(3):
         assert bob.put(b"x" * 200_000) is None
     writes = [bob.seq - 2, bob.seq - 1, bob.seq]
-    ann.see()
+    ann.acknowledge()
     cluster.run_until(lambda: bob.answer(writes[2]) is not None)
     assert [bob.answer(seq)[4] for seq in writes] == [True, True, False]
 
@@ -182,14 +182,14 @@ def test_unacknowledged_invalidation_is_resent() -> None:
     cluster, ann, bob = two()
     ann.read()
     bob.put()
-    told = len(ann.told())
+    told = len(ann.invalidations())
     cluster.run(10)
-    assert len(ann.told()) > told
-    assert ann.told()[-1].number == ann.told()[0].number
-    ann.see()
-    told = len(ann.told())
+    assert len(ann.invalidations()) > told
+    assert ann.invalidations()[-1].number == ann.invalidations()[0].number
+    ann.acknowledge()
+    told = len(ann.invalidations())
     cluster.run(10)
-    assert len(ann.told()) == told
+    assert len(ann.invalidations()) == told
 
 
 def test_invalidation_in_renewal_reply_still_needs_acknowledgment() -> None:
@@ -227,7 +227,7 @@ def test_new_leader_blocks_writes_until_all_sessions_know_its_term(clears: bool)
 
 def test_partitioned_leader_renews_no_lease() -> None:
     """A new leader may already accept writes, having waited only for the earlier leases."""
-    cluster = Caching()
+    cluster = CacheCluster()
     leader = cluster.leader_of(SHARD)
     ann = cluster.reader(leader)
     assert ann.read() == [(True, None)]
@@ -239,13 +239,15 @@ def test_partitioned_leader_renews_no_lease() -> None:
 
 def test_write_waits_for_lease_of_ended_session() -> None:
     """The client may not know that its session ended, and still reads copies under its lease."""
-    cluster = Caching()
+    cluster = CacheCluster()
     ann = cluster.reader("n1", grace_ms=100)
     bob = cluster.reader("n2")
     ann.read()
     start = cluster.now_ms
     cluster.lose("n1", ann.identity)
-    cluster.run_until(lambda: ann.session not in cluster.led(0).machine[MetadataMachine].registry)
+    cluster.run_until(
+        lambda: ann.session not in cluster.leader_replica(0).machine[MetadataMachine].registry
+    )
     assert cluster.now_ms - start < TTL_MS // 2
     cluster.transfer(cluster.followers()[0])
     bob.renew_copies()
@@ -254,7 +256,9 @@ def test_write_waits_for_lease_of_ended_session() -> None:
     write = bob.seq
     cluster.run_until(lambda: bob.answer(write) is not None)
     assert cluster.now_ms - start >= TTL_MS
-    cluster.run_until(lambda: cluster.led(SHARD).machine[CacheMachine].node(ann.session) is None)
+    cluster.run_until(
+        lambda: cluster.leader_replica(SHARD).machine[CacheMachine].node(ann.session) is None
+    )
 
 
 def test_session_that_left_does_not_delay_writes() -> None:
@@ -262,7 +266,7 @@ def test_session_that_left_does_not_delay_writes() -> None:
     ann.read()
     ann.ask(p.LeaveCache(ann.next(), SHARD))
     assert bob.put() is not None
-    assert cluster.led(SHARD).machine[CacheMachine].node(ann.session) is not None
+    assert cluster.leader_replica(SHARD).machine[CacheMachine].node(ann.session) is not None
 
 
 def test_renewals_without_acknowledgment_do_not_extend_write_delay() -> None:
@@ -298,7 +302,7 @@ def test_owned_key_is_recalled_for_read_or_write(wish: str) -> None:
     assert ann.read() == [(False, None)]  # not cacheable: owners get no invalidations
     assert (bob.read() if wish == "read" else bob.put(b"bob's")) is None
     seq = bob.seq
-    assert ann.told()[-1].recalled == [("c", "k")]
+    assert ann.invalidations()[-1].recalled == [("c", "k")]
     assert give_back(ann, b"ann's")[0] is True
     if wish == "read":
         assert bob.answer(seq)[0][5] == b"ann's"
@@ -316,7 +320,7 @@ def test_late_duplicate_ownership_request_keeps_copy_tracked() -> None:
     assert ann.read() == [(True, 7)]
     ann.ask(request)
     assert bob.put() is None
-    ann.see()
+    ann.acknowledge()
     assert bob.answer(bob.seq)[0] is True
 
 
@@ -327,11 +331,11 @@ def test_late_ownership_request_keeps_copy_tracked() -> None:
     assert own(ann)[0] is True
     assert bob.put() is None
     write = bob.seq
-    assert ann.told()[-1].recalled == [("c", "k")]
+    assert ann.invalidations()[-1].recalled == [("c", "k")]
     assert give_back(ann, b"", OwnedChange.NONE)[0] is True
     assert bob.answer(write) is None  # ann can still read her copy
-    assert ann.told()[-1].keys == [("c", "k")]
-    ann.see()
+    assert ann.invalidations()[-1].keys == [("c", "k")]
+    ann.acknowledge()
     assert bob.answer(write)[0] is True
 
 
@@ -339,7 +343,7 @@ def test_silent_owner_is_fenced_and_late_write_back_ignored() -> None:
     cluster, ann, bob = two()
     bob.put(b"old")
     assert own(ann) is None  # bob still has a copy of his write
-    bob.see()
+    bob.acknowledge()
     assert bob.read() is None
     read, start = bob.seq, cluster.now_ms
     cluster.run_until(lambda: bob.answer(read) is not None)
@@ -398,12 +402,12 @@ def test_key_expires_only_after_copies_are_invalidated() -> None:
     bob.put(b"short", ttl_ms=500)
     assert ann.read() == [(True, b"short")]
     cluster.keep_alive(ann, ms=300)
-    cluster.run_until(lambda: any(("c", "k") in told.keys for told in ann.told()))
-    assert cluster.led(SHARD).machine[CacheMachine].look(b"/\0c\0k") is not None
-    bob.see()
-    ann.see()
+    cluster.run_until(lambda: any(("c", "k") in told.keys for told in ann.invalidations()))
+    assert cluster.leader_replica(SHARD).machine[CacheMachine].stored_value(b"/\0c\0k") is not None
+    bob.acknowledge()
+    ann.acknowledge()
     cluster.run(2)
-    assert cluster.led(SHARD).machine[CacheMachine].look(b"/\0c\0k") is None
+    assert cluster.leader_replica(SHARD).machine[CacheMachine].stored_value(b"/\0c\0k") is None
     assert ann.read() == [(True, None)]
 
 
@@ -418,15 +422,15 @@ def test_flush_waits_for_copies_and_pending_writes() -> None:
     cid.ask(p.FlushCache(cid.next(), "c", "a"))
     flush = cid.seq
     assert bob.read("a2") == [(True, b"x")]  # the flush has not started
-    ann.see()
-    cid.see()
+    ann.acknowledge()
+    cid.acknowledge()
     assert bob.answer(write)[0] is True
     assert cid.answer(flush) is None
     assert bob.read("a2") is None
     read = bob.seq
     for reader in (bob, cid):
-        assert ("c", "a") in reader.told()[-1].prefixes
-        reader.see()
+        assert ("c", "a") in reader.invalidations()[-1].prefixes
+        reader.acknowledge()
     assert cid.answer(flush) == 2
     assert bob.answer(read)[0][5] is None
     assert bob.read("b1") == [(True, b"x")]
@@ -434,11 +438,11 @@ def test_flush_waits_for_copies_and_pending_writes() -> None:
 
 @pytest.mark.parametrize("limit", ["cache_value_bytes_max", "body_bytes_max"])
 def test_value_size_is_bounded_by_smaller_limit(limit: str) -> None:
-    cluster = Caching(**{limit: 100})
+    cluster = CacheCluster(**{limit: 100})
     ann = cluster.reader("n1")
     assert ann.put(b"x" * 100)[0] is True
     assert ann.put(b"x" * 101) is None
-    assert ann.refused() == (311, f"value has 101 bytes; the limit is 100 ({limit})")
+    assert ann.last_rejection() == (311, f"value has 101 bytes; the limit is 100 ({limit})")
 
 
 def test_repeated_write_is_applied_once() -> None:
@@ -447,7 +451,7 @@ def test_repeated_write_is_applied_once() -> None:
     write = p.AddCached(bob.next(), "c", "k", 5, initial=10)
     for _ in range(3):
         assert bob.ask(write) is None
-    ann.see()
+    ann.acknowledge()
     assert bob.answer(write.seq)[3] == 15
     bob.ask(write)
     assert bob.read() == [(True, 15)]
@@ -456,12 +460,14 @@ def test_repeated_write_is_applied_once() -> None:
 def test_pending_write_of_ended_session_does_not_block_reads() -> None:
     cluster, ann, bob = two()
     leader = cluster.leader_of(SHARD)
-    led = cluster.led(SHARD)
+    led = cluster.leader_replica(SHARD)
     led.full = True  # nothing is proposed
     bob.put(b"never")
     cluster.do(leader, lambda engine: setattr(engine.shards[SHARD], "full", True))
     bob.say(p.Goodbye())
-    cluster.run_until(lambda: bob.session not in cluster.led(0).machine[MetadataMachine].registry)
+    cluster.run_until(
+        lambda: bob.session not in cluster.leader_replica(0).machine[MetadataMachine].registry
+    )
     assert ann.read() is None or ann.read()
     read = ann.seq
     cluster.run_until(lambda: ann.answer(read) is not None)
@@ -474,8 +480,10 @@ def test_flushes_of_ended_session_do_not_block_writes() -> None:
     for _ in range(20):
         bob.ask(p.FlushCache(bob.next(), "c", ""))
     bob.say(p.Goodbye())
-    cluster.run_until(lambda: bob.session not in cluster.led(0).machine[MetadataMachine].registry)
-    ann.see()
+    cluster.run_until(
+        lambda: bob.session not in cluster.leader_replica(0).machine[MetadataMachine].registry
+    )
+    ann.acknowledge()
     start = cluster.now_ms
     assert ann.put(b"y") is None
     write = ann.seq
@@ -487,10 +495,10 @@ def test_exceeding_tracked_copy_limit_invalidates_all_copies() -> None:
     _, ann, bob = two(cached_per_session_max=10)
     for number in range(11):
         assert ann.read(f"k{number}") == [(True, None)]
-    assert ann.told()[-1].everything
+    assert ann.invalidations()[-1].everything
     assert bob.put(b"x", "k3") is None  # ann has not acknowledged yet
     write = bob.seq
-    ann.see()
+    ann.acknowledge()
     assert bob.answer(write)[0] is True
     assert bob.put(b"x", "k4") is not None  # no copy of k4 is tracked anymore
     assert bob.put(b"x", "k10") is None
@@ -519,7 +527,7 @@ def test_lost_reply_is_requested_again() -> None:
             return True
         return False
 
-    cluster.on_frame = lambda source, target, frame: without(frame, is_lost)
+    cluster.on_frame = lambda source, target, frame: drop_records(frame, is_lost)
     assert ann.read() is None
     read = ann.seq
     cluster.run_until(lambda: ann.answer(read) is not None)
@@ -529,7 +537,7 @@ def test_lost_reply_is_requested_again() -> None:
 def test_lease_renewals_write_no_log_entries() -> None:
     cluster, ann, _ = two()
     ann.read()
-    before = cluster.led(SHARD).raft.last_index
+    before = cluster.leader_replica(SHARD).raft.last_index
     cluster.keep_alive(ann, ms=5000)
-    assert cluster.led(SHARD).raft.last_index - before <= 6  # consistency audits
+    assert cluster.leader_replica(SHARD).raft.last_index - before <= 6  # consistency audits
     assert CacheExpire.__struct_config__.tag != CacheFence.__struct_config__.tag

@@ -15,7 +15,7 @@ from broker.cache.totals import CacheTotals, totals
 from broker.cache.views import SHOWN_MAX
 from broker.errors import Code
 from broker.wire.cache import CachedView, CacheView, DirectoryView, KeyState
-from tests.broker.cache.test_service import TICK_MS, TTL_MS, Caching, Reader, own, two
+from tests.broker.cache.test_service import TICK_MS, TTL_MS, CacheCluster, Reader, own, two
 from tests.broker.three_nodes import service_of
 
 
@@ -34,7 +34,7 @@ def total(reader: Reader) -> CacheTotals:
 
 
 def test_key_view_lists_sharers_and_waiters() -> None:
-    cluster = Caching()
+    cluster = CacheCluster()
     ann = cluster.reader("n1", client={"hostname": "web-1", "pid": "7"})
     bob, cid = cluster.reader("n2"), cluster.reader("n3")
     assert show(ann) is None
@@ -62,11 +62,11 @@ def test_key_view_lists_sharers_and_waiters() -> None:
         (cid.session, True),
         (bob.session, False),
     ]
-    ann.see()
+    ann.acknowledge()
     seen = show(ann)
     assert seen is not None
     assert [each.by.session for each in seen.sharers] == [bob.session]  # only bob is still awaited
-    bob.see()
+    bob.acknowledge()
     seen = show(ann)
     assert seen is not None
     assert (seen.number, seen.state, seen.waiting, seen.ttl_ms) == (5, "quiet", 0, -1)
@@ -105,7 +105,7 @@ def test_keys_are_counted_by_cache_and_prefix() -> None:
     assert count(ann)[0] == CacheView(cache="c", keys=COUNTED_MAX + 3)
     for wrong, field in ((("",), "the cache name"), (("c", "x" * 600), "prefix")):
         assert ann.ask(p.CountCaches(ann.next(), *wrong)) is None
-        code, text = ann.refused()
+        code, text = ann.last_rejection()
         assert (code, text.startswith(field)) == (Code.INVALID_ARGUMENT, True)
 
 
@@ -114,11 +114,11 @@ def test_long_sharer_list_is_truncated_but_counted() -> None:
     crowd = [cluster.reader("n3") for _ in range(3)]
     for reader in crowd:
         reader.read()
-    led = cluster.led(1)
+    led = cluster.leader_replica(1)
     service = service_of(cluster.engines[cluster.leader_of(1)], CacheService)
     copies = service._directory(led).copies
     for session in range(1 << 40, (1 << 40) + SHOWN_MAX):  # unregistered sessions
-        copies.note(Sharer(session, 1000, cleared=True), b"/\0c\0k", 10)
+        copies.record(Sharer(session, 1000, cleared=True), b"/\0c\0k", 10)
     seen = show(bob)
     assert seen is not None
     assert (seen.shared, len(seen.sharers)) == (SHOWN_MAX + 3, SHOWN_MAX)
@@ -134,7 +134,7 @@ def test_leaders_count_invalidations_and_lease_lapses() -> None:
     assert (told.copies, told.sessions, told.invalidations) == (2, 2, 0)
     assert bob.put(b"y") is None
     cluster.run(3)
-    ann.see()
+    ann.acknowledge()
     told = total(bob)
     assert (told.invalidations, told.heeded, told.lapses, told.copies) == (1, 1, 0, 1)
     ann.read()

@@ -19,22 +19,22 @@ import pytest
 import zmq
 from click.testing import CliRunner
 
-from broker.cli import addresses, cli, http_view
+from broker.cli import addresses, cli, http_client
 from broker.cli.addresses import (
     NodeSearch,
     NotReachable,
-    at_nodes,
     client_url,
     http_url_of,
     split_urls,
+    with_nodes,
 )
 from broker.cli.commands.status import DEFAULT_URLS
-from broker.cli.connection import NoAnswer
-from broker.cli.http_view import fetch
+from broker.cli.connection import NoResponse
+from broker.cli.http_client import fetch
 from broker.cli.node_requests import DEFAULT_URL
 from broker.client.session.url import parse_url
 from broker.errors import ConfigError
-from broker.system.host_names import Names
+from broker.system.host_names import Resolver
 from broker.wire.status import NodeStatus, PeerStatus, encode_status
 from tests.support.ports import free_port
 
@@ -115,8 +115,8 @@ def test_credentials_are_sent_over_plain_http_only_to_localhost(
     monkeypatch.setenv("RAFTMQ_PASSWORD", "secret")
     monkeypatch.delenv("RAFTMQ_PASSWORD_FILE", raising=False)
     fetch(f"http://127.0.0.1:{http_port}", "/status")
-    next(NodeSearch([f"raftmq://shop:own@127.0.0.1:{http_port}"]).answers("/status"))
-    monkeypatch.setattr(http_view, "is_here", lambda host: False)
+    next(NodeSearch([f"raftmq://shop:own@127.0.0.1:{http_port}"]).responses("/status"))
+    monkeypatch.setattr(http_client, "is_local_host", lambda host: False)
     fetch(f"http://127.0.0.1:{http_port}", "/status")
     logins = [b64decode(each.split()[1]) for each in asked if each]
     assert (logins[0], logins[-1], asked[-1]) == (b"admin:secret", b"shop:own", None)
@@ -132,11 +132,11 @@ def test_cluster_secret_cookie_is_sent_only_to_known_nodes(monkeypatch: pytest.M
     monkeypatch.setenv("RAFTMQ_HTTP_HOST", "192.0.2.5")
     nodes = ["127.0.0.1", "192.0.2.1", "n2.example.com", "2001:db8::4", "192.0.2.5"]
     hosts = (*nodes, "192.0.2.9", "example.com")
-    assert [host for host in hosts if http_view._authorization(host, None)] == nodes
+    assert [host for host in hosts if http_client._authorization(host, None)] == nodes
     for name in ("CLUSTER_NODES", "JOIN", "HTTP_HOST"):
         monkeypatch.delenv(f"RAFTMQ_{name}")
-    assert not http_view._authorization("192.0.2.1", None)
-    assert "Authorization" in http_view._authorization("192.0.2.9", ("shop", b"own"))
+    assert not http_client._authorization("192.0.2.1", None)
+    assert "Authorization" in http_client._authorization("192.0.2.9", ("shop", b"own"))
 
 
 def test_command_explains_that_credentials_were_withheld(
@@ -153,7 +153,7 @@ def test_command_explains_that_credentials_were_withheld(
         return run.output
 
     monkeypatch.setattr(Page, "do_GET", refuse)
-    monkeypatch.setattr(http_view, "is_here", lambda host: False)
+    monkeypatch.setattr(http_client, "is_local_host", lambda host: False)
     for name in ("PASSWORD", "PASSWORD_FILE", "CLUSTER_SECRET", "CLUSTER_SECRET_FILE"):
         monkeypatch.delenv(f"RAFTMQ_{name}", raising=False)
     assert said() == "Error: log in\n"
@@ -214,13 +214,13 @@ def test_http_url_lookup_fails_for_older_node(
 
 def test_http_port_is_detected_despite_raftmq_scheme(http_port: int) -> None:
     search = NodeSearch([f"raftmq://127.0.0.1:{http_port}//"])
-    assert next(search.answers("/status"))[0] == 200
+    assert next(search.responses("/status"))[0] == 200
 
 
 def test_closed_port_is_reported_as_unreachable() -> None:
     port = free_port()
     search = NodeSearch([f"http://127.0.0.1:{port}", f"raftmq://127.0.0.1:{port}//"])
-    assert list(search.answers("/status")) == []
+    assert list(search.responses("/status")) == []
     assert search.fault == (
         f"no node responded at http://127.0.0.1:{port}; "
         f"127.0.0.1:{port} is not reachable (Connection refused)"
@@ -232,7 +232,7 @@ def test_closed_port_is_reported_as_unreachable() -> None:
 def test_unreachable_node_raises_error_with_exit_code_2(words: str, scheme: str) -> None:
     url = f"{scheme}://127.0.0.1:{free_port()}"
     ended = CliRunner().invoke(cli, [*words.split(), "--url", url], standalone_mode=False)
-    assert isinstance(ended.exception, ConfigError | NoAnswer), ended
+    assert isinstance(ended.exception, ConfigError | NoResponse), ended
 
 
 def test_slow_dns_lookup_respects_request_timeout() -> None:
@@ -243,7 +243,7 @@ def test_slow_dns_lookup_respects_request_timeout() -> None:
         return ["127.0.0.1"]
 
     with pytest.raises(OSError, match=r"cannot resolve host gone\.example: no DNS server"):
-        fetch("http://gone.example:7652", "/ready", 0.01, names=Names(find))
+        fetch("http://gone.example:7652", "/ready", 0.01, names=Resolver(find))
     assert not answers.is_set()
     answers.set()
 
@@ -254,7 +254,7 @@ def test_slow_dns_lookup_respects_request_timeout() -> None:
 def test_malformed_url_is_rejected_without_leaking_password(url: str) -> None:
     search = NodeSearch([url])
     with suppress(ConfigError):
-        assert list(search.answers("/status")) == []
+        assert list(search.responses("/status")) == []
         assert "--url" in search.fault
     with pytest.raises(ConfigError) as wrong:
         parse_url(client_url(url))
@@ -263,6 +263,6 @@ def test_malformed_url_is_rejected_without_leaking_password(url: str) -> None:
 
 def test_url_hosts_can_be_replaced() -> None:
     url = "raftmqs://u:p@h1:1,h2:2/shop?ca=/x"
-    assert at_nodes(url, "h3:3") == "raftmqs://u:p@h3:3/shop?ca=/x"
-    assert at_nodes("raftmq://h1", "h3:3,h4:4") == "raftmq://h3:3,h4:4"
+    assert with_nodes(url, "h3:3") == "raftmqs://u:p@h3:3/shop?ca=/x"
+    assert with_nodes("raftmq://h1", "h3:3,h4:4") == "raftmq://h3:3,h4:4"
     assert client_url("h1:1") == "raftmq://h1:1"

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from broker.cli.commands import check_stop
-from broker.cli.commands.check_stop import LAG_MAX, StopCheck, checked, describe
-from broker.cli.connection import NoAnswer
+from broker.cli.commands.check_stop import LAG_MAX, StopCheck, describe, evaluate_stop
+from broker.cli.connection import NoResponse
 from broker.wire.status import ClusterStatus, MemberStatus, NodeStatus, ShardStatus
 
 COMMIT = 5000
@@ -58,27 +58,31 @@ def status(
 THREE = {"n1": [0, 1], "n2": [0, 1], "n3": [0, 1]}
 
 
-def seen(votes: dict[str, list[int]], *away: str, name: str = "n2") -> StopCheck:
+def check_with_down(votes: dict[str, list[int]], *away: str, name: str = "n2") -> StopCheck:
     nodes = {node: status(node, of) for node, of in votes.items() if node not in away}
-    return checked(name, members(votes), nodes, ())
+    return evaluate_stop(name, members(votes), nodes, ())
 
 
 def test_only_one_of_three_nodes_can_stop() -> None:
-    assert seen(THREE) == StopCheck(node="n2", safe=True, reasons=[], failures_borne=0, clients=0)
-    assert seen(THREE, "n3").reasons == ["shards 0-1 would become unavailable: n3 is down"]
-    assert seen(THREE, "n2").safe, "it is down already"
+    assert check_with_down(THREE) == StopCheck(
+        node="n2", safe=True, reasons=[], failures_borne=0, clients=0
+    )
+    assert check_with_down(THREE, "n3").reasons == [
+        "shards 0-1 would become unavailable: n3 is down"
+    ]
+    assert check_with_down(THREE, "n2").safe, "it is down already"
 
 
 def test_quorum_counts_only_voters_of_each_shard() -> None:
     five = {"n1": [0, 1], "n2": [0, 1], "n3": [0, 1], "n4": [0], "n5": [0]}
-    assert seen(five, "n4").safe
-    assert seen(five, "n3").reasons == ["shard 1 would become unavailable: n3 is down"]
-    assert seen({node: [0] for node in five}).failures_borne == 1
+    assert check_with_down(five, "n4").safe
+    assert check_with_down(five, "n3").reasons == ["shard 1 would become unavailable: n3 is down"]
+    assert check_with_down({node: [0] for node in five}).failures_borne == 1
 
 
 @pytest.mark.parametrize("votes", [{"n2": [0]}, {"n1": [0], "n2": [0]}])
 def test_no_node_can_stop_in_one_or_two_node_cluster(votes: dict[str, list[int]]) -> None:
-    assert seen(votes).reasons == [
+    assert check_with_down(votes).reasons == [
         "shard 0 would become unavailable: too few other nodes have a replica"
     ]
 
@@ -98,14 +102,16 @@ def test_lagging_or_unresponsive_node_does_not_count_toward_quorum(
     third: NodeStatus | None, safe: bool
 ) -> None:
     nodes = {node: status(node, [0, 1]) for node in ("n1", "n2")} | ({"n3": third} if third else {})
-    found = checked("n2", members(THREE), nodes, () if third else ("n3",))
+    found = evaluate_stop("n2", members(THREE), nodes, () if third else ("n3",))
     assert found.safe == safe
     assert describe(found).startswith("yes, n2" if safe else "no, do not stop n2")
 
 
 def test_stop_is_unsafe_while_shards_move() -> None:
     nodes = {node: status(node, [0, 1]) for node in THREE}
-    assert "data is moving" in checked("n2", members(THREE, settled=False), nodes, ()).reasons[0]
+    assert (
+        "data is moving" in evaluate_stop("n2", members(THREE, settled=False), nodes, ()).reasons[0]
+    )
 
 
 @pytest.mark.parametrize(("words", "code"), [(["--wait", "5s"], 0), (["--wait", "2s"], 1), ([], 2)])
@@ -114,14 +120,16 @@ def test_wait_option_polls_until_stop_is_safe(
 ) -> None:
     """No node responds to the first poll, and one node is down in the next two."""
     clock = iter(range(99))
-    looks = iter([None, seen(THREE, "n1"), seen(THREE, "n1"), seen(THREE)])
+    looks = iter(
+        [None, check_with_down(THREE, "n1"), check_with_down(THREE, "n1"), check_with_down(THREE)]
+    )
 
     def look(*_: str) -> StopCheck:
         found = next(looks)
         if found is None:
-            raise NoAnswer("no node is responding")
+            raise NoResponse("no node is responding")
         return found
 
-    monkeypatch.setattr(check_stop, "_look", look)
+    monkeypatch.setattr(check_stop, "_query_and_check", look)
     monkeypatch.setattr(check_stop, "time", SimpleNamespace(monotonic=clock.__next__, sleep=id))
     assert CliRunner().invoke(check_stop.check_stop, ["n2", *words]).exit_code == code

@@ -10,13 +10,13 @@ import pytest
 from broker.actions.nodes_as_text import describe, moves_text, spread_text
 from broker.cluster.members.identity import (
     ClusterIdentity,
-    decode_charter,
-    encode_charter,
-    founding_charter,
+    decode_identity,
+    encode_identity,
+    founding_identity,
 )
 from broker.config import Config, Peer, join_address, parse_addresses, split_address
 from broker.errors import ConfigError
-from broker.server.joining import joined
+from broker.server.joining import config_from_identity
 from broker.wire.status import ClusterStatus, MemberStatus, ShardMove
 
 
@@ -76,20 +76,20 @@ CHARTER = ClusterIdentity(b"12345678", "shop", 5, 3, (("n1", "a", 1), ("n4", "d"
 
 
 def test_cluster_identity_survives_encoding() -> None:
-    assert decode_charter(encode_charter(CHARTER)) == CHARTER
-    assert founding_charter(Config()).nodes == (("n1", "127.0.0.1", 7651),)
+    assert decode_identity(encode_identity(CHARTER)) == CHARTER
+    assert founding_identity(Config()).nodes == (("n1", "127.0.0.1", 7651),)
 
 
 def test_joining_node_adopts_cluster_settings() -> None:
     asked = Config(node_id="n4", join="a:1", peer_port=4)
-    config = joined(asked, CHARTER)
+    config = config_from_identity(asked, CHARTER)
     assert (config.cluster_name, config.shards, config.join) == ("shop", 5, "")
     assert config.cluster_nodes == (Peer("n1", "a", 1), Peer("n4", "d", 4))
 
 
 def test_joining_node_rejects_mismatched_peer_port() -> None:
     with pytest.raises(ConfigError, match=r"peer port 4, but --peer-port is 9"):
-        joined(Config(node_id="n4", join="a:1", peer_port=9), CHARTER)
+        config_from_identity(Config(node_id="n4", join="a:1", peer_port=9), CHARTER)
 
 
 @pytest.mark.parametrize(
@@ -102,8 +102,8 @@ def test_joining_node_rejects_settings_that_conflict_with_cluster(
     asked = replace(Config(node_id="n4", join="a:1", peer_port=4), **{name: value})
     option = "--" + name.replace("_", "-")
     with pytest.raises(ConfigError, match=f"{option} is {value}.*set {option} {own}"):
-        joined(asked, CHARTER, ["node_id", name])
-    joined(replace(asked, **{name: own}), CHARTER, ["node_id", name])
+        config_from_identity(asked, CHARTER, ["node_id", name])
+    config_from_identity(replace(asked, **{name: own}), CHARTER, ["node_id", name])
 
 
 def test_immutable_settings_are_checked_at_every_start() -> None:

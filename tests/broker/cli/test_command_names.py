@@ -16,11 +16,11 @@ from click.testing import CliRunner, Result
 from broker.cli import cli
 from broker.cli.root import SECTIONS
 from broker.client import Client, TaskFilter
-from tests.end_to_end.asking import LIMIT_S
+from tests.end_to_end.queries import LIMIT_S
 from tests.end_to_end.shop_app import FOLDER
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 PAY = "shop.orders.pay"
 BROKEN_ORDER = 4711
@@ -127,7 +127,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with Cluster(tmp_path_factory.mktemp("cluster"), nodes=1) as cluster:
         cluster.wait_ready()
         with (
-            found_in_this_process(folder / "installed"),
+            entry_points_installed(folder / "installed"),
             Celery("caller", broker=cluster.url, backend=cluster.url, set_as_current=False) as app,
             Client(cluster.url) as client,
             Worker(

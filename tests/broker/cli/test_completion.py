@@ -13,7 +13,7 @@ from broker.cli import main
 from broker.cli.commands.completion import COMPLETE
 
 
-def said(capsys: pytest.CaptureFixture[str]) -> str:
+def run_main(capsys: pytest.CaptureFixture[str]) -> str:
     with pytest.raises(SystemExit) as ended:
         main()
     assert not ended.value.code
@@ -27,7 +27,7 @@ def test_completion_script_calls_raftmq(
     if shell == "bash" and shutil.which("bash") is None:
         pytest.skip("click asks bash for its version")
     monkeypatch.setattr(sys, "argv", ["raftmq", "completion", shell])
-    assert f"{COMPLETE}={shell}_complete" in said(capsys)
+    assert f"{COMPLETE}={shell}_complete" in run_main(capsys)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_completion_script_has_valid_syntax(
         pytest.skip(f"{shell} is not installed")
     monkeypatch.setattr(sys, "argv", ["raftmq", "completion", shell])
     script = tmp_path / "script"
-    script.write_text(said(capsys))
+    script.write_text(run_main(capsys))
     done = subprocess.run([shell, check, str(script)], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -53,7 +53,7 @@ def test_fish_completion_preserves_commas_in_names(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["raftmq", "completion", "fish"])
-    assert 'string split --max 1 ","' in said(capsys)
+    assert 'string split --max 1 ","' in run_main(capsys)
 
 
 def test_subcommands_are_completed(
@@ -63,7 +63,7 @@ def test_subcommands_are_completed(
     monkeypatch.setenv(COMPLETE, "bash_complete")
     monkeypatch.setenv("COMP_WORDS", "raftmq queue pu")
     monkeypatch.setenv("COMP_CWORD", "2")
-    assert said(capsys).split() == ["plain,purge"]
+    assert run_main(capsys).split() == ["plain,purge"]
 
 
 @pytest.mark.parametrize(
@@ -87,4 +87,4 @@ def test_bash_completion_parses_raw_command_line(
     monkeypatch.setenv(COMPLETE, "bash_complete")
     monkeypatch.setenv("_RAFTMQ_LINE", line)
     monkeypatch.setenv("_RAFTMQ_BREAKS", "\"'><=;|&(:")
-    assert said(capsys).split() == [completed]
+    assert run_main(capsys).split() == [completed]

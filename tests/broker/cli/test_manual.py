@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from broker.cli.commands.manual import files, manual
 from broker.cli.moved_pages import MOVED
-from broker.findings import ALARMS
+from broker.findings import ALERTS
 
 
 def shown(*words: str) -> str:
@@ -57,7 +57,7 @@ def test_old_page_name_keeps_unchanged_anchor() -> None:
 
 
 def test_every_health_check_links_to_existing_section() -> None:
-    assert all(shown(f"docs/{alarm.help}") for alarm in ALARMS)
+    assert all(shown(f"docs/{alarm.help}") for alarm in ALERTS)
 
 
 def test_missing_page_or_heading_is_reported() -> None:

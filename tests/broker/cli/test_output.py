@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from broker.cli import cli, output
-from broker.cli.output import RepeatableCommand, json_option, repeat, tell, tell_pages
+from broker.cli.output import RepeatableCommand, json_option, print_pages, print_result, repeat
 
 ITEMS = [{"name": "a", "bytes": 1}, {"name": "b", "bytes": 2}]
 SHOWING = re.compile(r"list|show|status|stats|members|bindings|peek|browse|find|graph|doctor")
@@ -24,10 +24,10 @@ SHOWING = re.compile(r"list|show|status|stats|members|bindings|peek|browse|find|
 @json_option
 def items(name: str, as_json: bool) -> None:
     """Print sample items the way a typical command does."""
-    tell(ITEMS, as_json, f"two items {name}".strip())
+    print_result(ITEMS, as_json, f"two items {name}".strip())
 
 
-def said(*words: str, command: click.Command = items) -> str:
+def run_command(*words: str, command: click.Command = items) -> str:
     result = CliRunner().invoke(command, words)
     assert result.exit_code == 0, result.output
     return result.output
@@ -51,24 +51,26 @@ def test_every_read_command_supports_watch_and_json() -> None:
 
 
 def test_output_formats_are_table_json_and_jsonl() -> None:
-    assert said() == said("-o", "table") == "two items\n"
-    assert json.loads(said("-o", "json")) == json.loads(said("--json")) == ITEMS
-    assert [json.loads(line) for line in said("-o", "jsonl").splitlines()] == ITEMS
-    assert said("--json", "-o", "jsonl") == said("-o", "jsonl")
+    assert run_command() == run_command("-o", "table") == "two items\n"
+    assert json.loads(run_command("-o", "json")) == json.loads(run_command("--json")) == ITEMS
+    assert [json.loads(line) for line in run_command("-o", "jsonl").splitlines()] == ITEMS
+    assert run_command("--json", "-o", "jsonl") == run_command("-o", "jsonl")
 
 
 def test_long_list_is_printed_page_by_page() -> None:
     @click.command("pages")
     @json_option
     def pages(as_json: bool) -> None:
-        tell_pages([ITEMS[:1], [], ITEMS[1:]], as_json, lambda page: f"{len(page)} here", "none")
+        print_pages([ITEMS[:1], [], ITEMS[1:]], as_json, lambda page: f"{len(page)} here", "none")
 
-    assert json.loads(said("--json", command=pages)) == ITEMS
-    assert [json.loads(line) for line in said("-o", "jsonl", command=pages).splitlines()] == ITEMS
-    assert said(command=pages) == "1 here\n1 here\n"
+    assert json.loads(run_command("--json", command=pages)) == ITEMS
+    assert [
+        json.loads(line) for line in run_command("-o", "jsonl", command=pages).splitlines()
+    ] == ITEMS
+    assert run_command(command=pages) == "1 here\n1 here\n"
 
 
-def ends_after(times: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+def interrupt_after(times: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Simulate Ctrl-C during sleep number `times`; return a list of the sleep durations."""
     waits: list[float] = []
 
@@ -82,21 +84,21 @@ def ends_after(times: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_watch_appends_each_update_when_piped(monkeypatch: pytest.MonkeyPatch) -> None:
-    waits = ends_after(2, monkeypatch)
-    lines = said("--watch").splitlines()
+    waits = interrupt_after(2, monkeypatch)
+    lines = run_command("--watch").splitlines()
     assert [lines[1], lines[4]] == ["two items"] * 2
     assert lines[2] == "" and lines[0].endswith("every 2 s")
     assert 1.5 < waits[0] <= 2
-    ends_after(2, monkeypatch)
-    assert len(said("-o", "jsonl", "--watch", "5").splitlines()) == 4
+    interrupt_after(2, monkeypatch)
+    assert len(run_command("-o", "jsonl", "--watch", "5").splitlines()) == 4
 
 
 def test_watch_consumes_next_argument_only_if_numeric(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for words in (["--watch", "celery"], ["celery", "--watch"], ["--watch", "0.5", "celery"]):
-        ends_after(1, monkeypatch)
-        assert "two items celery" in said(*words)
+        interrupt_after(1, monkeypatch)
+        assert "two items celery" in run_command(*words)
 
 
 def test_watch_exits_on_error_only_in_first_update(
@@ -107,7 +109,7 @@ def test_watch_exits_on_error_only_in_first_update(
 
     with pytest.raises(click.ClickException):
         repeat(fail, 1.0, "json")
-    ends_after(3, monkeypatch)
+    interrupt_after(3, monkeypatch)
     turns: Iterator[Callable[[], None]] = iter([lambda: None, fail, lambda: print("back")])
     repeat(lambda: next(turns)(), 1.0, "json")
     printed = capsys.readouterr()
@@ -122,7 +124,7 @@ def test_watch_redraws_in_place_on_terminal(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(sys, "stdout", terminal := Terminal())
     monkeypatch.setenv("COLUMNS", "40")
     monkeypatch.setenv("LINES", "5")
-    ends_after(2, monkeypatch)
+    interrupt_after(2, monkeypatch)
     texts = iter(["a\nb\nc\nd\ne\nf", "new"])
     repeat(lambda: click.echo(next(texts)), 1.0, "json")
     first, second = terminal.getvalue().split("\x1b[?7l")[1:]

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from broker.actions.policies import dropped_at_once
+from broker.actions.policies import queues_losing_messages
 from broker.cli import action_commands, cli
 from broker.cli.named_values import settings_from
 from broker.wire.status import QueueStatus
@@ -62,11 +62,11 @@ def test_queues_that_policy_would_drop_messages_from_are_identified() -> None:
         queue("long", ready=9),
         queue("new", ready=0),
     ]
-    assert dropped_at_once(queues, "", {"message-ttl": 60_000}) == ["old"]
-    assert dropped_at_once(queues, "", {"max-length": 8}) == ["long"]
-    assert dropped_at_once(queues, "^o", {"max-length": 0}) == ["old"]
-    assert dropped_at_once(queues, "", {"max-length": 0, "overflow": "reject-publish"}) == []
-    assert dropped_at_once(queues, "(", {"max-length": 0}) == []
+    assert queues_losing_messages(queues, "", {"message-ttl": 60_000}) == ["old"]
+    assert queues_losing_messages(queues, "", {"max-length": 8}) == ["long"]
+    assert queues_losing_messages(queues, "^o", {"max-length": 0}) == ["old"]
+    assert queues_losing_messages(queues, "", {"max-length": 0, "overflow": "reject-publish"}) == []
+    assert queues_losing_messages(queues, "(", {"max-length": 0}) == []
 
 
 @pytest.mark.parametrize(("limit", "asked"), [(8, 1), (9, 0)])

@@ -50,7 +50,11 @@ def wait_for(screen: Screen, text: str) -> None:
     ("ask", "answer", "question"),
     [
         (lambda: confirm("Remove it?", yes=False), "y\n", "Remove it?"),
-        (lambda: node_recover._agree("shop", None), "shop\n", "Type the name of the cluster"),
+        (
+            lambda: node_recover._confirm_cluster_name("shop", None),
+            "shop\n",
+            "Type the name of the cluster",
+        ),
     ],
 )
 def test_progress_line_does_not_overwrite_prompt(
@@ -60,14 +64,14 @@ def test_progress_line_does_not_overwrite_prompt(
     reader = SlowReader(answer, screen)
     for name, stream in (("stderr", screen), ("__stderr__", screen), ("stdin", reader)):
         monkeypatch.setattr(sys, name, stream)
-    monkeypatch.setattr(progress, "BEGINS_S", 0.0)
+    monkeypatch.setattr(progress, "DELAY_S", 0.0)
     monkeypatch.setattr(progress, "EVERY_S", 0.01)
     with ProgressLine() as say:
         wait_for(screen, "working")
         ask()
         say("continuing")
         wait_for(screen, "continuing")
-    last = reader.seen.rpartition(progress.REMOVED)[2]
+    last = reader.seen.rpartition(progress.ERASE_LINE)[2]
     assert last.startswith(question)
     assert "working" not in last
 

@@ -8,7 +8,7 @@ import tty
 import click
 import pytest
 
-from broker.cli.commands.top import _ORDER, TopView, describe, loads, top
+from broker.cli.commands.top import _ORDER, TopView, describe, node_loads, top
 from broker.http.overview import OverviewView, Sums
 from broker.wire.status import NodeStatus, PeerStatus, QueueStatus, SessionStatus, ShardStatus
 
@@ -54,7 +54,7 @@ STATUS = NodeStatus(
 
 
 def test_node_load_counts_led_shards_and_connected_sessions() -> None:
-    seen = [(n.node, n.connected, n.leads, n.sessions) for n in loads(STATUS)]
+    seen = [(n.node, n.connected, n.leads, n.sessions) for n in node_loads(STATUS)]
     assert seen == [("n1", True, 2, 1), ("n2", True, 1, 1), ("n3", False, 0, 0)]
 
 
@@ -69,7 +69,9 @@ def test_top_lists_first_queues_and_counts_remainder() -> None:
         hour=None,
     )
     queues = [queue(f"q{number}", 300 - number) for number in range(25)]
-    text = describe(TopView(overview=overview, nodes=loads(STATUS), queues=queues), "ready", 24)
+    text = describe(
+        TopView(overview=overview, nodes=node_loads(STATUS), queues=queues), "ready", 24
+    )
     assert "2.5 in" in text and "300 ready" in text
     assert "q19 " in text and "q20 " not in text
     assert text.endswith("... and 5 more queues")

@@ -238,7 +238,7 @@ class Broker:
                 raise AssertionError(op)
         self.shards[number].to.append(command)
 
-    def hear(self, number: int, count: int) -> None:
+    def deliver_replies(self, number: int, count: int) -> None:
         """Deliver a frame with up to `count` replies from one shard to the client."""
         back = self.shards[number].back
         answers = [back.popleft() for _ in range(min(count, len(back)))]
@@ -289,11 +289,11 @@ class Broker:
             self.turn()
             for shard in self.shards:
                 shard.apply(1000)
-                self.hear(shard.number, 1000)
+                self.deliver_replies(shard.number, 1000)
             self.take_events()
             self.core.finish_turn()
             if not self.core.unanswered:
-                if not self.core.sender.has_fresh() and not any(
+                if not self.core.sender.has_unsent() and not any(
                     s.to or s.back for s in self.shards
                 ):
                     return

@@ -18,7 +18,7 @@ import pytest
 import zmq
 
 from broker.client import Client, Content, Delivery
-from broker.client.queues.consuming import Consuming
+from broker.client.queues.consuming import ConsumerManager
 from broker.client.session.io_thread import IoThread
 from broker.errors import (
     ClientClosed,
@@ -263,7 +263,7 @@ def test_client_recovers_from_zero_connect_timeout(
 
 def test_short_connect_timeout_does_not_fail_other_threads(node: Loopback) -> None:
     client = Client(node.url)
-    hasty, _ = client._present_or_new(0.0)
+    hasty, _ = client._get_or_start_thread(0.0)
     with client:
         assert client.is_open and isinstance(hasty.error, ConnectFailed)
 
@@ -408,7 +408,7 @@ def test_expired_session_is_reopened_unless_it_had_consumers() -> None:
 def is_readable_after_failure(client: Client) -> bool:
     io = client._io
     assert io is not None
-    return bool(select.select([io.part(Consuming).events.fileno(io)], [], [], 0)[0])
+    return bool(select.select([io.part(ConsumerManager).events.fileno(io)], [], [], 0)[0])
 
 
 def test_client_gives_up_after_reconnect_timeout() -> None:

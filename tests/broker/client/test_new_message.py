@@ -7,7 +7,7 @@ import json
 import pytest
 
 from broker.client import Content
-from broker.client.tasks.new_message import content_in, renewed
+from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.protocol import encode_content
 from broker.wire.task_ends import KeptMessage
 
@@ -32,7 +32,7 @@ def test_rerun_drops_fields_specific_to_original_message() -> None:
     in_chord = {"task": "ship", "options": {"task_id": "s", "chord": {"a": 1}, "group_id": "g"}}
     links = {"callbacks": [{"task": "thank"}], "chain": [in_chord], "chord": {"task": "sum"}}
     body = b'[[0.10, 123456789012345678901234567890], {"a": 1e2}, %s]' % json.dumps(links).encode()
-    new = renewed(Content(JSON, HEADERS, body), "new")
+    new = build_retry_message(Content(JSON, HEADERS, body), "new")
     assert new.properties == {"content_type": "application/json", "correlation_id": "new"}
     assert {name: value for name, value in new.headers.items() if value is not None} == {
         "task": "pay",
@@ -52,9 +52,9 @@ def test_rerun_drops_fields_specific_to_original_message() -> None:
 
 @pytest.mark.parametrize("body", [b"x\x9c\xff", b"[[NaN], {}]", b"{}", b""])
 def test_body_that_is_not_plain_json_is_unchanged(body: bytes) -> None:
-    assert renewed(Content(JSON, HEADERS, body), "new").body == body
+    assert build_retry_message(Content(JSON, HEADERS, body), "new").body == body
 
 
 @pytest.mark.parametrize("payload", [b"\xc1", encode_content(Content(JSON, {}, b"{}"))])
 def test_rerun_requires_task_protocol_2(payload: bytes) -> None:
-    assert content_in(KeptMessage("", "celery", 0, payload)) is None
+    assert decode_kept_message(KeptMessage("", "celery", 0, payload)) is None

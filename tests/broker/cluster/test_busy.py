@@ -15,8 +15,8 @@ PAUSE_TICKS = 50
 def pause(three_nodes: ThreeNodes, frame_bytes: int, *, reset: bool = False) -> set[int]:
     """Stall the leader of shard 1 on a frame and return the terms observed meanwhile."""
     leader = three_nodes.leader_of(1)
-    terms = {three_nodes.led(1).raft.term}
-    told = three_nodes.engines[leader].expect(frame_bytes)
+    terms = {three_nodes.leader_replica(1).raft.term}
+    told = three_nodes.engines[leader].prepare_for_frame(frame_bytes)
     assert told is (frame_bytes >= LARGE_BYTES)
     three_nodes._send(leader)
     still = three_nodes.engines.pop(leader)
@@ -43,14 +43,14 @@ def test_dead_or_unexpectedly_silent_leader_is_replaced(frame_bytes: int, reset:
 def test_leader_keeps_leadership_while_followers_process_large_message() -> None:
     three_nodes = ThreeNodes()
     leader = three_nodes.leader_of(1)
-    term = three_nodes.led(1).raft.term
+    term = three_nodes.leader_replica(1).raft.term
     others = [name for name in three_nodes.engines if name != leader]
     for name in others:
-        three_nodes.engines[name].expect(MESSAGE_BYTES)
+        three_nodes.engines[name].prepare_for_frame(MESSAGE_BYTES)
         three_nodes._send(name)
     still = {name: three_nodes.engines.pop(name) for name in others}
     three_nodes.run(35)
     assert three_nodes.engines[leader].shards[1].in_service
     three_nodes.engines |= still
     three_nodes.run(10)
-    assert three_nodes.led(1).raft.term == term
+    assert three_nodes.leader_replica(1).raft.term == term

@@ -11,7 +11,7 @@ YEAR_MS = 365 * 86_400_000
 SHARD = 1
 
 
-class Timed(ThreeNodes):
+class ScheduledTaskCluster(ThreeNodes):
     """Three-node cluster with a task scheduled one day ahead."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Timed(ThreeNodes):
 
 
 def test_leader_uses_peer_time_when_its_clock_jumps_ahead() -> None:
-    three_nodes = Timed()
+    three_nodes = ScheduledTaskCluster()
     leader = three_nodes.leader
     three_nodes.clocks[leader] += YEAR_MS
     assert three_nodes.count(3) == 0  # immediately, so no entry gets the wrong time
@@ -59,14 +59,14 @@ def test_leader_uses_peer_time_when_its_clock_jumps_ahead() -> None:
 
 
 def test_slightly_fast_leader_clock_is_trusted() -> None:
-    three_nodes = Timed()
+    three_nodes = ScheduledTaskCluster()
     three_nodes.clocks[three_nodes.leader] += AHEAD_MAX_MS // 2
     three_nodes.count(3)
     assert three_nodes.entry_ms() == three_nodes.unix_ms + AHEAD_MAX_MS // 2
 
 
 def test_single_slow_clock_does_not_affect_leader_time() -> None:
-    three_nodes = Timed()
+    three_nodes = ScheduledTaskCluster()
     other, *_ = (name for name in NODES if name != three_nodes.leader)
     three_nodes.clocks[other] -= YEAR_MS
     three_nodes.run(60)
@@ -76,7 +76,7 @@ def test_single_slow_clock_does_not_affect_leader_time() -> None:
 
 
 def test_clock_far_ahead_at_startup_is_not_trusted() -> None:
-    three_nodes = Timed()
+    three_nodes = ScheduledTaskCluster()
     leader = three_nodes.leader
     del three_nodes.engines[leader]
     three_nodes.clocks[leader] += YEAR_MS

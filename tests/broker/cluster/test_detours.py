@@ -81,7 +81,7 @@ def test_client_keeps_working_when_link_to_queue_leader_is_down(
     assert record is not None
     third = three_nodes.leader_of(0)
     leader = next(name for name in NODES if name not in (own, third))
-    raft = three_nodes.led(record.shard).raft
+    raft = three_nodes.leader_replica(record.shard).raft
     if three_nodes.leader_of(record.shard) != leader:
         raft.transfer_leader(three_nodes.engines[leader].shards[0].raft.id)
     worker.run_until(lambda: three_nodes.engines[leader].shards[record.shard].in_service)

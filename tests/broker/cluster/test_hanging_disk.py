@@ -12,7 +12,7 @@ from broker.client.session.io_thread import WELCOME_MS
 from broker.cluster.cluster import STALLED_BYTES_MAX
 from broker.cluster.members.changes import OK
 from broker.config import raft_id
-from broker.findings import Severity, findings
+from broker.findings import Severity, run_health_checks
 from broker.wire.peers import Leads, decode_peer_frame, encode_peer_frame
 from tests.broker.cluster.test_drain import choose, spread
 from tests.broker.cluster.test_leaving import SHARDS, led_by
@@ -58,7 +58,7 @@ def test_peers_report_hung_disk_as_critical() -> None:
     three_nodes = cluster()
     hang_n1(three_nodes)
     signs = {name: engine.status().signs for name, engine in three_nodes.engines.items()}
-    (finding,) = findings(three_nodes.engines["n2"].status(), signs)
+    (finding,) = run_health_checks(three_nodes.engines["n2"].status(), signs)
     assert finding.severity is Severity.CRITICAL
     assert finding.text.startswith("A disk write on node n1 has been stalled for 3 s")
 
@@ -87,7 +87,7 @@ def test_single_hung_node_bounds_queued_session_requests() -> None:
     alone.run(31 * TICKS_PER_S)
     for _ in range(STALLED_BYTES_MAX // 2000):
         alone.say(replace(hello(), client={"hostname": "x" * 4000}))
-    assert alone.led(0).inbox.size < STALLED_BYTES_MAX + 5000
+    assert alone.leader_replica(0).inbox.size < STALLED_BYTES_MAX + 5000
     del alone.write_ms["n1"]
     alone.run(TICKS_PER_S)
     assert any(isinstance(each, p.Welcome) for each in alone.told)
@@ -132,7 +132,7 @@ def test_leaders_stay_if_every_quorum_includes_slow_disk() -> None:
         line for line in three_nodes.logs if "the disk of node n2 has a write latency" in line
     ]
     assert told.endswith("but the node keeps leading the shards whose other replicas are also slow")
-    (finding,) = findings(three_nodes.engines["n2"].status())
+    (finding,) = run_health_checks(three_nodes.engines["n2"].status())
     assert finding.text.startswith("Disk writes on node n2 take 2500 ms, and the node")
     three_nodes.write_ms["n2"] = 600
     write(three_nodes, 10, n2=600)
@@ -158,9 +158,11 @@ def test_transfer_on_slow_disks_takes_one_election_and_moves_one_shard() -> None
     three_nodes = cluster()
     three_nodes.write_ms = dict.fromkeys(three_nodes.engines, 2500)
     write(three_nodes, 1, n1=2500, n2=2500, n3=2500)
-    before, zero = elections(three_nodes), three_nodes.led(0).raft
+    before, zero = elections(three_nodes), three_nodes.leader_replica(0).raft
     term, other = zero.term, "n1" if three_nodes.leader_of(0) != "n1" else "n2"
     zero.transfer_leader(raft_id(other))
     three_nodes.run_until(lambda: 0 in led_by(three_nodes, other), ticks=11 * TICKS_PER_S)
-    assert three_nodes.led(0).raft.term == term + 1 and elections(three_nodes) == before + 1
+    assert (
+        three_nodes.leader_replica(0).raft.term == term + 1 and elections(three_nodes) == before + 1
+    )
     assert not [line for line in three_nodes.logs if "lost contact with the leader" in line]

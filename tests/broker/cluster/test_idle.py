@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.server.engine import IDLE_HEARTBEAT_TICKS, TICKS_AT_ONCE
+from broker.server.engine import IDLE_HEARTBEAT_TICKS, IDLE_TICKS_MAX
 from broker.wire.features import Feature
 from broker.wire.peers import RaftRecord, decode_peer_frame, encode_peer_frame
 from raftlog.messages import HeartbeatRequest, decode_message
@@ -35,17 +35,19 @@ def heartbeats(three_nodes: ThreeNodes) -> int:
 def test_idle_leaders_send_quarter_of_usual_heartbeats() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(2 * IDLE_HEARTBEAT_TICKS)
-    terms = {number: three_nodes.led(number).raft.term for number in (0, 1)}
+    terms = {number: three_nodes.leader_replica(number).raft.term for number in (0, 1)}
     beats = 2 * WHILE_TICKS // three_nodes.configs["n1"].heartbeat_ticks
     assert beats // 5 <= heartbeats(three_nodes) <= beats // 3
-    assert terms == {number: three_nodes.led(number).raft.term for number in (0, 1)}
+    assert terms == {number: three_nodes.leader_replica(number).raft.term for number in (0, 1)}
 
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"), p.Publish(2, "", "q", False, 0, None, b"x"))
-    assert three_nodes.led(1).raft.commit == three_nodes.led(1).raft.last_index
+    assert (
+        three_nodes.leader_replica(1).raft.commit == three_nodes.leader_replica(1).raft.last_index
+    )
     for engine in three_nodes.engines.values():  # Every replica still learns of the commit.
         three_nodes.run(IDLE_HEARTBEAT_TICKS)
-        assert engine.shards[1].applied == three_nodes.led(1).applied
+        assert engine.shards[1].applied == three_nodes.leader_replica(1).applied
 
 
 def test_older_node_receives_heartbeats_at_full_rate() -> None:
@@ -77,17 +79,17 @@ def test_silent_leader_in_idle_cluster_is_replaced(node: str) -> None:
 def test_idle_node_batches_ticks_until_timer_is_due() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(2 * IDLE_HEARTBEAT_TICKS)
-    terms = [three_nodes.led(number).raft.term for number in (0, 1)]
+    terms = [three_nodes.leader_replica(number).raft.term for number in (0, 1)]
     for _ in range(WHILE_TICKS):
-        three_nodes.now_ms += TICKS_AT_ONCE * three_nodes.configs["n1"].tick_ms
+        three_nodes.now_ms += IDLE_TICKS_MAX * three_nodes.configs["n1"].tick_ms
         for name in NODES:
-            assert three_nodes.engines[name].idle_ticks() == TICKS_AT_ONCE
+            assert three_nodes.engines[name].idle_ticks() == IDLE_TICKS_MAX
             three_nodes._do(
                 name,
-                lambda engine: engine.tick(three_nodes.now_ms, three_nodes.now_ms, TICKS_AT_ONCE),
+                lambda engine: engine.tick(three_nodes.now_ms, three_nodes.now_ms, IDLE_TICKS_MAX),
             )
-        three_nodes._rest()
-    assert terms == [three_nodes.led(number).raft.term for number in (0, 1)]
+        three_nodes._run_until_idle()
+    assert terms == [three_nodes.leader_replica(number).raft.term for number in (0, 1)]
 
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
@@ -101,22 +103,22 @@ def test_due_checkpoint_is_written_while_idle() -> None:
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
     three_nodes.say(*(p.Publish(seq, "", "q", False, 0, None, b"x") for seq in range(2, 40)))
-    storage = three_nodes.led(1).storage
+    storage = three_nodes.leader_replica(1).storage
     assert storage.first_index() == 1
     for _ in range(15):
-        three_nodes.now_ms += TICKS_AT_ONCE * three_nodes.configs["n1"].tick_ms
+        three_nodes.now_ms += IDLE_TICKS_MAX * three_nodes.configs["n1"].tick_ms
         for engine in three_nodes.engines.values():
-            engine.tick(three_nodes.now_ms, three_nodes.now_ms, TICKS_AT_ONCE)
-        three_nodes._rest()
+            engine.tick(three_nodes.now_ms, three_nodes.now_ms, IDLE_TICKS_MAX)
+        three_nodes._run_until_idle()
     assert storage.first_index() > 1
 
 
-@pytest.mark.parametrize("first", range(TICKS_AT_ONCE))
+@pytest.mark.parametrize("first", range(IDLE_TICKS_MAX))
 def test_periodic_work_is_not_skipped_by_batched_ticks(first: int) -> None:
     three_nodes = ThreeNodes()
     cluster = three_nodes.engines["n1"]._cluster
     cluster.ticks, due = first, 0
     for _ in range(2 * IDLE_HEARTBEAT_TICKS):
-        three_nodes.engines["n1"].tick(three_nodes.now_ms, three_nodes.now_ms, TICKS_AT_ONCE)
-        due += cluster.is_turn_of(10)
-    assert due == (first + 2 * IDLE_HEARTBEAT_TICKS * TICKS_AT_ONCE) // 10
+        three_nodes.engines["n1"].tick(three_nodes.now_ms, three_nodes.now_ms, IDLE_TICKS_MAX)
+        due += cluster.is_tick_due(10)
+    assert due == (first + 2 * IDLE_HEARTBEAT_TICKS * IDLE_TICKS_MAX) // 10

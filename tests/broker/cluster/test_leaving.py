@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker.wire.peers import AnyRecord, Detour
-from tests.broker.three_nodes import NODES, ThreeNodes, without
+from tests.broker.three_nodes import NODES, ThreeNodes, drop_records
 
 SHARDS = 6
 
@@ -27,7 +27,7 @@ def test_node_cut_off_from_metadata_leader_hands_over_until_reconnected() -> Non
     before = led_by(three_nodes, isolated)
 
     three_nodes.on_frame = lambda source, target, frame: (
-        b"" if {source, target} == {head, isolated} else without(frame, is_detour)
+        b"" if {source, target} == {head, isolated} else drop_records(frame, is_detour)
     )
     three_nodes.run(200)
     assert not led_by(three_nodes, isolated)

@@ -55,7 +55,7 @@ def ask(
     changes = three_nodes.engines[at].changes
     number = changes.begin(kind, name, "here" if port else "", port, shards)
     for _ in range(ANSWER_TICKS):
-        verdict = changes.answer(number)
+        verdict = changes.poll(number)
         if verdict is not None:
             changes.end(number)
             return verdict.code, verdict.text
@@ -332,7 +332,7 @@ def test_peers_that_moved_while_down_are_found_through_settings() -> None:
         engine.tick(50 * tick)
         if engine.has_work():
             three_nodes.disks["n1"].write(engine.begin(0))
-            engine.promise()
+            engine.acknowledge_writes()
             engine.end()
         seen.append(engine.endpoints()["n2"])
     assert seen[0] == ("there", 2), "the configured address is tried first"
@@ -459,13 +459,13 @@ def test_leaving_node_gives_up_metadata_shard_last() -> None:
     gone = leader(three_nodes, 3)
     at = next(name for name in three_nodes.engines if name != gone)
     changes = three_nodes.engines[at].changes
-    changes.answer(changes.begin("remove", gone, "", 0))
+    changes.poll(changes.begin("remove", gone, "", 0))
     for _ in range(400):
         three_nodes.run(1)
         lead = three_nodes.engines[leader(three_nodes, 0)] if _leads(three_nodes, 0) else None
         if lead is not None and raft_id(gone) not in lead.shards[0].raft.membership.voters:
             break
-        changes.answer(1)
+        changes.poll(1)
     else:
         raise AssertionError("it never left shard 0")
     others = [engine for name, engine in three_nodes.engines.items() if name != gone]
@@ -499,7 +499,7 @@ def test_frame_for_previous_node_at_same_address_dismisses_no_node() -> None:
     assert three_nodes.engines["n3"].dismissed is None
 
 
-def accuse(three_nodes: ThreeNodes, at: str, sender: str) -> None:
+def send_frame_for_other_disk(three_nodes: ThreeNodes, at: str, sender: str) -> None:
     """Deliver a frame from `sender` to node `at` that is addressed to a different disk."""
     frame = decode_peer_frame(frame_of(three_nodes, sender, f"disk of {sender}".encode()))
     wrong = msgspec.structs.replace(frame, target_disk=b"x" * 16)
@@ -510,7 +510,7 @@ def test_frames_for_different_disk_do_not_dismiss_registered_node() -> None:
     three_nodes = settled()
     three_nodes.say(hello())
     for sender in ("n2", "n3"):
-        accuse(three_nodes, "n1", sender)
+        send_frame_for_other_disk(three_nodes, "n1", sender)
     three_nodes.run(20)
     assert three_nodes.engines["n1"].dismissed is None
     assert three_nodes.say(p.DeclareQueue(1, "q")), "the node keeps serving"
@@ -519,7 +519,7 @@ def test_frames_for_different_disk_do_not_dismiss_registered_node() -> None:
 def test_frame_for_different_disk_does_not_dismiss_unregistered_node() -> None:
     three_nodes = ThreeNodes()
     assert not three_nodes.engines["n1"].members().nodes[0].known, "the disk is already registered"
-    accuse(three_nodes, "n1", "n2")
+    send_frame_for_other_disk(three_nodes, "n1", "n2")
     three_nodes.run_until(
         lambda: all(node.known for node in three_nodes.engines["n1"].members().nodes)
     )

@@ -16,7 +16,7 @@ SHARDS = 5  #: Hashing gives four nodes 2, 3, 3 and 4 replicas, not counting sha
 COPIES = 3
 
 
-def of_four(features: int = Feature.EVEN_START - 1) -> ThreeNodes:
+def four_node_cluster(features: int = Feature.EVEN_START - 1) -> ThreeNodes:
     """Return a cluster grown to four nodes, with n3 advertising `features` until n4 joins."""
     three_nodes = settled(SHARDS)
     three_nodes.on_frame = lambda source, target, frame: (
@@ -39,23 +39,23 @@ def is_settled(three_nodes: ThreeNodes) -> bool:
     return all(engine.members().settled for engine in three_nodes.engines.values())
 
 
-def kept(three_nodes: ThreeNodes) -> list[int]:
+def replica_counts(three_nodes: ThreeNodes) -> list[int]:
     """Return the sorted replica counts of the nodes, not counting shard 0."""
     return sorted(len(node.votes) - 1 for node in three_nodes.engines["n2"].members().nodes)
 
 
-def lasts(three_nodes: ThreeNodes, number: int) -> list[int]:
+def last_indexes(three_nodes: ThreeNodes, number: int) -> list[int]:
     """Return the last log index of each replica of a shard."""
     shards = [engine.shards.get(number) for engine in three_nodes.engines.values()]
     return [shard.storage.last_index() for shard in shards if shard is not None]
 
 
 def test_rebalance_survives_leader_restarts_and_keeps_replica_count() -> None:
-    three_nodes = of_four()
-    assert kept(three_nodes) == [2, 3, 3, 4]
+    three_nodes = four_node_cluster()
+    assert replica_counts(three_nodes) == [2, 3, 3, 4]
     (move,) = three_nodes.engines["n3"].members().uneven
     assert (len(move.comes), len(move.goes)) == (1, 1)
-    before = {number: min(lasts(three_nodes, number)) for number in range(1, SHARDS)}
+    before = {number: min(last_indexes(three_nodes, number)) for number in range(1, SHARDS)}
 
     assert ask(three_nodes, "rebalance", "")[0] == OK
     assert not is_settled(three_nodes)
@@ -64,16 +64,16 @@ def test_rebalance_survives_leader_restarts_and_keeps_replica_count() -> None:
     for _ in range(400):
         three_nodes.run(1)
         for number, index in before.items():
-            assert sum(last >= index for last in lasts(three_nodes, number)) >= COPIES
+            assert sum(last >= index for last in last_indexes(three_nodes, number)) >= COPIES
     assert is_settled(three_nodes)
-    assert kept(three_nodes) == [3, 3, 3, 3]
+    assert replica_counts(three_nodes) == [3, 3, 3, 3]
 
     version = three_nodes.engines["n1"].members().version
     assert ask(three_nodes, "rebalance", "")[0] == OK
     for name in NODES:
         three_nodes.start(name)
     three_nodes.run(200)
-    assert (three_nodes.engines["n1"].members().version, kept(three_nodes)) == (
+    assert (three_nodes.engines["n1"].members().version, replica_counts(three_nodes)) == (
         version,
         [3, 3, 3, 3],
     )
@@ -83,16 +83,19 @@ def test_new_cluster_is_balanced_once_its_last_node_starts() -> None:
     three_nodes = ThreeNodes(shards=6, nodes=("n1", "n2", "n3", "n4", "n5"), without=("n5",))
     three_nodes.run_until(lambda: is_settled(three_nodes))
     three_nodes.run(100)
-    assert (three_nodes.engines["n2"].members().version, kept(three_nodes)) == (1, [2, 2, 3, 4, 4])
+    assert (three_nodes.engines["n2"].members().version, replica_counts(three_nodes)) == (
+        1,
+        [2, 2, 3, 4, 4],
+    )
     three_nodes.start("n5")
     three_nodes.run_until(
         lambda: three_nodes.engines["n5"].members().version == 2 and is_settled(three_nodes)
     )
-    assert kept(three_nodes) == [3, 3, 3, 3, 3]
+    assert replica_counts(three_nodes) == [3, 3, 3, 3, 3]
 
 
 def test_growing_cluster_is_balanced_from_first_added_node() -> None:
-    assert kept(of_four(Feature.EVEN_START)) == [3, 3, 3, 3]
+    assert replica_counts(four_node_cluster(Feature.EVEN_START)) == [3, 3, 3, 3]
 
 
 def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> None:
@@ -105,11 +108,14 @@ def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> N
     for name in tuple(three_nodes.engines):
         three_nodes.start(name)
     three_nodes.run(200)
-    assert (three_nodes.engines["n2"].members().version, kept(three_nodes)) == (1, [2, 2, 3, 4, 4])
+    assert (three_nodes.engines["n2"].members().version, replica_counts(three_nodes)) == (
+        1,
+        [2, 2, 3, 4, 4],
+    )
 
 
 def test_rebalance_is_rejected_while_older_node_runs() -> None:
-    three_nodes = of_four()
+    three_nodes = four_node_cluster()
 
     three_nodes.on_frame = lambda source, target, frame: (
         with_features(frame, Feature.EVEN_COPIES - 1) if source == "n3" else frame
@@ -124,7 +130,7 @@ def test_replica_size_reflects_live_message_bodies() -> None:
     three_nodes = ThreeNodes(shards=2, replay_commands_max=10, log_bytes_max=1 << 16)
     three_nodes.say(hello())
     three_nodes.say(p.DeclareQueue(1, "q"))
-    shard = three_nodes.led(1)
+    shard = three_nodes.leader_replica(1)
     empty = copied_bytes(shard)
     for seq in range(2, 402):
         three_nodes.say(p.Publish(seq, "", "q", False, 0, None, b"x" * 1000))
@@ -135,7 +141,7 @@ def test_replica_size_reflects_live_message_bodies() -> None:
 
 def test_node_lacking_features_in_use_is_not_promoted() -> None:
     three_nodes = settled(SHARDS)
-    assert three_nodes.engines["n1"]._cluster.uses(Feature.TASK_RECORDS)
+    assert three_nodes.engines["n1"]._cluster.use_feature(Feature.TASK_RECORDS)
     three_nodes.on_frame = lambda source, target, frame: (
         with_features(frame, int(Feature.TASK_ENDS)) if source == "n4" else frame
     )

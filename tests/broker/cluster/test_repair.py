@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.cli.node.repair import heal, runs
+from broker.cli.node.repair import consecutive_ranges, repair_records
 from broker.wire.commands import Batch, Enqueue, command_id, decode
 from broker.wire.peers import (
     EntryPart,
@@ -20,11 +20,11 @@ from broker.wire.peers import (
 )
 from raftlog.memory_store import MemoryGroup
 from raftlog.messages import Entry, EntryKind, HardState
-from raftlog.record import body_key, entry_key, seal, turn_bytes
+from raftlog.record import body_key, entry_key, pack_txn_id, seal
 from raftlog.store.repair import open_repair
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.store.verify import verify_directory
-from raftlog.store_errors import CorruptRecord, Place
+from raftlog.store_errors import CorruptRecord, RecordLocation
 from raftlog.write import GroupWrite
 from tests.broker.three_nodes import ThreeNodes, hello
 
@@ -45,7 +45,7 @@ def three_nodes() -> ThreeNodes:
     return three_nodes
 
 
-class Lent:
+class RepairPeers:
     """Peers n1 and n3, as seen by the repair of n2's data directory."""
 
     def __init__(self, three_nodes: ThreeNodes) -> None:
@@ -119,7 +119,7 @@ def damage(path: Path, database: str, *keys: bytes) -> None:
                 record = bytearray(value)
                 record[len(record) // 2] ^= 8
                 txn.put(last, bytes(record), db=db)
-            txn.put(b"turn", seal(b"turn", turn_bytes(txn.id())))
+            txn.put(b"turn", seal(b"turn", pack_txn_id(txn.id())))
 
 
 def messages_at(path: Path) -> list[int]:
@@ -128,11 +128,11 @@ def messages_at(path: Path) -> list[int]:
         return store.group(GROUP).body_ids(0, 100)
 
 
-def healed(path: Path, lent: Lent) -> list[str]:
+def healed(path: Path, lent: RepairPeers) -> list[str]:
     said: list[str] = []
     places = [found.place for found in verify_directory(path).damages]
     with open_repair(path) as opened:
-        heal(opened, lent, places, said.append)
+        repair_records(opened, lent, places, said.append)
     return said
 
 
@@ -142,7 +142,7 @@ def test_range_of_large_entries_is_fetched_in_parts_and_verified_whole(
     indices = [id >> 20 for id in messages_at(path)][2:7]
     assert indices == list(range(indices[0], indices[0] + 5))
     damage(path, "log", *(entry_key(GROUP, 1, index) for index in indices))
-    lent = Lent(three_nodes)
+    lent = RepairPeers(three_nodes)
     said = healed(path, lent)
     assert said == [
         f"entries {indices[0]} to {indices[-1]} of group {GROUP}: repaired with a copy from node n1"
@@ -154,7 +154,7 @@ def test_range_of_large_entries_is_fetched_in_parts_and_verified_whole(
 def test_body_is_repaired_from_its_log_entry(three_nodes: ThreeNodes, path: Path) -> None:
     ids = messages_at(path)
     damage(path, "messages", body_key(GROUP, 1, ids[3]), body_key(GROUP, 1, ids[5]))
-    said = healed(path, Lent(three_nodes))
+    said = healed(path, RepairPeers(three_nodes))
     assert said == [
         f"body {id} of group 1: repaired with a copy from node n1" for id in (ids[3], ids[5])
     ]
@@ -168,7 +168,7 @@ def test_unverifiable_copy_is_rejected_and_next_node_is_tried(
     damage(path, "messages", body_key(GROUP, 1, ids[3]))
     damage(path, "log", entry_key(GROUP, 1, ids[1] >> 20))
     before = verify_directory(path).damages
-    lent = Lent(three_nodes)
+    lent = RepairPeers(three_nodes)
     lent.forge = {"n1", "n3"}
     said = healed(path, lent)
     assert len(said) == 2 and all("not repaired" in line for line in said)
@@ -186,7 +186,7 @@ def test_unverifiable_copy_is_rejected_and_next_node_is_tried(
 def test_replica_with_different_incarnation_sends_no_copies(
     three_nodes: ThreeNodes, path: Path
 ) -> None:
-    lent = Lent(three_nodes)
+    lent = RepairPeers(three_nodes)
     assert lent.ask("n1", GROUP, 2, entries=[1], bodies=[]) is None
     assert three_nodes.engines["n1"].counters.other_incarnation == 1
 
@@ -198,19 +198,21 @@ class DamagedGroup(MemoryGroup):
 
     def entry(self, index: int) -> Entry:
         if index == 2:
-            raise CorruptRecord("here", Place("log", GROUP, 2), "its checksum is wrong")
+            raise CorruptRecord("here", RecordLocation("log", GROUP, 2), "its checksum is wrong")
         return super().entry(index)
 
     def body(self, id: int) -> bytes | None:
         if id == command_id(self.last_index(), 0):
-            raise CorruptRecord("here", Place("messages", GROUP, id), "its checksum is wrong")
+            raise CorruptRecord(
+                "here", RecordLocation("messages", GROUP, id), "its checksum is wrong"
+            )
         return super().body(id)
 
 
 def test_peer_omits_missing_or_corrupt_records_and_keeps_running(
     three_nodes: ThreeNodes,
 ) -> None:
-    engine, lent = three_nodes.engines["n1"], Lent(three_nodes)
+    engine, lent = three_nodes.engines["n1"], RepairPeers(three_nodes)
     three_nodes.disks["n1"].storages[GROUP].__class__ = DamagedGroup  # type: ignore[assignment]
     last = three_nodes.disks["n1"].storages[GROUP].last_index()
     part = lent.ask("n1", GROUP, 1, entries=[1, 2, last, last + 1, 1000], bodies=[1 << 40])
@@ -232,7 +234,7 @@ def test_peer_omits_body_ids_that_match_no_command(three_nodes: ThreeNodes) -> N
     last = group.last_index()
     group._entries[last] = Entry(last, 1, EntryKind.CHANGE, b"change")
     ids = [command_id(index, offset) for index in (1, last - 1, last) for offset in (0, 900)]
-    part = Lent(three_nodes).ask("n1", GROUP, 1, entries=[], bodies=ids)
+    part = RepairPeers(three_nodes).ask("n1", GROUP, 1, entries=[], bodies=ids)
     assert part is not None
     assert [id for id, _ in part.bodies] == [command_id(last - 1, 0)]
 
@@ -245,4 +247,4 @@ def test_entry_part_encoding_is_compatible_with_earlier_releases() -> None:
 
 
 def test_runs_groups_consecutive_indices() -> None:
-    assert list(runs([3, 4, 5, 9, 11, 12])) == [[3, 4, 5], [9], [11, 12]]
+    assert list(consecutive_ranges([3, 4, 5, 9, 11, 12])) == [[3, 4, 5], [9], [11, 12]]

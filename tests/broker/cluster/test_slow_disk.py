@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from broker import protocol as p
-from broker.cluster.disk_speed import QUICK_FOR_MS, WRITES
-from broker.findings import findings
+from broker.cluster.disk_speed import RECOVERY_MS, WRITES
+from broker.findings import run_health_checks
 from tests.broker.cluster.test_drain import choose, spread
 from tests.broker.cluster.test_leaving import SHARDS
 from tests.broker.cluster.test_membership import settled
@@ -24,7 +24,7 @@ def write(three_nodes: ThreeNodes, seconds: float, **write_ms: int) -> None:
     """Record the given write latencies for the named nodes, then run for `seconds`."""
     for name, ms in write_ms.items():
         for _ in range(WRITES):
-            three_nodes.engines[name].wrote(1000 * ms)
+            three_nodes.engines[name].record_write(1000 * ms)
     three_nodes.run(int(seconds * TICKS_PER_S))
 
 
@@ -38,14 +38,17 @@ def test_leaders_and_clients_leave_slow_disk_and_leaders_return() -> None:
     write(three_nodes, 3, n1=300)
     assert spread(three_nodes) == [0, 3, 3]
     assert [each for each in three_nodes.told if isinstance(each, p.Beat)][-1].nearer
-    (finding,) = findings(three_nodes.engines["n1"].status())
+    (finding,) = run_health_checks(three_nodes.engines["n1"].status())
     assert finding.text.startswith("Disk writes on node n1 take 300 ms, so other nodes")
     before = elections(three_nodes)
     write(three_nodes, 20)
-    write(three_nodes, QUICK_FOR_MS / 1000 - 1, n1=1)
+    write(three_nodes, RECOVERY_MS / 1000 - 1, n1=1)
     assert elections(three_nodes) == before
     write(three_nodes, 5)
-    assert spread(three_nodes) == [2, 2, 2] and findings(three_nodes.engines["n1"].status()) == []
+    assert (
+        spread(three_nodes) == [2, 2, 2]
+        and run_health_checks(three_nodes.engines["n1"].status()) == []
+    )
 
 
 def test_recovery_delay_doubles_when_disk_is_slow_again() -> None:
@@ -62,8 +65,8 @@ def test_recovery_delay_doubles_when_disk_is_slow_again() -> None:
 def test_leaders_stay_on_brief_stall_small_difference_or_all_slow_disks() -> None:
     three_nodes = cluster()
     before = elections(three_nodes)
-    three_nodes.engines["n1"].wrote(900_000)
-    three_nodes.engines["n1"].wrote(900_000)
+    three_nodes.engines["n1"].record_write(900_000)
+    three_nodes.engines["n1"].record_write(900_000)
     write(three_nodes, 5)
     write(three_nodes, 1, n1=300)
     write(three_nodes, 5, n1=40)

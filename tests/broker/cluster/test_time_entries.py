@@ -14,7 +14,7 @@ from broker.wire.commands import Batch, Tick
 from broker.wire.peers import AnyRecord, Forward, decode_peer_frame
 from broker.wire.placement import shard_of
 from raftlog.messages import EntryKind
-from tests.broker.three_nodes import ThreeNodes, hello, without
+from tests.broker.three_nodes import ThreeNodes, drop_records, hello
 
 TICK_MS = 50
 CONTENT = p.encode_content(p.Content({}, {}, b"body"))
@@ -52,7 +52,7 @@ def test_scheduled_message_is_delivered_on_time() -> None:
     assert not deliveries(three_nodes)
     three_nodes.run(2)
     assert deliveries(three_nodes) == 1
-    assert ticks(three_nodes.led(1)) == 1
+    assert ticks(three_nodes.leader_replica(1)) == 1
 
 
 def test_message_due_between_ticks_does_not_wait_for_next_tick() -> None:
@@ -77,10 +77,10 @@ def test_distant_timers_write_no_ticks() -> None:
         options = {"not_before_ms": three_nodes.now_ms + 3_600_000 + number}
         three_nodes.say(p.Publish(3 + number, "", "q", True, 0, options, CONTENT))
     three_nodes.run(5)
-    before = three_nodes.led(1).raft.last_index
+    before = three_nodes.leader_replica(1).raft.last_index
     three_nodes.run(200)
-    assert three_nodes.led(1).raft.last_index - before <= 10  # only audit entries
-    assert not ticks(three_nodes.led(1))
+    assert three_nodes.leader_replica(1).raft.last_index - before <= 10  # only audit entries
+    assert not ticks(three_nodes.leader_replica(1))
 
 
 def test_no_tick_is_proposed_when_other_entries_advance_time() -> None:
@@ -91,9 +91,9 @@ def test_no_tick_is_proposed_when_other_entries_advance_time() -> None:
     for number in range(30):
         three_nodes.now_ms += TICK_MS
         three_nodes.say(p.Publish(4 + number, "", "q", True, 0, None, CONTENT))
-    assert ticks(three_nodes.led(1)) == 0
-    (queue,) = three_nodes.led(1).machine[QueueMachine].queues()
-    assert three_nodes.led(1).machine[QueueMachine].tally(queue).scheduled == 0
+    assert ticks(three_nodes.leader_replica(1)) == 0
+    (queue,) = three_nodes.leader_replica(1).machine[QueueMachine].queues()
+    assert three_nodes.leader_replica(1).machine[QueueMachine].tally(queue).scheduled == 0
 
 
 def test_at_most_one_tick_is_uncommitted() -> None:
@@ -103,10 +103,10 @@ def test_at_most_one_tick_is_uncommitted() -> None:
     three_nodes.say(p.Publish(3, "", "q", True, 0, options, CONTENT))
     three_nodes.on_frame = lambda source, target, frame: b""
     three_nodes.run(15)
-    assert ticks(three_nodes.led(1)) == 1
+    assert ticks(three_nodes.leader_replica(1)) == 1
     three_nodes.on_frame = lambda source, target, frame: frame
     three_nodes.run(100)
-    assert three_nodes.led(1).machine.due_ms() is None
+    assert three_nodes.leader_replica(1).machine.due_ms() is None
 
 
 def test_leader_with_slow_clock_continues_from_log_time(
@@ -118,13 +118,13 @@ def test_leader_with_slow_clock_continues_from_log_time(
     for number in range(9):
         options = {"not_before_ms": three_nodes.now_ms + 10_000}
         three_nodes.say(p.Publish(3 + number, "", "q", True, 0, options, CONTENT))
-    (queue,) = three_nodes.led(1).machine[QueueMachine].queues()
+    (queue,) = three_nodes.leader_replica(1).machine[QueueMachine].queues()
     three_nodes.now_ms += 20_000
     three_nodes.say(p.Publish(30, "", "q", True, 0, None, CONTENT))
-    assert three_nodes.led(1).machine[QueueMachine].tally(queue).scheduled == 7
+    assert three_nodes.leader_replica(1).machine[QueueMachine].tally(queue).scheduled == 7
     three_nodes.now_ms -= 20_000
     three_nodes.run(8)
-    assert three_nodes.led(1).machine[QueueMachine].tally(queue).scheduled == 0
+    assert three_nodes.leader_replica(1).machine[QueueMachine].tally(queue).scheduled == 0
 
 
 def test_queue_expires_only_when_unused() -> None:
@@ -140,7 +140,7 @@ def test_queue_expires_only_when_unused() -> None:
     three_nodes.say(p.Cancel(21, 1, 1))
     three_nodes.run(30)
     assert topology.queue_named("/", "q") is None
-    assert not list(three_nodes.led(1).machine[QueueMachine].queues())
+    assert not list(three_nodes.leader_replica(1).machine[QueueMachine].queues())
 
 
 @pytest.mark.parametrize("renewed", [False, True])
@@ -162,7 +162,7 @@ def test_lost_removal_of_expired_queue_is_retried(dies: bool, renewed: bool) -> 
         if source != "n2" or not asked:
             return frame
         lost.extend(asked)
-        return without(frame, lambda record: record in asked)
+        return drop_records(frame, lambda record: record in asked)
 
     three_nodes.on_frame = on_frame
     three_nodes.run_until(lambda: bool(lost), 40)
@@ -202,7 +202,7 @@ def test_declaration_during_queue_removal_is_ordered_with_removal(
         if source != "n2" or not asked:
             return frame
         late.append((target, frame))
-        return without(frame, lambda record: record in asked)
+        return drop_records(frame, lambda record: record in asked)
 
     three_nodes.on_frame = on_frame
     three_nodes.run_until(lambda: bool(late), 40)
@@ -223,7 +223,7 @@ def test_declaration_during_queue_removal_is_ordered_with_removal(
         three_nodes.engines[target].peer_frame(frame)
     three_nodes.run(8)
     assert topology.queue_named("/", name) == second
-    assert three_nodes.led(number).machine[QueueMachine].tally(second.id).ready == 1
+    assert three_nodes.leader_replica(number).machine[QueueMachine].tally(second.id).ready == 1
 
 
 def test_memory_queue_expires_messages() -> None:

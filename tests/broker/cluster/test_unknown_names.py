@@ -5,7 +5,12 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from broker.cluster.members.identity import JoinAsk, decode_answer, encode_join, founding_charter
+from broker.cluster.members.identity import (
+    JoinAsk,
+    decode_join_response,
+    encode_join,
+    founding_identity,
+)
 from broker.config import Config, Peer
 from broker.server.engine import Engine
 from broker.shard.opening import voters
@@ -28,7 +33,7 @@ def test_configured_nodes_missing_from_cluster_are_logged() -> None:
 def test_cluster_bootstraps_with_nodes_recorded_in_data_directory() -> None:
     """The first process may have stopped before shard 0 stored the member list."""
     own = Peer("n1", "here", 1)
-    charter = founding_charter(Config(cluster_nodes=(own,), peer_port=1))
+    charter = founding_identity(Config(cluster_nodes=(own,), peer_port=1))
     moved = Peer("n1", "there", 1)
     longer = Config(cluster_nodes=(moved, Peer("n2", "there", 2)), peer_port=1)
     first_nodes = charter.first_nodes(longer)
@@ -51,7 +56,7 @@ def test_node_with_data_reports_existing_cluster_from_startup() -> None:
         three_nodes = ThreeNodes(nodes=nodes)
         engine = three_nodes.start("n1")
         assert exists(engine, three_nodes.configs["n1"])
-        assert engine.decides_alone() is (nodes == ("n1",)), "only a single node yields to a peer"
+        assert engine.is_only_voter() is (nodes == ("n1",)), "only a single node yields to a peer"
 
 
 def test_cluster_exists_once_majority_has_bootstrapped() -> None:
@@ -65,5 +70,7 @@ def test_cluster_exists_once_majority_has_bootstrapped() -> None:
 
 def exists(engine: Engine, config: Config) -> bool:
     """Return whether the engine reports an existing cluster to a bootstrapping node."""
-    charter = founding_charter(config)
-    return decode_answer(engine.join_answer(encode_join(JoinAsk("n3", charter)), charter)).exists
+    charter = founding_identity(config)
+    return decode_join_response(
+        engine.handle_join_request(encode_join(JoinAsk("n3", charter)), charter)
+    ).exists

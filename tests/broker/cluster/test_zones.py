@@ -12,7 +12,7 @@ from tests.broker.three_nodes import ThreeNodes
 SHARDS = 8
 
 
-def tell(three_nodes: ThreeNodes, **zones: str) -> None:
+def set_zones(three_nodes: ThreeNodes, **zones: str) -> None:
     """Set the zones of the named nodes, as if they had been started with them."""
     for name, zone in zones.items():
         cluster = three_nodes.engines[name]._cluster
@@ -41,11 +41,11 @@ def test_replicas_spread_across_zones_once_all_members_report_one() -> None:
     assert any({"n1", "n2"} <= each for each in voters(three_nodes))
 
     before, version = voters(three_nodes), three_nodes.engines["n1"].members().version
-    tell(three_nodes, n1="a", n2="a", n3="b")
+    set_zones(three_nodes, n1="a", n2="a", n3="b")
     three_nodes.run(100)
     assert (voters(three_nodes), three_nodes.engines["n1"].members().version) == (before, version)
 
-    tell(three_nodes, n4="c")
+    set_zones(three_nodes, n4="c")
     three_nodes.run_until(
         lambda: three_nodes.engines["n1"].members().version > version and is_settled(three_nodes)
     )
@@ -57,7 +57,7 @@ def test_replicas_spread_across_zones_once_all_members_report_one() -> None:
         "n4": "c",
     }
 
-    tell(three_nodes, n1="")  # Restarting without the option moves nothing.
+    set_zones(three_nodes, n1="")  # Restarting without the option moves nothing.
     three_nodes.run(100)
     assert three_nodes.engines["n1"].members().version == version + 1
     assert ask(three_nodes, "remove", "n4")[0] == OK

@@ -8,7 +8,7 @@ network.
     session.py    session transitions, driven by `coherence.STEPS`
     directory.py  shard leader transitions, driven by `coherence.KEY_STEPS`
     log.py        log entries and leader changes
-    sameness.py   normalization of equivalent states
+    normalization.py   normalization of equivalent states
     checks.py     invariants
     walk.py       breadth-first search and the liveness check
 """

@@ -8,10 +8,10 @@ from tests.broker.coherence.world import (
     NOBODY,
     NONE,
     Entry,
-    News,
+    KeyNotice,
+    LeaseStatus,
+    Notification,
     Return,
-    Ticket,
-    Told,
     Violation,
     World,
     put,
@@ -60,7 +60,7 @@ def serve(world: World, plan: Plan, place: int) -> World | None:
     awaits = sum(
         1 << other
         for other, guest in enumerate(world.guests)
-        if others >> other & 1 and guest.ticket is Ticket.LIVE
+        if others >> other & 1 and guest.ticket is LeaseStatus.LIVE
     )
     world, action = turn(world, wish.key, KeyEvent.WRITE_SHARED if awaits else KeyEvent.WRITE)
     if action is KeyAction.WAIT:
@@ -68,7 +68,7 @@ def serve(world: World, plan: Plan, place: int) -> World | None:
     for other in range(plan.sessions):
         if others >> other & 1:
             aloud = bool(awaits >> other & 1)
-            world = _tell(world, other, wish.key, recalled=False, aloud=aloud)
+            world = _notify(world, other, wish.key, recalled=False, aloud=aloud)
     left = key.copies & me if Rule.WRITERS_STAY_NOTED not in plan.without else 0
     world = world.at_key(wish.key, copies=left, awaits=awaits, write=place)
     return _propose_write(world, plan, wish.key) if action is KeyAction.PROPOSE else world
@@ -92,7 +92,7 @@ def _knows_copies(world: World, plan: Plan, writer: int) -> bool:
     if Rule.NEW_LEADERS_WAIT in plan.without:
         return True
     return not any(
-        guest.ticket is Ticket.UNKNOWN
+        guest.ticket is LeaseStatus.UNKNOWN
         and (me != writer or Rule.NEW_LEADERS_WAIT_FOR_WRITERS not in plan.without)
         for me, guest in enumerate(world.guests)
     )
@@ -150,18 +150,18 @@ def _propose(world: World, entry: Entry) -> World:
 
 
 def _recall(world: World, key: int) -> World:
-    return _tell(world, world.keys[key].owner, key, recalled=True, aloud=True)
+    return _notify(world, world.keys[key].owner, key, recalled=True, aloud=True)
 
 
-def _tell(world: World, session: int, key: int, *, recalled: bool, aloud: bool) -> World:
+def _notify(world: World, session: int, key: int, *, recalled: bool, aloud: bool) -> World:
     guest = world.guests[session]
     number = guest.number + 1
     kept = tuple(each for each in guest.news if (each.key, each.recalled) != (key, recalled))
-    news = (*kept, News(number, key, recalled))
+    news = (*kept, KeyNotice(number, key, recalled))
     world = world.at_guest(session, number=number, news=news)
     if not aloud:
         return world
-    told = Told(world.term, number, world.applied, news)
+    told = Notification(world.term, number, world.applied, news)
     return world.at_session(session, told=(*world.sessions[session].told, told)[-TOLD_MAX:])
 
 
@@ -197,7 +197,7 @@ def remind(world: World, _: Plan, me: int) -> World | None:
     guest = world.guests[me]
     if world.sessions[me].told or not any(each.recalled for each in guest.news):
         return None
-    told = Told(world.term, guest.number, world.applied, guest.news)
+    told = Notification(world.term, guest.number, world.applied, guest.news)
     return world.at_session(me, told=(told,))
 
 
@@ -212,18 +212,20 @@ def renew(world: World, plan: Plan, me: int) -> World | None:
     if guest.fencing and Rule.FENCES_HOLD not in plan.without:
         return None
     if session.epoch != guest.epoch:
-        told = Told(world.term, 0, world.applied, (), CacheLease.FENCED, guest.epoch)
+        told = Notification(world.term, 0, world.applied, (), CacheLease.FENCED, guest.epoch)
     elif session.term != world.term:
-        told = Told(world.term, 0, world.applied, (), CacheLease.TERM, guest.epoch)
+        told = Notification(world.term, 0, world.applied, (), CacheLease.TERM, guest.epoch)
     else:
         if guest.unsure:
             world = world.at_guest(me, unsure=False)
             for key in range(plan.keys):
-                world = _tell(world, me, key, recalled=False, aloud=False)
-        world = (see(world, plan, me) or world).at_guest(me, ticket=Ticket.LIVE)
+                world = _notify(world, me, key, recalled=False, aloud=False)
+        world = (see(world, plan, me) or world).at_guest(me, ticket=LeaseStatus.LIVE)
         guest = world.guests[me]
         news = () if Rule.RENEWALS_TELL in plan.without else guest.news
-        told = Told(world.term, guest.number, world.applied, news, CacheLease.LIVE, guest.epoch)
+        told = Notification(
+            world.term, guest.number, world.applied, news, CacheLease.LIVE, guest.epoch
+        )
     if told in session.renewed:
         return world
     under_way = (*session.renewed, told)[-plan.renewals :]
@@ -232,10 +234,10 @@ def renew(world: World, plan: Plan, me: int) -> World | None:
 
 def expire(world: World, plan: Plan, me: int) -> World | None:
     """Expire a lease on the directory's clock, which implies expiry on the session's clock."""
-    if world.guests[me].ticket is Ticket.OVER:
+    if world.guests[me].ticket is LeaseStatus.OVER:
         return None
     late = tuple(each for each in world.sessions[me].renewed if each.lease is not CacheLease.LIVE)
-    world = world.at_session(me, renewed=late, live=False).at_guest(me, ticket=Ticket.OVER)
+    world = world.at_session(me, renewed=late, live=False).at_guest(me, ticket=LeaseStatus.OVER)
     return _cleared(world, plan, me, list(range(len(world.keys))))
 
 
@@ -243,6 +245,6 @@ def fence(world: World, _: Plan, me: int) -> World | None:
     """Fence a session with an expired lease if another session needs a key that it owns."""
     guest = world.guests[me]
     wanted = any(key.owner == me and key.state is KeyState.RECALLING for key in world.keys)
-    if guest.ticket is not Ticket.OVER or guest.fencing or not wanted:
+    if guest.ticket is not LeaseStatus.OVER or guest.fencing or not wanted:
         return None
     return _propose(world.at_guest(me, fencing=True), Entry(fenced=me))

@@ -9,11 +9,11 @@ from tests.broker.coherence.session import becomes_true
 from tests.broker.coherence.world import (
     NOBODY,
     NONE,
-    Guest,
-    Past,
+    DeposedLeader,
+    LeaseStatus,
     Return,
+    SessionRecord,
     Status,
-    Ticket,
     Violation,
     World,
 )
@@ -95,7 +95,7 @@ def _fenced(world: World, plan: Plan, me: int) -> World:
 
 def elect(world: World, plan: Plan, length: int) -> World:
     """Elect a leader that keeps the first `length` proposed entries and appends its own."""
-    past = Past(
+    past = DeposedLeader(
         world.applied,
         tuple(
             key.value if key.state is KeyState.QUIET and key.owner == NOBODY else NONE
@@ -113,11 +113,11 @@ def elect(world: World, plan: Plan, length: int) -> World:
             key._replace(state=KeyState.QUIET, write=NOBODY, copies=0, awaits=0, waits=0, beside=0)
             for key in world.keys
         ),
-        guests=tuple(_unheard(guest, plan) for guest in world.guests),
+        guests=tuple(_initial_record(guest, plan) for guest in world.guests),
     )
 
 
-def _unheard(guest: Guest, plan: Plan) -> Guest:
+def _initial_record(guest: SessionRecord, plan: Plan) -> SessionRecord:
     """Return a new leader's initial record of a session."""
     unsure = guest.lost_keys and Rule.ENDED_RIGHTS_ARE_IN_THE_LOG not in plan.without
-    return Guest(Ticket.UNKNOWN, guest.epoch, lost_keys=guest.lost_keys, unsure=unsure)
+    return SessionRecord(LeaseStatus.UNKNOWN, guest.epoch, lost_keys=guest.lost_keys, unsure=unsure)

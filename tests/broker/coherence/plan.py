@@ -19,7 +19,7 @@ class Kind(Enum):
     EVICT = auto()
 
 
-class Wish(NamedTuple):
+class Operation(NamedTuple):
     """An operation that a session must perform."""
 
     session: int
@@ -27,12 +27,12 @@ class Wish(NamedTuple):
     key: int = 0
 
 
-def wishes(text: str) -> tuple[Wish, ...]:
+def parse_operations(text: str) -> tuple[Operation, ...]:
     """Parse a list of operations such as "0 read, 1 write, 1 write b"."""
     found = []
     for part in text.split(", "):
         session, kind, *key = part.split()
-        found.append(Wish(int(session), Kind[kind.upper()], "ab".index(key[0]) if key else 0))
+        found.append(Operation(int(session), Kind[kind.upper()], "ab".index(key[0]) if key else 0))
     return tuple(found)
 
 
@@ -73,7 +73,7 @@ class Rule(Enum):
 class Plan(NamedTuple):
     """A scenario: the operations to perform and the faults that may occur."""
 
-    wishes: tuple[Wish, ...]
+    wishes: tuple[Operation, ...]
     lapsing: tuple[int, ...] = ()  #: sessions whose leases may expire at any time
     terms: int = 1  #: number of successive leaders
     early: bool = False  #: a lease may expire much earlier for the session than for the directory

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from broker.wire.cache import READABLE, STEPS, Act, CacheLease, Copy, CopyEvent
+from broker.wire.cache import READABLE, STEPS, CacheLease, Copy, CopyAction, CopyEvent
 from tests.broker.coherence.plan import Kind, Plan, Rule
 from tests.broker.coherence.world import (
     NONE,
+    CachedCopy,
     Call,
-    Held,
+    Notification,
     Return,
     Session,
     Status,
-    Told,
     Violation,
     World,
 )
@@ -19,9 +19,9 @@ from tests.broker.coherence.world import (
 OWN = (Copy.EXCLUSIVE, Copy.MODIFIED)
 
 
-def happen(
+def apply_event(
     world: World, plan: Plan, me: int, key: int, event: CopyEvent, kept: int = NONE
-) -> tuple[World, Act]:
+) -> tuple[World, CopyAction]:
     """Apply an event to a copy and return the next state and action. `kept` is the new value."""
     session = world.sessions[me]
     held = session.held[key]
@@ -29,12 +29,12 @@ def happen(
     if step is None:
         raise Violation(f"{held.state.name} has no {event.name}")
     value, returns = held.value, held.returns
-    if step.act is Act.GIVE_BACK:
+    if step.act is CopyAction.GIVE_BACK:
         if held.state in OWN or not returns:
             changed = value if held.state is Copy.MODIFIED else NONE
             returns = (*returns, Return(session.epoch, changed, keep=False))
         world = _each(world, plan, me, key, Kind.CLAIM, status=Status.LEFT)
-    if step.act is Act.KEEP:
+    if step.act is CopyAction.KEEP:
         value = kept
     elif step.to not in READABLE and step.to is not held.state:
         value = NONE
@@ -69,21 +69,23 @@ def begin(world: World, plan: Plan, place: int) -> World | None:
         case Kind.FLUSH:
             return world.at_call(place, status=Status.OPEN)
         case Kind.WRITE:
-            world, act = happen(world, plan, me, key, CopyEvent.WRITE)
-            if act is Act.WAIT:
+            world, act = apply_event(world, plan, me, key, CopyEvent.WRITE)
+            if act is CopyAction.WAIT:
                 return None
             return world.at_call(place, status=Status.OPEN, term=_era(session))
         case Kind.CLAIM:
             if held.state in OWN:
                 return None
-            world, act = happen(world, plan, me, key, CopyEvent.CLAIM)
-            if act is Act.WAIT or (held.returns and _heeds(plan, Rule.CLAIMS_WAIT_FOR_RETURNS)):
+            world, act = apply_event(world, plan, me, key, CopyEvent.CLAIM)
+            if act is CopyAction.WAIT or (
+                held.returns and _is_enabled(plan, Rule.CLAIMS_WAIT_FOR_RETURNS)
+            ):
                 return None
             return world.at_call(place, status=Status.OPEN, term=session.epoch)
         case Kind.CHANGE:
             if held.state not in OWN or not session.live:
                 return None
-            world, _ = happen(world, plan, me, key, CopyEvent.CHANGE)
+            world, _ = apply_event(world, plan, me, key, CopyEvent.CHANGE)
             world = world.at_held(me, key, value=place + 1)
             world = becomes_true(world, plan, key, place + 1)
         case Kind.SAVE:
@@ -94,7 +96,7 @@ def begin(world: World, plan: Plan, place: int) -> World | None:
         case Kind.EVICT:
             if held.state not in READABLE:
                 return None
-            world, _ = happen(world, plan, me, key, CopyEvent.EVICT)
+            world, _ = apply_event(world, plan, me, key, CopyEvent.EVICT)
     return world.at_call(place, status=Status.DONE)
 
 
@@ -107,10 +109,10 @@ def read(world: World, plan: Plan, place: int) -> World | None:
     if not world.sessions[me].live:
         return None
     truths = world.calls[place].truths | _truth(world, key)
-    world, act = happen(world, plan, me, key, CopyEvent.READ)
-    if act is Act.WAIT:
+    world, act = apply_event(world, plan, me, key, CopyEvent.READ)
+    if act is CopyAction.WAIT:
         return None
-    if act is Act.HIT:
+    if act is CopyAction.HIT:
         done = world.calls[place].status is Status.WAITS  # other hits are checked in every state
         return world.at_call(place, status=Status.DONE, truths=0) if done else None
     is_asked = any(
@@ -141,7 +143,7 @@ def hit(world: World, plan: Plan, place: int) -> World:
     if not call.as_of:
         if world.sessions[me].live:
             return world.at_call(place, as_of=1)
-    elif call.term or not _heeds(plan, Rule.DROPPED_COPIES_SAY_SO):
+    elif call.term or not _is_enabled(plan, Rule.DROPPED_COPIES_SAY_SO):
         _must_be_true(call, call.value, "a hit")
     return world.at_call(place, **_DONE)
 
@@ -168,13 +170,13 @@ def hear(world: World, plan: Plan, place: int) -> World:
         return world
     if kind is Kind.CLAIM:
         if call.value == NONE or call.term != session.epoch or call.as_of <= held.void:
-            world, _ = happen(world, plan, me, key, CopyEvent.PASSED)
+            world, _ = apply_event(world, plan, me, key, CopyEvent.PASSED)
         else:
-            world, _ = happen(world, plan, me, key, CopyEvent.OWNED, call.value)
+            world, _ = apply_event(world, plan, me, key, CopyEvent.OWNED, call.value)
         return _tidy(world, plan, me, key)
-    as_of = call.as_of if _heeds(plan, Rule.REPEATS_ARE_REMEMBERED) else world.applied
+    as_of = call.as_of if _is_enabled(plan, Rule.REPEATS_ARE_REMEMBERED) else world.applied
     if as_of > held.since:
-        is_known = call.term == _era(session) or not _heeds(plan, Rule.WRITES_OF_THE_TERM)
+        is_known = call.term == _era(session) or not _is_enabled(plan, Rule.WRITES_OF_THE_TERM)
         is_known = is_known and call.keep
         world = world.at_held(me, key, since=as_of, value=place + 1 if is_known else NONE)
     return _written(world, plan, me, key)
@@ -186,7 +188,7 @@ def _written(world: World, plan: Plan, me: int, key: int) -> World:
     if held.state is Copy.WRITING and not _under_way(world, plan, me, key, (Kind.WRITE,)):
         is_true = held.since > held.void and world.sessions[me].live
         event = CopyEvent.KEPT if is_true and held.value != NONE else CopyEvent.PASSED
-        world, _ = happen(world, plan, me, key, event, held.value)
+        world, _ = apply_event(world, plan, me, key, event, held.value)
     return _tidy(world, plan, me, key)
 
 
@@ -194,14 +196,14 @@ def _hear_read(world: World, plan: Plan, place: int) -> World:
     me, _, key = plan.wishes[place]
     call, session = world.calls[place], world.sessions[me]
     held = session.held[key]
-    of_term = call.term == session.term or not _heeds(plan, Rule.READS_OF_THE_TERM)
+    of_term = call.term == session.term or not _is_enabled(plan, Rule.READS_OF_THE_TERM)
     counts = session.live and of_term
     is_kept = counts and call.keep and call.as_of > held.void
-    if _heeds(plan, Rule.READS_ARE_NOT_OLDER_THAN_WRITES):
+    if _is_enabled(plan, Rule.READS_ARE_NOT_OLDER_THAN_WRITES):
         is_kept = is_kept and call.as_of >= held.since
     if held.state is Copy.READING:
         event = CopyEvent.KEPT if is_kept else CopyEvent.PASSED
-        world, _ = happen(world, plan, me, key, event, call.value)
+        world, _ = apply_event(world, plan, me, key, event, call.value)
     if counts:
         _must_be_true(call, call.value, "a read")
         world = world.at_call(place, **_DONE)
@@ -210,7 +212,7 @@ def _hear_read(world: World, plan: Plan, place: int) -> World:
     is_true_now = is_kept and held.state is Copy.READING
     for late, other in enumerate(world.calls):
         if other.status is Status.LATE and plan.wishes[late] == plan.wishes[place]:
-            if is_true_now or not _heeds(plan, Rule.WHO_COMES_LATE_GETS_COPIES):
+            if is_true_now or not _is_enabled(plan, Rule.WHO_COMES_LATE_GETS_COPIES):
                 _must_be_true(other, call.value, "a late read")
                 world = world.at_call(late, **_DONE)
             else:
@@ -226,37 +228,37 @@ def hear_returned(world: World, plan: Plan, me: int, key: int, place: int) -> Wo
     world = world.at_held(me, key, returns=rest, since=max(held.since, back.as_of))
     if back.keep:
         if held.state is Copy.MODIFIED and held.value == back.value:
-            world, _ = happen(world, plan, me, key, CopyEvent.SAVED)
+            world, _ = apply_event(world, plan, me, key, CopyEvent.SAVED)
         world = world.at_held(me, key, since=held.since)
     if held.state is Copy.RETURNING and not rest:
-        world, _ = happen(world, plan, me, key, CopyEvent.RETURNED)
+        world, _ = apply_event(world, plan, me, key, CopyEvent.RETURNED)
     return _tidy(world, plan, me, key)
 
 
 # --- notifications ----------------------------------------------------------------------------
 
 
-def hear_told(world: World, plan: Plan, me: int, told: Told) -> World:
+def hear_told(world: World, plan: Plan, me: int, told: Notification) -> World:
     """Handle `Invalidated`."""
     if not plan.echoes:
         rest = tuple(each for each in world.sessions[me].told if each.number > told.number)
         world = world.at_session(me, told=rest)
-    return _heed(world, plan, me, told)
+    return _apply_notification(world, plan, me, told)
 
 
-def _heed(world: World, plan: Plan, me: int, told: Told) -> World:
+def _apply_notification(world: World, plan: Plan, me: int, told: Notification) -> World:
     for news in told.news:
         held = world.sessions[me].held[news.key]
-        if not news.recalled and _heeds(plan, Rule.VOID_WHAT_IS_OLDER):
+        if not news.recalled and _is_enabled(plan, Rule.VOID_WHAT_IS_OLDER):
             void = max(told.as_of, held.void)
             world = world.at_held(me, news.key, void=void)
         event = CopyEvent.RECALL if news.recalled else CopyEvent.INVALIDATE
-        world, _ = happen(world, plan, me, news.key, event)
+        world, _ = apply_event(world, plan, me, news.key, event)
         world = _tidy(world, plan, me, news.key)
     return world.at_session(me, seen=max(told.number, world.sessions[me].seen))
 
 
-def hear_renewed(world: World, plan: Plan, me: int, renewed: Told) -> World:
+def hear_renewed(world: World, plan: Plan, me: int, renewed: Notification) -> World:
     """Handle `Renewed`, ignoring a reply that a new leader or a fence has superseded."""
     session = world.sessions[me]
     rest = tuple(each for each in session.renewed if each != renewed)
@@ -265,16 +267,16 @@ def hear_renewed(world: World, plan: Plan, me: int, renewed: Told) -> World:
         case CacheLease.FENCED if renewed.epoch > session.epoch:
             world = world.at_session(me, epoch=renewed.epoch, live=False)
             for key in range(plan.keys):
-                world, _ = happen(world, plan, me, key, CopyEvent.FENCED)
+                world, _ = apply_event(world, plan, me, key, CopyEvent.FENCED)
                 world = world.at_held(me, key, returns=())  # the directory will reject them
         case CacheLease.TERM if renewed.term > session.term:
             world = world.at_session(me, term=renewed.term, live=False, seen=0, told=())
             for key in range(plan.keys):
-                world, _ = happen(world, plan, me, key, CopyEvent.TERM)
+                world, _ = apply_event(world, plan, me, key, CopyEvent.TERM)
         case CacheLease.LIVE if renewed.epoch == session.epoch:
             if renewed.term == session.term:
-                world = _heed(world, plan, me, renewed).at_session(me, live=True)
-            elif not _heeds(plan, Rule.TERMS_ONLY_GROW):
+                world = _apply_notification(world, plan, me, renewed).at_session(me, live=True)
+            elif not _is_enabled(plan, Rule.TERMS_ONLY_GROW):
                 world = world.at_session(me, term=renewed.term, live=True)
     return world
 
@@ -292,7 +294,7 @@ _DONE = {"status": Status.DONE, "truths": 0, "as_of": 0, "value": NONE, "term": 
 _AGAIN = {"status": Status.WAITS, "as_of": 0, "value": NONE, "term": 0, "keep": True}
 
 
-def _heeds(plan: Plan, rule: Rule) -> bool:
+def _is_enabled(plan: Plan, rule: Rule) -> bool:
     return rule not in plan.without
 
 
@@ -320,7 +322,7 @@ def _under_way(world: World, plan: Plan, me: int, key: int, kinds: tuple[Kind, .
 
 def _tidy(world: World, plan: Plan, me: int, key: int) -> World:
     """Reset a copy's log indexes once no pending request can bring an older reply."""
-    held: Held = world.sessions[me].held[key]
+    held: CachedCopy = world.sessions[me].held[key]
     if (held.void or held.since) and not (held.returns or _under_way(world, plan, me, key, _ASKED)):
         return world.at_held(me, key, void=0, since=0)
     return world

@@ -11,8 +11,8 @@ import pytest
 from broker.wire.cache import (
     KEY_STEPS,
     STEPS,
-    Act,
     Copy,
+    CopyAction,
     CopyEvent,
     KeyAction,
     KeyEvent,
@@ -21,8 +21,8 @@ from broker.wire.cache import (
     Step,
 )
 from tests.broker.coherence import directory, session
-from tests.broker.coherence.plan import Plan, Rule, wishes
-from tests.broker.coherence.walk import Found, replay, walk
+from tests.broker.coherence.plan import Plan, Rule, parse_operations
+from tests.broker.coherence.walk import SearchResult, replay, walk
 
 
 class Walk(NamedTuple):
@@ -38,117 +38,146 @@ UNMET = [
 ]
 WALKS = {
     "a reader, who may time out, and a writer": Walk(
-        681, Plan(wishes("0 read, 1 write"), lapsing=(0,))
+        681, Plan(parse_operations("0 read, 1 write"), lapsing=(0,))
     ),
-    "a reader, a writer, and a failover": Walk(4410, Plan(wishes("0 read, 1 write"), terms=2)),
-    "two readers and a writer": Walk(1028, Plan(wishes("0 read, 1 read, 2 write"))),
-    "two writers, one also reads": Walk(1525, Plan(wishes("0 read, 0 write, 1 write"))),
+    "a reader, a writer, and a failover": Walk(
+        4410, Plan(parse_operations("0 read, 1 write"), terms=2)
+    ),
+    "two readers and a writer": Walk(1028, Plan(parse_operations("0 read, 1 read, 2 write"))),
+    "two writers, one also reads": Walk(1525, Plan(parse_operations("0 read, 0 write, 1 write"))),
     "two batched writers, one also reads": Walk(
-        2713, Plan(wishes("0 read, 0 write, 1 write"), crowds=True)
+        2713, Plan(parse_operations("0 read, 0 write, 1 write"), crowds=True)
     ),
     "two reading threads and an eviction": Walk(
-        573, Plan(wishes("0 read, 0 evict, 0 read, 1 write"), echoes=True)
+        573, Plan(parse_operations("0 read, 0 evict, 0 read, 1 write"), echoes=True)
     ),
     "a thread is interrupted": Walk(
-        1650, Plan(wishes("0 read, 0 hit, 1 write"), lapsing=(0,), early=True)
+        1650, Plan(parse_operations("0 read, 0 hit, 1 write"), lapsing=(0,), early=True)
     ),
     "an owner, who may time out": Walk(
-        1615, Plan(wishes("0 claim, 0 change, 1 read"), lapsing=(0,))
+        1615, Plan(parse_operations("0 claim, 0 change, 1 read"), lapsing=(0,))
     ),
-    "two owners": Walk(3241, Plan(wishes("0 claim, 0 change, 1 claim, 1 change"), lapsing=(0,))),
+    "two owners": Walk(
+        3241, Plan(parse_operations("0 claim, 0 change, 1 claim, 1 change"), lapsing=(0,))
+    ),
     "an owner who returns and reclaims a key": Walk(
-        42, Plan(wishes("0 claim, 0 change, 0 evict, 0 claim"))
+        42, Plan(parse_operations("0 claim, 0 change, 0 evict, 0 claim"))
     ),
-    "an owner who writes back": Walk(919, Plan(wishes("0 claim, 0 change, 0 save, 1 read"))),
+    "an owner who writes back": Walk(
+        919, Plan(parse_operations("0 claim, 0 change, 0 save, 1 read"))
+    ),
     "an owner of one key, and a reader of another": Walk(
-        7069, Plan(wishes("0 claim, 0 read b, 1 read"), lapsing=(0,))
+        7069, Plan(parse_operations("0 claim, 0 read b, 1 read"), lapsing=(0,))
     ),
-    "a reader who becomes an owner": Walk(1296, Plan(wishes("0 read, 0 claim, 1 read"))),
-    "an owner who writes": Walk(3134, Plan(wishes("0 claim, 0 write, 1 read"))),
+    "a reader who becomes an owner": Walk(1296, Plan(parse_operations("0 read, 0 claim, 1 read"))),
+    "an owner who writes": Walk(3134, Plan(parse_operations("0 claim, 0 write, 1 read"))),
     "many threads of an owner": Walk(
-        916, Plan(wishes("0 claim, 0 change, 0 change, 0 read, 0 write, 0 evict"))
+        916, Plan(parse_operations("0 claim, 0 change, 0 change, 0 read, 0 write, 0 evict"))
     ),
-    "an owner, and a failover": Walk(140, Plan(wishes("0 claim, 0 change, 0 evict"), terms=2)),
+    "an owner, and a failover": Walk(
+        140, Plan(parse_operations("0 claim, 0 change, 0 evict"), terms=2)
+    ),
     "an owner who has changed a key, and a flush": Walk(
-        272, Plan(wishes("0 claim, 0 change, 1 flush"))
+        272, Plan(parse_operations("0 claim, 0 change, 1 flush"))
     ),
-    "an owner, a reader, and a flush": Walk(4802, Plan(wishes("0 claim, 1 flush, 1 read"))),
+    "an owner, a reader, and a flush": Walk(
+        4802, Plan(parse_operations("0 claim, 1 flush, 1 read"))
+    ),
 }
 FAR = {
     "a reader, a writer, and both may time out": Walk(
-        4032, Plan(wishes("0 read, 1 write"), lapsing=(0, 1))
+        4032, Plan(parse_operations("0 read, 1 write"), lapsing=(0, 1))
     ),
-    "three batched writers": Walk(3257, Plan(wishes("0 write, 1 write, 2 write"), crowds=True)),
+    "three batched writers": Walk(
+        3257, Plan(parse_operations("0 write, 1 write, 2 write"), crowds=True)
+    ),
     "an owner who returns and reclaims a key, and a reader": Walk(
-        8776, Plan(wishes("0 claim, 0 evict, 0 claim, 1 read"))
+        8776, Plan(parse_operations("0 claim, 0 evict, 0 claim, 1 read"))
     ),
     "a reader who becomes an owner, and a writer": Walk(
-        5666, Plan(wishes("0 read, 0 claim, 1 write"))
+        5666, Plan(parse_operations("0 read, 0 claim, 1 write"))
     ),
     "more threads of an owner": Walk(
-        5122, Plan(wishes("0 claim, 0 change, 0 change, 0 read, 0 write, 0 write, 0 evict"))
+        5122,
+        Plan(parse_operations("0 claim, 0 change, 0 change, 0 read, 0 write, 0 write, 0 evict")),
     ),
-    "an owner, and a flush": Walk(8585, Plan(wishes("0 claim, 0 change, 1 flush, 1 read"))),
+    "an owner, and a flush": Walk(
+        8585, Plan(parse_operations("0 claim, 0 change, 1 flush, 1 read"))
+    ),
     "an owner of one key, and a writer of another": Walk(
-        16488, Plan(wishes("0 claim, 0 write b, 1 read"), lapsing=(0,))
+        16488, Plan(parse_operations("0 claim, 0 write b, 1 read"), lapsing=(0,))
     ),
-    "two keys": Walk(7516, Plan(wishes("0 read, 0 read b, 1 write, 1 write b"))),
-    "a reader and two writers": Walk(50267, Plan(wishes("0 read, 1 read, 1 write, 2 write"))),
+    "two keys": Walk(7516, Plan(parse_operations("0 read, 0 read b, 1 write, 1 write b"))),
+    "a reader and two writers": Walk(
+        50267, Plan(parse_operations("0 read, 1 read, 1 write, 2 write"))
+    ),
     "two writers, one also reads and may time out": Walk(
-        35317, Plan(wishes("0 read, 0 write, 1 write"), lapsing=(0,))
+        35317, Plan(parse_operations("0 read, 0 write, 1 write"), lapsing=(0,))
     ),
-    "two writers, and a failover": Walk(121472, Plan(wishes("0 read, 0 write, 1 write"), terms=2)),
+    "two writers, and a failover": Walk(
+        121472, Plan(parse_operations("0 read, 0 write, 1 write"), terms=2)
+    ),
     "three batched writers, and one may time out": Walk(
-        24977, Plan(wishes("0 write, 1 write, 2 write"), crowds=True, lapsing=(0,))
+        24977, Plan(parse_operations("0 write, 1 write, 2 write"), crowds=True, lapsing=(0,))
     ),
     "three batched writers, and a failover": Walk(
-        484098, Plan(wishes("0 write, 1 write, 2 write"), crowds=True, terms=2)
+        484098, Plan(parse_operations("0 write, 1 write, 2 write"), crowds=True, terms=2)
     ),
     "late renewals, of two leaders": Walk(
-        60084, Plan(wishes("0 read, 1 write"), lapsing=(0,), terms=2, renewals=2)
+        60084, Plan(parse_operations("0 read, 1 write"), lapsing=(0,), terms=2, renewals=2)
     ),
     "an owner, a reader, and a failover": Walk(
-        31459, Plan(wishes("0 claim, 0 change, 1 read"), terms=2)
+        31459, Plan(parse_operations("0 claim, 0 change, 1 read"), terms=2)
     ),
     "an owner who claims again, and writes": Walk(
-        125923, Plan(wishes("0 claim, 0 evict, 0 claim, 0 write, 1 read"))
+        125923, Plan(parse_operations("0 claim, 0 evict, 0 claim, 0 write, 1 read"))
     ),
     "an owner who claims again, and two writers": Walk(
-        344703, Plan(wishes("0 claim, 0 evict, 0 claim, 0 write, 1 write"))
+        344703, Plan(parse_operations("0 claim, 0 evict, 0 claim, 0 write, 1 write"))
     ),
-    "a flush and a write": Walk(6135, Plan(wishes("0 claim, 1 flush, 1 write"))),
+    "a flush and a write": Walk(6135, Plan(parse_operations("0 claim, 1 flush, 1 write"))),
     "an owner who writes back, and a failover": Walk(
-        107447, Plan(wishes("0 claim, 0 change, 0 save, 1 read"), terms=2)
+        107447, Plan(parse_operations("0 claim, 0 change, 0 save, 1 read"), terms=2)
     ),
     "an owner who may time out, and a flush": Walk(
-        55363, Plan(wishes("0 claim, 0 change, 1 flush, 1 read"), lapsing=(0,))
+        55363, Plan(parse_operations("0 claim, 0 change, 1 flush, 1 read"), lapsing=(0,))
     ),
     "an owner, and a flush that may be lost": Walk(
-        573275, Plan(wishes("0 claim, 0 change, 1 flush, 1 read"), terms=2)
+        573275, Plan(parse_operations("0 claim, 0 change, 1 flush, 1 read"), terms=2)
     ),
 }
 NEEDED = {
-    Rule.DROPPED_COPIES_SAY_SO: Plan(wishes("0 read, 0 hit, 1 write"), lapsing=(0,)),
-    Rule.VOID_WHAT_IS_OLDER: Plan(wishes("0 read, 1 write")),
-    Rule.READS_ARE_NOT_OLDER_THAN_WRITES: Plan(wishes("0 read, 0 write, 0 evict, 0 read")),
-    Rule.WRITES_OF_THE_TERM: Plan(wishes("0 write, 1 write"), terms=2),
-    Rule.WRITES_STAY_UNDER_WAY: Plan(wishes("0 read, 0 write")),
-    Rule.WHO_COMES_LATE_GETS_COPIES: Plan(wishes("0 read, 0 read, 1 write")),
-    Rule.TERMS_ONLY_GROW: Plan(wishes("0 read, 1 write"), lapsing=(0,), terms=2, renewals=2),
-    Rule.READS_OF_THE_TERM: Plan(wishes("0 read, 1 write"), terms=2),
-    Rule.CLAIMS_WAIT_FOR_RETURNS: Plan(wishes("0 claim, 0 evict, 0 claim, 0 change, 1 read")),
-    Rule.REPEATS_ARE_REMEMBERED: Plan(wishes("0 write, 1 write")),
-    Rule.NEW_LEADERS_WAIT: Plan(wishes("0 read, 1 write"), terms=2),
-    Rule.NEW_LEADERS_WAIT_FOR_WRITERS: Plan(wishes("0 read, 0 write"), terms=2),
-    Rule.FENCES_HOLD: Plan(wishes("0 claim, 0 claim b, 1 read"), lapsing=(0,)),
-    Rule.ENDED_RIGHTS_ARE_IN_THE_LOG: Plan(wishes("0 claim, 1 flush"), lapsing=(0,), terms=2),
-    Rule.CROWDS_KEEP_NOTHING: Plan(wishes("0 write, 1 write, 2 write"), crowds=True),
-    Rule.CROWDS_FIND_NOTHING: Plan(wishes("0 write, 1 read, 1 write"), crowds=True, repeats=True),
-    Rule.RENEWALS_TELL: Plan(wishes("0 read, 1 write"), lapsing=(0,)),
+    Rule.DROPPED_COPIES_SAY_SO: Plan(parse_operations("0 read, 0 hit, 1 write"), lapsing=(0,)),
+    Rule.VOID_WHAT_IS_OLDER: Plan(parse_operations("0 read, 1 write")),
+    Rule.READS_ARE_NOT_OLDER_THAN_WRITES: Plan(
+        parse_operations("0 read, 0 write, 0 evict, 0 read")
+    ),
+    Rule.WRITES_OF_THE_TERM: Plan(parse_operations("0 write, 1 write"), terms=2),
+    Rule.WRITES_STAY_UNDER_WAY: Plan(parse_operations("0 read, 0 write")),
+    Rule.WHO_COMES_LATE_GETS_COPIES: Plan(parse_operations("0 read, 0 read, 1 write")),
+    Rule.TERMS_ONLY_GROW: Plan(
+        parse_operations("0 read, 1 write"), lapsing=(0,), terms=2, renewals=2
+    ),
+    Rule.READS_OF_THE_TERM: Plan(parse_operations("0 read, 1 write"), terms=2),
+    Rule.CLAIMS_WAIT_FOR_RETURNS: Plan(
+        parse_operations("0 claim, 0 evict, 0 claim, 0 change, 1 read")
+    ),
+    Rule.REPEATS_ARE_REMEMBERED: Plan(parse_operations("0 write, 1 write")),
+    Rule.NEW_LEADERS_WAIT: Plan(parse_operations("0 read, 1 write"), terms=2),
+    Rule.NEW_LEADERS_WAIT_FOR_WRITERS: Plan(parse_operations("0 read, 0 write"), terms=2),
+    Rule.FENCES_HOLD: Plan(parse_operations("0 claim, 0 claim b, 1 read"), lapsing=(0,)),
+    Rule.ENDED_RIGHTS_ARE_IN_THE_LOG: Plan(
+        parse_operations("0 claim, 1 flush"), lapsing=(0,), terms=2
+    ),
+    Rule.CROWDS_KEEP_NOTHING: Plan(parse_operations("0 write, 1 write, 2 write"), crowds=True),
+    Rule.CROWDS_FIND_NOTHING: Plan(
+        parse_operations("0 write, 1 read, 1 write"), crowds=True, repeats=True
+    ),
+    Rule.RENEWALS_TELL: Plan(parse_operations("0 read, 1 write"), lapsing=(0,)),
 }
 NEEDED_FAR = {
     Rule.WRITERS_STAY_NOTED: (
-        Plan(wishes("0 claim, 0 evict, 0 read, 1 write"), repeats=True),
+        Plan(parse_operations("0 claim, 0 evict, 0 read, 1 write"), repeats=True),
         (
             "begin 0, serve 0, begin 3, apply, hear 0, begin 1, take_back 0, apply, "
             "hear_returned 0, begin 2, serve 2, serve 0, hear 2, apply, serve 3"
@@ -179,7 +208,7 @@ class Recorder(dict[Any, Any]):
 
 
 @cache
-def walked(name: str) -> tuple[Found, tuple[Any, ...]]:
+def walked(name: str) -> tuple[SearchResult, tuple[Any, ...]]:
     """Explore a scenario and return the result and the table entries that it used."""
     steps, turns = Recorder(STEPS), Recorder(KEY_STEPS)
     with pytest.MonkeyPatch.context() as patch:
@@ -189,7 +218,7 @@ def walked(name: str) -> tuple[Found, tuple[Any, ...]]:
     return found, (*steps.asked, *turns.asked)
 
 
-def expect(found: Found, states: int) -> None:
+def expect(found: SearchResult, states: int) -> None:
     """Assert that the search found no violation and visited `states` states."""
     assert not found.violation, "\n".join([found.violation, *found.story])
     assert found.states == states
@@ -243,34 +272,34 @@ def test_every_rule_has_counterexample() -> None:
 WRONG = {
     "a copy survives a write": (
         session, "STEPS", (Copy.SHARED, CopyEvent.INVALIDATE), Step(Copy.SHARED),
-        Plan(wishes("0 read, 1 write")), "a write is in the log",
+        Plan(parse_operations("0 read, 1 write")), "a write is in the log",
     ),
     "a copy survives a failover": (
         session, "STEPS", (Copy.SHARED, CopyEvent.TERM), Step(Copy.SHARED),
-        Plan(wishes("0 read, 1 write"), terms=2), "a write is in the log",
+        Plan(parse_operations("0 read, 1 write"), terms=2), "a write is in the log",
     ),
     "an owner ignores a recall": (
         session, "STEPS", (Copy.EXCLUSIVE, CopyEvent.RECALL), Step(Copy.EXCLUSIVE),
-        Plan(wishes("0 claim, 1 read")), "never becomes quiescent",
+        Plan(parse_operations("0 claim, 1 read")), "never becomes quiescent",
     ),
     "a key is read while it is being returned": (
-        session, "STEPS", (Copy.RETURNING, CopyEvent.READ), Step(Copy.RETURNING, Act.ASK),
-        Plan(wishes("0 claim, 0 change, 0 evict, 0 read")), "a read returns 0",
+        session, "STEPS", (Copy.RETURNING, CopyEvent.READ), Step(Copy.RETURNING, CopyAction.ASK),
+        Plan(parse_operations("0 claim, 0 change, 0 evict, 0 read")), "a read returns 0",
     ),
     "a write does not wait": (
         directory, "KEY_STEPS",
         (KeyState.QUIET, KeyEvent.WRITE_SHARED), KeyStep(KeyState.WRITING, KeyAction.PROPOSE),
-        Plan(wishes("0 read, 1 write")), "a write is in the log",
+        Plan(parse_operations("0 read, 1 write")), "a write is in the log",
     ),
     "a read does not wait": (
         directory, "KEY_STEPS",
         (KeyState.CLEARING, KeyEvent.READ), KeyStep(KeyState.CLEARING, KeyAction.ANSWER),
-        Plan(wishes("0 read, 0 read, 1 write")), "a write is in the log",
+        Plan(parse_operations("0 read, 0 read, 1 write")), "a write is in the log",
     ),
     "a read does not recall the key": (
         directory, "KEY_STEPS",
         (KeyState.QUIET, KeyEvent.READ_OWNED), KeyStep(KeyState.QUIET, KeyAction.ANSWER),
-        Plan(wishes("0 claim, 0 change, 1 read")), "a read returns 0",
+        Plan(parse_operations("0 claim, 0 change, 1 read")), "a read returns 0",
     ),
 }  # fmt: skip
 
@@ -286,12 +315,12 @@ def test_owner_keeps_changes_until_flush_is_certain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Replay a trace that is slow to find, in which the flush is lost with its leader."""
-    plan = Plan(wishes("0 claim, 0 change, 1 flush, 1 read"), terms=2)
+    plan = Plan(parse_operations("0 claim, 0 change, 1 flush, 1 read"), terms=2)
     story = (
         "begin 0, serve 0, begin 2, begin 3, apply, hear 0, begin 1, serve 2, hear_told 0, "
         "elect 0, serve 3, hear_told 0, take_back 0, apply"
     )
     assert replay(plan, story) == ""
-    wrong = {**STEPS, (Copy.MODIFIED, CopyEvent.INVALIDATE): Step(Copy.INVALID, Act.DROP)}
+    wrong = {**STEPS, (Copy.MODIFIED, CopyEvent.INVALIDATE): Step(Copy.INVALID, CopyAction.DROP)}
     monkeypatch.setattr(session, "STEPS", wrong)
     assert "is lost" in replay(plan, story)

@@ -7,14 +7,14 @@ from typing import Any, NamedTuple
 
 from tests.broker.coherence import directory, log, session
 from tests.broker.coherence.checks import check, is_quiet
+from tests.broker.coherence.normalization import normalize
 from tests.broker.coherence.plan import Kind, Plan, Rule
-from tests.broker.coherence.sameness import plain
 from tests.broker.coherence.world import (
+    CachedCopy,
     Call,
-    Guest,
-    Held,
     Key,
     Session,
+    SessionRecord,
     Status,
     Violation,
     World,
@@ -35,7 +35,7 @@ NEEDLESS = (session.begin, session.lapse, directory.expire, directory.fence, log
 """Transitions that must not be necessary for the system to become quiescent."""
 
 
-class Found(NamedTuple):
+class SearchResult(NamedTuple):
     """The result of a search."""
 
     states: int
@@ -47,13 +47,13 @@ def first(plan: Plan) -> World:
     """Return the initial state, in which every session has joined and has a valid lease."""
     return World(
         keys=(Key(),) * plan.keys,
-        guests=(Guest(),) * plan.sessions,
-        sessions=(Session((Held(),) * plan.keys),) * plan.sessions,
+        guests=(SessionRecord(),) * plan.sessions,
+        sessions=(Session((CachedCopy(),) * plan.keys),) * plan.sessions,
         calls=(Call(),) * len(plan.wishes),
     )
 
 
-def walk(plan: Plan) -> Found:
+def walk(plan: Plan) -> SearchResult:
     """Explore all reachable states, stopping at the first violation."""
     worlds = [first(plan)]
     places = {worlds[0]: 0}
@@ -66,7 +66,7 @@ def walk(plan: Plan) -> Found:
                 if after is None:
                     continue
                 if after not in places:
-                    after = plain(after)
+                    after = normalize(after)
                 found = places.setdefault(after, len(worlds))
                 if found == len(worlds):
                     worlds.append(after)
@@ -76,11 +76,13 @@ def walk(plan: Plan) -> Found:
                 if step.act not in NEEDLESS:
                     sources[found].append(place)
             except Violation as violation:
-                return Found(len(worlds), str(violation), (*_story(came, place), str(step)))
+                return SearchResult(len(worlds), str(violation), (*_trace(came, place), str(step)))
     stuck = _stuck(worlds, sources)
     if stuck is not None:
-        return Found(len(worlds), f"never becomes quiescent: {worlds[stuck]}", _story(came, stuck))
-    return Found(len(worlds))
+        return SearchResult(
+            len(worlds), f"never becomes quiescent: {worlds[stuck]}", _trace(came, stuck)
+        )
+    return SearchResult(len(worlds))
 
 
 def replay(plan: Plan, story: str) -> str:
@@ -97,7 +99,7 @@ def replay(plan: Plan, story: str) -> str:
             after = found[0].act(world, plan, *found[0].what) if found else None
             if after is None:
                 return ""
-            world = plain(after)
+            world = normalize(after)
             check(world, plan)
         except Violation as violation:
             return str(violation)
@@ -153,7 +155,7 @@ def _of_session(me: int, one: Session, plan: Plan) -> Iterator[Step]:
         yield Step(directory.fence, (me,))
 
 
-def _story(came: list[tuple[int, Step | None]], place: int) -> tuple[str, ...]:
+def _trace(came: list[tuple[int, Step | None]], place: int) -> tuple[str, ...]:
     story = []
     while place:
         place, step = came[place]

@@ -36,7 +36,7 @@ class Status(IntEnum):
     DONE = 5
 
 
-class Ticket(IntEnum):
+class LeaseStatus(IntEnum):
     """The state of a session's lease as seen by the leader."""
 
     UNKNOWN = 0  #: an earlier leader may have renewed it
@@ -44,7 +44,7 @@ class Ticket(IntEnum):
     OVER = 2
 
 
-class News(NamedTuple):
+class KeyNotice(NamedTuple):
     """An invalidation or recall of one key."""
 
     number: int
@@ -52,13 +52,13 @@ class News(NamedTuple):
     recalled: bool
 
 
-class Told(NamedTuple):
+class Notification(NamedTuple):
     """An `Invalidated` message, or a `Renewed` message with the lease status."""
 
     term: int
     number: int
     as_of: int
-    news: tuple[News, ...]
+    news: tuple[KeyNotice, ...]
     lease: CacheLease = CacheLease.LIVE
     epoch: int = 0
 
@@ -72,7 +72,7 @@ class Return(NamedTuple):
     as_of: int = 0  #: log index at which it was applied, or 0
 
 
-class Held(NamedTuple):
+class CachedCopy(NamedTuple):
     """A session's copy of a key."""
 
     state: Copy = Copy.INVALID
@@ -85,22 +85,22 @@ class Held(NamedTuple):
 class Session(NamedTuple):
     """A session's state and the messages in transit to it."""
 
-    held: tuple[Held, ...]
+    held: tuple[CachedCopy, ...]
     term: int = 1
     epoch: int = 1
     live: bool = True  #: whether the lease is valid on the session's clock
     seen: int = 0
-    told: tuple[Told, ...] = ()
-    renewed: tuple[Told, ...] = ()
+    told: tuple[Notification, ...] = ()
+    renewed: tuple[Notification, ...] = ()
 
 
-class Guest(NamedTuple):
+class SessionRecord(NamedTuple):
     """The directory's record of a session. Only `epoch` and `lost_keys` are replicated."""
 
-    ticket: Ticket = Ticket.LIVE
+    ticket: LeaseStatus = LeaseStatus.LIVE
     epoch: int = 1
     number: int = 0
-    news: tuple[News, ...] = ()  #: unacknowledged invalidations and recalls
+    news: tuple[KeyNotice, ...] = ()  #: unacknowledged invalidations and recalls
     fencing: bool = False
     lost_keys: bool = False  #: a flush ended an ownership, possibly unnoticed by the session
     unsure: bool = False  #: only an earlier leader knew whether the session noticed
@@ -144,7 +144,7 @@ class Entry(NamedTuple):
     fenced: int = NOBODY  #: session
 
 
-class Past(NamedTuple):
+class DeposedLeader(NamedTuple):
     """The stale state of the previous leader."""
 
     applied: int
@@ -155,13 +155,13 @@ class World(NamedTuple):
     """One complete state of the model."""
 
     keys: tuple[Key, ...]
-    guests: tuple[Guest, ...]
+    guests: tuple[SessionRecord, ...]
     sessions: tuple[Session, ...]
     calls: tuple[Call, ...]
     log: tuple[Entry, ...] = ()
     applied: int = 1
     term: int = 1
-    past: Past | None = None
+    past: DeposedLeader | None = None
 
     def at_key(self, key: int, **fields: Any) -> World:
         """Return this state with fields of one key replaced."""

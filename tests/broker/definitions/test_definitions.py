@@ -8,18 +8,18 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.cli.commands.definitions import lasting, planned, with_vhost
+from broker.cli.commands.definitions import plan_changes, with_vhost, without_auto_delete
 from broker.client import parse_url
 from broker.definitions.file_format import (
     BindingDefinition,
     Definitions,
     ExchangeDefinition,
-    FileFault,
+    InvalidDefinitions,
     PolicyDefinition,
     QueueDefinition,
     UserDefinition,
+    dump_definitions,
     read,
-    written,
 )
 
 RABBITMQ = Path(__file__).with_name("definitions-rabbitmq.json").read_text(encoding="utf-8")
@@ -91,10 +91,10 @@ def test_policy_for_one_queue_type_applies_to_all_with_warning() -> None:
 
 
 def test_exported_file_round_trips_and_import_changes_nothing() -> None:
-    text = written(OWN)
+    text = dump_definitions(OWN)
     assert read(text, "/") == (OWN, [])
     assert '    {"vhost": "/", "name": "held", "paused": true}\n' in text
-    assert planned(OWN, OWN) == ([], 7)
+    assert plan_changes(OWN, OWN) == ([], 7)
 
 
 def test_import_compares_rates_in_normalized_form() -> None:
@@ -104,8 +104,8 @@ def test_import_compares_rates_in_normalized_form() -> None:
             policies=[PolicyDefinition("/", "slow", "^a", {"rate-per-key": rate})],
         )
 
-    assert planned(with_rate("0.5/s"), with_rate("1/2s")) == ([], 2)
-    changes, _ = planned(with_rate("0.25/s"), with_rate("1/2s"))
+    assert plan_changes(with_rate("0.5/s"), with_rate("1/2s")) == ([], 2)
+    changes, _ = plan_changes(with_rate("0.25/s"), with_rate("1/2s"))
     assert [each.action for each in changes] == ["conflict", "change"]
 
 
@@ -118,12 +118,12 @@ def test_arguments_not_representable_in_json_are_packed() -> None:
             for name, each in (("odd", odd), ("plain", plain))
         ]
     )
-    text = written(own)
+    text = dump_definitions(own)
     assert read(text, "/") == (own, [])
     entries = json.loads(text)["queues"]
     assert entries[0]["arguments"]["binary"] == "(bytes)"
     assert entries[1]["arguments"] == plain
-    with pytest.raises(FileFault, match="queues, entry 1: invalid packed_arguments"):
+    with pytest.raises(InvalidDefinitions, match="queues, entry 1: invalid packed_arguments"):
         read(text.replace('"packed_arguments": "', '"packed_arguments": "!'), "/")
 
 
@@ -157,7 +157,7 @@ def test_entries_without_vhost_default_to_vhost_of_url() -> None:
     ],
 )
 def test_invalid_file_error_includes_location(text: str, words: str) -> None:
-    with pytest.raises(FileFault, match=words):
+    with pytest.raises(InvalidDefinitions, match=words):
         read(text, "/")
 
 
@@ -171,7 +171,7 @@ def test_import_deletes_nothing_and_reports_conflicts() -> None:
         policies=[],
         users=[UserDefinition("jürgen", {"*": "admin", "/": "app"})],
     )
-    changes, same = planned(OWN, there)
+    changes, same = plan_changes(OWN, there)
     assert [(each.action, str(each)) for each in changes] == [
         ("change", "limit 'queues_max'"),
         ("conflict", "exchange 'events' in '/shop'"),
@@ -190,7 +190,9 @@ def test_export_omits_auto_delete_entities_and_their_bindings() -> None:
         queues=[queue, QueueDefinition("/", "own", auto_delete=True)],
         bindings=stays + goes,
     )
-    assert lasting(seen) == Definitions(exchanges=[events], queues=[queue], bindings=stays)
+    assert without_auto_delete(seen) == Definitions(
+        exchanges=[events], queues=[queue], bindings=stays
+    )
 
 
 @pytest.mark.parametrize("vhost", ["/", "shop", "/shop", "shop/", "a b?c#d%2F@é"])
@@ -202,5 +204,5 @@ def test_any_vhost_name_can_be_encoded_in_url(vhost: str) -> None:
 def test_whole_floats_become_integers_and_nan_is_rejected() -> None:
     (queue,) = read('{"queues": [{"name": "a", "arguments": {"x": 8.64e+07}}]}', "/")[0].queues
     assert json.dumps(queue.arguments) == '{"x": 86400000}'
-    with pytest.raises(FileFault, match="NaN"):
+    with pytest.raises(InvalidDefinitions, match="NaN"):
         read('{"queues": [{"name": "a", "arguments": {"x": NaN}}]}', "/")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.definitions.rabbitmq_patterns import rewritten
+from broker.definitions.rabbitmq_patterns import translate_pattern
 from broker.metadata.pattern import Pattern
 
 NAMES = st.text("amq.x-^]\\", min_size=1, max_size=6)
@@ -20,17 +20,17 @@ NAMES = st.text("amq.x-^]\\", min_size=1, max_size=6)
 )
 @given(name=NAMES)
 def test_rewritten_lookahead_matches_same_names(pattern: str, name: str) -> None:
-    written = rewritten(pattern)
+    written = translate_pattern(pattern)
     assert "?!" not in written
     assert Pattern(written).matches(name) == (re.search(pattern, name) is not None)
 
 
 def test_pcre_anchors_and_posix_classes_are_translated() -> None:
-    assert rewritten(r"\Aorders\.\z") == r"^orders\.$"
-    assert rewritten(r"^[[:alnum:]_]+$") == "^[A-Za-z0-9_]+$"
-    assert rewritten(r"a\\Ab") == r"a\\Ab", "a backslash, and then a letter"
+    assert translate_pattern(r"\Aorders\.\z") == r"^orders\.$"
+    assert translate_pattern(r"^[[:alnum:]_]+$") == "^[A-Za-z0-9_]+$"
+    assert translate_pattern(r"a\\Ab") == r"a\\Ab", "a backslash, and then a letter"
 
 
 @pytest.mark.parametrize("pattern", ["", "^celery", r"^(?!amq\.)orders", "^(?!a.b).*", r"^(?!\d)"])
 def test_other_patterns_are_left_unchanged(pattern: str) -> None:
-    assert rewritten(pattern) == pattern
+    assert translate_pattern(pattern) == pattern

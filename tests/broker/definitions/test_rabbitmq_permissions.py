@@ -21,7 +21,7 @@ def test_only_unrestricted_permissions_become_role(patterns: Patterns) -> None:
     found = Permissions([entry(patterns)], [], "/")
     assert found.vhosts_of("shop") == (["my shop"] if patterns == ALL else [])
     assert found.vhosts_of("other") == []
-    told = [why for _, why in found.left_out()]
+    told = [why for _, why in found.untranslatable()]
     assert len(told) == (patterns in (("", ".*", "^.*$"), ("a", "a", "a")))
     assert all(why.endswith("raftmq user grant shop --vhost 'my shop'") for why in told)
 
@@ -30,6 +30,6 @@ def test_topic_restriction_prevents_role_grant() -> None:
     topics = {"user": "shop", "exchange": "events", "write": "^eu", "read": ".*"}
     found = Permissions([entry(ALL)], [{**topics, "vhost": "my shop"}], "/")
     assert found.vhosts_of("shop") == []
-    ((what, _),) = found.left_out()
+    ((what, _),) = found.untranslatable()
     assert what.endswith("(write '^eu', read '.*' for topics of 'events')")
     assert Permissions([entry(ALL)], [topics], "/").vhosts_of("shop") == ["my shop"]

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.findings import ALARMS, Measured, Pair, Severity, findings
-from broker.server.file_limit import shortage
+from broker.findings import ALERTS, DoctorMeasurements, NodePair, Severity, run_health_checks
+from broker.server.file_limit import file_limit_warning
 from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge
 from broker.wire.status import (
@@ -36,7 +36,7 @@ QUEUE = QueueStatus(
 SHARD = ShardStatus(shard=1, role="leader", leader="n1", term=3, commit=9, applied=9, last=9)
 SESSION = SessionStatus(id=5, vhost="/", user="", node="n1", epoch=1, client={}, connected=True)
 LOW_MEMORY = Gauge(resource="memory", capacity=1 << 30, free=300 << 20, reserve=1, level=1)
-WELL = NodeStatus(
+HEALTHY = NodeStatus(
     version="1.0",
     node="n1",
     boot=7,
@@ -55,31 +55,31 @@ GONE = LostWorker(worker="w1@web1", program="celery worker", pid="7", host="web1
 
 
 def test_healthy_cluster_has_no_warnings() -> None:
-    assert findings(WELL) == []
+    assert run_health_checks(HEALTHY) == []
 
 
 def with_queue(**changed: object) -> NodeStatus:
-    return replace(WELL, queues=[replace(QUEUE, **changed)])
+    return replace(HEALTHY, queues=[replace(QUEUE, **changed)])
 
 
 @pytest.mark.parametrize("key", [KeyCount("", 5000, 3), KeyCount("acme", 3000, 3)])
 def test_long_queue_without_dominant_key_causes_no_warning(key: KeyCount) -> None:
-    assert findings(with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[key])) == []
+    assert run_health_checks(with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[key])) == []
 
 
 def with_peers(**silent_ms: int) -> NodeStatus:
     peers = [PeerStatus(node=n, connected=not ms, last_heard_ms=ms) for n, ms in silent_ms.items()]
-    return replace(WELL, peers=peers)
+    return replace(HEALTHY, peers=peers)
 
 
 @pytest.mark.parametrize(
     ("status", "said"),
     [
         (
-            replace(WELL, ready=False, reason="no leader"),
+            replace(HEALTHY, ready=False, reason="no leader"),
             "Node n1 cannot serve clients: no leader.",
         ),
-        (replace(WELL, shards=[replace(SHARD, leader="")]), "There is no leader for shard 1."),
+        (replace(HEALTHY, shards=[replace(SHARD, leader="")]), "There is no leader for shard 1."),
         (
             with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[KeyCount("acme", 4600, 3)]),
             "Fairness key 'acme' has 92% of the 5,000 ready messages in queue 'shop/pay'.",
@@ -113,67 +113,73 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         ),
         (with_queue(parked=1), "There is 1 dead letter in queue 'shop/pay'"),
         (
-            replace(WELL, sessions=[replace(SESSION, connected=False)] * 2 + [SESSION] * 3),
+            replace(HEALTHY, sessions=[replace(SESSION, connected=False)] * 2 + [SESSION] * 3),
             "2 of 5 clients have lost",
         ),
-        (replace(WELL, shards=[replace(SHARD, results=950)]), "There are 950 results in one shard"),
-        (replace(WELL, open_to_everybody="set a password"), "Security is off on node n1"),
-        (replace(WELL, signs=Signs(commit_ms=31.2)), "took 31 ms on average"),
-        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=2.0)), "took 31 ms on average"),
-        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=25.0)), "take 25 ms."),
-        (replace(WELL, signs=Signs(commit_ms=6.0, write_ms=103.0)), "take 103 ms."),
-        (replace(WELL, signs=Signs(elections=9)), "leaders changed 9 times"),
-        (replace(WELL, signs=Signs(damaged_records=1)), "has found 1 damaged record."),
-        (replace(WELL, signs=Signs(audits_different=1)), "diverged replicas"),
-        (replace(WELL, signs=Signs(certificate_left_s=200_000.0)), "expires in 2d"),
-        (replace(WELL, signs=Signs(certificate_left_s=-1.0)), "has expired"),
-        (replace(WELL, signs=Signs(disk_free=0.125)), "has 12% of its disk space free"),
-        (replace(WELL, signs=Signs(throttled=0.8)), "CPU limit throttled node n1 for 80%"),
-        (replace(WELL, signs=Signs(awaits_finalization=True)), "is not finalized"),
-        (replace(WELL, signs=Signs(full_in_s=7300.0)), "full in about 2 hours at this rate"),
-        (replace(WELL, signs=Signs(resources=[LOW_MEMORY])), "300 MiB of its 1 GiB of memory"),
-        (replace(WELL, signs=Signs(store_free=0.125)), "has 12% of store_bytes_max free"),
-        (replace(WELL, signs=Signs(store_free=0.0, no_room="node n1 is full")), "Node n1 is full"),
         (
-            replace(WELL, signs=Signs(files_open=901, files_max=1024)),
+            replace(HEALTHY, shards=[replace(SHARD, results=950)]),
+            "There are 950 results in one shard",
+        ),
+        (replace(HEALTHY, open_to_everybody="set a password"), "Security is off on node n1"),
+        (replace(HEALTHY, signs=Signs(commit_ms=31.2)), "took 31 ms on average"),
+        (replace(HEALTHY, signs=Signs(commit_ms=31.2, write_ms=2.0)), "took 31 ms on average"),
+        (replace(HEALTHY, signs=Signs(commit_ms=31.2, write_ms=25.0)), "take 25 ms."),
+        (replace(HEALTHY, signs=Signs(commit_ms=6.0, write_ms=103.0)), "take 103 ms."),
+        (replace(HEALTHY, signs=Signs(elections=9)), "leaders changed 9 times"),
+        (replace(HEALTHY, signs=Signs(damaged_records=1)), "has found 1 damaged record."),
+        (replace(HEALTHY, signs=Signs(audits_different=1)), "diverged replicas"),
+        (replace(HEALTHY, signs=Signs(certificate_left_s=200_000.0)), "expires in 2d"),
+        (replace(HEALTHY, signs=Signs(certificate_left_s=-1.0)), "has expired"),
+        (replace(HEALTHY, signs=Signs(disk_free=0.125)), "has 12% of its disk space free"),
+        (replace(HEALTHY, signs=Signs(throttled=0.8)), "CPU limit throttled node n1 for 80%"),
+        (replace(HEALTHY, signs=Signs(awaits_finalization=True)), "is not finalized"),
+        (replace(HEALTHY, signs=Signs(full_in_s=7300.0)), "full in about 2 hours at this rate"),
+        (replace(HEALTHY, signs=Signs(resources=[LOW_MEMORY])), "300 MiB of its 1 GiB of memory"),
+        (replace(HEALTHY, signs=Signs(store_free=0.125)), "has 12% of store_bytes_max free"),
+        (
+            replace(HEALTHY, signs=Signs(store_free=0.0, no_room="node n1 is full")),
+            "Node n1 is full",
+        ),
+        (
+            replace(HEALTHY, signs=Signs(files_open=901, files_max=1024)),
             "is using 901 of 1,024 file descriptors",
         ),
-        (replace(WELL, signs=Signs(snapshots_failed=3)), "3 snapshot transfers from node n1"),
-        (replace(WELL, signs=Signs(lock_waiters_more=20)), "lock waiters grew by 20"),
-        (replace(WELL, signs=Signs(cache_lapses=10)), "cache writes 10 times in 5 minutes"),
+        (replace(HEALTHY, signs=Signs(snapshots_failed=3)), "3 snapshot transfers from node n1"),
+        (replace(HEALTHY, signs=Signs(lock_waiters_more=20)), "lock waiters grew by 20"),
+        (replace(HEALTHY, signs=Signs(cache_lapses=10)), "cache writes 10 times in 5 minutes"),
         (
-            replace(WELL, signs=Signs(tasks_lost=3, lost_workers=[GONE])),
+            replace(HEALTHY, signs=Signs(tasks_lost=3, lost_workers=[GONE])),
             "3 running tasks were lost with worker w1@web1 in the last hour.",
         ),
     ],
 )
 def test_each_problem_yields_one_warning(status: NodeStatus, said: str) -> None:
-    (finding,) = findings(status)
+    (finding,) = run_health_checks(status)
     assert said in finding.text
     assert finding.text.endswith(".")
 
 
 def test_brief_absence_of_consumers_causes_no_warning() -> None:
-    assert findings(with_queue(ready=2, oldest_age_s=5.0, consumers=0)) == []
+    assert run_health_checks(with_queue(ready=2, oldest_age_s=5.0, consumers=0)) == []
 
 
 def test_warnings_are_grouped_and_sorted_by_severity() -> None:
     queues = [replace(QUEUE, name=f"q{n}", parked=1) for n in range(50)]
-    status = replace(WELL, queues=queues, ready=False, reason="x")
-    first, second = findings(status)
+    status = replace(HEALTHY, queues=queues, ready=False, reason="x")
+    first, second = run_health_checks(status)
     assert first.severity is Severity.CRITICAL
     assert second.text == "There are 50 dead letters in queues 'q0', 'q1', 'q2' and 47 more."
 
 
 def test_health_checks_cover_all_nodes() -> None:
-    found = findings(WELL, {"n1": Signs(), "n2": Signs(disk_free=0.01)})
+    found = run_health_checks(HEALTHY, {"n1": Signs(), "n2": Signs(disk_free=0.01)})
     assert [(each.severity, each.text) for each in found] == [
         (Severity.CRITICAL, "Node n2 has 1% of its disk space free.")
     ]
 
 
 def test_few_slow_writes_cause_no_warning() -> None:
-    assert findings(replace(WELL, signs=Signs(commit_ms=2.0, write_ms=30.0))) == []
+    assert run_health_checks(replace(HEALTHY, signs=Signs(commit_ms=2.0, write_ms=30.0))) == []
 
 
 @pytest.mark.parametrize(
@@ -191,11 +197,11 @@ def test_slow_disk_threshold_is_higher_on_single_machine(
 ) -> None:
     own, *others = addresses
     peers = [PeerStatus(node=each, connected=True, client_address=each) for each in others]
-    status = replace(WELL, client_address=own, peers=peers)
+    status = replace(HEALTHY, client_address=own, peers=peers)
     for signs in (Signs(commit_ms=90.0), Signs(write_ms=90.0)):
-        assert bool(findings(status, {"n1": signs})) is not is_one_machine
+        assert bool(run_health_checks(status, {"n1": signs})) is not is_one_machine
     for signs in (Signs(commit_ms=110.0), Signs(write_ms=110.0), Signs(slow_write_ms=60.0)):
-        assert findings(status, {"n1": signs})
+        assert run_health_checks(status, {"n1": signs})
 
 
 def test_stalled_disk_suppresses_secondary_warnings() -> None:
@@ -208,26 +214,26 @@ def test_stalled_disk_suppresses_secondary_warnings() -> None:
         shards=[replace(SHARD, role="follower", leader="")],
         sessions=[replace(SESSION, connected=False)] * 9,
     )
-    (own,) = findings(status)
+    (own,) = run_health_checks(status)
     assert "disk write on node n1 has been stalled for 7 s" in own.text
     assert own.advice.startswith("Check the disk")
-    (other,) = findings(WELL, {"n1": Signs(), "n2": hanging})
+    (other,) = run_health_checks(HEALTHY, {"n1": Signs(), "n2": hanging})
     assert "n2 has been stalled for 7 s" in other.text and "kernel" in other.advice
 
 
 def test_warning_link_escapes_queue_name() -> None:
-    (finding,) = findings(with_queue(ready=2, oldest_age_s=7300.0))
+    (finding,) = run_health_checks(with_queue(ready=2, oldest_age_s=7300.0))
     assert finding.link == "/queues/%2F/shop%2Fpay"
 
 
 def test_every_alert_has_advice_and_valid_manual_link() -> None:
     docs = Path(__file__).parents[3] / "docs"
-    for alarm in ALARMS:
+    for alarm in ALERTS:
         page, _, section = alarm.help.partition("#")
         heads = re.findall(r"^#+ (.*)", (docs / page).read_text(), re.MULTILINE)
         assert section in {head.lower().replace(" ", "-") for head in heads}
         assert alarm.advice.endswith(".")
-    names = [alarm.name for alarm in ALARMS if alarm.name]
+    names = [alarm.name for alarm in ALERTS if alarm.name]
     assert len(names) == len(set(names)) > 15
 
 
@@ -237,38 +243,48 @@ MEMBERS = ("n1", "n2", "n3")
 @pytest.mark.parametrize(
     ("measured", "said"),
     [
-        (Measured(silent=["n4"]), "n4 is unreachable"),
-        (Measured(members=["n1", "n2"]), "2 members but needs 3 to tolerate a failure"),
-        (Measured(members=[*MEMBERS, "n4"]), "4 nodes tolerates no more failures than one of 3"),
+        (DoctorMeasurements(silent=["n4"]), "n4 is unreachable"),
+        (DoctorMeasurements(members=["n1", "n2"]), "2 members but needs 3 to tolerate a failure"),
         (
-            Measured(pairs=[Pair(nodes=("n1", "n2"), round_trip_ms=2, clocks_apart_ms=-2000)]),
+            DoctorMeasurements(members=[*MEMBERS, "n4"]),
+            "4 nodes tolerates no more failures than one of 3",
+        ),
+        (
+            DoctorMeasurements(
+                pairs=[NodePair(nodes=("n1", "n2"), round_trip_ms=2, clocks_apart_ms=-2000)]
+            ),
             "clock of node n2 is 2,000 ms behind n1",
         ),
         (
-            Measured(pairs=[Pair(nodes=("n1", "n2"), round_trip_ms=80, clocks_apart_ms=9)]),
+            DoctorMeasurements(
+                pairs=[NodePair(nodes=("n1", "n2"), round_trip_ms=80, clocks_apart_ms=9)]
+            ),
             "between nodes n1 and n2 is 80 ms",
         ),
     ],
 )
-def test_doctor_measurements_yield_warnings(measured: Measured, said: str) -> None:
-    (finding,) = findings(WELL, measured=measured)
+def test_doctor_measurements_yield_warnings(measured: DoctorMeasurements, said: str) -> None:
+    (finding,) = run_health_checks(HEALTHY, measured=measured)
     assert said in finding.text and finding.advice
 
 
 def test_file_limit_below_session_limit_causes_warning() -> None:
     def said(files_max: int, **limits: int) -> list[str]:
-        node = replace(WELL, signs=Signs(files_max=files_max), limits=limits)
-        return [each.text for each in findings(node, measured=Measured(nodes={"n1": node}))]
+        node = replace(HEALTHY, signs=Signs(files_max=files_max), limits=limits)
+        return [
+            each.text
+            for each in run_health_checks(node, measured=DoctorMeasurements(nodes={"n1": node}))
+        ]
 
     (text,) = said(1024, sessions_max=10_000)
     assert "is limited to 1,024" in text and "needs 10,200" in text
     assert said(10_200, sessions_max=10_000) == said(0, sessions_max=10_000) == said(1024) == []
-    assert shortage(10_199, 10_000) and not shortage(10_200, 10_000), (
+    assert file_limit_warning(10_199, 10_000) and not file_limit_warning(10_200, 10_000), (
         "the node's own warning uses the same threshold"
     )
 
 
 def test_mixed_versions_cause_warning() -> None:
     signs = {"n1": Signs(version="2"), "n2": Signs(version="1"), "n3": Signs()}
-    (finding,) = findings(WELL, signs)
+    (finding,) = run_health_checks(HEALTHY, signs)
     assert "n1 runs 2, n2 runs 1." in finding.text

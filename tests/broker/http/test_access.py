@@ -19,19 +19,19 @@ from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
 from broker import protocol as p
 from broker.config import Config
 from broker.errors import AccessRefused
-from broker.http import access, cookies, node_pages
-from broker.http.answers import response
+from broker.http import access, cookies, node_handlers
 from broker.http.app import application
-from broker.http.audited import RECORDS
+from broker.http.auditing import RECORDS
+from broker.http.client_pool import ClientPool
 from broker.http.endpoints import Endpoint
-from broker.http.overview import ClusterPages
-from broker.http.page_clients import WebClients
+from broker.http.overview import ClusterHandlers
+from broker.http.responses import response
 from broker.http.routes import routes
-from broker.security.credentials import Secret, hashed
+from broker.security.credentials import Secret, hash_password
 from broker.server.web_users import WebUsers
 from broker.wire.access import Role, SetUser
+from tests.broker.auth_cluster import KEY, AuthCluster, secured_cluster
 from tests.broker.http.test_app import CLUSTER, View
-from tests.broker.logging_in import KEY, Party, secured
 
 
 def basic(user: str, password: str) -> dict[str, str]:
@@ -44,19 +44,21 @@ FILLED = {"shard": "1", "vhost": "shop", "name": "pay", "id": "1", "cache": "pri
 BODY = {"node": "n4", "address": "192.0.2.4:7651"}
 
 
-class Answering(WebClients):
+class FakeClients(ClientPool):
     """A fake client pool that responds with the virtual host and user of each request."""
 
-    async def answer(self, vhost, look, asker=None) -> web.Response:
+    async def run_in_thread(self, vhost, look, asker=None) -> web.Response:
         return response({"vhost": vhost, "user": asker.user})
 
-    await_answer = answer
+    run_on_loop = run_in_thread
 
 
 class Site:
     """The HTTP application of one node in a test cluster."""
 
-    def __init__(self, party: Party, node: str = "n1", secret: str = "s" * 16, on: bool = True):
+    def __init__(
+        self, party: AuthCluster, node: str = "n1", secret: str = "s" * 16, on: bool = True
+    ):
         self.party = party
         exposure = SimpleNamespace(is_on=lambda: on)
         kept = Secret(Config(cluster_secret=secret), "cluster_secret")
@@ -64,7 +66,7 @@ class Site:
 
     @asynccontextmanager
     async def client(self, address: str) -> AsyncIterator[TestClient]:
-        app = application(View(), None, Answering(lambda vhost: ""), self.users)
+        app = application(View(), None, FakeClients(lambda vhost: ""), self.users)
         connector = TCPConnector(local_addr=(address, 0))
         async with TestClient(TestServer(app), connector=connector) as client:
             turning = asyncio.create_task(self._turn())
@@ -89,20 +91,20 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def party() -> Party:
-    return secured()
+def party() -> AuthCluster:
+    return secured_cluster()
 
 
-def changed(party: Party, name: str, **more) -> None:
+def update_user(party: AuthCluster, name: str, **more) -> None:
     """Create or update a user through the admin's session."""
     seq = party.seq = getattr(party, "seq", 1) + 1
     assert party.ask(b"admin", SetUser(seq, name, **more)) == p.Confirmed((seq,))
 
 
-TABLE = routes(node_pages.NodePages(View()), ClusterPages(View()))
+TABLE = routes(node_handlers.NodeHandlers(View()), ClusterHandlers(View()))
 
 
-async def asked(client: TestClient, route: Endpoint, auth: dict[str, str]) -> int:
+async def request_status(client: TestClient, route: Endpoint, auth: dict[str, str]) -> int:
     path = re.sub(r"{(\w+)[^}]*}", lambda found: FILLED[found[1]], route.path)
     query = {"vhost": "shop"} if "vhost" in (route.query or ()) else None
     body = BODY if "/cluster/" in path else {}
@@ -131,9 +133,9 @@ async def asked(client: TestClient, route: Endpoint, auth: dict[str, str]) -> in
         ("other", Role.OPERATOR),
     ],
 )
-def test_each_role_can_access_only_its_routes(party: Party, vhost: str, role: Role) -> None:
+def test_each_role_can_access_only_its_routes(party: AuthCluster, vhost: str, role: Role) -> None:
     name = f"{role.name}-{vhost}"
-    changed(party, name, password=hashed(b"right"), grants={vhost: role}, new=True)
+    update_user(party, name, password=hash_password(b"right"), grants={vhost: role}, new=True)
 
     async def test(client: TestClient) -> None:
         for route in TABLE:
@@ -141,18 +143,18 @@ def test_each_role_can_access_only_its_routes(party: Party, vhost: str, role: Ro
                 continue
             counts = (
                 vhost == "*"
-                or (vhost == "shop" and not route.is_about_nodes)
-                or not (route.names_vhost or route.is_about_nodes)
+                or (vhost == "shop" and not route.is_node_level)
+                or not (route.names_vhost or route.is_node_level)
             )
             allowed = not route.role or (counts and role >= route.role)
-            status = await asked(client, route, basic(name, "right"))
+            status = await request_status(client, route, basic(name, "right"))
             assert (status != 403) == allowed, (route.method, route.path, status)
             assert status != 401
 
     Site(party).run(test)
 
 
-def test_forbidden_response_names_user_path_and_required_role(party: Party) -> None:
+def test_forbidden_response_names_user_path_and_required_role(party: AuthCluster) -> None:
     async def test(client: TestClient) -> None:
         for method, path, needed in (
             ("GET", "/status", "monitor role in all virtual hosts (*)"),
@@ -166,11 +168,11 @@ def test_forbidden_response_names_user_path_and_required_role(party: Party) -> N
     Site(party).run(test)
 
 
-def test_cluster_secret_cannot_make_changes_and_error_suggests_login(party: Party) -> None:
+def test_cluster_secret_cannot_make_changes_and_error_suggests_login(party: AuthCluster) -> None:
     """A caller with only the cluster secret is not a user, so it cannot be granted a role."""
 
     async def test(client: TestClient) -> None:
-        cookie = {"Cookie": f"{cookies.COOKIE}={cookies.for_node(b's' * 16)}"}
+        cookie = {"Cookie": f"{cookies.COOKIE}={cookies.node_cookie(b's' * 16)}"}
         async with client.get("/status", headers=cookie) as answer:
             assert answer.status == 200
         async with client.post("/cluster/limits", json={"queues_max": 5}, headers=cookie) as answer:
@@ -182,7 +184,7 @@ def test_cluster_secret_cannot_make_changes_and_error_suggests_login(party: Part
     Site(party).run(test)
 
 
-def test_request_defaults_to_vhost_that_user_can_access(party: Party) -> None:
+def test_request_defaults_to_vhost_that_user_can_access(party: AuthCluster) -> None:
     async def test(client: TestClient) -> None:
         async with client.get("/queues", headers=SHOP) as answer:
             assert await answer.json() == {"vhost": "shop", "user": "shop"}
@@ -192,7 +194,7 @@ def test_request_defaults_to_vhost_that_user_can_access(party: Party) -> None:
     Site(party).run(test)
 
 
-def test_audit_log_records_membership_and_limit_changes(party: Party) -> None:
+def test_audit_log_records_membership_and_limit_changes(party: AuthCluster) -> None:
     party.clear_audit()
 
     async def test(client: TestClient) -> None:
@@ -217,9 +219,9 @@ def test_audit_log_records_membership_and_limit_changes(party: Party) -> None:
     assert wrong.startswith("refused: 400 address 'h:1'")
 
 
-def test_every_change_is_audited_with_user_and_address(party: Party) -> None:
+def test_every_change_is_audited_with_user_and_address(party: AuthCluster) -> None:
     """Routine application operations are audited only when they are denied."""
-    changed(party, "nobody", password=hashed(b"right"), new=True)
+    update_user(party, "nobody", password=hash_password(b"right"), new=True)
     party.clear_audit()
     told = {}
 
@@ -229,7 +231,7 @@ def test_every_change_is_audited_with_user_and_address(party: Party) -> None:
                 party.run(2)  # stay below the audit log's per-second limit on rejections
                 party.audit.clear()
                 if route.role is not None:
-                    await asked(client, route, auth)
+                    await request_status(client, route, auth)
                     path = route.method, re.sub(r"{(\w+)[^}]*}", r"{\1}", route.path)
                     records = [(each.user, each.address, each.did) for each in party.audit]
                     told[path, user] = records
@@ -246,15 +248,15 @@ def test_every_change_is_audited_with_user_and_address(party: Party) -> None:
 
 @pytest.mark.parametrize("fault", [asyncio.CancelledError, ConnectionResetError])
 def test_aborted_request_is_audited_only_if_it_is_administrative(
-    party: Party, monkeypatch: pytest.MonkeyPatch, fault: type[BaseException]
+    party: AuthCluster, monkeypatch: pytest.MonkeyPatch, fault: type[BaseException]
 ) -> None:
     """Clients routinely disconnect while they wait for messages, which must not be audited."""
 
     async def break_off(*_: object) -> None:
         raise fault
 
-    monkeypatch.setattr(Answering, "await_answer", break_off)
-    monkeypatch.setattr(Answering, "answer", break_off)
+    monkeypatch.setattr(FakeClients, "run_on_loop", break_off)
+    monkeypatch.setattr(FakeClients, "run_in_thread", break_off)
     party.clear_audit()
 
     async def test(client: TestClient) -> None:
@@ -269,19 +271,19 @@ def test_aborted_request_is_audited_only_if_it_is_administrative(
     ]
 
 
-def test_anonymous_client_can_access_only_health_and_ready(party: Party) -> None:
+def test_anonymous_client_can_access_only_health_and_ready(party: AuthCluster) -> None:
     async def test(client: TestClient) -> None:
         for path, status in (("/health", 200), ("/ready", 200), ("/", 401), ("/nothing", 401)):
             async with client.get(path) as answer:
                 assert answer.status == status, path
         for route in TABLE:
             if route.role is not None:
-                assert await asked(client, route, {}) == 401
+                assert await request_status(client, route, {}) == 401
 
     Site(party).run(test)
 
 
-def test_wrong_password_and_unknown_user_get_same_response(party: Party) -> None:
+def test_wrong_password_and_unknown_user_get_same_response(party: AuthCluster) -> None:
     async def test(client: TestClient) -> None:
         said = []
         for user in ("shop", "shot"):
@@ -306,8 +308,10 @@ def test_wrong_password_and_unknown_user_get_same_response(party: Party) -> None
     Site(party).run(test)
 
 
-def test_cookie_is_valid_on_all_nodes_until_password_changes(party: Party) -> None:
-    changed(party, "ann", password=hashed(b"right"), grants={"*": Role.MONITOR}, new=True)
+def test_cookie_is_valid_on_all_nodes_until_password_changes(party: AuthCluster) -> None:
+    update_user(
+        party, "ann", password=hash_password(b"right"), grants={"*": Role.MONITOR}, new=True
+    )
     given: list[str] = []
 
     async def log_in(client: TestClient) -> None:
@@ -340,16 +344,16 @@ def test_cookie_is_valid_on_all_nodes_until_password_changes(party: Party) -> No
     middle = len(cookie) // 2
     forged = cookie[:middle] + ("A" if cookie[middle] != "A" else "B") + cookie[middle + 1 :]
     assert [status(Site(party), each) for each in (forged, "raftmq=", "raftmq=é")] == [401] * 3
-    changed(party, "ann", password=hashed(b"another"))
+    update_user(party, "ann", password=hash_password(b"another"))
     assert status(Site(party, "n2"), cookie) == 401
 
 
 def test_cookie_is_valid_as_long_as_its_password() -> None:
     """Changing a role or adding a second password does not log the user out."""
-    party = secured()
+    party = secured_cluster()
     party.clocks.update(dict.fromkeys(party.engines, int(time.time() * 1000)))
-    first, second = hashed(b"first"), hashed(b"second")
-    changed(party, "eva", password=first, grants={"*": Role.MONITOR}, new=True)
+    first, second = hash_password(b"first"), hash_password(b"second")
+    update_user(party, "eva", password=first, grants={"*": Role.MONITOR}, new=True)
 
     async def test(client: TestClient) -> None:
         async def log_in(password: str) -> dict[str, str]:
@@ -364,22 +368,26 @@ def test_cookie_is_valid_as_long_as_its_password() -> None:
                 return (await answer.json()).get("roles", answer.status)
 
         old = await log_in("first")
-        changed(party, "eva", grants={"shop": Role.APP})
+        update_user(party, "eva", grants={"shop": Role.APP})
         assert await roles(old) == {"*": "monitor", "shop": "app"}
-        changed(party, "eva", password=second, keep_ms=3_600_000)
+        update_user(party, "eva", password=second, keep_ms=3_600_000)
         late, new = await log_in("first"), await log_in("second")
         assert [await roles(each) != 401 for each in (old, late, new)] == [True] * 3
-        changed(party, "eva", password=second)
+        update_user(party, "eva", password=second)
         assert [await roles(each) for each in (old, late)] == [401] * 2
         assert await roles(new) != 401
 
     Site(party).run(test)
 
 
-def test_old_format_cookie_is_valid_until_user_changes(party: Party) -> None:
-    changed(party, "old", password=hashed(b"right"), grants={"*": Role.MONITOR}, new=True)
-    record, key = party.engines["n1"].user("old"), cookies.key_of(b"s" * 16)
-    ticket = cookies.opened(access._cookie_for(record, record.passwords[0], b"s" * 16), [key])
+def test_old_format_cookie_is_valid_until_user_changes(party: AuthCluster) -> None:
+    update_user(
+        party, "old", password=hash_password(b"right"), grants={"*": Role.MONITOR}, new=True
+    )
+    record, key = party.engines["n1"].user("old"), cookies.derive_key(b"s" * 16)
+    ticket = cookies.verify_cookie(
+        access._cookie_for(record, record.passwords[0], b"s" * 16), [key]
+    )
     before = msgspec.msgpack.encode(msgspec.structs.astuple(ticket)[:4])
     data = hmac.digest(key, before, "sha256") + before
     cookie = {"Cookie": f"raftmq={urlsafe_b64encode(data).decode().rstrip('=')}"}
@@ -388,23 +396,23 @@ def test_old_format_cookie_is_valid_until_user_changes(party: Party) -> None:
         for status in (200, 401):
             async with client.get("/me", headers=cookie) as answer:
                 assert answer.status == status
-            changed(party, "old", grants={"shop": Role.APP})
+            update_user(party, "old", grants={"shop": Role.APP})
 
     Site(party).run(test)
 
 
-def test_cluster_secret_grants_read_access_to_node_status(party: Party) -> None:
+def test_cluster_secret_grants_read_access_to_node_status(party: AuthCluster) -> None:
     async def test(client: TestClient) -> None:
         for path, status in (("/status", 200), ("/cluster/members", 200), ("/audit", 403)):
             for secret, expected in ((b"s" * 16, status), (b"t" * 16, 401)):
-                cookie = {"Cookie": f"raftmq={cookies.for_node(secret)}"}
+                cookie = {"Cookie": f"raftmq={cookies.node_cookie(secret)}"}
                 async with client.get(path, headers=cookie) as answer:
                     assert answer.status == expected, path
 
     Site(party).run(test)
 
 
-def test_valid_cookie_takes_precedence_over_proxy_credentials(party: Party) -> None:
+def test_valid_cookie_takes_precedence_over_proxy_credentials(party: AuthCluster) -> None:
     """A browser includes its credentials for a reverse proxy in every request to the node."""
     proxy = [basic("person", "of the proxy"), {"Authorization": "Bearer abc"}]
 
@@ -427,7 +435,7 @@ def test_valid_cookie_takes_precedence_over_proxy_credentials(party: Party) -> N
 
 
 def test_dashboard_reveals_node_addresses_only_after_login(
-    party: Party, monkeypatch: pytest.MonkeyPatch
+    party: AuthCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = msgspec.structs.replace(CLUSTER.nodes[0], page="inside.example:7652")
     cluster = msgspec.structs.replace(CLUSTER, nodes=[node])
@@ -447,7 +455,7 @@ def test_dashboard_reveals_node_addresses_only_after_login(
     Site(party).run(test)
 
 
-def test_json_body_with_byte_order_mark_is_accepted(party: Party) -> None:
+def test_json_body_with_byte_order_mark_is_accepted(party: AuthCluster) -> None:
     async def test(client: TestClient) -> None:
         headers = SHOP | {"Content-Type": "application/json"}
         body = b'\xef\xbb\xbf{"body": "tea"}'
@@ -457,7 +465,7 @@ def test_json_body_with_byte_order_mark_is_accepted(party: Party) -> None:
     Site(party).run(test)
 
 
-def test_deeply_nested_json_is_rejected(party: Party) -> None:
+def test_deeply_nested_json_is_rejected(party: AuthCluster) -> None:
     deep = '{"a": ' + "[" * 20_000 + "]" * 20_000 + "}"
 
     async def test(client: TestClient) -> None:
@@ -471,7 +479,7 @@ def test_deeply_nested_json_is_rejected(party: Party) -> None:
     Site(party).run(test)
 
 
-def test_cookie_expires(party: Party, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cookie_expires(party: AuthCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(client: TestClient) -> None:
         for seconds, status in ((60, 200), (0, 401)):
             monkeypatch.setattr(access, "COOKIE_S", seconds)
@@ -484,11 +492,13 @@ def test_cookie_expires(party: Party, monkeypatch: pytest.MonkeyPatch) -> None:
     Site(party).run(test)
 
 
-def test_lagging_node_catches_up_before_rejecting_cookie(party: Party) -> None:
+def test_lagging_node_catches_up_before_rejecting_cookie(party: AuthCluster) -> None:
     """The cookie was issued by another node just after the user was changed."""
     held: list[bool] = [True]
     party.on_frame = lambda source, target, frame: b"" if target == "n3" and held else frame
-    changed(party, "late", password=hashed(b"right"), grants={"*": Role.MONITOR}, new=True)
+    update_user(
+        party, "late", password=hash_password(b"right"), grants={"*": Role.MONITOR}, new=True
+    )
     record = party.engines["n1"].user("late")
     assert party.engines["n3"].user("late") is None
     cookie = access._cookie_for(record, record.passwords[0], b"s" * 16)
@@ -508,14 +518,14 @@ def request_from(theirs: str, ours: str, auth: Mapping[str, str] = SHOP) -> web.
 
 
 @pytest.mark.parametrize("auth", [SHOP, {}])
-def test_remote_client_must_use_tls(party: Party, auth: dict[str, str]) -> None:
-    entrance = access.WebAccess(Site(party).users)
+def test_remote_client_must_use_tls(party: AuthCluster, auth: dict[str, str]) -> None:
+    entrance = access.HttpAuthenticator(Site(party).users)
     with pytest.raises(AccessRefused, match="https://"):
-        asyncio.run(entrance.asker(request_from("192.0.2.9", "192.0.2.1", auth)))
+        asyncio.run(entrance.authenticate(request_from("192.0.2.9", "192.0.2.1", auth)))
 
 
 @pytest.mark.parametrize("place", ["127.0.0.1", "::1", "192.0.2.1", "::ffff:192.0.2.1"])
-def test_local_client_may_use_plain_http(party: Party, place: str) -> None:
+def test_local_client_may_use_plain_http(party: AuthCluster, place: str) -> None:
     assert access._safe_origin(request_from(place, place)).is_safe
 
 
@@ -524,12 +534,12 @@ def test_remote_client_cannot_set_password_over_plain_http() -> None:
     assert {r.path for r in has_password if r.body.is_secret} == {"/users", "/users/{name}"}
     # The login route makes this check itself.
     assert [r.path for r in has_password if not r.body.is_secret] == ["/login"]
-    access.refuse_clear_text(request_from("127.0.0.1", "127.0.0.1"))
+    access.require_encryption(request_from("127.0.0.1", "127.0.0.1"))
     with pytest.raises(AccessRefused, match="https://"):
-        access.refuse_clear_text(request_from("192.0.2.9", "192.0.2.1"))
+        access.require_encryption(request_from("192.0.2.9", "192.0.2.1"))
 
 
-def test_any_host_name_is_accepted_but_cross_site_request_is_not(party: Party) -> None:
+def test_any_host_name_is_accepted_but_cross_site_request_is_not(party: AuthCluster) -> None:
     async def test(client: TestClient) -> None:
         browser = FIREFOX | {"Host": "mq.example.com", "Accept-Language": "en"}
         async with client.get("/me", headers=SHOP | browser) as answer:
@@ -548,7 +558,7 @@ def test_any_host_name_is_accepted_but_cross_site_request_is_not(party: Party) -
 
 
 def test_anonymous_client_is_admin_when_security_is_off() -> None:
-    party = Party()
+    party = AuthCluster()
 
     async def test(client: TestClient) -> None:
         everybody = {"user": "", "roles": {"*": "admin"}, "security": False}
@@ -565,7 +575,7 @@ def test_anonymous_client_is_admin_when_security_is_off() -> None:
 
 def test_node_returns_503_until_users_are_loaded() -> None:
     """The node has just restarted, and security was enabled before the restart."""
-    party = Party()
+    party = AuthCluster()
     party.start("n1")
     assert not party.engines["n1"].readiness()[0]
 
@@ -579,7 +589,7 @@ def test_node_returns_503_until_users_are_loaded() -> None:
     asyncio.run(test())
 
 
-def test_readiness_reason_is_hidden_from_anonymous_client(party: Party) -> None:
+def test_readiness_reason_is_hidden_from_anonymous_client(party: AuthCluster) -> None:
     """The reason contains node names and may contain an error message."""
     view = View(state=(False, "shard 0 receives a snapshot from node n2"))
 
@@ -592,11 +602,11 @@ def test_readiness_reason_is_hidden_from_anonymous_client(party: Party) -> None:
     asyncio.run(test())
 
 
-def test_audit_route_lists_records_newest_first(party: Party) -> None:
+def test_audit_route_lists_records_newest_first(party: AuthCluster) -> None:
     """Any node returns the records of all nodes."""
     party.clear_audit()
     for role in (Role.MONITOR, Role.APP):
-        changed(party, "shop", grants={"other": role})
+        update_user(party, "shop", grants={"other": role})
     party.run(10)
     party.login(b"far", "admin", b"of the admin", node="n3")
     party.ask(b"far", SetUser(1, "shop", grants={"other": Role.OPERATOR}), node="n3")

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.config import Config
 from broker.http.aiohttp_version import FIXED_IN, aiohttp_warning
-from broker.server.node import _faults_of_system
+from broker.server.node import _environment_warnings
 from tests.support.cluster import ROOT
 
 
@@ -27,7 +27,7 @@ def test_only_vulnerable_versions_cause_warning(version: str, warns: bool) -> No
 def test_node_warns_at_start_and_in_check(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(aiohttp, "__version__", "3.9.5")
     expected = "aiohttp 3.9.5 has known vulnerabilities"
-    assert expected in " ".join(_faults_of_system(Config(data_dir=str(tmp_path))))
+    assert expected in " ".join(_environment_warnings(Config(data_dir=str(tmp_path))))
     assert expected in CliRunner().invoke(cli, ["node", "--check", f"--data-dir={tmp_path}"]).output
 
 

@@ -19,12 +19,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from broker.cluster.counters import Counters
 from broker.cluster.members.changes import OK, Verdict
 from broker.errors import Code
-from broker.http import node_pages
+from broker.http import node_handlers
 from broker.http.app import application
-from broker.http.overview import ClusterPages
+from broker.http.overview import ClusterHandlers
 from broker.http.routes import routes
 from broker.queues.metrics import QueueCounts
-from broker.sessions.combined_status import GatheredStatus, Known
+from broker.sessions.combined_status import GatheredStatus, NodeReport
 from broker.wire.access import Role
 from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge
@@ -107,8 +107,8 @@ CLUSTER = ClusterStatus(
 
 
 @dataclass
-class Operator:
-    """A fake `Changes` that returns its verdict after `deaf` unanswered polls."""
+class FakeChanges:
+    """A fake `MembershipChanges` that returns its verdict after `deaf` unanswered polls."""
 
     verdict: Verdict = field(default_factory=lambda: Verdict(OK, "so it is"))
     deaf: int = 0
@@ -135,11 +135,11 @@ class View:
     shown: NodeStatus = STATUS
     counters: Counters = field(default_factory=Counters)
     in_force: dict[str, int] = field(default_factory=lambda: {"queues_max": 2, "bindings_max": 3})
-    operator: Operator = field(default_factory=lambda: Operator())
+    operator: FakeChanges = field(default_factory=lambda: FakeChanges())
     deaf: int = 0  #: number of limit changes to drop
 
     @property
-    def changes(self) -> Operator:
+    def changes(self) -> FakeChanges:
         return self.operator
 
     @property
@@ -147,7 +147,7 @@ class View:
         return self.shown.node
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
-        then(GatheredStatus(self.look(), Known(), {}))
+        then(GatheredStatus(self.capture_status(), NodeReport(), {}))
 
     def members(self) -> ClusterStatus:
         return CLUSTER
@@ -163,7 +163,7 @@ class View:
             self.in_force = self.in_force | dict(changes)
         return ""
 
-    def look(self) -> Callable[[], NodeStatus]:
+    def capture_status(self) -> Callable[[], NodeStatus]:
         return lambda: self.shown
 
     def readiness(self) -> tuple[bool, str]:
@@ -331,7 +331,7 @@ def test_request_body_may_use_windows_encodings(encoding: str) -> None:
 def test_limit_change_responds_once_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(node_pages, "LOOK_S", 0.001)
+    monkeypatch.setattr(node_handlers, "LIMITS_POLL_S", 0.001)
     view = View(deaf=1)
     assert json.loads(ask(view, "/cluster/limits")[2]) == {"queues_max": 2, "bindings_max": 3}
     status, _, body = ask(view, "/cluster/limits", "POST", b'{"queues_max": 5}')
@@ -356,7 +356,7 @@ def test_invalid_limit_is_rejected_by_name(body: bytes, named: str) -> None:
 
 
 def test_unapplied_limit_change_returns_503(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_pages, "CHANGE_S", 0.1)
+    monkeypatch.setattr(node_handlers, "CHANGE_S", 0.1)
     status, _, answer = ask(View(deaf=99), "/cluster/limits", "POST", b'{"queues_max": 5}')
     assert status == 503
     assert "leader" in json.loads(answer)["error"]
@@ -367,9 +367,11 @@ def test_rebalance_plan_includes_sizes_reported_by_leaders(
 ) -> None:
     moves = [ShardMove(shard=number, comes=["n4"], goes=["n1"]) for number in (2, 5)]
     monkeypatch.setattr(View, "members", lambda _: msgspec.structs.replace(CLUSTER, uneven=moves))
-    known = Known(sizes={2: 700})
+    known = NodeReport(sizes={2: 700})
     monkeypatch.setattr(
-        View, "gather", lambda self, what, then: then(GatheredStatus(self.look(), known, {}))
+        View,
+        "gather",
+        lambda self, what, then: then(GatheredStatus(self.capture_status(), known, {})),
     )
     told = json.loads(ask(View(), "/cluster/rebalance")[2])
     assert [(move["shard"], move["bytes"]) for move in told] == [(2, 700), (5, None)]
@@ -395,7 +397,7 @@ def test_member_list_round_trips_through_json() -> None:
 def test_membership_change_is_polled_until_answered(
     kind: str, body: bytes, wish: tuple[Any, ...]
 ) -> None:
-    view = View(operator=Operator(deaf=2))
+    view = View(operator=FakeChanges(deaf=2))
     status, _, answer = ask(view, f"/cluster/{kind}", "POST", body)
     assert (status, json.loads(answer)) == (200, {"done": "so it is"})
     assert view.operator.wishes == [wish]
@@ -407,7 +409,7 @@ def test_membership_change_is_polled_until_answered(
     [(Code.PRECONDITION_FAILED, 409), (Code.NOT_FOUND, 404), (Code.INVALID_ARGUMENT, 400)],
 )
 def test_rejected_membership_change_maps_to_http_status(code: Code, status: int) -> None:
-    view = View(operator=Operator(Verdict(code, "start n3 first")))
+    view = View(operator=FakeChanges(Verdict(code, "start n3 first")))
     answered, _, body = ask(view, "/cluster/remove", "POST", b'{"node": "n2"}')
     assert (answered, json.loads(body)) == (status, {"error": "start n3 first"})
 
@@ -415,8 +417,8 @@ def test_rejected_membership_change_maps_to_http_status(code: Code, status: int)
 def test_unanswered_membership_change_reports_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(node_pages, "MEMBERS_S", 0.3)
-    view = View(operator=Operator(deaf=99))
+    monkeypatch.setattr(node_handlers, "MEMBERS_S", 0.3)
+    view = View(operator=FakeChanges(deaf=99))
     status, _, body = ask(view, "/cluster/remove", "POST", b'{"node": "n2"}')
     assert status == 503
     assert b"check /cluster/members" in body
@@ -457,18 +459,18 @@ def test_post_requires_json_of_limited_size() -> None:
 
 def test_every_route_requires_appropriate_role() -> None:
     """Only the listed routes are public, and the monitor role cannot make changes."""
-    table = routes(node_pages.NodePages(View()), ClusterPages(View()))
+    table = routes(node_handlers.NodeHandlers(View()), ClusterHandlers(View()))
     opened = {route.path for route in table if route.role is None}
     assert opened == {"/health", "/ready", "/login", "/logout"}
     assert all(isinstance(route.role, Role) for route in table if route.role is not None)
     changing = [route for route in table if route.method != "GET" and route.path not in opened]
     assert [route.path for route in changing if (route.role or 0) < Role.APP] == []
-    of_nodes = [route for route in changing if route.is_about_nodes]
+    of_nodes = [route for route in changing if route.is_node_level]
     assert {route.role for route in of_nodes} == {Role.ADMIN}
 
 
 def test_every_request_field_has_json_schema_type() -> None:
-    table = routes(node_pages.NodePages(View()), ClusterPages(View()))
+    table = routes(node_handlers.NodeHandlers(View()), ClusterHandlers(View()))
     types = [field.type for route in table for field in (route.query or {}).values()]
     bodies = [route.body.type for route in table if route.body is not None]
     schemas, _ = msgspec.json.schema_components([*types, *bodies])

@@ -7,7 +7,7 @@ import json
 import threading
 
 from broker.client import Client
-from broker.http.page_clients import AT_ONCE, CLIENTS_MAX, WAITING_MAX, WebClients
+from broker.http.client_pool import CLIENTS_MAX, CONCURRENT_MAX, WAITING_MAX, ClientPool
 
 
 def test_requests_beyond_backlog_get_503_and_others_succeed() -> None:
@@ -22,31 +22,32 @@ def test_requests_beyond_backlog_get_503_and_others_succeed() -> None:
         return {"seen": True}
 
     async def all_at_once() -> list[int]:
-        clients = WebClients(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
+        clients = ClientPool(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
         tasks = [
-            asyncio.ensure_future(clients.answer("/", look)) for _ in range(AT_ONCE + WAITING_MAX)
+            asyncio.ensure_future(clients.run_in_thread("/", look))
+            for _ in range(CONCURRENT_MAX + WAITING_MAX)
         ]
         await asyncio.sleep(0)
-        late = await clients.answer("/", look)
+        late = await clients.run_in_thread("/", look)
         assert late.status == 503
         assert isinstance(late.body, bytes)
         assert "try again" in json.loads(late.body)["error"]
         free.set()
         answers = await asyncio.gather(*tasks)
-        again = await clients.answer("/", look)
+        again = await clients.run_in_thread("/", look)
         assert len(clients.vhosts()) == 1
         return [answer.status for answer in (*answers, again)]
 
     most: list[int] = []
-    assert asyncio.run(all_at_once()) == [200] * (AT_ONCE + WAITING_MAX + 1)
-    assert max(most) <= AT_ONCE
+    assert asyncio.run(all_at_once()) == [200] * (CONCURRENT_MAX + WAITING_MAX + 1)
+    assert max(most) <= CONCURRENT_MAX
 
 
 def test_client_of_oldest_vhost_is_evicted_when_pool_is_full() -> None:
     async def many() -> list[str]:
-        clients = WebClients(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
+        clients = ClientPool(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
         for number in range(CLIENTS_MAX + 2):
-            await clients.answer(f"vhost {number}", lambda client: client.address.vhost)
+            await clients.run_in_thread(f"vhost {number}", lambda client: client.address.vhost)
         return clients.vhosts()
 
     assert asyncio.run(many()) == [f"vhost {number}" for number in range(2, CLIENTS_MAX + 2)]
@@ -54,16 +55,16 @@ def test_client_of_oldest_vhost_is_evicted_when_pool_is_full() -> None:
 
 def test_client_with_pending_request_is_not_evicted() -> None:
     async def many() -> list[str]:
-        clients = WebClients(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
+        clients = ClientPool(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
         ends = asyncio.Event()
 
         async def wait(client: Client) -> object:
             return await ends.wait()
 
-        waiting = asyncio.create_task(clients.await_answer("waits", wait))
+        waiting = asyncio.create_task(clients.run_on_loop("waits", wait))
         await asyncio.sleep(0)
         for number in range(CLIENTS_MAX + 2):
-            await clients.answer(f"vhost {number}", lambda client: client.address.vhost)
+            await clients.run_in_thread(f"vhost {number}", lambda client: client.address.vhost)
         vhosts = clients.vhosts()
         ends.set()
         await waiting

@@ -18,7 +18,7 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
 
 from broker.http.app import application
-from broker.http.web_page import POLICY, read_files
+from broker.http.dashboard import POLICY, read_files
 from tests.broker.http.test_app import CLUSTER, View
 from tests.support.cluster import ROOT
 

@@ -29,7 +29,7 @@ HOSTS = known_hosts(
 
 def fault(host: str, method: str = "GET", path: str = "/queues", **headers: str) -> str:
     named = {name.replace("_", "-"): value for name, value in headers.items()}
-    return HOSTS.fault(method, path, FIREFOX | {"Host": host} | named)
+    return HOSTS.rejection_reason(method, path, FIREFOX | {"Host": host} | named)
 
 
 @pytest.mark.parametrize(
@@ -63,14 +63,14 @@ def test_browser_with_unknown_host_is_rejected_with_hint(host: str) -> None:
 @pytest.mark.parametrize("left", ["User-Agent", "Accept-Language"])
 def test_browser_is_detected_by_either_header(left: str) -> None:
     headers = {"Host": "rebound.example", left: FIREFOX[left]}
-    assert HOSTS.fault("GET", "/metrics", headers)
+    assert HOSTS.rejection_reason("GET", "/metrics", headers)
 
 
 def test_non_browser_client_may_use_any_host() -> None:
     for agent in ("Prometheus/3.1.0", "kube-probe/1.33", "curl/8.5.0", "Python-urllib/3.11"):
         headers = {"Host": "raftmq.shop.svc.cluster.local:7652", "User-Agent": agent}
-        assert HOSTS.fault("GET", "/metrics", headers) == ""
-        assert HOSTS.fault("POST", "/cluster/limits", headers) == ""
+        assert HOSTS.rejection_reason("GET", "/metrics", headers) == ""
+        assert HOSTS.rejection_reason("POST", "/cluster/limits", headers) == ""
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ def schemas(place: str, part: Any) -> Iterator[tuple[str, dict[str, Any]]]:
 ALL = dict(schemas("", DOCUMENT))
 
 
-def odd(schema: Any, place: str) -> str:
+def schema_problem(schema: Any, place: str) -> str:
     """Return the reason that a generator could not handle the schema, or ""."""
     default = {"components": DOCUMENT["components"], **schema}
     if schema.get("type") == "integer" and schema.get("format") not in ("int32", "int64"):
@@ -59,7 +59,11 @@ def odd(schema: Any, place: str) -> str:
 
 def test_schemas_use_only_constructs_that_generators_support() -> None:
     assert len(ALL) > 500
-    assert {place: odd(schema, place) for place, schema in ALL.items() if odd(schema, place)} == {}
+    assert {
+        place: schema_problem(schema, place)
+        for place, schema in ALL.items()
+        if schema_problem(schema, place)
+    } == {}
 
 
 def test_no_field_has_same_name_as_its_schema() -> None:

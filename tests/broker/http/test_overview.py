@@ -11,20 +11,20 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from broker.http import cached_page, overview
+from broker.http import cached_response, overview
+from broker.http.client_pool import ANONYMOUS_ADMIN, RequestUser, UserClient
 from broker.http.message_groups import dead_letter_queues
-from broker.http.overview import ClusterPages
-from broker.http.page_clients import EVERYBODY, Asker, PageClient
-from broker.sessions.combined_status import GatheredStatus, Known
+from broker.http.overview import ClusterHandlers
+from broker.sessions.combined_status import GatheredStatus, NodeReport
 from broker.wire.status import BindingStatus, Hour, NodeStatus, Signs
 from tests.broker.cli.test_policies import queue
-from tests.broker.findings.test_findings import QUEUE, WELL
+from tests.broker.findings.test_findings import HEALTHY, QUEUE
 
 
-class Asked:
+class FakeClient:
     """A fake client."""
 
-    def __init__(self, asker: Asker = EVERYBODY) -> None:
+    def __init__(self, asker: RequestUser = ANONYMOUS_ADMIN) -> None:
         self.asker = asker
 
 
@@ -43,13 +43,13 @@ class Nodes:
 
         def look() -> NodeStatus:
             assert self.go_on.wait(10)
-            return replace(WELL, queues=[queue(f"q{n}", ready=0) for n in range(looks)])
+            return replace(HEALTHY, queues=[queue(f"q{n}", ready=0) for n in range(looks)])
 
-        then(GatheredStatus(look, Known(), {}))
+        then(GatheredStatus(look, NodeReport(), {}))
 
 
-def count(pages: ClusterPages) -> int:
-    return len(json.loads(pages.queues(cast(PageClient, Asked()))))
+def count(pages: ClusterHandlers) -> int:
+    return len(json.loads(pages.queues(cast(UserClient, FakeClient()))))
 
 
 @pytest.mark.timing
@@ -57,8 +57,8 @@ def test_concurrent_requests_share_one_fresh_status() -> None:
     async def main() -> None:
         nodes = Nodes()
         nodes.go_on.clear()
-        pages = ClusterPages(nodes)
-        await pages.begin()
+        pages = ClusterHandlers(nodes)
+        await pages.bind_loop()
         first = asyncio.create_task(asyncio.to_thread(count, pages))
         assert await asyncio.to_thread(nodes.begun.wait, 10)
         late = [asyncio.create_task(asyncio.to_thread(count, pages)) for _ in range(3)]
@@ -77,14 +77,14 @@ def test_expensive_status_is_cached_until_change(
 ) -> None:
     async def main() -> None:
         nodes = Nodes()
-        pages = ClusterPages(nodes)
-        await pages.begin()
-        monkeypatch.setattr(overview, "KEPT_FROM_S", -1.0)
-        monkeypatch.setattr(cached_page, "SHARE", 1e-9)
+        pages = ClusterHandlers(nodes)
+        await pages.bind_loop()
+        monkeypatch.setattr(overview, "SNAPSHOT_CACHE_THRESHOLD_S", -1.0)
+        monkeypatch.setattr(cached_response, "SHARE", 1e-9)
         began = time.monotonic()
         assert [await asyncio.to_thread(count, pages) for _ in range(5)] == [1] * 5
-        assert time.monotonic() - began < cached_page.KEPT_S
-        change = pages.after(lambda: "done")
+        assert time.monotonic() - began < cached_response.CACHE_TIME_MAX_S
+        change = pages.invalidating(lambda: "done")
         assert change() == "done"
         assert await asyncio.to_thread(count, pages) == 2
 
@@ -93,7 +93,7 @@ def test_expensive_status_is_cached_until_change(
 
 def test_overview_shows_only_permitted_vhosts() -> None:
     status = replace(
-        WELL,
+        HEALTHY,
         queues=[replace(QUEUE, vhost=vhost, parked=2) for vhost in ("/", "shop")],
         open_to_everybody="set a password",
     )
@@ -101,14 +101,14 @@ def test_overview_shows_only_permitted_vhosts() -> None:
     class Told(Nodes):
         def gather(self, what: str, then: Any) -> None:
             signs = {"n1": Signs(disk_free=0.01)}
-            then(GatheredStatus(lambda: status, Known(signs=signs, hours={"n1": Hour(5)}), {}))
+            then(GatheredStatus(lambda: status, NodeReport(signs=signs, hours={"n1": Hour(5)}), {}))
 
     async def main() -> None:
-        pages = ClusterPages(Told())
-        await pages.begin()
+        pages = ClusterHandlers(Told())
+        await pages.bind_loop()
 
         def seen(grants: dict[str, int]) -> Any:
-            client = cast(PageClient, Asked(Asker("ann", grants)))
+            client = cast(UserClient, FakeClient(RequestUser("ann", grants)))
             return json.loads(pages.overview(client))
 
         whole = await asyncio.to_thread(seen, {"*": 1})

@@ -12,9 +12,9 @@ import pytest
 from aiohttp.test_utils import TestClient
 
 from broker.http.endpoints import Endpoint
+from tests.broker.auth_cluster import AuthCluster, secured_cluster
 from tests.broker.http.test_access import ADMIN, FILLED, TABLE, Site
 from tests.broker.http.test_openapi import OPERATIONS, SCHEMAS
-from tests.broker.logging_in import Party, secured
 
 EMPTY_HAS_MEANING = {"after", "after_domain", "domain"}
 """Query fields for which an empty value is the first page or the default lock domain."""
@@ -29,11 +29,11 @@ class Request(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def party() -> Party:
-    return secured()
+def party() -> AuthCluster:
+    return secured_cluster()
 
 
-def send_all(party: Party, requests: Iterable[Request]) -> list[tuple[Request, int, str]]:
+def send_all(party: AuthCluster, requests: Iterable[Request]) -> list[tuple[Request, int, str]]:
     """Return each request with the status and the text of its response."""
     responses = []
 
@@ -52,7 +52,7 @@ def send_all(party: Party, requests: Iterable[Request]) -> list[tuple[Request, i
     return responses
 
 
-def assert_rejected(party: Party, requests: list[Request], *, at_least: int) -> None:
+def assert_rejected(party: AuthCluster, requests: list[Request], *, at_least: int) -> None:
     assert len(requests) >= at_least
     not_rejected = [
         (request.route.name, request.query, request.body, status, text)
@@ -75,12 +75,12 @@ def minimal_body(route: Endpoint) -> dict[str, Any]:
     }
 
 
-def test_unknown_query_field_is_rejected(party: Party) -> None:
+def test_unknown_query_field_is_rejected(party: AuthCluster) -> None:
     requests = [Request(route, "surprise=1", "", "surprise: unknown query") for route in TABLE]
     assert_rejected(party, requests, at_least=100)
 
 
-def test_body_field_in_the_query_is_rejected(party: Party) -> None:
+def test_body_field_in_the_query_is_rejected(party: AuthCluster) -> None:
     requests = [
         Request(route, f"{name}=1", "{}", f"{name}: unknown query")
         for route in TABLE
@@ -89,7 +89,7 @@ def test_body_field_in_the_query_is_rejected(party: Party) -> None:
     assert_rejected(party, requests, at_least=150)
 
 
-def test_unknown_body_field_is_rejected(party: Party) -> None:
+def test_unknown_body_field_is_rejected(party: AuthCluster) -> None:
     # The cluster's limits are the only body with arbitrary keys; the node validates their names.
     assert [route.name for route in TABLE if route.body_fields is None] == ["setLimits"]
     requests = [
@@ -101,18 +101,18 @@ def test_unknown_body_field_is_rejected(party: Party) -> None:
 
 
 @pytest.mark.parametrize("body", ["prefix=a", "[1]", '"a"', "[" * 5000])
-def test_route_without_body_rejects_other_content(party: Party, body: str) -> None:
+def test_route_without_body_rejects_other_content(party: AuthCluster, body: str) -> None:
     requests = [Request(route, "", body, "must be empty") for route in TABLE if not route.body]
     assert_rejected(party, requests, at_least=60)
 
 
-def test_route_without_body_accepts_an_empty_one(party: Party) -> None:
-    routes = [route for route in TABLE if not route.body and route.asks_cluster]
+def test_route_without_body_accepts_an_empty_one(party: AuthCluster) -> None:
+    routes = [route for route in TABLE if not route.body and route.needs_client]
     requests = [Request(route, "", body) for route in routes for body in ("", "{ }\n", "null")]
     assert {status for _, status, _ in send_all(party, requests)} == {200}
 
 
-def test_repeated_query_field_is_rejected_unless_it_is_a_list(party: Party) -> None:
+def test_repeated_query_field_is_rejected_unless_it_is_a_list(party: AuthCluster) -> None:
     requests = [
         Request(route, f"{name}=1&{name}=0", "", f"{name} is repeated")
         for route in TABLE
@@ -122,7 +122,7 @@ def test_repeated_query_field_is_rejected_unless_it_is_a_list(party: Party) -> N
     assert_rejected(party, requests, at_least=80)
 
 
-def test_repeated_body_field_is_rejected(party: Party) -> None:
+def test_repeated_body_field_is_rejected(party: AuthCluster) -> None:
     requests = []
     for route in TABLE:
         text_fields = [each.encode_name for each in struct_fields(route) if each.type is str]
@@ -135,7 +135,7 @@ def test_repeated_body_field_is_rejected(party: Party) -> None:
     assert_rejected(party, requests, at_least=15)
 
 
-def test_empty_query_field_is_rejected(party: Party) -> None:
+def test_empty_query_field_is_rejected(party: AuthCluster) -> None:
     requests = [
         Request(route, f"{name}=", "", f"{name} is empty")
         for route in TABLE
@@ -145,7 +145,7 @@ def test_empty_query_field_is_rejected(party: Party) -> None:
     assert_rejected(party, requests, at_least=70)
 
 
-def test_empty_body_filter_is_rejected_as_openapi_declares(party: Party) -> None:
+def test_empty_body_filter_is_rejected_as_openapi_declares(party: AuthCluster) -> None:
     requests = []
     for route in TABLE:
         selects = "dry_run" in (route.body_fields or ())
@@ -159,7 +159,7 @@ def test_empty_body_filter_is_rejected_as_openapi_declares(party: Party) -> None
     assert_rejected(party, requests, at_least=30)
 
 
-def test_generated_client_may_send_all_defaults(party: Party) -> None:
+def test_generated_client_may_send_all_defaults(party: AuthCluster) -> None:
     requests = [
         Request(route, "", msgspec.json.encode(route.body.type()).decode())
         for route in TABLE
@@ -168,7 +168,7 @@ def test_generated_client_may_send_all_defaults(party: Party) -> None:
     assert [status for _, status, _ in send_all(party, requests)] == [200] * 6
 
 
-def test_client_generated_from_the_last_release_may_send_all_defaults(party: Party) -> None:
+def test_client_generated_from_the_last_release_may_send_all_defaults(party: AuthCluster) -> None:
     route = next(route for route in TABLE if route.path == "/history/again")
     filters = "since until state task queue worker key error cause text task_id root_id group_id"
     body = dict.fromkeys(filters.split(), "") | {"vhost": "/", "dry_run": False}
@@ -187,7 +187,7 @@ def test_openapi_forbids_unknown_body_fields() -> None:
     assert open_bodies == ["POST /cluster/limits"]
 
 
-def test_audit_log_omits_fields_that_the_route_does_not_accept(party: Party) -> None:
+def test_audit_log_omits_fields_that_the_route_does_not_accept(party: AuthCluster) -> None:
     routes = {route.name: route for route in TABLE}
     party.run(40)  # two simulated seconds, because the log keeps only 20 rejections per second
     party.clear_audit()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.actions.tasks.new_task import TaskTarget, queue_for, target_of
+from broker.actions.tasks.new_task import TaskTarget, queue_for, retry_target
 from broker.actions.tasks.show import TaskResult
 from broker.errors import Refused
 
@@ -34,7 +34,7 @@ def test_ambiguous_or_unroutable_key_is_rejected(key: str, has_queue: bool, said
 
 def test_retry_target_comes_from_result_or_explicit_queue() -> None:
     result = TaskResult(status="FAILURE", queue="feed.import")
-    assert target_of(result, "") is None
-    assert target_of(result, "other") == TaskTarget("", "other")
+    assert retry_target(result, "") is None
+    assert retry_target(result, "other") == TaskTarget("", "other")
     told = TaskResult(status="FAILURE", queue="feed.import", exchange="feeds")
-    assert target_of(told, "") == TaskTarget("feeds", "feed.import")
+    assert retry_target(told, "") == TaskTarget("feeds", "feed.import")

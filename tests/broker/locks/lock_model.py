@@ -99,7 +99,7 @@ class Model:
 
     def step(self, now: int, command: Any, effects: list[e.Effect]) -> None:
         """Apply one command and check the product's `effects` against the model."""
-        told = [each for each in effects if isinstance(each, e.LockTold)]
+        told = [each for each in effects if isinstance(each, e.LockNotification)]
         answers = [each for each in effects if isinstance(each, e.Reply | e.Refuse | e.Confirm)]
         self._tokens = {
             (each.session, each.request): each.token for each in told if each.outcome == GRANTED
@@ -124,7 +124,7 @@ class Model:
         assert found == sorted(self._told), f"notified {found}, expected {sorted(self._told)}"
         tokens = [each.token for each in told if each.outcome == GRANTED]
         assert tokens == sorted(tokens)
-        assert [_said(answer) for answer in answers] == expected
+        assert [_to_model_reply(answer) for answer in answers] == expected
         if self._grants:
             assert self.last_token == max(before + 1, now << 10) + self._grants - 1
 
@@ -220,7 +220,7 @@ class Model:
                 if (hold.owner[0], hold.lease) == (session, lease):
                     lock.holds.remove(hold)
                     if ran_out:
-                        self._tell(session, hold.request, LOST, hold.token)
+                        self._notify(session, hold.request, LOST, hold.token)
                         if hold.delay:
                             lock.free_at = max(lock.free_at, self.now + hold.delay)
         self._settle()
@@ -343,7 +343,7 @@ class Model:
         broken = [hold for hold in lock.holds if command.token in (0, hold.token)]
         for hold in broken:
             lock.holds.remove(hold)
-            self._tell(hold.owner[0], hold.request, BROKEN, hold.token)
+            self._notify(hold.owner[0], hold.request, BROKEN, hold.token)
             wait = lock.wait(hold.owner)
             if wait is not None:
                 self._end(lock, wait, BROKEN)
@@ -362,7 +362,7 @@ class Model:
         while stuck := self.stuck():
             assert self._victims, f"{stuck} are deadlocked"
             session, request, cycle = self._victims.pop(0)
-            self._judge(session, request, cycle, stuck)
+            self._check_cycle(session, request, cycle, stuck)
             for each in self.locks.values():
                 for other in list(each.queue):
                     if (other.owner[0], other.request) == (session, request):
@@ -376,7 +376,7 @@ class Model:
             return GRANTED, got.token, got.count
         return DEADLOCK, 0, count
 
-    def _judge(self, session: int, request: int, cycle: Any, stuck: set[Owner]) -> None:
+    def _check_cycle(self, session: int, request: int, cycle: Any, stuck: set[Owner]) -> None:
         """Assert that `cycle` is a real cycle that starts with the correct victim."""
         owners = [(turn[0], turn[1]) for turn in cycle]
         assert max(owners) == owners[0], "the victim is not the youngest owner"
@@ -434,9 +434,9 @@ class Model:
         if outcome == CANCELLED or (session, wait.request) == self._asked:
             self._remember(session, wait.request, outcome)
         else:
-            self._tell(session, wait.request, outcome)
+            self._notify(session, wait.request, outcome)
 
-    def _tell(self, session: int, request: int, outcome: int, token: int = 0) -> None:
+    def _notify(self, session: int, request: int, outcome: int, token: int = 0) -> None:
         if session not in self.over:
             self._told.append((session, request, outcome))
             self._remember(session, request, outcome, token)
@@ -473,7 +473,7 @@ class Model:
                 lock.holds.remove(hold)
 
 
-def _said(answer: Any) -> Any:
+def _to_model_reply(answer: Any) -> Any:
     """Convert a reply to the model's form, in which a rejection is only its code."""
     match answer:
         case e.Confirm():

@@ -151,7 +151,7 @@ class LockWalk:
         outcome: int | None = None
         cycle: Cycle | None = None
         match effect:
-            case e.LockTold():
+            case e.LockNotification():
                 outcome, cycle = effect.outcome, effect.cycle
             case e.Reply(value=(answer, _, _, circle)):  # a release reply has only two fields
                 outcome, cycle = answer, circle

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from broker.locks import machine as locks
-from broker.locks.deadlocks import SAID_MAX
+from broker.locks.deadlocks import REPORTED_STEPS_MAX
 from broker.locks.grants import DEADLOCKS_MAX, ENDED_MAX, VICTIMS_MAX
 from broker.locks.machine import LockMachine
 from broker.locks.metrics import LockCounts
-from broker.locks.registry import CROWD
+from broker.locks.registry import INDEXED_HOLDERS_MAX
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.locks import LockOutcome
@@ -155,15 +155,19 @@ def test_cycle_of_ten_is_detected_cheaply() -> None:
 
 
 def test_long_cycle_is_reported_by_its_start_and_end() -> None:
-    locker, owners = Locker(SAID_MAX + 6), range(1, SAID_MAX + 7)
+    locker, owners = Locker(REPORTED_STEPS_MAX + 6), range(1, REPORTED_STEPS_MAX + 7)
     for session in owners:
         locker.lock(session, f"{session}")
     for session in owners[:-1]:
         locker.lock(session, f"{session + 1}")
     outcome, _, _, cycle = locker.lock(owners[-1], "1")
     assert outcome == LockOutcome.DEADLOCK
-    assert [turn[0] for turn in cycle] == [owners[-1], *owners[: SAID_MAX - 2], owners[-2]]
-    assert len(cycle) == SAID_MAX
+    assert [turn[0] for turn in cycle] == [
+        owners[-1],
+        *owners[: REPORTED_STEPS_MAX - 2],
+        owners[-2],
+    ]
+    assert len(cycle) == REPORTED_STEPS_MAX
 
 
 def test_permit_wait_deadlocks_only_if_all_holders_are_blocked() -> None:
@@ -177,7 +181,7 @@ def test_permit_wait_deadlocks_only_if_all_holders_are_blocked() -> None:
     # Block the other holder too: 3 waits for both, and both wait for 3.
     assert locker.lock(2, "b")[0] == LockOutcome.GRANTED
     effects = locker.do(locker.acquire(2, "a"))
-    told = [each for each in effects if isinstance(each, e.LockTold)]
+    told = [each for each in effects if isinstance(each, e.LockNotification)]
     assert [(each.session, each.outcome) for each in told] == [(3, LockOutcome.DEADLOCK)]
     assert told[0].cycle is not None and [turn.session for turn in told[0].cycle] == [3, 2]
 
@@ -205,9 +209,9 @@ def test_upgrade_deadlocks_with_reader_queued_behind_lock_delay() -> None:
     assert locker.lock(2, "a", S)[0] == LockOutcome.WAITING  # waits for the lock delay to end
     assert locker.lock(1, "b")[0] == LockOutcome.WAITING
     effects = locker.do(c.LockConvert(*locker.head(1), "/", "", "a", 0, X, -1))
-    assert [(each.session, each.outcome) for each in effects if isinstance(each, e.LockTold)] == [
-        (2, LockOutcome.DEADLOCK)
-    ]
+    assert [
+        (each.session, each.outcome) for each in effects if isinstance(each, e.LockNotification)
+    ] == [(2, LockOutcome.DEADLOCK)]
 
 
 def test_request_aborts_limited_victims_and_then_itself() -> None:
@@ -228,14 +232,14 @@ def test_request_aborts_limited_victims_and_then_itself() -> None:
 def test_deadlock_through_lock_with_many_holders_is_detected() -> None:
     """The first waiter does not visit every holder, but the search must still find it."""
     locker = Locker(3)
-    for agent in range(CROWD + 1):
+    for agent in range(INDEXED_HOLDERS_MAX + 1):
         locker.lock(2, "read", S, agent=agent)
     locker.lock(3, "a")
     assert locker.lock(3, "read")[0] == LockOutcome.WAITING
     locker.machine.check()
     assert locker.lock(2, "a", agent=5)[0] == LockOutcome.WAITING
     assert locker.machine[LockMachine].request(3, locker.seq - 1)[0] == LockOutcome.DEADLOCK
-    for agent in range(CROWD + 1):
+    for agent in range(INDEXED_HOLDERS_MAX + 1):
         locker.do(locker.unlock(2, "read", agent))
         locker.machine.check()
 

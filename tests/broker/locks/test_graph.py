@@ -8,7 +8,7 @@ from functools import partial
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.locks.graph import circles, deadlock_text, graph_dot, graph_text
+from broker.locks.graph import deadlock_text, find_cycles, graph_dot, graph_text
 from broker.wire.locks import CycleStep, DeadlockView, Party, WaitEdge, Waits
 from tests.support.traced import events_of
 
@@ -128,7 +128,7 @@ def test_deadlock_text_lists_whole_cycle() -> None:
 @given(st.lists(st.tuples(st.integers(1, 7), st.integers(1, 7)), max_size=20))
 def test_cycle_search_finds_maximal_disjoint_set(pairs: list[tuple[int, int]]) -> None:
     edges = [edge(waiter, blocker) for waiter, blocker in pairs]
-    found = circles(edges)
+    found = find_cycles(edges)
     taken: list[int] = []
     for circle in found:
         assert all(each in edges for each in circle)
@@ -146,7 +146,7 @@ def test_cycle_search_finds_maximal_disjoint_set(pairs: list[tuple[int, int]]) -
 
 def test_cycle_search_is_linear_in_queue_length() -> None:
     edges = [edge(number + 1, number) for number in range(1, 20_000)]
-    assert circles(edges) == []
-    assert len(circles([*edges, edge(1, 20_000)])) == 1
-    small, large = (events_of(partial(circles, edges[:count]))["line"] for count in (200, 2000))
+    assert find_cycles(edges) == []
+    assert len(find_cycles([*edges, edge(1, 20_000)])) == 1
+    small, large = (events_of(partial(find_cycles, edges[:count]))["line"] for count in (200, 2000))
     assert large < 11 * small

@@ -14,18 +14,18 @@ import pytest
 from broker import protocol as p
 from broker.locks.machine import LockMachine
 from broker.server.engine import Engine
-from tests.broker.parties import SHARD, Locking, Party
+from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
 from tests.broker.three_nodes import NODES
-from tests.support.at_length import further
+from tests.support.long_variants import long_cases
 
 TICK_MS = 50
 TTL_MS = 1500
 STEPS = 600
-SEEDS = [*range(1, 5), *further(range(5, 41))]
+SEEDS = [*range(1, 5), *long_cases(range(5, 41))]
 DRIFT = 0.0099
 
 
-class Storm(Locking):
+class Storm(LockCluster):
     """A cluster with random fault injection. `now_ms` is the true time, without drift."""
 
     def __init__(self, seed: int) -> None:
@@ -55,15 +55,15 @@ class Storm(Locking):
         for name in tuple(self.engines):
             self._do(name, self._tick(name))
         self.settle()
-        self._look()
+        self._observe()
         if not self.is_calm:
-            self._happen()
+            self._inject_fault()
 
     def idle(self) -> None:
         self.is_calm, self.cut = True, ""
         self.wakes = dict.fromkeys(self.wakes, 0)
 
-    def _happen(self) -> None:
+    def _inject_fault(self) -> None:
         chance = self.chance
         match chance.randrange(60):
             case 0 if len(self.engines) == len(NODES):
@@ -120,13 +120,13 @@ class Storm(Locking):
         now_ms = int(self.now_ms * self.rates[name])
         return lambda engine: engine.tick(now_ms, self.now_ms)
 
-    def _look(self) -> None:
+    def _observe(self) -> None:
         for name, engine in self.engines.items():
             shard = engine.shards[SHARD]
             if shard.in_service:
                 self.leaders.add((name, shard.raft.term))
             for renewer in self.renewers:
-                renewer.look(name, engine)
+                renewer.observe(name, engine)
 
 
 class Renewer:
@@ -135,7 +135,7 @@ class Renewer:
     It resends unanswered requests and measures each lease from the first transmission.
     """
 
-    def __init__(self, storm: Storm, party: Party) -> None:
+    def __init__(self, storm: Storm, party: LockClient) -> None:
         self.storm, self.party = storm, party
         self.lease = 0
         self.is_gone = True
@@ -147,7 +147,7 @@ class Renewer:
         self.ended: dict[int, int] = {}  #: when each lease first disappeared from any node
 
     def act(self) -> None:
-        self.hear()
+        self.process_replies()
         storm, chance = self.storm, self.storm.chance
         if self.party.node not in storm.engines:
             return
@@ -165,13 +165,13 @@ class Renewer:
             self.lease, self.is_gone = self.lease + 1, False
             operation = p.OpenLease(party.next(), "", self.lease, TTL_MS)
         elif self.storm.chance.random() < 0.2:
-            operation = party.acquiring(lease=self.lease, wait_ms=0, agent=self.lease)
+            operation = party.acquire_operation(lease=self.lease, wait_ms=0, agent=self.lease)
         else:
             operation = p.RenewLeases(party.next(), "", (self.lease,))
         self.sent[party.seq] = self.storm.now_ms, self.lease, operation
         return operation
 
-    def hear(self) -> None:
+    def process_replies(self) -> None:
         for seq, answer in list(self.party.answers.items()):
             if seq not in self.sent:
                 continue
@@ -181,7 +181,7 @@ class Renewer:
             elif lease == self.lease and answer != p.Replied(seq, [None]):
                 self.is_gone = True
 
-    def look(self, node: str, engine: Engine) -> None:
+    def observe(self, node: str, engine: Engine) -> None:
         locks = engine.shards[SHARD].machine[LockMachine]
         for lease in range(max(1, self.lease - 1), self.lease + 1):
             if locks.lease(self.party.session, lease) is not None:
@@ -190,7 +190,7 @@ class Renewer:
                 self.ended.setdefault(lease, self.storm.now_ms)
 
     def check(self) -> None:
-        self.hear()
+        self.process_replies()
         for sent, lease in self.answered:
             ended = self.ended.get(lease)
             assert ended is None or ended >= sent + TTL_MS, (lease, sent, ended)

@@ -18,8 +18,8 @@ from broker.metadata.machine import MetadataMachine
 from broker.wire.commands import Batch, LeaseExpire, encode
 from broker.wire.locks import LockOutcome
 from broker.wire.peers import Answered, AnyRecord, Question, RaftRecord, ReplyRecord
-from tests.broker.parties import SHARD, TTL_MS, Locking, Party
-from tests.broker.three_nodes import NODES, without
+from tests.broker.lock_cluster import SHARD, TTL_MS, LockClient, LockCluster
+from tests.broker.three_nodes import NODES, drop_records
 
 TICK_MS = 50
 COUNTED_MS = TTL_MS + TTL_MS // 100 + 1
@@ -27,16 +27,16 @@ COUNTED_MS = TTL_MS + TTL_MS // 100 + 1
 GRANTED, WAITING, LOST = LockOutcome.GRANTED, LockOutcome.WAITING, LockOutcome.LOST
 
 
-def ends(cluster: Locking, party: Party, lease: int = 1) -> int:
+def ends(cluster: LockCluster, party: LockClient, lease: int = 1) -> int:
     """Run until the lease expires and return the elapsed time in milliseconds."""
     start = cluster.now_ms
     cluster.run_until(lambda: cluster.lease(party, lease) is None)
     return cluster.now_ms - start
 
 
-def two(**settings: int) -> tuple[Locking, Party, Party]:
+def two(**settings: int) -> tuple[LockCluster, LockClient, LockClient]:
     """Return a cluster, a lock holder, and a waiter with a one-minute lease."""
-    cluster = Locking(**settings)
+    cluster = LockCluster(**settings)
     ann, bob = cluster.join("n1"), cluster.join("n2")
     ann.open()
     bob.open(60_000)
@@ -57,23 +57,23 @@ def test_unrenewed_holder_loses_lock_after_ttl_and_is_notified() -> None:
     ((told, outcome, later),) = bob.news
     assert (told, outcome) == (request, GRANTED)
     assert later > token
-    assert ann.stands(2)[0][0] == LOST
-    assert bob.stands(request) == [[GRANTED, later, None]]
+    assert ann.query_requests(2)[0][0] == LOST
+    assert bob.query_requests(request) == [[GRANTED, later, None]]
 
 
 @pytest.mark.parametrize("node", NODES)
 def test_renewals_keep_lock_indefinitely(node: str) -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join(node)
     ann.open()
     ann.acquire()
-    before = cluster.led(SHARD).raft.last_index
+    before = cluster.leader_replica(SHARD).raft.last_index
     for _ in range(30):
         cluster.run(TTL_MS // TICK_MS - 1)
         assert ann.renew() == [True]
     assert not ann.news
     # Renewals write no log entries; these are consistency audits.
-    assert cluster.led(SHARD).raft.last_index - before < 40
+    assert cluster.leader_replica(SHARD).raft.last_index - before < 40
     after = ends(cluster, ann)
     assert COUNTED_MS <= after <= COUNTED_MS + 2 * TICK_MS
 
@@ -99,7 +99,7 @@ def test_acquire_and_reopen_renew_lease(again: str) -> None:
 
 
 def test_leases_are_renewed_independently() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join("n1")
     for lease in (1, 2, 3):
         ann.open(TTL_MS, lease)
@@ -112,7 +112,7 @@ def test_leases_are_renewed_independently() -> None:
 
 
 def test_each_lease_expires_after_its_own_ttl() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join("n3")
     ttls = {lease: 500 + 137 * (lease * 7 % 20) for lease in range(1, 20)}
     start = cluster.now_ms
@@ -132,7 +132,7 @@ def test_each_lease_expires_after_its_own_ttl() -> None:
 # --- races between renewal and expiry -----------------------------------------------------
 
 
-class Holding(Locking):
+class BlockableCluster(LockCluster):
     """A cluster that can block replication of the lock shard's entries."""
 
     held = False
@@ -144,23 +144,25 @@ class Holding(Locking):
             return isinstance(record, RaftRecord) and record.group == SHARD
 
         self.on_frame = lambda source, target, frame: (
-            without(frame, is_lost) if source == leader else frame
+            drop_records(frame, is_lost) if source == leader else frame
         )
 
 
 def test_proposed_expiry_is_ignored_after_concurrent_acquire() -> None:
-    cluster = Holding()
+    cluster = BlockableCluster()
     ann = cluster.join("n1")
     ann.open()
     ann.acquire()
     cluster.run(COUNTED_MS // TICK_MS)
     cluster.hold()
-    ann.say(ann.acquiring("another"))
+    ann.say(ann.acquire_operation("another"))
     cluster.settle()
     cluster.run(3)  # the lease is overdue, and the acquire is not applied yet
     led = cluster.leases_of(cluster.leader_of(SHARD))._led[SHARD]
     assert [lease.expiring for lease in led.known.values()] == [True]
-    assert cluster.led(SHARD).raft.last_index >= cluster.led(SHARD).applied + 2
+    assert (
+        cluster.leader_replica(SHARD).raft.last_index >= cluster.leader_replica(SHARD).applied + 2
+    )
     cluster.heal()
     cluster.run_until(lambda: ann.seq in ann.answers)
     cluster.run(2)
@@ -171,7 +173,7 @@ def test_proposed_expiry_is_ignored_after_concurrent_acquire() -> None:
 
 
 def test_renewal_during_pending_expiry_is_inconclusive() -> None:
-    cluster = Holding()
+    cluster = BlockableCluster()
     ann = cluster.join("n1")
     ann.open()
     ann.open(60_000, 2)
@@ -195,7 +197,7 @@ def encode_question(session: int, *numbers: int) -> bytes:
 
 def test_stale_expiry_is_ignored() -> None:
     cluster, ann, _ = two()
-    shard = cluster.led(SHARD)
+    shard = cluster.leader_replica(SHARD)
     before = cluster.lease(ann)
     assert before is not None
     ann.acquire("another")
@@ -221,7 +223,7 @@ def test_acquire_under_expired_lease_is_rejected_and_can_be_retried() -> None:
     cluster, ann, bob = two()
     ends(cluster, ann)
     assert ann.acquire() is None
-    assert ann.refused()[0] == Code.NOT_FOUND
+    assert ann.last_rejection()[0] == Code.NOT_FOUND
     ann.open(lease=2)
     assert ann.acquire(lease=2)[0] == WAITING
     bob.release()
@@ -235,7 +237,7 @@ def test_new_leader_gives_every_lease_full_ttl() -> None:
     cluster, ann, bob = two()
     old = cluster.leader_of(SHARD)
     if old in (ann.node, bob.node):
-        cluster.transfer(cluster.without_a_client(ann, bob))
+        cluster.transfer(cluster.follower_without_clients(ann, bob))
         ann.renew()
         old = cluster.leader_of(SHARD)
     cluster.run(TTL_MS // TICK_MS - 1)
@@ -266,7 +268,7 @@ def test_renewal_succeeds_across_leadership_transfer() -> None:
 
 
 def test_partitioned_leader_renews_nothing() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     old = cluster.leader_of(SHARD)
     others = [name for name in NODES if name != old]
     ann, bob = cluster.join(old), cluster.join(others[0])
@@ -292,7 +294,7 @@ def test_partitioned_leader_renews_nothing() -> None:
 
 
 def test_expiry_proposed_by_deposed_leader_has_no_effect() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     old = cluster.leader_of(SHARD)
     others = [name for name in NODES if name != old]
     ann = cluster.join(others[0])
@@ -327,7 +329,7 @@ def test_leader_deposed_before_answering_is_inconclusive() -> None:
 
 
 def test_suspended_leader_expires_nothing_after_resuming() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     old = cluster.leader_of(SHARD)
     ann = cluster.join(cluster.followers()[0])
     ann.open()
@@ -349,7 +351,7 @@ def test_suspended_leader_expires_nothing_after_resuming() -> None:
 
 def test_reelected_leader_forgets_expiries_of_earlier_term() -> None:
     """The expiry that it proposed in that term is no longer in any log."""
-    cluster = Holding()
+    cluster = BlockableCluster()
     old = cluster.leader_of(SHARD)
     new, third = (name for name in NODES if name != old)
     ann = cluster.join(third)
@@ -385,13 +387,13 @@ def test_reelected_leader_forgets_expiries_of_earlier_term() -> None:
     assert ends(cluster, ann) >= COUNTED_MS
 
 
-def led_by(cluster: Locking, node: str) -> list[Any]:
+def led_by(cluster: LockCluster, node: str) -> list[Any]:
     return list(cluster.leases_of(node)._led[SHARD].known.values())
 
 
 @pytest.mark.parametrize("kind", [Question, Answered])
 def test_lost_renewal_is_retried(kind: type) -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join(cluster.followers()[0])
     ann.open(4000)
     lost: list[int] = []
@@ -402,7 +404,7 @@ def test_lost_renewal_is_retried(kind: type) -> None:
             return True
         return False
 
-    cluster.on_frame = lambda source, target, frame: without(frame, is_lost)
+    cluster.on_frame = lambda source, target, frame: drop_records(frame, is_lost)
     assert ann.renew() is None
     cluster.run_until(lambda: ann.seq in ann.answers)
     assert lost
@@ -474,7 +476,7 @@ def test_ended_session_is_granted_nothing() -> None:
 
 
 def test_retried_acquire_gets_same_token_without_renewing() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join(cluster.followers()[0])
     ann.open()
     lost: list[AnyRecord] = []
@@ -485,8 +487,8 @@ def test_retried_acquire_gets_same_token_without_renewing() -> None:
             return True
         return False
 
-    cluster.on_frame = lambda source, target, frame: without(frame, is_lost)
-    acquiring = ann.acquiring()
+    cluster.on_frame = lambda source, target, frame: drop_records(frame, is_lost)
+    acquiring = ann.acquire_operation()
     assert ann.ask(acquiring) is None
     before = cluster.lease(ann)
     assert ann.ask(acquiring) is None
@@ -500,12 +502,12 @@ def test_retried_acquire_gets_same_token_without_renewing() -> None:
 
 
 def test_leases_per_session_and_shard_are_limited() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join("n2")
     for lease in range(64):
         assert ann.open(60_000, lease) == SHARD
     assert ann.open(60_000, 64) is None
-    code, text = ann.refused()
+    code, text = ann.last_rejection()
     assert code == Code.RESOURCE_EXHAUSTED
     assert "64 leases" in text
     ann.close(3)
@@ -513,7 +515,7 @@ def test_leases_per_session_and_shard_are_limited() -> None:
 
 
 def test_closed_leases_leave_no_state() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join("n1")
     clock = cluster.leases_of(cluster.leader_of(SHARD))
     for _ in range(20):
@@ -529,13 +531,13 @@ def test_closed_leases_leave_no_state() -> None:
 
 
 def test_mass_expiry_is_batched() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     parties = [cluster.join(node) for node in NODES for _ in range(2)]
     for party in parties:
         for lease in range(60):
             party.say(p.OpenLease(party.next(), "", lease, TTL_MS))
     cluster.settle()
-    shard = cluster.led(SHARD)
+    shard = cluster.leader_replica(SHARD)
     before = shard.applied
     cluster.run((COUNTED_MS + 5 * TICK_MS) // TICK_MS)
     assert not list(shard.machine[LockMachine].leases())
@@ -549,11 +551,11 @@ def test_mass_expiry_is_batched() -> None:
 
 def test_new_leader_adopts_leases_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks_leases, "TAKEN_IN_PER_TICK", 4)
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join("n1")
     for lease in range(40):
         ann.open(TTL_MS, lease)
     cluster.transfer(cluster.followers()[0])
     start = cluster.now_ms
-    cluster.run_until(lambda: not list(cluster.led(SHARD).machine[LockMachine].leases()))
+    cluster.run_until(lambda: not list(cluster.leader_replica(SHARD).machine[LockMachine].leases()))
     assert COUNTED_MS + 9 * TICK_MS <= cluster.now_ms - start <= COUNTED_MS + 14 * TICK_MS

@@ -20,7 +20,7 @@ from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.locks import LockOutcome, LocksQuestion, LockView
 from tests.broker.locks.lock_model import Lock, Model, P, S, X
-from tests.support.at_length import at_length
+from tests.support.long_variants import long_variant
 
 MODES = {"a": (S, X), "b": (S, X), "c": (S, X), "p": (P,), "q": (P,)}
 LIMITS = {"p": 1, "q": 2}
@@ -289,4 +289,4 @@ def assert_shown(view: LockView, lock: Lock) -> None:
 
 TestLocksAgainstModel = LocksAgainstModel.TestCase
 TestLocksAgainstModel.settings = settings(max_examples=25, stateful_step_count=60)
-TestLocksAgainstModelAtLength = at_length(TestLocksAgainstModel)
+TestLocksAgainstModelAtLength = long_variant(TestLocksAgainstModel)

@@ -10,14 +10,14 @@ from broker.locks import leases
 from broker.protocol import decode_answers, join_answers
 from broker.wire.locks import LockOutcome, Mode
 from broker.wire.peers import AnyRecord, ConfirmRecord, Relay, ReplyRecord, decode_peer_frame
-from tests.broker.parties import SHARD, Locking, Party
-from tests.broker.three_nodes import NODES, without
+from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
+from tests.broker.three_nodes import NODES, drop_records
 
 GRANTED, WAITING = LockOutcome.GRANTED, LockOutcome.WAITING
 MINUTE = 60_000
 
 
-class Watched(Locking):
+class RecordingCluster(LockCluster):
     """A cluster that records all peer traffic, frame by frame."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Watched(Locking):
         return frame
 
 
-def joined(cluster: Locking, *nodes: str) -> list[Party]:
+def joined(cluster: LockCluster, *nodes: str) -> list[LockClient]:
     parties = [cluster.join(node) for node in nodes]
     for party in parties:
         party.open(MINUTE)
@@ -46,7 +46,7 @@ def is_news(record: AnyRecord) -> bool:
 @pytest.mark.parametrize("node", NODES)
 @pytest.mark.parametrize("other", NODES)
 def test_waiter_is_granted_released_lock(node: str, other: str) -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob = joined(cluster, node, other)
     outcome, token, count, cycle = ann.acquire()
     assert (outcome, count, cycle) == (GRANTED, 1, None)
@@ -58,7 +58,7 @@ def test_waiter_is_granted_released_lock(node: str, other: str) -> None:
 
 
 def test_release_reply_and_next_grant_share_one_frame() -> None:
-    cluster = Watched()
+    cluster = RecordingCluster()
     own = cluster.followers()[0]
     ann, bob = joined(cluster, own, own)
     ann.acquire()
@@ -76,7 +76,7 @@ def _is_reply(record: AnyRecord) -> bool:
 @pytest.mark.parametrize("place", ["leader", "follower"])
 def test_acquire_costs_same_iterations_and_frames_as_publish(place: str) -> None:
     """The queue and the locks share a shard, the only one besides the metadata shard."""
-    cluster = Watched()
+    cluster = RecordingCluster()
     leader = cluster.leader_of(SHARD)
     (ann,) = joined(cluster, leader if place == "leader" else cluster.followers()[0])
     ann.ask(p.DeclareQueue(ann.next(), "q"))
@@ -91,7 +91,7 @@ def test_acquire_costs_same_iterations_and_frames_as_publish(place: str) -> None
 
     for _ in range(3):
         published = cost(p.Publish(ann.next(), "", "q", False, 0, None, b"body"))
-        acquired = cost(ann.acquiring(f"l{ann.seq}"))
+        acquired = cost(ann.acquire_operation(f"l{ann.seq}"))
         assert acquired == published
     assert any(
         isinstance(r, ConfirmRecord | ReplyRecord)
@@ -102,7 +102,7 @@ def test_acquire_costs_same_iterations_and_frames_as_publish(place: str) -> None
 
 @pytest.mark.parametrize("how", ["lost", "leader"])
 def test_lost_grant_notification_is_recovered_by_polling(how: str) -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     if how == "leader":
         cluster.transfer("n2")  # a node without clients in this test
     own = next(n for n in NODES if n != cluster.leader_of(SHARD))
@@ -118,8 +118,8 @@ def test_lost_grant_notification_is_recovered_by_polling(how: str) -> None:
             return True
         return False
 
-    cluster.on_frame = lambda source, target, frame: without(frame, is_lost)
-    assert bob.stands(request) == [[WAITING, 0, None]]
+    cluster.on_frame = lambda source, target, frame: drop_records(frame, is_lost)
+    assert bob.query_requests(request) == [[WAITING, 0, None]]
     ann.release()
     assert lost and not bob.news
     cluster.heal()
@@ -128,16 +128,16 @@ def test_lost_grant_notification_is_recovered_by_polling(how: str) -> None:
         cluster.transfer(next(n for n in NODES if n not in (own, cluster.leader_of(SHARD))))
         shards = [a.shard for a in bob.heard[before:] if isinstance(a, p.Resync)]
         assert SHARD in shards
-    ((outcome, token, cycle),) = bob.stands(request)
+    ((outcome, token, cycle),) = bob.query_requests(request)
     assert (outcome, cycle) == (GRANTED, None) and token
-    assert bob.stands(request, request + 1000) == [
+    assert bob.query_requests(request, request + 1000) == [
         [GRANTED, token, None],
         [LockOutcome.UNKNOWN, 0, None],
     ]
 
 
 def test_grant_during_disconnect_is_recovered_by_polling() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob = joined(cluster, "n1", "n2")
     ann.acquire()
     bob.acquire()
@@ -146,25 +146,25 @@ def test_grant_during_disconnect_is_recovered_by_polling() -> None:
     ann.release()
     assert not bob.news
     bob.heard.clear()
-    bob.greet()
-    assert bob.stands(request)[0][0] == GRANTED
+    bob.connect()
+    assert bob.query_requests(request)[0][0] == GRANTED
 
 
 def test_timeout_and_break_are_reported_with_their_outcome() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob, eve = joined(cluster, *NODES)
     ann.acquire()
     assert bob.acquire(wait_ms=300)[0] == WAITING
     assert eve.acquire(wait_ms=0)[0] == LockOutcome.BUSY
     cluster.run(8)
     assert [news[1] for news in bob.news] == [LockOutcome.TIMEOUT]
-    assert bob.stands(bob.seq)[0][0] == LockOutcome.TIMEOUT
+    assert bob.query_requests(bob.seq)[0][0] == LockOutcome.TIMEOUT
     assert eve.ask(p.BreakLock(eve.next(), "", "l")) == 1
     assert [news[1] for news in ann.news] == [LockOutcome.BROKEN]
 
 
 def test_deadlock_is_reported_to_request_that_closed_cycle() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob = joined(cluster, "n1", "n3")
     ann.acquire("a")
     bob.acquire("b")
@@ -178,7 +178,7 @@ def test_deadlock_is_reported_to_request_that_closed_cycle() -> None:
 
 def test_poll_reply_with_many_cycles_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "TURNS_MAX", 3)
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob = joined(cluster, "n1", "n2")
     ended = []
     for name in ("a", "b"):
@@ -188,12 +188,12 @@ def test_poll_reply_with_many_cycles_is_truncated(monkeypatch: pytest.MonkeyPatc
         assert bob.acquire(name)[0] == LockOutcome.DEADLOCK
         ended.append(bob.seq)
         bob.release(f"{name}'")
-    assert [len(cycle) for _, _, cycle in bob.stands(*ended)] == [2, 1]
-    assert [len(cycle) for _, _, cycle in bob.stands(ended[1])] == [2]
+    assert [len(cycle) for _, _, cycle in bob.query_requests(*ended)] == [2, 1]
+    assert [len(cycle) for _, _, cycle in bob.query_requests(ended[1])] == [2]
 
 
 def test_canceled_waiter_is_skipped() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob, eve = joined(cluster, *NODES)
     ann.acquire()
     bob.acquire()
@@ -207,7 +207,7 @@ def test_canceled_waiter_is_skipped() -> None:
 
 
 def test_lock_can_be_upgraded_and_downgraded() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob = joined(cluster, "n1", "n2")
     first = ann.acquire(mode=Mode.SHARED)[1]
     assert bob.acquire(mode=Mode.SHARED)[0] == GRANTED
@@ -222,7 +222,7 @@ def test_lock_can_be_upgraded_and_downgraded() -> None:
 
 
 def test_semaphore_grants_permits_up_to_limit() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob = joined(cluster, "n1", "n2")
     permit = {"mode": Mode.PERMIT, "limit": 2, "wait_ms": 0}
     assert [ann.acquire("s", agent=n, **permit)[0] for n in (1, 2)] == [GRANTED, GRANTED]
@@ -232,7 +232,7 @@ def test_semaphore_grants_permits_up_to_limit() -> None:
 
 
 def test_closing_lease_releases_its_locks() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob = joined(cluster, "n1", "n2")
     ann.acquire()
     bob.acquire()
@@ -242,27 +242,27 @@ def test_closing_lease_releases_its_locks() -> None:
 
 
 def test_release_by_non_holder_is_rejected_and_names_holder() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann, bob = joined(cluster, "n1", "n2")
     ann.acquire()
     assert bob.release() is None
-    code, text = bob.refused()
+    code, text = bob.last_rejection()
     assert code == Code.PRECONDITION_FAILED
     assert str(ann.session) in text
 
 
 def test_invalid_operation_is_rejected_without_log_entry() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     (ann,) = joined(cluster, "n2")
-    before = cluster.led(SHARD).raft.last_index
+    before = cluster.leader_replica(SHARD).raft.last_index
     assert ann.open(499, 2) is None
-    code, text = ann.refused()
+    code, text = ann.last_rejection()
     assert (code, text.split()[:2]) == (Code.INVALID_ARGUMENT, ["ttl_ms", "499"])
-    assert cluster.led(SHARD).raft.last_index == before
+    assert cluster.leader_replica(SHARD).raft.last_index == before
 
 
 def test_domains_are_spread_over_data_shards() -> None:
-    cluster = Locking(shards=8)
+    cluster = LockCluster(shards=8)
     ann = cluster.join("n1")
     shards = {ann.ask(p.OpenLease(ann.next(), f"domain {n}", 1, MINUTE)) for n in range(40)}
     assert shards == set(range(1, 8))

@@ -25,7 +25,7 @@ def registry_with(keys: dict[tuple[str, str, str], bool]) -> LockRegistry:
     registry, lease = LockRegistry(), SessionLease(1, 1, 1000)
     registry.tenant(1).leases[1] = lease
     for number, ((vhost, domain, name), waited) in enumerate(keys.items(), start=1):
-        lock = registry.enter(vhost, domain, name, Mode.EXCLUSIVE, 0)
+        lock = registry.create_lock(vhost, domain, name, Mode.EXCLUSIVE, 0)
         registry.hold(LockHold(lock, lease, 1, number, 0, "", number))
         if waited:
             registry.queue(waiting(lock, lease, 2, number + 1000))
@@ -116,7 +116,7 @@ def test_page_scans_bounded_number_of_locks() -> None:
 def test_long_holder_and_waiter_lists_are_truncated_but_counted() -> None:
     registry, lease = LockRegistry(), SessionLease(1, 1, 1000)
     registry.tenant(1).leases[1] = lease
-    lock = registry.enter("/", "", "a", Mode.SHARED, 0)
+    lock = registry.create_lock("/", "", "a", Mode.SHARED, 0)
     for agent in range(300):
         registry.hold(LockHold(lock, lease, agent, agent, 0, "", agent + 1))
     for agent in range(300, 500):

@@ -127,7 +127,7 @@ def _step(node: Node, command: Any) -> Node:
     if isinstance(command, c.Tick):
         now = max(now, locks.due_ms() or now)
     context.now_ms = now
-    locks.pass_time()
+    locks.process_timers()
     match command:
         case c.Tick():
             pass

@@ -13,7 +13,7 @@ from broker.locks.views import PAGE_CHARACTERS, STEPS_MAX
 from broker.wire.locks import (
     EDGES_MAX,
     LISTED_MAX,
-    LOCKS_LOOKED_MAX,
+    LOCKS_SCANNED_MAX,
     SHOWN_MAX,
     LockPage,
     LockView,
@@ -25,7 +25,7 @@ LEASE = 1
 SHARED, EXCLUSIVE, PERMIT = 0, 1, 2
 
 
-class Hall(ThreeNodes):
+class LockCluster(ThreeNodes):
     """Three nodes and a session with a lease in the default domain."""
 
     def __init__(self, **settings: int) -> None:
@@ -84,7 +84,7 @@ class Hall(ThreeNodes):
 
 
 def test_long_holder_and_waiter_lists_are_truncated_but_counted() -> None:
-    hall = Hall()
+    hall = LockCluster()
     count = SHOWN_MAX + 100
     hall.acquire(*(("a", agent, SHARED) for agent in range(count)))
     hall.acquire(*(("a", count + agent, EXCLUSIVE) for agent in range(count)))
@@ -106,7 +106,7 @@ def test_long_holder_and_waiter_lists_are_truncated_but_counted() -> None:
 
 
 def test_page_ends_at_size_or_scan_limit() -> None:
-    hall = Hall()
+    hall = LockCluster()
     note, names = "n" * 250, [f"{'x' * 240}-{number:04}" for number in range(900)]
     hall.acquire(*((name, 1, EXCLUSIVE) for name in names), note=note)
     first = hall.page(limit=1000)
@@ -118,8 +118,8 @@ def test_page_ends_at_size_or_scan_limit() -> None:
         first = hall.page(limit=1000, after=first.next)
         seen += [lock.name for lock in first.locks]
     assert seen == names
-    hall.acquire(*((f"y{number:05}", 1, EXCLUSIVE) for number in range(LOCKS_LOOKED_MAX + 10)))
-    hall.acquire((f"y{LOCKS_LOOKED_MAX + 9:05}", 2, EXCLUSIVE))
+    hall.acquire(*((f"y{number:05}", 1, EXCLUSIVE) for number in range(LOCKS_SCANNED_MAX + 10)))
+    hall.acquire((f"y{LOCKS_SCANNED_MAX + 9:05}", 2, EXCLUSIVE))
     nothing = hall.page(waited_only=True)
     assert not nothing.locks
     assert nothing.next is not None
@@ -127,11 +127,11 @@ def test_page_ends_at_size_or_scan_limit() -> None:
     while not then.locks:
         assert then.next is not None
         then = hall.page(waited_only=True, after=then.next)
-    assert [lock.name for lock in then.locks] == [f"y{LOCKS_LOOKED_MAX + 9:05}"]
+    assert [lock.name for lock in then.locks] == [f"y{LOCKS_SCANNED_MAX + 9:05}"]
 
 
 def test_deadlocks_are_listed_newest_first() -> None:
-    hall = Hall()
+    hall = LockCluster()
     for agents in (range(2), range(10, 13)):
         hall.acquire(*((f"of {agent}", agent, EXCLUSIVE) for agent in agents))
         hall.acquire(*((f"of {agent + 1}", agent, EXCLUSIVE) for agent in agents[:-1]))
@@ -148,7 +148,7 @@ def test_deadlocks_are_listed_newest_first() -> None:
 
 
 def test_invalid_query_is_rejected_with_field_name() -> None:
-    hall = Hall()
+    hall = LockCluster()
     for answer, field in (
         (hall.ask(p.ListLocks, None, "", False, None, 0), "limit"),
         (hall.ask(p.ListLocks, None, "x" * 300), "prefix"),
@@ -163,7 +163,7 @@ def test_invalid_query_is_rejected_with_field_name() -> None:
 
 
 def test_events_are_counted_only_by_leader() -> None:
-    hall = Hall()
+    hall = LockCluster()
     hall.acquire(("a", 1, EXCLUSIVE), ("b", 1, EXCLUSIVE), ("a", 2, EXCLUSIVE))
     hall.run(30)
     assert hall.ask(p.ReleaseLock, "", "a", 1, 0) == [0, EXCLUSIVE]

@@ -10,7 +10,7 @@ from broker.wire.queues import COUNT
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
 
-class Looking(ThreeNodes):
+class DeclaringCluster(ThreeNodes):
     """Three-node cluster with the queues "q" and "fleeting"; the latter expires if unused."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class Looking(ThreeNodes):
         self.told = []
         frame = p.encode_operations(floor, list(operations))
         self._do("n1", lambda engine: engine.client_frame(CLIENT, frame))
-        self._rest()
+        self._run_until_idle()
         return self.told
 
     def declare(self, name: str, **fields: object) -> object:
@@ -48,15 +48,15 @@ class Looking(ThreeNodes):
 
     def written(self) -> int:
         """Return the total number of applied entries across all shards."""
-        return sum(self.led(shard).applied for shard in self.engines["n1"].shards)
+        return sum(self.leader_replica(shard).applied for shard in self.engines["n1"].shards)
 
 
 @pytest.fixture
-def cluster() -> Looking:
-    return Looking()
+def cluster() -> DeclaringCluster:
+    return DeclaringCluster()
 
 
-def test_rabbitmq_style_unlimited_arguments_equal_no_arguments(cluster: Looking) -> None:
+def test_rabbitmq_style_unlimited_arguments_equal_no_arguments(cluster: DeclaringCluster) -> None:
     """The broker normalizes them because older or third-party clients do not."""
     unlimited = {"x-delivery-limit": -1, "x-max-priority": 0}
     assert cluster.declare("new", arguments=unlimited) == ["new", 0, 0]
@@ -65,7 +65,7 @@ def test_rabbitmq_style_unlimited_arguments_equal_no_arguments(cluster: Looking)
     assert cluster.declare("new", arguments={"x-delivery-limit": 3}) == Code.PRECONDITION_FAILED
 
 
-def test_passive_declaration_writes_no_entry(cluster: Looking) -> None:
+def test_passive_declaration_writes_no_entry(cluster: DeclaringCluster) -> None:
     for _ in range(3):
         cluster.ask(cluster.publish(), floor=cluster.seq)
     before = cluster.written()
@@ -77,7 +77,7 @@ def test_passive_declaration_writes_no_entry(cluster: Looking) -> None:
     assert cluster.written() == before
 
 
-def test_identical_redeclaration_writes_no_entry(cluster: Looking) -> None:
+def test_identical_redeclaration_writes_no_entry(cluster: DeclaringCluster) -> None:
     def declare(kind: str = "direct") -> list[p.AnyAnswer]:
         answers = []
         for operation in (
@@ -98,7 +98,7 @@ def test_identical_redeclaration_writes_no_entry(cluster: Looking) -> None:
     assert isinstance(refused, p.RefusedAnswer) and refused.code == Code.PRECONDITION_FAILED
 
 
-def test_repeated_declaration_does_not_undo_later_removal(cluster: Looking) -> None:
+def test_repeated_declaration_does_not_undo_later_removal(cluster: DeclaringCluster) -> None:
     """The client sends the removal without waiting for the response to the declaration."""
 
     def ask(*operations: p.AnyOperation) -> list[p.AnyAnswer]:
@@ -124,20 +124,22 @@ def test_repeated_declaration_does_not_undo_later_removal(cluster: Looking) -> N
     assert "ex" not in listed("exchanges")
 
 
-def test_passive_declaration_counts_pending_publishes_of_session(cluster: Looking) -> None:
+def test_passive_declaration_counts_pending_publishes_of_session(cluster: DeclaringCluster) -> None:
     published = cluster.publish()
     look = p.DeclareQueue(cluster.next(), "q", passive=True)
     answers = cluster.ask(published, look, floor=published.seq)
     assert ["q", 1, 0] in [a.value for a in answers if isinstance(a, p.Replied)]
 
 
-def test_passive_declaration_of_expiring_queue_counts_as_use(cluster: Looking) -> None:
+def test_passive_declaration_of_expiring_queue_counts_as_use(cluster: DeclaringCluster) -> None:
     before = cluster.written()
     assert cluster.declare("fleeting", passive=True) == ["fleeting", 0, 0]
     assert cluster.written() > before
 
 
-def test_new_expiry_policy_does_not_expire_recently_redeclared_queue(cluster: Looking) -> None:
+def test_new_expiry_policy_does_not_expire_recently_redeclared_queue(
+    cluster: DeclaringCluster,
+) -> None:
     cluster.run(61_000 // cluster.configs["n1"].tick_ms)
     assert cluster.declare("q") == ["q", 0, 0]
     policy = p.SetPolicy(cluster.next(), "idle", "^q$", "queues", 0, {"expires": 30_000})
@@ -146,7 +148,7 @@ def test_new_expiry_policy_does_not_expire_recently_redeclared_queue(cluster: Lo
     assert cluster.declare("q", passive=True) == ["q", 0, 0]
 
 
-def test_count_falls_back_to_command_if_leader_lacks_query(cluster: Looking) -> None:
+def test_count_falls_back_to_command_if_leader_lacks_query(cluster: DeclaringCluster) -> None:
     """This happens during an upgrade, when the leader runs an earlier version."""
     for engine in cluster.engines.values():
         del engine._clients.questions._kinds[COUNT]

@@ -11,8 +11,8 @@ from broker.metadata.pattern import Pattern
 from broker.metadata.policies import settings_under
 from broker.metadata.policy_conflicts import PolicyResolver, Resource
 from broker.metadata.records import PolicyRecord
-from broker.wire.base import converted
-from broker.wire.settings import POLICY_SETTINGS, described
+from broker.wire.base import convert_struct
+from broker.wire.settings import POLICY_SETTINGS, settings_as_arguments
 from broker.wire.status import PolicyStatus
 
 RESOURCES = [
@@ -103,9 +103,11 @@ def test_argument_conflict_agrees_with_effective_settings(name: str) -> None:
     for declared, wanted in product(VALUES.get(name, (1000, 2000)), repeat=2):
         arguments = {"x-dead-letter-exchange": "dlx", f"x-{name}": declared}
         own = policy("p", "", {name: wanted})
-        effective = settings_under(arguments, converted(PolicyRecord, own), has_limits=True)
+        effective = settings_under(arguments, convert_struct(PolicyRecord, own), has_limits=True)
         found = PolicyResolver([own], [Resource("/", "queue", "q", arguments)]).conflicts()
-        expected = [] if described(effective)[name] == wanted else [("", {name: wanted})]
+        expected = (
+            [] if settings_as_arguments(effective)[name] == wanted else [("", {name: wanted})]
+        )
         assert [(each.shadowed_by, each.settings) for each in found] == expected
 
 

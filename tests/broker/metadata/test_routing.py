@@ -57,7 +57,7 @@ def routed(client: Client, exchange: str, key: str = "", **headers: Any) -> list
 def governed(client: Client, queue: str) -> tuple[str, QueueSettings]:
     record = client.machine[MetadataMachine].topology.queue_named(client.vhost, queue)
     assert record is not None
-    return client.machine[MetadataMachine].topology.governed(record)
+    return client.machine[MetadataMachine].topology.effective_settings(record)
 
 
 # --- headers ------------------------------------------------------------------------------
@@ -481,7 +481,7 @@ STEPS = st.one_of(
 )
 
 
-class Naive:
+class ReferenceRouter:
     """Reference router that scans a flat list of bindings for each message."""
 
     def __init__(self) -> None:
@@ -566,7 +566,7 @@ class Naive:
 def test_routing_matches_reference_model(
     steps: list[tuple[Any, ...]], sent: list[tuple[str, dict[str, Any]]]
 ) -> None:
-    client, naive = Client(shard0()), Naive()
+    client, naive = Client(shard0()), ReferenceRouter()
     for name in QUEUES:
         naive.queues[name] = client.queue(name)[0]
     for step in steps:

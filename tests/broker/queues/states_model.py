@@ -232,7 +232,7 @@ class Model:
                     assert (effect.count, effect.token) == (m.count, self.index)
                     ending = Ending.UNDELIVERABLE if m.undeliverable else 0
                     assert effect.ending == (Ending.LOST if m.lost else ending)
-                case e.TransferBegun():
+                case e.TransferStarted():
                     assert any(m.number == effect.number for m in self.messages)
                 case e.QueueExpired():
                     self.told_now.remove(effect.queue)

@@ -13,7 +13,7 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.queues.views import READ_MAX
 from broker.wire.commands import Outcome
-from broker.wire.queues import LOOKED_MAX, MessageView, PageView
+from broker.wire.queues import SCANNED_MAX, MessageView, PageView
 from tests.broker.three_nodes import ThreeNodes, hello
 
 TASK = "shop.tasks.pay"
@@ -25,7 +25,7 @@ def payload(task: str = TASK, id: str = "1", body: bytes = b"[[], {}]", **header
     return p.encode_content(content)
 
 
-class Shop(ThreeNodes):
+class BrowsingCluster(ThreeNodes):
     """Three-node cluster with the queue `q` and a client that numbers its operations."""
 
     def __init__(self, **settings: int) -> None:
@@ -87,7 +87,7 @@ def bodies(messages: list[MessageView]) -> list[str]:
 
 @pytest.mark.parametrize("limit", [1, 7, 50, 51, 1000])
 def test_pages_list_every_message_once_in_delivery_order(limit: int) -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     for number in range(60):
         shop.publish(payload(body=b"%d" % number), priority=number % 3)
     pages = list(shop.pages(limit=limit))
@@ -100,7 +100,7 @@ def test_pages_list_every_message_once_in_delivery_order(limit: int) -> None:
 
 
 def test_removing_and_publishing_between_pages_does_not_disturb_paging() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     for number in range(40):
         shop.publish(payload(body=b"%d" % number))
     first = shop.page(limit=10)
@@ -115,17 +115,17 @@ def test_removing_and_publishing_between_pages_does_not_disturb_paging() -> None
 
 
 def test_filter_without_matches_returns_empty_page_with_cursor() -> None:
-    shop = Shop()
-    shop.publish_many([payload(task="other")] * LOOKED_MAX + [payload()] * 3)
+    shop = BrowsingCluster()
+    shop.publish_many([payload(task="other")] * SCANNED_MAX + [payload()] * 3)
     first = shop.page(task=TASK)
-    assert (first.messages, first.looked) == ([], LOOKED_MAX)
+    assert (first.messages, first.looked) == ([], SCANNED_MAX)
     assert first.next is not None
     second = shop.page(task=TASK, after=first.next)
     assert (len(second.messages), second.looked, second.next) == (3, 3, None)
 
 
 def test_messages_can_be_filtered_by_task_name_id_and_age() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish(payload(task="a", id="one"))
     shop.publish(payload(task="b", id="two"))
     shop.run(200)
@@ -143,7 +143,7 @@ def test_messages_can_be_filtered_by_task_name_id_and_age() -> None:
 
 
 def test_messages_published_while_clocks_were_ahead_are_listed() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.clocks = dict.fromkeys(shop.configs, 30_000)
     shop.publish(payload(id="one"))
     shop.run(20)
@@ -154,7 +154,7 @@ def test_messages_published_while_clocks_were_ahead_are_listed() -> None:
 
 
 def test_pages_of_large_messages_have_fewer_items() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     count, each = 24, 512 << 10
     for number in range(count):
         shop.publish(payload(body=b"%02d" % number + bytes(each)))
@@ -166,7 +166,7 @@ def test_pages_of_large_messages_have_fewer_items() -> None:
 
 
 def test_page_size_in_bytes_is_bounded() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish_many([payload(argsrepr="a" * 5000, body=b"b" * 3000)] * 200)
     pages = list(shop.pages(limit=1000, preview=2000))
     assert sum(len(page.messages) for page in pages) == 200
@@ -174,7 +174,7 @@ def test_page_size_in_bytes_is_bounded() -> None:
 
 
 def test_scheduled_message_shows_due_time() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     due = shop.now_ms + 60_000
     shop.publish(payload(body=b"later"), not_before_ms=due + 5000)
     shop.publish(payload(body=b"sooner"), not_before_ms=due)
@@ -192,7 +192,7 @@ def test_scheduled_message_shows_due_time() -> None:
 
 
 def test_in_flight_message_shows_its_consumer() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish()
     told = shop.say(p.Consume(900, 7, "q", 1))
     (delivery,) = [answer for answer in told if isinstance(answer, p.Delivery)]
@@ -211,7 +211,7 @@ def test_in_flight_message_shows_its_consumer() -> None:
 
 
 def test_parked_message_shows_reason_and_can_be_requeued() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.ask(p.DeclareQueue, "limited", arguments={"x-delivery-limit": 0})
     shop.publish(queue="limited")
     fetched = shop.ask(p.Get, "limited")
@@ -226,7 +226,7 @@ def test_parked_message_shows_reason_and_can_be_requeued() -> None:
 
 
 def test_moved_message_appears_once_in_destination_queue() -> None:
-    shop = Shop(shards=4)
+    shop = BrowsingCluster(shards=4)
     shop.ask(p.DeclareQueue, "other")
     for number in range(3):
         shop.publish(payload(body=b"%d" % number))
@@ -239,7 +239,7 @@ def test_moved_message_appears_once_in_destination_queue() -> None:
 
 
 def test_messages_selected_by_id_are_shown_in_any_state() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish(payload(body=b"ready"), priority=5)
     shop.publish(payload(body=b"scheduled"), not_before_ms=shop.now_ms + 60_000, ttl_ms=5000)
     shop.publish(payload(body=b"taken"), priority=9)
@@ -258,7 +258,7 @@ def test_messages_selected_by_id_are_shown_in_any_state() -> None:
 
 
 def test_scheduled_and_ready_messages_are_found_by_id() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     due = shop.now_ms + 600_000
     for number in range(6):
         shop.publish(payload(body=b"%d" % number), not_before_ms=due - number % 3, priority=number)
@@ -275,7 +275,7 @@ def test_scheduled_and_ready_messages_are_found_by_id() -> None:
 
 
 def test_memory_queues_can_be_browsed() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.ask(p.DeclareQueue, "mine", exclusive=True)
     shop.publish(payload(body=b"a reply"), queue="mine")
     message = shop.one(queue="mine")
@@ -290,7 +290,7 @@ for _ in range(40):
 
 
 def test_arbitrary_message_content_is_shown_as_plain_data() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     odd = {
         "bytes": b"\xff\x00x",
         "time": datetime(2030, 1, 2, tzinfo=timezone.utc),
@@ -318,7 +318,7 @@ def test_arbitrary_message_content_is_shown_as_plain_data() -> None:
 
 
 def test_undecodable_payload_is_shown_as_body() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish(b"just bytes")
     message = shop.one(preview=4)
     assert (message.body, message.body_bytes, message.bytes) == ("just", 10, 10)
@@ -326,14 +326,14 @@ def test_undecodable_payload_is_shown_as_body() -> None:
 
 
 def test_preview_is_truncated_at_character_boundary() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish(payload(body="aä€😀".encode() * 10))
     for length in range(12):
         assert shop.one(preview=length).body == ("aä€😀" * 10)[:length]
 
 
 def test_dead_letter_timeline_lists_source_queues() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     deaths = [
         {"queue": "retry", "reason": "expired", "count": 3, "time": 2000, "exchange": ""},
         {"queue": "work", "reason": "rejected", "count": 1, "time": 1000},
@@ -369,7 +369,7 @@ def test_dead_letter_timeline_lists_source_queues() -> None:
     ],
 )
 def test_invalid_browse_argument_is_named_in_error(field: str, wishes: dict[str, Any]) -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     refused = shop.ask(p.Browse, "q", **wishes)
     assert isinstance(refused, p.RefusedAnswer)
     assert refused.code == Code.INVALID_ARGUMENT
@@ -377,7 +377,7 @@ def test_invalid_browse_argument_is_named_in_error(field: str, wishes: dict[str,
 
 
 def test_browsing_missing_queue_returns_not_found() -> None:
-    refused = Shop().ask(p.Browse, "nowhere")
+    refused = BrowsingCluster().ask(p.Browse, "nowhere")
     assert refused.code == Code.NOT_FOUND
     assert "nowhere" in refused.text
 
@@ -389,7 +389,7 @@ def test_browsing_missing_queue_returns_not_found() -> None:
 def test_move_to_missing_destination_is_rejected(
     exchange: str, key: str | None, named: str
 ) -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish()
     message = shop.one()
     refused = shop.ask(p.MoveMessages, "q", (message.id,), exchange, key)
@@ -399,7 +399,7 @@ def test_move_to_missing_destination_is_rejected(
 
 
 def test_tasks_are_found_and_revoked_across_shards() -> None:
-    shop = Shop(shards=4)
+    shop = BrowsingCluster(shards=4)
     names = [f"queue-{number}" for number in range(6)]
     for name in names:
         shop.ask(p.DeclareQueue, name)
@@ -423,7 +423,7 @@ def test_tasks_are_found_and_revoked_across_shards() -> None:
 
 
 def test_task_in_another_virtual_host_is_not_found() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish(payload(id="mine"), key=p.task_key("mine"))
     assert len(shop.ask(p.FindTasks, ("mine",))) == 1
     other = hello()
@@ -433,7 +433,7 @@ def test_task_in_another_virtual_host_is_not_found() -> None:
 
 
 def test_task_in_another_virtual_host_is_not_revoked() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     key = p.task_key("mine")
     shop.publish(payload(id="mine"), key=key)
     other = hello()
@@ -457,13 +457,13 @@ def test_task_in_another_virtual_host_is_not_revoked() -> None:
 def test_invalid_task_or_message_selection_is_named_in_error(
     kind: type[Any], arguments: tuple[Any, ...], field: str
 ) -> None:
-    refused = Shop().ask(kind, *arguments)
+    refused = BrowsingCluster().ask(kind, *arguments)
     assert refused.code == Code.INVALID_ARGUMENT
     assert refused.text.startswith(field)
 
 
 def test_paging_continues_after_failover() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     for number in range(30):
         shop.publish(payload(body=b"%d" % number))
     first = shop.page(limit=10)
@@ -486,7 +486,7 @@ def test_paging_continues_after_failover() -> None:
 
 
 def test_queue_status_reports_counts_age_and_rates() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish()
     shop.run(300)
     for _ in range(3):

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.protocol import Content, decode_content, encode_content
-from broker.queues.dead_letters import dead_letter, goes_round, moved
+from broker.queues.dead_letters import as_moved, dead_letter, is_cycling
 from broker.wire.queues import Enqueue, Reason, Transfer
 
 
@@ -124,14 +124,14 @@ def test_malformed_x_death_header_is_tolerated(nonsense: object) -> None:
     newest, *others = headers["x-death"]
     assert (newest["queue"], newest["count"]) == ("work", 1)
     assert others == (nonsense if isinstance(nonsense, list) else [])
-    assert not goes_round(published(b"", {"died_in": nonsense}), RETRY)
+    assert not is_cycling(published(b"", {"died_in": nonsense}), RETRY)
 
 
 def test_moved_message_keeps_times_and_gets_no_death_headers() -> None:
     options = {"ttl_ms": 5, "not_before_ms": 6, "dedup_id": "x", "died_in": ["retry"]}
     kept = {"ttl_ms": 5, "not_before_ms": 6}
-    assert moved(published(b"any", options)) == published(b"any", kept)
-    assert moved(published(b"any")) == published(b"any")
+    assert as_moved(published(b"any", options)) == published(b"any", kept)
+    assert as_moved(published(b"any")) == published(b"any")
 
 
 EXPIRED_AT_WORK = died("work", Reason.EXPIRED)
@@ -160,8 +160,8 @@ def test_dead_letter_cycle_is_detected_only_without_consumer(
     message = published(payload())
     for each in before:
         message = dead_letter(message, each)
-    assert goes_round(message, death) is round_and_round
+    assert is_cycling(message, death) is round_and_round
     again = replace(death, count=1)
-    assert not goes_round(message, again), "a consumer received it in between"
+    assert not is_cycling(message, again), "a consumer received it in between"
     message = dead_letter(message, again)
-    assert goes_round(message, death) is (death.reason is Reason.EXPIRED)
+    assert is_cycling(message, death) is (death.reason is Reason.EXPIRED)

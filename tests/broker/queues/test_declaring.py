@@ -9,14 +9,14 @@ import pytest
 from broker import protocol as p
 from broker.queues.machine import QueueMachine
 from broker.wire.features import Feature
-from tests.broker.parties import SHARD, Locking, Party
+from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
 from tests.broker.three_nodes import NODES
 
 
 @pytest.fixture(params=NODES)
-def ann(request: pytest.FixtureRequest) -> Party:
+def ann(request: pytest.FixtureRequest) -> LockClient:
     """Return a client of a cluster that defers low-priority work until time advances."""
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join(request.param)
     declare(ann, "first")
     cluster.run(20)
@@ -24,25 +24,25 @@ def ann(request: pytest.FixtureRequest) -> Party:
     return ann
 
 
-def declare(ann: Party, name: str, arguments: dict[str, Any] | None = None) -> tuple[Any, ...]:
+def declare(ann: LockClient, name: str, arguments: dict[str, Any] | None = None) -> tuple[Any, ...]:
     return tuple(ann.ask(p.DeclareQueue(ann.next(), name, arguments=arguments)))
 
 
-def publish(ann: Party, queue: str) -> None:
+def publish(ann: LockClient, queue: str) -> None:
     ann.ask(p.Publish(ann.next(), "", queue, True, 0, None, b"body"))
     assert isinstance(ann.answers[ann.seq], p.Confirmed)
 
 
-def entries(ann: Party) -> tuple[int, int]:
+def entries(ann: LockClient) -> tuple[int, int]:
     """Return the applied indexes of shard 0 and of the shard that holds the queues."""
-    return ann.three_nodes.led(0).applied, ann.three_nodes.led(SHARD).applied
+    return ann.three_nodes.leader_replica(0).applied, ann.three_nodes.leader_replica(SHARD).applied
 
 
-def machine(ann: Party) -> QueueMachine:
-    return ann.three_nodes.led(SHARD).machine[QueueMachine]
+def machine(ann: LockClient) -> QueueMachine:
+    return ann.three_nodes.leader_replica(SHARD).machine[QueueMachine]
 
 
-def test_new_queues_take_one_metadata_entry_each_and_share_shard_entry(ann: Party) -> None:
+def test_new_queues_take_one_metadata_entry_each_and_share_shard_entry(ann: LockClient) -> None:
     topology, shard = entries(ann)
     for name in "abc":
         assert declare(ann, name) == (name, 0, 0)
@@ -52,7 +52,7 @@ def test_new_queues_take_one_metadata_entry_each_and_share_shard_entry(ann: Part
     assert len(list(machine(ann).queues())) == 4
 
 
-def test_first_publish_creates_queue_in_same_entry(ann: Party) -> None:
+def test_first_publish_creates_queue_in_same_entry(ann: LockClient) -> None:
     topology, shard = entries(ann)
     declare(ann, "q")
     publish(ann, "q")
@@ -60,7 +60,7 @@ def test_first_publish_creates_queue_in_same_entry(ann: Party) -> None:
     assert declare(ann, "q") == ("q", 1, 0)
 
 
-def test_queue_pending_creation_can_be_counted_and_deleted(ann: Party) -> None:
+def test_queue_pending_creation_can_be_counted_and_deleted(ann: LockClient) -> None:
     declare(ann, "counted")
     assert tuple(ann.ask(p.DeclareQueue(ann.next(), "counted", True))) == ("counted", 0, 0)
     declare(ann, "deleted")
@@ -69,7 +69,7 @@ def test_queue_pending_creation_can_be_counted_and_deleted(ann: Party) -> None:
     assert len(list(machine(ann).queues())) == 2
 
 
-def test_policy_applies_to_queue_pending_creation(ann: Party) -> None:
+def test_policy_applies_to_queue_pending_creation(ann: LockClient) -> None:
     declare(ann, "q")
     ann.ask(p.SetPolicy(ann.next(), "short", "^q$", "queues", 0, {"max-length": 1}))
     publish(ann, "q")
@@ -77,7 +77,7 @@ def test_policy_applies_to_queue_pending_creation(ann: Party) -> None:
     assert declare(ann, "q") == ("q", 1, 0)
 
 
-def test_new_leader_creates_queues_pending_creation(ann: Party) -> None:
+def test_new_leader_creates_queues_pending_creation(ann: LockClient) -> None:
     cluster = ann.three_nodes
     if cluster.leader_of(SHARD) == ann.node:
         cluster.transfer(cluster.followers()[0])
@@ -89,15 +89,15 @@ def test_new_leader_creates_queues_pending_creation(ann: Party) -> None:
     assert len(list(machine(ann).queues())) == 2
 
 
-def test_limits_of_new_queue_are_readable_immediately(ann: Party) -> None:
+def test_limits_of_new_queue_are_readable_immediately(ann: LockClient) -> None:
     declare(ann, "q", {"x-running": 2})
-    assert machine(ann).turns(max(machine(ann).queues())) is not None
+    assert machine(ann).scheduler_of(max(machine(ann).queues())) is not None
 
 
 def test_queue_is_created_eagerly_while_older_node_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("peers", "cluster"):
         monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.LATE_CREATES - 1)
-    ann = Locking().join("n1")
+    ann = LockCluster().join("n1")
     ann.three_nodes.flushes_at_once = False
     declare(ann, "q")
     assert len(list(machine(ann).queues())) == 1

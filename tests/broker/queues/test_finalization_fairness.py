@@ -9,25 +9,25 @@ from broker.queues.finalize import leader as end_sorting
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature
 from broker.wire.queues import Ending
-from tests.broker.queues.test_unended import SAME, Shop, message_id
+from tests.broker.queues.test_pending_finalizations import SAME, RemovalCluster, message_id
 
 PURGED = 40
 
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(end_sorting, "SORTED_MAX", 4)
+    monkeypatch.setattr(end_sorting, "BATCH_MAX", 4)
 
 
-def purged_shop(**headers: object) -> Shop:
-    shop = Shop()
+def purged_shop(**headers: object) -> RemovalCluster:
+    shop = RemovalCluster()
     shop.send("first", options={**SAME, "dedup_ms": 600_000}, ignore_result=True)
     shop.send(*map(str, range(PURGED - 1)), **headers)
     shop.ask(p.PurgeQueue, "q")
     return shop
 
 
-def revoked(shop: Shop) -> int:
+def revoked(shop: RemovalCluster) -> int:
     return shop.ann.tasks.numbers(shop.cluster.unix_ms - 600_000).total.states.get("revoked", 0)
 
 
@@ -49,8 +49,8 @@ def test_single_deleted_task_does_not_wait_for_purge() -> None:
 
 
 def test_purged_tasks_are_recorded_while_merged_calls_wake(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(end_sorting, "SORTED_MAX", 1)
-    shop = Shop()
+    monkeypatch.setattr(end_sorting, "BATCH_MAX", 1)
+    shop = RemovalCluster()
     shop.send("first", *(f"duplicate-{n}" for n in range(30)), options=SAME)
     shop.cluster.run(40)
     shop.send("a", "b")

@@ -20,7 +20,7 @@ from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
 from broker.wire.queues import Ending
-from tests.support.at_length import at_length
+from tests.support.long_variants import long_variant
 
 QUEUES = (1, 2)
 SESSIONS = (8, 9, 10)
@@ -291,7 +291,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         assert model.enqueued == total + model.settled
         for session in SESSIONS:
             held = sorted((m.queue, m.holder[1], m.id) for m in model.held_by(session) if m.holder)
-            assert sorted(this[QueueMachine].checkouts(session)) == held
+            assert sorted(this[QueueMachine].in_flight_messages(session)) == held
 
     @invariant()
     def replicas_agree(self) -> None:
@@ -301,7 +301,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
 TestMachineAgainstModel = MachineAgainstModel.TestCase
 TestMachineAgainstModel.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
-TestMachineAgainstModelAtLength = at_length(TestMachineAgainstModel)
+TestMachineAgainstModelAtLength = long_variant(TestMachineAgainstModel)
 
 
 def test_internal_count_does_not_mark_queue_as_used() -> None:

@@ -6,12 +6,12 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from tests.broker.queues.test_browsing import Shop
+from tests.broker.queues.test_browsing import BrowsingCluster
 
 
 @pytest.mark.parametrize("exchange", ["amq.direct", "amq.fanout", "amq.topic"])
 def test_move_to_unroutable_key_is_rejected(exchange: str) -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.publish()
     id = shop.one().id
     for ids in ((id,), ()):
@@ -29,7 +29,7 @@ def test_move_to_unroutable_key_is_rejected(exchange: str) -> None:
 
 
 def test_move_to_headers_exchange_is_routed_per_message() -> None:
-    shop = Shop()
+    shop = BrowsingCluster()
     shop.ask(p.DeclareQueue, "other")
     shop.ask(p.BindQueue, "other", "amq.headers", "", {"colour": "red"})
     shop.publish()

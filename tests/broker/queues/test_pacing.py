@@ -7,7 +7,7 @@ from broker.queues import pacing
 from broker.wire.commands import Outcome
 from broker.wire.pressure import MEMORY, Gauge
 from tests.broker.small_disks import publish
-from tests.broker.tasks.working import Working
+from tests.broker.tasks.task_cluster import TaskCluster
 
 BODY = bytes(300_000)
 
@@ -15,7 +15,7 @@ BODY = bytes(300_000)
 @pytest.fixture
 def cluster(monkeypatch):
     monkeypatch.setattr(pacing, "TICK_BYTES_MAX", 2 * len(BODY))
-    return Working()
+    return TaskCluster()
 
 
 def consumer_of_backlog(cluster, count=10):

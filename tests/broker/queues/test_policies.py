@@ -21,7 +21,7 @@ def policies_of(engine: Engine) -> QueueReconciler:
     return service_of(engine, QueueService).queues
 
 
-class Asked:
+class ClusterClient:
     """Client of a three-node cluster that waits for the response to each operation."""
 
     def __init__(self, **settings: int) -> None:
@@ -59,7 +59,7 @@ class Asked:
             record = engine._cluster.topology.queue_named("/", queue)
             assert record is not None
             shard = engine.shards[record.shard]
-            if shard.machine[QueueMachine].knows(record.id):
+            if shard.machine[QueueMachine].has_queue(record.id):
                 found.append(shard.machine[QueueMachine].settings(record.id)[0])
         return found
 
@@ -69,11 +69,11 @@ class Asked:
 
 
 @pytest.fixture
-def asked() -> Asked:
-    return Asked()
+def asked() -> ClusterClient:
+    return ClusterClient()
 
 
-def test_policy_applies_to_existing_and_new_queues(asked: Asked) -> None:
+def test_policy_applies_to_existing_and_new_queues(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "old", False, True, False, False, {"x-max-length": 5})
     assert asked.settings("old") == [QueueSettings(length_max=5)] * 3
     assert asked.policy("ttl", "^(old|new)$", {"message-ttl": 1000, "max-length": 9}) is None
@@ -89,7 +89,7 @@ def test_policy_applies_to_existing_and_new_queues(asked: Asked) -> None:
     assert asked.settings("new") == [QueueSettings()] * 3
 
 
-def test_queue_listing_shows_arguments_policy_and_effective_settings(asked: Asked) -> None:
+def test_queue_listing_shows_arguments_policy_and_effective_settings(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "q", False, True, False, False, {"x-max-length": 5, "x-mine": b"x"})
     asked.policy("low", "q", {"expires": 10**9})
     asked.policy("high", "q", {"message-ttl": 1000, "overflow": "reject-publish"}, rank=1)
@@ -100,7 +100,7 @@ def test_queue_listing_shows_arguments_policy_and_effective_settings(asked: Aske
     assert row["settings"] == {"message-ttl": 1000, "max-length": 5, "overflow": "reject-publish"}
 
 
-def test_policies_apply_to_memory_queues(asked: Asked) -> None:
+def test_policies_apply_to_memory_queues(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "mine", False, False, True)
     n1 = asked.three_nodes.engines["n1"]
     record = n1._cluster.topology.queue_named("/", "mine")
@@ -115,7 +115,7 @@ def test_policies_apply_to_memory_queues(asked: Asked) -> None:
 @pytest.mark.parametrize("lost", ["n2", "n3"])
 def test_new_leader_applies_policy_that_old_leader_had_not_applied(lost: str) -> None:
     """No leader reconfigures the queues until one node has been stopped."""
-    asked = Asked(shards=3)
+    asked = ClusterClient(shards=3)
     queues = [f"q{number}" for number in range(6)]
     for name in queues:
         asked.ask(p.DeclareQueue, name)
@@ -131,7 +131,7 @@ def test_new_leader_applies_policy_that_old_leader_had_not_applied(lost: str) ->
     assert {each.ttl_ms for name in queues for each in asked.settings(name)} == {1000}
 
 
-def test_settings_from_stale_topology_are_not_applied(asked: Asked) -> None:
+def test_settings_from_stale_topology_are_not_applied(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.policy("ttl", "q", {"message-ttl": 1000})
     asked.three_nodes.run(5)
@@ -146,7 +146,7 @@ def test_settings_from_stale_topology_are_not_applied(asked: Asked) -> None:
     assert {each.ttl_ms for each in asked.settings("q")} == {1000}
 
 
-def test_policies_survive_restart(asked: Asked) -> None:
+def test_policies_survive_restart(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.policy("ttl", "q", {"message-ttl": 1000})
     asked.three_nodes.run(5)
@@ -184,7 +184,7 @@ def test_policies_survive_restart(asked: Asked) -> None:
     ],
 )
 def test_invalid_policy_error_names_field(
-    asked: Asked, name: str, pattern: str, to: str, settings: dict[str, Any], because: str
+    asked: ClusterClient, name: str, pattern: str, to: str, settings: dict[str, Any], because: str
 ) -> None:
     code, text = asked.policy(name, pattern, settings, to)
     assert code == Code.INVALID_ARGUMENT
@@ -192,12 +192,12 @@ def test_invalid_policy_error_names_field(
     assert asked.ask(p.Inspect, "policies") == []
 
 
-def test_deleting_missing_policy_returns_not_found(asked: Asked) -> None:
+def test_deleting_missing_policy_returns_not_found(asked: ClusterClient) -> None:
     code, text = asked.ask(p.DeletePolicy, "nix")
     assert (code, "'nix'" in text) == (Code.NOT_FOUND, True)
 
 
-def test_listings_include_just_declared_resources(asked: Asked) -> None:
+def test_listings_include_just_declared_resources(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.ask(p.DeclareExchange, "e", "headers")
     asked.ask(p.DeclareExchange, "inner", "topic", True, False, True)
@@ -258,7 +258,7 @@ def test_listings_include_just_declared_resources(asked: Asked) -> None:
     ],
 )
 def test_invalid_inspect_request_is_rejected_with_reason(
-    asked: Asked, what: str, arguments: dict[str, Any] | None, because: str
+    asked: ClusterClient, what: str, arguments: dict[str, Any] | None, because: str
 ) -> None:
     code, text = asked.ask(p.Inspect, what, arguments)
     assert code == Code.INVALID_ARGUMENT and because in text
@@ -269,7 +269,7 @@ def publish(seq: int, exchange: str, mandatory: bool, headers: dict[str, Any]) -
     return p.Publish(seq, exchange, "key", mandatory, 0, None, payload)
 
 
-def test_message_is_routed_by_headers(asked: Asked) -> None:
+def test_message_is_routed_by_headers(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.ask(p.BindExchange, "amq.match", "amq.fanout", "")
     asked.ask(p.BindQueue, "q", "amq.match", "", {"kind": "a", "size": 1})
@@ -281,7 +281,9 @@ def test_message_is_routed_by_headers(asked: Asked) -> None:
     assert asked.show("q")["ready"] == 2
 
 
-def test_internal_exchange_receives_messages_only_from_other_exchanges(asked: Asked) -> None:
+def test_internal_exchange_receives_messages_only_from_other_exchanges(
+    asked: ClusterClient,
+) -> None:
     asked.ask(p.DeclareQueue, "q")
     asked.ask(p.DeclareExchange, "inner", "fanout", True, False, True)
     asked.ask(p.BindQueue, "q", "inner", "")
@@ -320,7 +322,7 @@ def test_internal_exchange_receives_messages_only_from_other_exchanges(asked: As
     ],
 )
 def test_invalid_publish_option_is_named_in_error(
-    asked: Asked, options: dict[str, Any], because: str
+    asked: ClusterClient, options: dict[str, Any], because: str
 ) -> None:
     asked.ask(p.DeclareQueue, "q")
     code, text = asked.ask(p.Publish, "", "q", False, 0, options, b"")
@@ -328,7 +330,7 @@ def test_invalid_publish_option_is_named_in_error(
     assert asked.show("q")["ready"] == 0
 
 
-def test_valid_and_unknown_publish_options_are_accepted(asked: Asked) -> None:
+def test_valid_and_unknown_publish_options_are_accepted(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "q")
     options = {"dedup_id": "a", "dedup_ms": 0, "key": (1 << 64) - 1, "own": {"a": [1]}}
     assert asked.ask(p.Publish, "", "q", True, 0, options, b"") is None
@@ -346,7 +348,7 @@ def test_valid_and_unknown_publish_options_are_accepted(asked: Asked) -> None:
 def test_oversized_message_part_is_named_in_error(
     properties: int, headers: int, size: int, because: str
 ) -> None:
-    asked = Asked(body_bytes_max=4096, header_bytes_max=4096)
+    asked = ClusterClient(body_bytes_max=4096, header_bytes_max=4096)
     asked.ask(p.DeclareQueue, "q")
 
     def publish(properties: int, headers: int, size: int) -> Any:
@@ -359,7 +361,7 @@ def test_oversized_message_part_is_named_in_error(
     assert publish(2000, 2000, 4096) is None
 
 
-def test_paused_queue_accepts_messages_but_delivers_none(asked: Asked) -> None:
+def test_paused_queue_accepts_messages_but_delivers_none(asked: ClusterClient) -> None:
     """A queue can be paused by name or by policy. Messages in flight stay with the consumer."""
     asked.ask(p.DeclareQueue, "held")
     asked.ask(p.Consume, 1, "held", 10)
@@ -380,7 +382,7 @@ def test_paused_queue_accepts_messages_but_delivers_none(asked: Asked) -> None:
     assert (seen["ready"], seen["checked_out"], seen["settings"]) == (0, 2, {})
 
 
-def test_pause_is_removed_with_queue_and_survives_checkpoint(asked: Asked) -> None:
+def test_pause_is_removed_with_queue_and_survives_checkpoint(asked: ClusterClient) -> None:
     for name in ("a", "b"):
         asked.ask(p.DeclareQueue, name)
         assert asked.ask(p.PauseQueue, name) is None
@@ -396,7 +398,7 @@ def test_pause_is_removed_with_queue_and_survives_checkpoint(asked: Asked) -> No
     assert asked.ask(p.PauseQueue, "c")[0] == Code.NOT_FOUND
 
 
-def test_pause_is_rejected_until_all_nodes_are_upgraded(asked: Asked) -> None:
+def test_pause_is_rejected_until_all_nodes_are_upgraded(asked: ClusterClient) -> None:
     asked.ask(p.DeclareQueue, "q")
     for engine in asked.three_nodes.engines.values():
         engine.shards[0].machine.features = 0

@@ -13,9 +13,9 @@ def count(rates: Rates, queue: int, *counts: int) -> None:
 
 def test_idle_queue_has_zero_rates() -> None:
     rates = Rates(0)
-    assert rates.of(7) == Rate()
+    assert rates.rate_of_queue(7) == Rate()
     rates.tick(SLICE_MS)
-    assert rates.of(7) == Rate(0, 0, 0)
+    assert rates.rate_of_queue(7) == Rate(0, 0, 0)
 
 
 def test_rates_are_averaged_over_recent_slices_per_queue() -> None:
@@ -24,8 +24,8 @@ def test_rates_are_averaged_over_recent_slices_per_queue() -> None:
         count(rates, 7, 100, 50, 20 * second)
         count(rates, 8, 1)
         rates.tick(1_000_000 + second * SLICE_MS)
-    assert rates.of(7) == Rate(100, 50, 60)
-    assert rates.of(8) == Rate(1, 0, 0)
+    assert rates.rate_of_queue(7) == Rate(100, 50, 60)
+    assert rates.rate_of_queue(8) == Rate(1, 0, 0)
 
 
 def test_counts_outside_window_are_dropped() -> None:
@@ -33,9 +33,9 @@ def test_counts_outside_window_are_dropped() -> None:
     count(rates, 7, 1000)
     for second in range(1, SLICES + 1):
         rates.tick(second * SLICE_MS)
-        assert rates.of(7).published > 0
+        assert rates.rate_of_queue(7).published > 0
     rates.tick((SLICES + 1) * SLICE_MS)
-    assert rates.of(7) == Rate()
+    assert rates.rate_of_queue(7) == Rate()
 
 
 def test_rate_uses_actual_duration_of_long_slice() -> None:
@@ -44,4 +44,4 @@ def test_rate_uses_actual_duration_of_long_slice() -> None:
         rates.tick(2 * SLICE_MS)  # too early to start another slice
     count(rates, 7, 300)
     rates.tick(4 * SLICE_MS)
-    assert rates.of(7).published == 100.0
+    assert rates.rate_of_queue(7).published == 100.0

@@ -7,7 +7,7 @@ from bisect import insort
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.queues.ready_ids import ReadyIds, ready_ids_from
+from broker.queues.ready_ids import ReadyIds, restore_ready_ids
 
 STEPS = ["new", "take", "take", "return", "discard", "restore"]
 
@@ -40,7 +40,7 @@ def test_ready_ids_behave_like_sorted_set(steps: list[tuple[str, int]], times: i
             assert ready_ids.discard(outside[-1])
             assert not ready_ids.discard(outside[-1])
         elif step == "restore":
-            ready_ids = ready_ids_from(ready_ids.packed())
+            ready_ids = restore_ready_ids(ready_ids.packed())
         assert len(ready_ids) == len(inside)
     assert ready_ids.packed() == array("Q", inside).tobytes()
     assert sorted(ready_ids) == inside

@@ -9,7 +9,7 @@ from broker.wire.settings import (
     RULES,
     Overflow,
     QueueSettings,
-    setting_fault,
+    setting_error,
     settings_of,
     without_unlimited,
 )
@@ -148,10 +148,10 @@ def test_policy_can_set_dead_letter_routing_key_alone() -> None:
 
 @pytest.mark.parametrize("name", ["single-active-consumer", "max-priority", "x-message-ttl", "no"])
 def test_setting_unsupported_in_policies_is_named_in_error(name: str) -> None:
-    assert f"setting '{name}'" in setting_fault(name, 1)
+    assert f"setting '{name}'" in setting_error(name, 1)
     assert isinstance(settings_of(None, {name: 1}), str)
 
 
 def test_policy_settings_are_validated_like_arguments() -> None:
-    assert setting_fault("message-ttl", 5) == ""
-    assert "setting 'message-ttl' must be at least 0" in setting_fault("message-ttl", -5)
+    assert setting_error("message-ttl", 5) == ""
+    assert "setting 'message-ttl' must be at least 0" in setting_error("message-ttl", -5)

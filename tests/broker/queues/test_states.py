@@ -23,7 +23,7 @@ from broker.wire.queues import ENDS_TASKS_LOGGED, Reason, Transfer
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import Overflow, QueueSettings
 from tests.broker.queues.states_model import Consumer, Message, Model
-from tests.support.at_length import at_length
+from tests.support.long_variants import long_variant
 
 SESSIONS = (8, 9)
 PUBLISHER = 7
@@ -259,7 +259,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
             model.appoint(queue)
         mine = [m for m in model.messages if m.holder is not None and m.holder[0] == session]
         # Follow the state machine's order of holders, which affects only transfer numbers.
-        numbers = self.machines[0][QueueMachine].checkouts(session)
+        numbers = self.machines[0][QueueMachine].in_flight_messages(session)
         order = {(q, id): (consumer, id) for q, consumer, id in numbers}
         held = dict.fromkeys((q, consumer) for q, consumer, _ in numbers)
         rank = {holder: at for at, holder in enumerate(held)}
@@ -508,4 +508,4 @@ class StatesAgainstModel(RuleBasedStateMachine):
 
 TestStatesAgainstModel = StatesAgainstModel.TestCase
 TestStatesAgainstModel.settings = settings(max_examples=50, stateful_step_count=40, deadline=None)
-TestStatesAgainstModelAtLength = at_length(TestStatesAgainstModel)
+TestStatesAgainstModelAtLength = long_variant(TestStatesAgainstModel)

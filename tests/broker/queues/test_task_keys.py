@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.queues import task_keys
-from broker.queues.task_keys import KeyLog, keylog_from
+from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
 
 # Few distinct byte values, so that a key often matches across the boundary of two others.
 KEYS = st.lists(st.sampled_from([0, 1, 255]), min_size=8, max_size=8).map(
@@ -22,14 +22,14 @@ STEPS = st.lists(
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_keys, "STEP", 3)
-    monkeypatch.setattr(task_keys, "_OVERGROWN_MIN", 6)
+    monkeypatch.setattr(task_keys, "_COMPACTION_MIN", 6)
 
 
 @given(STEPS, st.integers(0, 1), st.integers(1, 20))
 def test_every_live_message_is_found_by_its_task_key(
     steps: list[tuple[str, int]], few: int, gap: int
 ) -> None:
-    log, alive, dead = KeyLog(), dict[int, int](), dict[int, int]()
+    log, alive, dead = TaskKeyLog(), dict[int, int](), dict[int, int]()
     newest = 0
 
     def between(low: int, high: int) -> array[int]:
@@ -43,11 +43,11 @@ def test_every_live_message_is_found_by_its_task_key(
         elif step == "die" and alive:
             id = sorted(alive)[key % len(alive)]
             dead[id] = alive.pop(id)
-        elif step == "compact" and log.overgrown:
+        elif step == "compact" and log.needs_compaction:
             log.compact(between)
         elif step == "restore":
             packed = log.packed()
-            log = keylog_from(packed)
+            log = restore_task_key_log(packed)
             assert log.packed() == packed
         for sought in {key, *list(alive.values())[:3]}:
             found = log.find(sought)
@@ -56,7 +56,7 @@ def test_every_live_message_is_found_by_its_task_key(
             assert all(dead[id] == sought for id in found if id not in alive)
     keys = {*alive.values(), *dead.values()}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(task_keys, "_FEW", few * 1000)
+        patch.setattr(task_keys, "_SEPARATE_SEARCH_MAX", few * 1000)
         found = log.find_any(keys)
     assert found == sorted(id for key in keys for id in log.find(key))
     assert [id for id in found if id in alive] == sorted(alive)
@@ -67,7 +67,7 @@ def test_restored_key_log_evolves_like_original(
     steps: list[tuple[str, int]],
 ) -> None:
     """Otherwise, a replica restored from a snapshot would diverge."""
-    one, other, alive = KeyLog(), KeyLog(), set[int]()
+    one, other, alive = TaskKeyLog(), TaskKeyLog(), set[int]()
     newest = 0
     for step, key in steps:
         if step == "append":
@@ -77,21 +77,21 @@ def test_restored_key_log_evolves_like_original(
             if key & 1:
                 alive.add(newest)
         elif step == "compact":
-            assert one.overgrown == other.overgrown
-            if one.overgrown:
+            assert one.needs_compaction == other.needs_compaction
+            if one.needs_compaction:
                 one.compact(lambda low, high: [id for id in alive if low <= id <= high])
                 other.compact(lambda low, high: [id for id in alive if low <= id <= high])
         elif step == "restore":
-            other = keylog_from(one.packed())
+            other = restore_task_key_log(one.packed())
         assert one.packed() == other.packed()
         assert len(one) == len(other)
-        assert keylog_from(one.packed()).overgrown == one.overgrown
+        assert restore_task_key_log(one.packed()).needs_compaction == one.needs_compaction
 
 
 def test_key_log_stays_within_about_twice_live_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_keys, "STEP", 64)
-    monkeypatch.setattr(task_keys, "_OVERGROWN_MIN", 128)
-    log, looked_at = KeyLog(), 0
+    monkeypatch.setattr(task_keys, "_COMPACTION_MIN", 128)
+    log, looked_at = TaskKeyLog(), 0
     waiting = 500
 
     def between(low: int, high: int) -> array[int]:
@@ -101,7 +101,7 @@ def test_key_log_stays_within_about_twice_live_size(monkeypatch: pytest.MonkeyPa
 
     for newest in range(20_000):
         log.append(newest, newest * 31)
-        if log.overgrown:
+        if log.needs_compaction:
             log.compact(between)
         assert len(log) <= 2 * waiting + 300
         assert len(log._ids) <= 2 * waiting + 600  # including the gap

@@ -89,7 +89,7 @@ def test_expired_message_is_not_delivered_before_expiry_is_processed(
 
 
 def test_lowered_length_limit_trims_queue_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.queues.queue.DEATHS_MAX", 10)
+    monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 10)
     this = machine()
     this.apply(1, 0, [QueueCreate(1, 0, None)])
     this.apply(2, 0, [Enqueue(7, n, 0, (1,), "", "", 0, None, b"") for n in range(35)])
@@ -121,7 +121,7 @@ def test_consumer_request_expires_bounded_number_of_messages(
 ) -> None:
     """Expiring a million messages in one entry would block every replica for seconds."""
     monkeypatch.setattr(machines, "DUE_MAX", 5)
-    monkeypatch.setattr("broker.queues.queue.DEATHS_MAX", 5)
+    monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 5)
     this, restored = overdue(), machine()
     index, effects = 3, list[Effect]()
     while this[QueueMachine].counts(1)[1] == 0:
@@ -139,14 +139,14 @@ def test_consumer_request_expires_bounded_number_of_messages(
         assert this[QueueMachine].counts(1)[1] or this.due_ms() is not None
     assert index > 4
     assert this[QueueMachine].tally(1).ready == 0
-    assert this[QueueMachine].checkouts(8)[0][2] == 3 << 20
+    assert this[QueueMachine].in_flight_messages(8)[0][2] == 3 << 20
 
 
 def test_message_behind_expired_ones_is_delivered_when_they_are_removed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(machines, "DUE_MAX", 5)
-    monkeypatch.setattr("broker.queues.queue.DEATHS_MAX", 5)
+    monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 5)
     this = overdue()
     assert not _delivered(this.apply(4, 100, [Subscribe(8, 1, 0, 1, 1, window=5)]))
     expired = tuple(2 << 20 | n for n in range(40))

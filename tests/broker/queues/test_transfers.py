@@ -20,7 +20,7 @@ from broker.config import Config
 from broker.metadata.machine import MetadataMachine
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
-from broker.queues.transfers import SILENT_MS
+from broker.queues.transfers import RESEND_TIMEOUT_MS
 from broker.server.services import MACHINES
 from broker.shard.opening import new_machine
 from broker.wire.commands import (
@@ -41,7 +41,7 @@ from broker.wire.peers import (
 )
 from broker.wire.placement import shard_of
 from broker.wire.settings import QueueSettings
-from tests.broker.three_nodes import NODES, ThreeNodes, hello, without
+from tests.broker.three_nodes import NODES, ThreeNodes, drop_records, hello
 
 SHARDS = 8
 COUNT = 20
@@ -52,7 +52,7 @@ DEAD_LETTERS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead
 
 
 @dataclass
-class Post:
+class TransferCluster:
     """Three-node cluster with a work queue and a dead-letter queue."""
 
     three_nodes: ThreeNodes
@@ -96,11 +96,11 @@ class Post:
 
     def contents(self, name: str, number: int) -> list[p.Content]:
         """Return the contents of all messages in a queue, read from the shard's leader."""
-        shard = self.three_nodes.led(number)
+        shard = self.three_nodes.leader_replica(number)
         ids = sorted(shard.machine[QueueMachine].messages(self.queue(name)))
         return [p.decode_content(shard.message(id).payload) for id in ids]
 
-    def is_still(self) -> bool:
+    def is_quiescent(self) -> bool:
         """Return whether all nodes are up, no transfer is pending and the replicas are level."""
         shards = [engine.shards for engine in self.three_nodes.engines.values()]
         if len(shards) < len(NODES):
@@ -111,13 +111,17 @@ class Post:
                 return False
             if len({shard.applied for shard in replicas}) > 1:
                 return False
-            if self.three_nodes.led(number).machine[QueueMachine].pending_transfers(0, 1):
+            if (
+                self.three_nodes.leader_replica(number)
+                .machine[QueueMachine]
+                .pending_transfers(0, 1)
+            ):
                 return False
         return True
 
     def settle_down(self) -> None:
         """Run until the cluster is quiescent, then check that the replicas agree."""
-        self.three_nodes.run_until(self.is_still, 800)
+        self.three_nodes.run_until(self.is_quiescent, 800)
         for number in (self.work, self.dead):
             hashes = {
                 e.shards[number].machine.state_hash() for e in self.three_nodes.engines.values()
@@ -133,13 +137,13 @@ def name_on(shard: int, stem: str) -> str:
     )
 
 
-def post(arguments: dict[str, object] | None = None) -> Post:
+def transfer_cluster(arguments: dict[str, object] | None = None) -> TransferCluster:
     three_nodes = ThreeNodes(shards=SHARDS)
     led = {
         name: [n for n, s in engine.shards.items() if n and s.in_service]
         for name, engine in three_nodes.engines.items()
     }
-    made = Post(three_nodes, led[SOURCE][0], led[TARGET][0])
+    made = TransferCluster(three_nodes, led[SOURCE][0], led[TARGET][0])
     made.names = {"work": name_on(made.work, "work"), "dead": name_on(made.dead, "dead")}
     three_nodes.say(hello())
     work, dead = made.names["work"], made.names["dead"]
@@ -155,7 +159,7 @@ def kill(three_nodes: ThreeNodes, name: str) -> None:
 
 
 def test_rejected_message_is_dead_lettered_with_x_death() -> None:
-    it = post()
+    it = transfer_cluster()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
     it.settle(it.take(work), Outcome.DROP)
@@ -164,13 +168,13 @@ def test_rejected_message_is_dead_lettered_with_x_death() -> None:
     (death,) = contents[0].headers["x-death"]
     assert (death["queue"], death["reason"], death["count"]) == (work, "rejected", 1)
     assert not it.contents(work, it.work)
-    assert it.three_nodes.led(it.work).machine[QueueMachine].transfer_floor == COUNT + 1
+    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].transfer_floor == COUNT + 1
     counters = it.three_nodes.engines[SOURCE].counters.of(QueueCounts)
     assert counters.dead_lettered["rejected"] == COUNT
     assert (counters.expired, counters.moved, counters.parked) == (0, 0, 0)
     # The destination shard's deduplication state is bounded by the outstanding transfers.
     it.publish(work)
-    assert {-it.work - 1} <= set(it.three_nodes.led(it.dead).machine.sessions)
+    assert {-it.work - 1} <= set(it.three_nodes.leader_replica(it.dead).machine.sessions)
 
 
 STEPS = {
@@ -179,7 +183,7 @@ STEPS = {
 }
 
 
-def _is_transfer(it: Post, record: Forward) -> bool:
+def _is_transfer(it: TransferCluster, record: Forward) -> bool:
     return any(session == -it.work - 1 for session, _ in record.commands)
 
 
@@ -188,7 +192,7 @@ def _is_transfer(it: Post, record: Forward) -> bool:
 @pytest.mark.parametrize("step", STEPS)
 def test_transfer_survives_leader_crash_between_steps(step: str, victim: str, heard: bool) -> None:
     """`heard` selects whether the step's frame arrives or is lost in the crash."""
-    it = post()
+    it = transfer_cluster()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
     deliveries = it.take(work)
@@ -211,14 +215,16 @@ def test_transfer_survives_leader_crash_between_steps(step: str, victim: str, he
     assert not it.contents(work, it.work)
 
 
-def _has(it: Post, frame: bytes, is_step: Callable[[Post, AnyRecord], bool]) -> bool:
+def _has(
+    it: TransferCluster, frame: bytes, is_step: Callable[[TransferCluster, AnyRecord], bool]
+) -> bool:
     return any(is_step(it, record) for record in decode_peer_frame(frame).records)
 
 
 @pytest.mark.parametrize("after", range(0, 40, 4))
 def test_transfer_survives_leader_crash_at_any_frame(after: int) -> None:
     """The crash comes `after` frames after the rejection, amid writes, elections or transfers."""
-    it = post()
+    it = transfer_cluster()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
     deliveries = it.take(work)
@@ -250,7 +256,7 @@ def test_transfer_survives_leader_crash_at_any_frame(after: int) -> None:
 @pytest.mark.parametrize("seed", range(6))
 def test_transfer_survives_frame_loss(seed: int) -> None:
     """One frame in ten is lost, both requests and responses."""
-    it = post()
+    it = transfer_cluster()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
     deliveries = it.take(work)
@@ -269,20 +275,22 @@ def test_transfer_survives_frame_loss(seed: int) -> None:
     assert not it.contents(work, it.work)
 
 
-def _is_led(it: Post) -> bool:
+def _is_led(it: TransferCluster) -> bool:
     shards = [engine.shards for engine in it.three_nodes.engines.values()]
     return all(any(each[n].in_service for each in shards) for n in (it.work, it.dead))
 
 
 def test_unroutable_dead_letter_is_parked_and_can_be_moved() -> None:
-    it = post({"x-dead-letter-routing-key": "nobody"})
+    it = transfer_cluster({"x-dead-letter-routing-key": "nobody"})
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
     it.settle(it.take(work), Outcome.DROP)
-    tally = it.three_nodes.led(it.work).machine[QueueMachine].tally(it.queue(work))
+    tally = it.three_nodes.leader_replica(it.work).machine[QueueMachine].tally(it.queue(work))
     assert (tally.parked, tally.departing, tally.ready) == (COUNT, 0, 0)
     assert it.three_nodes.engines[SOURCE].counters.of(QueueCounts).parked == COUNT
-    ids = tuple(it.three_nodes.led(it.work).machine[QueueMachine].messages(it.queue(work)))
+    ids = tuple(
+        it.three_nodes.leader_replica(it.work).machine[QueueMachine].messages(it.queue(work))
+    )
     told = it.say(p.MoveMessages, work, ids, "", dead)
     assert [a.value for a in told if isinstance(a, p.Replied)] == [COUNT]
     assert {content.body for content in it.contents(dead, it.dead)} == bodies
@@ -290,7 +298,7 @@ def test_unroutable_dead_letter_is_parked_and_can_be_moved() -> None:
 
 
 def test_dead_letter_reaches_queue_on_same_shard() -> None:
-    it = post()
+    it = transfer_cluster()
     other = name_on(it.work, "other")
     arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": other}
     it.say(p.DeclareQueue, other)
@@ -305,7 +313,7 @@ def test_dead_letter_reaches_queue_on_same_shard() -> None:
 @pytest.mark.parametrize("victim", [None, SOURCE, TARGET])
 def test_each_fanout_destination_receives_dead_letter_once(victim: str | None) -> None:
     """The destinations are on several shards, including the source's own."""
-    it = post({"x-dead-letter-exchange": "amq.fanout"})
+    it = transfer_cluster({"x-dead-letter-exchange": "amq.fanout"})
     work, dead = it.names["work"], it.names["dead"]
     third = next(n for n in range(1, SHARDS) if n not in (it.work, it.dead))
     targets = {
@@ -343,25 +351,25 @@ def test_each_fanout_destination_receives_dead_letter_once(victim: str | None) -
 @pytest.mark.parametrize("step", STEPS)
 def test_unanswered_transfer_is_retried_after_timeout(step: str) -> None:
     """The timeout covers any cause, such as sending to a deposed leader."""
-    it = post()
+    it = transfer_cluster()
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
     deliveries = it.take(work)
-    it.three_nodes.on_frame = lambda source, target, frame: without(
+    it.three_nodes.on_frame = lambda source, target, frame: drop_records(
         frame, lambda record: STEPS[step](it, record)
     )
     it.settle(deliveries, Outcome.DROP)
     it.three_nodes.run(10)
-    assert it.three_nodes.led(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
     it.three_nodes.on_frame = lambda source, target, frame: frame
-    it.three_nodes.run(2 * SILENT_MS // it.three_nodes.configs["n1"].tick_ms)
-    assert not it.three_nodes.led(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    it.three_nodes.run(2 * RESEND_TIMEOUT_MS // it.three_nodes.configs["n1"].tick_ms)
+    assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
     assert Counter(c.body for c in it.contents(dead, it.dead)) == Counter(bodies)
 
 
 @pytest.mark.parametrize("step", STEPS)
 def test_lost_frame_is_detected_before_timeout(step: str) -> None:
-    it = post()
+    it = transfer_cluster()
     it.publish(it.names["work"])
     deliveries = it.take(it.names["work"])
     lost = [0]
@@ -374,15 +382,15 @@ def test_lost_frame_is_detected_before_timeout(step: str) -> None:
 
     it.three_nodes.on_frame = on_frame
     it.settle(deliveries, Outcome.DROP)
-    it.three_nodes.run(SILENT_MS // it.three_nodes.configs["n1"].tick_ms // 2)
+    it.three_nodes.run(RESEND_TIMEOUT_MS // it.three_nodes.configs["n1"].tick_ms // 2)
     assert lost[0]
-    assert not it.three_nodes.led(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
 
 
 def cut_from_topology(three_nodes: ThreeNodes, node: str) -> None:
     """Drop shard 0's Raft messages to `node`, so that its topology becomes stale."""
     three_nodes.on_frame = lambda source, target, frame: (
-        without(frame, lambda record: isinstance(record, RaftRecord) and record.group == 0)
+        drop_records(frame, lambda record: isinstance(record, RaftRecord) and record.group == 0)
         if target == node
         else frame
     )
@@ -394,12 +402,12 @@ def join_again(three_nodes: ThreeNodes) -> None:
 
 def test_just_declared_queue_receives_dead_letter() -> None:
     """A leader with a stale topology must refresh it before parking a message."""
-    it = post({"x-dead-letter-routing-key": "late", "x-message-ttl": 500})
+    it = transfer_cluster({"x-dead-letter-routing-key": "late", "x-message-ttl": 500})
     it.publish(it.names["work"], 1)
     cut_from_topology(it.three_nodes, SOURCE)
     it.say(p.DeclareQueue, "late")
     it.three_nodes.run(15)
-    machine = it.three_nodes.led(it.work).machine
+    machine = it.three_nodes.leader_replica(it.work).machine
     assert machine[QueueMachine].pending_transfers(0, 1)
     assert (
         it.three_nodes.engines[SOURCE]
@@ -422,22 +430,22 @@ def test_just_declared_queue_receives_dead_letter() -> None:
 
 def test_dead_letter_for_just_deleted_queue_is_parked() -> None:
     """The message must not be lost on the deleted queue's shard."""
-    it = post({"x-message-ttl": 500})
+    it = transfer_cluster({"x-message-ttl": 500})
     work = it.names["work"]
     it.publish(work, 1)
     cut_from_topology(it.three_nodes, SOURCE)
     it.say(p.DeleteQueue, it.names["dead"])
     it.three_nodes.run(15)
-    assert it.three_nodes.led(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
     join_again(it.three_nodes)
     it.three_nodes.run(30)
-    tally = it.three_nodes.led(it.work).machine[QueueMachine].tally(it.queue(work))
+    tally = it.three_nodes.leader_replica(it.work).machine[QueueMachine].tally(it.queue(work))
     assert (tally.parked, tally.departing) == (1, 0)
 
 
 def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> None:
     """The transfer completes while the leader is still iterating over its transfers."""
-    it = post({"x-dead-letter-exchange": "amq.fanout", "x-message-ttl": 500})
+    it = transfer_cluster({"x-dead-letter-exchange": "amq.fanout", "x-message-ttl": 500})
     dead = it.names["dead"]
     it.say(p.BindQueue, dead, "amq.fanout", "")
     it.three_nodes.say_as(
@@ -452,10 +460,10 @@ def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> Non
     it.say(p.DeleteQueue, dead)
     it.say(p.BindExchange, "amq.direct", "amq.fanout", "")
     it.three_nodes.run(15)
-    assert it.three_nodes.led(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
     join_again(it.three_nodes)
     it.three_nodes.run(30)
-    assert not it.three_nodes.led(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
     told: list[p.AnyAnswer] = []
     it.three_nodes.on_client = lambda node, identity, answers: told.extend(answers)
     it.three_nodes.say_as(SOURCE, b"other", p.Get(3, "own"))
@@ -465,17 +473,17 @@ def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> Non
 
 def test_transfer_to_queue_missing_from_its_shard_does_not_busy_loop() -> None:
     """The shard has lost the queue and soon recreates it; retries are paced until then."""
-    it = post()
+    it = transfer_cluster()
     it.publish(it.names["work"])
     deliveries = it.take(it.names["work"])
-    shard, dead = it.three_nodes.led(it.dead), it.queue(it.names["dead"])
+    shard, dead = it.three_nodes.leader_replica(it.dead), it.queue(it.names["dead"])
     shard.inbox.add_first(encode(QueueDrop(0, 0, 0, dead)))
     before = it.three_nodes.engines[SOURCE].counters.peer_frames
     it.settle(deliveries, Outcome.DROP)
     assert it.three_nodes.engines[SOURCE].counters.peer_frames - before < 30
     it.three_nodes.run(60)
     assert len(it.contents(it.names["dead"], it.dead)) == COUNT
-    assert not it.three_nodes.led(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
 
 
 def test_checkpoint_preserves_queue_names() -> None:
@@ -494,7 +502,7 @@ def test_checkpoint_preserves_queue_names() -> None:
 
 
 def test_dead_letters_arrive_after_source_queue_is_deleted() -> None:
-    it = post({"x-message-ttl": 1000})
+    it = transfer_cluster({"x-message-ttl": 1000})
     work, dead = it.names["work"], it.names["dead"]
     it.publish(work)
     three_nodes = it.three_nodes
@@ -502,7 +510,10 @@ def test_dead_letters_arrive_after_source_queue_is_deleted() -> None:
         b"" if {source, target} == {SOURCE, TARGET} else frame
     )
     three_nodes.run(30)
-    assert it.three_nodes.led(it.work).machine[QueueMachine].tally(it.queue(work)).ready == 0
+    assert (
+        it.three_nodes.leader_replica(it.work).machine[QueueMachine].tally(it.queue(work)).ready
+        == 0
+    )
     it.say(p.DeleteQueue, work)
     kill(three_nodes, SOURCE)
     three_nodes.on_frame = lambda source, target, frame: frame
@@ -515,7 +526,7 @@ def test_dead_letters_arrive_after_source_queue_is_deleted() -> None:
 
 
 def test_expiry_chain_is_not_treated_as_cycle() -> None:
-    it = post({"x-message-ttl": 100})
+    it = transfer_cluster({"x-message-ttl": 100})
     first, retry = name_on(it.work, "first"), name_on(it.dead, "retry")
     for name, after in ((first, retry), (retry, it.names["work"])):
         arguments = {
@@ -533,7 +544,7 @@ def test_expiry_chain_is_not_treated_as_cycle() -> None:
 
 
 def test_retry_cycle_continues_while_consumer_rejects() -> None:
-    it = post()
+    it = transfer_cluster()
     retry, work = name_on(it.dead, "retry"), name_on(it.work, "job")
     to_work = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": work, "x-message-ttl": 50}
     to_retry = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": retry}
@@ -552,7 +563,7 @@ def test_retry_cycle_continues_while_consumer_rejects() -> None:
 
 
 def test_expiry_cycle_parks_messages_after_one_round() -> None:
-    it = post()
+    it = transfer_cluster()
     one, two = name_on(it.dead, "one"), name_on(it.work, "two")
     for name, other, ttl in ((one, two, 0), (two, one, 0)):
         arguments = {
@@ -563,7 +574,7 @@ def test_expiry_cycle_parks_messages_after_one_round() -> None:
         it.say(p.DeclareQueue, name, False, True, False, False, arguments)
     it.publish(one, 3)
     it.three_nodes.run(20)
-    tally = it.three_nodes.led(it.dead).machine[QueueMachine].tally(it.queue(one))
+    tally = it.three_nodes.leader_replica(it.dead).machine[QueueMachine].tally(it.queue(one))
     assert (tally.parked, tally.departing, tally.ready) == (3, 0, 0)
     (deaths,) = {
         tuple((d["queue"], d["count"]) for d in c.headers["x-death"])

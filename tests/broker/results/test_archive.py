@@ -8,11 +8,11 @@ from broker import protocol as p
 from broker.results.archive import index, sealing
 from broker.results.archive.index import KeyIndex
 from broker.results.machine import ResultMachine
-from broker.results.routes import LATER, group_digest, key_digest
+from broker.results.routes import DEFERRED_VALUE, group_digest, key_digest
 from broker.shard.machine import format_of
 from broker.wire.commands import ResultsEvict, index_of, last_id
-from tests.broker.tasks.test_backup import made_of, taken
-from tests.broker.tasks.working import HOUR_MS, Working
+from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster
+from tests.broker.tasks.test_backup import restore_cluster, take_backup
 
 RECENT = 8
 
@@ -28,11 +28,14 @@ def put(client, number, value=None, ttl_ms=0, final=True, **more):
 
 def get(client, *numbers):
     values = client.call(lambda seq: p.GetResults(seq, tuple(map(key, numbers))))
-    return [get(client, n)[0] if v == LATER else v for n, v in zip(numbers, values, strict=True)]
+    return [
+        get(client, n)[0] if v == DEFERRED_VALUE else v
+        for n, v in zip(numbers, values, strict=True)
+    ]
 
 
 def filled(count=100, ttl_ms=0, **settings):
-    cluster = Working(recent_results=RECENT, **settings)
+    cluster = TaskCluster(recent_results=RECENT, **settings)
     client = cluster.worker(queues=())
     for number in range(count):
         put(client, number, ttl_ms=ttl_ms)
@@ -64,7 +67,10 @@ def test_old_results_are_archived_and_remain_readable():
 def test_one_query_reads_bounded_number_of_blocks():
     _, client = filled(200)
     values = client.call(lambda seq: p.GetResults(seq, tuple(map(key, range(0, 180, RECENT)))))
-    assert values[:8] == [b"value %d" % n for n in range(0, 64, RECENT)] and values[8] == LATER
+    assert (
+        values[:8] == [b"value %d" % n for n in range(0, 64, RECENT)]
+        and values[8] == DEFERRED_VALUE
+    )
 
 
 def test_put_delete_and_expire_work_on_archived_results():
@@ -163,8 +169,8 @@ def test_node_restored_from_snapshot_serves_archived_results():
 def test_backup_includes_archived_results(tmp_path):
     cluster, client = filled()
     client.call(lambda seq: p.DeleteResult(seq, key(1)))
-    taken(cluster, tmp_path / "backup")
-    assert get(made_of(tmp_path / "backup").worker(queues=()), 0, 1) == [b"value 0", None]
+    take_backup(cluster, tmp_path / "backup")
+    assert get(restore_cluster(tmp_path / "backup").worker(queues=()), 0, 1) == [b"value 0", None]
 
 
 def test_only_checkpoints_with_blocks_use_new_format():
@@ -176,7 +182,7 @@ def test_only_checkpoints_with_blocks_use_new_format():
 def test_pipelined_commands_stay_consistent_during_sealing(seed):
     """Small entries leave commands in the inbox while blocks are proposed."""
     chance, model, expected = random.Random(seed), {}, {}
-    cluster = Working(recent_results=2, entry_commands_max=2, proposed_bytes_max=300)
+    cluster = TaskCluster(recent_results=2, entry_commands_max=2, proposed_bytes_max=300)
     client = cluster.worker(cluster.leader_of(1), queues=())
     for _ in range(60):
         operations = []
@@ -196,7 +202,7 @@ def test_pipelined_commands_stay_consistent_during_sealing(seed):
     cluster.run(20)
     assert {seq: client.answers[seq].value for seq in expected} == expected
     assert get(client, *range(25)) == [model.get(key(n), (None,))[0] for n in range(25)]
-    shard = cluster.led(1)
+    shard = cluster.leader_replica(1)
     assert len(results(cluster)) + results(cluster).blocks.count == len(model)
     assert results(cluster).blocks.ids.count_between(0, last_id(shard.applied))
 

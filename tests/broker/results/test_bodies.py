@@ -77,9 +77,9 @@ class Disk:
         index, state = shard.applied, shard.machine.snapshot()
         chunks, mark = ((index, 0, state),), Mark(index, 1, MEMBERS, 1)
         self.store.write([GroupWrite(1, chunks=chunks, mark=mark, compact_to=index)])
-        self.sweeper.notice()
-        self.sweeper.look_at_all()
-        while self.sweeper.looking:
+        self.sweeper.scan_newly_compacted()
+        self.sweeper.start_full_scan()
+        while self.sweeper.has_work:
             entries, bodies, gone = self.sweeper.step()
             write = GroupWrite(1, drop_entries=entries, bodies=bodies, drop_bodies=gone)
             self.store.write([write])
@@ -92,7 +92,7 @@ class Disk:
     def value(self, key: str) -> bytes | None:
         self.shard._batches.clear()
         found = self.shard.machine[ResultMachine].find(key_digest("/", key))
-        return self.shard.stored(found.id).value if found is not None else None
+        return self.shard.read_value_command(found.id).value if found is not None else None
 
 
 def put(key: str, value: bytes, ttl_ms: int = 0) -> Callable[[int, int, int], c.AnyCommand]:
@@ -156,7 +156,11 @@ def test_sweep_keeps_open_chord_parts_but_not_rejected_or_duplicate_values(
     disk.reopen()
     ids = disk.shard.machine[ResultMachine].part_ids(group_digest("/", "g"))
     disk.shard._batches.clear()
-    assert [disk.shard.stored(id).value for id in ids] == [b"first", b"second", b"third"]
+    assert [disk.shard.read_value_command(id).value for id in ids] == [
+        b"first",
+        b"second",
+        b"third",
+    ]
     assert disk.value("a") == b"final"
     assert disk.shard.machine.count_between(0, FAR) == 4
     disk.compact_and_sweep()
@@ -184,8 +188,8 @@ def test_cached_bodies_are_kept_until_replaced_or_deleted(tmp_path: Path) -> Non
     assert sum(disk.on_disk()) == 3
     disk.reopen()
     disk.shard._batches.clear()
-    found = [disk.shard.machine[CacheMachine].look(key) for key in keys]
-    values = [disk.shard.stored(each.id).value for each in found if each and each.id]
+    found = [disk.shard.machine[CacheMachine].stored_value(key) for key in keys]
+    values = [disk.shard.read_value_command(each.id).value for each in found if each and each.id]
     assert values == [keys[0] * 100, b"returned", keys[3] * 100]
     disk.entry(lambda *head: c.CacheFlush(*head, cache_key("/", "c", "")))
     disk.compact_and_sweep()
@@ -222,6 +226,6 @@ def test_replica_restored_from_snapshot_has_all_bodies() -> None:
         found = shard.machine[ResultMachine].find(key_digest("/", f"key {n}"))
         newest = n + 60 if n < 40 else n
         assert found is not None
-        assert shard.stored(found.id).value == b"value %d" % newest * 10
+        assert shard.read_value_command(found.id).value == b"value %d" % newest * 10
     ids = shard.machine[ResultMachine].part_ids(group_digest("/", "g"))
-    assert [shard.stored(id).value for id in ids] == [b"part %d" % n for n in range(20)]
+    assert [shard.read_value_command(id).value for id in ids] == [b"part %d" % n for n in range(20)]

@@ -21,7 +21,7 @@ from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
-from tests.support.at_length import at_length
+from tests.support.long_variants import long_variant
 
 LIMITS = Limits(results_per_shard_max=12, parts_per_chord_max=3)
 NAMES = st.sampled_from("abc")
@@ -294,7 +294,7 @@ class ResultsAgainstModel(RuleBasedStateMachine):
 
 TestResultsAgainstModel = ResultsAgainstModel.TestCase
 TestResultsAgainstModel.settings = settings(max_examples=25, stateful_step_count=60, deadline=None)
-TestResultsAgainstModelAtLength = at_length(TestResultsAgainstModel)
+TestResultsAgainstModelAtLength = long_variant(TestResultsAgainstModel)
 
 
 def full_machine(count: int, ttl_ms: int) -> ShardMachine:

@@ -23,17 +23,17 @@ from tests.broker.three_nodes import ThreeNodes, service_of
 KEYS = tuple(f"key {n}" for n in range(12))
 
 
-class Mail:
+class RecordingWatcher:
     """Watcher that records the values and errors it receives."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, bytes]] = []
         self.errors: list[RaftMQError] = []
 
-    def told(self, key: str, value: bytes) -> None:
+    def on_value(self, key: str, value: bytes) -> None:
         self.events.append((key, value))
 
-    def refused(self, error: RaftMQError) -> None:
+    def on_rejected(self, error: RaftMQError) -> None:
         self.errors.append(error)
 
     def last(self) -> dict[str, bytes]:
@@ -46,11 +46,11 @@ class Client:
     def __init__(self, three_nodes: ThreeNodes) -> None:
         self.three_nodes = three_nodes
         self.core = ClientCore(token=b"a secret token!!", repeat_ms=200)
-        self.mail = Mail()
+        self.mail = RecordingWatcher()
         self.core.receive(three_nodes.say(self.core.hello()))
         assert self.core.in_service
 
-    def go_on(self, ticks: int = 0) -> None:
+    def exchange(self, ticks: int = 0) -> None:
         """Exchange operations and responses until idle, advancing the cluster by `ticks`."""
         for _ in range(ticks + 1):
             while True:
@@ -70,7 +70,7 @@ class Client:
 
     def until(self, call: Call) -> Any:
         for _ in range(400):
-            self.go_on(1)
+            self.exchange(1)
             if call.done:
                 if call.error is not None:
                     raise call.error
@@ -90,7 +90,7 @@ class Client:
 
     def watch(self, *keys: str) -> None:
         self.core.watches.add(self.mail, keys)
-        self.go_on(2)
+        self.exchange(2)
 
 
 def shard_of(three_nodes: ThreeNodes, key: str) -> int:
@@ -103,7 +103,7 @@ def watchers_of(engine: Engine) -> Watchers:
 
 def lead(three_nodes: ThreeNodes, shard: int, name: str) -> None:
     """Transfer the leadership of `shard` to the node `name`."""
-    leader = three_nodes.led(shard).raft
+    leader = three_nodes.leader_replica(shard).raft
     target = three_nodes.engines[name].shards[shard].raft.id
     if leader.id != target:
         leader.transfer_leader(target)
@@ -125,10 +125,10 @@ def test_results_are_read_from_all_shards_without_log_entries(client: Client) ->
         assert client.put(key, b"%d" % n) is True
     shards = {shard_of(client.three_nodes, key) for key in KEYS}
     assert shards == {1, 2, 3}, "the keys are not spread: choose others"
-    client.go_on(20)  # Followers learn the commit index from the next heartbeat.
+    client.exchange(20)  # Followers learn the commit index from the next heartbeat.
     before = {n: shard.applied for n, shard in client.three_nodes.engines["n1"].shards.items()}
     assert client.get(*KEYS, "no key") == [b"%d" % n for n in range(len(KEYS))] + [None]
-    client.go_on(3)
+    client.exchange(3)
     assert before == {
         n: shard.applied for n, shard in client.three_nodes.engines["n1"].shards.items()
     }
@@ -155,7 +155,7 @@ def test_values_exceeding_response_size_arrive_in_later_responses(client: Client
         rounds += 1
     assert rounds > 1
     client.watch(*KEYS)
-    client.go_on(3)
+    client.exchange(3)
     assert client.mail.last() == dict.fromkeys(KEYS, large)
 
 
@@ -173,7 +173,7 @@ def test_watcher_receives_current_and_new_values_until_unwatched(client: Client)
     client.put("b", b"6")
     assert client.mail.events[3:] == [("b", b"6")]
     client.core.watches.discard(client.mail, ("b",))
-    client.go_on(3)
+    client.exchange(3)
     assert not any(len(watchers_of(engine)) for engine in client.three_nodes.engines.values())
 
 
@@ -185,7 +185,7 @@ def test_read_needs_heartbeat_round_but_watch_does_not(
     questions = three_nodes.engines["n2"]._clients.questions
     client.watch("a")
     client.core.watches.discard(client.mail, ("a",))
-    client.go_on(2)
+    client.exchange(2)
     client.watch("a")
     assert questions._rounds == 0
     assert client.get("a") == [None]
@@ -206,7 +206,7 @@ def test_stale_unwatch_does_not_cancel_later_watch(client: Client) -> None:
     client.core.sender.seq += 1
     client.core.watches.discard(client.mail, ("a",))
     client.core.watches.add(client.mail, ("a",))
-    client.go_on(2)
+    client.exchange(2)
     late = p.UnwatchResults(old, ("a",))
     client.three_nodes.say(late)
     client.put("a", b"1")
@@ -228,13 +228,13 @@ def test_watcher_receives_value_across_leader_change(
         # n2 receives the write and stops before it can notify the watcher.
         three_nodes.on_frame = lambda source, target, frame: b"" if source == "n2" else frame
         client.core.request(Call(), lambda seq: p.PutResult(seq, key, b"1"))
-        client.go_on(1)
+        client.exchange(1)
         three_nodes.on_frame = lambda source, target, frame: frame
         del three_nodes.engines["n2"]
-    client.go_on(100)
+    client.exchange(100)
     assert client.mail.last() == {key: b"1"}
     assert client.put(key, b"2", unless_final=False)
-    client.go_on(1)
+    client.exchange(1)
     assert client.mail.last() == {key: b"2"}
 
 
@@ -260,7 +260,7 @@ def test_watcher_receives_value_after_notification_is_lost(
     put = c.ResultPut(session, 1 << 30, 1, key_digest("/", key), 0, True, True, b"told once")
     three_nodes.engines["n2"].shards[shard].inbox.add(session, c.encode(put), 0)
     three_nodes.on_frame = lose
-    client.go_on(40)
+    client.exchange(40)
     assert lost
     assert client.mail.events == [(key, b"told once")]
 
@@ -281,7 +281,7 @@ def test_watch_over_query_limit_is_retried() -> None:
     assert client.mail.last() == {} and not client.mail.errors
     config = client.three_nodes.engines["n1"]._cluster.config
     object.__setattr__(config, "questions_max", 10)
-    client.go_on(20)
+    client.exchange(20)
     assert client.mail.last() == dict.fromkeys(KEYS, b"1")
 
 
@@ -296,7 +296,7 @@ def test_watches_end_with_leader_term(three_nodes: ThreeNodes, client: Client) -
     assert len(watchers) == 2
     watchers.drop(1)
     assert len(watchers) == 1
-    watchers.gone(me.session)
+    watchers.drop_session(me.session)
     assert len(watchers) == 0
 
 
@@ -331,7 +331,7 @@ def test_watchers_receive_all_final_values_despite_loss_and_failover(seed: int) 
             call, lambda seq, key=key: p.PutResult(seq, key, key.encode(), final=True)
         )
         calls.append(call)
-        client.go_on(chance.randrange(4))
+        client.exchange(chance.randrange(4))
         if chance.random() < 0.2:
             shard = chance.randrange(1, 4)
             leading = [e for e in three_nodes.engines.values() if e.shards[shard].in_service]
@@ -341,7 +341,7 @@ def test_watchers_receive_all_final_values_despite_loss_and_failover(seed: int) 
                 engine.shards[shard].raft.transfer_leader(target)
     lossy = False
     for _ in range(400):
-        client.go_on(1)
+        client.exchange(1)
         if all(call.done for call in calls) and len(client.mail.last()) == len(keys):
             break
     assert [call.value for call in calls] == [True] * len(keys)
@@ -363,7 +363,7 @@ def test_last_part_claims_chord_and_values_are_paged_in_order(
             calls[-1],
             lambda seq, n=n: p.AddChordPart(seq, "g", f"part {n}", values[n], n),
         )
-    client.go_on(5)
+    client.exchange(5)
     assert [call.value[2] for call in calls] == [False] * (len(values) - 1) + [True]
     start: int | None = 0
     got: list[bytes] = []

@@ -14,10 +14,10 @@ from broker.cli.settings.node_options import make_config
 from broker.errors import ConfigError
 from broker.security import certificate_files
 from broker.security.credentials import read_password
-from broker.security.tls import Tls, TlsFault, Trust, client_context, context_for, server_context
+from broker.security.tls import Tls, TlsFault, TlsFiles, client_context, context_for, server_context
 from tests.support.certificates import Authority
 
-NAMES = Trust("--tls-ca", "--tls-cert", "--tls-key")
+NAMES = TlsFiles("--tls-ca", "--tls-cert", "--tls-key")
 Change = Callable[[bytes], bytes]
 
 
@@ -33,7 +33,7 @@ def issuing(root: Authority) -> Authority:
 
 
 @pytest.fixture(scope="module")
-def trust(issuing: Authority) -> Trust:
+def trust(issuing: Authority) -> TlsFiles:
     return issuing.issue("n1", "127.0.0.1")
 
 
@@ -51,14 +51,14 @@ def copy(tmp_path: Path) -> Callable[..., str]:
     return write
 
 
-def chain_shown(trust: Trust, ca: str) -> None:
+def verify_handshake(trust: TlsFiles, ca: str) -> None:
     """Perform an in-memory handshake; raise `TlsFault` if the client distrusts the server."""
     accepts = Tls(server_context(trust, NAMES))
-    connects = Tls(client_context(Trust(ca), NAMES), "127.0.0.1")
+    connects = Tls(client_context(TlsFiles(ca), NAMES), "127.0.0.1")
     while not accepts.ready:
-        accepts.open(connects.take())
-        if answer := accepts.take():
-            connects.open(answer)
+        accepts.decrypt(connects.pending_output())
+        if answer := accepts.pending_output():
+            connects.decrypt(answer)
 
 
 def openssl(*words: str) -> bytes:
@@ -87,40 +87,40 @@ FORMS: dict[str, Change] = {
 
 @pytest.mark.parametrize("form", FORMS)
 def test_pem_files_accept_any_text_encoding(
-    form: str, root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
+    form: str, root: Authority, issuing: Authority, trust: TlsFiles, copy: Callable[..., str]
 ) -> None:
     change = FORMS[form]
     cert = copy("cert", change(Path(trust.cert).read_bytes() + Path(issuing.ca).read_bytes()))
     key = copy("key", change(Path(trust.key).read_bytes()))
     ca = copy("ca", change(Path(root.ca).read_bytes()))
-    chain_shown(Trust("", cert, key), ca)
+    verify_handshake(TlsFiles("", cert, key), ca)
 
 
 def test_tilde_in_file_paths_is_expanded(
-    trust: Trust, copy: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+    trust: TlsFiles, copy: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No shell expands a path that comes from a URL, a .env file or a setting."""
     copy("ca.crt", trust.ca)
     copy("password", b"secret")
     monkeypatch.setenv("HOME", str(Path(copy("x", b"")).parent))
-    assert context_for(Trust("~/ca.crt")).get_ca_certs()
+    assert context_for(TlsFiles("~/ca.crt")).get_ca_certs()
     assert read_password("~/password", "") == b"secret"
     config = make_config({"tls_cert": trust.cert, "tls_ca": "~/ca.crt"})
     assert config.tls_ca == os.path.expanduser("~/ca.crt")
 
 
 def test_der_certificates_are_accepted(
-    trust: Trust, issuing: Authority, copy: Callable[..., str]
+    trust: TlsFiles, issuing: Authority, copy: Callable[..., str]
 ) -> None:
     cert, ca = (
         copy(str(number), to_der(Path(path).read_bytes()))
         for number, path in enumerate((trust.cert, issuing.ca))
     )
-    chain_shown(Trust("", cert, trust.key), ca)
+    verify_handshake(TlsFiles("", cert, trust.key), ca)
 
 
 def test_certificate_chain_may_be_in_any_order(
-    root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
+    root: Authority, issuing: Authority, trust: TlsFiles, copy: Callable[..., str]
 ) -> None:
     for files in (
         (root.ca, issuing.ca, trust.cert),
@@ -128,28 +128,28 @@ def test_certificate_chain_may_be_in_any_order(
         (trust.key, issuing.ca, trust.cert),
     ):
         cert = copy("bundle", *files)
-        chain_shown(Trust("", cert, "" if trust.key in files else trust.key), root.ca)
+        verify_handshake(TlsFiles("", cert, "" if trust.key in files else trust.key), root.ca)
 
 
 def test_pem_blocks_may_be_concatenated_without_newline(
-    root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
+    root: Authority, issuing: Authority, trust: TlsFiles, copy: Callable[..., str]
 ) -> None:
     one, other = (Path(path).read_bytes().strip() for path in (trust.cert, issuing.ca))
     own = Path(Authority(root.folder.parent / "own").ca).read_bytes().strip()
     for mark in (b"", b"\r\n\xef\xbb\xbf", b"\n  "):
         cert = copy("cert", one, mark, other)
-        chain_shown(Trust("", cert, trust.key), copy("ca", own, mark, root.ca))
+        verify_handshake(TlsFiles("", cert, trust.key), copy("ca", own, mark, root.ca))
     with pytest.raises(TlsFault):
-        chain_shown(Trust("", cert, trust.key), copy("ca", own))
+        verify_handshake(TlsFiles("", cert, trust.key), copy("ca", own))
 
 
-def test_intermediate_ca_is_sufficient_as_trust_anchor(trust: Trust, issuing: Authority) -> None:
+def test_intermediate_ca_is_sufficient_as_trust_anchor(trust: TlsFiles, issuing: Authority) -> None:
     """Some certificate issuers do not provide their root certificate."""
-    chain_shown(trust, issuing.ca)
+    verify_handshake(trust, issuing.ca)
 
 
 def test_temporary_files_are_removed_without_memfd(
-    trust: Trust,
+    trust: TlsFiles,
     issuing: Authority,
     tmp_path: Path,
     copy: Callable[..., str],
@@ -159,12 +159,12 @@ def test_temporary_files_are_removed_without_memfd(
     (tmp_path / "tmp").mkdir()
     monkeypatch.setattr(certificate_files.tempfile, "tempdir", str(tmp_path / "tmp"))
     monkeypatch.delattr(certificate_files.os, "memfd_create", raising=False)
-    chain_shown(trust._replace(cert=cert), issuing.ca)
+    verify_handshake(trust._replace(cert=cert), issuing.ca)
     assert not list((tmp_path / "tmp").iterdir())
 
 
 def test_unusable_certificate_file_error_suggests_fix(
-    trust: Trust, issuing: Authority, copy: Callable[..., str]
+    trust: TlsFiles, issuing: Authority, copy: Callable[..., str]
 ) -> None:
     both = ("-in", trust.cert, "-inkey", trust.key)
     store = copy("store.p12", openssl("pkcs12", "-export", *both, "-passout", "pass:x"))
@@ -179,35 +179,41 @@ def test_unusable_certificate_file_error_suggests_fix(
     words = ("req", "-x509", "-newkey", "rsa:1024", "-nodes", "-subj", "/CN=n1")
     openssl(*words, "-keyout", f"{short}.key", "-out", short)
     for wrong, told in (
-        (Trust("", store, trust.key), f"--tls-cert {store} .*`openssl pkcs12 -in {store} -nokeys"),
-        (Trust("", trust.cert, store), f"--tls-key {store} .*`openssl pkcs12 .* -nocerts -nodes"),
         (
-            Trust("", trust.cert, locked),
+            TlsFiles("", store, trust.key),
+            f"--tls-cert {store} .*`openssl pkcs12 -in {store} -nokeys",
+        ),
+        (
+            TlsFiles("", trust.cert, store),
+            f"--tls-key {store} .*`openssl pkcs12 .* -nocerts -nodes",
+        ),
+        (
+            TlsFiles("", trust.cert, locked),
             f"--tls-key {locked} is password-protected.*`openssl pkey -in",
         ),
-        (Trust("", trust.cert, der), f"--tls-key {der} .*`openssl pkey -inform DER"),
-        (Trust("", seven, trust.key), f"--tls-cert {seven} .*`openssl pkcs7 .*-print_certs"),
+        (TlsFiles("", trust.cert, der), f"--tls-key {der} .*`openssl pkey -inform DER"),
+        (TlsFiles("", seven, trust.key), f"--tls-cert {seven} .*`openssl pkcs7 .*-print_certs"),
         (
-            Trust("", request, trust.key),
+            TlsFiles("", request, trust.key),
             f"--tls-cert {request} contains a certificate signing request",
         ),
-        (Trust("", cut, trust.key), f"--tls-cert {cut} is truncated"),
+        (TlsFiles("", cut, trust.key), f"--tls-cert {cut} is truncated"),
         (
-            Trust("", short, f"{short}.key"),
+            TlsFiles("", short, f"{short}.key"),
             f"--tls-cert {short}: its key is too short to be secure",
         ),
         (
-            Trust("", damaged, trust.key),
+            TlsFiles("", damaged, trust.key),
             f"--tls-cert {damaged}: the certificate or its key is corrupt",
         ),
-        (Trust("", empty, trust.key), f"--tls-cert {empty} is empty"),
+        (TlsFiles("", empty, trust.key), f"--tls-cert {empty} is empty"),
         (
-            Trust("", trust.key, trust.cert),
+            TlsFiles("", trust.key, trust.cert),
             "--tls-cert .* contains a private key but no certificate",
         ),
-        (Trust("", trust.cert), "--tls-cert .* contains no private key: set --tls-key"),
+        (TlsFiles("", trust.cert), "--tls-cert .* contains no private key: set --tls-key"),
         (
-            Trust("", trust.cert, other.key),
+            TlsFiles("", trust.cert, other.key),
             f"--tls-key {other.key} does not match the certificate {trust.cert}",
         ),
     ):
@@ -215,4 +221,4 @@ def test_unusable_certificate_file_error_suggests_fix(
             server_context(wrong, NAMES)
     for wrong_ca in (cut, copy("ca", issuing.ca, cut)):
         with pytest.raises(ConfigError, match=f"--tls-ca {wrong_ca} is truncated"):
-            client_context(Trust(wrong_ca), NAMES)
+            client_context(TlsFiles(wrong_ca), NAMES)

@@ -39,17 +39,17 @@ def test_replaced_secret_file_is_reloaded(tmp_path: Path, caplog: pytest.LogCapt
     path = tmp_path / "secret"
     path.write_text(OLD)
     secret = Secret(Config(cluster_secret_file=str(path)), "cluster_secret")
-    assert not secret.look()
+    assert not secret.reload_if_changed()
     path.write_text(f"{NEW}\n{OLD}")
-    assert secret.look()
+    assert secret.reload_if_changed()
     assert secret.lines == (NEW.encode(), OLD.encode())
     path.write_text("short")
-    assert [secret.look() for _ in range(3)] == [False] * 3
+    assert [secret.reload_if_changed() for _ in range(3)] == [False] * 3
     (line,) = caplog.messages
     assert f"--cluster-secret-file {path} contains a secret that is too short" in line
     assert secret.lines == (NEW.encode(), OLD.encode())
     path.write_text(NEW)
-    assert secret.look()
+    assert secret.reload_if_changed()
     assert secret.lines == (NEW.encode(),)
 
 

@@ -6,8 +6,8 @@ import math
 
 from broker import protocol as p
 from broker.cluster.disk_speed import HICCUP_US, WARY_MS, WRITES, DiskSpeed
-from broker.findings import findings
-from broker.server.turns import AHEAD_ENTRIES
+from broker.findings import run_health_checks
+from broker.server.iteration import AHEAD_ENTRIES
 from tests.broker.cluster.test_drain import spread
 from tests.broker.cluster.test_slow_disk import TICKS_PER_S, cluster, elections
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
@@ -76,7 +76,7 @@ def test_leader_does_not_apply_entries_before_writing_them() -> None:
     three_nodes = cluster()
     client = Publisher(three_nodes)
     number = client.shards["n1"]
-    shard, storage = three_nodes.led(number), three_nodes.disks["n1"].storages[number]
+    shard, storage = three_nodes.leader_replica(number), three_nodes.disks["n1"].storages[number]
     three_nodes.write_ms["n1"] = 500
     first, second = client.publish("n1"), client.publish("n1")
     three_nodes.run_until(lambda: client.is_confirmed(first))
@@ -106,13 +106,13 @@ def test_stalled_disk_moves_leaders_and_clients_to_other_nodes() -> None:
     client.publish("n2")
     three_nodes.run(2 * TICKS_PER_S)
     assert spread(three_nodes)[0] == 0 and sum(spread(three_nodes)) == 6
-    (finding,) = findings(stalled.status())
+    (finding,) = run_health_checks(stalled.status())
     assert finding.text.startswith("Disk writes on node n1 take 19")
     three_nodes.run(3 * TICKS_PER_S)
     assert stalled.readiness() == (False, "a disk write on node n1 has been stalled for 4 s")
     assert not beats(three_nodes)[-1].serving and "a disk write" in beats(three_nodes)[-1].why
     three_nodes.run(3 * TICKS_PER_S)
-    led = three_nodes.led(client.shards["n2"])
+    led = three_nodes.leader_replica(client.shards["n2"])
     assert led.raft.compactable_to() == led.applied, "n1 must not hold the log back"
     del three_nodes.write_ms["n1"]
     three_nodes.run_until(lambda: stalled.readiness()[0], ticks=3 * TICKS_PER_S)
@@ -152,7 +152,7 @@ def test_write_thread_is_used_while_disk_is_slow_and_after_spike() -> None:
 
     def after(*writes_us: int) -> bool:
         for taken_us in writes_us:
-            disk.wrote(taken_us)
+            disk.record_write(taken_us)
         return disk.wants_thread
 
     assert not after(300, 300, 300, 300, 300, 9000, 9000)

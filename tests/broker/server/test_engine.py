@@ -11,10 +11,10 @@ import pytest
 from broker import protocol as p
 from broker.config import Config, raft_id
 from broker.server.engine import Engine
-from broker.sessions.sessions import HELD_PER_SECOND
+from broker.sessions.sessions import ATTACHES_PER_SECOND
 from broker.shard import opening
-from broker.shard.limits import Limits, values_of
-from broker.shard.opening import founding_limits
+from broker.shard.limits import Limits, limits_as_dict
+from broker.shard.opening import initial_limits
 from raftlog.memory_store import MemoryStore
 
 CLIENT = b"client"
@@ -39,17 +39,17 @@ class LoneNode:
 
     def turns(self, client: bytes = CLIENT) -> list[p.AnyAnswer]:
         """Process all pending work and return the responses sent to `client`."""
-        told = self._told(client)
+        told = self._responses(client)
         for _ in range(TURNS_MAX):
             if not self.engine.has_work():
                 return told
             self.disk.write(self.engine.begin(self.now_ms))
-            self.engine.promise()
+            self.engine.acknowledge_writes()
             self.engine.end()
-            told += self._told(client)
+            told += self._responses(client)
         raise AssertionError("the engine never became idle")
 
-    def _told(self, client: bytes) -> list[p.AnyAnswer]:
+    def _responses(self, client: bytes) -> list[p.AnyAnswer]:
         return [
             answer
             for identity, frame in self.engine.client_frames()
@@ -148,7 +148,7 @@ def test_redeliveries_caused_by_held_requests_are_rate_limited() -> None:
     node.say(p.Consume(2, 1, "q", 1), p.Publish(3, "", "q", False, 0, None, b"a"))
     floods = [p.Held(10 + n, 1, ()) for n in range(100)]
     again = [a for a in node.say(*floods) if isinstance(a, p.Delivery)]
-    assert len(again) == HELD_PER_SECOND
+    assert len(again) == ATTACHES_PER_SECOND
     node.engine.tick(node.now_ms + 1000)
     assert any(isinstance(a, p.Delivery) for a in node.say(p.Held(200, 1, ())))
 
@@ -159,7 +159,7 @@ def test_held_request_for_unknown_shard_is_rejected_and_keeps_no_state() -> None
     answers = node.say(*(p.Held(10 + n, 2 + n, ()) for n in range(100)))
     assert sum(isinstance(a, p.RefusedAnswer) for a in answers) == 100
     (local,) = node.engine._clients.sessions.by_session.values()
-    assert not local.held_ms
+    assert not local.attach_times_ms
 
 
 def test_initial_limits_apply_to_all_shards_and_can_be_changed() -> None:
@@ -170,13 +170,13 @@ def test_initial_limits_apply_to_all_shards_and_can_be_changed() -> None:
         assert all(shard.machine.limits_index for shard in node.engine.shards.values())
         return {shard.machine.limits for shard in node.engine.shards.values()}
 
-    founded = founding_limits(Config(queues_max=2, consumers_per_session_max=3))
+    founded = initial_limits(Config(queues_max=2, consumers_per_session_max=3))
     assert limits() == {founded}
     assert node.engine.change_limits({"queues_max": 3, "consumers_per_session_max": 1}) == ""
     node.turns()
     (changed,) = limits()
     assert (changed.queues_max, changed.consumers_per_session_max) == (3, 1)
-    assert node.engine.limits() == values_of(changed)
+    assert node.engine.limits() == limits_as_dict(changed)
     assert "queues_min" in node.engine.change_limits({"queues_min": 3})
 
 

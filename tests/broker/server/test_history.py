@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
-from broker.server.history import LATELY, LEVELS, ROW_MS, ROWS, SUMS, History, files
+from broker.server.history import LEVELS, RECENT_ROWS, ROW_MS, ROWS, SUMS, History, open_file_usage
 from tests.broker.three_nodes import ThreeNodes
 
 
@@ -16,19 +16,19 @@ def totals(count: int, level: int = 0) -> dict[str, int]:
 def test_rows_store_deltas_for_one_hour() -> None:
     history = History()
     for row in range(ROWS + 5):
-        history.note(row * ROW_MS, totals(row * 7, row))
+        history.complete_row(row * ROW_MS, totals(row * 7, row))
     hour = history.hour()
     assert hour.newest == ROWS + 4
     assert hour.published == [7] * ROWS
     assert hour.ready == list(range(5, ROWS + 5))
-    assert history.lately("elections") == 7 * LATELY
-    assert history.growth("lock_waiters") == LATELY - 1
+    assert history.recent_sum("elections") == 7 * RECENT_ROWS
+    assert history.growth("lock_waiters") == RECENT_ROWS - 1
 
 
 def test_counts_during_gap_are_spread_over_missed_rows() -> None:
     history = History()
-    history.note(ROW_MS, totals(10))
-    history.note(4 * ROW_MS, totals(18))
+    history.complete_row(ROW_MS, totals(10))
+    history.complete_row(4 * ROW_MS, totals(18))
     assert history.hour().published == [2, 2, 4]
 
 
@@ -36,7 +36,7 @@ def test_history_resets_when_clock_goes_backward() -> None:
     history = History()
     for row in (5, 6, 7, 3, 4):
         assert history.is_due(row * ROW_MS)
-        history.note(row * ROW_MS, totals(row))
+        history.complete_row(row * ROW_MS, totals(row))
     assert (history.newest, history.hour().published) == (4, [1])
 
 
@@ -57,7 +57,7 @@ def test_leadership_transfer_is_not_counted_as_election() -> None:
     three_nodes.run(25_000 // 50)
     before, leader = signs(), three_nodes.leader_of(0)
     heir = next(name for name in three_nodes.engines if name != leader)
-    three_nodes.led(0).raft.transfer_leader(three_nodes.engines[heir].shards[0].raft.id)
+    three_nodes.leader_replica(0).raft.transfer_leader(three_nodes.engines[heir].shards[0].raft.id)
     three_nodes.run_until(lambda: three_nodes.engines[heir].shards[0].in_service)
     three_nodes.run(25_000 // 50)
     assert signs() == before
@@ -65,8 +65,8 @@ def test_leadership_transfer_is_not_counted_as_election() -> None:
 
 
 def test_open_files_are_counted() -> None:
-    before, most = files()
+    before, most = open_file_usage()
     with ExitStack() as stack:
         for _ in range(20):
             stack.enter_context(open(os.devnull))
-        assert files() == (before + 20, most)
+        assert open_file_usage() == (before + 20, most)

@@ -16,7 +16,7 @@ import pytest
 import uvloop
 
 from broker.http.app import start_web
-from broker.security.tls import Trust, client_context, server_context
+from broker.security.tls import TlsFiles, client_context, server_context
 from broker.server.net import http_port
 from broker.server.net.http_port import HttpPort
 from tests.broker.http.test_app import View
@@ -54,7 +54,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Awaitable[None
 
 @pytest.fixture(params=["clear", "tls"])
 def contexts(
-    request: pytest.FixtureRequest, trust: Trust
+    request: pytest.FixtureRequest, trust: TlsFiles
 ) -> tuple[ssl.SSLContext | None, ssl.SSLContext | None]:
     """Return the server and client TLS contexts, or None for plain HTTP."""
     if request.param == "clear":
@@ -144,7 +144,7 @@ def test_incomplete_request_times_out(run, contexts, impatient, caplog) -> None:
     assert not caplog.messages
 
 
-def test_stalled_tls_handshake_is_closed(run, trust: Trust, impatient) -> None:
+def test_stalled_tls_handshake_is_closed(run, trust: TlsFiles, impatient) -> None:
     async def main() -> None:
         async with web(server_context(trust, NAMES)) as (number, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", number)

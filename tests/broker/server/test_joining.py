@@ -10,8 +10,13 @@ from contextlib import contextmanager
 import zmq
 
 from broker.cli.node.repair_link import RepairLink
-from broker.cluster.members.identity import JoinAnswer, decode_ask, encode_join, founding_charter
-from broker.cluster.peers import Head
+from broker.cluster.members.identity import (
+    JoinAnswer,
+    decode_join_request,
+    encode_join,
+    founding_identity,
+)
+from broker.cluster.peers import FrameHeader
 from broker.config import Config, Peer
 from broker.server.joining import join
 from broker.wire.peers import EntryPart, decode_peer_frame, encode_peer_frame
@@ -42,10 +47,10 @@ def peer(answer: Callable[[zmq.Socket[bytes], bytes, bytes], None]) -> Iterator[
 
 def test_new_node_joins_through_host_name() -> None:
     nodes = (Peer("n1", "127.0.0.1", 7651), Peer("n4", "127.0.0.1", 7661))
-    charter = founding_charter(Config(cluster_nodes=nodes, shards=5))
+    charter = founding_identity(Config(cluster_nodes=nodes, shards=5))
 
     def answer(router: zmq.Socket[bytes], who: bytes, frame: bytes) -> None:
-        assert decode_ask(frame).node == "n4"
+        assert decode_join_request(frame).node == "n4"
         router.send_multipart([who, encode_join(JoinAnswer(charter=charter))])
 
     with peer(answer) as port:
@@ -61,7 +66,7 @@ def test_repair_fetches_entries_through_host_name() -> None:
 
     def answer(_: zmq.Socket[bytes], who: bytes, frame: bytes) -> None:
         assert decode_peer_frame(frame).sender == "n2"
-        head = Head(cluster, "n1", 1, "", b"", "localhost:1")
+        head = FrameHeader(cluster, "n1", 1, "", b"", "localhost:1")
         with zmq.Context() as context, context.socket(zmq.DEALER) as back:
             back.linger = 5000  # a repeated request may be answered after the port has closed
             back.connect(f"tcp://127.0.0.1:{own}")
@@ -71,4 +76,4 @@ def test_repair_fetches_entries_through_host_name() -> None:
         nodes = (Peer("n1", "localhost", port), Peer("n2", "localhost", own))
         config = Config(node_id="n2", cluster_nodes=nodes, peer_port=own)
         with RepairLink(config, cluster=cluster, disk=b"d") as link:
-            assert link.ask("n1", 1, 1, entries=[1], bodies=[]) == part
+            assert link.fetch("n1", 1, 1, entries=[1], bodies=[]) == part

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.findings import findings
+from broker.findings import run_health_checks
 from tests.broker.three_nodes import ThreeNodes
 
 
@@ -15,7 +15,9 @@ def test_status_shows_killed_peer_as_disconnected_immediately() -> None:
     seen.peer_reset("n2")  # the kernel resets connections when a process exits
     assert [peer.node for peer in seen.status().peers if not peer.connected] == ["n2"]
     assert [each.node for each in seen.members().nodes if not each.connected] == ["n2"]
-    assert any("has had no contact with node n2" in each.text for each in findings(seen.status()))
+    assert any(
+        "has had no contact with node n2" in each.text for each in run_health_checks(seen.status())
+    )
     three_nodes.start("n2")
     three_nodes.run(20)
     assert all(peer.connected for peer in seen.status().peers)

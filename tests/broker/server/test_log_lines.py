@@ -13,14 +13,14 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
 from broker.http.app import application, start_web
-from broker.server.audit_lines import AuditLines
-from broker.server.log_lines import (
+from broker.server.audit_writer import AuditWriter
+from broker.server.log_format import (
     LINES_PER_SECOND,
     MESSAGE_MAX,
     SESSIONS,
     JsonFormatter,
-    LimitedLog,
     LineFormatter,
+    RateLimitedLog,
 )
 from broker.wire.access import AuditRecord
 from broker.wire.peers import PeerFrame, encode_peer_frame
@@ -120,7 +120,7 @@ def test_audit_line_is_valid_json_for_any_user_name(
     record = AuditRecord(
         at="", node="n1", user=user, address="", did="log in", what=what, outcome=why
     )
-    AuditLines().write(record)
+    AuditWriter().write(record)
     line = LineFormatter("%(message)s").format(caplog.records[-1])
     assert line.isprintable()
     told = json.loads(line)
@@ -150,13 +150,13 @@ def test_json_log_record_is_single_object(caplog: pytest.LogCaptureFixture) -> N
     assert (said["level"], said["node"], said["message"]) == ("error", "n1", FORGED)
     assert "ValueError" in said["traceback"]
     caplog.set_level(logging.INFO, "raftmq.audit")
-    AuditLines().write(AuditRecord(at="", node="n1", user="ann", address="", did="x", what={}))
+    AuditWriter().write(AuditRecord(at="", node="n1", user="ann", address="", did="x", what={}))
     (audited,) = caplog.records
     assert json.loads(formatter.format(audited))["audit"]["user"] == "ann"
 
 
 def test_session_details_are_logged_only_at_debug_level(caplog: pytest.LogCaptureFixture) -> None:
-    detail = LimitedLog(SESSIONS, logging.DEBUG)
+    detail = RateLimitedLog(SESSIONS, logging.DEBUG)
     logging.getLogger("raftmq").setLevel(logging.INFO)
     detail("session 1 is here")
     assert not caplog.records

@@ -10,12 +10,12 @@ import zmq
 from broker.cluster.members.identity import (
     ClusterIdentity,
     JoinAnswer,
-    decode_ask,
+    decode_join_request,
     encode_join,
-    founding_charter,
+    founding_identity,
 )
 from broker.config import Config, Peer
-from broker.server.other_cluster import OtherCluster, other_cluster
+from broker.server.other_cluster import OtherCluster, find_other_cluster
 from tests.broker.server.test_joining import peer
 
 N1 = Peer("n1", "127.0.0.1", 7651)
@@ -32,16 +32,16 @@ def found(*nodes: Peer, name: str = "shop") -> OtherCluster | None:
 def answered(*answers: JoinAnswer) -> OtherCluster | None:
     """Return what n1 detects if n4 sends these responses and then repeats the last one."""
     left = list(answers)
-    own = founding_charter(CONFIG)
+    own = founding_identity(CONFIG)
 
     def answer(router: zmq.Socket[bytes], who: bytes, frame: bytes) -> None:
-        ask = decode_ask(frame)
+        ask = decode_join_request(frame)
         assert (ask.node, ask.founds, ask.exists) == ("n1", own, True)
         router.send_multipart([who, encode_join(left.pop(0) if left[1:] else left[0])])
 
     with peer(answer) as port:
         config = replace(CONFIG, cluster_nodes=(N1, Peer("n4", "127.0.0.1", port)))
-        return asyncio.run(other_cluster(config, own, exists=True))
+        return asyncio.run(find_other_cluster(config, own, exists=True))
 
 
 def test_cluster_containing_this_node_is_distinguished_from_namesake() -> None:
@@ -59,6 +59,6 @@ def test_cluster_containing_this_node_is_distinguished_from_namesake() -> None:
 
 
 def test_peer_about_to_create_cluster_is_queried_again() -> None:
-    theirs = founding_charter(replace(CONFIG, cluster_nodes=(N1, Peer("n4", "127.0.0.1", 7654))))
+    theirs = founding_identity(replace(CONFIG, cluster_nodes=(N1, Peer("n4", "127.0.0.1", 7654))))
     other = answered(JoinAnswer(founds=theirs), JoinAnswer(founds=theirs, exists=True))
     assert other is not None and other.has_this_node

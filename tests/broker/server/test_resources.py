@@ -4,7 +4,7 @@ import pytest
 
 from broker.server.resources import FreePages
 from broker.system.process_limits import memory_limit, throttled_seconds, throttling_files
-from raftlog.store.room import FileUsage
+from raftlog.store.capacity import FileUsage
 
 SYSTEMD = {
     "proc/self/cgroup": "0::/system.slice/raftmq.service\n",

@@ -105,7 +105,7 @@ def test_client_is_notified_if_snapshot_lacks_its_session() -> None:
     welcome(node.say(hello(0)))
     node.say(p.DeclareQueue(1, "mine", exclusive=True))
     zero.restore(without)
-    node.engine._metadata.restored()
+    node.engine._metadata.on_snapshot_restored()
     assert [a.code for a in node.turns() if isinstance(a, p.Denied)] == [Code.SESSION_EXPIRED]
     assert not node.engine._clients.sessions.by_session
     assert not list(node.engine._cluster.memory.machine[QueueMachine].queues())
@@ -119,7 +119,7 @@ def test_session_is_dropped_if_snapshot_assigns_it_to_another_node() -> None:
     assert record is not None
     with_it = zero.snapshot()
     zero.restore(with_it.replace(b"\xa2n1", b"\xa2n9"))
-    node.engine._metadata.restored()
+    node.engine._metadata.on_snapshot_restored()
     node.engine.client_frames()
     assert session not in node.engine._clients.sessions.by_session
     assert CLIENT not in node.engine._clients.sessions.by_identity

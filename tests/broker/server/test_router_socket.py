@@ -15,12 +15,17 @@ import uvloop
 import zmq
 
 from broker.server.net import router_socket as port
-from broker.server.net.connection import ANSWERS_BEHIND, RECEIVE_BYTES
-from broker.server.net.dealer_socket import Outgoing
-from broker.server.net.router_socket import RECEIVE_BUFFER_BYTES, WAITING_BYTES_MAX, Port, _takes
-from broker.server.net.watch import Watch
-from broker.system.host_names import Names, find_addresses
-from broker.wire.zmtp import PING, framed, opening
+from broker.server.net.connection import PONG_BACKLOG_MAX, RECEIVE_BYTES
+from broker.server.net.dealer_socket import PeerLink
+from broker.server.net.router_socket import (
+    RECEIVE_BUFFER_BYTES,
+    WAITING_BYTES_MAX,
+    Port,
+    _allows_buffer_size,
+)
+from broker.server.net.socket_watcher import SocketWatcher
+from broker.system.host_names import Resolver, find_addresses
+from broker.wire.zmtp import PING, encode_frame, encode_handshake
 from tests.support.ports import free_port
 
 WAIT_S = 5.0
@@ -49,7 +54,7 @@ class Node:
         )
         self.told = 0
         self.context = zmq.Context()
-        self.watch = Watch(asyncio.get_running_loop())
+        self.watch = SocketWatcher(asyncio.get_running_loop())
         self.port.listen(self.watch, self.tell)
 
     def tell(self) -> None:
@@ -63,7 +68,7 @@ class Node:
         dealer.connect(f"tcp://127.0.0.1:{self.number}")
         return dealer
 
-    def plain(self, data: bytes = opening(b"DEALER")) -> socket.socket:
+    def plain(self, data: bytes = encode_handshake(b"DEALER")) -> socket.socket:
         plain = socket.create_connection(("127.0.0.1", self.number), WAIT_S)
         plain.sendall(data)
         return plain
@@ -162,14 +167,14 @@ def test_send_writes_to_socket_synchronously() -> None:
 
     async def main() -> None:
         async with node() as it:
-            plain = it.plain(opening(b"DEALER", b"me") + framed(b"hello"))
+            plain = it.plain(encode_handshake(b"DEALER", b"me") + encode_frame(b"hello"))
             await it.take(1)
             await asyncio.sleep(0)
             plain.settimeout(WAIT_S)
             begins = plain.recv(4096)
             assert it.send(b"me", b"at once")
-            assert plain.recv(4096) == framed(b"at once")  # although the loop has not run
-            assert begins == opening(b"ROUTER")
+            assert plain.recv(4096) == encode_frame(b"at once")  # although the loop has not run
+            assert begins == encode_handshake(b"ROUTER")
 
     run(main)
 
@@ -184,7 +189,7 @@ def test_flooding_client_is_paused_and_does_not_starve_others() -> None:
                 flood.send(b"x" * (RECEIVE_BYTES // 4))
             await until(lambda: it.port)
             idle.send(b"calm")
-            await until(lambda: len(it.port._turns) == 2)
+            await until(lambda: len(it.port._ready) == 2)
             (flooding,) = [each for each in it.port._connections if each.wire.identity == b"flood"]
             await until(lambda: len(flooding.messages) >= FRAMES_MAX)
             for _ in range(50):  # let the port read as much as it will
@@ -214,7 +219,7 @@ def test_client_is_paused_when_buffered_bytes_exceed_limit() -> None:
 def test_client_that_does_not_read_is_closed_when_backlog_is_full() -> None:
     async def main() -> None:
         async with node() as it:
-            plain = it.plain(opening(b"DEALER", b"me") + framed(b"hello"))
+            plain = it.plain(encode_handshake(b"DEALER", b"me") + encode_frame(b"hello"))
             await it.take(1)
             sent = 0
             while it.send(b"me", bytes(100_000)):
@@ -264,12 +269,12 @@ def test_messages_sent_before_connection_reset_are_still_received() -> None:
 
     async def main() -> None:
         async with node() as it:
-            plain = it.plain(opening(b"DEALER", b"me") + framed(b"0"))
+            plain = it.plain(encode_handshake(b"DEALER", b"me") + encode_frame(b"0"))
             await it.take(1)
             assert it.send(b"me", b"an answer")
             (connection,) = it.port._connections
             connection.pause()
-            plain.sendall(b"".join(framed(b"%d" % number) for number in range(1, 9)))
+            plain.sendall(b"".join(encode_frame(b"%d" % number) for number in range(1, 9)))
             plain.close()
             assert it.send(b"me", b"another") and connection.deaf, "it is not lost yet"
             connection.resume()
@@ -284,7 +289,7 @@ def test_messages_sent_before_connection_reset_are_still_received() -> None:
 def test_silent_connection_is_closed_unless_it_answers_pings() -> None:
     async def main() -> None:
         async with node() as it:
-            silent = it.plain(opening(b"DEALER", b"silent") + framed(b"hello"))
+            silent = it.plain(encode_handshake(b"DEALER", b"silent") + encode_frame(b"hello"))
             strange = it.plain(b"")
             dealer = it.dealer(b"alive")
             dealer.send(b"hello")
@@ -292,7 +297,7 @@ def test_silent_connection_is_closed_unless_it_answers_pings() -> None:
             (alive,) = [each for each in it.port._connections if each.wire.identity == b"alive"]
 
             async def beat() -> None:
-                it.port.beat(3)
+                it.port.heartbeat(3)
                 await asyncio.sleep(0)  # closed connections are removed in the next loop iteration
                 if alive.silent:  # it was sent a PING
                     await until(lambda: alive.heard)
@@ -312,12 +317,12 @@ def test_silent_connection_is_closed_unless_it_answers_pings() -> None:
 def test_paused_connection_does_not_time_out() -> None:
     async def main() -> None:
         async with node() as it:
-            plain = it.plain(opening(b"DEALER", b"me") + framed(b"x") * FRAMES_MAX)
+            plain = it.plain(encode_handshake(b"DEALER", b"me") + encode_frame(b"x") * FRAMES_MAX)
             await until(lambda: it.port)
             (connection,) = it.port._connections
             assert not connection._reading
             for _ in range(10):
-                it.port.beat(3)
+                it.port.heartbeat(3)
             assert not connection.closed
             plain.close()
 
@@ -330,7 +335,10 @@ def test_invalid_data_closes_only_its_own_connection() -> None:
             dealer = it.dealer()
             dealer.send(b"hello")
             await it.take(1)
-            for data in (b"GET / HTTP/1.1\r\n\r\n", opening(b"DEALER") + framed(bytes(1001))):
+            for data in (
+                b"GET / HTTP/1.1\r\n\r\n",
+                encode_handshake(b"DEALER") + encode_frame(bytes(1001)),
+            ):
                 plain = it.plain(data)
                 plain.settimeout(0)
 
@@ -355,15 +363,15 @@ def test_only_known_connections_may_send_large_messages() -> None:
         async with node() as it:
             knows = lambda identity, _: name_of(it.port, identity) == b"friend"  # noqa: E731
             it.port.listen(it.watch, it.tell, knows)
-            friend = it.plain(opening(b"DEALER", b"friend"))
+            friend = it.plain(encode_handshake(b"DEALER", b"friend"))
             await until(lambda: names(it.port))
-            friend.sendall(framed(b"hello") + framed(bytes(1 << 20)))
+            friend.sendall(encode_frame(b"hello") + encode_frame(bytes(1 << 20)))
             assert [len(each) for _, each in await it.take(2)] == [5, 1 << 20]
-            stranger = it.plain(opening(b"DEALER", b"stranger") + framed(b"hello"))
+            stranger = it.plain(encode_handshake(b"DEALER", b"stranger") + encode_frame(b"hello"))
             await it.take(1)
             (known,) = [each for each in it.port._connections if each.wire.identity == b"friend"]
             (connection,) = it.port._connections - {known}
-            stranger.sendall(framed(bytes(1 << 20))[:100])
+            stranger.sendall(encode_frame(bytes(1 << 20))[:100])
             await until(lambda: connection.closed)
             assert not known.closed
             friend.close()
@@ -377,9 +385,9 @@ def test_oldest_silent_connection_is_closed_above_limit(monkeypatch: pytest.Monk
 
     async def main() -> None:
         async with node() as it:
-            speaks = it.plain(opening(b"DEALER", b"speaks") + framed(b"hello"))
+            speaks = it.plain(encode_handshake(b"DEALER", b"speaks") + encode_frame(b"hello"))
             await it.take(1)
-            silent = [it.plain(opening(b"DEALER", b"%d" % number)) for number in range(4)]
+            silent = [it.plain(encode_handshake(b"DEALER", b"%d" % number)) for number in range(4)]
             await until(lambda: {b"2", b"3"} <= names(it.port))
             await until(lambda: len(it.port._connections) == 3)
             assert names(it.port) == {b"speaks", b"2", b"3"}
@@ -402,7 +410,7 @@ def test_oldest_connection_without_session_is_closed_above_limit(
             )
             plain = []
             for name in (b"speaks", b"opened", *(b"%d" % number for number in range(4))):
-                plain.append(it.plain(opening(b"DEALER", name) + framed(b"hello")))
+                plain.append(it.plain(encode_handshake(b"DEALER", name) + encode_frame(b"hello")))
                 await it.take(1)
                 served.add(b"opened")  # its session is opened after its first message
             await until(lambda: len(it.port._connections) == 4)
@@ -416,15 +424,15 @@ def test_oldest_connection_without_session_is_closed_above_limit(
 def test_unread_ping_responses_are_bounded() -> None:
     async def main() -> None:
         async with node() as it:
-            with it.plain(opening(b"DEALER") + framed(b"hello")) as plain:
+            with it.plain(encode_handshake(b"DEALER") + encode_frame(b"hello")) as plain:
                 await it.take(1)
                 (connection,) = it.port._connections
                 while not connection.backlog:  # until the kernel's send buffer is full
                     assert it.send(b"", bytes(1 << 16))
-                for number in range(3 * ANSWERS_BEHIND):
-                    plain.sendall(PING + framed(b"%d" % number))
+                for number in range(3 * PONG_BACKLOG_MAX):
+                    plain.sendall(PING + encode_frame(b"%d" % number))
                     await it.take(1)
-                assert connection.backlog <= ANSWERS_BEHIND + 1
+                assert connection.backlog <= PONG_BACKLOG_MAX + 1
                 assert not connection.closed
 
     run(main)
@@ -435,13 +443,13 @@ def test_kernel_buffers_large_message_while_loop_is_blocked() -> None:
 
     async def main() -> None:
         async with node() as it:
-            if not _takes(RECEIVE_BUFFER_BYTES):
+            if not _allows_buffer_size(RECEIVE_BUFFER_BYTES):
                 pytest.skip("this system allows small buffers alone")
-            plain = it.plain(opening(b"DEALER", b"me") + framed(b"hello"))
+            plain = it.plain(encode_handshake(b"DEALER", b"me") + encode_frame(b"hello"))
             await it.take(1)
             plain.setblocking(False)
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
-            sent, body = 0, framed(bytes(1 << 20))
+            sent, body = 0, encode_frame(bytes(1 << 20))
             while sent < len(body):  # although the loop does not run
                 sent += plain.send(body[sent:])
             assert [len(message) for _, message in await it.take(1)] == [1 << 20]
@@ -466,12 +474,12 @@ def test_port_binds_all_local_addresses_of_host_name() -> None:
         return [each for one in hosts for each in socket.getaddrinfo(one, port, **more)]
 
     async def main() -> None:
-        number, watch = free_port(), Watch(asyncio.get_running_loop())
+        number, watch = free_port(), SocketWatcher(asyncio.get_running_loop())
         port = Port("node.example", number, frames_max=9, message_bytes_max=99, find=find)
         port.listen(watch, lambda: None)
         for host in ("127.0.0.2", "127.0.0.3"):
             with socket.create_connection((host, number), WAIT_S) as plain:
-                plain.sendall(opening(b"DEALER") + framed(host.encode()))
+                plain.sendall(encode_handshake(b"DEALER") + encode_frame(host.encode()))
                 await until(lambda: port)
                 assert [message for _, message in port.take()] == [host.encode()]
         port.close()
@@ -486,10 +494,10 @@ def test_port_binds_all_local_addresses_of_host_name() -> None:
 
 def test_peer_link_reconnects_and_reports_reset() -> None:
     async def main() -> None:
-        watch, number = Watch(asyncio.get_running_loop()), free_port()
+        watch, number = SocketWatcher(asyncio.get_running_loop()), free_port()
         resets: list[int] = []
         context = zmq.Context()
-        link = Outgoing(watch, "localhost", number, on_reset=lambda: resets.append(1))
+        link = PeerLink(watch, "localhost", number, on_reset=lambda: resets.append(1))
         link.send(b"dropped: nobody is there")
         for round_ in range(2):
             router = context.socket(zmq.ROUTER)
@@ -511,8 +519,8 @@ def test_peer_link_reconnects_and_reports_reset() -> None:
 
 def test_link_buffers_latest_messages_until_connected() -> None:
     async def main() -> None:
-        watch, number = Watch(asyncio.get_running_loop()), free_port()
-        link = Outgoing(watch, "127.0.0.1", number, on_reset=lambda: None, keeps=2)
+        watch, number = SocketWatcher(asyncio.get_running_loop()), free_port()
+        link = PeerLink(watch, "127.0.0.1", number, on_reset=lambda: None, keeps=2)
         for each in (b"1", b"2", b"3"):
             link.send(each)
         assert link.backlog == 2
@@ -530,17 +538,17 @@ def test_link_buffers_latest_messages_until_connected() -> None:
 
 def test_link_reconnects_if_peer_accepts_but_stays_silent() -> None:
     async def main() -> None:
-        watch = Watch(asyncio.get_running_loop())
+        watch = SocketWatcher(asyncio.get_running_loop())
         resets: list[int] = []
         with socket.create_server(("127.0.0.1", 0)) as mute:
             mute.setblocking(False)
-            link = Outgoing(watch, *mute.getsockname(), on_reset=lambda: resets.append(1))
+            link = PeerLink(watch, *mute.getsockname(), on_reset=lambda: resets.append(1))
             seen = []
             for _ in range(2):
                 await until(lambda: link._connection is not None)
                 seen.append(link._connection)
                 for _ in range(3):
-                    link.beat(3)
+                    link.heartbeat(3)
                 await until(lambda: link._connection is not seen[-1])
             assert not resets  # the link was never established
             link.close()
@@ -555,14 +563,14 @@ def test_link_reconnects_if_peer_accepts_but_stays_silent() -> None:
 )
 def test_lookup_of_invalid_host_name_is_retried(host: str, port: int) -> None:
     async def main() -> None:
-        watch = Watch(asyncio.get_running_loop())
+        watch = SocketWatcher(asyncio.get_running_loop())
         asked: list[str] = []
 
         def find(name: str) -> list[str]:
             asked.append(name)
             return find_addresses(name)
 
-        link = Outgoing(watch, host, port, on_reset=lambda: None, names=Names(find))
+        link = PeerLink(watch, host, port, on_reset=lambda: None, names=Resolver(find))
         await until(lambda: len(asked) >= 2 or link._task.done())
         assert not link._task.done()
         link.close()
@@ -572,12 +580,12 @@ def test_lookup_of_invalid_host_name_is_retried(host: str, port: int) -> None:
 
 
 @asynccontextmanager
-async def link_to(host: str, names: Names) -> AsyncIterator[tuple[Outgoing, zmq.Socket[bytes]]]:
+async def link_to(host: str, names: Resolver) -> AsyncIterator[tuple[PeerLink, zmq.Socket[bytes]]]:
     """Yield a link to `host` and the peer's socket, which listens on 127.0.0.1."""
-    watch, number, context = Watch(asyncio.get_running_loop()), free_port(), zmq.Context()
+    watch, number, context = SocketWatcher(asyncio.get_running_loop()), free_port(), zmq.Context()
     router = context.socket(zmq.ROUTER)
     router.bind(f"tcp://127.0.0.1:{number}")
-    link = Outgoing(watch, host, number, on_reset=lambda: None, keeps=1, names=names)
+    link = PeerLink(watch, host, number, on_reset=lambda: None, keeps=1, names=names)
     yield link, router
     link.close()
     watch.close()
@@ -587,7 +595,7 @@ async def link_to(host: str, names: Names) -> AsyncIterator[tuple[Outgoing, zmq.
 
 def test_link_tries_each_address_of_host_name() -> None:
     async def main() -> None:
-        names = Names(lambda _: ["::1", "127.0.0.2", "127.0.0.1"])
+        names = Resolver(lambda _: ["::1", "127.0.0.2", "127.0.0.1"])
         async with link_to("both.example", names) as (link, router):
             link.send(b"hello")
             assert (await received(router))[1] == b"hello"
@@ -605,9 +613,9 @@ def test_slow_dns_lookup_does_not_block_other_links() -> None:
                 answers.wait(10)
             return ["127.0.0.1"]
 
-        names, watch = Names(find, patience_s=0.01), Watch(asyncio.get_running_loop())
+        names, watch = Resolver(find, patience_s=0.01), SocketWatcher(asyncio.get_running_loop())
         gone = [f"gone{number}.example" for number in range(8)]
-        lost = [Outgoing(watch, name, 1, on_reset=lambda: None, names=names) for name in gone]
+        lost = [PeerLink(watch, name, 1, on_reset=lambda: None, names=names) for name in gone]
         await until(lambda: len(asked) == len(gone))
         async with link_to("peer.example", names) as (link, router):
             link.send(b"hello")
@@ -632,7 +640,7 @@ def test_link_uses_last_known_addresses_when_dns_is_down() -> None:
                 answers.wait(10)
             return ["127.0.0.1"]
 
-        async with link_to("peer.example", Names(find, patience_s=0.01)) as (link, router):
+        async with link_to("peer.example", Resolver(find, patience_s=0.01)) as (link, router):
             for text in (b"1", b"2"):
                 link.send(text)
                 assert (await received(router))[1] == text

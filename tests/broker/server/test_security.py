@@ -15,7 +15,7 @@ import pytest
 from broker.config import Config
 from broker.errors import ConfigError
 from broker.server import exposure
-from broker.server.exposure import OFF, ON, SECURED, Exposure, is_local, refuse_open
+from broker.server.exposure import OFF, ON, SECURED, Exposure, check_exposure, is_local
 from tests.broker.test_settings import Run, check, run
 from tests.support.cluster import python_environment
 
@@ -55,20 +55,20 @@ def test_missing_security_settings_are_listed(given: tuple[bool, ...], tmp_path:
     config = Config(data_dir=str(tmp_path / "new"), **settings)  # type: ignore[arg-type]
     missing = ", ".join(name for name, is_given in zip(OPTIONS, given, strict=True) if not is_given)
     assert (
-        refuse_open(replace(config, require_security=True))
+        check_exposure(replace(config, require_security=True))
         == "only this machine can reach the node"
     )
     config = replace(config, http_host="0.0.0.0")
     if all(given):
-        assert refuse_open(config) == "clients must log in"
-        assert refuse_open(replace(config, require_security=True))
+        assert check_exposure(config) == "clients must log in"
+        assert check_exposure(replace(config, require_security=True))
         return
-    assert refuse_open(config) == f"warning: {exposure.OPEN}: set {missing}"
+    assert check_exposure(config) == f"warning: {exposure.OPEN}: set {missing}"
     with pytest.raises(ConfigError, match=f"--require-security: anyone .*: set {missing}, or"):
-        refuse_open(replace(config, require_security=True))
+        check_exposure(replace(config, require_security=True))
 
 
-class Kept(dict[str, bytes]):
+class FakeMetaStore(dict[str, bytes]):
     """A fake store for metadata."""
 
     read_meta = dict.get
@@ -79,7 +79,7 @@ def test_node_remembers_security_across_restart(monkeypatch: pytest.MonkeyPatch)
     """Unauthenticated peers may connect before a restarted node has loaded its state."""
     now = [0.0]
     monkeypatch.setattr(exposure.time, "monotonic", lambda: now[0])
-    kept, state = Kept(), {"on": False, "ready": False}
+    kept, state = FakeMetaStore(), {"on": False, "ready": False}
     config = Config(peer_host="0.0.0.0")
 
     def started(*, secured: bool = False) -> Exposure:
@@ -92,30 +92,30 @@ def test_node_remembers_security_across_restart(monkeypatch: pytest.MonkeyPatch)
         )
 
     node = started()
-    assert node.text().startswith("anyone who can reach this node has full access")
-    assert not node.asks_proofs()
+    assert node.warning().startswith("anyone who can reach this node has full access")
+    assert not node.requires_peer_auth()
     state["on"] = True
-    assert node.asks_proofs()
-    assert not node.text()
-    node.look()
+    assert node.requires_peer_auth()
+    assert not node.warning()
+    node.persist_state()
     assert kept == {SECURED: ON}
 
     state["on"] = False
     node = started()
-    node.look()
-    assert node.asks_proofs(), "the state is not loaded yet"
+    node.persist_state()
+    assert node.requires_peer_auth(), "the state is not loaded yet"
     state["ready"] = True
     for second in (1.0, 9.0, 12.0):
-        assert node.asks_proofs(), "a new cluster gets security after a moment"
+        assert node.requires_peer_auth(), "a new cluster gets security after a moment"
         now[0] = second
-        node.look()
-    assert not node.asks_proofs()
+        node.persist_state()
+    assert not node.requires_peer_auth()
     assert kept == {SECURED: OFF}
-    assert not started(secured=True).asks_proofs(), (
+    assert not started(secured=True).requires_peer_auth(), (
         "the initial setting applies only to a new directory"
     )
     kept.clear()
-    assert started(secured=True).asks_proofs()
+    assert started(secured=True).requires_peer_auth()
 
 
 def test_loopback_cluster_needs_no_secret() -> None:
@@ -125,7 +125,7 @@ def test_loopback_cluster_needs_no_secret() -> None:
         (Config(tls_cert="/c", cluster_secret="x" * 16), True),
         (Config(peer_host="0.0.0.0"), True),
     ):
-        assert Exposure(config, Kept(), secured=True).asks_proofs() == asked
+        assert Exposure(config, FakeMetaStore(), secured=True).requires_peer_auth() == asked
 
 
 def test_check_reports_that_node_is_local_only(check: Run) -> None:

@@ -87,7 +87,10 @@ def test_results_are_not_evicted_for_large_backlog():
         client.call(result(number))
     fill(client)
     cluster.run(200)
-    assert cluster.level() == Level.FULL and len(cluster.led(1).machine[ResultMachine]) == 30
+    assert (
+        cluster.level() == Level.FULL
+        and len(cluster.leader_replica(1).machine[ResultMachine]) == 30
+    )
     cluster.leave_free("n2", 0.4)
     cluster.run(200)
     assert cluster.level("n2") == Level.FULL
@@ -150,7 +153,7 @@ def test_history_is_trimmed_to_make_space():
     worker = cluster.worker()
     for part in range(16):
         worker.run([noise(chance, f"{part}-{n}") for n in range(100)])
-        cluster.later(1000)
+        cluster.advance_clock(1000)
     whole = worker.tasks.size().bytes
     cluster.leave_free("n1", 1.5)
     cluster.run(100)  # the log is compacted

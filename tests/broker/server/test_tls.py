@@ -25,26 +25,26 @@ from broker.client import Client
 from broker.client.session.link import Link
 from broker.client.session.tls_link import TlsLink
 from broker.client.session.wake_signal import WakeSignal
-from broker.cluster.peers import Head
+from broker.cluster.peers import FrameHeader
 from broker.config import Config, Peer
 from broker.errors import ConfigError, ConnectFailed
 from broker.security.credentials import Secret
-from broker.security.tls import Tls, Trust, client_context, server_context
+from broker.security.tls import Tls, TlsFiles, client_context, server_context
 from broker.server.net import certificates, router_socket
-from broker.server.net.certificates import Certificates, report_node
+from broker.server.net.certificates import Certificates, log_incoming_tls_failure
 from broker.server.net.connection import STALLED_BEATS, Connection
-from broker.server.net.dealer_socket import Outgoing
-from broker.server.net.proofs import Proofs
+from broker.server.net.dealer_socket import PeerLink
+from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.router_socket import Port
-from broker.server.net.watch import Watch
-from broker.system.host_names import Names
+from broker.server.net.socket_watcher import SocketWatcher
+from broker.system.host_names import Resolver
 from broker.wire.peers import EntryPart, decode_peer_frame, encode_peer_frame
 from tests.support.certificates import Authority
 from tests.support.cluster import eventually
 from tests.support.ports import free_port
 
 WAIT_S = 10.0
-NAMES = Trust("--tls-ca", "--tls-cert", "--tls-key")
+NAMES = TlsFiles("--tls-ca", "--tls-cert", "--tls-key")
 SIZES = (0, 1, 255, 256, 70_000, 300_000, 9_000_000)
 
 
@@ -54,7 +54,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 @pytest.fixture(scope="module")
-def trust(authority: Authority) -> Trust:
+def trust(authority: Authority) -> TlsFiles:
     """Return a certificate for localhost."""
     return authority.issue("here", "127.0.0.1", "localhost")
 
@@ -62,7 +62,7 @@ def trust(authority: Authority) -> Trust:
 @pytest.fixture(autouse=True)
 def nothing_said(caplog: pytest.LogCaptureFixture) -> None:
     """Reset log deduplication so that lines logged by earlier tests are logged again."""
-    certificates._said.clear()
+    certificates._suppressed_until.clear()
     caplog.set_level(logging.WARNING)  # another test may have raised the log level
 
 
@@ -78,7 +78,7 @@ class Echo:
     async def serve(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._done = asyncio.Event()
-        watch = Watch(self._loop)
+        watch = SocketWatcher(self._loop)
         self.port = Port(
             "127.0.0.1",
             self.number,
@@ -112,7 +112,7 @@ class Echo:
 
 
 @contextmanager
-def linked(trust: Trust, number: int, host: str = "127.0.0.1") -> Iterator[TlsLink]:
+def linked(trust: TlsFiles, number: int, host: str = "127.0.0.1") -> Iterator[TlsLink]:
     link = TlsLink(trust, None, f"{host}:{number}", WakeSignal())
     try:
         until(link, lambda: link.up or link.down)
@@ -126,7 +126,7 @@ def until(link: Link, condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < ends
         link.wait(20)
-        link.look()
+        link.poll_events()
 
 
 def received(link: Link) -> bytes:
@@ -137,7 +137,7 @@ def received(link: Link) -> bytes:
     return got[-1]
 
 
-def test_messages_of_all_sizes_round_trip(trust: Trust) -> None:
+def test_messages_of_all_sizes_round_trip(trust: TlsFiles) -> None:
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
         assert link.up, link.fault
         for size in SIZES:
@@ -146,7 +146,7 @@ def test_messages_of_all_sizes_round_trip(trust: Trust) -> None:
             assert received(link) == message[:size]
 
 
-def test_plain_and_tls_clients_share_port(trust: Trust) -> None:
+def test_plain_and_tls_clients_share_port(trust: TlsFiles) -> None:
     with (
         Echo(server_context(trust, NAMES)) as echo,
         zmq.Context() as context,
@@ -162,13 +162,13 @@ def test_plain_and_tls_clients_share_port(trust: Trust) -> None:
         assert received(link) == b"sealed"
 
 
-def test_data_after_tls_shutdown_does_not_block_node(trust: Trust) -> None:
+def test_data_after_tls_shutdown_does_not_block_node(trust: TlsFiles) -> None:
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
         assert link._tls is not None
         link.send(b"the last message")
         with suppress(ssl.SSLWantReadError):  # the node does not respond to the TLS shutdown
             link._tls._object.unwrap()
-        link._socket.sendall(link._tls.take() + b"GET / HTTP/1.1\r\n\r\n")
+        link._socket.sendall(link._tls.pending_output() + b"GET / HTTP/1.1\r\n\r\n")
         with linked(trust, echo.number) as other:
             assert other.up, other.fault
             assert other.send(b"another client")
@@ -176,12 +176,12 @@ def test_data_after_tls_shutdown_does_not_block_node(trust: Trust) -> None:
         assert received(link) == b"the last message"
 
 
-def test_handshake_is_skipped_for_disconnected_client(trust: Trust) -> None:
+def test_handshake_is_skipped_for_disconnected_client(trust: TlsFiles) -> None:
     """After a node fails, clients may queue for so long that they try another node."""
-    hello = Tls(client_context(trust, NAMES), "127.0.0.1").take()
+    hello = Tls(client_context(trust, NAMES), "127.0.0.1").pending_output()
     seen: list[Connection] = []
     with Echo(server_context(trust, NAMES)) as echo:
-        shake = echo.port._shake
+        shake = echo.port._run_handshakes
         waiting, gone = threading.Event(), threading.Event()
 
         def shake_late() -> None:
@@ -190,7 +190,7 @@ def test_handshake_is_skipped_for_disconnected_client(trust: Trust) -> None:
             assert gone.wait(WAIT_S)
             shake()
 
-        echo.port._shake = shake_late  # type: ignore[method-assign]
+        echo.port._run_handshakes = shake_late  # type: ignore[method-assign]
         with socket.create_connection(("127.0.0.1", echo.number)) as impatient:
             impatient.sendall(hello)
             assert waiting.wait(WAIT_S)
@@ -202,12 +202,12 @@ def test_handshake_is_skipped_for_disconnected_client(trust: Trust) -> None:
 
 @pytest.mark.parametrize(("turn_s", "rounds"), [(0.0, 8), (0.004, 4), (1.0, 1)])
 def test_handshake_time_budget_grows_with_loop_iteration_time(
-    trust: Trust, monkeypatch: pytest.MonkeyPatch, turn_s: float, rounds: int
+    trust: TlsFiles, monkeypatch: pytest.MonkeyPatch, turn_s: float, rounds: int
 ) -> None:
     """Sixteen clients connect from one address; a handshake takes 1.1 ms on the fake clock."""
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(router_socket, "time", clock)
-    hello = Tls(client_context(trust, NAMES), "127.0.0.1").take()
+    hello = Tls(client_context(trust, NAMES), "127.0.0.1").pending_output()
     shake_one, seen = Connection.shake, []
 
     def timed(connection: Connection, tls: Tls | None) -> bool:
@@ -216,24 +216,24 @@ def test_handshake_time_budget_grows_with_loop_iteration_time(
 
     monkeypatch.setattr(Connection, "shake", timed)
     with Echo(server_context(trust, NAMES)) as echo, ExitStack() as links:
-        port, shake = echo.port, echo.port._shake
+        port, shake = echo.port, echo.port._run_handshakes
 
         def after_a_turn() -> None:
             seen.append(port.handshakes_waiting())
             clock.now += turn_s
             shake()
 
-        port._shake = lambda: None  # type: ignore[method-assign]
+        port._run_handshakes = lambda: None  # type: ignore[method-assign]
         for _ in range(16):
             links.enter_context(socket.create_connection(("127.0.0.1", echo.number))).sendall(hello)
         eventually(lambda: port.handshakes_waiting() == 16, WAIT_S, "all wait")
-        port._shake = after_a_turn  # type: ignore[method-assign]
+        port._run_handshakes = after_a_turn  # type: ignore[method-assign]
         echo.call(after_a_turn)
         eventually(lambda: not port.handshakes_waiting(), WAIT_S, "none waits")
     assert seen == list(range(16, 0, -16 // rounds))
 
 
-def test_client_timeout_restarts_when_node_begins_handshake(trust: Trust) -> None:
+def test_client_timeout_restarts_when_node_begins_handshake(trust: TlsFiles) -> None:
     """With a long queue, the node may reach a client just before the client times out."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         link = TlsLink(trust, None, f"127.0.0.1:{server.getsockname()[1]}", WakeSignal())
@@ -242,13 +242,13 @@ def test_client_timeout_restarts_when_node_begins_handshake(trust: Trust) -> Non
             link._handshake_ends = 0.0
             assert not link.is_delayed
             node = Tls(server_context(trust, NAMES))
-            node.open(accepted.recv(1 << 16))
-            accepted.sendall(node.take())
+            node.decrypt(accepted.recv(1 << 16))
+            accepted.sendall(node.pending_output())
             until(link, lambda: link.is_delayed)
 
 
 @pytest.mark.timing
-def test_last_messages_arrive_despite_unread_responses(trust: Trust) -> None:
+def test_last_messages_arrive_despite_unread_responses(trust: TlsFiles) -> None:
     heard: list[bytes] = []
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
         take = echo.port.take
@@ -267,7 +267,7 @@ def test_last_messages_arrive_despite_unread_responses(trust: Trust) -> None:
 
 
 @pytest.mark.timing
-def test_slow_node_does_not_delay_client_close(trust: Trust) -> None:
+def test_slow_node_does_not_delay_client_close(trust: TlsFiles) -> None:
     own, other = socket.socketpair()
     ended = threading.Event()
 
@@ -280,21 +280,21 @@ def test_slow_node_does_not_delay_client_close(trust: Trust) -> None:
         reader.start()
         link._unsent.extend([memoryview(bytes(256 << 10))] * 100)
         begun = time.monotonic()
-        link._send_rest(own, 0.5)
+        link._flush_and_drain(own, 0.5)
         took_s = time.monotonic() - begun
         ended.set()
         reader.join(WAIT_S)
     assert took_s < 2
 
 
-def test_cpu_bound_client_keeps_connection_for_limited_time(trust: Trust) -> None:
+def test_cpu_bound_client_keeps_connection_for_limited_time(trust: TlsFiles) -> None:
     """The client's thread does not answer pings, but its kernel acknowledges them."""
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
         counts: list[int] = []
 
         def beat(times: int) -> None:
             for _ in range(times):
-                echo.port.beat(3, STALLED_BEATS)
+                echo.port.heartbeat(3, STALLED_BEATS)
             counts.append(len(echo.port._connections))
 
         echo.call(lambda: beat(STALLED_BEATS - 1))
@@ -307,17 +307,17 @@ def test_cpu_bound_client_keeps_connection_for_limited_time(trust: Trust) -> Non
         until(link, lambda: link.down)
 
 
-def wrong_ca(tmp: Path, authority: Authority) -> tuple[Trust, Trust]:
+def wrong_ca(tmp: Path, authority: Authority) -> tuple[TlsFiles, TlsFiles]:
     other = Authority(tmp / "other")
-    return authority.issue("x", "127.0.0.1"), Trust(other.ca)
+    return authority.issue("x", "127.0.0.1"), TlsFiles(other.ca)
 
 
-def wrong_name(tmp: Path, authority: Authority) -> tuple[Trust, Trust]:
-    return authority.issue("elsewhere", "n1.example.com"), Trust(authority.ca)
+def wrong_name(tmp: Path, authority: Authority) -> tuple[TlsFiles, TlsFiles]:
+    return authority.issue("elsewhere", "n1.example.com"), TlsFiles(authority.ca)
 
 
-def expired(tmp: Path, authority: Authority) -> tuple[Trust, Trust]:
-    return authority.issue("old", "127.0.0.1", days=-1), Trust(authority.ca)
+def expired(tmp: Path, authority: Authority) -> tuple[TlsFiles, TlsFiles]:
+    return authority.issue("old", "127.0.0.1", days=-1), TlsFiles(authority.ca)
 
 
 @pytest.mark.parametrize(
@@ -341,7 +341,7 @@ def expired(tmp: Path, authority: Authority) -> tuple[Trust, Trust]:
     ],
 )
 def test_rejected_certificate_is_explained_on_both_sides(
-    make: Callable[[Path, Authority], tuple[Trust, Trust]],
+    make: Callable[[Path, Authority], tuple[TlsFiles, TlsFiles]],
     told: str,
     logged: str,
     authority: Authority,
@@ -357,20 +357,20 @@ def test_rejected_certificate_is_explained_on_both_sides(
     assert re.search(f"^127.0.0.1 .*{logged}", line)
 
 
-def test_busy_client_may_take_seconds_to_complete_handshake(trust: Trust) -> None:
+def test_busy_client_may_take_seconds_to_complete_handshake(trust: TlsFiles) -> None:
     """Otherwise all clients that started at the same time would have to start over."""
     with (
         Echo(server_context(trust, NAMES)) as echo,
         socket.create_connection(("127.0.0.1", echo.number), WAIT_S) as link,
     ):
         client = Tls(client_context(trust, NAMES), "127.0.0.1")
-        link.sendall(client.take())
+        link.sendall(client.pending_output())
         eventually(lambda: any(each._tls for each in list(echo.port._connections)), WAIT_S, "TLS")
         has_beaten = threading.Event()
 
         def beat() -> None:
             for _ in range(5):
-                echo.port.beat(3)
+                echo.port.heartbeat(3)
             has_beaten.set()
 
         echo.call(beat)
@@ -379,12 +379,12 @@ def test_busy_client_may_take_seconds_to_complete_handshake(trust: Trust) -> Non
         while not said:
             data = link.recv(1 << 16)
             assert data, "closed"
-            said = client.open(data)
-            link.sendall(client.take())
+            said = client.decrypt(data)
+            link.sendall(client.pending_output())
         assert said[:1] == b"\xff", "the greeting of ZeroMQ"
 
 
-def test_client_reloads_ca_file_on_next_connection(trust: Trust, tmp_path: Path) -> None:
+def test_client_reloads_ca_file_on_next_connection(trust: TlsFiles, tmp_path: Path) -> None:
     """The file can therefore hold both CAs while the node certificates are rotated."""
     old, new = Path(trust.ca).read_bytes(), Path(Authority(tmp_path / "new").ca).read_bytes()
     ca = tmp_path / "ca.crt"
@@ -392,14 +392,14 @@ def test_client_reloads_ca_file_on_next_connection(trust: Trust, tmp_path: Path)
     with Echo(server_context(trust, NAMES)) as echo:
         for content in (old, new, new + old):
             ca.write_bytes(content)
-            with linked(Trust(str(ca)), echo.number) as link:
+            with linked(TlsFiles(str(ca)), echo.number) as link:
                 believed.append(link.up)
     assert believed == [True, False, True]
 
 
-def test_client_tries_next_address_if_one_is_unusable(trust: Trust) -> None:
+def test_client_tries_next_address_if_one_is_unusable(trust: TlsFiles) -> None:
     """For example, a machine without IPv6 cannot even create a socket for an IPv6 address."""
-    names = Names(lambda _: ["no-address", "127.0.0.1"], patience_s=WAIT_S)
+    names = Resolver(lambda _: ["no-address", "127.0.0.1"], patience_s=WAIT_S)
     with Echo(server_context(trust, NAMES)) as echo:
         link = TlsLink(trust, None, f"localhost:{echo.number}", WakeSignal(), names)
         until(link, lambda: link.up or link.down)
@@ -407,15 +407,15 @@ def test_client_tries_next_address_if_one_is_unusable(trust: Trust) -> None:
         link.close()
 
 
-def test_memory_is_released_after_large_message(trust: Trust) -> None:
+def test_memory_is_released_after_large_message(trust: TlsFiles) -> None:
     """A node may have thousands of connections that each carried a large message once."""
     server, client = server_context(trust, NAMES), client_context(trust, NAMES)
-    first, *pairs = [shaken(server, client) for _ in range(11)]
+    first, *pairs = [handshake_pair(server, client) for _ in range(11)]
     message = bytes(8 << 20)
 
     def send(pair: tuple[Tls, Tls]) -> None:
         accepts, connects = pair
-        assert connects.open(accepts.seal(b"head", message)) == b"head" + message
+        assert connects.decrypt(accepts.encrypt(b"head", message)) == b"head" + message
 
     send(first)  # the process retains this buffer memory for the next message
     before = resident_bytes()
@@ -424,12 +424,12 @@ def test_memory_is_released_after_large_message(trust: Trust) -> None:
     assert resident_bytes() - before < 4 * len(message)
 
 
-def shaken(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[Tls, Tls]:
+def handshake_pair(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[Tls, Tls]:
     accepts, connects = Tls(server), Tls(client, "127.0.0.1")
     while not accepts.ready:
-        accepts.open(connects.take())
-        if answer := accepts.take():
-            connects.open(answer)
+        accepts.decrypt(connects.pending_output())
+        if answer := accepts.pending_output():
+            connects.decrypt(answer)
     return accepts, connects
 
 
@@ -438,7 +438,7 @@ def resident_bytes() -> int:
 
 
 @pytest.mark.timing
-def test_forked_child_does_not_inherit_connection(trust: Trust) -> None:
+def test_forked_child_does_not_inherit_connection(trust: TlsFiles) -> None:
     with Echo(server_context(trust, NAMES)) as echo:
         echo.port._on_messages = lambda: None  # keep the client waiting for a response
         client = Client(f"raftmqs://127.0.0.1:{echo.number}//?ca={trust.ca}", connect_timeout=1)
@@ -480,7 +480,7 @@ def test_missing_node_certificate_is_explained_on_both_sides(
     assert "this node has no certificate: set --tls-cert" in caplog.text
 
 
-def test_client_certificate_is_sent_when_required(authority: Authority, trust: Trust) -> None:
+def test_client_certificate_is_sent_when_required(authority: Authority, trust: TlsFiles) -> None:
     """A proxy in front of the nodes may require a client certificate."""
     strict = server_context(trust, NAMES)
     strict.load_verify_locations(authority.ca)
@@ -495,10 +495,10 @@ def test_client_certificate_is_sent_when_required(authority: Authority, trust: T
 
 @pytest.mark.parametrize("has_certificate", [True, False])
 def test_peers_use_tls_when_both_have_certificates(
-    has_certificate: bool, trust: Trust, caplog: pytest.LogCaptureFixture
+    has_certificate: bool, trust: TlsFiles, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
-        watch = Watch(asyncio.get_running_loop())
+        watch = SocketWatcher(asyncio.get_running_loop())
         number = free_port()
         accepting = server_context(trust, NAMES) if has_certificate else None
         port = Port(
@@ -506,11 +506,11 @@ def test_peers_use_tls_when_both_have_certificates(
             frames_max=0,
             message_bytes_max=1 << 20,
             tls=lambda: accepting,
-            on_fault=report_node,
+            on_fault=log_incoming_tls_failure,
         )
         port.listen(watch, lambda: None)
         context = client_context(trust, NAMES)
-        link = Outgoing(
+        link = PeerLink(
             watch, "127.0.0.1", number, on_reset=lambda: None, keeps=1, tls=lambda: context
         )
         link.send(b"a vote")
@@ -531,11 +531,11 @@ def test_peers_use_tls_when_both_have_certificates(
     assert said != has_certificate
 
 
-def test_tls_error_on_established_link_is_reported_as_reset(trust: Trust) -> None:
+def test_tls_error_on_established_link_is_reported_as_reset(trust: TlsFiles) -> None:
     """The node then resends the lost frames and does not fall back to plain text."""
 
     async def main() -> None:
-        watch = Watch(asyncio.get_running_loop())
+        watch = SocketWatcher(asyncio.get_running_loop())
         number, resets = free_port(), [0]
         server, client = server_context(trust, NAMES), client_context(trust, NAMES)
         port = Port(
@@ -546,7 +546,7 @@ def test_tls_error_on_established_link_is_reported_as_reset(trust: Trust) -> Non
         def count() -> None:
             resets[0] += 1
 
-        link = Outgoing(watch, "127.0.0.1", number, on_reset=count, keeps=1, tls=lambda: client)
+        link = PeerLink(watch, "127.0.0.1", number, on_reset=count, keeps=1, tls=lambda: client)
         link.send(b"a vote")
         ends = time.monotonic() + WAIT_S
         while not port:
@@ -565,7 +565,7 @@ def test_tls_error_on_established_link_is_reported_as_reset(trust: Trust) -> Non
     uvloop.run(main())
 
 
-def test_repair_traffic_is_encrypted(trust: Trust, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repair_traffic_is_encrypted(trust: TlsFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a secured cluster, nodes send repair data only to peers that have the secret."""
     receive, buffer_lock = Connection._receive, threading.Lock()
 
@@ -583,19 +583,19 @@ def test_repair_traffic_is_encrypted(trust: Trust, monkeypatch: pytest.MonkeyPat
 
     async def lend() -> None:
         """Act as another node, which responds over its own outgoing link."""
-        watch = Watch(asyncio.get_running_loop())
+        watch = SocketWatcher(asyncio.get_running_loop())
         server, client = server_context(trust, NAMES), client_context(trust, NAMES)
         port = Port(
             *("127.0.0.1", other),
             frames_max=0,
             message_bytes_max=1 << 20,
             tls=lambda: server,
-            proofs=Proofs(Secret(known, "cluster_secret"), lambda: True),
+            proofs=PeerAuthenticator(Secret(known, "cluster_secret"), lambda: True),
         )
         port.listen(watch, lambda: None)
-        link = Outgoing(watch, "127.0.0.1", own, on_reset=lambda: None, keeps=1, tls=lambda: client)
+        link = PeerLink(watch, "127.0.0.1", own, on_reset=lambda: None, keeps=1, tls=lambda: client)
         ready.set()
-        head = Head(cluster, "n1", 1, "", b"", "127.0.0.1:1")
+        head = FrameHeader(cluster, "n1", 1, "", b"", "127.0.0.1:1")
         while not ended.is_set():
             for _, message in port.take():
                 assert decode_peer_frame(message).sender == "n2"
@@ -615,7 +615,7 @@ def test_repair_traffic_is_encrypted(trust: Trust, monkeypatch: pytest.MonkeyPat
         nodes = (Peer("n1", "127.0.0.1", other), Peer("n2", "127.0.0.1", own))
         config = replace(known, node_id="n2", cluster_nodes=nodes, peer_port=own)
         with RepairLink(config, cluster=cluster, disk=b"d") as link:
-            assert link.ask("n1", 1, 1, entries=[], bodies=[7]) == part
+            assert link.fetch("n1", 1, 1, entries=[], bodies=[7]) == part
     finally:
         ended.set()
         thread.join(WAIT_S)
@@ -623,7 +623,7 @@ def test_repair_traffic_is_encrypted(trust: Trust, monkeypatch: pytest.MonkeyPat
     assert all(spoke_tls)
 
 
-def test_repair_command_of_earlier_version_receives_data(trust: Trust) -> None:
+def test_repair_command_of_earlier_version_receives_data(trust: TlsFiles) -> None:
     """The old command listens with libzmq and skips anything that is not a frame.
 
     libzmq misreads the start of a TLS handshake as a message in an old protocol version.
@@ -631,9 +631,9 @@ def test_repair_command_of_earlier_version_receives_data(trust: Trust) -> None:
 
     async def main(router: zmq.Socket[bytes]) -> None:
         number = router.bind_to_random_port("tcp://127.0.0.1")
-        watch = Watch(asyncio.get_running_loop())
+        watch = SocketWatcher(asyncio.get_running_loop())
         context = client_context(trust, NAMES)
-        link = Outgoing(
+        link = PeerLink(
             watch, "127.0.0.1", number, on_reset=lambda: None, keeps=1, tls=lambda: context
         )
         link.send(b"a copy")
@@ -652,7 +652,7 @@ def test_repair_command_of_earlier_version_receives_data(trust: Trust) -> None:
         uvloop.run(main(router))
 
 
-def config_of(trust: Trust, host: str = "127.0.0.1") -> Config:
+def config_of(trust: TlsFiles, host: str = "127.0.0.1") -> Config:
     nodes = (Peer("n1", host, 7651),)
     return Config(
         cluster_nodes=nodes, tls_ca=trust.ca, tls_cert=trust.cert, tls_key=trust.key, host=host
@@ -660,7 +660,7 @@ def config_of(trust: Trust, host: str = "127.0.0.1") -> Config:
 
 
 def test_node_refuses_to_start_with_invalid_certificate(
-    authority: Authority, trust: Trust, tmp_path: Path
+    authority: Authority, trust: TlsFiles, tmp_path: Path
 ) -> None:
     other = Authority(tmp_path / "other")
     old = authority.issue("old", "127.0.0.1", days=-1)
@@ -694,24 +694,24 @@ def test_replaced_certificate_files_are_reloaded(
     used = authority.issue("used", "127.0.0.1", days=30)
     certificates = Certificates(config_of(used))
     first = certificates.server()
-    certificates.look()
+    certificates.reload_if_changed()
     assert certificates.server() is first
 
     new = authority.issue("new", "127.0.0.1", days=10)
     Path(used.cert).write_bytes(Path(new.cert).read_bytes())
-    certificates.look()  # the new key may be written a moment later
+    certificates.reload_if_changed()  # the new key may be written a moment later
     assert certificates.server() is first
     assert not caplog.messages
-    certificates.look()
+    certificates.reload_if_changed()
     assert "keeping the previous one" in caplog.messages.pop()
     caplog.clear()
 
     Path(used.key).write_bytes(Path(new.key).read_bytes())
-    certificates.look()
+    certificates.reload_if_changed()
     assert certificates.server() is not first
     assert "the new certificate" in caplog.messages[0]
     assert "expires on" in caplog.messages[1], "fewer than 21 days are left"
-    certificates.look()
+    certificates.reload_if_changed()
     assert len(caplog.messages) == 2
 
 
@@ -724,7 +724,7 @@ def test_unusable_certificate_files_are_retried(
     first = certificates.server()
     Path(used.cert).write_bytes(Path(new.cert).read_bytes())
     for _ in range(4):
-        certificates.look()
+        certificates.reload_if_changed()
     assert certificates.server() is first
     (line,) = caplog.messages
     assert "keeping the previous one" in line
@@ -733,5 +733,5 @@ def test_unusable_certificate_files_are_retried(
     Path(used.key).write_bytes(Path(new.key).read_bytes())
     os.utime(used.key, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert os.stat(used.key).st_size == before.st_size
-    certificates.look()
+    certificates.reload_if_changed()
     assert certificates.server() is not first

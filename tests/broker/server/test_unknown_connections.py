@@ -17,12 +17,12 @@ import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.security.tls import Tls, Trust, client_context, server_context
+from broker.security.tls import Tls, TlsFiles, client_context, server_context
 from broker.server.net.http_port import HttpPort
-from broker.server.net.router_socket import BEATS_AT_ONCE, Port, Turns
+from broker.server.net.router_socket import BEATS_AT_ONCE, Port, RoundRobinQueue
+from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.net.unknown_connections import UnknownConnections, source_of
-from broker.server.net.watch import Watch
-from broker.wire.zmtp import STRANGER_BYTES_MAX, framed, opening
+from broker.wire.zmtp import UNKNOWN_SENDER_BYTES_MAX, encode_frame, encode_handshake
 from tests.broker.server.test_router_socket import names, until
 from tests.broker.server.test_tls import NAMES, authority, resident_bytes, trust
 from tests.support.ports import free_port
@@ -52,7 +52,7 @@ def test_oldest_connection_of_busiest_source_is_evicted_first(
 
 
 def test_sources_are_served_round_robin() -> None:
-    turns: Turns[str] = Turns()
+    turns: RoundRobinQueue[str] = RoundRobinQueue()
     for address, size in (("10.0.0.1", 6), ("10.0.0.2", 3), ("10.0.0.3", 1)):
         for number in range(size):
             turns.add(f"{address[-1]}{number}", address)
@@ -68,9 +68,9 @@ def test_ipv6_network_counts_as_one_source() -> None:
     assert source_of("fe80::1%eth0") == source_of("fe80::2%eth0")
 
 
-def run(main: Callable[[Watch], object]) -> None:
+def run(main: Callable[[SocketWatcher], object]) -> None:
     async def within() -> None:
-        watch = Watch(asyncio.get_running_loop())
+        watch = SocketWatcher(asyncio.get_running_loop())
         await main(watch)  # type: ignore[misc]
         watch.close()
         await asyncio.sleep(0)
@@ -85,16 +85,18 @@ def connected(number: int, data: bytes = b"", source: str = "127.0.0.1") -> sock
 
 
 def test_flood_from_one_address_does_not_evict_other_addresses() -> None:
-    async def main(watch: Watch) -> None:
+    async def main(watch: SocketWatcher) -> None:
         number = free_port()
         port = Port("127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20, strangers_max=10)
         port.listen(watch, lambda: None, lambda *_: False)
         with ExitStack() as opened:
-            opened.enter_context(connected(number, opening(b"DEALER", b"node"), "127.0.0.2"))
+            opened.enter_context(
+                connected(number, encode_handshake(b"DEALER", b"node"), "127.0.0.2")
+            )
             await until(lambda: port._by_identity)
             for _ in range(5):
                 for _ in range(20):
-                    opened.enter_context(connected(number, opening(b"DEALER")))
+                    opened.enter_context(connected(number, encode_handshake(b"DEALER")))
                 await asyncio.sleep(0.01)
             await until(lambda: len(port._connections) == 10)
             assert b"node" in names(port)
@@ -104,7 +106,7 @@ def test_flood_from_one_address_does_not_evict_other_addresses() -> None:
 
 
 def test_many_connections_are_pinged_in_batches() -> None:
-    async def main(watch: Watch) -> None:
+    async def main(watch: SocketWatcher) -> None:
         number, count = free_port(), BEATS_AT_ONCE + 1
         port = Port("127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20)
         port.listen(watch, lambda: None)
@@ -113,7 +115,7 @@ def test_many_connections_are_pinged_in_batches() -> None:
                 opened.enter_context(connected(number))
                 await asyncio.sleep(0)
             await until(lambda: len(port._connections) == count)
-            port.beat(3)
+            port.heartbeat(3)
             assert not any(each.silent for each in port._connections)
             await until(lambda: all(each.silent for each in port._connections))
             assert [each.silent for each in port._connections] == [1] * count
@@ -126,7 +128,7 @@ def test_unknown_connection_uses_bounded_memory() -> None:
     """The bound holds even if the data arrives in tiny chunks."""
     senders = 20
 
-    async def main(watch: Watch) -> None:
+    async def main(watch: SocketWatcher) -> None:
         number = free_port()
         port = Port("127.0.0.1", number, frames_max=1000, message_bytes_max=1 << 26)
         port.listen(watch, lambda: None, lambda *_: False)
@@ -134,14 +136,14 @@ def test_unknown_connection_uses_bounded_memory() -> None:
             links = [opened.enter_context(connected(number)) for _ in range(senders)]
             for link in links:
                 link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                link.sendall(opening(b"DEALER") + framed(bytes(60_000))[:1000])
+                link.sendall(encode_handshake(b"DEALER") + encode_frame(bytes(60_000))[:1000])
             await until(lambda: all(each.wire.ready for each in port._connections))
             before = resident_bytes()
             for _ in range(5000):
                 for link in links:
                     link.sendall(b"xy")
                 await asyncio.sleep(0)
-            assert (resident_bytes() - before) / senders < STRANGER_BYTES_MAX
+            assert (resident_bytes() - before) / senders < UNKNOWN_SENDER_BYTES_MAX
         port.close()
 
     run(main)
@@ -149,18 +151,22 @@ def test_unknown_connection_uses_bounded_memory() -> None:
 
 @pytest.mark.timing
 def test_buffered_input_of_unknown_connection_is_bounded() -> None:
-    async def main(watch: Watch) -> None:
+    async def main(watch: SocketWatcher) -> None:
         number = free_port()
         port = Port("127.0.0.1", number, frames_max=1000, message_bytes_max=1 << 26)
         port.listen(watch, lambda: None, lambda *_: False)
-        with connected(number, opening(b"DEALER")) as link:
+        with connected(number, encode_handshake(b"DEALER")) as link:
             link.setblocking(False)
             with suppress(BlockingIOError):
-                while link.send(framed(bytes(20_000))):
+                while link.send(encode_frame(bytes(20_000))):
                     pass
             await asyncio.sleep(0.2)
             (connection,) = port._connections
-            assert STRANGER_BYTES_MAX / 2 < connection.waiting_bytes < 2 * STRANGER_BYTES_MAX
+            assert (
+                UNKNOWN_SENDER_BYTES_MAX / 2
+                < connection.waiting_bytes
+                < 2 * UNKNOWN_SENDER_BYTES_MAX
+            )
         port.close()
 
     run(main)
@@ -169,27 +175,27 @@ def test_buffered_input_of_unknown_connection_is_bounded() -> None:
 def test_connection_that_never_completes_greeting_is_closed() -> None:
     """The timeout applies even though the client keeps sending single bytes."""
 
-    async def main(watch: Watch) -> None:
+    async def main(watch: SocketWatcher) -> None:
         number = free_port()
         port = Port("127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20)
         port.listen(watch, lambda: None)
-        greeting = opening(b"DEALER")[:70]
+        greeting = encode_handshake(b"DEALER")[:70]
         with connected(number, greeting) as slow:
             await until(lambda: port._connections)
             for _ in range(3):
                 slow.send(b"\0")
                 await asyncio.sleep(0.01)
-                port.beat(3)
+                port.heartbeat(3)
             await until(lambda: not port._connections)
         port.close()
 
     run(main)
 
 
-def test_oversized_tls_handshake_is_closed(trust: Trust) -> None:
+def test_oversized_tls_handshake_is_closed(trust: TlsFiles) -> None:
     server = server_context(trust, NAMES)
 
-    async def main(watch: Watch) -> None:
+    async def main(watch: SocketWatcher) -> None:
         number = free_port()
         port = Port(
             "127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20, tls=lambda: server
@@ -223,7 +229,7 @@ def few_files(spare: int) -> Iterator[None]:
 
 
 def test_descriptor_exhaustion_evicts_unknown_connections(caplog: pytest.LogCaptureFixture) -> None:
-    async def main(watch: Watch) -> None:
+    async def main(watch: SocketWatcher) -> None:
         number = free_port()
         port = Port("127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20)
         port.listen(watch, lambda: None)
@@ -232,7 +238,7 @@ def test_descriptor_exhaustion_evicts_unknown_connections(caplog: pytest.LogCapt
             with few_files(10):
                 for link in links:
                     link.connect(("127.0.0.1", number))
-                links[-1].sendall(opening(b"DEALER", b"node"))
+                links[-1].sendall(encode_handshake(b"DEALER", b"node"))
                 await until(lambda: b"node" in names(port))
         port.close()
 
@@ -241,18 +247,18 @@ def test_descriptor_exhaustion_evicts_unknown_connections(caplog: pytest.LogCapt
 
 
 @pytest.mark.timing
-def test_http_port_limits_tls_handshakes_per_iteration(trust: Trust) -> None:
+def test_http_port_limits_tls_handshakes_per_iteration(trust: TlsFiles) -> None:
     """A burst of simultaneous handshakes must not block the node's loop."""
     server, client = server_context(trust, NAMES), client_context(trust, NAMES)
 
-    async def main(_: Watch) -> None:
+    async def main(_: SocketWatcher) -> None:
         number, pauses = free_port(), [0.0]
         port = HttpPort("127.0.0.1", number, asyncio.Protocol, lambda: server)
         with ExitStack() as opened:
             links = [opened.enter_context(connected(number)) for _ in range(100)]
             await until(lambda: len(port._visits) == 100)
             for link in links:
-                link.sendall(Tls(client, "127.0.0.1").take())
+                link.sendall(Tls(client, "127.0.0.1").pending_output())
             at = time.monotonic()
             while any(visit.task is None for visit in port._visits):
                 await asyncio.sleep(0)

@@ -128,4 +128,4 @@ def test_client_is_not_redirected_to_leaving_node(client: Publisher) -> None:
     client.three_nodes.engines["n1"]._cluster.peers[leader].leaving = True
     engine = client.three_nodes.engines["n1"]
     (local,) = engine._clients.sessions.by_session.values()
-    assert engine._clients.affinity.better(local) == ""
+    assert engine._clients.affinity.find_better_node(local) == ""

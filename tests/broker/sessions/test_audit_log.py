@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker import protocol as p
 from broker.wire.access import DeleteUser, Role, SetUser
-from tests.broker.logging_in import SHOP, secured
+from tests.broker.auth_cluster import SHOP, secured_cluster
 
 
 def last(party) -> tuple:
@@ -13,7 +13,7 @@ def last(party) -> tuple:
 
 
 def test_administrative_operation_is_audited_with_outcome() -> None:
-    party = secured()
+    party = secured_cluster()
     assert last(party) == (
         "n1",
         "admin",
@@ -37,7 +37,7 @@ def test_administrative_operation_is_audited_with_outcome() -> None:
 
 
 def test_routine_application_operations_are_not_audited() -> None:
-    party = secured()
+    party = secured_cluster()
     party.login(b"a", "shop", b"of the shop", "shop")
     party.ask(b"a", p.DeclareQueue(1, "pay"))
     for seq in range(2, 5):
@@ -49,7 +49,7 @@ def test_routine_application_operations_are_not_audited() -> None:
 
 
 def test_failed_logins_are_audited_with_rate_limit() -> None:
-    party = secured()
+    party = secured_cluster()
     party.login(b"a", "shop", b"a wrong one")
     assert last(party)[1:4] == ("shop", "127.0.0.1", "log in")
     assert "a wrong one" not in str(party.audit)
@@ -64,7 +64,7 @@ def test_failed_logins_are_audited_with_rate_limit() -> None:
 
 
 def test_operation_of_disconnected_client_is_audited() -> None:
-    party = secured()
+    party = secured_cluster()
     new = SetUser(2, "other", SHOP, grants={"*": Role.APP}, new=True)
     party.say_as("n1", b"admin", new)
     party.lose("n1", b"admin")

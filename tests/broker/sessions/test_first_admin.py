@@ -8,7 +8,7 @@ from broker import protocol as p
 from broker.sessions.first_admin import START_MS
 from broker.sessions.logins import ClientAuth
 from broker.wire.access import NODE
-from tests.broker.logging_in import ADMIN
+from tests.broker.auth_cluster import ADMIN
 from tests.broker.three_nodes import NODES, ThreeNodes
 
 WITH_PASSWORD = ClientAuth(admin=ADMIN, is_safe=True, founds=True)

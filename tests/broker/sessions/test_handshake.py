@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from broker import protocol as p
 from broker.metadata.machine import MetadataMachine
-from tests.broker.parties import Locking
+from tests.broker.lock_cluster import LockCluster
 
 
 def test_hello_from_abandoned_connection_does_not_move_session() -> None:
     """The old `Hello` reaches shard 0 after another node has accepted the client."""
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join("n1")
-    registry = cluster.led(0).machine[MetadataMachine].registry
+    registry = cluster.leader_replica(0).machine[MetadataMachine].registry
     token = ann.identity.ljust(16, b"!")
     early, late = (
         p.Hello(p.VERSION, ann.session, token, "/", "guest", {}, 0, {}, 1, turn) for turn in (2, 3)
@@ -27,7 +27,7 @@ def test_hello_from_abandoned_connection_does_not_move_session() -> None:
 
 
 def test_node_that_receives_no_frames_does_not_reclaim_moved_session() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     ann = cluster.join("n1")
     deaf = next(name for name in ("n2", "n3") if name != cluster.leader_of(0))
     cluster.on_frame = lambda source, target, frame: b"" if target == deaf else frame
@@ -35,7 +35,7 @@ def test_node_that_receives_no_frames_does_not_reclaim_moved_session() -> None:
     again = p.Hello(p.VERSION, ann.session, token, "/", "guest", {}, 5_000, {})
     cluster.say_as(deaf, b"tried", again)
     cluster.settle()
-    registry = cluster.led(0).machine[MetadataMachine].registry
+    registry = cluster.leader_replica(0).machine[MetadataMachine].registry
     moved = registry.get(ann.session)
     assert moved is not None and moved.node == deaf
     cluster.run_until(lambda: not cluster.engines[deaf].serving())
@@ -48,7 +48,7 @@ def test_node_that_receives_no_frames_does_not_reclaim_moved_session() -> None:
 
 
 def test_client_metadata_is_truncated() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     usual = {"hostname": "w" * 253, "pid": "4711", "product": "raftmq", "version": "0.1.0"}
     cluster.on_client = lambda node, identity, answers: None
     long = usual | {"name": "\u20ac" * 3000, "more": "x"}
@@ -56,7 +56,7 @@ def test_client_metadata_is_truncated() -> None:
         token = who.ljust(16, b"!")
         cluster.say_as("n1", who, p.Hello(p.VERSION, 0, token, "/", "guest", {}, 0, said))
     cluster.settle()
-    kept = [record.client for record in cluster.led(0).machine[MetadataMachine].registry]
+    kept = [record.client for record in cluster.leader_replica(0).machine[MetadataMachine].registry]
     assert kept[0] == usual
     assert kept[1].keys() == long.keys() - {"more"}
     assert long["name"].startswith(kept[1]["name"])
@@ -65,7 +65,7 @@ def test_client_metadata_is_truncated() -> None:
 
 
 def test_denied_client_receives_http_address_even_without_leader() -> None:
-    cluster = Locking()
+    cluster = LockCluster()
     cluster.on_frame = lambda source, target, frame: b""
     cluster.run_until(lambda: not cluster.engines["n1"].serving())
     told: list[p.AnyAnswer] = []

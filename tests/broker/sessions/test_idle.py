@@ -11,7 +11,7 @@ from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 IDLE = 20
 
 
-class Unread(dict[int, Any]):
+class LookupOnlyDict(dict[int, Any]):
     """Session mapping that allows lookups but fails if its values are iterated."""
 
     def values(self) -> ValuesView[Any]:
@@ -32,7 +32,7 @@ def test_loop_iteration_visits_only_clients_with_pending_responses() -> None:
     assert [identity for identity, _ in told] == [b"%d" % number for number in range(IDLE)]
 
     sessions = three_nodes.engines["n1"]._clients.sessions
-    sessions.by_session = Unread(sessions.by_session)
+    sessions.by_session = LookupOnlyDict(sessions.by_session)
     told.clear()
     answers = three_nodes.say(p.Publish(2, "", "q", False, 0, None, b"x"))
     assert (answers, told) == ([p.Confirmed((2,))], [])
@@ -43,18 +43,18 @@ def test_responses_are_sent_once_and_only_to_connected_client() -> None:
     three_nodes.say(hello())
     sessions = three_nodes.engines["n1"]._clients.sessions
     (local,) = sessions.by_session.values()
-    local.say(p.Confirmed((1,)))
+    local.respond(p.Confirmed((1,)))
     assert local.link is not None
     sessions.drop_link(local.link, three_nodes.now_ms)
     assert three_nodes.engines["n1"].client_frames() == []
     (welcome,) = [each for each in three_nodes.say(hello()) if isinstance(each, p.Welcome)]
     assert welcome.session == local.caller.session
-    local.say(p.Replied(2, "a"))
-    local.say(p.Confirmed((3,)))
+    local.respond(p.Replied(2, "a"))
+    local.respond(p.Confirmed((3,)))
     ((_, frame),) = three_nodes.engines["n1"].client_frames()
     assert p.decode_answers(frame) == [p.Replied(2, "a"), p.Confirmed((3,))]
     sessions.drop_session(local.caller.session)
-    local.say(p.Confirmed((4,)))
+    local.respond(p.Confirmed((4,)))
     assert three_nodes.engines["n1"].client_frames() == []
 
 

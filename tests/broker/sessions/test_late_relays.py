@@ -24,7 +24,7 @@ def with_relay(three_nodes: ThreeNodes, relay: Relay) -> Callable[[str, str, byt
     return change
 
 
-def told_of(three_nodes: ThreeNodes, session: int, consumer: int, epoch: int) -> bool:
+def is_relay_delivered(three_nodes: ThreeNodes, session: int, consumer: int, epoch: int) -> bool:
     """Relay a consumer cancellation in `epoch`; return whether the client receives it."""
     three_nodes.told = []
     answer = p.encode_answer(p.Cancelled(consumer))
@@ -38,12 +38,12 @@ def test_relay_from_before_session_resume_is_dropped() -> None:
     three_nodes.say(hello())
     three_nodes.run_until(lambda: any(isinstance(answer, p.Welcome) for answer in three_nodes.told))
     welcome = next(answer for answer in three_nodes.told if isinstance(answer, p.Welcome))
-    assert told_of(three_nodes, welcome.session, 1, welcome.epoch)
+    assert is_relay_delivered(three_nodes, welcome.session, 1, welcome.epoch)
 
     three_nodes.say(replace(hello(), session=welcome.session))
     three_nodes.run_until(lambda: any(isinstance(answer, p.Welcome) for answer in three_nodes.told))
     again = next(answer for answer in three_nodes.told if isinstance(answer, p.Welcome))
     assert again.epoch > welcome.epoch
-    assert not told_of(three_nodes, welcome.session, 2, welcome.epoch)
-    assert told_of(three_nodes, welcome.session, 3, again.epoch)
-    assert told_of(three_nodes, welcome.session, 4, 0)  # from a node that sends no epoch
+    assert not is_relay_delivered(three_nodes, welcome.session, 2, welcome.epoch)
+    assert is_relay_delivered(three_nodes, welcome.session, 3, again.epoch)
+    assert is_relay_delivered(three_nodes, welcome.session, 4, 0)  # from a node that sends no epoch

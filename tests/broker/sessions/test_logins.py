@@ -9,18 +9,18 @@ from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.security.credentials import hashed
+from broker.security.credentials import hash_password
 from broker.sessions.logins import Origin
-from broker.sessions.roles import LEAST
+from broker.sessions.roles import MINIMUM_ROLE
 from broker.wire.access import NODE, DeleteUser, EndSession, Role, SetSecurity, SetUser
 from broker.wire.peers import decode_peer_frame, encode_peer_frame
-from tests.broker.logging_in import ADMIN, KEY, ORIGINS, SHOP, Party, auth, secured
+from tests.broker.auth_cluster import ADMIN, KEY, ORIGINS, SHOP, AuthCluster, auth, secured_cluster
 from tests.broker.three_nodes import NODES
 
 
 @pytest.fixture
-def party() -> Party:
-    return secured()
+def party() -> AuthCluster:
+    return secured_cluster()
 
 
 def test_new_secured_cluster_requires_password_from_start(party) -> None:
@@ -164,7 +164,7 @@ def test_user_demoted_to_monitor_loses_session_and_consumers(party) -> None:
 
 
 def test_previous_password_stays_valid_for_requested_time(party) -> None:
-    new = hashed(b"another")
+    new = hash_password(b"another")
     party.ask(b"admin", SetUser(2, "shop", new, keep_ms=10_000))
     assert isinstance(party.login(b"a", "shop", b"of the shop", "shop"), p.Welcome)
     assert isinstance(party.login(b"b", "shop", b"another", "shop"), p.Welcome)
@@ -197,7 +197,7 @@ def test_rejected_password_is_accepted_once_it_is_set(party) -> None:
     held = [True]
     party.on_frame = lambda source, target, frame: b"" if target == "n2" and held else frame
     assert party.login(b"b", "shop", b"another", "shop", node="n2") is None
-    party.ask(b"admin", SetUser(2, "shop", hashed(b"another")))
+    party.ask(b"admin", SetUser(2, "shop", hash_password(b"another")))
     held.clear()
     for node in NODES:  # n2 has not applied the change yet
         assert isinstance(
@@ -252,7 +252,7 @@ def test_only_one_of_concurrent_guesses_is_checked(party) -> None:
 
 
 def test_security_can_be_enabled_and_disabled_while_clients_are_connected() -> None:
-    party = Party(admin=ADMIN)  # Without a certificate or secret, no login is required.
+    party = AuthCluster(admin=ADMIN)  # Without a certificate or secret, no login is required.
     assert isinstance(party.login(b"old"), p.Welcome)
     party.run(25)
     assert [user["name"] for user in party.ask(b"old", p.Inspect(1, "users")).value] == ["admin"]
@@ -269,7 +269,7 @@ def test_security_can_be_enabled_and_disabled_while_clients_are_connected() -> N
 
 
 def test_lagging_node_does_not_bypass_newly_enabled_security() -> None:
-    party = Party(admin=ADMIN)
+    party = AuthCluster(admin=ADMIN)
     party.login(b"admin", "admin", b"of the admin")
     party.run(25)
     held = [True]
@@ -285,7 +285,7 @@ def test_lagging_node_does_not_bypass_newly_enabled_security() -> None:
 
 
 def test_resuming_session_of_another_user_does_not_grant_its_role() -> None:
-    party = Party(admin=ADMIN)
+    party = AuthCluster(admin=ADMIN)
     party.login(b"admin", "admin", b"of the admin")
     party.run(25)
     party.ask(b"admin", SetUser(1, "shop", SHOP, grants={"*": Role.APP}, new=True))
@@ -301,19 +301,19 @@ def test_resuming_session_of_another_user_does_not_grant_its_role() -> None:
 
 
 def test_enabling_security_requires_admin_user() -> None:
-    party = Party()
+    party = AuthCluster()
     party.login(b"a")
     assert party.ask(b"a", SetSecurity(1, on=True)).code == Code.PRECONDITION_FAILED
 
 
 def test_one_node_can_reset_lost_admin_password(party) -> None:
-    new = hashed(b"a new one")
+    new = hash_password(b"a new one")
     party.doors["n3"] = auth(admin=new, resets_admin=True)
     party.start("n3")
     party.run(60)
     assert isinstance(party.login(b"a", "admin", b"of the admin"), p.Denied)
     assert isinstance(party.login(b"b", "admin", b"a new one"), p.Welcome)
-    assert party.ask(b"b", SetUser(1, "admin", hashed(b"the next"))) == p.Confirmed((1,))
+    assert party.ask(b"b", SetUser(1, "admin", hash_password(b"the next"))) == p.Confirmed((1,))
     party.run(30)  # n3 still has the reset option
     assert isinstance(party.login(b"c", "admin", b"the next"), p.Welcome)
 
@@ -342,7 +342,7 @@ def test_internal_clients_stay_on_their_node(party) -> None:
     """Only this node has their key, and their traffic never leaves the machine."""
     said = p.Hello(p.VERSION, 0, b"of a web request", "shop", "shop", {"node": KEY}, 0, {})
     assert party.ask(b"clear", said).nodes == []
-    assert party.ask(b"admin", SetUser(2, "admin", hashed(b"another"))) == p.Confirmed((2,))
+    assert party.ask(b"admin", SetUser(2, "admin", hash_password(b"another"))) == p.Confirmed((2,))
     assert isinstance(party.ask(b"clear", p.DeclareQueue(1, "pay")), p.Replied)
 
 
@@ -358,7 +358,7 @@ def test_user_just_added_at_another_node_can_log_in(party) -> None:
 def test_password_just_changed_at_another_node_is_accepted(party) -> None:
     held = [True]
     party.on_frame = lambda source, target, frame: b"" if target == "n2" and held else frame
-    party.ask(b"admin", SetUser(2, "shop", hashed(b"another")))
+    party.ask(b"admin", SetUser(2, "shop", hash_password(b"another")))
     party.heard[b"a"] = []
     credentials = {"password": b"another"}
     said = p.Hello(p.VERSION, 0, b"a" * 16, "shop", "shop", credentials, 0, {})
@@ -383,7 +383,7 @@ def test_connection_has_at_most_one_pending_login(party) -> None:
 
 
 def test_every_operation_has_minimum_role() -> None:
-    assert set(LEAST) == set(get_args(p.AnyOperation))
+    assert set(MINIMUM_ROLE) == set(get_args(p.AnyOperation))
 
 
 def test_users_cannot_be_added_while_older_node_runs() -> None:
@@ -391,7 +391,7 @@ def test_users_cannot_be_added_while_older_node_runs() -> None:
         opened = decode_peer_frame(frame)
         return encode_peer_frame(replace(opened, features=1)) if source == "n3" else frame
 
-    party = Party()
+    party = AuthCluster()
     party.on_frame = older
     party.login(b"a")
     said = party.ask(b"a", SetUser(1, "shop", SHOP, new=True))
@@ -412,7 +412,9 @@ def test_client_receives_heartbeats_during_password_check(party) -> None:
 
 
 def test_one_user_cannot_take_all_sessions(party) -> None:
-    party.ask(b"admin", SetUser(2, "other", hashed(b"right"), grants={"*": Role.APP}, new=True))
+    party.ask(
+        b"admin", SetUser(2, "other", hash_password(b"right"), grants={"*": Role.APP}, new=True)
+    )
     most = 20
     assert party.engines["n1"].change_limits({"sessions_max": most}) == ""
     party.run_until(lambda: party.engines["n1"].limits()["sessions_max"] == most)
@@ -441,7 +443,7 @@ def test_verified_password_stays_cached_after_other_user_changes(party) -> None:
     before = party.checks
     party.ask(b"admin", SetUser(2, "shop", grants={"reports": Role.MONITOR}))
     assert isinstance(party.login(b"second", "shop", b"of the shop", "shop"), p.Welcome)
-    later = hashed(b"later")
+    later = hash_password(b"later")
     party.ask(b"admin", SetUser(3, "shop", later, keep_ms=3_600_000))
     assert isinstance(party.login(b"third", "shop", b"of the shop", "shop"), p.Welcome)
     assert party.checks == before

@@ -25,7 +25,7 @@ def worker_of(three_nodes: ThreeNodes, identity: bytes) -> None:
     three_nodes.run(10)
 
 
-def farewells(three_nodes: ThreeNodes) -> list[str]:
+def disconnect_lines(three_nodes: ThreeNodes) -> list[str]:
     three_nodes.run_until(lambda: not list(three_nodes.engines["n2"]._cluster.registry))
     three_nodes.run(1500 // 50)
     return [line for line in three_nodes.logs if "disconnected unexpectedly" in line]
@@ -35,7 +35,7 @@ def test_killed_worker_is_logged_with_requeued_count() -> None:
     three_nodes = ThreeNodes()
     worker_of(three_nodes, CLIENT)
     three_nodes.lose("n1", CLIENT)
-    (line,) = farewells(three_nodes)
+    (line,) = disconnect_lines(three_nodes)
     who = "w1@web1 (celery worker), process 17 on web1\\nforged"
     assert line == f"n1: {who}, disconnected unexpectedly; 2 messages were requeued"
 
@@ -48,7 +48,7 @@ def test_log_distinguishes_lost_running_tasks_from_requeued_messages() -> None:
     three_nodes.say_as("n1", CLIENT, begins)
     three_nodes.run(10)
     three_nodes.lose("n1", CLIENT)
-    (line,) = farewells(three_nodes)
+    (line,) = disconnect_lines(three_nodes)
     assert line.endswith("unexpectedly; 2 messages were requeued, 1 running task was lost")
     (gone,) = three_nodes.engines["n1"]._cluster.counters.of(LostWorkers).last
     assert (gone.worker, gone.returned, gone.lost) == ("w1@web1", 2, 1)
@@ -58,7 +58,7 @@ def test_worker_lost_with_its_node_is_logged() -> None:
     three_nodes = ThreeNodes()
     worker_of(three_nodes, CLIENT)
     del three_nodes.engines["n1"]
-    (line,) = farewells(three_nodes)
+    (line,) = disconnect_lines(three_nodes)
     assert line.endswith("forged, disconnected unexpectedly; 2 messages were requeued")
 
 
@@ -66,7 +66,7 @@ def test_node_without_all_shards_logs_no_message_count() -> None:
     three_nodes = ThreeNodes(nodes=("n1", "n2", "n3", "n4", "n5"), shards=6)
     worker_of(three_nodes, CLIENT)
     three_nodes.lose("n1", CLIENT)
-    (line,) = farewells(three_nodes)
+    (line,) = disconnect_lines(three_nodes)
     assert line.endswith("forged, disconnected unexpectedly")
 
 
@@ -74,9 +74,9 @@ def test_clean_disconnect_and_lost_publisher_are_not_logged() -> None:
     three_nodes = ThreeNodes()
     worker_of(three_nodes, CLIENT)
     three_nodes.say_as("n1", CLIENT, p.Goodbye())
-    assert farewells(three_nodes) == []
+    assert disconnect_lines(three_nodes) == []
     said = p.Hello(p.VERSION, 0, b"a publisher     ", "/", "guest", {}, GRACE_MS, WHO)
     three_nodes.say_as("n1", b"publisher", said, p.Publish(1, "", "tasks", False, 0, None, b"task"))
     three_nodes.run(10)
     three_nodes.lose("n1", b"publisher")
-    assert farewells(three_nodes) == []
+    assert disconnect_lines(three_nodes) == []

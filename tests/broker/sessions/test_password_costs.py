@@ -9,10 +9,10 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.security.credentials import hashed, matches
-from broker.wire.access import PasswordHash, ScryptCost, SetUser, cost_fault
+from broker.security.credentials import hash_password, verify_password
+from broker.wire.access import PasswordHash, ScryptCost, SetUser, cost_error
 from broker.wire.features import Feature
-from tests.broker.logging_in import SHOP, secured
+from tests.broker.auth_cluster import SHOP, secured_cluster
 
 SALT = b"0123456789abcdef"
 HIGHER = ScryptCost(1 << 15, 8, 1)
@@ -24,7 +24,7 @@ def scrypt(n: int = 1 << 14, r: int = 8, p: int = 1) -> bytes:
 
 def test_hash_stored_without_parameters_still_matches() -> None:
     stored = msgspec.msgpack.decode(msgspec.msgpack.encode([SALT, scrypt(), 0]), type=PasswordHash)
-    assert matches(b"secret", stored)
+    assert verify_password(b"secret", stored)
 
 
 def test_default_hash_is_readable_by_older_nodes() -> None:
@@ -33,12 +33,12 @@ def test_default_hash_is_readable_by_older_nodes() -> None:
         digest: bytes
         until_ms: int = 0
 
-    encoded = msgspec.msgpack.encode(hashed(b"secret", SALT))
+    encoded = msgspec.msgpack.encode(hash_password(b"secret", SALT))
     assert msgspec.msgpack.decode(encoded, type=OldHash) == OldHash(SALT, scrypt())
 
 
 def test_hash_uses_and_stores_each_parameter() -> None:
-    stored = msgspec.msgpack.encode(hashed(b"secret", SALT, ScryptCost(1 << 15, 9, 2)))
+    stored = msgspec.msgpack.encode(hash_password(b"secret", SALT, ScryptCost(1 << 15, 9, 2)))
     assert msgspec.msgpack.decode(stored) == [SALT, scrypt(1 << 15, 9, 2), 0, [1 << 15, 9, 2]]
 
 
@@ -58,14 +58,14 @@ def test_hash_uses_and_stores_each_parameter() -> None:
     ],
 )
 def test_scrypt_cost_is_bounded(cost: tuple[int, int, int], is_valid: bool) -> None:
-    assert (not cost_fault(ScryptCost(*cost))) == is_valid
+    assert (not cost_error(ScryptCost(*cost))) == is_valid
 
 
 def test_higher_cost_is_accepted_once_all_nodes_are_upgraded() -> None:
-    stronger = hashed(b"stronger", cost=HIGHER)
+    stronger = hash_password(b"stronger", cost=HIGHER)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("broker.cluster.peers.NEWEST", Feature.PASSWORD_COSTS - 1)
-        party = secured()
+        party = secured_cluster()
         early = party.ask(b"admin", SetUser(2, "shop", stronger))
         assert isinstance(early, p.RefusedAnswer) and "upgrade it first" in early.text
     party.run(20)

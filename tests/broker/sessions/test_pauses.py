@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from broker.sessions.pauses import decisions, with_pauses
+from broker.sessions.pauses import latest_pause_changes, with_pauses
 from broker.wire.access import AuditRecord
 from broker.wire.status import QueueStatus
 from tests.broker.findings.test_findings import QUEUE
@@ -24,7 +24,7 @@ def record(minute: int, user: str, *, paused: bool, outcome: str = "done") -> Au
 
 def shown(*nodes: list[AuditRecord], paused: bool = True) -> str:
     queue = msgspec.structs.replace(QUEUE, settings={"paused": True} if paused else {})
-    found: list[QueueStatus] = with_pauses([queue], map(decisions, nodes))
+    found: list[QueueStatus] = with_pauses([queue], map(latest_pause_changes, nodes))
     return found[0].pause_text
 
 

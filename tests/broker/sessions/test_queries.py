@@ -9,17 +9,17 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.queues.machine import QueueMachine
 from broker.server.engine import Engine
-from broker.sessions.queries import SILENT_MS, View
+from broker.sessions.queries import RESEND_MS, View
 from broker.shard.contract import Refusal
 from broker.wire.peers import Answered, AnyRecord, Question
 from broker.wire.plans import Query
-from tests.broker.three_nodes import NODES, ThreeNodes, hello, without
+from tests.broker.three_nodes import NODES, ThreeNodes, drop_records, hello
 
 SHARD = 1
 WAITS = Query(SHARD, "waits", msgspec.msgpack.encode("q"))
 
 
-class Wanting(ThreeNodes):
+class QueryCluster(ThreeNodes):
     """Three-node cluster with a query that counts the ready messages on shard 1."""
 
     def __init__(self, **settings: int) -> None:
@@ -51,8 +51,8 @@ class Wanting(ThreeNodes):
             plain = answer if isinstance(answer, Refusal) else msgspec.msgpack.decode(answer)
             self.answers.append(plain)
 
-        self.engines[name]._clients.questions.ask(0, seq, query, told)
-        self._rest()
+        self.engines[name]._clients.questions.send_query(0, seq, query, told)
+        self._run_until_idle()
 
     def leader(self) -> str:
         return next(n for n, e in self.engines.items() if e.shards[SHARD].in_service)
@@ -70,13 +70,13 @@ class Wanting(ThreeNodes):
             lost.append(self.now_ms)
             return True
 
-        self.on_frame = lambda source, target, frame: without(frame, is_lost)
+        self.on_frame = lambda source, target, frame: drop_records(frame, is_lost)
         return lost
 
 
 @pytest.mark.parametrize("name", NODES)
 def test_query_from_any_node_is_served_by_leader_immediately(name: str) -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     three_nodes.publish(2)
     three_nodes.ask(name)
     assert three_nodes.answers == [1]
@@ -85,7 +85,7 @@ def test_query_from_any_node_is_served_by_leader_immediately(name: str) -> None:
 
 @pytest.mark.parametrize("kind", [Question, Answered])
 def test_lost_query_or_response_is_retried_after_timeout(kind: type) -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     lost = three_nodes.lose(kind, 2)
     three_nodes.ask(three_nodes.follower())
     assert three_nodes.answers == []
@@ -93,11 +93,11 @@ def test_lost_query_or_response_is_retried_after_timeout(kind: type) -> None:
     three_nodes.run_until(lambda: bool(three_nodes.answers))
     assert three_nodes.answers == [0]
     assert len(lost) == 2
-    assert 2 * SILENT_MS <= three_nodes.now_ms - start <= 4 * SILENT_MS
+    assert 2 * RESEND_MS <= three_nodes.now_ms - start <= 4 * RESEND_MS
 
 
 def test_pending_query_is_not_sent_twice() -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     lost = three_nodes.lose(Answered, 1)
     follower = three_nodes.follower()
     three_nodes.ask(follower)
@@ -110,7 +110,7 @@ def test_pending_query_is_not_sent_twice() -> None:
 
 
 def test_query_is_resent_to_new_leader_after_failover() -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     old, asker = three_nodes.leader(), three_nodes.follower()
     three_nodes.lose(Answered, 1)
     three_nodes.ask(asker)
@@ -122,11 +122,11 @@ def test_query_is_resent_to_new_leader_after_failover() -> None:
     three_nodes.run_until(lambda: bool(three_nodes.answers))
     assert three_nodes.answers == [0]
     assert three_nodes.served[-1] != old
-    assert three_nodes.now_ms - start < SILENT_MS  # without waiting for the timeout
+    assert three_nodes.now_ms - start < RESEND_MS  # without waiting for the timeout
 
 
 def test_partitioned_leader_serves_no_stale_reads() -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     old = three_nodes.leader()
     assert old != "n1"  # The client is connected to n1, which must stay with the majority.
     three_nodes.on_frame = lambda source, target, frame: b"" if old in (source, target) else frame
@@ -143,7 +143,7 @@ def test_partitioned_leader_serves_no_stale_reads() -> None:
 
 
 def test_leader_responds_only_after_applying_read_index() -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     leader = three_nodes.leader()
     shard, questions = (
         three_nodes.engines[leader].shards[SHARD],
@@ -163,19 +163,19 @@ def test_leader_responds_only_after_applying_read_index() -> None:
 
 
 def test_queries_in_one_loop_iteration_share_one_read_round() -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     engine = three_nodes.engines[three_nodes.leader()]
     for seq in range(500):
-        engine._clients.questions.ask(
+        engine._clients.questions.send_query(
             0, seq, WAITS, lambda answer: three_nodes.answers.append(answer)
         )
-    three_nodes._rest()
+    three_nodes._run_until_idle()
     assert len(three_nodes.answers) == 500
     assert engine._clients.questions._rounds == 1
 
 
 def test_pending_queries_are_limited_in_count_and_size() -> None:
-    three_nodes = Wanting(questions_max=3, questions_bytes_max=100)
+    three_nodes = QueryCluster(questions_max=3, questions_bytes_max=100)
     three_nodes.lose(Question, 100)
     follower = three_nodes.follower()
     three_nodes.ask(follower, 1, Query(SHARD, "waits", b"x" * 101))
@@ -191,7 +191,7 @@ def test_pending_queries_are_limited_in_count_and_size() -> None:
 
 
 def test_unknown_or_malformed_query_is_rejected() -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     three_nodes.ask(three_nodes.follower(), 1, Query(SHARD, "whence", b""))
     three_nodes.ask(three_nodes.follower(), 2, Query(SHARD, "waits", b"\xc1"))
     three_nodes.ask(three_nodes.follower(), 3, Query(SHARD, "waits", msgspec.msgpack.encode(7)))
@@ -220,7 +220,7 @@ def test_operation_reusing_seq_gets_its_own_response(
 
 
 def _answers_to(*operations: p.AnyOperation) -> list[p.AnyAnswer]:
-    three_nodes = Wanting(shards=4)
+    three_nodes = QueryCluster(shards=4)
     three_nodes.publish(2)
     told = list(three_nodes.say(*operations))
     three_nodes.run(2)
@@ -228,7 +228,7 @@ def _answers_to(*operations: p.AnyOperation) -> list[p.AnyAnswer]:
 
 
 def test_memory_queue_query_is_served_by_owning_node() -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     three_nodes.say(p.DeclareQueue(2, "mine", exclusive=True))
     three_nodes.publish(3)
     three_nodes.say(p.Publish(4, "", "mine", False, 0, None, b"body"))
@@ -240,7 +240,7 @@ def test_memory_queue_query_is_served_by_owning_node() -> None:
 
 
 def test_memory_queue_query_to_unreachable_node_is_rejected() -> None:
-    three_nodes = Wanting()
+    three_nodes = QueryCluster()
     del three_nodes.engines["n3"]
     three_nodes.run(100)
     three_nodes.ask("n2", 1, WAITS._replace(place="n3"))

@@ -106,7 +106,7 @@ def look(machine: ShardMachine, what: str, *words: str) -> Iterator[str]:
 
 
 def _standing(machine: ShardMachine, key: bytes) -> str:
-    found, owner = machine[CacheMachine].look(key), machine[CacheMachine].owner(key)
+    found, owner = machine[CacheMachine].stored_value(key), machine[CacheMachine].owner(key)
     owned = "" if owner is None else f", owned by {owner}"
     if found is None:
         return f"nothing{owned}"

@@ -25,7 +25,7 @@ from broker.wire.queues import MessageState, Seen
 from broker.wire.settings import QueueSettings
 
 VERBS = ("remove", "wake", "move", "revoke", "transferred", "configure")
-LOOKS = ("list", "transfers", "due", "find")
+QUERIES = ("list", "transfers", "due", "find")
 
 
 def settings_from(named: Mapping[str, str]) -> QueueSettings | None:
@@ -79,7 +79,7 @@ def parse(
     raise ValueError(verb)
 
 
-def look(machine: ShardMachine, verb: str, *words: str) -> list[str]:
+def run_query(machine: ShardMachine, verb: str, *words: str) -> list[str]:
     match verb:
         case "transfers":
             return [

@@ -55,7 +55,7 @@ def show(effect: e.ValueStored) -> str:
     return f"stored {_KEYS[effect.key]}: {what}"
 
 
-def look(machine: ShardMachine, what: str, name: str) -> str:
+def run_query(machine: ShardMachine, what: str, name: str) -> str:
     """Return the output of a `key a` or `chord g` query."""
     if what == "chord":
         ids = machine[ResultMachine].part_ids(group_digest("/", name))

@@ -81,9 +81,9 @@ class Runner:
         if lines[0].startswith("show "):
             return self._show(int(lines[0].split()[1][1:]))
         if lines[0].split()[0] in ("key", "chord"):
-            return [result_script.look(self._machine, *line.split()) for line in lines]
-        if lines[0].split()[0] in message_script.LOOKS:
-            looks = [message_script.look(self._machine, *line.split()) for line in lines]
+            return [result_script.run_query(self._machine, *line.split()) for line in lines]
+        if lines[0].split()[0] in message_script.QUERIES:
+            looks = [message_script.run_query(self._machine, *line.split()) for line in lines]
             return [line for look in looks for line in look]
         for of_kind in (lock_script, cache_script):
             if lines[0].split()[0] in of_kind.LOOKS:
@@ -200,7 +200,7 @@ def show(effect: e.Effect) -> str:
             return f"cancelled {effect.session} consumer {effect.consumer}"
         case e.QueueUnused():
             return f"unused q{effect.queue}"
-        case e.TransferBegun():
+        case e.TransferStarted():
             return f"transfer {effect.number}"
         case e.QueueExpired():
             return f"expired q{effect.queue}"
@@ -208,7 +208,7 @@ def show(effect: e.Effect) -> str:
             return f"retired q{effect.queue}"
         case e.ValueStored():
             return result_script.show(effect)
-        case e.LockTold():
+        case e.LockNotification():
             return lock_script.show(effect)
     return repr(effect)
 

@@ -9,7 +9,7 @@ import pytest
 
 from broker.server.services import MACHINES
 from broker.shard.contract import MachineState
-from broker.shard.limits import Limits, limits_fault, values_of
+from broker.shard.limits import Limits, limits_as_dict, validate_limit_changes
 from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
@@ -44,7 +44,7 @@ def test_each_command_is_applied_by_exactly_one_state_machine() -> None:
 def test_differently_configured_replicas_use_limits_from_log() -> None:
     session = 2 << 20
     entries: list[list[c.AnyCommand]] = [
-        [c.SetLimits(values_of(LAW), founding=True)],
+        [c.SetLimits(limits_as_dict(LAW), founding=True)],
         [opening(1), opening(2)],
         [declare(session, seq) for seq in range(1, 5)],
         [c.SetLimits({"queues_max": 3})],
@@ -62,7 +62,7 @@ def test_differently_configured_replicas_use_limits_from_log() -> None:
 def test_restore_uses_checkpoint_limits_or_falls_back_to_settings() -> None:
     one, other = machine(Limits()), machine(Limits(queues_max=7))
     old = msgspec.msgpack.decode(other.snapshot())[: MachineState.__struct_fields__.index("limits")]
-    one.apply(1, 1, [c.SetLimits(values_of(LAW), founding=True)])
+    one.apply(1, 1, [c.SetLimits(limits_as_dict(LAW), founding=True)])
     other.restore(one.snapshot())
     assert (other.limits, other.limits_index) == (LAW, 1)
     other.restore(msgspec.msgpack.encode(old))
@@ -71,17 +71,17 @@ def test_restore_uses_checkpoint_limits_or_falls_back_to_settings() -> None:
 
 def test_limits_are_initialized_once_and_changed_individually() -> None:
     on = machine(Limits())
-    on.apply(1, 1, [c.SetLimits(values_of(LAW), founding=True)])
+    on.apply(1, 1, [c.SetLimits(limits_as_dict(LAW), founding=True)])
     on.apply(2, 2, [c.SetLimits({"queues_max": 9}), c.SetLimits({"exchanges_max": 8})])
-    on.apply(3, 3, [c.SetLimits(values_of(Limits()), founding=True)])
+    on.apply(3, 3, [c.SetLimits(limits_as_dict(Limits()), founding=True)])
     assert on.limits == Limits(queues_max=9, sessions_max=1, exchanges_max=8)
     assert on.limits_index == 2
 
 
 def test_data_shard_follows_metadata_limits_and_ignores_stale_ones() -> None:
     on = machine(Limits(queues_max=5), shard=1)
-    on.apply(1, 1, [c.SetLimits(values_of(LAW), topology=40)])
-    on.apply(2, 2, [c.SetLimits(values_of(Limits()), topology=39)])
+    on.apply(1, 1, [c.SetLimits(limits_as_dict(LAW), topology=40)])
+    on.apply(2, 2, [c.SetLimits(limits_as_dict(Limits()), topology=39)])
     assert (on.limits, on.limits_index) == (LAW, 40)
     on.apply(3, 3, [c.SetLimits({"queues_max": 0, "no_such": 3, "sessions_max": 4}, topology=41)])
     assert on.limits == Limits(queues_max=2, sessions_max=4)
@@ -89,5 +89,5 @@ def test_data_shard_follows_metadata_limits_and_ignores_stale_ones() -> None:
 
 @pytest.mark.parametrize("changes", [{"queues_max": 0}, {"queues_max": 1 << 60}, {"shards": 3}])
 def test_invalid_limit_is_named_in_error(changes: dict[str, int]) -> None:
-    assert next(iter(changes)) in limits_fault(changes)
-    assert not limits_fault({"queues_max": 1})
+    assert next(iter(changes)) in validate_limit_changes(changes)
+    assert not validate_limit_changes({"queues_max": 1})

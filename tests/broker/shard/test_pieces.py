@@ -7,14 +7,14 @@ from broker.config import Config
 from broker.results.machine import ResultMachine
 from broker.server.services import MACHINES
 from broker.shard.opening import new_machine
-from broker.shard.pieces import encoded_as_array, joined_as_binary
+from broker.shard.pieces import encode_array_pieces, encode_binary_pieces
 from broker.wire import commands as c
 
 
 @pytest.mark.parametrize("count", [0, 15, 16, 255, 256, 65_535, 65_536])
 def test_pieces_match_msgspec_encoding(count):
-    assert b"".join(joined_as_binary([b"x"] * count, 1)) == msgspec.msgpack.encode(b"x" * count)
-    pieces = encoded_as_array([b"\x07"] * count, count)
+    assert b"".join(encode_binary_pieces([b"x"] * count, 1)) == msgspec.msgpack.encode(b"x" * count)
+    pieces = encode_array_pieces([b"\x07"] * count, count)
     assert b"".join(pieces) == msgspec.msgpack.encode([7] * count)
 
 

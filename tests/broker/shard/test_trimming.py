@@ -10,7 +10,7 @@ from broker.shard.garbage import Sweeper
 from broker.shard.maintenance import Maintenance
 from broker.shard.trimming import DISCARDED, SMALL_BYTES, Trimmer
 from broker.wire import commands as c
-from tests.broker.shard.test_garbage import Group, config, drive
+from tests.broker.shard.test_maintenance import Group, config, drive
 
 CALLBACKS = b'{"callbacks": null, "errbacks": [{"task": "alert"}], "chain": null, "chord": null}'
 LARGE = b'[["%b"], {"a": 1}, %b]' % (b"x" * 50_000, CALLBACKS)
@@ -50,9 +50,9 @@ class Tasks(Group):
         """Run maintenance, then return the bodies stored for `ids`."""
         self.entry(c.Tick())
         self.compact()
-        self.sweeper.notice()
+        self.sweeper.scan_newly_compacted()
         self.sweep(self.sweeper)
-        self.sweeper.compare()
+        self.sweeper.check_garbage_threshold()
         self.sweep(self.sweeper)
         self.shard._batches.clear()
         contents = [p.decode_content(self.shard.message(id).payload) for id in ids]
@@ -99,7 +99,9 @@ def test_merged_call_is_not_trimmed():
     tasks.send(LARGE, dedup_id="same", dedup_task="first")
     ids = tasks.send(LARGE, dedup_id="same", dedup_task="second")
     tasks.entry(c.EndsSort("/", "q", ids, (b"",), ids, len(LARGE)), c.EndsWake("/", "q", ids))
-    assert list(tasks.shard.machine[QueueMachine].unended["/", "q"].waiting) == list(ids)
+    assert list(tasks.shard.machine[QueueMachine].pending_finalizations["/", "q"].waiting) == list(
+        ids
+    )
     assert tasks.stored(ids) == [LARGE]
 
 
@@ -109,7 +111,7 @@ def test_opaque_bodies_stay_within_budget_across_sweeps():
     tasks.purge(ids)
     for _ in range(3):
         assert tasks.stored(ids) == [LARGE, LARGE, DISCARDED, DISCARDED]
-        tasks.sweeper.look_at_all()
+        tasks.sweeper.start_full_scan()
 
 
 def test_finalized_tasks_release_their_space_and_their_budget():

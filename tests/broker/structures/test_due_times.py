@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.structures.due_times import DueTimes, due_times_from
+from broker.structures.due_times import DueTimes, restore_due_times
 
 IDS = st.integers(0, 30) | st.integers((1 << 64) - 5, (1 << 64) - 1)
 DUES = st.integers(0, 12) | st.integers((1 << 64) - 3, (1 << 64) - 1)
@@ -31,7 +31,7 @@ def test_due_times_behave_like_dict(
             for id in popped:
                 del model[id]
         elif step == "restore":
-            due_times = due_times_from(due_times.packed())
+            due_times = restore_due_times(due_times.packed())
         due_times.check()
         assert due_times.next_due() == min(model.values(), default=None)
     assert len(due_times) == len(model)
@@ -47,7 +47,7 @@ def test_due_times_behave_like_dict(
     afresh = DueTimes()
     for id, when in reversed(model.items()):
         afresh.add(id, when)
-    assert afresh.packed() == due_times.packed() == due_times_from(due_times.packed()).packed()
+    assert afresh.packed() == due_times.packed() == restore_due_times(due_times.packed()).packed()
     due_times.clear()
     assert (len(due_times), due_times.next_due(), due_times.packed()) == (0, None, b"")
 

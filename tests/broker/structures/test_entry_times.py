@@ -24,7 +24,7 @@ def test_entry_time_is_accurate_to_resolution(steps: list[tuple[int, int]]) -> N
     index = now = 0
     for indexes, ms in steps:
         index, now = index + indexes, now + ms
-        entry_times.note(index, now)
+        entry_times.record(index, now)
         times[index] = now
     for index, time in times.items():
         assert abs(entry_times.time_of_index(index) - time) < RESOLUTION_MS
@@ -46,8 +46,8 @@ def test_restored_entry_times_evolve_like_original(
     index = now = 0
     for _ in range(3000):
         index, now = index + chance.randint(1, 9), now + chance.choice((0, 40, 700, 9000))
-        one.note(index, now)
-        other.note(index, now)
+        one.record(index, now)
+        other.record(index, now)
         if chance.random() < 0.05:
             other = EntryTimes(one.packed())
         assert one.packed() == other.packed()
@@ -65,7 +65,7 @@ def test_old_entry_times_lose_precision_and_size_stays_bounded(pause_ms: int, da
     while now < end:
         for _ in range(5):
             index, now = index + chance.randint(1, 1000), now + chance.randint(0, 100)
-            entry_times.note(index, now)
+            entry_times.record(index, now)
             if chance.random() < 0.01:
                 seen.append((index, now))
         now += chance.randint(0, 2 * pause_ms)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.structures.metrics import Durations
+from broker.structures.metrics import DurationHistogram
 
 BOUNDS_MS = (1, 5, 300, 100_000)
 DURATIONS = st.lists(st.integers(0, 200_000) | st.sampled_from(BOUNDS_MS))
@@ -13,7 +13,7 @@ DURATIONS = st.lists(st.integers(0, 200_000) | st.sampled_from(BOUNDS_MS))
 
 @given(DURATIONS, DURATIONS)
 def test_merged_histogram_has_cumulative_bucket_counts(some: list[int], more: list[int]) -> None:
-    one, other, taken = Durations(BOUNDS_MS), Durations(BOUNDS_MS), some + more
+    one, other, taken = DurationHistogram(BOUNDS_MS), DurationHistogram(BOUNDS_MS), some + more
     for durations, all_ms in ((one, some), (other, more)):
         for ms in all_ms:
             durations.add(ms)

@@ -45,14 +45,14 @@ def test_key_table_behaves_like_sorted_map(
                         table.remove(key)
                 case "cut", bytes(prefix):
                     gone = {key: model.pop(key) for key in list(model) if key.startswith(prefix)}
-                    cut = table.cut(prefix)
+                    cut = table.pop_prefix(prefix)
                     cut.check()
                     assert list(cut) == sorted(gone.items())
                 case "due", int(now_ms), int(limit):
                     times = [entry.expires_ms for entry in model.values() if entry.expires_ms]
-                    assert table.next_ms() == min(times, default=None)
+                    assert table.next_expiry_ms() == min(times, default=None)
                     over = [key for key in model if 0 < model[key].expires_ms <= now_ms]
-                    found = table.due(now_ms, limit)
+                    found = table.expired_keys(now_ms, limit)
                     assert len(found) == min(len(over), limit)
                     assert set(found) <= set(over) and len(set(found)) == len(found)
                 case _:

@@ -7,49 +7,49 @@ from pathlib import Path
 import pytest
 
 from broker import protocol as p
-from broker.backup.create import made
+from broker.backup.create import create_backup
 from broker.backup.file_format import Backup
 from broker.backup.restore import write_shards
-from broker.backup.restored_state import WHY_CLOSED, restored
-from broker.backup.surviving_disks import Disk, copies_of
+from broker.backup.restored_state import WHY_CLOSED, rebuild_cluster
+from broker.backup.surviving_disks import Disk, find_replicas
 from broker.cli.node.recover import save
 from broker.cluster.backup import BackupTicket
-from broker.cluster.members.identity import founding_charter
+from broker.cluster.members.identity import founding_identity
 from broker.config import Config
 from broker.shard.opening import voters
-from broker.tasks import upkeep
+from broker.tasks import maintenance
 from broker.wire.commands import Outcome
 from broker.wire.queues import ENDS_REMOVED, Ending
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, TaskFilter
 from raftlog.memory_store import MemoryStore
 from tests.broker.backup.test_backup import Engines
-from tests.broker.tasks.test_machine import agree
-from tests.broker.tasks.working import Worker, Working, end
+from tests.broker.tasks.task_cluster import TaskCluster, Worker, end
+from tests.broker.tasks.test_machine import assert_replicas_agree
 
 
-def taken(old: Working, file: Path) -> None:
+def take_backup(old: TaskCluster, file: Path) -> None:
     source = Engines(old)
     source.info = BackupTicket("shop", old.configs["n1"].shards, "1", "")
-    made(source, file, lambda text: None)
+    create_backup(source, file, lambda text: None)
 
 
-def recovered(old: Working, file: Path) -> None:
-    disks = [Disk("n2", old.disks["n2"], founding_charter(old.configs["n2"]))]
-    save(file, disks, copies_of(disks), "some", lambda text: None)
+def recovered(old: TaskCluster, file: Path) -> None:
+    disks = [Disk("n2", old.disks["n2"], founding_identity(old.configs["n2"]))]
+    save(file, disks, find_replicas(disks), "some", lambda text: None)
 
 
-def made_of(file: Path) -> Working:
+def restore_cluster(file: Path) -> TaskCluster:
     def disk(config: Config) -> MemoryStore:
         store = MemoryStore(voters(config), f"new disk of {config.node_id}".encode())
         with Backup(file) as backup:
-            write_shards(store, config, backup, restored(backup), lambda text: None)
+            write_shards(store, config, backup, rebuild_cluster(backup), lambda text: None)
         return store
 
-    return Working(hours_ago=0, disks=disk)
+    return TaskCluster(hours_ago=0, disks=disk)
 
 
-def known(asker: Worker, since_ms: int) -> dict[str, object]:
+def task_data(asker: Worker, since_ms: int) -> dict[str, object]:
     tasks = asker.tasks
     numbers = tasks.numbers(since_ms, step_ms=COARSE_MS)
     return {
@@ -62,12 +62,12 @@ def known(asker: Worker, since_ms: int) -> dict[str, object]:
     }
 
 
-@pytest.mark.parametrize("back_up", [taken, recovered])
+@pytest.mark.parametrize("back_up", [take_backup, recovered])
 def test_restore_keeps_history_stats_deploys_and_pending_finalizations(
     back_up, tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "PAGE_BYTES", 100)
-    old = Working(replay_commands_max=200, log_bytes_max=20_000)
+    monkeypatch.setattr(maintenance, "PAGE_BYTES", 100)
+    old = TaskCluster(replay_commands_max=200, log_bytes_max=20_000)
     began_ms, ann = old.unix_ms, old.worker()
     ann.tasks.keep(keep_ms=30 * DAY_MS)
     kept = KeptMessage("", "q", 0, b"its message")
@@ -75,7 +75,7 @@ def test_restore_keeps_history_stats_deploys_and_pending_finalizations(
         ann.tasks.mark_deploy(f"1.{round}")
         failed = end(state=EndState.FAILURE, id=f"f{round}", error="KeyError", kept=kept)
         ann.run([failed, *(end(f"t{n % 5}", id=f"{round}-{n}", ran_us=n) for n in range(400))])
-        old.later(COARSE_MS)
+        old.advance_clock(COARSE_MS)
         old.run(25)
     ann.settle(ann.get(1), Outcome.BEGUN)
     ann.call(lambda seq: p.DeclareQueue(seq, "idle"))
@@ -85,14 +85,14 @@ def test_restore_keeps_history_stats_deploys_and_pending_finalizations(
     old.run(25)
     machine = old.machine()
     assert len(machine.history.ids) == 2 and machine.history.rows and machine.numbers.coarse.pages
-    assert old.led(1).storage.first_index() > machine.history.ids[0] >> 20
-    before = known(ann, began_ms)
+    assert old.leader_replica(1).storage.first_index() > machine.history.ids[0] >> 20
+    before = task_data(ann, began_ms)
     assert len(before["runs"]) == 1204 and len(before["deploys"]) == 3
     back_up(old, tmp_path / "backup")
 
-    new = made_of(tmp_path / "backup")
+    new = restore_cluster(tmp_path / "backup")
     bob = new.worker(name="w2@web2")
-    assert known(bob, began_ms) == before
+    assert task_data(bob, began_ms) == before
     (gone,) = bob.tasks.gone_workers()
     assert (gone.worker, gone.reason, gone.lost) == ("w1@web1", WHY_CLOSED, 1)
     bob.call(lambda seq: p.Consume(seq, 2, "idle", 10, arguments={ENDS_REMOVED: True}))
@@ -100,4 +100,4 @@ def test_restore_keeps_history_stats_deploys_and_pending_finalizations(
     assert ends == [(Ending.LOST, b""), (Ending.PURGED, task)]
     bob.run([end(id="after")] * 400)
     assert bob.tasks.size().tasks == 1604 and len(new.machine().history.ids) == 3
-    agree(new)
+    assert_replicas_agree(new)

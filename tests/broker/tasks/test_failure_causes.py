@@ -17,7 +17,7 @@ from broker.wire import failure_folding
 from broker.wire.failure_folding import CAUSES_MAX, EXACT_CAUSES_MAX, GROUPS_MAX, fold_causes
 from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import OTHER_TASKS, EndedTask, TaskFilter, add_causes
-from tests.broker.tasks.working import Working, end
+from tests.broker.tasks.task_cluster import TaskCluster, end
 
 BASE62 = string.ascii_letters + string.digits
 
@@ -84,7 +84,7 @@ def test_repeated_folding_keeps_totals_and_stays_within_limit(parts, keep: int) 
 
 
 def test_failures_list_frequent_causes_and_fold_rare_ones() -> None:
-    worker = Working().worker()
+    worker = TaskCluster().worker()
     noise = [failure(f"no user {word(n)}") for n in range(CAUSES_MAX + 100)]
     worker.run([failure("disk full", "OSError"), *noise, *3 * [failure("timeout")]])
     found = worker.tasks.failures()
@@ -99,7 +99,7 @@ def test_failures_list_frequent_causes_and_fold_rare_ones() -> None:
 
 
 def test_failures_fold_task_names_beyond_limit() -> None:
-    worker = Working().worker()
+    worker = TaskCluster().worker()
     worker.run([failure("timeout", task=word(n)) for n in range(CAUSES_MAX + GROUPS_MAX + 50)])
     found = worker.tasks.failures()
     assert len(found) == CAUSES_MAX + GROUPS_MAX + 1
@@ -107,7 +107,7 @@ def test_failures_fold_task_names_beyond_limit() -> None:
 
 
 def test_failure_query_cost_scales_with_blocks_not_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    worker, decoded = Working(nodes=("n1",)).worker(), []
+    worker, decoded = TaskCluster(nodes=("n1",)).worker(), []
     for block in range(20):
         noise = [failure(f"no user {word(500 * block + n)}") for n in range(500)]
         worker.run(noise + 12 * [failure("timeout")])
@@ -127,7 +127,7 @@ def test_failure_query_cost_scales_with_blocks_not_runs(monkeypatch: pytest.Monk
 
 
 def test_blocks_from_earlier_releases_yield_same_causes(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     worker = cluster.worker()
     ends = [failure(f"Request req_hKK{word(n)}3Kks failed") for n in range(blocks.BLOCK_ROWS)]
     summary = blocks._summary

@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 from broker import protocol as p
-from broker.findings import Measured, findings
-from broker.findings.task_checks import of_vhosts
+from broker.findings import DoctorMeasurements, run_health_checks
+from broker.findings.task_checks import filter_by_vhosts
 from broker.tasks.metrics import task_families
 from broker.wire.commands import Outcome
 from broker.wire.task_ends import EndState
 from broker.wire.tasks import DAY_MS, FINE_MS
-from tests.broker.tasks.working import HOUR_MS, Working, end
+from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
 
 OF_TASKS = ("RaftMQTasksFail", "RaftMQTasksSlower", "RaftMQTasksLost", "RaftMQWorkerDied")
 OF_TASKS += ("RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm")
 FAILURE = end(state=EndState.FAILURE, error="KeyError", message="'currency'\nand more")
 
 
-def found(cluster: Working, node: str = "n3"):
+def found(cluster: TaskCluster, node: str = "n3"):
     cluster.run(20)  # until the followers learn of the commit
-    return [each for each in findings(cluster.engines[node].status()) if each.name in OF_TASKS]
+    return [
+        each for each in run_health_checks(cluster.engines[node].status()) if each.name in OF_TASKS
+    ]
 
 
-def texts(cluster: Working) -> list[str]:
+def texts(cluster: TaskCluster) -> list[str]:
     return [each.text for each in found(cluster)]
 
 
-def metric(cluster: Working, name: str, **labels: str) -> list[float]:
+def metric(cluster: TaskCluster, name: str, **labels: str) -> list[float]:
     """Return the values of the matching metric series from all nodes."""
     return [
         sample.value
@@ -36,14 +38,14 @@ def metric(cluster: Working, name: str, **labels: str) -> list[float]:
     ]
 
 
-def work(cluster: Working, worker, slices: int, ends) -> None:
+def work(cluster: TaskCluster, worker, slices: int, ends) -> None:
     for _ in range(slices):
         worker.run(ends)
-        cluster.later(FINE_MS)
+        cluster.advance_clock(FINE_MS)
 
 
 def test_failures_after_deploy_are_reported_immediately_until_fixed() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker()
     work(cluster, ann, 20, [end()] * 99 + [FAILURE])
     assert texts(cluster) == [] and metric(cluster, "raftmq_task_failing_ratio") == [0]
@@ -63,24 +65,24 @@ def test_failures_after_deploy_are_reported_immediately_until_fixed() -> None:
     assert texts(cluster) == [sentence]
     assert metric(cluster, "raftmq_task_runs_total", task="shop.pay", state="failure") == [1219]
     assert metric(cluster, "raftmq_deploy_timestamp_seconds") == [deployed_ms / 1000]
-    cluster.later(FINE_MS)
+    cluster.advance_clock(FINE_MS)
     work(cluster, cluster.worker(), 2, [end()] * 25)
     assert texts(cluster) == []
 
 
 def test_failures_without_recent_deploy_report_duration() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker(vhost="shop")
     ann.tasks.mark_deploy("long ago", at_ms=cluster.unix_ms - HOUR_MS)
     work(cluster, ann, 18, [end(), FAILURE])
     failing = "shop.pay in virtual host 'shop' has been failing for 3m (50% of runs)"
     assert texts(cluster) == [f"{failing}: KeyError 'currency'."]
-    hidden = of_vhosts(cluster.engines["n1"].status().tasks, frozenset({"/"}))
+    hidden = filter_by_vhosts(cluster.engines["n1"].status().tasks, frozenset({"/"}))
     assert not any(shard.tasks or shard.deploys for shard in hidden.values())
 
 
 def test_shortened_error_keeps_its_ellipsis() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     failure = end(state=EndState.FAILURE, error="KeyError", message="word " * 50)
     work(cluster, cluster.worker(), 18, [end(), failure])
     (text,) = texts(cluster)
@@ -88,39 +90,39 @@ def test_shortened_error_keeps_its_ellipsis() -> None:
 
 
 def test_infrequent_task_is_reported_after_three_failures() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker()
     for _ in range(3):
         assert texts(cluster) == []
         ann.run([FAILURE])
-        cluster.later(HOUR_MS)
+        cluster.advance_clock(HOUR_MS)
     assert texts(cluster) == [
         "The last 3 runs of shop.pay failed, starting 3h ago: KeyError 'currency'."
     ]
-    cluster.later(DAY_MS)
+    cluster.advance_clock(DAY_MS)
     assert texts(cluster) == []
 
 
 def test_retries_do_not_count_as_failures() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     work(cluster, cluster.worker(), 3, [end(state=EndState.RETRY)] * 20 + [end()])
     assert texts(cluster) == []
 
 
 def test_task_slowdown_is_reported() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker()
     ann.run([end(ran_us=400_000)] * 30 + [end("quick", ran_us=1000)] * 30)
-    cluster.later(HOUR_MS)
+    cluster.advance_clock(HOUR_MS)
     ann.run([end(ran_us=4_000_000)] * 30 + [end("quick", ran_us=100_000)] * 30)
     assert texts(cluster) == ["shop.pay has averaged 4 s recently, up from the usual 0.4 s."]
     assert sorted(metric(cluster, "raftmq_task_slowdown_ratio")) == [0, 10]
-    cluster.later(10 * 60_000)
+    cluster.advance_clock(10 * 60_000)
     assert texts(cluster) == []
 
 
 def test_lost_workers_are_reported_for_one_hour_even_after_restarts() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann, bob = cluster.worker("n1", "w1@web1"), cluster.worker("n1", "w2@web2", queues=("other",))
     ann.settle(ann.get(12), Outcome.BEGUN)
     bob.get(3, "other")
@@ -136,12 +138,12 @@ def test_lost_workers_are_reported_for_one_hour_even_after_restarts() -> None:
         "Worker w2@web2 disconnected unexpectedly in the last hour; 3 tasks were requeued.",
     ]
     assert metric(cluster, "raftmq_worker_gone") == [1, 1]
-    cluster.later(HOUR_MS)
+    cluster.advance_clock(HOUR_MS)
     assert texts(cluster) == []
 
 
 def test_node_without_replica_reports_task_failures_from_peers() -> None:
-    cluster = Working(nodes=("n1", "n2", "n3", "n4", "n5"))
+    cluster = TaskCluster(nodes=("n1", "n2", "n3", "n4", "n5"))
     cluster.worker().run([FAILURE] * 5)
     name, far = next((n, each) for n, each in cluster.engines.items() if 1 not in each.shards)
     assert found(cluster, name) == []
@@ -149,12 +151,15 @@ def test_node_without_replica_reports_task_failures_from_peers() -> None:
     far.gather("status", gathered.append)
     cluster.run(2)
     nodes = {name: each.status() for name, each in cluster.engines.items()}
-    for seen in (findings(gathered[0].status()), findings(far.status(), {}, Measured(nodes))):
+    for seen in (
+        run_health_checks(gathered[0].status()),
+        run_health_checks(far.status(), {}, DoctorMeasurements(nodes)),
+    ):
         assert "shop.pay has been failing" in seen[0].text and "(100% of runs)" in seen[0].text
 
 
 def test_crash_loop_is_reported_until_it_stops() -> None:
-    cluster, crash = Working(), end(state=EndState.RETRY, error="WorkerLostError")
+    cluster, crash = TaskCluster(), end(state=EndState.RETRY, error="WorkerLostError")
     ann = cluster.worker()
     ann.run([crash] * 4)
     assert texts(cluster) == []
@@ -166,7 +171,7 @@ def test_crash_loop_is_reported_until_it_stops() -> None:
 
 
 def test_retry_storm_needs_many_retries_and_few_finished_runs() -> None:
-    cluster, retry = Working(), end(state=EndState.RETRY, error="TimeoutError")
+    cluster, retry = TaskCluster(), end(state=EndState.RETRY, error="TimeoutError")
     ann = cluster.worker()
     ann.run([retry] * 99)
     assert texts(cluster) == []

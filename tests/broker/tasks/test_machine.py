@@ -9,21 +9,21 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Refused
-from broker.tasks import numbers, upkeep, workers
+from broker.tasks import maintenance, statistics, workers
 from broker.tasks.machine import TaskMachine
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature
 from broker.wire.peers import decode_peer_frame, encode_peer_frame
 from broker.wire.task_ends import EndState, encode_end
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, OTHER_TASKS, TaskFilter
-from tests.broker.tasks.working import HOUR_MS, Working, end
+from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
 
 
 def ids(asker, **wanted) -> list[str]:
     return [run.task_id for run in asker.tasks.runs(TaskFilter(**wanted))]
 
 
-def agree(cluster: Working) -> None:
+def assert_replicas_agree(cluster: TaskCluster) -> None:
     """Check that all replicas have the same state and that it survives a checkpoint."""
     cluster.run(3)
     for shard in cluster.engines["n1"].shards:
@@ -36,7 +36,7 @@ def agree(cluster: Working) -> None:
 
 
 def test_run_is_recorded_once_and_only_by_holder_of_delivery() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann, bob = cluster.worker(), cluster.worker("n2", queues=())
     got = ann.get(2)
     bob.settle(got, ends=[end(id="not his"), end(id="not his")])
@@ -44,11 +44,11 @@ def test_run_is_recorded_once_and_only_by_holder_of_delivery() -> None:
     ann.settle(got, ends=[end(id="again"), end(id="again")])
     assert ids(ann) == ["b", "a"]
     assert ann.tasks.numbers(cluster.unix_ms - 1000).total.runs == 2
-    agree(cluster)
+    assert_replicas_agree(cluster)
 
 
 def test_invalid_run_record_does_not_block_acknowledgment() -> None:
-    ann = Working().worker()
+    ann = TaskCluster().worker()
     too_long = encode_end(end(id="x" * 256))
     ann.settle(ann.get(4), ends=[b"\xc1", too_long, b"", end(id="a"), end(id="one too many")])
     assert ids(ann) == ["a"]
@@ -61,7 +61,7 @@ def test_runs_are_not_recorded_until_all_nodes_are_upgraded() -> None:
         features = min(opened.features, Feature.TASK_ENDS) if source == "n3" else opened.features
         return encode_peer_frame(msgspec.structs.replace(opened, features=int(features)))
 
-    cluster = Working(on_frame=older)
+    cluster = TaskCluster(on_frame=older)
     ann = cluster.worker()
     ann.run([end(id="a")])
     assert not cluster.machine().numbers.trends and not cluster.machine().workers.present
@@ -75,7 +75,7 @@ def test_runs_are_not_recorded_until_all_nodes_are_upgraded() -> None:
 
 @pytest.mark.parametrize("queue", ["q", "undeclared"])
 def test_run_recorded_without_message_counts_once(queue: str) -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker("n2")
     record = p.RecordRun(ann.next(), queue, encode_end(end(state=EndState.FAILURE, id="body")))
     ann.say(record)
@@ -85,13 +85,13 @@ def test_run_recorded_without_message_counts_once(queue: str) -> None:
     assert ann.tasks.numbers(cluster.unix_ms - 1000).total.runs == 1
     with pytest.raises(Refused, match="not a valid run record"):
         ann.call(lambda seq: p.RecordRun(seq, queue, b"\xc1"))
-    agree(cluster)
+    assert_replicas_agree(cluster)
 
 
 def test_recorded_run_is_rejected_until_all_nodes_can_apply_it() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("broker.cluster.peers.NEWEST", Feature.RECORDED_RUNS - 1)
-        cluster = Working()
+        cluster = TaskCluster()
         ann = cluster.worker()
         with pytest.raises(Refused, match="upgrade it first"):
             ann.tasks.record("q", end(id="early"))
@@ -101,7 +101,7 @@ def test_recorded_run_is_rejected_until_all_nodes_can_apply_it() -> None:
 
 
 def test_node_restarted_while_another_is_down_still_records_runs() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     cluster.worker(queues=("other",))
     del cluster.engines["n3"]
     cluster.start("n2")
@@ -114,8 +114,8 @@ def test_node_restarted_while_another_is_down_still_records_runs() -> None:
 
 
 def test_history_and_statistics_survive_failover_and_checkpoints(monkeypatch) -> None:
-    monkeypatch.setattr(upkeep, "PAGE_BYTES", 300)
-    cluster = Working(replay_commands_max=200, log_bytes_max=20_000)
+    monkeypatch.setattr(maintenance, "PAGE_BYTES", 300)
+    cluster = TaskCluster(replay_commands_max=200, log_bytes_max=20_000)
     began_ms, sent = cluster.unix_ms, []
     for round in range(6):
         ann = cluster.worker(f"n{round % 3 + 1}")
@@ -123,13 +123,13 @@ def test_history_and_statistics_survive_failover_and_checkpoints(monkeypatch) ->
         ann.run(ends)
         sent += [each.task_id for each in ends]
         ann.say(p.Goodbye())
-        cluster.later(COARSE_MS)
+        cluster.advance_clock(COARSE_MS)
         cluster.run(25)
         cluster.start(cluster.leader_of(1))
         cluster.run(100)
     machine = cluster.machine()
     assert len(machine.history.ids) == 8 and machine.numbers.fine.pages
-    assert cluster.led(1).storage.first_index() > machine.history.ids[0] >> 20
+    assert cluster.leader_replica(1).storage.first_index() > machine.history.ids[0] >> 20
     ann = cluster.worker()
     assert ids(ann) == sent[::-1]
     counted = ann.tasks.numbers(began_ms, step_ms=COARSE_MS)
@@ -139,15 +139,15 @@ def test_history_and_statistics_survive_failover_and_checkpoints(monkeypatch) ->
         sum(each.states["success"] for each in cluster.engines["n1"].status().tasks[1].tasks)
         == 4200
     )
-    agree(cluster)
+    assert_replicas_agree(cluster)
 
 
 def test_statistics_include_counts_percentiles_and_last_failure(monkeypatch) -> None:
-    cluster = Working(hours_ago=0)
+    cluster = TaskCluster(hours_ago=0)
     monkeypatch.setattr("time.time", lambda: cluster.unix_ms / 1000)
     ann = cluster.worker()
     ann.run([end(ran_us=1000 * n, waited_ms=10 * n) for n in range(1, 101)])
-    cluster.later(FINE_MS)
+    cluster.advance_clock(FINE_MS)
     failure = end(state=EndState.FAILURE, id="f", error="KeyError", message="'currency'")
     ann.run([failure, end(state=EndState.RETRY), end("mail", EndState.LOST)])
     pay, mail = ann.tasks.numbers().tasks
@@ -159,16 +159,16 @@ def test_statistics_include_counts_percentiles_and_last_failure(monkeypatch) -> 
     assert [step[1:] for step in pay.steps] == [(100, 0), (2, 1)]
     assert (pay.last_failure.task_id, pay.last_failure.error) == ("f", "KeyError")
     assert [each.task for each in ann.tasks.numbers(task="pay").tasks] == ["shop.pay"]
-    cluster.later(2 * HOUR_MS)
+    cluster.advance_clock(2 * HOUR_MS)
     assert ann.tasks.numbers().total.runs == 0
     assert ann.tasks.numbers(cluster.unix_ms - DAY_MS).total.runs == 103
-    cluster.later(7 * DAY_MS)
+    cluster.advance_clock(7 * DAY_MS)
     assert ann.tasks.numbers(0).total.runs == 0
 
 
 def test_task_names_beyond_limit_are_counted_together(monkeypatch) -> None:
-    monkeypatch.setattr(numbers, "NAMES_MAX", 2)
-    cluster = Working()
+    monkeypatch.setattr(statistics, "NAMES_MAX", 2)
+    cluster = TaskCluster()
     ann = cluster.worker()
     ann.run([end(name) for name in "abcda"])
     counted = ann.tasks.numbers(cluster.unix_ms - 1000)
@@ -176,7 +176,7 @@ def test_task_names_beyond_limit_are_counted_together(monkeypatch) -> None:
 
 
 def test_task_data_is_isolated_by_virtual_host() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann, bob = cluster.worker(), cluster.worker(vhost="shop")
     ann.run([end(state=EndState.FAILURE, id="a")] * 600)
     ann.tasks.mark_deploy("1.0")
@@ -191,14 +191,14 @@ def noise(chance: random.Random, id: str):
 
 
 def test_oversized_history_evicts_oldest_blocks_across_shards() -> None:
-    cluster, chance = Working(shards=3), random.Random(1)
+    cluster, chance = TaskCluster(shards=3), random.Random(1)
     ann = cluster.worker(queues=("q", "q1", "q2", "q3"))
     apart = {ann.get(1, queue)[0].shard: queue for queue in ("q", "q1", "q2", "q3")}
     assert len(apart) == 2
     for queue in apart.values():
         for part in range(4):
             ann.run([noise(chance, f"{queue}-{part}-{n}") for n in range(400)], queue)
-            cluster.later(1000)
+            cluster.advance_clock(1000)
     before = ann.tasks.size()
     assert before.tasks == 3200 and before.bytes > 3 << 19
     ann.tasks.keep(bytes_max=1 << 20)
@@ -208,31 +208,34 @@ def test_oversized_history_evicts_oldest_blocks_across_shards() -> None:
     )
     old, new = (len(ids(ann, queue=queue)) for queue in apart.values())
     assert old < 800 and new == 1600
-    agree(cluster)
+    assert_replicas_agree(cluster)
 
 
 def test_expired_history_is_removed_from_memory_and_disk() -> None:
-    cluster, chance = Working(replay_commands_max=100), random.Random(1)
+    cluster, chance = TaskCluster(replay_commands_max=100), random.Random(1)
     ann = cluster.worker()
     ann.run([noise(chance, str(n)) for n in range(300)])
     cluster.run(60)
     blocks = list(cluster.machine().history.ids)
-    assert all(cluster.led(1).encoded(id) for id in blocks) and len(blocks) == 3
+    assert (
+        all(cluster.leader_replica(1).read_encoded_command(id) for id in blocks)
+        and len(blocks) == 3
+    )
     ann.tasks.keep(keep_ms=DAY_MS)
-    cluster.later(DAY_MS + 1000)
+    cluster.advance_clock(DAY_MS + 1000)
     assert ids(ann) == []
-    cluster.later(2 * HOUR_MS)
+    cluster.advance_clock(2 * HOUR_MS)
     cluster.run(30)
     ann.run([end()] * 200)
     cluster.run(100)
     assert ann.tasks.size().tasks == 200
     for engine in cluster.engines.values():
         engine.shards[1]._batches.clear()
-        assert not any(engine.shards[1].encoded(id) for id in blocks)
+        assert not any(engine.shards[1].read_encoded_command(id) for id in blocks)
 
 
 def test_runs_are_counted_while_history_is_disabled() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker()
     ann.run([end(id="before")])
     ann.tasks.keep(keep_ms=0)
@@ -249,18 +252,18 @@ def test_runs_are_counted_while_history_is_disabled() -> None:
 
 
 def test_trim_based_on_stale_limits_deletes_nothing() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker()
     ann.run([end(id="a")])
     ann.tasks.keep(keep_ms=30 * DAY_MS)
     cluster.run(25)
-    cluster.led(1).submit(upkeep.HistoryTrim(100, limits_index=0))
+    cluster.leader_replica(1).submit(maintenance.HistoryTrim(100, limits_index=0))
     cluster.run(2)
     assert ids(ann) == ["a"]
 
 
 def test_killed_worker_is_listed_with_its_requeued_and_lost_tasks() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker("n2", "w1@web1")
     got = ann.get(5)
     ann.settle(got[:2], Outcome.BEGUN)
@@ -271,7 +274,7 @@ def test_killed_worker_is_listed_with_its_requeued_and_lost_tasks() -> None:
     (gone,) = bob.tasks.gone_workers()
     assert (gone.worker, gone.host, gone.pid, gone.goodbye) == ("w1@web1", "web1", "4711", False)
     assert (gone.returned, gone.lost, [each.task_id for each in gone.tasks]) == (3, 2, ["", ""])
-    agree(cluster)
+    assert_replicas_agree(cluster)
     bob.settle(bob.deliveries()[:2], ends=[end(state=EndState.LOST, id="a"), end(id="had ended")])
     cluster.start(cluster.leader_of(1))
     cluster.run(100)
@@ -282,12 +285,12 @@ def test_killed_worker_is_listed_with_its_requeued_and_lost_tasks() -> None:
         [("shop.pay", "a")],
     )
     assert ids(cyd, worker="w1@web1", states=(EndState.LOST,)) == ["a"]
-    cluster.later(DAY_MS + 60_000)
+    cluster.advance_clock(DAY_MS + 60_000)
     assert "w1@web1" not in [each.worker for each in cyd.tasks.gone_workers()]
 
 
 def test_poison_task_is_listed_for_each_worker_it_crashed() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker(name="w1")
     (poison,) = ann.get(1)
     bob = cluster.worker(name="w2")
@@ -296,16 +299,16 @@ def test_poison_task_is_listed_for_each_worker_it_crashed() -> None:
     cyd = cluster.worker(name="w3")
     cluster.lose("n1", bob.identity)
     cluster.run_until(cyd.deliveries)
-    agree(cluster)
+    assert_replicas_agree(cluster)
     cyd.settle([poison], ends=[end("resize", id="a")])
     named = [(each.worker, [t.task for t in each.went_back]) for each in cyd.tasks.gone_workers()]
     assert named == [("w2", ["resize"]), ("w1", ["resize"])]
-    agree(cluster)
+    assert_replicas_agree(cluster)
 
 
 def test_cleanly_stopped_workers_do_not_evict_killed_worker_record(monkeypatch) -> None:
     monkeypatch.setattr(workers, "GONE_MAX", 3)
-    cluster = Working()
+    cluster = TaskCluster()
     cluster.lose("n1", cluster.worker(name="killed").identity)
     cluster.run_until(lambda: bool(cluster.machine().workers.gone))
     for number in range(4):
@@ -320,10 +323,10 @@ def test_cleanly_stopped_workers_do_not_evict_killed_worker_record(monkeypatch) 
 
 
 def test_repeated_deploy_marker_is_deduplicated() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     tasks = cluster.worker().tasks
     first = tasks.mark_deploy("3f2a1c", note="fix")
-    cluster.later(5000)
+    cluster.advance_clock(5000)
     assert tasks.mark_deploy("3f2a1c") == first
     tasks.mark_deploy("9e9e9e")
     tasks.mark_deploy("3f2a1c")
@@ -347,7 +350,7 @@ def test_repeated_deploy_marker_is_deduplicated() -> None:
 )
 def test_invalid_argument_is_named_in_error(call, text: str) -> None:
     with pytest.raises(Refused, match=text):
-        call(Working().worker().tasks)
+        call(TaskCluster().worker().tasks)
 
 
 def test_run_record_allows_unknown_fields_unless_deeply_nested() -> None:
@@ -357,30 +360,30 @@ def test_run_record_allows_unknown_fields_unless_deeply_nested() -> None:
         fields = [*msgspec.msgpack.decode(encode_end(end(id=id))), msgspec.Raw(field)]
         return msgspec.msgpack.encode(fields)
 
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker()
     deep = [with_field("deep", b"\x91" * levels + b"\x00") for levels in range(600, 1000)]
     ann.settle(ann.get(401), ends=[*deep, with_field("later", msgspec.msgpack.encode("x" * 255))])
     assert ids(ann) == ["later"]
-    agree(cluster)
+    assert_replicas_agree(cluster)
 
 
 def test_history_limits_lost_in_recovery_no_longer_apply() -> None:
     """The shard had adopted limits from an entry of shard 0 that no surviving disk contains."""
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker()
-    lost = cluster.led(0).applied + 1
-    cluster.led(1).submit(upkeep.HistoryTrim(0, is_off=True, limits_index=lost))
+    lost = cluster.leader_replica(0).applied + 1
+    cluster.leader_replica(1).submit(maintenance.HistoryTrim(0, is_off=True, limits_index=lost))
     ann.tasks.mark_deploy("takes the index of that entry")
     cluster.run(45)
     ann.run([end(id="a")])
     assert ids(ann) == ["a"]
-    cluster.later(8 * DAY_MS)
+    cluster.advance_clock(8 * DAY_MS)
     cluster.run(25)
     assert ann.tasks.size().tasks == 0
 
 
 def test_filter_with_too_many_states_is_rejected() -> None:
-    tasks = Working().worker().tasks
+    tasks = TaskCluster().worker().tasks
     with pytest.raises(Refused, match="states has 1000 entries"):
         tasks.history(TaskFilter(states=(EndState.LOST,) * 1000))

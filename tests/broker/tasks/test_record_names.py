@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.wire.task_ends import ARGUMENTS_MAX, DJANGO_RUNNER, NAME_MAX, EndState, end_of
+from broker.wire.task_ends import ARGUMENTS_MAX, DJANGO_RUNNER, NAME_MAX, EndState, build_run_record
 from broker.wire.tasks import TaskFilter
-from tests.broker.tasks.working import Working
+from tests.broker.tasks.task_cluster import TaskCluster
 
 
 @pytest.mark.parametrize(
@@ -19,12 +19,16 @@ from tests.broker.tasks.working import Working
     ],
 )
 def test_shadow_name_is_recorded_as_label(task, shadow, name: str, arguments: str) -> None:
-    record = end_of({"task": task, "shadow": shadow, "argsrepr": "(7,)"}, EndState.SUCCESS, 1)
+    record = build_run_record(
+        {"task": task, "shadow": shadow, "argsrepr": "(7,)"}, EndState.SUCCESS, 1
+    )
     assert (record.task, record.arguments) == (name, arguments)
 
 
 def test_shadow_survives_long_arguments() -> None:
-    record = end_of({"task": "t", "shadow": "label", "argsrepr": "a" * 2000}, EndState.SUCCESS, 1)
+    record = build_run_record(
+        {"task": "t", "shadow": "label", "argsrepr": "a" * 2000}, EndState.SUCCESS, 1
+    )
     assert len(record.arguments) == ARGUMENTS_MAX and record.arguments.endswith("… [label]")
 
 
@@ -33,9 +37,11 @@ def test_shadow_survives_long_arguments() -> None:
     [("id", "task_id"), ("root_id", "root_id"), ("group", "group_id"), ("parent_id", "parent_id")],
 )
 def test_long_ids_stay_distinct_and_searchable(header: str, field: str) -> None:
-    worker = Working(nodes=("n1",)).worker()
+    worker = TaskCluster(nodes=("n1",)).worker()
     ids = {name: "x" * 300 + name for name in ("first", "second")}
-    worker.run([end_of({"task": n, header: id}, EndState.FAILURE, 1) for n, id in ids.items()])
+    worker.run(
+        [build_run_record({"task": n, header: id}, EndState.FAILURE, 1) for n, id in ids.items()]
+    )
     (run,) = worker.tasks.runs(TaskFilter(**{field: ids["first"]}))
     assert run.task == "first" and len(getattr(run, field)) == NAME_MAX
     assert list(worker.tasks.runs(TaskFilter(**{field: getattr(run, field)}))) == [run]

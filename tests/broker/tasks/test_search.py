@@ -13,19 +13,19 @@ from hypothesis import strategies as st
 from broker.client.tasks.runs import TaskRun
 from broker.tasks import blocks, search, summaries
 from broker.tasks.causes import cause_of
-from broker.wire.task_counts import bucket_of, middle_of
+from broker.wire.task_counts import bucket_midpoint, bucket_of
 from broker.wire.task_ends import (
     ARGUMENTS_MAX,
     STATE_NAMES,
     EndState,
     Follower,
     KeptMessage,
+    build_run_record,
     decode_end,
     encode_end,
-    end_of,
 )
 from broker.wire.tasks import TaskFilter
-from tests.broker.tasks.working import Working, end
+from tests.broker.tasks.task_cluster import TaskCluster, end
 
 QUEUES = ("q", "q1", "q2", "q3")
 NAMES = ("shop.pay", "shop.repay", "mail.send")
@@ -47,7 +47,7 @@ def history():
         patch.setattr(search, "BLOCK_ROWS", 4)
         patch.setattr(search, "UNITS_MAX", 1000)
         patch.setattr(summaries, "CAUSES_BYTES_MAX", 500)
-        cluster = Working(shards=3)
+        cluster = TaskCluster(shards=3)
         ann, count = cluster.worker(queues=QUEUES), 0
         while count < 600:
             ends = []
@@ -151,14 +151,16 @@ def test_search_pages_and_causes_match_naive_filter(history, data) -> None:
 
 
 def test_text_search_reads_only_blocks_containing_word(monkeypatch) -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     ann = cluster.worker()
     for part in range(4):
         ann.run([end(id=f"id-{part}-{n}", arguments=f"({1000 * part + n},)") for n in range(512)])
     cluster.start(cluster.leader_of(1))
     cluster.run(100)
     read = []
-    monkeypatch.setattr(search, "rows_in", lambda value: read.append(1) or blocks.rows_in(value))
+    monkeypatch.setattr(
+        search, "decode_block", lambda value: read.append(1) or blocks.decode_block(value)
+    )
     tasks = cluster.worker(queues=()).tasks
     assert [run.task_id for run in tasks.runs(TaskFilter(text="1007"))] == ["id-1-7"]
     assert tasks.history(TaskFilter(states=(EndState.FAILURE,))).runs == []
@@ -166,7 +168,7 @@ def test_text_search_reads_only_blocks_containing_word(monkeypatch) -> None:
 
 
 def test_tracebacks_and_messages_are_returned_only_on_request() -> None:
-    ann = Working().worker()
+    ann = TaskCluster().worker()
     kept = KeptMessage("", "q", 3, b"the secret")
     ann.run([end(state=EndState.FAILURE, traceback="line 1", kept=kept)])
     (run,) = ann.tasks.history().runs
@@ -198,7 +200,7 @@ def test_cause_masks_numbers_and_ids(message: str, cause: str) -> None:
 
 @given(st.integers(0, 1 << 53))
 def test_duration_buckets_are_ordered_and_accurate_to_12_5_percent(duration: int) -> None:
-    assert middle_of(bucket_of(duration)) == pytest.approx(duration, rel=0.125)
+    assert bucket_midpoint(bucket_of(duration)) == pytest.approx(duration, rel=0.125)
     assert bucket_of(duration) <= bucket_of(duration + 1)
 
 
@@ -210,10 +212,12 @@ HEADERS = ("id", "task", "shadow", "argsrepr", "kwargsrepr", "retries", "root_id
 
 @given(st.fixed_dictionaries({}, optional=dict.fromkeys(HEADERS, ODD)))
 def test_arbitrary_headers_yield_valid_record(headers) -> None:
-    record = end_of(headers, EndState.SUCCESS, 1)
+    record = build_run_record(headers, EndState.SUCCESS, 1)
     assert decode_end(encode_end(record)) == record
 
 
 def test_long_positional_arguments_leave_space_for_keyword_arguments() -> None:
-    record = end_of({"argsrepr": "a" * 1024, "kwargsrepr": "{'order': 4711}"}, EndState.SUCCESS, 1)
+    record = build_run_record(
+        {"argsrepr": "a" * 1024, "kwargsrepr": "{'order': 4711}"}, EndState.SUCCESS, 1
+    )
     assert len(record.arguments) == ARGUMENTS_MAX and record.arguments.endswith("… {'order': 4711}")

@@ -5,23 +5,23 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.tasks import machine, numbers, workers
+from broker.tasks import machine, statistics, workers
 from broker.tasks import shard_status as status
 from broker.wire.features import Feature
 from broker.wire.tasks import DAY_MS, FINE_MS, OTHER_TASKS
-from tests.broker.tasks.working import Worker, Working, end
+from tests.broker.tasks.task_cluster import TaskCluster, Worker, end
 
 LIMIT = 3
 
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(numbers, "NAMES_MAX", LIMIT)
+    monkeypatch.setattr(statistics, "NAMES_MAX", LIMIT)
     monkeypatch.setattr(machine, "DEPLOYS_MAX", LIMIT)
     monkeypatch.setattr(workers, "GONE_MAX", LIMIT)
 
 
-def add(cluster: Working, client: Worker, vhost: str, *names: str) -> None:
+def add(cluster: TaskCluster, client: Worker, vhost: str, *names: str) -> None:
     """Add a task name, a deploy and a stopped worker for each name."""
     for name in names:
         client.run([end(name)])
@@ -30,7 +30,7 @@ def add(cluster: Working, client: Worker, vhost: str, *names: str) -> None:
         cluster.run(25)
 
 
-def recorded(cluster: Working, client: Worker) -> dict[str, set[str]]:
+def recorded(cluster: TaskCluster, client: Worker) -> dict[str, set[str]]:
     return {
         "tasks": {each.task for each in client.tasks.numbers(cluster.unix_ms - 600_000).tasks},
         "deploys": {each.name for each in client.tasks.deploys()},
@@ -38,7 +38,7 @@ def recorded(cluster: Working, client: Worker) -> dict[str, set[str]]:
     }
 
 
-def assert_replicas_agree(cluster: Working) -> None:
+def assert_replicas_agree(cluster: TaskCluster) -> None:
     for shard in (0, 1):
         replicas = [engine.shards[shard].machine for engine in cluster.engines.values()]
         cluster.run_until(lambda replicas=replicas: len({each.applied for each in replicas}) == 1)
@@ -47,8 +47,8 @@ def assert_replicas_agree(cluster: Working) -> None:
         assert replicas[0].snapshot() == state
 
 
-def flooded() -> tuple[Working, dict[str, set[str]], dict[str, set[str]]]:
-    cluster = Working()
+def flooded() -> tuple[TaskCluster, dict[str, set[str]], dict[str, set[str]]]:
+    cluster = TaskCluster()
     quiet, busy = cluster.worker(), cluster.worker(vhost="busy")
     add(cluster, quiet, "/", "before")
     add(cluster, busy, "busy", *"abcde")
@@ -76,9 +76,9 @@ def test_limits_stay_shared_until_all_nodes_are_upgraded(monkeypatch: pytest.Mon
 
 
 def test_all_vhosts_share_overall_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(numbers, "SHARD_NAMES_MAX", 4)
+    monkeypatch.setattr(statistics, "SHARD_NAMES_MAX", 4)
     monkeypatch.setattr(machine, "CLUSTER_DEPLOYS_MAX", 4)
-    cluster = Working()
+    cluster = TaskCluster()
     first, second = cluster.worker(), cluster.worker(vhost="second")
     add(cluster, first, "/", *"abc")
     add(cluster, second, "second", *"xy")
@@ -88,11 +88,11 @@ def test_all_vhosts_share_overall_limit(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_expired_names_stop_counting_toward_vhost_limit() -> None:
-    cluster = Working()
+    cluster = TaskCluster()
     client = cluster.worker()
     add(cluster, client, "/", *"abc")
-    cluster.later(8 * DAY_MS)
+    cluster.advance_clock(8 * DAY_MS)
     client.run([end("x")])
-    cluster.later(FINE_MS)
+    cluster.advance_clock(FINE_MS)
     client.run([end("y")])
     assert recorded(cluster, client)["tasks"] == {*"xy"}

@@ -15,7 +15,7 @@ from broker.tasks.workers import ShardWorkers, WorkersState
 from broker.wire.commands import SAID_GOODBYE
 from broker.wire.task_ends import EndState
 from broker.wire.tasks import DAY_MS, GoneWorker
-from tests.broker.tasks.working import Working, end
+from tests.broker.tasks.task_cluster import TaskCluster, end
 
 MESSAGES = st.integers(0, 5)
 GOES = st.tuples(
@@ -24,11 +24,11 @@ GOES = st.tuples(
 ENDS = st.tuples(MESSAGES, st.sampled_from([EndState.LOST, EndState.SUCCESS]), st.booleans())
 
 
-def goes(shard: ShardWorkers, session: int, lost, reason: str, now_ms: int) -> None:
+def disconnect_worker(shard: ShardWorkers, session: int, lost, reason: str, now_ms: int) -> None:
     said = {"worker": f"w{session}", "host": "web1", "pid": "1", "vhost": "/"}
-    shard.came(GoneWorker(session=session, since_ms=now_ms, **said))
-    shard.had(session, [], [(id, "q") for id in lost])
-    shard.went(session, reason, now_ms)
+    shard.add(GoneWorker(session=session, since_ms=now_ms, **said))
+    shard.record_in_flight(session, [], [(id, "q") for id in lost])
+    shard.record_disconnect(session, reason, now_ms)
 
 
 def restored(shard: ShardWorkers) -> ShardWorkers:
@@ -45,11 +45,11 @@ def test_restored_replica_has_same_pending_finalizations(steps) -> None:
         for what, how, more in steps:
             if isinstance(what, set):
                 now_ms += more
-                goes(shard, next(sessions), what, how, now_ms)
+                disconnect_worker(shard, next(sessions), what, how, now_ms)
                 assert all(each.at_ms > now_ms - DAY_MS for each in shard.gone)
             else:
-                shard.ended("q", what, end("pay" if more else "", how))
-            assert shard.unended == restored(shard).unended
+                shard.record_final_state("q", what, end("pay" if more else "", how))
+            assert shard.pending_finalization == restored(shard).pending_finalization
             assert len(shard.gone) <= 3 and sum(len(each.tasks) for each in shard.gone) <= 5
     finally:
         workers.GONE_MAX, workers.ALL_LISTED_MAX = limits
@@ -58,14 +58,14 @@ def test_restored_replica_has_same_pending_finalizations(steps) -> None:
 def test_worker_disconnect_does_not_reindex_tasks_of_other_workers() -> None:
     """A network failure can disconnect hundreds of workers in one entry."""
     shard = ShardWorkers()
-    goes(shard, 1, range(50), "", DAY_MS)
-    before = shard.unended["q", 0]
-    goes(shard, 2, range(50, 100), "", DAY_MS)
-    assert shard.unended["q", 0] is before and len(shard.unended) == 100
+    disconnect_worker(shard, 1, range(50), "", DAY_MS)
+    before = shard.pending_finalization["q", 0]
+    disconnect_worker(shard, 2, range(50, 100), "", DAY_MS)
+    assert shard.pending_finalization["q", 0] is before and len(shard.pending_finalization) == 100
 
 
 def test_clean_disconnect_during_failover_is_not_reported_as_lost_worker() -> None:
-    cluster = Working(shards=3)
+    cluster = TaskCluster(shards=3)
     number = next(n for n in (1, 2) if cluster.leader_of(n) != cluster.leader_of(0))
     node = cluster.leader_of(0)
     ann = cluster.worker(node, queues=("q", "q1", "q2", "q3"))

@@ -9,7 +9,7 @@ import pytest
 
 from broker.protocol import AnyOperation
 from broker.wire import cache, locks, results, tasks
-from broker.wire.base import converted
+from broker.wire.base import convert_struct
 from broker.wire.commands import COMMANDS, AnyCommand
 from broker.wire.plans import Caller
 
@@ -47,7 +47,7 @@ def test_messages_with_values_are_subject_to_backpressure(words) -> None:
 
 def test_conversion_copies_fields_and_applies_overrides() -> None:
     caller, bound = Caller(5, "/", 6, "n1"), locks.BreakLock(7, "domain", "name", 3)
-    command = converted(locks.LockBreak, bound, caller, name="other")
+    command = convert_struct(locks.LockBreak, bound, caller, name="other")
     assert command == locks.LockBreak(5, 7, 6, "/", "domain", "other", 3)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.wire.cache import KEY_STEPS, STEPS, Act, Copy, KeyAction, KeyState
+from broker.wire.cache import KEY_STEPS, STEPS, Copy, CopyAction, KeyAction, KeyState
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "internals" / "leases.md"
 END = "<!-- end of drawing -->\n"
@@ -21,7 +21,7 @@ def copies() -> str:
     arrows: dict[tuple[str, str], list[str]] = {}
     for (state, event), step in sorted(STEPS.items()):
         if step.to is not state:
-            _add(arrows, state, step.to, event, step.act, Act.NOTHING)
+            _add(arrows, state, step.to, event, step.act, CopyAction.NOTHING)
     return _diagram(Copy.INVALID, arrows)
 
 

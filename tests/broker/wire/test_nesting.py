@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from broker.wire.nesting import LEVELS_MAX, refuse_deep, refuse_deep_json
+from broker.wire.nesting import LEVELS_MAX, check_json_nesting, check_nesting
 
 
 def nested(levels: int, wrap: Callable[[object], object]) -> object:
@@ -18,13 +18,13 @@ def nested(levels: int, wrap: Callable[[object], object]) -> object:
 
 @pytest.mark.parametrize("wrap", [lambda inner: [0, inner], lambda inner: {"a": inner}])
 def test_deeply_nested_value_is_rejected(wrap: Callable[[object], object]) -> None:
-    refuse_deep(nested(LEVELS_MAX - 1, wrap))
+    check_nesting(nested(LEVELS_MAX - 1, wrap))
     with pytest.raises(RecursionError, match="nested more than"):
-        refuse_deep(nested(LEVELS_MAX + 1, wrap))
+        check_nesting(nested(LEVELS_MAX + 1, wrap))
 
 
 def test_deeply_nested_json_is_rejected() -> None:
-    refuse_deep_json(b"[" * LEVELS_MAX + b"]" * LEVELS_MAX)
-    refuse_deep_json(b"[" + b'[1], "[[\\"[", ' * LEVELS_MAX + b"{}]")
+    check_json_nesting(b"[" * LEVELS_MAX + b"]" * LEVELS_MAX)
+    check_json_nesting(b"[" + b'[1], "[[\\"[", ' * LEVELS_MAX + b"{}]")
     with pytest.raises(RecursionError, match="nested more than"):
-        refuse_deep_json(b'{"a":[' * LEVELS_MAX)
+        check_json_nesting(b'{"a":[' * LEVELS_MAX)

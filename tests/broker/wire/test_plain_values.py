@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker.client.tasks.new_message import renewed
+from broker.client.tasks.retry_message import build_retry_message
 from broker.protocol import Content
 from broker.wire.plain_values import plain
 from broker.wire.redaction import redact
@@ -47,7 +47,7 @@ def test_rerun_with_surrogate_leaves_its_chord() -> None:
 
     old = body({"task": "sum"}, {"chord": {"task": "sum"}, "group_id": "g", "queue": "q"})
     content = Content({"content_type": "application/json"}, {"id": "a"}, json.dumps(old).encode())
-    assert json.loads(renewed(content, "b").body) == body(
+    assert json.loads(build_retry_message(content, "b").body) == body(
         None, {"queue": "q", "headers": {"raftmq_repairs_part": ["g", None]}}
     )
 

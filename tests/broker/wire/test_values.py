@@ -11,7 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.wire.base import LENGTH_SHOWN, alike, equivalent, shown, word_for
+from broker.wire.base import (
+    LENGTH_SHOWN,
+    describe_type,
+    displayable_table,
+    equivalent,
+    strictly_equal,
+)
 
 PLAIN = st.recursive(
     st.none()
@@ -54,14 +60,14 @@ PLAIN = st.recursive(
 def test_strict_and_numeric_equality_of_values(
     one: object, other: object, is_alike: bool, is_equivalent: bool
 ) -> None:
-    assert (alike(one, other), alike(other, one)) == (is_alike, is_alike)
+    assert (strictly_equal(one, other), strictly_equal(other, one)) == (is_alike, is_alike)
     assert (equivalent(one, other), equivalent(other, one)) == (is_equivalent, is_equivalent)
 
 
 @given(st.dictionaries(st.text(max_size=3), PLAIN, max_size=4))
 def test_any_application_value_is_displayable_as_json(table: dict[str, Any]) -> None:
     sent = msgspec.msgpack.decode(msgspec.msgpack.encode(table), strict=False)
-    told = msgspec.json.decode(msgspec.json.encode(shown(sent)))
+    told = msgspec.json.decode(msgspec.json.encode(displayable_table(sent)))
     assert list(told) == list(table)
 
 
@@ -69,17 +75,19 @@ def test_long_or_deep_values_are_truncated() -> None:
     deep: Any = "end"
     for _ in range(50):
         deep = [deep]
-    told = shown({"text": "x" * 1000, "list": list(range(1000)), "deep": deep, "short": "x"})
+    told = displayable_table(
+        {"text": "x" * 1000, "list": list(range(1000)), "deep": deep, "short": "x"}
+    )
     assert told["text"] == "x" * LENGTH_SHOWN + "..."
     assert told["list"] == list(range(LENGTH_SHOWN))
     assert told["deep"] == [[[["(a list)"]]]]
     assert told["short"] == "x"
-    assert shown(None) == {}
+    assert displayable_table(None) == {}
 
 
 def test_every_value_type_has_description() -> None:
     kinds = (None, True, 1, 1.5, "", b"", [], (), {}, msgspec.msgpack.Ext(1, b""))
-    assert [word_for(value) for value in kinds] == [
+    assert [describe_type(value) for value in kinds] == [
         "nothing",
         "true or false",
         "a whole number",

@@ -14,23 +14,23 @@ from broker.wire.zmtp import (
     GREETING_BYTES,
     LONG,
     MORE,
-    STRANGER_BYTES_MAX,
-    Wire,
+    UNKNOWN_SENDER_BYTES_MAX,
+    ZmtpDecoder,
     ZmtpError,
-    framed,
-    opening,
+    encode_frame,
+    encode_handshake,
 )
 
 ROUTERS = frozenset({b"ROUTER"})
-HELLO = opening(b"ROUTER", b"me")
+HELLO = encode_handshake(b"ROUTER", b"me")
 MESSAGE_BYTES_MAX = 1000
 
 
-def wire() -> Wire:
-    return Wire(ROUTERS, MESSAGE_BYTES_MAX)
+def wire() -> ZmtpDecoder:
+    return ZmtpDecoder(ROUTERS, MESSAGE_BYTES_MAX)
 
 
-def ready() -> Wire:
+def ready() -> ZmtpDecoder:
     opened = wire()
     assert opened.receive(HELLO) == []
     assert opened.ready
@@ -46,7 +46,7 @@ def command(body: bytes) -> bytes:
     cuts=st.lists(st.integers(1, 400), min_size=1, max_size=20),
 )
 def test_messages_are_reassembled_from_any_split(messages: list[bytes], cuts: list[int]) -> None:
-    data = HELLO + b"".join(map(framed, messages))
+    data = HELLO + b"".join(map(encode_frame, messages))
     into, got, place, turn = wire(), [], 0, 0
     while place < len(data):
         size = cuts[turn % len(cuts)]
@@ -59,17 +59,17 @@ def test_messages_are_reassembled_from_any_split(messages: list[bytes], cuts: li
 
 @pytest.mark.parametrize("size", [0, 255, 256, MESSAGE_BYTES_MAX])
 def test_short_and_long_frames_are_decoded(size: int) -> None:
-    assert ready().receive(framed(b"x" * size)) == [b"x" * size]
+    assert ready().receive(encode_frame(b"x" * size)) == [b"x" * size]
 
 
 def test_multipart_message_is_received_as_empty() -> None:
-    parts = bytes((MORE, 1)) + b"a" + bytes((MORE, 0)) + framed(b"b")
-    assert ready().receive(parts + framed(b"whole")) == [b"", b"whole"]
+    parts = bytes((MORE, 1)) + b"a" + bytes((MORE, 0)) + encode_frame(b"b")
+    assert ready().receive(parts + encode_frame(b"whole")) == [b"", b"whole"]
 
 
 def test_ping_is_answered_with_context_and_pong_is_ignored() -> None:
     opened = ready()
-    assert opened.receive(command(b"\x04PING\x00\x0acontext") + framed(b"x")) == [b"x"]
+    assert opened.receive(command(b"\x04PING\x00\x0acontext") + encode_frame(b"x")) == [b"x"]
     assert opened.answers == command(b"\x04PONGcontext")
     opened.answers = b""
     opened.receive(command(b"\x04PONGcontext"))
@@ -79,7 +79,7 @@ def test_ping_is_answered_with_context_and_pong_is_ignored() -> None:
 def test_only_last_ping_of_burst_is_answered() -> None:
     opened = ready()
     pings = b"".join(command(b"\x04PING\x00\x0a%d" % number) for number in range(10_000))
-    assert opened.receive(pings + framed(b"x")) == [b"x"]
+    assert opened.receive(pings + encode_frame(b"x")) == [b"x"]
     assert opened.answers == command(b"\x04PONG9999")
 
 
@@ -97,21 +97,21 @@ RUBBISH = {
     "a signature that ends otherwise": b"\xff" + bytes(63),
     "zmtp 2": GREETING[:10] + b"\x01" + GREETING[11:],
     "another mechanism": GREETING.replace(b"NULL\0", b"CURVE"),
-    "a message before ready": GREETING + framed(b"x"),
-    "a long message before ready": GREETING + framed(b"x" * 300),
+    "a message before ready": GREETING + encode_frame(b"x"),
+    "a long message before ready": GREETING + encode_frame(b"x" * 300),
     "another command before ready": GREETING + command(b"\x04PING\0\0"),
-    "a socket of another type": opening(b"PUB"),
+    "a socket of another type": encode_handshake(b"PUB"),
     "a socket without a type": GREETING + command(b"\x05READY"),
     "properties without an end": GREETING + command(b"\x05READY\x0bSocket-Type\0\0\xff\xff"),
     "half a property": GREETING + command(b"\x05READY\xffSocket"),
-    "an identity of the node's own": opening(b"ROUTER", b"\0\0\0\0\1"),
+    "an identity of the node's own": encode_handshake(b"ROUTER", b"\0\0\0\0\1"),
     "a long identity": GREETING
     + bytes((COMMAND | LONG,))
     + (26 + 13 + 300).to_bytes(8, "big")
-    + opening(b"ROUTER", b"")[GREETING_BYTES + 2 : -4]
+    + encode_handshake(b"ROUTER", b"")[GREETING_BYTES + 2 : -4]
     + (300).to_bytes(4, "big")
     + b"i" * 300,
-    "a message that is too long": HELLO + framed(b"x" * (MESSAGE_BYTES_MAX + 1)),
+    "a message that is too long": HELLO + encode_frame(b"x" * (MESSAGE_BYTES_MAX + 1)),
     "a command without an end": HELLO + bytes((COMMAND | LONG,)) + b"\xff" * 8,
     "unknown flags": HELLO + b"\x08\x00",
     "a command in parts": HELLO + bytes((COMMAND | MORE, 0)),
@@ -132,9 +132,9 @@ def test_malformed_input_raises_zmtp_error(data: bytes, at_once: bool) -> None:
 
 def test_fragmented_frame_is_joined_once() -> None:
     """Joining after every 64 KiB fragment would copy a 16 MiB frame 128 times."""
-    large = Wire(ROUTERS, 1 << 24)
+    large = ZmtpDecoder(ROUTERS, 1 << 24)
     large.receive(HELLO)
-    data = framed(bytes(1 << 24))
+    data = encode_frame(bytes(1 << 24))
     got: list[bytes] = []
     joined = []
     for place in range(0, len(data), 1 << 16):
@@ -147,21 +147,21 @@ def test_fragmented_frame_is_joined_once() -> None:
 
 @pytest.mark.parametrize("cut", [1, 9, 20, 500])
 def test_large_message_is_accepted_only_with_known_prefix(cut: int) -> None:
-    small, large = b"s" * STRANGER_BYTES_MAX, b"friend" + b"l" * STRANGER_BYTES_MAX
+    small, large = b"s" * UNKNOWN_SENDER_BYTES_MAX, b"friend" + b"l" * UNKNOWN_SENDER_BYTES_MAX
     asked: list[bytes] = []
 
     def knows(beginning: bytes) -> bool:
         asked.append(beginning)
         return beginning.startswith(b"friend")
 
-    opened = Wire(ROUTERS, 1 << 20)
-    opened.limit_strangers(knows)
-    data = HELLO + framed(small) + framed(large) + framed(large)
+    opened = ZmtpDecoder(ROUTERS, 1 << 20)
+    opened.limit_unknown_senders(knows)
+    data = HELLO + encode_frame(small) + encode_frame(large) + encode_frame(large)
     got = [part for at in range(0, len(data), cut) for part in opened.receive(data[at : at + cut])]
     assert got == [small, large, large]
     assert asked == [large[:32]]
 
-    stranger = Wire(ROUTERS, 1 << 20)
-    stranger.limit_strangers(knows)
+    stranger = ZmtpDecoder(ROUTERS, 1 << 20)
+    stranger.limit_unknown_senders(knows)
     with pytest.raises(ZmtpError, match="unknown sender"):
-        stranger.receive(HELLO + framed(b"x" * (STRANGER_BYTES_MAX + 1))[:100])
+        stranger.receive(HELLO + encode_frame(b"x" * (UNKNOWN_SENDER_BYTES_MAX + 1))[:100])

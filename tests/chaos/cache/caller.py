@@ -24,7 +24,7 @@ from broker.client.cache.cache import Cache
 from broker.errors import Refused, Unavailable
 from tests.chaos.log import Log, now_ms
 from tests.chaos.stacks import run_threads
-from tests.histories.calls import Call, Did, Value
+from tests.histories.calls import Call, CallType, Value
 
 CACHES = {"kept": False, "volatile": True}
 """Whether each cache is volatile, by cache name."""
@@ -35,7 +35,7 @@ TIMEOUT_S = 5.0
 AGAIN_S = 0.2
 
 
-class Noted(NamedTuple):
+class LoggedCall(NamedTuple):
     """A logged call. A later record with the same number supersedes an earlier one."""
 
     number: int
@@ -61,19 +61,19 @@ class Orders(msgspec.Struct, frozen=True):
     end_ms: float  #: on the lease clock
 
 
-class Notes:
+class CallLog:
     """The call log shared by all threads of a process."""
 
     def __init__(self, path: Path) -> None:
         self._log, self._numbers = Log(path), itertools.count(1)
 
     def read(self, call: Call) -> None:
-        self._log.write(Noted(next(self._numbers), call))
+        self._log.write(LoggedCall(next(self._numbers), call))
 
     def change(self, call: Call, ask: Callable[[], Call]) -> Call | None:
         """Run and log a write. Return None if its outcome is unknown."""
         number = next(self._numbers)
-        self._log.write(Noted(number, call))
+        self._log.write(LoggedCall(number, call))
         try:
             answer = ask()
         except Refused:
@@ -81,14 +81,14 @@ class Notes:
         except Unavailable:
             return None
         answer = answer._replace(ended=now_ms())
-        self._log.write(Noted(number, answer))
+        self._log.write(LoggedCall(number, answer))
         return answer
 
 
 class Caller:
     """The workload of one thread."""
 
-    def __init__(self, orders: Orders, client: Client, notes: Notes, number: int) -> None:
+    def __init__(self, orders: Orders, client: Client, notes: CallLog, number: int) -> None:
         self.who = f"{orders.name}.{number}"
         self._orders, self._notes = orders, notes
         self._random = Random(f"{orders.seed}/{self.who}")
@@ -133,7 +133,7 @@ class Caller:
             return
         times, pause_s = random.choice([1, 1, 20, 300]), random.choice([0.0, 0.0, 0.0005])
         cache, name = self._cache(key)
-        last = noted = self._call(Did.READ, key)
+        last = noted = self._call(CallType.READ, key)
         for _ in range(times):
             began = now_ms()
             try:
@@ -155,7 +155,7 @@ class Caller:
 
     def _look(self, key: str) -> Call | None:
         cache, name = self._cache(key)
-        call = self._call(Did.READ, key)
+        call = self._call(CallType.READ, key)
         try:
             value, version = cache.look(name) or (None, 0)
         except Unavailable:
@@ -167,21 +167,21 @@ class Caller:
     # --- writing --------------------------------------------------------------------------
 
     def _put(self, key: str) -> Call | None:
-        call = self._call(Did.PUT, key, next(self._values))
+        call = self._call(CallType.PUT, key, next(self._values))
         return self._change(
             call, lambda cache, name: {"version": cache.put(name, call.value), "done": True}
         )
 
     def _add(self, key: str) -> Call | None:
-        call = self._call(Did.ADD, key, next(self._values))
+        call = self._call(CallType.ADD, key, next(self._values))
         return self._change(call, lambda cache, name: {"done": cache.add(name, call.value)})
 
     def _delete(self, key: str) -> Call | None:
-        call = self._call(Did.DELETE, key)
+        call = self._call(CallType.DELETE, key)
         return self._change(call, lambda cache, name: {"done": cache.delete(name)})
 
     def _count(self, key: str) -> Call | None:
-        call = self._call(Did.COUNT, key)
+        call = self._call(CallType.COUNT, key)
         return self._change(call, lambda cache, name: {"value": cache.incr(name), "done": True})
 
     def _replace(self, key: str) -> Call | None:
@@ -189,7 +189,7 @@ class Caller:
         if found is None or found.value is None:
             return None
         time.sleep(self._random.choice([0.0, 0.0, 0.01]))
-        call = self._call(Did.REPLACE, key, next(self._values), found.value)
+        call = self._call(CallType.REPLACE, key, next(self._values), found.value)
         return self._change(
             call,
             lambda cache, name: {"done": cache.compare_and_set(name, call.value, found.version)},
@@ -205,13 +205,13 @@ class Caller:
         cache, _, name = key.partition("/")
         return self._caches[cache], name
 
-    def _call(self, did: Did, key: str, value: Value = None, over: Value = None) -> Call:
+    def _call(self, did: CallType, key: str, value: Value = None, over: Value = None) -> Call:
         return Call(did, key, self.who, now_ms(), value=value, over=over)
 
 
 def main() -> None:
     orders = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Orders)
-    notes = Notes(Path(orders.log))
+    notes = CallLog(Path(orders.log))
     client = Client(orders.url, name=orders.name, timeout=TIMEOUT_S, reopens=True)
     callers = [Caller(orders, client, notes, number) for number in range(orders.threads)]
     threads = [threading.Thread(target=caller.run) for caller in callers]

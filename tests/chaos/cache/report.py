@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from tests.chaos.cache.caller import Tally
 from tests.chaos.report import counts, longest_stop_s
 from tests.histories.call_search import Verdict
-from tests.histories.calls import Call, Did
+from tests.histories.calls import Call, CallType
 from tests.histories.history import NEVER
 
 
@@ -27,7 +27,7 @@ class CacheReport:
 
     def lines(self) -> list[str]:
         verdict, (hits, misses) = self.verdict, self.tally
-        changes = [call for call in self.calls if call.did is not Did.READ]
+        changes = [call for call in self.calls if call.did is not CallType.READ]
         done = [call for call in changes if call.done]
         refused = sum(not call.done and call.ended < NEVER for call in changes)
         slowest_s = max((call.ended - call.began for call in done), default=0.0) / 1000

@@ -15,13 +15,13 @@ import msgspec
 
 from broker.client import Client
 from broker.wire.placement import cache_shard
-from tests.chaos.cache.caller import CACHES, KEYS, Noted, Orders, Tally
+from tests.chaos.cache.caller import CACHES, KEYS, LoggedCall, Orders, Tally
 from tests.chaos.cache.report import CacheReport
 from tests.chaos.faults import Faults
 from tests.chaos.log import now_ms, read_from
 from tests.chaos.processes import Processes
-from tests.histories.call_search import check_calls, from_nowhere
-from tests.histories.calls import Call, Did
+from tests.histories.call_search import check_calls, check_unwritten_reads
+from tests.histories.calls import Call, CallType
 from tests.histories.history import NEVER
 from tests.support.cluster import Cluster, ClusterError, eventually
 
@@ -81,7 +81,9 @@ def run(
     if not fencings:  # Otherwise a process stalled for a whole lease without an injected fault.
         certain += checkable_until(calm_ms, volatile)
     verdict = check_calls(certain)
-    wrong += [f"{rule}: {text}" for rule, text in (*verdict.objections, *from_nowhere(volatile))]
+    wrong += [
+        f"{rule}: {text}" for rule, text in (*verdict.objections, *check_unwritten_reads(volatile))
+    ]
     tally = _tally(callers.logs)
     return CacheReport(seconds, processes, threads, faults.counts, calls, tally, verdict, wrong)
 
@@ -100,7 +102,7 @@ def _fencings(cluster: Cluster) -> float:
 
 
 def _calls(log: Path) -> list[Call]:
-    return list(dict(read_from(log, Noted)).values())
+    return list(dict(read_from(log, LoggedCall)).values())
 
 
 def _is_volatile(call: Call) -> bool:
@@ -115,7 +117,8 @@ def checkable_until(now: float, volatile: list[Call]) -> list[Call]:
     return [
         _as_of(call, now)
         for call in volatile
-        if call.began < now and (call.did is not Did.REPLACE or call.done or call.ended == NEVER)
+        if call.began < now
+        and (call.did is not CallType.REPLACE or call.done or call.ended == NEVER)
     ]
 
 

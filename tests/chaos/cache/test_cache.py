@@ -9,7 +9,7 @@ import pytest
 
 from tests.chaos.cache.run import checkable_until, run
 from tests.histories.call_search import check_calls
-from tests.histories.calls import Call, Did
+from tests.histories.calls import Call, CallType
 
 
 @pytest.mark.slow
@@ -32,8 +32,8 @@ def test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped(
 @pytest.mark.parametrize(("is_done", "over", "violations"), [(False, "a", 0), (True, "z", 1)])
 def test_volatile_compare_and_set_may_fail_but_not_succeed_spuriously(is_done, over, violations):
     calls = [
-        Call(Did.PUT, "volatile/t0", "first", 1, 2, done=True, value="a"),
-        Call(Did.ADD, "volatile/t0", "second", 3, 4, done=False, value="b"),  # the new owner
-        Call(Did.REPLACE, "volatile/t0", "first", 5, 6, done=is_done, value="c", over=over),
+        Call(CallType.PUT, "volatile/t0", "first", 1, 2, done=True, value="a"),
+        Call(CallType.ADD, "volatile/t0", "second", 3, 4, done=False, value="b"),  # the new owner
+        Call(CallType.REPLACE, "volatile/t0", "first", 5, 6, done=is_done, value="c", over=over),
     ]
     assert len(check_calls(checkable_until(10, calls)).objections) == violations

@@ -42,7 +42,7 @@ from tests.chaos.report import counts
 from tests.chaos.tasks import app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 POOLS = (("prefork", 2), ("solo", 1), ("threads", 3), ("gevent", 4))
 SHARDS = 4
@@ -86,7 +86,7 @@ class TaskReport:
         ]
 
 
-class Mortal:
+class KillableWorker:
     """Adapts a worker to the process interface that `Faults` expects."""
 
     def __init__(self, worker: Worker, chance: random.Random) -> None:
@@ -137,18 +137,20 @@ class Workers:
             self.living[pool] = worker
             self.all.append(worker)
 
-    def strike(self) -> None:
+    def kill_periodically(self) -> None:
         """Kill a worker at intervals, independently of node faults, and replace dead ones."""
-        if time.monotonic() >= self._next_kill_s and (there := self.mortals()):
+        if time.monotonic() >= self._next_kill_s and (there := self.killable()):
             self._chance.choice(there).kill()
             self.kills += 1
             self._next_kill_s = time.monotonic() + self._chance.uniform(*KILL_EVERY_S)
         self.replace_dead()
 
-    def mortals(self) -> list[Any]:
+    def killable(self) -> list[Any]:
         """Return the running workers, adapted for `Faults`."""
         running = [each for each in self.living.values() if each.process is not None]
-        return [Mortal(each, self._chance) for each in running if each.process.poll() is None]  # type: ignore[union-attr]
+        return [
+            KillableWorker(each, self._chance) for each in running if each.process.poll() is None
+        ]  # type: ignore[union-attr]
 
     def end(self) -> None:
         """Kill every worker process that was started."""
@@ -163,18 +165,20 @@ def run(directory: Path, *, seconds: float, per_s: float, seed: int) -> TaskRepo
     chance, path = random.Random(seed), directory / "lines"
     with (
         Cluster(directory, shards=SHARDS) as cluster,
-        found_in_this_process(directory / "here"),
+        entry_points_installed(directory / "here"),
         _application(cluster),
     ):
         cluster.wait_ready()
         workers = Workers(cluster.url, directory, chance)
-        sent: list[Sent] = []
+        sent: list[SentTask] = []
         numbers = itertools.count()
         senders = [
             Sender(path, per_s, random.Random(f"{seed}/{n}"), sent, numbers) for n in range(SENDERS)
         ]
         try:
-            faults = Faults(cluster, [1, 2, 3], "workers", workers.mortals, chance, workers.strike)
+            faults = Faults(
+                cluster, [1, 2, 3], "workers", workers.killable, chance, workers.kill_periodically
+            )
             caller = Caller(sent)
             for thread in (*senders, caller):
                 thread.start()
@@ -204,7 +208,7 @@ def _application(cluster: Cluster) -> Iterator[None]:
 
 
 @dataclass
-class Sent:
+class SentTask:
     """A task or chord that the broker confirmed, and the outcome that its caller saw."""
 
     id: str
@@ -216,7 +220,7 @@ class Sent:
     value: Any = None
     heard_s: float = 0.0  #: when `get()` returned
     had_waited: bool = False  #: `get()` was called before the task finished
-    first: Sent | None = None  #: the call that this one was merged into
+    first: SentTask | None = None  #: the call that this one was merged into
 
 
 class Sender(threading.Thread):
@@ -227,7 +231,7 @@ class Sender(threading.Thread):
         path: Path,
         per_s: float,
         chance: random.Random,
-        sent: list[Sent],
+        sent: list[SentTask],
         numbers: Iterator[int],
     ) -> None:
         """`per_s` is the total rate of all senders, which share `sent` and `numbers`."""
@@ -259,7 +263,7 @@ class Sender(threading.Thread):
         if luck < 0.1:
             made = [self._task() for _ in range(CHORD_SIZE)]
             body = chord([part for part, _ in made], tasks.total.s())()
-            self.sent += [*(sent for _, sent in made), Sent(body.id, "chord")]
+            self.sent += [*(sent for _, sent in made), SentTask(body.id, "chord")]
             return
         task, sent = self._task()
         if luck < 0.12:
@@ -280,18 +284,18 @@ class Sender(threading.Thread):
             second.apply_async(headers={"x-deduplication-id": sent.id})
             self.sent.append(merged)
 
-    def _task(self) -> tuple[Any, Sent]:
+    def _task(self) -> tuple[Any, SentTask]:
         number, self._number = next(self._numbers), self._number + 1
         kind, id = self._chance.choice(("early", "late")), str(uuid.uuid4())
         seconds = self._chance.uniform(0, min(RUN_S, 2 * BUSY / self._per_s))
         task = getattr(tasks, kind).s(str(self._path), number, seconds).set(task_id=id)
-        return task, Sent(id, kind, number)
+        return task, SentTask(id, kind, number)
 
 
 class Caller(threading.Thread):
     """A thread that calls `get()` on each task in order, as a real caller would."""
 
-    def __init__(self, sent: list[Sent]) -> None:
+    def __init__(self, sent: list[SentTask]) -> None:
         super().__init__(daemon=True)
         self._sent, self._deadline = sent, math.inf
 
@@ -308,7 +312,7 @@ class Caller(threading.Thread):
         self._deadline = time.monotonic() + END_S
         self.join()
 
-    def _get(self, sent: Sent) -> bool:
+    def _get(self, sent: SentTask) -> bool:
         try:
             result = tasks.app.AsyncResult(sent.id)
             sent.had_waited |= not result.ready()
@@ -335,7 +339,9 @@ _IN_HISTORY = {states.SUCCESS: "success", _LOST: "lost", _REVOKED: "revoked"}
 _NOT_FINAL = {"retry", "crashed"}
 
 
-def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, list[str]]) -> None:
+def _judge(
+    report: TaskReport, path: Path, sent: list[SentTask], rows: dict[str, list[str]]
+) -> None:
     """Compare the callers' results with the tasks' own output and the task history."""
     lines = lines_of(path)
     begun = Counter(int(number) for number, word, _ in lines if word == "begins")
@@ -367,7 +373,7 @@ def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, lis
             report.violations.append(f"{name} is {what}, but the history has {said}")
 
 
-def _allowed(one: Sent) -> set[str]:
+def _allowed(one: SentTask) -> set[str]:
     """Return the outcomes that are allowed for a task."""
     if one.kind == "chord":
         return {states.SUCCESS, ChordError.__name__}
@@ -379,7 +385,7 @@ def _allowed(one: Sent) -> set[str]:
     return {states.SUCCESS, *lost, *([_REVOKED] if one.fate else [])}
 
 
-def _history(url: str, sent: list[Sent]) -> dict[str, list[str]]:
+def _history(url: str, sent: list[SentTask]) -> dict[str, list[str]]:
     """Return the states of each task's runs, waiting for records that lag the result."""
     deadline = time.monotonic() + END_S
     with Client(url) as client:

@@ -18,11 +18,11 @@ from kombu.pools import reset
 from broker.client import Client
 from broker.errors import ConfigError, LockLost
 from kombu_transport import SingletonTask, singleton
-from kombu_transport.app.locks import locks_of
+from kombu_transport.app.locks import get_lock_client
 from tests.kombu_transport.app import singleton_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 SOON_S = 30.0
 slow = pytest.mark.slow
@@ -36,7 +36,7 @@ LONG_LEASES = {
 def app(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
     """The worker's Celery application, configured to send tasks from this process."""
     app = tasks.app
-    with found_in_this_process(tmp_path_factory.mktemp("installed")):
+    with entry_points_installed(tmp_path_factory.mktemp("installed")):
         app.conf.update(broker_url=triple.url, result_backend=triple.url)
         app.conf.task_default_queue = f"singleton-{uuid.uuid4().hex}"
         app.__dict__.pop("amqp", None)
@@ -88,7 +88,7 @@ def tokens(path: Path) -> list[int]:
     return [int(token) for _, what, token in lines_of(path) if what == "begins"]
 
 
-def most_at_a_time(path: Path) -> int:
+def max_concurrency(path: Path) -> int:
     running, most = 0, 0
     for _, what, _ in lines_of(path):
         running += 1 if what == "begins" else -1
@@ -119,8 +119,8 @@ def test_concurrent_runs_per_key_stay_within_limit(
         gate.touch()
         assert sorted(each.get(timeout=60) for each in sent) == sorted([*range(5)] * 2)
     assert sorted(lines(ones, "ends")) == [*range(5)]
-    assert most_at_a_time(ones) == 1
-    assert most_at_a_time(twos) == 2
+    assert max_concurrency(ones) == 1
+    assert max_concurrency(twos) == 2
     assert tokens(ones) == sorted(set(tokens(ones)))
     assert tokens(ones)[0] > 0
 
@@ -239,7 +239,7 @@ def test_redelivered_task_waits_for_its_own_stale_lock(
         holder.kill()
         waits = "an earlier run of this task still holds the lock"
         eventually(lambda: waits in other.log(), SOON_S, "the redelivered task to wait")
-        locks_of(app).locks.break_('(key="orphan")', tasks.skip.name)
+        get_lock_client(app).locks.break_('(key="orphan")', tasks.skip.name)
         eventually(lambda: lines(path, "begins") == [1, 1], SOON_S, "the task to run again")
         gate.touch()
         assert sent.get(timeout=SOON_S) == 1
@@ -292,7 +292,7 @@ def test_lost_lock_fails_task(app: Celery, worker: Worker, tmp_path: Path) -> No
     result = tasks.loses.delay(str(tmp_path / "lines"), "mine")
     # Wait for the start: a lock that is broken earlier is simply acquired again.
     eventually(lambda: lines(tmp_path / "lines", "begins") == [1], SOON_S, "the task to run")
-    locks = locks_of(app).locks
+    locks = get_lock_client(app).locks
     eventually(lambda: locks.break_('(key="mine")', tasks.loses.name), SOON_S, "the lock")
     with pytest.raises(LockLost):
         result.get(timeout=SOON_S)
@@ -303,7 +303,7 @@ def test_lease_is_renewed_during_long_task(app: Celery, worker: Worker, tmp_path
     path = tmp_path / "lines"
     sent = [tasks.wait_then_skip.delay(str(path), n, "long", 1.5 * tasks.TTL_S) for n in range(2)]
     assert [each.get(timeout=60) for each in sent] == [0, 1]
-    assert most_at_a_time(path) == 1
+    assert max_concurrency(path) == 1
 
 
 @slow
@@ -313,7 +313,7 @@ def test_wait_option_blocks_for_lock_instead_of_skipping(
     path = tmp_path / "lines"
     sent = [tasks.wait_then_skip.delay(str(path), number, "k", 0.5) for number in range(3)]
     assert [each.get(timeout=SOON_S) for each in sent] == [0, 1, 2]
-    assert most_at_a_time(path) == 1
+    assert max_concurrency(path) == 1
     assert tokens(path) == sorted(set(tokens(path)))
 
 

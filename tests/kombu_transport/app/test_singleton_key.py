@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import InvalidArgument
-from kombu_transport.app.singleton import BYTES_MAX, key_of
+from kombu_transport.app.singleton import LOCK_NAME_BYTES_MAX, key_of
 
 
 def run(user: Any, force: Any = False, *more: Any, **named: Any) -> None:
@@ -96,7 +96,7 @@ def test_missing_or_unknown_argument_raises() -> None:
 @given(st.text(), st.text())
 def test_long_keys_are_bounded_and_distinct(one: str, other: str) -> None:
     first, second = (key_of("user", run, (text * 40,), {}) for text in (one, other))
-    assert len(first.encode("utf-8", "surrogatepass")) <= BYTES_MAX
+    assert len(first.encode("utf-8", "surrogatepass")) <= LOCK_NAME_BYTES_MAX
     assert (first == second) == (json.dumps(one * 40) == json.dumps(other * 40))
 
 
@@ -106,4 +106,4 @@ def test_lone_surrogates_have_distinct_keys() -> None:
     names = {key_of(None, run, [json.loads(text)], {}) for text in ('"\\ud800"', '"\\udc00"')}
     assert len(names) == 2
     for name in names:
-        assert len(name.encode()) <= BYTES_MAX
+        assert len(name.encode()) <= LOCK_NAME_BYTES_MAX

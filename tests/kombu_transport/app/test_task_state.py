@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 
 from kombu_transport import task_state
-from tests.kombu_transport.results.test_backend import at, worker_of
+from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
 
 def test_task_state_follows_task_lifecycle(triple: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "lines"
-    with found_in_this_process(tmp_path / "installed"), at(triple.url) as app:
+    with entry_points_installed(tmp_path / "installed"), app_on_cluster(triple.url) as app:
         queue = app.conf.task_default_queue
         assert task_state(app, "never sent").state == "UNKNOWN"
         queued = tasks.hang_once.delay(str(path), 1)

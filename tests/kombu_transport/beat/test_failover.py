@@ -17,7 +17,7 @@ import pytest
 
 from broker.client import Client
 from tests.kombu_transport.beat.beat_app import LINES
-from tests.kombu_transport.beat.beats import BeatProcess
+from tests.kombu_transport.beat.beat_process import BeatProcess
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
 
@@ -30,7 +30,7 @@ SCHEDULE: dict[str, Any] = {"often": {"task": "note", "schedule": STEP_S, "args"
 
 
 @contextmanager
-def beats_of(
+def running_schedulers(
     cluster: Cluster, folder: Path, count: int, **beat: Any
 ) -> Iterator[tuple[list[BeatProcess], str]]:
     """Start `count` schedulers and a worker, and yield the schedulers and the queue name."""
@@ -75,7 +75,7 @@ def exactly_once(times: Counter[datetime], step_s: float = STEP_S) -> None:
     assert sorted(set(times) - wanted) == []
 
 
-def goes_on(folder: Path, more: int = 4) -> None:
+def wait_for_more_runs(folder: Path, more: int = 4) -> None:
     """Wait until `more` additional periodic tasks have run."""
     seen = len(fired(folder))
     eventually(lambda: len(fired(folder)) >= seen + more, SOON_S, "more periodic tasks")
@@ -98,17 +98,17 @@ def active(beats: list[BeatProcess], cluster: Cluster, queue: str) -> BeatProces
 def test_each_run_is_sent_once_despite_killed_and_suspended_schedulers(
     triple: Cluster, tmp_path: Path
 ) -> None:
-    with beats_of(triple, tmp_path, 3) as (beats, queue):
+    with running_schedulers(triple, tmp_path, 3) as (beats, queue):
         eventually(lambda: len(fired(tmp_path)) > 3, SOON_S, "periodic tasks")
         for turn in range(4):
             leader = active(beats, triple, queue)
             if turn % 3 == 0:
                 leader.kill()
-                goes_on(tmp_path)
+                wait_for_more_runs(tmp_path)
                 leader.start()
             elif turn % 3 == 1:
                 leader.signal(signal.SIGSTOP)
-                goes_on(tmp_path)  # a standby takes over when the lease expires
+                wait_for_more_runs(tmp_path)  # a standby takes over when the lease expires
                 eventually(  # those runs may have come from the worker's backlog
                     lambda old=leader: active(beats, triple, queue) is not old, SOON_S, "another"
                 )
@@ -118,15 +118,15 @@ def test_each_run_is_sent_once_despite_killed_and_suspended_schedulers(
                 leader.signal(signal.SIGSTOP)
                 time.sleep(TTL_S)
                 leader.signal(signal.SIGCONT)
-            goes_on(tmp_path)
+            wait_for_more_runs(tmp_path)
         last = active(beats, triple, queue)
         began = time.monotonic()
         assert last.stop() == 0
-        goes_on(tmp_path, 2)
+        wait_for_more_runs(tmp_path, 2)
         # It released the lock on shutdown, so the standby didn't wait for the lease to expire.
         assert time.monotonic() - began < SOON_S
         exactly_once(fired(tmp_path))
-        assert sum(one.terms() for one in beats) >= 3
+        assert sum(one.elections_won() for one in beats) >= 3
 
 
 def test_restart_catches_up_only_within_catch_up_window(triple: Cluster, tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_restart_catches_up_only_within_catch_up_window(triple: Cluster, tmp_pat
             seen_at.setdefault(due, datetime.now(timezone.utc))
         return times
 
-    with beats_of(triple, tmp_path, 1, catch_up=catch_up.total_seconds()) as ([beat], _):
+    with running_schedulers(triple, tmp_path, 1, catch_up=catch_up.total_seconds()) as ([beat], _):
         eventually(lambda: len(look()) > 3, SOON_S, "periodic tasks")
         beat.kill()
         time.sleep(4)
@@ -158,12 +158,12 @@ def test_restart_catches_up_only_within_catch_up_window(triple: Cluster, tmp_pat
 def test_each_run_is_sent_once_despite_node_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.wait_ready()
-        with beats_of(cluster, tmp_path, 2) as (_, queue):
+        with running_schedulers(cluster, tmp_path, 2) as (_, queue):
             eventually(lambda: len(fired(tmp_path)) > 3, SOON_S, "periodic tasks")
             node = cluster.leader_of_queue(queue)
             cluster.kill(node)
-            goes_on(tmp_path)
+            wait_for_more_runs(tmp_path)
             cluster.restart(node)
             cluster.wait_ready()
-            goes_on(tmp_path)
+            wait_for_more_runs(tmp_path)
             exactly_once(fired(tmp_path))

@@ -17,14 +17,14 @@ from celery.schedules import crontab, schedule
 from click.testing import CliRunner
 
 from broker.actions.tasks.list_schedules import ListSchedule
-from broker.actions.tasks.schedule import reading
+from broker.actions.tasks.schedule import reader
 from broker.actions.tasks.schedule.views import ScheduleView
 from broker.cli import cli
 from broker.client import Client
 from broker.client.schedules import DOMAIN, record_key
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat.descriptions import schedule_text
-from tests.kombu_transport.beat.beats import BeatProcess
+from tests.kombu_transport.beat.beat_process import BeatProcess
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import python_path
@@ -42,7 +42,9 @@ def client(url: str) -> Iterator[Client]:
         yield client
 
 
-def seen(client: Client, is_ready: Callable[[ScheduleView], Any] = bool) -> ScheduleView:
+def wait_for_schedule(
+    client: Client, is_ready: Callable[[ScheduleView], Any] = bool
+) -> ScheduleView:
     def look() -> ScheduleView | None:
         view = ListSchedule().act(client)
         return view if is_ready(view) else None
@@ -80,7 +82,7 @@ def test_list_shows_last_and_next_runs_then_overdue_entries(
     )
     try:
         with worker:
-            view = seen(
+            view = wait_for_schedule(
                 client, lambda v: {e.name: e.last.state for e in v.entries if e.last} == expected
             )
         told = {entry.name: entry for entry in view.entries}
@@ -92,7 +94,7 @@ def test_list_shows_last_and_next_runs_then_overdue_entries(
         assert beat.stop() == 0
     finally:
         beat.end()
-    view = seen(client, lambda view: view.schedulers[0].overdue == 3)
+    view = wait_for_schedule(client, lambda view: view.schedulers[0].overdue == 3)
     sentence = (
         "No RaftMQ scheduler of shop is active. Runs sent by other schedulers, such as "
         "django-celery-beat, are not shown here. Unless one of them has taken over, 3 entries are"
@@ -111,7 +113,7 @@ def test_entries_are_listed_per_application(url: str, client: Client) -> None:
     shop = scheduler_of(url, "shop", nightly=nightly)
     shop.add(name="added", task="count", schedule=60)
     shop.tick()
-    view = seen(client)
+    view = wait_for_schedule(client)
     shop.close(), mail.close()
     names = {(each.scheduler, each.name) for each in view.entries}
     assert names == {("shop", "added"), ("shop", "nightly"), ("mail", "nightly")}
@@ -131,7 +133,7 @@ def test_last_task_and_send_error_survive_failover(url: str, client: Client) -> 
     first.close()
     hourly = {name: {**entry, "schedule": 3600} for name, entry in entries.items()}
     second = scheduler_of(url, "shop", **hourly)
-    told = {entry.name: entry for entry in seen(client).entries}
+    told = {entry.name: entry for entry in wait_for_schedule(client).entries}
     second.close()
     assert (told["sent"].last.state, told["sent"].schedule) == ("waiting", "every hour")
     assert told["broken"].last is None and told["broken"].fault.startswith("ZeroDivisionError")
@@ -140,13 +142,13 @@ def test_last_task_and_send_error_survive_failover(url: str, client: Client) -> 
 def test_list_handles_takeover_by_older_scheduler_version(
     url: str, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reading, "LATE_MS", -1)
+    monkeypatch.setattr(reader, "LATE_MS", -1)
     scheduler_of(url, "shop", hourly={"task": "count", "schedule": 3600}).close()
     due_us = int(time.time()) * 1_000_000
     with client.election("shop", ttl=10, domain=DOMAIN).campaign(10):
         data = b'{"due_us":%d,"count":7}' % due_us  # the only fields that version writes
         client.results.put(record_key("shop", "hourly"), data)
-        view = seen(client)
+        view = wait_for_schedule(client)
     (entry,) = view.entries
     assert (entry.count, entry.last, entry.next_ms) == (7, None, due_us // 1000 + 3_600_000)
     assert "may be running an earlier version" in view.gaps[0]

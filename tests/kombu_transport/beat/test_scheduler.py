@@ -16,7 +16,7 @@ from celery.schedules import crontab, schedule
 from kombu import Queue
 
 from broker.client import Client
-from broker.client.session.checks import bounded
+from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError, DeadlineExceeded
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module
@@ -79,7 +79,7 @@ def test_unrecorded_runs_are_resent_and_deduplicated(
     fire(first, 3)
     # Simulate a crash between sending each of the next runs and recording it.
     monkeypatch.setattr(first.records, "save", lambda *_: None)
-    monkeypatch.setattr(first.records, "settle", lambda *_: None)
+    monkeypatch.setattr(first.records, "flush", lambda *_: None)
     fire(first, 6)
     first.close()
     fire(second, 9)
@@ -193,7 +193,7 @@ def test_cron_starting_deadline_skips_late_runs(app: Celery, single: Cluster) ->
     with Client(single.url) as client:
         records = Records(str(app.main))
         records.save(client, "hourly", Record(int(past.timestamp() * 1e6), 7))
-        records.settle(client)
+        records.flush(client)
     scheduler = scheduler_of(app)
     fire(scheduler, 2)
     assert scheduler.schedule["hourly"].total_run_count == 8
@@ -239,7 +239,7 @@ def test_invalid_setting_raises_error_that_names_it() -> None:
 
 
 def test_bounded_truncates_long_strings_and_keeps_them_distinct() -> None:
-    assert bounded("short", 100) == "short"
-    one, two = bounded("é" * 400 + "1", 200), bounded("é" * 400 + "2", 200)
+    assert truncate_with_hash("short", 100) == "short"
+    one, two = truncate_with_hash("é" * 400 + "1", 200), truncate_with_hash("é" * 400 + "2", 200)
     assert one != two
     assert len(one.encode()) <= 200

@@ -14,7 +14,7 @@ from billiard.exceptions import WorkerLostError
 from celery.exceptions import TaskRevokedError
 
 from broker.client import Client
-from broker.testing.celery_worker import using
+from broker.testing.celery_worker import use_test_broker
 from kombu_transport.contrib import django_task_records
 from kombu_transport.django_tasks import (
     TaskResultDoesNotExist,
@@ -41,7 +41,7 @@ def worker(raftmq_worker: Callable[..., Any]) -> None:
 @pytest.fixture
 def no_worker(raftmq_url: str) -> Iterator[None]:
     """Connect the application to a broker without starting a worker."""
-    with using(app, raftmq_url):
+    with use_test_broker(app, raftmq_url):
         yield
 
 
@@ -188,7 +188,7 @@ def test_failure_stored_by_celery_keeps_exception_class(
     serializer: str, configure: Callable[..., None], raftmq_url: str
 ) -> None:
     configure(result_serializer=serializer, accept_content=["json", "pickle"])
-    with using(app, raftmq_url):
+    with use_test_broker(app, raftmq_url):
         for error in (WorkerLostError("killed"), jobs.Declined("visa", 51)):
             result = jobs.add.enqueue(1, 1)
             app.backend.mark_as_failure(result.id, error)

@@ -7,7 +7,7 @@ from celery import chord, group
 from celery.exceptions import ChordError
 from click.testing import CliRunner
 
-from broker.actions.tasks.retry import Again, send_again
+from broker.actions.tasks.retry import Again, retry_task
 from broker.cli.commands.tasks import task as task_commands
 from broker.client import TaskFilter
 from broker.client.tasks.again import run_again
@@ -81,7 +81,7 @@ def test_rerun_of_failed_parts_completes_chord(app, client, start_worker, acks_l
     assert (body.error, body.sent_ms, body.ran_s) == ("ChordError", None, None)
     assert result.parent.results[1].id in body.message
     with pytest.raises(PreconditionFailed, match="retrying the failed parts"):
-        send_again(client, result.id, Again(), "test")
+        retry_task(client, result.id, Again(), "test")
     advice = output_of(app, "failures", "--task", "lifecycle.total")
     (hint,) = [line for line in advice.splitlines() if line.startswith("  failed parts")]
     assert f"task show {result.id}" in hint and "task retry" not in advice
@@ -152,7 +152,7 @@ def test_step_that_was_never_sent_cannot_be_rerun(app, client, start_worker):
     result = (shop.price.s(2) | shop.double.s()).delay()
     eventually(result.ready, WAIT_S, "the state of the step")
     with pytest.raises(Refused, match="was never sent, because an earlier task"):
-        send_again(client, result.id, Again(), "test")
+        retry_task(client, result.id, Again(), "test")
     assert "FAILURE: it was never sent" in output_of(app, "show", result.id)
 
 

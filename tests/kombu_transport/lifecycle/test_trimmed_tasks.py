@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from celery import chain, chord
 
-from broker.actions.tasks.retry import Again, send_again
+from broker.actions.tasks.retry import Again, retry_task
 from broker.errors import Refused
 from tests.kombu_transport.lifecycle.support import WAIT_S
 from tests.kombu_transport.lifecycle.test_chord_repair import Shop
@@ -53,4 +53,4 @@ def test_purge_frees_disk_and_tasks_are_finalized(single, app, client, start_wor
         eventually(lambda: all(each.ready() for each in workflows), WAIT_S, "the workflows")
         assert [each.state for each in workflows] == ["REVOKED", "FAILURE"]
     with pytest.raises(Refused, match="does not include the task's name and arguments"):
-        send_again(client, fillers[FILLERS // 2].id, Again(), "test")
+        retry_task(client, fillers[FILLERS // 2].id, Again(), "test")

@@ -11,7 +11,7 @@ from celery.exceptions import TaskRevokedError
 from broker.actions.queues import queue_status
 from broker.actions.queues_as_text import queue_text
 from kombu_transport import task_state
-from kombu_transport.results.removed_tasks import removed_among
+from kombu_transport.results.removed_tasks import find_removed_tasks
 from tests.kombu_transport.lifecycle.support import WAIT_S
 from tests.support.cluster import eventually
 
@@ -58,7 +58,7 @@ def test_runnable_tasks_are_not_reported_as_removed(app, client):
     expired = app.send_task(WORK, expires=0.01)
     eventually(lambda: task_state(app, expired.id).reason == "expired", WAIT_S, "the expiry")
     ids = [each.id for each in (*waiting, expired)]
-    assert removed_among(client, [*ids, "never sent"]) == {expired.id: "expired"}
+    assert find_removed_tasks(client, [*ids, "never sent"]) == {expired.id: "expired"}
 
 
 def test_queue_show_reports_that_finalization_needs_worker(app, client):

@@ -13,17 +13,17 @@ import msgspec
 import pytest
 from celery import Celery
 
-from broker.actions.tasks.retry import Again, send_again
+from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.show import show_task
 from broker.cli.commands.task_as_text import task_text
 from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import Content, decode_content
 from broker.wire.task_ends import RESULT_KEY
 from kombu_transport.message import encode_message
-from tests.end_to_end.asking import read
+from tests.end_to_end.queries import read
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +37,7 @@ ODD = "caf\udce9 \ud83d"
 def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
     folder = tmp_path_factory.mktemp("secrets")
     with (
-        found_in_this_process(folder / "caller"),
+        entry_points_installed(folder / "caller"),
         Celery("caller", broker=single.url, backend=single.url, set_as_current=False) as app,
         Worker(
             single.url,
@@ -109,7 +109,7 @@ def test_rerun_keeps_arguments_hidden(
     runs_of(client, id, 1)
     if is_old_result:
         store_without_reprs(client, id, id)
-    new = send_again(client, id, Again(), "test")
+    new = retry_task(client, id, Again(), "test")
     assert runs_of(client, new.task_id, 1)[0].arguments == SHOWN
 
 
@@ -119,7 +119,7 @@ def test_rerun_without_history_keeps_arguments_hidden(app: Celery, client: Clien
     client.results.put(RESULT_KEY + current, client.results.get(RESULT_KEY + id))
     store_without_reprs(client, id, old)
     for copy, shown in ((current, SHOWN), (old, "(...)")):
-        new = send_again(client, copy, Again(), "test")
+        new = retry_task(client, copy, Again(), "test")
         assert runs_of(client, new.task_id, 1)[0].arguments == shown
 
 
@@ -163,6 +163,6 @@ def test_surrogates_arrive_and_are_shown_escaped(
     view = show_task(client, sent.id)
     assert escaped in task_text(view)
     assert msgspec.json.encode(view)
-    for id in (sent.id, send_again(client, sent.id, Again(), "test").task_id):
+    for id in (sent.id, retry_task(client, sent.id, Again(), "test").task_id):
         value: Any = app.AsyncResult(id).get(timeout=60, propagate=False)
         assert (value if how == "echo" else value.args[0]) == ODD

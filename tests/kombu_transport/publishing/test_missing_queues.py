@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 HEADERS = {"task": "a.task", "id": "1"}
 
 
-class Program:
+class AppWithDeletedQueue:
     """An application that has sent one task and whose queue was then deleted."""
 
     def __init__(self, cluster: Cluster, **transport_options: bool) -> None:
@@ -45,11 +45,11 @@ class Program:
 
 
 @pytest.fixture
-def program(single: Cluster) -> Iterator[Callable[..., Program]]:
-    made: list[Program] = []
+def program(single: Cluster) -> Iterator[Callable[..., AppWithDeletedQueue]]:
+    made: list[AppWithDeletedQueue] = []
 
-    def make(**transport_options: bool) -> Program:
-        made.append(Program(single, **transport_options))
+    def make(**transport_options: bool) -> AppWithDeletedQueue:
+        made.append(AppWithDeletedQueue(single, **transport_options))
         return made[-1]
 
     yield make
@@ -58,7 +58,9 @@ def program(single: Cluster) -> Iterator[Callable[..., Program]]:
         each.app.close()
 
 
-def test_deleted_queue_is_redeclared_and_task_is_sent(program: Callable[..., Program]) -> None:
+def test_deleted_queue_is_redeclared_and_task_is_sent(
+    program: Callable[..., AppWithDeletedQueue],
+) -> None:
     one = program()
     for _ in range(2):
         one.task.delay()
@@ -68,14 +70,16 @@ def test_deleted_queue_is_redeclared_and_task_is_sent(program: Callable[..., Pro
 
 @pytest.mark.parametrize("retry", [True, False])
 def test_group_tasks_are_resent_after_queue_deletion(
-    program: Callable[..., Program], retry: bool
+    program: Callable[..., AppWithDeletedQueue], retry: bool
 ) -> None:
     one = program()
     group(one.task.s() for _ in range(20)).apply_async(retry=retry)
     assert one.delete_queue() == 20
 
 
-def test_publish_without_retry_raises_for_deleted_queue(program: Callable[..., Program]) -> None:
+def test_publish_without_retry_raises_for_deleted_queue(
+    program: Callable[..., AppWithDeletedQueue],
+) -> None:
     one = program()
     with pytest.raises(OperationalError, match=f"no queue matches .*{one.queue}"):
         one.task.apply_async(retry=False)
@@ -84,7 +88,7 @@ def test_publish_without_retry_raises_for_deleted_queue(program: Callable[..., P
 
 
 def test_asynchronous_publish_reports_deleted_queue_on_flush(
-    program: Callable[..., Program],
+    program: Callable[..., AppWithDeletedQueue],
 ) -> None:
     one = program(confirm_publish=False)
     with one.app.connection_for_write() as connection:

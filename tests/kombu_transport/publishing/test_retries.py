@@ -13,8 +13,8 @@ from kombu.transport.memory import Channel
 
 from broker.client import Client
 from broker.errors import DeadlineExceeded
-from kombu_transport.install import Moment, install
-from kombu_transport.publishing.stream import Stream
+from kombu_transport.install import InstallPhase, install
+from kombu_transport.publishing.stream import PublishPipeline
 from kombu_transport.worker import follow_ups
 from tests.support.cluster import Cluster
 
@@ -55,7 +55,9 @@ def test_confirmed_tasks_of_batched_group_are_not_resent(
             raise DeadlineExceeded("away")
         return publish(self, *args, **options)
 
-    monkeypatch.setattr(Stream, "publish", lambda self, client, sent, *_: self._lost.append(sent))
+    monkeypatch.setattr(
+        PublishPipeline, "publish", lambda self, client, sent, *_: self._lost.append(sent)
+    )
     monkeypatch.setattr(Client, "publish", away_once)
     app = app_at(single.url)
     body = group(app.signature("body", (number,)) for number in range(3))
@@ -72,7 +74,7 @@ def test_late_ack_task_is_requeued_if_retry_cannot_be_sent(
 
     monkeypatch.setattr(Channel, "basic_publish", away)
     app = app_at("memory://")
-    install(Moment.WORKER, app=app)
+    install(InstallPhase.WORKER, app=app)
     app.backend.retry_policy = {"max_retries": 0}
 
     @app.task(name=f"again.{acks_late}", bind=True, acks_late=acks_late)  # type: ignore[untyped-decorator]

@@ -24,7 +24,7 @@ from kombu_transport.results.backend import RaftMQBackend
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 pytestmark = pytest.mark.slow
 
@@ -34,11 +34,14 @@ SOON_S = 20.0
 @pytest.fixture(scope="module")
 def app(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
     """The worker's Celery application, configured to send tasks from this process."""
-    with found_in_this_process(tmp_path_factory.mktemp("installed")), at(triple.url) as app:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        app_on_cluster(triple.url) as app,
+    ):
         yield app
 
 
-class at:
+class app_on_cluster:
     """Context manager that points the test application at the cluster at `url`."""
 
     def __init__(self, url: str) -> None:
@@ -545,7 +548,7 @@ def test_get_raises_for_expired_task(app: Celery, triple: Cluster, tmp_path: Pat
 
 def test_group_states_are_read_in_one_request(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "kombu_transport.results.backend.GLANCE_S", 60.0
+        "kombu_transport.results.backend.PREFETCH_TTL_S", 60.0
     )  # a slow read is not repeated
     backend, asked = app.backend, []
     gc.collect()  # other tests' results

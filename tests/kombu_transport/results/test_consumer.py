@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from kombu_transport.results.consumer import _Ready
+from kombu_transport.results.consumer import _AllReady
 from tests.broker.client.loopback import Loopback
 
 
@@ -30,7 +30,7 @@ class Member:
 def test_group_is_ready_only_after_last_member_despite_concurrent_checks() -> None:
     for done in ([1, 2], [0, 1], [0, 2]):
         members = [Member({} if number in done else None) for number in range(3)]
-        group = _Ready(list(members))
+        group = _AllReady(list(members))
         for number in done:
             members[number].meanwhile = lambda: group.ready  # noqa: B023
         assert not group.ready

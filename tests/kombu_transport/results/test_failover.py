@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from celery import chord
 
-from tests.kombu_transport.results.test_backend import at, worker_of
+from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import URL
 from tests.support.cluster import ROOT, Cluster, python_environment
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 pytestmark = pytest.mark.slow
 
@@ -23,10 +23,10 @@ pytestmark = pytest.mark.slow
 def test_get_and_chord_survive_node_failures(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "cluster") as cluster,
-        found_in_this_process(tmp_path / "installed"),
+        entry_points_installed(tmp_path / "installed"),
     ):
         cluster.wait_ready()
-        with at(cluster.url) as app:
+        with app_on_cluster(cluster.url) as app:
             queue = app.conf.task_default_queue
             with worker_of(cluster.url, tmp_path, queue, concurrency=2) as worker:
                 worker.wait_ready()

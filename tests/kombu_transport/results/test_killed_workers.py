@@ -17,11 +17,11 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery import Celery, chord, group
 
-from tests.kombu_transport.results.test_backend import at, worker_of
+from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
@@ -31,11 +31,16 @@ POOLS = [("solo", 1), ("prefork", 2), ("threads", 4), ("gevent", 8)]
 
 @pytest.fixture(scope="module")
 def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
-    with found_in_this_process(tmp_path_factory.mktemp("installed")), at(single.url) as app:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        app_on_cluster(single.url) as app,
+    ):
         yield app
 
 
-def early(cluster: Cluster, folder: Path, app: Celery, queue: str, **more: Any) -> Worker:
+def early_ack_worker(
+    cluster: Cluster, folder: Path, app: Celery, queue: str, **more: Any
+) -> Worker:
     app.conf.task_default_queue = queue
     app.__dict__.pop("amqp", None)
     return worker_of(cluster.url, folder, queue, configuration=EARLY, **more)
@@ -47,7 +52,9 @@ def test_warm_shutdown_waits_for_unconfirmed_results(
 ) -> None:
     """The worker gets SIGTERM, and then the node dies before it has read the results."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
-    with early(single, tmp_path, app, f"warm-{pool}", pool=pool, concurrency=size) as worker:
+    with early_ack_worker(
+        single, tmp_path, app, f"warm-{pool}", pool=pool, concurrency=size
+    ) as worker:
         worker.wait_ready()
         parts = [tasks.add.s(n, n) for n in range(20)]
         assert chord(parts, tasks.total.s())().get(timeout=30) == 380
@@ -71,7 +78,7 @@ def test_results_sent_before_process_is_killed_are_stored(
     single: Cluster, app: Celery, tmp_path: Path, pool: str
 ) -> None:
     """The last task kills its process immediately."""
-    with early(single, tmp_path, app, f"kill-{pool}", pool=pool) as worker:
+    with early_ack_worker(single, tmp_path, app, f"kill-{pool}", pool=pool) as worker:
         worker.wait_ready()
         signatures = [*(tasks.add.si(n, n) for n in range(5)), tasks.die.si()]
         *results, _ = group(signatures)().results
@@ -83,7 +90,7 @@ def test_task_fails_if_result_is_lost_with_process_and_node(
 ) -> None:
     """The pool has already reported success, and the worker's main process survives."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
-    with early(single, tmp_path, app, "unstored", pool="prefork") as worker:
+    with early_ack_worker(single, tmp_path, app, "unstored", pool="prefork") as worker:
         worker.wait_ready()
         assert tasks.add.delay(1, 1).get(timeout=30) == 2  # opens the process's session
         held = tasks.hold.delay(str(path), 1, str(gate))
@@ -126,7 +133,7 @@ def test_recycled_pool_processes_lose_no_results(
     single: Cluster, app: Celery, tmp_path: Path
 ) -> None:
     arguments = ("--max-tasks-per-child", "3")
-    with early(
+    with early_ack_worker(
         single, tmp_path, app, "replaced", pool="prefork", concurrency=2, arguments=arguments
     ) as worker:
         worker.wait_ready()
@@ -136,10 +143,10 @@ def test_recycled_pool_processes_lose_no_results(
 
 
 def test_node_failure_loses_no_results(app: Celery, tmp_path: Path) -> None:
-    with Cluster(tmp_path / "cluster") as cluster, at(cluster.url) as app:
+    with Cluster(tmp_path / "cluster") as cluster, app_on_cluster(cluster.url) as app:
         cluster.wait_ready()
         path = tmp_path / "lines"
-        with early(cluster, tmp_path, app, "node", concurrency=2) as worker:
+        with early_ack_worker(cluster, tmp_path, app, "node", concurrency=2) as worker:
             worker.wait_ready()
             results = group(tasks.begin.s(str(path), n) for n in range(200))().results
             eventually(lambda: len(lines_of(path)) > 30, 30, "some tasks")

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 
 from broker.client.result_watches import KEYS_PER_OPERATION
-from kombu_transport.connection import EVENTS_PER_TURN
+from kombu_transport.connection import EVENTS_PER_ITERATION
 from kombu_transport.publishing.groups import WINDOW
-from kombu_transport.results.backend import GLANCE_MAX
+from kombu_transport.results.backend import PREFETCH_STATES_MAX
 from kombu_transport.results.consumer import EVENTS_PER_READ
 from kombu_transport.results.unconfirmed import UNCONFIRMED_MAX
-from tests.kombu_transport.results.test_backend import at, worker_of
+from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import ROOT, Cluster, python_environment
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
@@ -80,7 +80,7 @@ def test_all_stored_results_arrive_beyond_batch_limits(
 ) -> None:
     if find_spec(pool) is None:
         pytest.skip(f"{pool} is not installed")
-    limits = map(str, (EVENTS_PER_READ, KEYS_PER_OPERATION, GLANCE_MAX))
+    limits = map(str, (EVENTS_PER_READ, KEYS_PER_OPERATION, PREFETCH_STATES_MAX))
     done = subprocess.run(
         [sys.executable, "-c", begin + PROGRAM, single.url, *limits],
         cwd=ROOT,
@@ -95,8 +95,8 @@ def test_all_stored_results_arrive_beyond_batch_limits(
 
 def test_worker_handles_backlog_larger_than_batch_limits(single: Cluster, tmp_path: Path) -> None:
     """The worker starts last, so that all messages are already queued."""
-    count = 1 + max(WINDOW, UNCONFIRMED_MAX, EVENTS_PER_TURN, EVENTS_PER_READ)
-    with found_in_this_process(tmp_path / "installed"), at(single.url) as app:
+    count = 1 + max(WINDOW, UNCONFIRMED_MAX, EVENTS_PER_ITERATION, EVENTS_PER_READ)
+    with entry_points_installed(tmp_path / "installed"), app_on_cluster(single.url) as app:
         queue = app.conf.task_default_queue = f"many-{uuid.uuid4().hex}"
         whole = tasks.chord([tasks.add.s(n, 0) for n in range(count)], tasks.total.s())()
         again = tasks.group(tasks.add.s(n, 0) for n in range(count))()

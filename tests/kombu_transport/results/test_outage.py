@@ -95,7 +95,7 @@ def test_reading_inside_task_follows_retry_policy() -> None:
         look.run()
 
 
-class Away:
+class FlakyOperation:
     """An operation that fails `times` times and then succeeds."""
 
     def __init__(self, times: int) -> None:
@@ -121,9 +121,9 @@ def patient_app(single: Cluster, *, acks_late: bool = False) -> tuple[Celery, An
 def test_task_retries_until_result_is_stored(single: Cluster) -> None:
     app, one = patient_app(single)
     with running(one):
-        assert app.backend.ensured(Away(100)) == "stored"
+        assert app.backend.ensured(FlakyOperation(100)) == "stored"
     with pytest.raises(ResultsUnavailable):  # outside a task, retries are limited
-        app.backend.ensured(Away(100))
+        app.backend.ensured(FlakyOperation(100))
 
 
 @pytest.mark.parametrize(("acks_late", "error"), [(False, ResultsUnavailable), (True, Reject)])
@@ -136,4 +136,4 @@ def test_task_stops_retrying_on_worker_shutdown(
     shared_memory.create()
     shutdown.note_stop_signal()
     with running(one), pytest.raises(error):
-        app.backend.ensured(Away(100))
+        app.backend.ensured(FlakyOperation(100))

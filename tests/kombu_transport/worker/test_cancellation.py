@@ -17,18 +17,21 @@ from broker.client import Client, TaskFilter
 from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
 from kombu_transport.worker import shared_memory
-from kombu_transport.worker.cancellation import REMEMBERED, note_keys, note_revoked
-from tests.kombu_transport.results.test_backend import at
-from tests.kombu_transport.results.test_killed_workers import early
+from kombu_transport.worker.cancellation import REVOKED_TASKS_MAX, mark_keys_revoked, mark_revoked
+from tests.kombu_transport.results.test_backend import app_on_cluster
+from tests.kombu_transport.results.test_killed_workers import early_ack_worker
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 
 @pytest.fixture(scope="module")
 def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
-    with found_in_this_process(tmp_path_factory.mktemp("installed")), at(single.url) as app:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        app_on_cluster(single.url) as app,
+    ):
         yield app
 
 
@@ -38,7 +41,9 @@ def test_running_task_detects_revocation(
     single: Cluster, app: Celery, tmp_path: Path, pool: str
 ) -> None:
     path = tmp_path / "lines"
-    with early(single, tmp_path, app, f"cancel-{pool}", pool=pool, concurrency=2) as worker:
+    with early_ack_worker(
+        single, tmp_path, app, f"cancel-{pool}", pool=pool, concurrency=2
+    ) as worker:
         worker.wait_ready()
         revoked, other = (tasks.run_until_cancelled.delay(str(path)) for _ in range(2))
         eventually(lambda: len(lines_of(path)) == 2, 20, "two running tasks")
@@ -58,7 +63,7 @@ def test_broker_notifies_task_without_control_message(
 ) -> None:
     path = tmp_path / "lines"
     with (
-        early(single, tmp_path, app, f"told-{pool}", pool=pool) as worker,
+        early_ack_worker(single, tmp_path, app, f"told-{pool}", pool=pool) as worker,
         Client(single.url) as client,
     ):
         worker.wait_ready()
@@ -82,7 +87,7 @@ def test_bound_task_has_is_cancelled_method() -> None:
 
     assert not ask()
     shared_memory.create()
-    note_revoked("bound")
+    mark_revoked("bound")
     assert ask.apply(task_id="bound").get() and not ask.apply(task_id="other").get()
 
 
@@ -91,11 +96,11 @@ def test_worker_remembers_only_recent_revocations() -> None:
     ask = app.task(is_cancelled, name="ask")
     assert not ask.apply(task_id="first").get()
     shared_memory.create()
-    note_revoked("first")
+    mark_revoked("first")
     assert ask.apply(task_id="first").get()
     assert not ask.apply(task_id="second").get()
-    for number in range(REMEMBERED):
-        note_revoked(str(number))
+    for number in range(REVOKED_TASKS_MAX):
+        mark_revoked(str(number))
     assert not ask.apply(task_id="first").get()
     assert ask.apply(task_id="0").get()
     assert not is_cancelled()
@@ -110,5 +115,7 @@ def test_revocation_of_running_task_is_not_evicted(monkeypatch: pytest.MonkeyPat
     request = Request(message, app=app, body=((), {}, {}), decoded=True)
     monkeypatch.setitem(worker_state.requests, "runs", request)
     shared_memory.create()
-    note_keys(map(task_key, ["runs", "waits elsewhere", *map(str, range(2 * REMEMBERED))]))
+    mark_keys_revoked(
+        map(task_key, ["runs", "waits elsewhere", *map(str, range(2 * REVOKED_TASKS_MAX))])
+    )
     assert ask.apply(task_id="runs").get() and not ask.apply(task_id="waits elsewhere").get()

@@ -14,7 +14,7 @@ from kombu.pools import reset
 from broker.client import Client, MessageView
 from broker.client.queues.selection import redrive
 from broker.errors import ConfigError, NotFound
-from broker.findings import findings
+from broker.findings import run_health_checks
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
 from kombu_transport.worker.keep_failed import KeepFailedTasks
@@ -131,7 +131,7 @@ def test_cluster_counts_failed_tasks_as_dead_letters(single: Cluster, client: Cl
     groups = json.loads(single.nodes[0].http("/dead")[1])["groups"]
     assert [group["count"] for group in groups] == [1]
     status = single.status("n1")
-    assert FAILED_TASKS not in str(findings(status, {}))
+    assert FAILED_TASKS not in str(run_health_checks(status, {}))
 
 
 @slow

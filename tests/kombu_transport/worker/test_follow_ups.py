@@ -12,10 +12,10 @@ import pytest
 from celery import Celery, chain, states
 
 from tests.end_to_end.test_disk_full import DISK_OF_ONE_BYTES, fill_disk, small
-from tests.kombu_transport.results.test_backend import Request, at, worker_of
+from tests.kombu_transport.results.test_backend import Request, app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
@@ -48,9 +48,9 @@ def test_chord_body_is_sent_after_broker_recovers(
 
 def test_chain_continues_after_broker_recovers(tmp_path: Path) -> None:
     """Without RaftMQ's retries, Celery would fail the finished task and the rest of its chain."""
-    with Cluster(tmp_path, nodes=1) as cluster, found_in_this_process(tmp_path / "installed"):
+    with Cluster(tmp_path, nodes=1) as cluster, entry_points_installed(tmp_path / "installed"):
         cluster.wait_ready()
-        with at(cluster.url) as app:
+        with app_on_cluster(cluster.url) as app:
             queue = app.conf.task_default_queue
             brief = {"reconnect_timeout": 0.5}
             settings = {
@@ -77,9 +77,9 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_follow_ups_and_results_wait_for_free_disk_space(tmp_path: Path, disk: Path) -> None:
-    with Cluster(tmp_path, nodes=1, shards=2) as cluster, found_in_this_process(tmp_path / "i"):
+    with Cluster(tmp_path, nodes=1, shards=2) as cluster, entry_points_installed(tmp_path / "i"):
         cluster.wait_ready()
-        with at(cluster.url) as app:
+        with app_on_cluster(cluster.url) as app:
             runs, errbacks = tmp_path / "runs", tmp_path / "errbacks"
             large = "x" * 40_000
             small_chain = chain(tasks.add.s(1, 2), tasks.add.s(3))()

@@ -13,12 +13,12 @@ from billiard.exceptions import WorkerLostError
 from celery import Celery
 
 from broker.client import Client
-from tests.kombu_transport.results.test_backend import at, worker_of
-from tests.kombu_transport.results.test_killed_workers import EARLY, early
+from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
+from tests.kombu_transport.results.test_killed_workers import EARLY, early_ack_worker
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +29,10 @@ SLOTS = 60
 
 @pytest.fixture(scope="module")
 def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
-    with found_in_this_process(tmp_path_factory.mktemp("installed")), at(single.url) as app:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        app_on_cluster(single.url) as app,
+    ):
         yield app
 
 
@@ -40,7 +43,7 @@ def running(cluster: Cluster, queue: str) -> list[str]:
     return [each.task for each in held if each.running]
 
 
-def begun(cluster: Cluster, queue: str) -> int:
+def count_running(cluster: Cluster, queue: str) -> int:
     return len(running(cluster, queue))
 
 
@@ -66,13 +69,13 @@ def test_retry_whose_worker_is_killed_raises_worker_lost_error(
 ) -> None:
     """The result backend still has the state RETRY of the first attempt."""
     path, queue = tmp_path / "lines", "lost-retry"
-    with early(single, tmp_path, app, queue) as worker:
+    with early_ack_worker(single, tmp_path, app, queue) as worker:
         worker.wait_ready()
         result = tasks.hold_again.delay(str(path))
         eventually(lambda: lines_of(path) == [["0"], ["1"]], 20, "the second attempt")
         worker.kill()
     (tmp_path / "heir").mkdir()
-    with early(single, tmp_path / "heir", app, queue) as heir:
+    with early_ack_worker(single, tmp_path / "heir", app, queue) as heir:
         heir.wait_ready()
         with pytest.raises(WorkerLostError):
             result.get(timeout=LOST_S)
@@ -84,17 +87,17 @@ def test_task_keeps_running_after_worker_session_expires(
     """The broker expires the session, and then redelivers the task to the same worker."""
     path, gate, queue = tmp_path / "lines", tmp_path / "gate", "cut-off"
     told = tasks.note_failure.s(str(tmp_path / "told"))
-    with early(single, tmp_path, app, queue, concurrency=2) as worker:
+    with early_ack_worker(single, tmp_path, app, queue, concurrency=2) as worker:
         worker.wait_ready()
         result = tasks.hold.apply_async((str(path), 1, str(gate)), link_error=told)
-        eventually(lambda: begun(single, queue) == 1, 20, "a running task")
+        eventually(lambda: count_running(single, queue) == 1, 20, "a running task")
         assert worker.process is not None
         worker.process.send_signal(signal.SIGSTOP)  # the pool processes keep running
         try:
-            eventually(lambda: begun(single, queue) == 0, 30, "the end of the session")
+            eventually(lambda: count_running(single, queue) == 0, 30, "the end of the session")
         finally:
             worker.process.send_signal(signal.SIGCONT)
-        eventually(lambda: begun(single, queue) == 1, 20, "the same task, which still runs")
+        eventually(lambda: count_running(single, queue) == 1, 20, "the same task, which still runs")
         gate.touch()
         assert result.get(timeout=10) == 1
         eventually(lambda: single.queue(queue).checked_out == 0, 20, "no task left")
@@ -123,7 +126,7 @@ def test_tasks_keep_running_after_broker_outage(
             if not held:  # the second worker stays idle, so it also gets the first one's messages
                 arguments = ((str(path), n, str(gate)) for n in range(SLOTS))
                 held = [tasks.hold.apply_async(each, link_error=told) for each in arguments]
-                eventually(lambda: begun(single, queue) == SLOTS, 60, "running tasks")
+                eventually(lambda: count_running(single, queue) == SLOTS, 60, "running tasks")
         single.kill("n1")
         time.sleep(5)
         single.restart("n1")

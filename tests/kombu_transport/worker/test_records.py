@@ -17,7 +17,7 @@ from kombu_transport import task_state
 from kombu_transport.worker.records import record_run
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process, python_path
+from tests.support.entry_points import entry_points_installed, python_path
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
     with (
-        found_in_this_process(tmp_path_factory.mktemp("installed")),
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
         Celery("caller", broker=single.url, set_as_current=False) as app,
     ):
         yield app

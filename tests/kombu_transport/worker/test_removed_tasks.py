@@ -16,12 +16,12 @@ from broker.client import Client
 from broker.wire.tasks import TaskFilter
 from kombu_transport import task_state
 from tests.kombu_transport.lifecycle.support import lose_next_task
-from tests.kombu_transport.results.test_backend import at
-from tests.kombu_transport.results.test_killed_workers import early
+from tests.kombu_transport.results.test_backend import app_on_cluster
+from tests.kombu_transport.results.test_killed_workers import early_ack_worker
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import found_in_this_process
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,10 @@ QUEUE = "removed"
 
 @pytest.fixture(scope="module")
 def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
-    with found_in_this_process(tmp_path_factory.mktemp("installed")), at(single.url) as app:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        app_on_cluster(single.url) as app,
+    ):
         yield app
 
 
@@ -46,7 +49,7 @@ def use(app: Celery, queue: str) -> None:
     app.__dict__.pop("amqp", None)
 
 
-def same() -> dict[str, Any]:
+def deduplication_options() -> dict[str, Any]:
     return {"headers": {"x-deduplication-id": uuid.uuid4().hex}}
 
 
@@ -74,7 +77,7 @@ def test_first_worker_finalizes_tasks_removed_before_it_started(
     deleted, revoked = (tasks.add.apply_async((1, 1), link_error=told) for _ in range(2))
     client.remove_messages(queue, [client.find_tasks([deleted.id])[deleted.id][0].id])
     revoked.revoke()
-    once = same()
+    once = deduplication_options()
     first = tasks.add.apply_async((20, 22), **once)
     merged = chain(tasks.add.s(0, 0).set(**once), tasks.add.s(1))()
 
@@ -85,7 +88,7 @@ def test_first_worker_finalizes_tasks_removed_before_it_started(
     assert (state.state, state.reason) == ("MERGED", f"merged into {first.id}")
     eventually(lambda: single.queue(queue).ready == 1, 20, "only the first call")
 
-    with early(single, tmp_path, app, queue, pool="solo") as worker:
+    with early_ack_worker(single, tmp_path, app, queue, pool="solo") as worker:
         worker.wait_ready()
         ends = [(purged, "purged by"), (expired, "expired"), (deleted, "deleted by")]
         for result, why in [*ends, (revoked, "revoked by")]:
@@ -103,7 +106,9 @@ def test_first_worker_finalizes_tasks_removed_before_it_started(
 
 @pytest.fixture(scope="class")
 def running(single: Cluster, app: Celery, tmp_path_factory: Any) -> Iterator[Worker]:
-    with early(single, tmp_path_factory.mktemp("worker"), app, QUEUE, concurrency=2) as worker:
+    with early_ack_worker(
+        single, tmp_path_factory.mktemp("worker"), app, QUEUE, concurrency=2
+    ) as worker:
         worker.wait_ready()
         yield worker
 
@@ -111,7 +116,12 @@ def running(single: Cluster, app: Celery, tmp_path_factory: Any) -> Iterator[Wor
 @pytest.mark.usefixtures("running")
 class TestWithAWorker:
     def test_merged_call_waits_for_original_run_and_its_retry(self, tmp_path: Path) -> None:
-        path, gate, once, again = tmp_path / "lines", tmp_path / "gate", same(), same()
+        path, gate, once, again = (
+            tmp_path / "lines",
+            tmp_path / "gate",
+            deduplication_options(),
+            deduplication_options(),
+        )
         tasks.hold.apply_async((str(path), 7, str(gate)), **once)
         parts = [tasks.hold.s(str(path), 8, str(gate)).set(**once), tasks.add.s(1, 1)]
         joined = chord(parts, tasks.total.s())()
@@ -123,14 +133,14 @@ class TestWithAWorker:
         assert lines_of(path) == [["7"], ["7"]]
 
     def test_merged_call_fails_with_original_error(self, tmp_path: Path) -> None:
-        path, once = tmp_path / "lines", same()
+        path, once = tmp_path / "lines", deduplication_options()
         tasks.fail.apply_async(("no money",), **once).get(timeout=END_S, propagate=False)
         merged = tasks.fail.apply_async(("?",), link_error=tasks.note_failure.s(str(path)), **once)
         raised(merged, tasks.OwnError, "no money")
         eventually(lambda: len(lines_of(path)) == 1, 20, "a call of link_error")
 
     def test_merged_call_is_revoked_if_original_stored_no_result(self, tmp_path: Path) -> None:
-        path, once = tmp_path / "lines", same()
+        path, once = tmp_path / "lines", deduplication_options()
         tasks.add.apply_async((1, 1), ignore_result=True, **once)
         linked = tasks.note.si(str(path), "went on")
         tasks.add.apply_async((1, 1), ignore_result=True, link=linked, **once)

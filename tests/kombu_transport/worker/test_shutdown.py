@@ -12,41 +12,41 @@ from celery.exceptions import WorkerShutdown
 from celery.worker import state
 
 from kombu_transport.worker import shutdown
-from kombu_transport.worker.shutdown import end_if_told
+from kombu_transport.worker.shutdown import abort_if_shutting_down
 
 
 @pytest.fixture(autouse=True)
 def told(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this process look like a worker that has received SIGTERM."""
     monkeypatch.setattr(state, "should_stop", 0)
-    monkeypatch.setattr(shutdown._End, "has_begun", False)
+    monkeypatch.setattr(shutdown._ShutdownState, "has_begun", False)
 
 
 def test_nothing_is_raised_before_stop_signal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "should_stop", None)
-    end_if_told()
+    abort_if_shutting_down()
 
 
 def test_main_thread_gets_worker_shutdown_once() -> None:
     with pytest.raises(WorkerShutdown):
-        end_if_told()
-    end_if_told()
+        abort_if_shutting_down()
+    abort_if_shutting_down()
 
 
 def test_other_threads_get_irrecoverable_connection_error() -> None:
     with ThreadPoolExecutor(1) as pool:
         for _ in range(2):
             with pytest.raises(IrrecoverableConnectionError):
-                pool.submit(end_if_told).result()
+                pool.submit(abort_if_shutting_down).result()
 
 
 def test_running_task_is_not_interrupted() -> None:
     """The solo pool runs tasks in the main thread."""
-    task = Celery(set_as_current=False).task(end_if_told, name="task")
+    task = Celery(set_as_current=False).task(abort_if_shutting_down, name="task")
     task.push_request(called_directly=False)
     _task_stack.push(task)
     try:
-        end_if_told()
+        abort_if_shutting_down()
     finally:
         _task_stack.pop()
         task.pop_request()

@@ -27,7 +27,7 @@ from raftlog.store.store import LmdbStore
 from raftlog.store.verify import verify_directory
 from raftlog.store_errors import (
     CorruptRecord,
-    Place,
+    RecordLocation,
     RepairRefused,
     StoreCorrupt,
     StoreLocked,
@@ -79,11 +79,11 @@ def path(tmp_path: Path) -> Path:
     return tmp_path
 
 
-ENTRY = ("log", entry_key(7, 1, 60), Place("log", 7, 60))
-KEPT_ENTRY = ("log", entry_key(7, 1, 11), Place("log", 7, 11))
-BODY = ("messages", body_key(7, 1, 5), Place("messages", 7, 5))
-LONG_BODY = ("messages", body_key(7, 1, 6), Place("messages", 7, 6))
-CHUNK = ("checkpoint", chunk_key(7, CHECKPOINT, 0), Place("checkpoint", 7, 0, CHECKPOINT))
+ENTRY = ("log", entry_key(7, 1, 60), RecordLocation("log", 7, 60))
+KEPT_ENTRY = ("log", entry_key(7, 1, 11), RecordLocation("log", 7, 11))
+BODY = ("messages", body_key(7, 1, 5), RecordLocation("messages", 7, 5))
+LONG_BODY = ("messages", body_key(7, 1, 6), RecordLocation("messages", 7, 6))
+CHUNK = ("checkpoint", chunk_key(7, CHECKPOINT, 0), RecordLocation("checkpoint", 7, 0, CHECKPOINT))
 ALL = [ENTRY, KEPT_ENTRY, BODY, LONG_BODY, CHUNK]
 NAMES = ["entry", "kept entry", "body", "long body", "chunk"]
 
@@ -101,11 +101,11 @@ def delete(path: Path, database: str, key: bytes) -> None:
     on_disk(path, lambda txn, db: txn.delete(key, db=db[database]) and None)
 
 
-def damages(path: Path) -> list[Place]:
+def damages(path: Path) -> list[RecordLocation]:
     return [damage.place for damage in verify_directory(path / "data").damages]
 
 
-def put_back(path: Path, place: Place) -> None:
+def put_back(path: Path, place: RecordLocation) -> None:
     with open_repair(path / "data") as repair:
         group, number = place.group, place.number
         assert group is not None
@@ -147,7 +147,7 @@ def test_intact_store_verifies_without_changes(path: Path) -> None:
 @pytest.mark.parametrize(("database", "key", "place"), ALL, ids=NAMES)
 @pytest.mark.parametrize("at", [0, 3, -1])
 def test_flipped_bit_is_reported_by_read_and_verify(
-    path: Path, database: str, key: bytes, place: Place, at: int
+    path: Path, database: str, key: bytes, place: RecordLocation, at: int
 ) -> None:
     flip(path, database, key, at)
     with open_store(path) as store:
@@ -173,8 +173,12 @@ def test_every_corrupt_record_is_reported(path: Path) -> None:
     delete(path, "log", entry_key(7, 1, 91))
     flip(path, "state", group_key(9), -1)
     delete(path, "checkpoint", chunk_key(7, CHECKPOINT, 1))
-    missing = [Place("log", 7, 90), Place("log", 7, 91), Place("checkpoint", 7, 1, CHECKPOINT)]
-    expected = [*(place for _, _, place in ALL), *missing, Place("state", 9)]
+    missing = [
+        RecordLocation("log", 7, 90),
+        RecordLocation("log", 7, 91),
+        RecordLocation("checkpoint", 7, 1, CHECKPOINT),
+    ]
+    expected = [*(place for _, _, place in ALL), *missing, RecordLocation("state", 9)]
     assert sorted(map(str, damages(path))) == sorted(map(str, expected))
 
 
@@ -182,8 +186,8 @@ def test_missing_record_part_is_reported(path: Path) -> None:
     key = entry_key(7, 1, 60)
     assert len(entry(60).data) > PART_BYTES
     delete(path, "log", key + part_number(1))
-    assert damages(path) == [Place("log", 7, 60)]
-    put_back(path, Place("log", 7, 60))
+    assert damages(path) == [RecordLocation("log", 7, 60)]
+    put_back(path, RecordLocation("log", 7, 60))
     assert_whole(path)
 
 
@@ -199,7 +203,7 @@ def test_group_with_missing_state_is_not_recreated(path: Path, group: int) -> No
     delete(path, "state", group_key(group))
     with pytest.raises(CorruptRecord, match=f"state of group {group} .* is missing"):
         open_store(path)
-    assert damages(path) == [Place("state", group)]
+    assert damages(path) == [RecordLocation("state", group)]
 
 
 def test_entry_from_other_history_is_reported_and_repaired(path: Path) -> None:
@@ -212,7 +216,7 @@ def test_entry_from_other_history_is_reported_and_repaired(path: Path) -> None:
         put_record(txn, db["log"], key, record)
 
     on_disk(path, replace)
-    assert damages(path) == [Place("log", 7, 60)]
+    assert damages(path) == [RecordLocation("log", 7, 60)]
     with (
         open_store(path) as store,
         pytest.raises(CorruptRecord, match="does not belong to this log"),
@@ -226,7 +230,7 @@ def test_entry_from_other_history_is_reported_and_repaired(path: Path) -> None:
         assert group.entries(59, 60, 1 << 20) == [entry(59)]
         with pytest.raises(CorruptRecord, match=r"entry 60 .* does not follow entry 59"):
             group.entries(60, 61, 1 << 20)
-    put_back(path, Place("log", 7, 60))
+    put_back(path, RecordLocation("log", 7, 60))
     assert_whole(path)
 
 
@@ -246,16 +250,16 @@ def test_consecutive_missing_entries_are_repaired_together(path: Path) -> None:
 @pytest.mark.parametrize("index", [BEFORE + 1, 60, LAST])
 def test_first_and_last_entry_can_be_repaired(path: Path, index: int) -> None:
     delete(path, "log", entry_key(7, 1, index))
-    put_back(path, Place("log", 7, index))
+    put_back(path, RecordLocation("log", 7, index))
     assert_whole(path)
 
 
 def test_adjacent_corrupt_entries_can_be_repaired(path: Path) -> None:
     for index in (60, 61):
         flip(path, "log", entry_key(7, 1, index), -1)
-        assert Place("log", 7, index) in damages(path)
-    put_back(path, Place("log", 7, 61))
-    put_back(path, Place("log", 7, 60))
+        assert RecordLocation("log", 7, index) in damages(path)
+    put_back(path, RecordLocation("log", 7, 61))
+    put_back(path, RecordLocation("log", 7, 60))
     assert_whole(path)
 
 

@@ -65,7 +65,7 @@ def left(directory: Path) -> Path:
     with open_store(directory) as store:
         for index in range(1, 9):
             if index == 6:
-                store.absorb()
+                store.merge_journal()
             store.write([appended(index), appended(index, 0)])
         with crashed(store) as path:
             shutil.copytree(path, directory.with_name("left"))
@@ -94,8 +94,8 @@ def test_small_writes_are_journaled_and_absorbed_together(directory: Path) -> No
         assert (store.journaled, store._env.info()["last_txnid"]) == (5, base + 1)
         store.write([appended(7)])
         assert (store.journaled, store._env.info()["last_txnid"]) == (6, base + 1)
-        assert store.absorb()
-        assert not store.absorb()
+        assert store.merge_journal()
+        assert not store.merge_journal()
         assert store._env.info()["last_txnid"] == base + 2
 
 
@@ -156,7 +156,7 @@ def test_journaled_entry_is_readable_before_it_is_absorbed(directory: Path) -> N
             store.write([appended(index)])
             entries += appended(index).entries
             if index == 2:
-                store.absorb()
+                store.merge_journal()
         base = store._env.info()["last_txnid"]
         assert store.group(7).entries(1, 3, 1 << 20) == entries[:2]
         assert store.group(7).entries(1, 5, 0) == entries[:1]
@@ -348,7 +348,7 @@ def test_failed_append_fails_store_without_retry(
             with pytest.raises(StoreFailed, match="an earlier write failed"):
                 again([appended(2)])
         with pytest.raises(StoreFailed, match="an earlier write failed"):
-            store.absorb()
+            store.merge_journal()
         assert store.group(7).last_index() == 1
         base = store._env.info()["last_txnid"]
     assert calls == [call]
@@ -458,7 +458,7 @@ def test_acknowledged_writes_survive_power_loss(tmp_path: Path, seed: int) -> No
             twin.write(writes)
             shown.append([view(storage, 60) for storage in twin.storages.values()])
             images.append((len(shown) - 1, Images.of(directory)))
-            if chance.random() < 0.1 and store.absorb():
+            if chance.random() < 0.1 and store.merge_journal():
                 images.append((len(shown) - 1, Images.of(directory)))
     assert store.journaled > 2
     for (acknowledged, old), (_, new) in pairwise(images):
@@ -483,7 +483,7 @@ def test_disk_images_capture_distinct_transactions(directory: Path) -> None:
         store.write([appended(1)])
         assert Images.of(directory).data == old.data
         assert Images.of(directory).journal != old.journal
-        store.absorb()
+        store.merge_journal()
         new = Images.of(directory)
     places = [
         at for at in (0, PAGE_BYTES) if new.data[at:][:META_BYTES] != old.data[at:][:META_BYTES]

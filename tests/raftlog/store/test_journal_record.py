@@ -14,15 +14,15 @@ from raftlog.store.journal_record import (
     JournalDamaged,
     JournalTooNew,
     Put,
-    bytes_of,
     check_head,
+    checksum_seed,
     encode_head,
-    encode_turn,
-    seed_of,
+    encode_journal_batch,
+    encoded_batch_size,
 )
 
 DISK = bytes(range(16))
-SEED = seed_of(DISK)
+SEED = checksum_seed(DISK)
 BASE = 41
 
 
@@ -35,11 +35,11 @@ def journal(*turns: bytes, pages: int = 16) -> bytes:
 
 
 def turn(number: int, base: int = BASE, size: int = 10) -> bytes:
-    return encode_turn(SEED, base, number, puts(number, size))
+    return encode_journal_batch(SEED, base, number, puts(number, size))
 
 
 def found(data: bytes, base: int = BASE) -> list[list[Put]]:
-    return [each.puts for each in journal_record.turns_behind(data, SEED, base)]
+    return [each.puts for each in journal_record.decode_batches_after(data, SEED, base)]
 
 
 def test_writes_are_read_in_order() -> None:
@@ -54,14 +54,14 @@ def test_writes_are_read_in_order() -> None:
     )
 )
 def test_journal_record_round_trips(puts: list[Put]) -> None:
-    data = encode_turn(SEED, BASE, 1, puts)
-    assert len(data) == bytes_of(puts)
+    data = encode_journal_batch(SEED, BASE, 1, puts)
+    assert len(data) == encoded_batch_size(puts)
     assert found(journal(data)) == [puts]
 
 
 def test_journal_encoding_is_stable() -> None:
     """Any change is a new format, and old journals must still be read or be rejected."""
-    data = encode_turn(SEED, 258, 3, [Put(LOG, b"key", b"record")])
+    data = encode_journal_batch(SEED, 258, 3, [Put(LOG, b"key", b"record")])
     assert len(data) == PAGE_BYTES
     assert data.rstrip(b"\0").hex() == (
         "7a4a524e" + "3a90cec7" + "0000000000000102" + "00000003" + "0000000f"
@@ -85,7 +85,7 @@ def test_journal_ahead_of_lmdb_is_corrupt() -> None:
         with pytest.raises(
             JournalDamaged, match="follows LMDB transaction 41, but LMDB is at transaction 40"
         ):
-            journal_record.turns_behind(data, SEED, BASE - 1)
+            journal_record.decode_batches_after(data, SEED, BASE - 1)
 
 
 @pytest.mark.parametrize("cut", [0, 1, 7, 23, 24, 30, 4095, 4096, 5000, 9000])
@@ -118,9 +118,9 @@ def test_corrupt_write_before_intact_one_is_reported(at: int) -> None:
 
 def test_record_forged_in_message_body_is_ignored() -> None:
     """The body contains a valid-looking record, and the first page of its own write is lost."""
-    forged = encode_turn(seed_of(b"another disk's.."), BASE, 9, puts(9))
+    forged = encode_journal_batch(checksum_seed(b"another disk's.."), BASE, 9, puts(9))
     body = bytes(PAGE_BYTES - 24 - 6 - 3) + forged * 2
-    lost = encode_turn(SEED, BASE, 2, [Put(LOG, b"key", body)])
+    lost = encode_journal_batch(SEED, BASE, 2, [Put(LOG, b"key", body)])
     assert lost[PAGE_BYTES : PAGE_BYTES + 8] == forged[:8]
     assert found(journal(turn(1), bytes(PAGE_BYTES), lost[PAGE_BYTES:])) == [puts(1)]
 

@@ -28,7 +28,7 @@ from raftlog.store.verify import verify_directory
 from raftlog.write import GroupWrite, Mark
 from tests.raftlog.store.crash import crashed
 from tests.raftlog.store.store_view import ALL, view
-from tests.support.at_length import at_length
+from tests.support.long_variants import long_variant
 
 GROUPS = (0, 1, 300)
 SIZES = st.sampled_from([0, 1, 50, PART_BYTES - 19, PART_BYTES - 18, PART_BYTES - 5, 9000])
@@ -221,7 +221,7 @@ class TwinMachine(RuleBasedStateMachine):
 
 TestTwins = TwinMachine.TestCase
 TestTwins.settings = settings(max_examples=25, stateful_step_count=30, deadline=None)
-TestTwinsAtLength = at_length(TestTwins)
+TestTwinsAtLength = long_variant(TestTwins)
 
 
 def test_large_records_are_listed_in_small_batches() -> None:

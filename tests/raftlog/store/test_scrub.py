@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from raftlog.messages import Entry, HardState, Membership
-from raftlog.store.scrub import PORTION_BYTES_MAX, Scrubber
+from raftlog.store.scrub import SLICE_BYTES_MAX, Scrubber
 from raftlog.store.store import Identity, LmdbStore
-from raftlog.store_errors import Place
+from raftlog.store_errors import RecordLocation
 from raftlog.write import GroupWrite, Mark
 
 MEMBERS = Membership(voters=(1, 2, 3))
@@ -57,7 +57,9 @@ def flip(store: LmdbStore, needle: bytes) -> None:
             place = data.find(needle, place + 1)
 
 
-def a_pass(scrubber: Scrubber, now_ms: int = 0, tick_ms: int = 50) -> tuple[list[Place], int]:
+def a_pass(
+    scrubber: Scrubber, now_ms: int = 0, tick_ms: int = 50
+) -> tuple[list[RecordLocation], int]:
     """Run one full pass and return the reported places and the end time."""
     passes, told = scrubber.passes, []
     for _ in range(100_000):
@@ -93,19 +95,21 @@ def test_batch_stays_small_after_long_pause(store: LmdbStore) -> None:
     store.write([GroupWrite(7, entries=with_much)])
     scrubber.run(0)
     scrubber.run(3_600_000)
-    assert scrubber.bytes <= PORTION_BYTES_MAX + 100_000
+    assert scrubber.bytes <= SLICE_BYTES_MAX + 100_000
 
 
 @pytest.mark.parametrize(
     ("needle", "place"),
     [
-        (body(7, 150)[:16], Place("log", 7, 150)),  # a live entry
-        (body(0, 60)[:15], Place("log", 0, 60)),  # a retained entry
-        (b"body 17;", Place("messages", 0, 17 << 20)),
-        (b"chunk 2;", Place("checkpoint", 0, 2, 100)),
+        (body(7, 150)[:16], RecordLocation("log", 7, 150)),  # a live entry
+        (body(0, 60)[:15], RecordLocation("log", 0, 60)),  # a retained entry
+        (b"body 17;", RecordLocation("messages", 0, 17 << 20)),
+        (b"chunk 2;", RecordLocation("checkpoint", 0, 2, 100)),
     ],
 )
-def test_flipped_bit_is_reported_once(store: LmdbStore, needle: bytes, place: Place) -> None:
+def test_flipped_bit_is_reported_once(
+    store: LmdbStore, needle: bytes, place: RecordLocation
+) -> None:
     flip(store, needle)
     scrubber = Scrubber(store, bytes_per_s=1 << 20, pass_ms=0)
     told, now_ms = a_pass(scrubber)

@@ -18,8 +18,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from raftlog.errors import Compacted, SnapshotUnavailable, Unavailable
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import Entry, EntryKind, HardState, Membership, Snapshot
-from raftlog.record import HEAD_BYTES, encode_record, entry_key, group_key, seal, turn_bytes
-from raftlog.store.garbage import PORTION
+from raftlog.record import HEAD_BYTES, encode_record, entry_key, group_key, pack_txn_id, seal
+from raftlog.store.garbage import DELETE_BATCH_SIZE
 from raftlog.store.journal import JOURNAL_BYTES
 from raftlog.store.journal_record import PAGE_BYTES as JOURNAL_PAGE_BYTES
 from raftlog.store.opening import TAIL_ENTRIES
@@ -40,7 +40,7 @@ from raftlog.write import GroupWrite
 from tests.raftlog.store import store_writer
 from tests.raftlog.store.crash import crashed
 from tests.raftlog.store.store_view import view
-from tests.support.at_length import at_length
+from tests.support.long_variants import long_variant
 
 IDENTITY = Identity("cluster", "n1")
 GROUPS: dict[int, tuple[int, ...]] = {0: (1, 2, 3), 7: (3, 1, 2)}
@@ -103,7 +103,7 @@ def on_disk(
         with env.begin(write=True) as txn:
             change(txn, dbs)
             if keep_turn:
-                txn.put(b"turn", seal(b"turn", turn_bytes(txn.id())))
+                txn.put(b"turn", seal(b"turn", pack_txn_id(txn.id())))
 
 
 def flip(path: Path, needle: bytes, at: int) -> None:
@@ -130,11 +130,11 @@ def test_new_group_is_empty_and_has_voters(opened: Open) -> None:
 
 def test_free_space_shrinks_by_amount_written(opened: Open) -> None:
     store = opened(map_bytes=8 << 20, journal_bytes=0)
-    before = store.room()
+    before = store.free_space()
     fill(store, 0, 100, size=10_000)
-    after = store.room()
+    after = store.free_space()
     assert 1_000_000 < before.in_file - after.in_file < 2_000_000
-    assert store.room_bytes() == after.in_file < after.on_disk
+    assert store.free_space_bytes() == after.in_file < after.on_disk
 
 
 def test_group_without_members_has_no_snapshot(opened: Open) -> None:
@@ -271,14 +271,14 @@ def test_recent_entries_need_no_disk_read(opened: Open, monkeypatch: pytest.Monk
         raise AssertionError("the disk was read")
 
     monkeypatch.setattr(LmdbStore, "begin", refuse)
-    monkeypatch.setattr(LmdbStore, "begin_behind", refuse)
+    monkeypatch.setattr(LmdbStore, "begin_lmdb_read", refuse)
     assert store.group(0).entries(1, 31, 1 << 20) == entries
     assert store.group(0).term(17) == 1
 
 
 def test_garbage_is_collected_without_further_writes(opened: Open, tmp_path: Path) -> None:
     with opened() as store:
-        fill(store, 7, 3 * PORTION)
+        fill(store, 7, 3 * DELETE_BATCH_SIZE)
         store.drop_group(7)
         rounds = 0
         while store.collect_garbage():
@@ -756,4 +756,4 @@ class StoreMachine(RuleBasedStateMachine):
 
 TestAgainstModel = StoreMachine.TestCase
 TestAgainstModel.settings = settings(max_examples=20, stateful_step_count=25, deadline=None)
-TestAgainstModelAtLength = at_length(TestAgainstModel)
+TestAgainstModelAtLength = long_variant(TestAgainstModel)

@@ -11,11 +11,11 @@ from collections.abc import Generator, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from broker.client.cache.copies import CacheAsk, CachedData, CacheSettings
+from broker.client.cache.copies import CachedData, CacheRequest, CacheSettings
 from broker.client.cache.plans import CachePlans
 from broker.client.cache.plans import Plan as Calls
 from broker.errors import RaftMQError
-from tests.simulation.cache.plan import Plan, favourite
+from tests.simulation.cache.plan import Plan, favorite_key
 
 if TYPE_CHECKING:
     from tests.simulation.cache.client import CacheClient
@@ -27,11 +27,11 @@ PEACE_MS = 20.0
 class Work(NamedTuple):
     """Requests that a caller waits for, and their timeout."""
 
-    asks: Sequence[CacheAsk]
+    asks: Sequence[CacheRequest]
     patience_ms: float
 
 
-Life: TypeAlias = "Generator[float | Work, None, Any]"
+CallerSteps: TypeAlias = "Generator[float | Work, None, Any]"
 
 
 class Caller:
@@ -45,7 +45,7 @@ class Caller:
         self.wishes: list[tuple[CacheSettings, str]] = []
         self.idle = False
 
-    def life(self) -> Life:
+    def steps(self) -> CallerSteps:
         """Run until the session ends. In the recovery phase, process only `wishes`."""
         while not self._client.core.cache.shards:
             yield 10.0  # not connected yet
@@ -57,33 +57,33 @@ class Caller:
                 continue
             self.idle = False
             if self.wishes:
-                yield from self._fulfil(*self.wishes[-1])
+                yield from self._write_and_read(*self.wishes[-1])
             else:
-                yield from self._do_something()
+                yield from self._random_operation()
 
-    def _fulfil(self, options: CacheSettings, key: str) -> Life:
+    def _write_and_read(self, options: CacheSettings, key: str) -> CallerSteps:
         """Write a key and read it back."""
         plans = CachePlans(options)
         done = yield from self._call(options, plans.put_one(key, self._new_value(key), 0.0))
         if done is not None and (yield from self._get(options, plans, key)) is not None:
             self.wishes.remove((options, key))
 
-    def _do_something(self) -> Life:
+    def _random_operation(self) -> CallerSteps:
         chance, plan = self._chance, self._plan
         options, plans = chance.choice(self._caches)
         favours, writes = chance.random() < plan.favour, chance.random() < plan.writes
         if not favours and chance.random() < 0.25:
             yield from (self._change_some if writes else self._read_some)(options, plans)
             return
-        key = favourite(self._client.name, plan.keys) if favours else chance.choice(plan.keys)
+        key = favorite_key(self._client.name, plan.keys) if favours else chance.choice(plan.keys)
         yield from (self._change if writes else self._get)(options, plans, key)
 
-    def _read_some(self, options: CacheSettings, plans: CachePlans) -> Life:
+    def _read_some(self, options: CacheSettings, plans: CachePlans) -> CallerSteps:
         chance, keys = self._chance, self._plan.keys
         some = chance.sample(keys, chance.randrange(1, len(keys) + 1))
-        yield from self._call(options, plans.look(some, newest=chance.random() < 0.3))
+        yield from self._call(options, plans.fetch(some, newest=chance.random() < 0.3))
 
-    def _change_some(self, options: CacheSettings, plans: CachePlans) -> Life:
+    def _change_some(self, options: CacheSettings, plans: CachePlans) -> CallerSteps:
         chance, keys = self._chance, self._plan.keys
         match chance.randrange(4):
             case 0:
@@ -95,7 +95,7 @@ class Caller:
                 values = dict.fromkeys(keys, self._new_value(keys[0]))
                 yield from self._call(options, plans.put(values, self._new_ttl()))
 
-    def _change(self, options: CacheSettings, plans: CachePlans, key: str) -> Life:
+    def _change(self, options: CacheSettings, plans: CachePlans, key: str) -> CallerSteps:
         chance, value, ttl = self._chance, self._new_value(key), self._new_ttl()
         match chance.randrange(8):
             case 0:
@@ -105,24 +105,24 @@ class Caller:
             case 2:
                 yield from self._call(options, plans.touch(key, ttl))
             case 3:
-                yield from self._set_where_it_stands(options, plans, key, ttl)
+                yield from self._compare_and_set(options, plans, key, ttl)
             case 4 | 5:
                 yield from self._call(options, plans.put_one(key, value, ttl))
             case _:
                 initial = chance.choice([0, 0, None])
                 yield from self._call(options, plans.add(key, 1, initial, ttl))
 
-    def _set_where_it_stands(
+    def _compare_and_set(
         self, options: CacheSettings, plans: CachePlans, key: str, ttl: float
-    ) -> Life:
-        found = yield from self._call(options, plans.look((key,)))
+    ) -> CallerSteps:
+        found = yield from self._call(options, plans.fetch((key,)))
         if found is None:
             return
         yield self._chance.uniform(0, INTERRUPTED_MS)
         version = found[key].version if key in found else 0
         yield from self._call(options, plans.put_if(key, self._new_value(key), version, ttl))
 
-    def _get(self, options: CacheSettings, plans: CachePlans, key: str) -> Life:
+    def _get(self, options: CacheSettings, plans: CachePlans, key: str) -> CallerSteps:
         """Read a key, using the cached copy if there is one."""
         client = self._client
         table, since = client.table(options), client.truth.now()
@@ -131,12 +131,12 @@ class Caller:
             data, version, _ = found = CachedData(kept.data, kept.version, kept.ends_ms)
             if self._chance.random() < 0.2:
                 yield self._chance.uniform(0, INTERRUPTED_MS)  # simulate a thread switch
-            if client.take(table, kept):
-                client.hears(table, key, since, data, version)
+            if client.is_copy_valid(table, kept):
+                client.check_read(table, key, since, data, version)
                 return {key: found}
-        return (yield from self._call(options, plans.look((key,))))
+        return (yield from self._call(options, plans.fetch((key,))))
 
-    def _call(self, options: CacheSettings, calls: Calls[Any]) -> Life:
+    def _call(self, options: CacheSettings, calls: Calls[Any]) -> CallerSteps:
         """Perform a cache call and return its result, or None if it failed."""
         asks = calls.asks(self._client.table(options))
         yield Work(asks, self._plan.patience_ms)

@@ -2,7 +2,7 @@
 
     callers --request--> core.cache --operations--> link
 
-Every response is checked against `Truth`. Cache hits follow the same steps as `Cache.get`, and the
+Every response is checked against `CacheModel`. Cache hits follow the steps of `Cache.get`, and the
 thread may be preempted or its process suspended between fetching the copy and reading the clock.
 """
 
@@ -16,15 +16,15 @@ from typing import Any
 from broker.cache.sharers import name_of as split
 from broker.client.cache.copies import (
     UNREAD,
-    CacheAsk,
+    CacheRequest,
     CacheSettings,
     CopyTable,
     Data,
     Edit,
-    Edited,
-    Edition,
-    Look,
-    WriteCall,
+    EditRequest,
+    EditResult,
+    ReadRequest,
+    WriteRequest,
 )
 from broker.client.cache.local_copy import LocalCopy
 from broker.client.core import ClientCore
@@ -39,10 +39,10 @@ from broker.errors import (
 from broker.protocol import AddCached, DeleteCached, PutCached
 from broker.wire.cache import CopyEvent, Written
 from broker.wire.placement import cache_key
-from tests.simulation.cache.caller import Caller, Life, Work
+from tests.simulation.cache.caller import Caller, CallerSteps, Work
+from tests.simulation.cache.model import CacheModel
 from tests.simulation.cache.plan import Plan
-from tests.simulation.cache.truth import Truth
-from tests.simulation.timed.client import Then, TimedClient
+from tests.simulation.timed.client import Callback, TimedClient
 from tests.simulation.violation import Violation
 
 VHOST = "/"
@@ -56,7 +56,7 @@ CLOSING_MS = 5_000.0
 class CacheClient(TimedClient):
     """Simulated process that uses caches. Its replacements after a crash keep the same `name`."""
 
-    def __init__(self, *arguments: Any, plan: Plan, truth: Truth, **named: Any) -> None:
+    def __init__(self, *arguments: Any, plan: Plan, truth: CacheModel, **named: Any) -> None:
         self.plan, self.truth = plan, truth
         self.callers: list[Caller] = []
         self.closing_ms = 0.0  #: deadline for closing; 0 if the client is not closing
@@ -67,7 +67,7 @@ class CacheClient(TimedClient):
 
     def _open_session(self) -> None:
         if self.sessions:
-            self.count()
+            self.collect_statistics()
         self.sessions += 1
         self.core = ClientCore(
             token=self._chance.randbytes(16),
@@ -82,10 +82,10 @@ class CacheClient(TimedClient):
             Caller(self, number, self.plan, self._chance) for number in range(self.plan.callers)
         ]
         for caller in self.callers:
-            self._step(self.core, caller.life())
+            self._step(self.core, caller.steps())
 
-    def count(self) -> None:
-        """Add this session's cache statistics to the totals in `Truth`."""
+    def collect_statistics(self) -> None:
+        """Add this session's cache statistics to the totals in `CacheModel`."""
         counts, leases = self.truth.counts, self.core.cache.leases.counts
         counts["leases expired when needed"] += leases.lapses
         counts["invalidations"] += leases.invalidations
@@ -113,22 +113,22 @@ class CacheClient(TimedClient):
         self._transmit()
         return True
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         core = self.core
         if self.closing_ms and not self.paused and core.error is None:
             is_done = core.in_service and not core.unanswered
             if is_done:
-                self.truth.closed(self)
+                self.truth.check_closed(self)
                 self._transmit_operations([core.goodbye()])
             if is_done or self._world.now >= self.closing_ms:
                 self._world.note(f"{self.name} has exited")
                 self.stopped = self.ends
                 self._open_session()
-        super()._look()
+        super()._poll()
 
     # --- threads --------------------------------------------------------------------------
 
-    def _step(self, core: ClientCore, life: Life) -> None:
+    def _step(self, core: ClientCore, life: CallerSteps) -> None:
         """Advance a caller's generator to its next sleep or request."""
         if core is not self.core or core.error is not None or self.stopped or self.closing_ms:
             return
@@ -138,31 +138,33 @@ class CacheClient(TimedClient):
         else:
             self._call(core, life, wanted)
 
-    def _call(self, core: ClientCore, life: Life, work: Work) -> None:
+    def _call(self, core: ClientCore, life: CallerSteps, work: Work) -> None:
         """Submit requests as `Cache` does, changing owned keys immediately in memory."""
         answered = Call()
-        answered.waiters.append(Then(lambda: self._later(WAKE_MS, partial(self._step, core, life))))
+        answered.waiters.append(
+            Callback(lambda: self._later(WAKE_MS, partial(self._step, core, life)))
+        )
         for ask in work.asks:
-            ask.waiters.append(Then(partial(self._judge, ask, self._world.now)))
-            if isinstance(ask, Edition):
-                ask.edit = self._told(name_of(ask.table, ask.key), ask.edit)
+            ask.waiters.append(Callback(partial(self._check_result, ask, self._world.now)))
+            if isinstance(ask, EditRequest):
+                ask.edit = self._reporting_edit(name_of(ask.table, ask.key), ask.edit)
                 edited = ask.table.edit(ask.key, ask.edit)
                 if edited is not None:
                     ask.resolve(edited.answer)
                     continue
-            core.cache.ask(ask)
+            core.cache.submit(ask)
         Barrier(answered, [ask for ask in work.asks if not ask.done])
         self._later(work.patience_ms, partial(self._give_up, core, work.asks))
         self._transmit()
 
-    def _give_up(self, core: ClientCore, asks: Sequence[CacheAsk]) -> None:
+    def _give_up(self, core: ClientCore, asks: Sequence[CacheRequest]) -> None:
         if core is self.core:
             for ask in asks:
                 core.cache.drop(ask)
 
     # --- checking results -----------------------------------------------------------------
 
-    def take(self, table: CopyTable, kept: LocalCopy) -> bool:
+    def is_copy_valid(self, table: CopyTable, kept: LocalCopy) -> bool:
         """Return whether a previously fetched copy is still valid, using the checks of
         `Cache.get`.
         """
@@ -177,50 +179,52 @@ class CacheClient(TimedClient):
         table.counts.hits += 1
         return True
 
-    def hears(self, table: CopyTable, key: str, since: float, data: Data, version: int) -> None:
+    def check_read(
+        self, table: CopyTable, key: str, since: float, data: Data, version: int
+    ) -> None:
         """Check a value that a thread has read against the model."""
-        self.truth.told(self, name_of(table, key), since, data, version)
+        self.truth.check_read(self, name_of(table, key), since, data, version)
 
-    def _told(self, name: bytes, edit: Edit) -> Edit:
+    def _reporting_edit(self, name: bytes, edit: Edit) -> Edit:
         """Wrap an in-memory edit so that it is reported to the model when it runs."""
 
-        def told(data: Data, version: int, next_version: int) -> Edited:
+        def told(data: Data, version: int, next_version: int) -> EditResult:
             edited = edit(data, version, next_version)
-            self.truth.edited(self, name, (data, version), edited, next_version)
+            self.truth.record_edit(self, name, (data, version), edited, next_version)
             return edited
 
         return told
 
-    def _judge(self, ask: CacheAsk, since: float) -> None:
+    def _check_result(self, ask: CacheRequest, since: float) -> None:
         if ask.error is not None:
             if not isinstance(ask.error, EXPECTED):
                 raise Violation("no unexpected rejection", f"{self.name}: {ask.error}")
             return
         match ask:
-            case Look():
+            case ReadRequest():
                 for key, found in ask.found.items():
                     name = name_of(ask.table, key)
                     data, version, _ = found
-                    self.truth.told(self, name, since, data, version, certain=ask.newest)
-            case WriteCall():
-                self._judge_write(ask, since, ask.value)
+                    self.truth.check_read(self, name, since, data, version, certain=ask.newest)
+            case WriteRequest():
+                self._check_write(ask, since, ask.value)
             case _:
                 pass  # a flush, or an in-memory change that was checked when it was made
 
-    def _judge_write(self, ask: WriteCall, since: float, written: Written) -> None:
+    def _check_write(self, ask: WriteRequest, since: float, written: Written) -> None:
         operation, name = ask.operation, name_of(ask.table, ask.operation.key)
         match operation:
             case PutCached(value=value) if written.done:
-                self.truth.wrote(self, name, since, written, value)
+                self.truth.check_write(self, name, since, written, value)
             case AddCached() if written.done:
-                self.truth.wrote(self, name, since, written, written.number)
+                self.truth.check_write(self, name, since, written, written.number)
             case DeleteCached() if written.done:
-                self.truth.wrote(self, name, since, written, None)
-            case _ if self.truth.is_crowd(name, since, written):
+                self.truth.check_write(self, name, since, written, None)
+            case _ if self.truth.is_intermediate(name, since, written):
                 pass
             case _:
                 data = UNREAD if written.version else None
-                self.truth.told(self, name, since, data, written.version, certain=True)
+                self.truth.check_read(self, name, since, data, written.version, certain=True)
 
     def readable(self, name: bytes) -> LocalCopy | None:
         """Return the copy that a thread could read without a request, now or after a pause."""

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from broker.config import raft_id
 from tests.simulation.network import between as links_between
-from tests.simulation.schedule import Catalogue, a_client, a_node, between, one_of
+from tests.simulation.schedule import FaultCatalog, a_client, a_node, between, one_of
 
 if TYPE_CHECKING:
     from tests.simulation.cache.scenario import CacheScenario
 
-CACHE: Catalogue[CacheScenario] = Catalogue()
+CACHE: FaultCatalog[CacheScenario] = FaultCatalog()
 LOOK_MS = 5.0
 PLACES = one_of(*range(6))
 """Selector for one of the shards that store cache keys."""

@@ -32,7 +32,7 @@ class Plan(NamedTuple):
     wild: bool  #: whether clock drift may exceed its assumed bound
 
 
-def favourite(client: str, keys: tuple[str, ...]) -> str:
+def favorite_key(client: str, keys: tuple[str, ...]) -> str:
     """Return the key that a client uses most in seeds with a skewed workload."""
     return keys[CLIENTS.index(client) % len(keys)]
 

@@ -17,17 +17,17 @@ from broker.shard.machine import ShardMachine
 from broker.wire.commands import AnyCommand
 from broker.wire.placement import cache_key, cache_shard
 from raftlog.messages import Entry
-from tests.simulation.book import Book
-from tests.simulation.cache.book import CacheBook
 from tests.simulation.cache.client import VHOST, CacheClient
+from tests.simulation.cache.directory_checks import DirectoryChecker
 from tests.simulation.cache.faults import CACHE
-from tests.simulation.cache.notes import Notes
-from tests.simulation.cache.plan import CLIENTS, draw_plan, favourite
-from tests.simulation.cache.truth import Truth
+from tests.simulation.cache.model import CacheModel
+from tests.simulation.cache.plan import CLIENTS, draw_plan, favorite_key
+from tests.simulation.cache.shard_model import CacheShardModel
 from tests.simulation.checks import Checker
 from tests.simulation.scenario import Outcome
-from tests.simulation.schedule import Fault, Place
+from tests.simulation.schedule import Fault, FaultTargets
 from tests.simulation.setting import draw_setting
+from tests.simulation.shard_model import ShardModel
 from tests.simulation.timed.scenario import TimedScenario
 from tests.simulation.violation import Violation
 
@@ -58,8 +58,8 @@ class CacheChecker(Checker):
         self._scene = scene
         super().__init__(*arguments)
 
-    def _new_book(self, number: int, its: ShardMachine) -> Book:
-        return CacheBook(number, its, applied=self._scene.applied)
+    def _new_model(self, number: int, its: ShardMachine) -> ShardModel:
+        return CacheShardModel(number, its, applied=self._scene.applied)
 
     def step(self) -> None:
         super().step()
@@ -85,15 +85,15 @@ class CacheScenario(TimedScenario):
         self._names = names
         self._asked: dict[str, int] = {}  #: client -> session that received the final workload
         super().__init__(seed, *arguments, lease_ms=plan.lease_ms, wild=plan.wild, setting=setting)
-        self.truth = Truth(names, lambda: self.world.now, self.cachers.values, self.unsound)
-        self.notes = Notes(names, self.nodes, self.cachers.values, self.unsound)
+        self.truth = CacheModel(names, lambda: self.world.now, self.cachers.values, self.unsound)
+        self.notes = DirectoryChecker(names, self.nodes, self.cachers.values, self.unsound)
 
     def _new_checker(self) -> Checker:
         return CacheChecker(self, self.nodes, self.history)
 
     @property
-    def place(self) -> Place:
-        return Place(list(self.nodes), [*CLIENTS, *CLIENTS, "p1", "c1"], self.setting.shards)
+    def place(self) -> FaultTargets:
+        return FaultTargets(list(self.nodes), [*CLIENTS, *CLIENTS, "p1", "c1"], self.setting.shards)
 
     def run(self) -> Outcome:
         """Run the scenario. Some seeds lower `UNSEEN_MAX` so that invalidations overflow."""
@@ -123,7 +123,7 @@ class CacheScenario(TimedScenario):
     ) -> None:
         """Update the cache model with an entry that was just applied for the first time."""
         proposer = self.checker.leaders.get((shard, entry.term), "")
-        self.truth.take(shard, entry.index, commands, machine, proposer)
+        self.truth.apply_entry(shard, entry.index, commands, machine, proposer)
         if shard in self._names:
             self.notes.check_shard(shard)
 
@@ -133,12 +133,12 @@ class CacheScenario(TimedScenario):
         super().heal()
         self._asked.clear()
 
-    def owed(self) -> list[str]:
+    def required_work(self) -> list[str]:
         """Have each session write and read a key of each cache, and describe what is unfinished."""
         for client in self.cachers.values():
             if self._asked.get(client.name) != client.sessions:
                 self._asked[client.name] = client.sessions
-                key = favourite(client.name, self.plan.keys)
+                key = favorite_key(client.name, self.plan.keys)
                 client.callers[0].wishes = [(each, key) for each in self.plan.options[client.name]]
         return [
             f"{client.name} has not written {caller.wishes}"
@@ -147,16 +147,16 @@ class CacheScenario(TimedScenario):
             if caller.wishes
         ]
 
-    def _unrest(self) -> list[str]:
-        unrest = super()._unrest() + self.owed() + self.notes.under_way()
+    def _pending_work(self) -> list[str]:
+        unrest = super()._pending_work() + self.required_work() + self.notes.pending_operations()
         for client in self.cachers.values():
             book = client.core.cache
             if not client.idle or client.closing_ms or book.calls():
                 unrest.append(f"{client.name} waits for {len(book.calls())} answers of caches")
             unrest += [
-                f"{client.name} has {[*table.under_way]} pending, {[*table.changed]} unwritten"
+                f"{client.name} has {[*table.pending]} pending, {[*table.changed]} unwritten"
                 for table in book.tables.values()
-                if table.under_way or table.changed
+                if table.pending or table.changed
             ]
         return unrest
 
@@ -164,7 +164,7 @@ class CacheScenario(TimedScenario):
 
     def _finish(self) -> None:
         for client in self.cachers.values():
-            client.count()
+            client.collect_statistics()
             if client.lost < (lost := self.truth.lost[client.core.session]):
                 text = f"{client.name} has lost {lost} changes, and counts {client.lost}"
                 raise Violation("lost changes are counted", text)

@@ -42,7 +42,7 @@ def test_seed_is_deterministic() -> None:
     assert first.world.trace == second.world.trace
 
 
-BITES = {
+EXPECTED_VIOLATIONS = {
     "cache_write_does_not_wait_for_copies": [
         "no stale copy after a write",
         "key ownership is exclusive",
@@ -65,6 +65,6 @@ seed.
 """
 
 
-@pytest.mark.parametrize("name", BITES)
+@pytest.mark.parametrize("name", EXPECTED_VIOLATIONS)
 def test_simulation_detects_cache_mutant(name: str) -> None:
-    assert hunt(MUTANTS[name], seeds=20, innocent_too=False).checker in BITES[name]
+    assert hunt(MUTANTS[name], seeds=20, innocent_too=False).checker in EXPECTED_VIOLATIONS[name]

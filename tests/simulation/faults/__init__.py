@@ -12,11 +12,11 @@ starts. Every fault module must be imported below.
 
 from tests.simulation.faults import (
     clients,
+    environment,
     leaders,
     links,
     membership,
     processes,
-    shells,
     snapshots,
 )
 from tests.simulation.faults.catalogue import CLUSTER
@@ -24,10 +24,10 @@ from tests.simulation.faults.catalogue import CLUSTER
 __all__ = [
     "CLUSTER",
     "clients",
+    "environment",
     "leaders",
     "links",
     "membership",
     "processes",
-    "shells",
     "snapshots",
 ]

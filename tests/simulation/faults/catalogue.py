@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.simulation.schedule import Catalogue
+from tests.simulation.schedule import FaultCatalog
 
 if TYPE_CHECKING:
     from tests.simulation.scenario import Scenario
 
-CLUSTER: Catalogue[Scenario] = Catalogue()
+CLUSTER: FaultCatalog[Scenario] = FaultCatalog()

@@ -64,13 +64,13 @@ class KeyClient(SimClient):
         return encode_content(Content({}, headers, super()._next_payload()))
 
     def _maybe_begin(self, delivery: Delivery) -> None:
-        """Do nothing: the message stays prefetched until `_work_off` starts it."""
+        """Do nothing: the message stays prefetched until `_process` starts it."""
 
-    def _work_off(self, core: ClientCore, delivery: Delivery) -> None:
+    def _process(self, core: ClientCore, delivery: Delivery) -> None:
         if core is not self.core or core.error is not None or self.stopped:
             return
         if delivery.message.ending:
-            super()._work_off(core, delivery)
+            super()._process(core, delivery)
             return
         key, shard = key_of(delivery.payload), delivery.checkouts.shard
         run = Run(delivery.queue, key, shard, core.session, self._world.now)
@@ -94,4 +94,4 @@ class KeyClient(SimClient):
             self._begun.discard(delivery)
             self._transmit()
         else:
-            super()._work_off(core, delivery)
+            super()._process(core, delivery)

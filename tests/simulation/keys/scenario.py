@@ -16,8 +16,8 @@ from math import inf
 from broker.shard.machine import ShardMachine
 from broker.wire.key_limits import NO_LIMITS, Rate, limits_of
 from tests.simulation.checks import Checker
-from tests.simulation.keys.book import KeyBook
 from tests.simulation.keys.client import LIMITS, KeyClient, Run
+from tests.simulation.keys.shard_model import KeyShardModel
 from tests.simulation.node import EPOCH_MS
 from tests.simulation.scenario import CHAOS_MS, Outcome, Scenario
 from tests.simulation.schedule import Fault
@@ -46,8 +46,8 @@ def draw(seed: int, chaos_ms: float) -> list[Fault]:
 
 
 class KeyChecker(Checker):
-    def _new_book(self, number: int, its: ShardMachine) -> KeyBook:
-        return KeyBook(number, its)
+    def _new_model(self, number: int, its: ShardMachine) -> KeyShardModel:
+        return KeyShardModel(number, its)
 
 
 class KeyScenario(Scenario):
@@ -76,8 +76,10 @@ class KeyScenario(Scenario):
         return [each for each in self.clients.values() if isinstance(each, KeyClient)]
 
     @property
-    def _books(self) -> dict[int, KeyBook]:
-        return {n: book for n, book in self.checker.books.items() if isinstance(book, KeyBook)}
+    def _books(self) -> dict[int, KeyShardModel]:
+        return {
+            n: book for n, book in self.checker.books.items() if isinstance(book, KeyShardModel)
+        }
 
     def _runs(self) -> Iterator[Run]:
         """Yield all runs, truncated to the lifetime of their sessions."""

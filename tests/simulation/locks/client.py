@@ -18,8 +18,8 @@ from broker.protocol import AnyOperation, BreakLock, decode_answers
 from tests.histories.recorder import Recorder, lock_name
 from tests.histories.register import FencedRegister
 from tests.simulation.locks.plan import Plan
-from tests.simulation.locks.worker import Life, Worker
-from tests.simulation.timed.client import Then, TimedClient
+from tests.simulation.locks.worker import OwnerSteps, Worker
+from tests.simulation.timed.client import Callback, TimedClient
 
 WAKE_MS = 0.05
 """Delay between the arrival of a response and the resumption of the waiting owner."""
@@ -60,27 +60,27 @@ class LockClient(TimedClient):
         for agent in range(self.plan.agents):
             worker = Worker(self, agent, self.plan, self._chance)
             self.workers.append(worker)
-            self._step(self.core, worker.life())
+            self._step(self.core, worker.steps())
 
     # --- lock owners ----------------------------------------------------------------------
 
-    def _step(self, core: ClientCore, life: Life) -> None:
+    def _step(self, core: ClientCore, life: OwnerSteps) -> None:
         """Advance an owner's generator to its next sleep or request."""
         if core is not self.core or core.error is not None or self.stopped:
             return
         wanted = next(life)
         if isinstance(wanted, LockCall):
-            wanted.waiters.append(Then(partial(self._ended, core, life, wanted)))
+            wanted.waiters.append(Callback(partial(self._ended, core, life, wanted)))
             core.locks.add(wanted)
             if wanted.ends_ms is not None and not isinstance(wanted, Release):
                 left = max(0.0, self.clock.world_at(wanted.ends_ms) - self._world.now)
-                if not wanted.tries:
+                if not wanted.non_blocking:
                     self._later(left, partial(self._give_up, core, wanted))
         else:
             self._later(wanted, partial(self._step, core, life))
         self._transmit()
 
-    def _ended(self, core: ClientCore, life: Life, ask: LockCall) -> None:
+    def _ended(self, core: ClientCore, life: OwnerSteps, ask: LockCall) -> None:
         self._check(ask)
         self._later(WAKE_MS, partial(self._step, core, life))
 
@@ -130,7 +130,7 @@ class LockClient(TimedClient):
     def receive(self, identity: bytes, frame: bytes) -> None:
         if identity == self._identity and not self.stopped and not self.paused:
             for answer in decode_answers(frame):
-                self._recorder.heard(answer, self._world.now)
+                self._recorder.received(answer, self._world.now)
         super().receive(identity, frame)
         self._find_faults()
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.simulation.schedule import Catalogue, a_client, one_of
+from tests.simulation.schedule import FaultCatalog, a_client, one_of
 
 if TYPE_CHECKING:
     from tests.simulation.locks.scenario import LocksScenario
 
-LOCKS: Catalogue[LocksScenario] = Catalogue()
+LOCKS: FaultCatalog[LocksScenario] = FaultCatalog()
 
 
 @LOCKS.kind(12_000, client=a_client, place=one_of(*range(8)))

@@ -77,7 +77,7 @@ class Entry:
 
 
 @dataclass
-class Ledger:
+class LockChecker:
     """Invariant checker for the locks of one shard."""
 
     shard: int
@@ -96,7 +96,7 @@ class Ledger:
     _leases: set[tuple[int, int]] = field(default_factory=set)
     _deadlocks: list[DeadlockRecord] = field(default_factory=list)
 
-    def take(self, commands: Sequence[AnyCommand]) -> None:
+    def check_entry(self, commands: Sequence[AnyCommand]) -> None:
         """Check the lock changes made by the entry that was just applied."""
         now_ms, locks = self.machine.now_ms, self.machine[LockMachine]
         concerned = any(isinstance(command, ToLocks | SessionDown) for command in commands)
@@ -107,25 +107,25 @@ class Ledger:
         self.ended |= entry.ended
         leases = {(lease.session, lease.id) for lease in locks.leases()}
         entry.over, self._leases = self._leases - leases, leases
-        self._look_at_leases(entry)
-        views = self._look()
+        self._check_leases(entry)
+        views = self._read_views()
         tokens: list[int] = []
         for place in self._views.keys() | views.keys():
             before, after = self._views.get(place), views.get(place)
             if before != after:
                 change = _Change(place, before or _free(place), after or _free(place), entry)
-                tokens += change.look()
+                tokens += change.check()
                 self.handed_over += sum(owner in change.holds for owner in change.waited)
-        self._look_at_tokens(tokens)
+        self._check_tokens(tokens)
         for command in commands:
             if isinstance(command, LockBreak):
                 self.broken[lock_name(command.domain, command.name)] = self.token
-        self._look_at_waits(views)
+        self._check_waits(views)
         before_views, self._views = self._views, views
-        self._look_at_victims(entry, before_views)
+        self._check_victims(entry, before_views)
         locks.check()
 
-    def counted(self) -> dict[str, int]:
+    def statistics(self) -> dict[str, int]:
         """Return statistics for the run summary."""
         return {
             "grants": self.grants,
@@ -136,7 +136,7 @@ class Ledger:
 
     # --- checks ---------------------------------------------------------------------------
 
-    def _look(self) -> dict[Place, LockView]:
+    def _read_views(self) -> dict[Place, LockView]:
         views = {}
         for lock in self.locks:
             found = self.machine[LockMachine].registry.lock(VHOST, lock.domain, lock.name)
@@ -144,7 +144,7 @@ class Ledger:
                 views[lock.domain, lock.name] = lock_view(found)
         return views
 
-    def _look_at_leases(self, entry: Entry) -> None:
+    def _check_leases(self, entry: Entry) -> None:
         expiring = {(c.session, c.lease) for c in entry.commands if type(c) is LeaseExpire}
         closing = {(c.session, c.lease) for c in entry.commands if type(c) is LeaseClose}
         for session, lease in sorted(entry.over):
@@ -167,7 +167,7 @@ class Ledger:
             for hold in view.holders
         )
 
-    def _look_at_tokens(self, tokens: list[int]) -> None:
+    def _check_tokens(self, tokens: list[int]) -> None:
         for token in sorted(tokens):
             if token <= self.token:
                 text = f"shard {self.shard} gives {sorted(tokens)} after {self.token}"
@@ -175,7 +175,7 @@ class Ledger:
             self.token = token
         self.grants += len(tokens)
 
-    def _look_at_waits(self, views: dict[Place, LockView]) -> None:
+    def _check_waits(self, views: dict[Place, LockView]) -> None:
         for view in views.values():
             for wait in view.waiters:
                 if wait.by.session in self.ended:
@@ -185,14 +185,14 @@ class Ledger:
             text = f"on shard {self.shard} {sorted(left)} wait for one another: {views}"
             raise Violation("deadlocks are resolved immediately", text)
 
-    def _look_at_victims(self, entry: Entry, before: dict[Place, LockView]) -> None:
+    def _check_victims(self, entry: Entry, before: dict[Place, LockView]) -> None:
         deadlocks = self.machine[LockMachine].deadlocks()
         known, self._deadlocks = self._deadlocks, deadlocks
         for deadlock in _new(known, deadlocks):
             self.victims += 1
-            self._look_at_victim(deadlock, entry, before)
+            self._check_victim(deadlock, entry, before)
 
-    def _look_at_victim(
+    def _check_victim(
         self, deadlock: DeadlockRecord, entry: Entry, before: dict[Place, LockView]
     ) -> None:
         cycle = deadlock.cycle
@@ -267,12 +267,12 @@ class _Change:
         self.waited = {owner_of(wait): wait for wait in self.before.waiters}
         self.waits = {owner_of(wait): wait for wait in self.after.waiters}
 
-    def look(self) -> list[int]:
+    def check(self) -> list[int]:
         """Check the change, raising `Violation` if it is invalid, and return the tokens issued."""
-        self._goes_together()
-        self._ends_for_a_cause()
+        self._check_exclusion()
+        self._check_end_reasons()
         self._in_order()
-        self._nobody_waits_for_nothing()
+        self._check_first_waiter()
         given = [
             hold.token
             for owner, hold in self.holds.items()
@@ -281,16 +281,16 @@ class _Change:
         self._no_grant_in_a_delay(given)
         return given
 
-    def _wrong(self, rule: str, text: str) -> Violation:
+    def _violation(self, rule: str, text: str) -> Violation:
         return Violation(rule, f"{text}: {self.before} became {self.after} by {self.entry}")
 
-    def _goes_together(self) -> None:
+    def _check_exclusion(self) -> None:
         count = len(self.after.holders)
         most = {"exclusive": 1, "permit": self.after.limit}.get(self.after.mode, count)
         if count > most or len(self.holds) != count:
-            raise self._wrong("mutual exclusion", f"{count} holders")
+            raise self._violation("mutual exclusion", f"{count} holders")
 
-    def _ends_for_a_cause(self) -> None:
+    def _check_end_reasons(self) -> None:
         entry, place = self.entry, self.place
         broken = any(isinstance(command, LockBreak) for command in entry.of(place))
         for owner, hold in self.held.items():
@@ -303,7 +303,7 @@ class _Change:
                 entry.has(place, LockConvert, owner) or owner in self.waited
             )
             if not (over or asked or broken or upgraded):
-                raise self._wrong("hold ends for a valid reason", f"{owner}")
+                raise self._violation("hold ends for a valid reason", f"{owner}")
         cancelled = {
             (command.session, command.request)
             for command in entry.commands
@@ -323,7 +323,7 @@ class _Change:
                 or broken
                 or victims
             ):
-                raise self._wrong("wait ends for a valid reason", f"{owner}")
+                raise self._violation("wait ends for a valid reason", f"{owner}")
 
     def _victims(self) -> bool:
         """Return whether the entry could have caused a deadlock; victims are checked separately."""
@@ -334,11 +334,11 @@ class _Change:
         stayed = [owner for owner in self.waited if owner in self.waits and self._same(owner)]
         order = [owner for owner in self.waits if owner in stayed]
         if order != stayed:
-            raise self._wrong("first come, first served", f"{stayed} stand as {order}")
+            raise self._violation("first come, first served", f"{stayed} stand as {order}")
         new = [owner for owner in self.waits if owner not in stayed and owner not in self.holds]
         places = list(self.waits)
         if stayed and any(places.index(owner) < places.index(stayed[-1]) for owner in new):
-            raise self._wrong("first come, first served", f"{new} stand before {stayed}")
+            raise self._violation("first come, first served", f"{new} stand before {stayed}")
         before = [owner for owner in stayed if owner not in self.held]
         for owner, hold in self.holds.items():
             if owner in self.held and self.held[owner].token == hold.token:
@@ -351,12 +351,12 @@ class _Change:
             else:
                 ahead = before
             if ahead:
-                raise self._wrong("first come, first served", f"{owner} overtakes {ahead}")
+                raise self._violation("first come, first served", f"{owner} overtakes {ahead}")
 
     def _same(self, owner: Owner) -> bool:
         return self.waits[owner].request == self.waited[owner].request
 
-    def _nobody_waits_for_nothing(self) -> None:
+    def _check_first_waiter(self) -> None:
         after = self.after
         if not after.waiters or (after.free_at_ms or 0) > self.entry.now_ms:
             return
@@ -368,9 +368,9 @@ class _Change:
             "permit": len(others) < after.limit,
         }[first.mode]
         if fits:
-            raise self._wrong("no waiter on an available lock", f"{first}")
+            raise self._violation("no waiter on an available lock", f"{first}")
 
     def _no_grant_in_a_delay(self, given: list[int]) -> None:
         broken = any(isinstance(command, LockBreak) for command in self.entry.of(self.place))
         if given and not broken and (self.before.free_at_ms or 0) > self.entry.now_ms:
-            raise self._wrong("no grant during a lock delay", f"{given}")
+            raise self._violation("no grant during a lock delay", f"{given}")

@@ -36,7 +36,7 @@ class Plan(NamedTuple):
     repeat_ms: int  #: interval for resending an unanswered operation
     wild: bool  #: whether clock drift may exceed its assumed bound
 
-    def beside(self, lock: Lock) -> list[Lock]:
+    def same_domain(self, lock: Lock) -> list[Lock]:
         """Return the other locks in the same domain, within which deadlocks are detected."""
         return [other for other in self.locks if other.domain == lock.domain and other != lock]
 

@@ -16,14 +16,14 @@ from tests.histories.check import Verdict, check
 from tests.histories.history import History
 from tests.histories.recorder import Recorder
 from tests.histories.register import FencedRegister
-from tests.simulation.book import Book
 from tests.simulation.checks import Checker
-from tests.simulation.locks.book import LocksBook
 from tests.simulation.locks.client import LockClient
 from tests.simulation.locks.faults import LOCKS
 from tests.simulation.locks.plan import draw_plan
+from tests.simulation.locks.shard_model import LockShardModel
 from tests.simulation.scenario import Outcome
-from tests.simulation.schedule import Fault, Place
+from tests.simulation.schedule import Fault, FaultTargets
+from tests.simulation.shard_model import ShardModel
 from tests.simulation.timed.scenario import TimedScenario
 from tests.simulation.violation import Violation
 
@@ -57,9 +57,9 @@ class LocksChecker(Checker):
         self._scene = scene
         super().__init__(*arguments)
 
-    def _new_book(self, number: int, its: ShardMachine) -> Book:
+    def _new_model(self, number: int, its: ShardMachine) -> ShardModel:
         scene = self._scene
-        return LocksBook(
+        return LockShardModel(
             number,
             its,
             locks=scene.plan.locks,
@@ -89,8 +89,8 @@ class LocksScenario(TimedScenario):
         return LocksChecker(self, self.nodes, self.history)
 
     @property
-    def place(self) -> Place:
-        return Place(list(self.nodes), [*LOCKERS, *LOCKERS, "p1", "c1"], self.setting.shards)
+    def place(self) -> FaultTargets:
+        return FaultTargets(list(self.nodes), [*LOCKERS, *LOCKERS, "p1", "c1"], self.setting.shards)
 
     def _start_clients(self) -> None:
         self._add_client("p1", publishes=True)
@@ -134,7 +134,7 @@ class LocksScenario(TimedScenario):
 
     # --- recovery phase -------------------------------------------------------------------
 
-    def owed(self) -> list[str]:
+    def required_work(self) -> list[str]:
         owed = []
         for number, client in enumerate(self.lockers.values()):
             worker = client.workers[0]
@@ -145,10 +145,10 @@ class LocksScenario(TimedScenario):
                 owed.append(f"{client.name} has not got {worker.wish.name}")
         return owed
 
-    def _unrest(self) -> list[str]:
-        unrest = super()._unrest()
+    def _pending_work(self) -> list[str]:
+        unrest = super()._pending_work()
         return unrest + [
-            f"{client.name} holds or wants locks: {client.core.locks._places}"
+            f"{client.name} holds or wants locks: {client.core.locks._owner_queues}"
             for client in self.lockers.values()
             if not client.idle or len(client.core.locks)
         ]
@@ -194,8 +194,8 @@ class LocksScenario(TimedScenario):
     def outcome(self) -> Outcome:
         found = super().outcome()
         for book in self.checker.books.values():
-            assert isinstance(book, LocksBook)
-            for what, count in book.ledger.counted().items():
+            assert isinstance(book, LockShardModel)
+            for what, count in book.ledger.statistics().items():
                 found.seen[what] = found.seen.get(what, 0) + count
         writes = self.register.writes
         found.seen["writes"] = sum(write.accepted for write in writes)

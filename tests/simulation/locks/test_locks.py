@@ -39,7 +39,7 @@ def test_seed_is_deterministic() -> None:
     assert [r.operations() for r in first.recorders] == [r.operations() for r in second.recorders]
 
 
-BITES = {
+EXPECTED_VIOLATIONS = {
     "lock_tokens_by_the_clock_alone": "tokens only grow",
     "lock_one_permit_too_many": "mutual exclusion",
     "lock_given_to_nobody_after_a_release": "no waiter on an available lock",
@@ -48,9 +48,9 @@ BITES = {
 """A sample of the mutants, with the invariant each violates. `make mutants` runs them all."""
 
 
-@pytest.mark.parametrize("name", BITES)
+@pytest.mark.parametrize("name", EXPECTED_VIOLATIONS)
 def test_simulation_detects_lock_mutant(name: str) -> None:
-    assert hunt(MUTANTS[name], seeds=20, innocent_too=False).checker == BITES[name]
+    assert hunt(MUTANTS[name], seeds=20, innocent_too=False).checker == EXPECTED_VIOLATIONS[name]
 
 
 # --- deadlock detection -------------------------------------------------------------------

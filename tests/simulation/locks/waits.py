@@ -28,7 +28,7 @@ def stuck(views: Iterable[LockView]) -> set[Owner]:
         free = {
             owner
             for owner in waiting
-            if all(_goes_on(view, owner, waiting) for view in views if _waits(view, owner))
+            if all(_can_proceed(view, owner, waiting) for view in views if _waits(view, owner))
         }
         if not free:
             return waiting
@@ -39,7 +39,7 @@ def _waits(view: LockView, owner: Owner) -> bool:
     return any(owner_of(wait) == owner for wait in view.waiters)
 
 
-def _goes_on(view: LockView, owner: Owner, waiting: set[Owner]) -> bool:
+def _can_proceed(view: LockView, owner: Owner, waiting: set[Owner]) -> bool:
     """Return whether `owner` gets the lock, assuming that all owners not in `waiting` proceed."""
     holders = [owner_of(hold) for hold in view.holders if owner_of(hold) != owner]
     ahead: list[tuple[Owner, str]] = []

@@ -22,7 +22,7 @@ from tests.simulation.locks.plan import Lock, Plan
 if TYPE_CHECKING:
     from tests.simulation.locks.client import LockClient
 
-Life: TypeAlias = "Generator[float | LockCall, None, None]"
+OwnerSteps: TypeAlias = "Generator[float | LockCall, None, None]"
 DEPTH_MAX = 3
 WRITE_MS = 30.0
 """Maximum delay between reading and writing the register."""
@@ -41,7 +41,7 @@ class Worker:
         self.fulfilled = 0
         self.idle = False
 
-    def life(self) -> Life:
+    def steps(self) -> OwnerSteps:
         """Run until the session ends. In the recovery phase, acquire only `wish`."""
         while True:
             self.idle = not self.wish
@@ -51,18 +51,18 @@ class Worker:
                 continue
             self.idle = False
             if self.wish is not None:
-                yield from self._fulfil(self.wish)
+                yield from self._acquire_required(self.wish)
             else:
                 yield from self._take_some()
             yield from self._release_all()
 
-    def _release_all(self) -> Life:
+    def _release_all(self) -> OwnerSteps:
         """Release all held locks, waiting either for every response or for none."""
         waits = not self._taken or self._chance.random() < 0.5
         if waits or self._last is None or self._chance.random() < 0.5:
             self._last = None
         else:
-            self._last = self._chance.choice([self._last, *self._plan.beside(self._last)])
+            self._last = self._chance.choice([self._last, *self._plan.same_domain(self._last)])
         while self._taken:
             release = Release(*self._taken.pop())
             if waits:
@@ -70,7 +70,7 @@ class Worker:
             else:
                 self._book.add(release)
 
-    def _fulfil(self, lock: Lock) -> Life:
+    def _acquire_required(self, lock: Lock) -> OwnerSteps:
         acquire = self._acquire(lock, lock.modes[-1], None)
         yield acquire
         if acquire.error is None:
@@ -78,7 +78,7 @@ class Worker:
             self.wish = None
             self.fulfilled += 1
 
-    def _take_some(self) -> Life:
+    def _take_some(self) -> OwnerSteps:
         """Acquire up to `DEPTH_MAX` nested locks in random order, which can cause deadlocks."""
         chance, plan = self._chance, self._plan
         lock = self._last = self._last or chance.choice(plan.locks)
@@ -91,7 +91,7 @@ class Worker:
             hold: Hold = acquire.value
             self._taken.append((acquire, hold))
             yield from self._use(lock, hold)
-            beside = plan.beside(lock)
+            beside = plan.same_domain(lock)
             if not beside:
                 return
             lock = chance.choice(beside)
@@ -102,7 +102,7 @@ class Worker:
         ends_ms = None if within_ms is None else self._book.now_ms() + int(within_ms)
         return Acquire(wish, self._agent, ends_ms, tries=within_ms == 0)
 
-    def _use(self, lock: Lock, hold: Hold) -> Life:
+    def _use(self, lock: Lock, hold: Hold) -> OwnerSteps:
         chance = self._chance
         yield chance.uniform(0, self._plan.hold_ms)
         if hold.mode is Mode.EXCLUSIVE:
@@ -123,7 +123,7 @@ class Worker:
         if hold.mode is Mode.EXCLUSIVE:
             yield from self._write(hold)
 
-    def _write(self, hold: Hold) -> Life:
+    def _write(self, hold: Hold) -> OwnerSteps:
         """Increment the register with a separate read and write."""
         token = hold.token
         number = self._client.read(hold.key, token)

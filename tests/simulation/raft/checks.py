@@ -66,7 +66,7 @@ class Checker:
             raise Violation(
                 "Raft state never regresses", f"{host.id} starts with {hard}, had {durable}"
             )
-        self._is_fold(host)
+        self._check_state(host)
 
     def sends(self, host: Host, message: Message) -> None:
         """Check that the state promised by a message is already on the sender's disk."""
@@ -74,22 +74,22 @@ class Checker:
             case AppendReply():
                 hard, _ = host.disk.initial_state()
                 kept = hard.term == message.term and host.disk.last_index() >= message.index
-                if not kept or not self._has_of_leader(host, message):
-                    self._unkept(host, message, hard)
+                if not kept or not self._matches_leader(host, message):
+                    self._fail_promise(host, message, hard)
             case VoteReply(granted=True):
                 hard, _ = host.disk.initial_state()
                 if (hard.term, hard.vote) != (message.term, message.target):
-                    self._unkept(host, message, hard)
+                    self._fail_promise(host, message, hard)
                 self._vote(message.term, host.id, message.target)
             case VoteRequest():
                 hard, _ = host.disk.initial_state()
                 if (hard.term, hard.vote) != (message.term, message.sender):
-                    self._unkept(host, message, hard)
+                    self._fail_promise(host, message, hard)
                 self._vote(message.term, host.id, host.id)
             case HeartbeatReply():
                 hard, _ = host.disk.initial_state()
                 if hard.term < message.term:
-                    self._unkept(host, message, hard)
+                    self._fail_promise(host, message, hard)
             case _:
                 pass
 
@@ -128,7 +128,7 @@ class Checker:
                 text = f"{known} and {entry} applied by {host.id}"
                 raise Violation("one history of commits", text)
         if ready.snapshot is not None or ready.committed:
-            self._is_fold(host)
+            self._check_state(host)
 
     def stepped(self, host: Host) -> None:
         """Check leader uniqueness and completeness, and that no term or index has decreased."""
@@ -159,7 +159,7 @@ class Checker:
             text = f"{voter} votes for {candidate} and {self.votes[term, voter]} in term {term}"
             raise Violation("promises are durable", text)
 
-    def _has_of_leader(self, host: Host, message: AppendReply) -> bool:
+    def _matches_leader(self, host: Host, message: AppendReply) -> bool:
         """Return whether the acknowledged entry matches the leader's log, if that can be
         checked.
         """
@@ -171,7 +171,7 @@ class Checker:
         except StorageError:
             return message.index <= max(leader.commit, host.disk.first_index() - 1)
 
-    def _unkept(self, host: Host, message: Message, hard: HardState) -> None:
+    def _fail_promise(self, host: Host, message: Message, hard: HardState) -> None:
         text = f"{host.id} sent {message}, but its disk has {hard}, {host.disk.last_index()}"
         raise Violation("promises are durable", text)
 
@@ -198,7 +198,7 @@ class Checker:
         """Check that newly committed entries agree on all hosts and exist on newer leaders."""
         terms, log, commit = self.terms, node._raft.log, node.commit
         if node.role is Role.LEADER and commit > before:
-            self._is_by_quorum(host, node, commit, applied)
+            self._check_quorum(host, node, commit, applied)
         for index in range(max(log.first_index(), before + 1), commit + 1):
             term = log.term(index)
             if index == len(terms):
@@ -215,7 +215,7 @@ class Checker:
                 text = f"{host.id} committed {index} of term {term}, others of {terms[index]}"
                 raise Violation("one history of commits", text)
 
-    def _is_by_quorum(self, host: Host, node: RawNode, commit: int, applied: int) -> None:
+    def _check_quorum(self, host: Host, node: RawNode, commit: int, applied: int) -> None:
         """Check that a leader committed an entry of its own term that a quorum has on disk."""
         term = node._raft.log.term(commit)
         if term != node.term:
@@ -225,11 +225,11 @@ class Checker:
         possible = [self._was.get(host.id, node.membership), node.membership]
         passed = range(applied + 1, node.applied + 1)
         possible += [self.memberships[index] for index in passed if index in self.memberships]
-        if not any(self._is_kept(membership, commit, term) for membership in possible):
+        if not any(self._is_on_quorum(membership, commit, term) for membership in possible):
             text = f"{host.id} commits {commit} of term {term} without a quorum of {possible}"
             raise Violation("commits require a quorum", text)
 
-    def _is_kept(self, membership: Membership, index: int, term: int) -> bool:
+    def _is_on_quorum(self, membership: Membership, index: int, term: int) -> bool:
         """Return whether a majority of both the current and outgoing voters has the entry on
         disk.
         """
@@ -239,7 +239,7 @@ class Checker:
                 return False
         return True
 
-    def _is_fold(self, host: Host) -> None:
+    def _check_state(self, host: Host) -> None:
         machine = host.machine
         if machine.index >= len(self.folds) or self.folds[machine.index] != machine.sum:
             text = f"{host.id} at {machine.index} has {machine.sum}"

@@ -14,8 +14,8 @@ from raftlog.membership import Change, Step, StepKind, Transition, is_joint, nex
 from raftlog.ready import Role
 from tests.simulation.network import between as across
 from tests.simulation.schedule import (
-    Catalogue,
-    Place,
+    FaultCatalog,
+    FaultTargets,
     a_node,
     between,
     nodes_in_order,
@@ -27,7 +27,7 @@ from tests.simulation.schedule import (
 if TYPE_CHECKING:
     from tests.simulation.raft.scenario import Scenario
 
-RAFT: Catalogue[Scenario] = Catalogue()
+RAFT: FaultCatalog[Scenario] = FaultCatalog()
 NODES_MAX = 6
 """Highest node ID that can become a member."""
 
@@ -187,15 +187,15 @@ def read_across_crash(scene: Scenario, node: int, count: int, down_ms: float) ->
         return False
     scene.links.delay(0.2, 1_500.0, 3_000.0)
     for _ in range(count):
-        scene.ask(host)
+        scene.start_read(host)
     for place in range(40):
-        scene.later(down_ms + 50.0 * place, lambda: scene.ask(host))
+        scene.later(down_ms + 50.0 * place, lambda: scene.start_read(host))
         scene.later(down_ms + 50.0 * place, scene.propose)
     scene.later(20.0, lambda: scene.crash(node, down_ms, False))
     return True
 
 
-def _steps(random: Random, place: Place) -> list[list[Any]]:
+def _steps(random: Random, place: FaultTargets) -> list[list[Any]]:
     nodes = random.sample(range(1, NODES_MAX + 1), random.choice([1, 1, 2, 3]))
     return [[random.choice(list(StepKind)).name, node] for node in nodes]
 

@@ -86,9 +86,9 @@ class Host:
         self.reads: list[ReadState] = []  #: confirmed reads waiting for the machine to catch up
         self.on_read: Callable[[Host, ReadState], None] = lambda host, read: None
         self._world, self._config, self._observer, self._send = world, config, observer, send
-        self._chance = world.chance(f"host {id}")
-        self._manner = world.chance(f"manner of host {id}")
-        self._goes_on = False  #: see `_meanwhile`
+        self._chance = world.random_stream(f"host {id}")
+        self._manner = world.random_stream(f"manner of host {id}")
+        self._goes_on = False  #: see `_work_during_write`
         self._write_ms, self._slow_until, self._stalled_until = WRITE_MS, 0.0, 0.0
         self._apply_ms, self._lazy_until = 0.0, 0.0
         self._waiting: list[Callable[[RawNode], None]] = []  #: events buffered during a pause
@@ -167,7 +167,7 @@ class Host:
         """Make applying each Ready take up to `apply_ms` for `for_ms`."""
         self._apply_ms, self._lazy_until = apply_ms, self._world.now + for_ms
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Clear all faults, and resume or restart the host."""
         self._slow_until = self._stalled_until = self._lazy_until = 0.0
         self.resume()
@@ -266,28 +266,28 @@ class Host:
             ready = self._ready = node.ready()
             self._is_written = False
             for message in ready.messages:
-                self._leave(message)
+                self._send_checked(message)
             if ready.must_sync:
                 self._later(self._disk_delay(), self._written, ready)
             else:
                 self._promise(ready)
                 self._apply(node, ready)
         if self._ready is not None and not self._is_written and self._ready.must_sync:
-            self._meanwhile(node)
+            self._work_during_write(node)
         if node.low_priority and not self._flush_waits:
             self._flush_waits = True
             self._world.after(BATCH_DELAY_MS, partial(self._flush, self.lives))
         self._observer.stepped(self)
         self._set_timer(node)
 
-    def _meanwhile(self, node: RawNode) -> None:
+    def _work_during_write(self, node: RawNode) -> None:
         """Do the work that does not depend on the pending write, if enabled at this start."""
         if not self._goes_on:
             return
         self._observer.stepped(self)  # record the commit index before entries are applied
         ready = node.ready_without_write()
         for message in ready.messages:
-            self._leave(message)
+            self._send_checked(message)
         self._learn(node, ready)
         self._serve_reads()
 
@@ -343,7 +343,7 @@ class Host:
 
     def _promise(self, ready: Ready) -> None:
         for message in ready.messages_after:
-            self._leave(message)
+            self._send_checked(message)
 
     def _finish(self, node: RawNode, ready: Ready) -> None:
         self._learn(node, ready)
@@ -367,7 +367,7 @@ class Host:
         while self.reads and self.reads[0].index <= self.machine.index:
             self.on_read(self, self.reads.pop(0))
 
-    def _leave(self, message: Message) -> None:
+    def _send_checked(self, message: Message) -> None:
         self._observer.sends(self, message)
         self._send(message)
 

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable
 from raftlog.messages import Message, SnapshotRequest
 from tests.simulation.world import World
 
-CALM_MS = (0.2, 2.0)
-FOR_EVER = float("inf")
+BASE_LATENCY_MS = (0.2, 2.0)
+FOREVER = float("inf")
 
 Link = tuple[int, int]
 
@@ -29,13 +29,13 @@ class Links:
     ) -> None:
         self.lost = self.doubled = self.carried = 0
         self._world, self._deliver = world, deliver
-        self._chance = world.chance("links")
+        self._chance = world.random_stream("links")
         self._snapshot_ms = snapshot_ms
         self._blocked: dict[Link, float] = {}  #: link -> end time
         self._clogged: dict[Link, float] = {}
         self._loss, self._loss_until = 0.0, 0.0
         self._doubling, self._doubling_until = 0.0, 0.0
-        self._late_ms, self._late_until = CALM_MS, 0.0
+        self._late_ms, self._late_until = BASE_LATENCY_MS, 0.0
 
     def send(self, message: Message) -> None:
         """Send a message, subject to the active faults."""
@@ -52,7 +52,7 @@ class Links:
             self._carry(message, link, now)
 
     def _carry(self, message: Message, link: Link, now: float) -> None:
-        low, high = self._late_ms if now < self._late_until else CALM_MS
+        low, high = self._late_ms if now < self._late_until else BASE_LATENCY_MS
         delay = low + (high - low) * self._chance.random()
         if type(message) is SnapshotRequest:
             delay += self._snapshot_ms * self._chance.random()
@@ -71,7 +71,7 @@ class Links:
 
     # --- faults ---------------------------------------------------------------------------
 
-    def block(self, links: Iterable[Link], for_ms: float = FOR_EVER) -> None:
+    def block(self, links: Iterable[Link], for_ms: float = FOREVER) -> None:
         """Drop all messages on the given one-way links for `for_ms`."""
         until = self._world.now + for_ms
         for link in links:

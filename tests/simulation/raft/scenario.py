@@ -24,8 +24,8 @@ from tests.simulation.raft.checks import Checker
 from tests.simulation.raft.faults import RAFT
 from tests.simulation.raft.host import Host
 from tests.simulation.raft.links import Links
-from tests.simulation.schedule import Fault, Place
-from tests.simulation.violation import Violation, noticed
+from tests.simulation.schedule import Fault, FaultTargets
+from tests.simulation.violation import Violation, violation_from
 from tests.simulation.world import World
 
 CHAOS_MS = 60_000.0
@@ -108,7 +108,7 @@ def run(
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
     """Return the fault schedule for a seed."""
     nodes = list(range(1, draw_setting(seed).nodes + 1))
-    return RAFT.draw(seed, Place(nodes, [], 1), 0.0, chaos_ms)
+    return RAFT.draw(seed, FaultTargets(nodes, [], 1), 0.0, chaos_ms)
 
 
 class Scenario:
@@ -131,7 +131,7 @@ class Scenario:
         self.chaos_ms = chaos_ms
         self.peace = False
         self.faults = draw(seed, chaos_ms) if faults is None else faults
-        self._clients = self.world.chance("clients")
+        self._clients = self.world.random_stream("clients")
         self._number = self._answered = 0
         self._asked: dict[bytes, int] = {}  #: read -> minimum index that it must reflect
         self._read = 0  #: highest index returned by any read
@@ -141,11 +141,11 @@ class Scenario:
     def run(self) -> Outcome:
         """Run the fault phase and the liveness checks. Raise `Violation` on failure."""
         try:
-            self._live()
+            self._run_phases()
         except Violation:
             raise
         except Exception as error:
-            raise noticed(error) from error
+            raise violation_from(error) from error
         checker = self.checker
         return Outcome(
             self.world.seed,
@@ -158,12 +158,12 @@ class Scenario:
             f"{self.setting.nodes} nodes x 1 group, {1000 / self.setting.think_ms:g} operations/s",
         )
 
-    def _live(self) -> None:
+    def _run_phases(self) -> None:
         world = self.world
         for host in list(self.hosts.values()):
             host.start()
         for fault in self.faults:
-            world.at(fault.at_ms, lambda fault=fault: self._strike(fault))
+            world.at(fault.at_ms, lambda fault=fault: self._inject(fault))
         self._operate()
         world.run_until(self.chaos_ms)
         world.note("recovery phase")
@@ -237,10 +237,10 @@ class Scenario:
         if chance.random() < 0.6:
             self.propose()
         else:
-            self.ask(chance.choice(list(self.hosts.values())))
+            self.start_read(chance.choice(list(self.hosts.values())))
         self.world.after(chance.expovariate(1 / self.setting.think_ms), self._operate)
 
-    def ask(self, host: Host) -> None:
+    def start_read(self, host: Host) -> None:
         """Start a linearizable read on a host, which must reflect all commits known so far."""
         self._number += 1
         name = b"r%d" % self._number
@@ -270,7 +270,7 @@ class Scenario:
             self.world.detail(f"    {message.target} gets {show(message)}")
         host.receive(message)
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         arguments = ", ".join(f"{key}={value}" for key, value in fault.arguments.items())
         self.world.note(f"* {fault.kind}({arguments})")
         if RAFT.strike(self, fault):
@@ -281,10 +281,10 @@ class Scenario:
     def _demand_progress(self) -> None:
         """Require progress from a healthy majority while the others are down or partitioned."""
         self._heal_all()
-        chance = self.world.chance("majority")
+        chance = self.world.random_stream("majority")
         healed = self._majority(chance)
         if healed is not None:
-            self._break_for_ever(healed, chance)
+            self._break_minority(healed, chance)
         wanted = sorted(healed if healed is not None else members(self.checker.membership))
         self.world.note(f"healed: {wanted}; still broken: {sorted(self._broken)}")
         self._await("progress", wanted, need_all=False)
@@ -300,7 +300,7 @@ class Scenario:
     def _heal_all(self) -> None:
         self.links.heal()
         for host in list(self.hosts.values()):
-            host.mend()
+            host.repair()
 
     def _majority(self, chance: Random) -> set[int] | None:
         """Return a random majority, or None if a pending membership change may need other nodes."""
@@ -329,7 +329,7 @@ class Scenario:
                     return False
         return True
 
-    def _break_for_ever(self, healed: set[int], chance: Random) -> None:
+    def _break_minority(self, healed: set[int], chance: Random) -> None:
         """Crash, isolate or partially disconnect every host that is not in `healed`."""
         self._broken = {}
         for id, host in self.hosts.items():

@@ -116,7 +116,7 @@ def test_detects_leader_that_stays_without_quorum(monkeypatch: pytest.MonkeyPatc
 
 def test_detects_missing_snapshot_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the timeout, a follower waits forever for a lost snapshot."""
-    monkeypatch.setattr(Leader, "_time_snapshots", lambda self: None)
+    monkeypatch.setattr(Leader, "_check_snapshot_timeouts", lambda self: None)
     # about 1 seed in 40 needs a snapshot
     assert _caught(range(210, 600)).checker.startswith("liveness")
 

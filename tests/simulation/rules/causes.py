@@ -21,7 +21,7 @@ from broker.wire.commands import (
     Wake,
     command_id,
 )
-from tests.simulation.rules.lives import Place
+from tests.simulation.rules.message_states import Place
 
 _RETURNS = (Outcome.REQUEUE, Outcome.RELEASE)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker.client.core import ClientCore
-from broker.client.queues.deliveries import FETCHER, Consumer, Delivery
+from broker.client.queues.deliveries import FETCH_CONSUMER_ID, Consumer, Delivery
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
 from broker.protocol import (
@@ -26,11 +26,11 @@ from broker.protocol import (
 from broker.wire.commands import Outcome
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import EndState, TaskEnd, encode_end
-from tests.simulation.client import Confirmed, SimClient
+from tests.simulation.client import ConfirmCallback, SimClient
 from tests.simulation.node import EPOCH_MS
-from tests.simulation.rules.ends import as_published, task_payload
-from tests.simulation.rules.ledger import Travels
-from tests.simulation.rules.result_client import Choir, ResultClient
+from tests.simulation.rules.finalization import as_published, task_payload
+from tests.simulation.rules.ledger import SharedRecords
+from tests.simulation.rules.result_client import ResultClient, SharedChords
 from tests.simulation.rules.roles import FANOUT, UNCONSUMED, role_of
 
 LATEST_MS = 8000
@@ -46,8 +46,8 @@ class RulesClient(SimClient):
         self,
         *arguments: Any,
         roles: dict[str, dict[str, Any]],
-        travels: Travels,
-        choir: Choir,
+        travels: SharedRecords,
+        choir: SharedChords,
         keeps: bool = False,
         **named: Any,
     ) -> None:
@@ -57,7 +57,7 @@ class RulesClient(SimClient):
         self._can_end = arguments[1].chance(f"which consumers of {arguments[0]} end tasks")
         self._tasks = arguments[1].chance(f"which messages of {arguments[0]} are tasks")
         super().__init__(*arguments, **named)
-        self._world.after(500.0, self._tell_later)
+        self._world.after(500.0, self._use_results_periodically)
         if keeps:
             self._world.after(1000.0, self._decide_later)
 
@@ -100,7 +100,7 @@ class RulesClient(SimClient):
         self._consumers.append(consumer)
         self.core.consuming.consume(Call(), consumer)
 
-    def make_peace(self) -> None:
+    def start_recovery(self) -> None:
         """Enter the recovery phase, replacing each consumer with one that finalizes tasks."""
         self.peace = True
         for consumer in list(self._consumers):
@@ -113,8 +113,8 @@ class RulesClient(SimClient):
         chance, core = self._chance, self.core
         if chance.random() < 0.5:
             call, queue = Call(), chance.choice([*self.roles, *self._queues])
-            call.waiters.append(_Fetched(self, core, call))
-            core.consuming.get(call, Consumer(FETCHER, queue, None, "", ChannelWindow()))
+            call.waiters.append(_FetchCallback(self, core, call))
+            core.consuming.get(call, Consumer(FETCH_CONSUMER_ID, queue, None, "", ChannelWindow()))
         elif self._consumers:
             consumer = chance.choice(self._consumers)
             if consumer.id in core.consuming.consumers:
@@ -125,7 +125,7 @@ class RulesClient(SimClient):
         """Process a message returned by a fetch."""
         self._record(delivery)
         hold_ms = self._chance.uniform(1, self.hold_ms)
-        self._world.after(hold_ms, lambda: self._work_off(core, delivery))
+        self._world.after(hold_ms, lambda: self._process(core, delivery))
 
     # --- publishing -----------------------------------------------------------------------
 
@@ -168,13 +168,13 @@ class RulesClient(SimClient):
                 options["key"] = task_key(name)
         self.history.published[payload] = queue
         call = Call()
-        call.waiters.append(Confirmed(self.history, payload, call))
+        call.waiters.append(ConfirmCallback(self.history, payload, call))
         self.core.publish(call, "", queue, True, priority, options, payload)
         return payload
 
     # --- consuming ------------------------------------------------------------------------
 
-    def _work_off(self, core: ClientCore, delivery: Delivery) -> None:
+    def _process(self, core: ClientCore, delivery: Delivery) -> None:
         if core is not self.core or core.error is not None or self.stopped:
             return
         luck = 1.0 if self.peace else self._chance.random()
@@ -207,7 +207,7 @@ class RulesClient(SimClient):
 
     # --- results --------------------------------------------------------------------------
 
-    def _tell_later(self) -> None:
+    def _use_results_periodically(self) -> None:
         if self.stopped:
             return
         if self.may_publish and self.core.unanswered < 20:
@@ -215,7 +215,7 @@ class RulesClient(SimClient):
             if self.consuming and not self.peace and self._chance.random() < 0.3:
                 self._vary()
             self._transmit()
-        self._world.after(430.0 if self.peace else 270.0, self._tell_later)
+        self._world.after(430.0 if self.peace else 270.0, self._use_results_periodically)
 
     def leave(self) -> None:
         """End the session, notifying the node if the client is connected."""
@@ -266,7 +266,7 @@ class RulesClient(SimClient):
 
     def _browse(self, queue: str, state: str) -> None:
         call = Call()
-        call.waiters.append(_Seen(self, queue, call))
+        call.waiters.append(_BrowseCallback(self, queue, call))
         self.core.request(call, lambda seq: Browse(seq, queue, state, None, 5))
 
     def decide(self, queue: str, ids: tuple[int, ...]) -> None:
@@ -292,7 +292,7 @@ class RulesClient(SimClient):
         self.core.request(Call(), build)
 
 
-class _Seen:
+class _BrowseCallback:
     """Callback that passes a page of browsed messages to the client."""
 
     def __init__(self, client: RulesClient, queue: str, call: Call) -> None:
@@ -304,7 +304,7 @@ class _Seen:
             self._client.decide(self._queue, tuple(each["id"] for each in messages))
 
 
-class _Fetched:
+class _FetchCallback:
     """Callback that passes a fetched message to the client."""
 
     def __init__(self, client: RulesClient, core: ClientCore, call: Call) -> None:

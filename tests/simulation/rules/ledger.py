@@ -48,7 +48,7 @@ from broker.wire.effects import (
 from broker.wire.queues import ENDS_TASKS_LOGGED, REMOVED, Ending, Reason, Transfer
 from broker.wire.settings import Overflow, QueueSettings
 from tests.simulation.rules.causes import causes_of
-from tests.simulation.rules.lives import Now, Place, State, look
+from tests.simulation.rules.message_states import ObservedMessage, Place, State, read_messages
 from tests.simulation.violation import Violation
 
 ENDS = ("acked", "dropped", "removed", "revoked", "purged", "deleted", "expired", "maxlen", "gone")
@@ -56,7 +56,7 @@ WAITS = (State.READY, State.SCHEDULED, State.PARKED)
 
 
 @dataclass
-class Life:
+class TrackedMessage:
     """Tracked state of a message in one queue."""
 
     payload: bytes
@@ -64,7 +64,7 @@ class Life:
     due_ms: int
     ttl_ms: int | None
     expires_ms: int | None
-    now: Now
+    now: ObservedMessage
     token: int = 0  #: token of the last delivery
     revoked: bool = False  #: revoked while in flight
     begun: bool = False  #: the task has started, so it must not run again or expire
@@ -72,7 +72,7 @@ class Life:
 
 
 @dataclass
-class Travels:
+class SharedRecords:
     """Message and transfer records shared by the models of all shards."""
 
     left: dict[tuple[int, int], Transfer] = field(default_factory=dict)
@@ -94,13 +94,13 @@ class Travels:
 
 
 @dataclass
-class Ledger:
+class MessageChecker:
     """Invariant checker for the messages of one shard."""
 
     shard: int
     machine: ShardMachine
-    travels: Travels
-    lives: dict[Place, Life] = field(default_factory=dict)
+    travels: SharedRecords
+    lives: dict[Place, TrackedMessage] = field(default_factory=dict)
     done: set[tuple[int, int]] = field(default_factory=set)
     """(session, seq) of completed operations, including transfers."""
     ended: set[int] = field(default_factory=set)
@@ -118,14 +118,16 @@ class Ledger:
     active: dict[int, tuple[int, int]] = field(default_factory=dict)
     """Single-active-consumer queue -> (session, consumer) that was served last."""
 
-    def take(self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> _Step:
+    def check_entry(
+        self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]
+    ) -> _Step:
         """Check an applied entry and its effects, and return the analysis."""
         self._use(index, commands, effects)
         step = _Step(self, index, commands, effects)
         step.check()
         self.ended |= step.causes.ended
         for queue in step.causes.configured:
-            if self.machine[QueueMachine].knows(queue):
+            if self.machine[QueueMachine].has_queue(queue):
                 self.former[queue] = self.settings(queue)
         return step
 
@@ -134,7 +136,9 @@ class Ledger:
         now_ms = self.machine.now_ms
         replied = {(each.session, each.seq) for each in effects if isinstance(each, Reply)}
         for effect in effects:
-            if isinstance(effect, QueueExpired) and self.machine[QueueMachine].knows(effect.queue):
+            if isinstance(effect, QueueExpired) and self.machine[QueueMachine].has_queue(
+                effect.queue
+            ):
                 expires_ms = self.settings(effect.queue).expires_ms
                 used_ms = self.used.get(effect.queue, 0)
                 if expires_ms is None or used_ms + expires_ms > now_ms:
@@ -163,7 +167,7 @@ class _Step:
 
     def __init__(
         self,
-        ledger: Ledger,
+        ledger: MessageChecker,
         index: int,
         commands: Sequence[AnyCommand],
         effects: Sequence[Effect],
@@ -172,7 +176,7 @@ class _Step:
         self.travels = ledger.travels
         self.now_ms = ledger.machine.now_ms
         self.causes = causes_of(index, commands)
-        self.after = look(ledger.machine)
+        self.after = read_messages(ledger.machine)
         self.confirmed: set[tuple[int, int]] = set()
         self.replied: set[tuple[int, int]] = set()
         self.refused: dict[tuple[int, int], Refuse] = {}
@@ -189,7 +193,7 @@ class _Step:
                 case Misrouted():
                     misrouted.add((effect.session, effect.seq))
                 case Deliver(ending=ending) if ending >= REMOVED:
-                    pass  # no longer in its queue; see ends.py
+                    pass  # no longer in its queue; see finalization.py
                 case Deliver() | MessageFetched():
                     if isinstance(effect, MessageFetched):
                         self.replied.add((effect.session, effect.seq))
@@ -225,19 +229,21 @@ class _Step:
             self._ended(place, lives.pop(place))
         for id, command in self.fresh.items():
             self._enqueued(id, command)
-        self._over()
-        self._turns()
+        self._check_rejections()
+        self._check_order()
         for place, now in after.items():
             life = lives.get(place)
             if life is None:
-                self._wrong("conservation", place, None, now)
+                self._fail("conservation", place, None, now)
             elif now != life.now:
                 self._moved(place, life, now)
         for place, now in after.items():
-            self._stands(place, lives[place], now)
+            self._check_state(place, lives[place], now)
         self._limits()
 
-    def _wrong(self, rule: str, place: Place, life: Life | None, now: Now | None) -> None:
+    def _fail(
+        self, rule: str, place: Place, life: TrackedMessage | None, now: ObservedMessage | None
+    ) -> None:
         payload = life.payload if life is not None else b""
         text = (
             f"message {place[1]} of queue {place[0]}, shard {self.ledger.shard} ({payload!r}) "
@@ -285,7 +291,9 @@ class _Step:
         ttls = [ttl for ttl in (options.get("ttl_ms"), settings.ttl_ms) if ttl is not None]
         ttl = min(ttls, default=None)
         expires = None if ttl is None else due + ttl
-        life = Life(command.payload, options.get("key"), due, ttl, expires, Now(State.READY))
+        life = TrackedMessage(
+            command.payload, options.get("key"), due, ttl, expires, ObservedMessage(State.READY)
+        )
         if now is None:
             # A message cannot be requeued in the entry that enqueued it.
             full = settings.length_max is not None and settings.overflow == Overflow.DROP_HEAD
@@ -294,15 +302,15 @@ class _Step:
                 return
             removed = life.key in self.causes.revoked or queue in self.causes.purged
             if not removed:
-                self._wrong("conservation", place, life, None)
+                self._fail("conservation", place, life, None)
             self._end(life, "revoked")
             return
         if due > self.now_ms and now.state is not State.SCHEDULED:
-            self._wrong("no message is ready before it is due", place, life, now)
+            self._fail("no message is ready before it is due", place, life, now)
         if now.state in (State.SCHEDULED, State.READY):
             life.now = now
         elif now.state is State.OUT and place not in self.handed:
-            self._wrong("conservation", place, life, now)
+            self._fail("conservation", place, life, now)
         if handed := self.handed.get(place):
             life.token = handed[-1].token
         self.ledger.lives[place] = life
@@ -336,19 +344,19 @@ class _Step:
             expires = life.expires_ms
             at_once = life.now.state is State.SCHEDULED and expires == life.due_ms
             if expires is not None and expires <= self.now_ms and not at_once:
-                self._wrong("expired messages are removed", place, life, self.after.get(place))
+                self._fail("expired messages are removed", place, life, self.after.get(place))
             if life.revoked:
-                self._wrong("revoked messages are removed", place, life, self.after.get(place))
+                self._fail("revoked messages are removed", place, life, self.after.get(place))
             ending = effect.ending if isinstance(effect, Deliver) else None
             if life.undeliverable and ending not in (None, Ending.UNDELIVERABLE):
-                self._wrong("delivery limit is enforced", place, life, self.after.get(place))
+                self._fail("delivery limit is enforced", place, life, self.after.get(place))
             if life.begun and ending not in (None, Ending.LOST):
                 rule = "started work is not repeated"
-                self._wrong(rule, place, life, self.after.get(place))
+                self._fail(rule, place, life, self.after.get(place))
         if life is not None:
             life.token = token
 
-    def _turns(self) -> None:
+    def _check_order(self) -> None:
         """Check that no message is delivered while one ahead of it is still ready."""
         first: dict[int, tuple[int, int]] = {}
         for place, now in self.after.items():
@@ -389,7 +397,7 @@ class _Step:
                 raise Violation("one active consumer", text)
         self.ledger.active[queue] = served
 
-    def _moved(self, place: Place, life: Life, now: Now) -> None:
+    def _moved(self, place: Place, life: TrackedMessage, now: ObservedMessage) -> None:
         """Check a message's transition to another state, or to the same state again."""
         self.travels.steps += 1
         before, life.now = life.now, now
@@ -397,24 +405,26 @@ class _Step:
             transfer = before.transfer
             assert transfer is not None
             if transfer.number not in self.causes.unroutable:
-                self._wrong("conservation", place, life, now)
+                self._fail("conservation", place, life, now)
             if transfer.reason is Reason.MOVED:
-                before = Now(State.SCHEDULED if transfer.due_ms else State.READY)
+                before = ObservedMessage(State.SCHEDULED if transfer.due_ms else State.READY)
                 if transfer.parked is not None:
-                    before = Now(State.PARKED)
+                    before = ObservedMessage(State.PARKED)
             elif now.state is State.PARKED:
                 life.expires_ms = None
                 return
             else:
-                before = Now(State.PARKED)
+                before = ObservedMessage(State.PARKED)
         self._woken(place, life, before)
         if not self._may_become(place, life, before, now):
-            self._wrong("conservation", place, life, now)
+            self._fail("conservation", place, life, now)
         if now.state is State.PARKED:
             life.expires_ms = None
         self._may_end(place, life, before, now)
 
-    def _may_end(self, place: Place, life: Life, before: Now, now: Now) -> None:
+    def _may_end(
+        self, place: Place, life: TrackedMessage, before: ObservedMessage, now: ObservedMessage
+    ) -> None:
         """Check that a message over its delivery limit is redelivered only for finalization."""
         if now.state not in (State.READY, State.OUT):
             is_over = now.transfer is None or now.transfer.reason is Reason.DELIVERY_LIMIT
@@ -423,18 +433,18 @@ class _Step:
                 return
             could_end = self.ledger.ends_tasks.get(place[0], self.index) < self.index
             if could_end and is_over and before.state is State.OUT and place not in self.handed:
-                self._wrong("delivery limit is enforced", place, life, now)
+                self._fail("delivery limit is enforced", place, life, now)
             return
         limit = self.ledger.settings(place[0]).delivery_limit
         too_often = before.state is State.OUT and limit is not None and now.count > limit
         if now.ending == Ending.UNDELIVERABLE and not life.undeliverable:
             if not too_often or place[0] not in self.ledger.ends_tasks:
-                self._wrong("delivery limit is enforced", place, life, now)
+                self._fail("delivery limit is enforced", place, life, now)
             life.undeliverable, life.expires_ms = True, None
         elif too_often and now.state is State.READY and not now.ending:
-            self._wrong("delivery limit is enforced", place, life, now)
+            self._fail("delivery limit is enforced", place, life, now)
 
-    def _woken(self, place: Place, life: Life, before: Now) -> None:
+    def _woken(self, place: Place, life: TrackedMessage, before: ObservedMessage) -> None:
         """Start the TTL of a message that is woken, unless it has already started."""
         if place not in self.causes.woken or before.state not in (State.SCHEDULED, State.PARKED):
             return
@@ -442,7 +452,9 @@ class _Step:
             life.expires_ms = None if life.ttl_ms is None else self.now_ms + life.ttl_ms
         life.due_ms = self.now_ms
 
-    def _may_become(self, place: Place, life: Life, before: Now, now: Now) -> bool:
+    def _may_become(
+        self, place: Place, life: TrackedMessage, before: ObservedMessage, now: ObservedMessage
+    ) -> bool:
         causes = self.causes
         is_back = self._may_be_back(place, before)
         if is_back and life.revoked:
@@ -451,7 +463,7 @@ class _Step:
             case State.READY | State.OUT:
                 if before.state is State.SCHEDULED:
                     if life.due_ms > self.now_ms:
-                        self._wrong("no message is ready before it is due", place, life, now)
+                        self._fail("no message is ready before it is due", place, life, now)
                 elif before.state is State.PARKED:
                     if place not in causes.woken:
                         return False
@@ -465,11 +477,11 @@ class _Step:
                 limit = self.ledger.settings(place[0]).delivery_limit
                 if limit is None or now.count <= limit or life.begun:
                     return False
-                return is_back or self._has_had_its_end(place, life, before)
+                return is_back or self._may_dead_letter(place, life, before)
             case State.SCHEDULED:
                 return before.state is State.SCHEDULED
 
-    def _has_had_its_end(self, place: Place, life: Life, before: Now) -> bool:
+    def _may_dead_letter(self, place: Place, life: TrackedMessage, before: ObservedMessage) -> bool:
         """Return whether an undeliverable message may be dead-lettered now.
 
         That is allowed once a worker has finalized or rejected it, or if the queue has a length
@@ -479,7 +491,7 @@ class _Step:
         is_settled = self.causes.acked_by(place, session) or self.causes.dropped_by(place, session)
         return life.undeliverable and (is_settled or settings.length_max is not None)
 
-    def _may_be_back(self, place: Place, before: Now) -> bool:
+    def _may_be_back(self, place: Place, before: ObservedMessage) -> bool:
         """Return whether the message may have been requeued in this entry.
 
         Either its consumer returned it, or it was delivered to a session that ended in the same
@@ -489,7 +501,9 @@ class _Step:
             return self.causes.returned_by(place, before.session)
         return before.state is not State.LEAVES and bool(self.causes.ended)
 
-    def _may_leave(self, place: Place, life: Life, before: Now, transfer: Transfer) -> bool:
+    def _may_leave(
+        self, place: Place, life: TrackedMessage, before: ObservedMessage, transfer: Transfer
+    ) -> bool:
         causes, settings = self.causes, self.ledger.settings(place[0])
         if life.begun:
             return False  # the task would run again in another queue
@@ -502,7 +516,7 @@ class _Step:
                 return causes.dropped_by(place, before.session)
             case Reason.DELIVERY_LIMIT:
                 limit = settings.delivery_limit
-                back = self._may_be_back(place, before) or self._has_had_its_end(
+                back = self._may_be_back(place, before) or self._may_dead_letter(
                     place, life, before
                 )
                 return back and limit is not None and transfer.count > limit
@@ -512,7 +526,7 @@ class _Step:
 
     # --- removed messages -----------------------------------------------------------------
 
-    def _ended(self, place: Place, life: Life) -> None:
+    def _ended(self, place: Place, life: TrackedMessage) -> None:
         causes, before, queue = self.causes, life.now, place[0]
         self.travels.steps += 1
         if before.transfer is not None:
@@ -531,7 +545,7 @@ class _Step:
             if is_dropped and (settings.dead_exchange is None or life.begun):
                 return self._end(life, "dropped")
             if not is_back:
-                return self._wrong("conservation", place, life, None)
+                return self._fail("conservation", place, life, None)
         self._woken(place, life, before)
         if place in causes.removed:
             return self._end(life, "removed")
@@ -547,9 +561,9 @@ class _Step:
                 return self._end(life, "expired")
             if each.length_max is not None and each.overflow == Overflow.DROP_HEAD:
                 return self._end(life, "maxlen")
-        return self._wrong("conservation", place, life, None)
+        return self._fail("conservation", place, life, None)
 
-    def _arrived(self, place: Place, life: Life, transfer: Transfer) -> None:
+    def _arrived(self, place: Place, life: TrackedMessage, transfer: Transfer) -> None:
         """Check that a message whose transfer has finished arrived at a destination."""
         key = (self.ledger.shard, transfer.number)
         if transfer.number in self.causes.unroutable:
@@ -559,30 +573,30 @@ class _Step:
             ):
                 return self._end(life, "deleted")
             if transfer.reason is not Reason.MOVED:
-                return self._wrong("conservation", place, life, None)
+                return self._fail("conservation", place, life, None)
             return self._end(life, "gone")
         if transfer.number not in self.causes.done:
-            return self._wrong("conservation", place, life, None)
+            return self._fail("conservation", place, life, None)
         if not self.travels.arrived.get(key):
             text = f"{life.payload!r}, {key}, completed without arriving: {transfer}"
             raise Violation("a transfer arrives once", text)
         return self._end(life, "transferred")
 
-    def _end(self, life: Life, how: str) -> None:
+    def _end(self, life: TrackedMessage, how: str) -> None:
         self.travels.ends.setdefault(life.payload, []).append(how)
 
     # --- state after the entry ------------------------------------------------------------
 
-    def _stands(self, place: Place, life: Life, now: Now) -> None:
+    def _check_state(self, place: Place, life: TrackedMessage, now: ObservedMessage) -> None:
         life.now = now
         at_once = self.travels.at_once
         if now.state is State.SCHEDULED and life.due_ms <= self.now_ms and at_once:
-            self._wrong("due messages are ready", place, life, now)
+            self._fail("due messages are ready", place, life, now)
         if now.state is State.READY:
             if life.due_ms > self.now_ms:
-                self._wrong("no message is ready before it is due", place, life, now)
+                self._fail("no message is ready before it is due", place, life, now)
             if life.expires_ms is not None and life.expires_ms <= self.now_ms and at_once:
-                self._wrong("expired messages are removed", place, life, now)
+                self._fail("expired messages are removed", place, life, now)
         if now.transfer is not None:
             key = (self.ledger.shard, now.transfer.number)
             if key not in self.travels.left and self.travels.whole:
@@ -594,7 +608,7 @@ class _Step:
             if now.state is State.OUT:
                 life.revoked = not life.begun  # the caller of a started task waits for its result
             elif now.state in WAITS and not self.causes.unroutable and not now.ending:
-                self._wrong("revoked messages are removed", place, life, now)
+                self._fail("revoked messages are removed", place, life, now)
 
     def _limits(self) -> None:
         ready: dict[int, int] = {}
@@ -630,7 +644,7 @@ class _Step:
         others = causes.settled or causes.woken or causes.ended or causes.unroutable
         return not others and all(command.session > 0 for command in self.fresh.values())
 
-    def _over(self) -> None:
+    def _check_rejections(self) -> None:
         """Check that every rejected publish is explained by a length limit."""
         for id, command in self.causes.enqueued.items():
             refusal = self.refused.get((command.session, command.seq))
@@ -641,7 +655,7 @@ class _Step:
             bounds = [
                 self.ledger.settings(queue)
                 for queue in command.queues
-                if self.machine[QueueMachine].knows(queue)
+                if self.machine[QueueMachine].has_queue(queue)
             ]
             if command.session < 0 or all(each.length_max is None for each in bounds):
                 text = f"message {id} is refused: {refusal}"
@@ -650,7 +664,9 @@ class _Step:
                 now = self.after.get((queue, id))
                 if now is not None:
                     key = (command.options or {}).get("key")
-                    self.ledger.lives[queue, id] = Life(command.payload, key, 0, None, None, now)
+                    self.ledger.lives[queue, id] = TrackedMessage(
+                        command.payload, key, 0, None, None, now
+                    )
 
 
 def _asked(command: AnyCommand) -> tuple[int, int]:

@@ -1,6 +1,6 @@
 """Simulated result store client that writes, reads and watches results and completes chords.
 
-Every response is compared with the model in `shelf.py`. A read must return a value that was current
+Every response is compared with `result_model.py`. A read must return a value that was current
 between its request and response. A watcher must receive only stored values, in the order in which
 they were stored.
 """
@@ -28,9 +28,9 @@ from broker.protocol import (
     PutResult,
 )
 from broker.results.routes import key_digest, result_shard
-from tests.simulation.book import Book
 from tests.simulation.client import History
-from tests.simulation.rules.book import RulesBook
+from tests.simulation.rules.shard_model import RulesShardModel
+from tests.simulation.shard_model import ShardModel
 
 VALUES = [f"celery-task-meta-v{number}" for number in range(5)]
 FINALS = [f"celery-task-meta-f{number}" for number in range(12)]
@@ -43,7 +43,7 @@ Build = Callable[[int], AnyOperation]
 
 
 @dataclass
-class Choir:
+class SharedChords:
     """Chords and result statistics shared by all simulated applications."""
 
     parts: dict[str, dict[str, bytes]] = field(default_factory=dict)  #: group -> part -> value
@@ -68,7 +68,7 @@ class ResultClient:
         core: ClientCore,
         chance: Random,
         history: History,
-        choir: Choir,
+        choir: SharedChords,
         config: Config,
     ) -> None:
         self.name, self.core, self.choir = name, core, choir
@@ -105,9 +105,9 @@ class ResultClient:
         elif luck < 0.8:
             self._get(tuple(chance.sample(WATCHED, 3)))
         else:
-            self._sing()
+            self._add_chord_part()
 
-    def _sing(self) -> None:
+    def _add_chord_part(self) -> None:
         chance, choir = self._chance, self.choir
         if len(choir.open) < CHORDS_MAX and chance.random() < 0.3:
             group, size = f"chord/{self.name}/{len(choir.parts)}", chance.randrange(1, 5)
@@ -154,7 +154,7 @@ class ResultClient:
 
         self._request(lambda seq: GetResults(seq, keys), done)
 
-    def told(self, key: str, value: bytes) -> None:
+    def on_value(self, key: str, value: bytes) -> None:
         """Check a value received by the watcher."""
         self.choir.told += 1
         place = result_shard("/", key, self._config)
@@ -174,11 +174,11 @@ class ResultClient:
             )
         self.last[key] = value
 
-    def refused(self, error: RaftMQError) -> None:
+    def on_rejected(self, error: RaftMQError) -> None:
         """Record a violation, because the broker rejected a watch."""
         self._fault("watchers receive stored values in order", f"refused: {error}")
 
-    def lacking(self) -> list[str]:
+    def missed_values(self) -> list[str]:
         """Describe the current values that the watcher has not received."""
         found = []
         for key in WATCHED:
@@ -240,7 +240,7 @@ class ResultClient:
 
     def _request(self, build: Build, then: Callable[[Call], None]) -> None:
         call = Call()
-        call.waiters.append(_Then(self, call, then))
+        call.waiters.append(_Continuation(self, call, then))
         self.core.request(call, build)
 
     def failed(self, error: RaftMQError) -> None:
@@ -252,14 +252,14 @@ class ResultClient:
         self._history.faults.append((rule, f"{self.name}: {text}"))
 
     def _shelf(self, place: int) -> Any:
-        return cast(Mapping[int, RulesBook], self._history.books)[place].shelf
+        return cast(Mapping[int, RulesShardModel], self._history.books)[place].shelf
 
     def _index(self, place: int) -> int:
-        book: Book | None = self._history.books.get(place)
+        book: ShardModel | None = self._history.books.get(place)
         return 0 if book is None else book.index
 
 
-class _Then:
+class _Continuation:
     """Callback that runs a continuation on success and reports the error on failure."""
 
     def __init__(

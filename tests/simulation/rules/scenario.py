@@ -20,15 +20,15 @@ from broker.results.machine import ResultMachine
 from broker.results.service import ResultService
 from broker.shard.machine import ShardMachine
 from tests.broker.three_nodes import service_of
-from tests.simulation.book import Book
 from tests.simulation.checks import Checker
-from tests.simulation.rules.book import RulesBook
 from tests.simulation.rules.client import RulesClient
-from tests.simulation.rules.ledger import Travels
-from tests.simulation.rules.result_client import Choir
+from tests.simulation.rules.ledger import SharedRecords
+from tests.simulation.rules.result_client import SharedChords
 from tests.simulation.rules.roles import FANOUT, draw_roles
+from tests.simulation.rules.shard_model import RulesShardModel
 from tests.simulation.scenario import BOTH, CONSUMERS, PUBLISHERS, Outcome, Scenario
-from tests.simulation.schedule import Fault, Place
+from tests.simulation.schedule import Fault, FaultTargets
+from tests.simulation.shard_model import ShardModel
 from tests.simulation.violation import Violation
 
 CHAOS_MS = 20_000.0
@@ -36,7 +36,7 @@ KEEPERS = ("k1",)
 SMALL_SHARE = 0.3
 _BOUNDS = (
     (machine, "DUE_MAX"),
-    (queue, "DEATHS_MAX"),
+    (queue, "REMOVALS_PER_STEP_MAX"),
     (queue, "TRANSFERS_MAX"),
     (transfers, "WINDOW"),
 )
@@ -61,14 +61,14 @@ def draw(seed: int, chaos_ms: float) -> list[Fault]:
 
 
 class RulesChecker(Checker):
-    """Checker that uses `RulesBook` models and verifies transfers between shards."""
+    """Checker that uses `RulesShardModel` models and verifies transfers between shards."""
 
     def __init__(self, *arguments: Any) -> None:
-        self.travels = Travels()
+        self.travels = SharedRecords()
         super().__init__(*arguments)
 
-    def _new_book(self, number: int, its: ShardMachine) -> Book:
-        return RulesBook(number, its, travels=self.travels)
+    def _new_model(self, number: int, its: ShardMachine) -> ShardModel:
+        return RulesShardModel(number, its, travels=self.travels)
 
     def finish(self, queues: list[str]) -> None:
         travels, history = self.travels, self.history
@@ -80,8 +80,8 @@ class RulesChecker(Checker):
             if "acked" in travels.ends[payload] and payload not in history.delivered:
                 raise Violation("conservation", f"{payload!r} was acked, and never delivered")
         for book in self.books.values():
-            book.count()
-            assert isinstance(book, RulesBook)
+            book.check_contents()
+            assert isinstance(book, RulesShardModel)
             book.ends.finish()
             if book.ledger.lives:
                 text = f"shard {book.shard} still has {list(book.ledger.lives.values())[:3]}"
@@ -97,7 +97,7 @@ class RulesChecker(Checker):
             if transfer.exchange == FANOUT and arrived and len(arrived) != 2:
                 text = f"{transfer} came to {arrived}, and two queues are bound"
                 raise Violation("a transfer arrives once", text)
-        self._all_are_folds()
+        self._check_all_states()
 
 
 class RulesScenario(Scenario):
@@ -105,14 +105,14 @@ class RulesScenario(Scenario):
 
     def __init__(self, seed: int, *arguments: Any) -> None:
         self.roles = draw_roles(seed)
-        self.choir = Choir()
+        self.choir = SharedChords()
         super().__init__(seed, *arguments)
 
     def run(self) -> Outcome:
         """Run the scenario. Some seeds lower the work limits, so that work spans several
         entries.
         """
-        chance = self.world.chance("bounds")
+        chance = self.world.random_stream("bounds")
         if chance.random() >= SMALL_SHARE:
             return super().run()
         assert isinstance(self.checker, RulesChecker)
@@ -123,9 +123,9 @@ class RulesScenario(Scenario):
             return super().run()
 
     @property
-    def place(self) -> Place:
+    def place(self) -> FaultTargets:
         names = [*PUBLISHERS, *CONSUMERS, *BOTH, *KEEPERS]
-        return Place(list(self.nodes), names, self.setting.shards)
+        return FaultTargets(list(self.nodes), names, self.setting.shards)
 
     def _new_checker(self) -> Checker:
         return RulesChecker(self.nodes, self.history)
@@ -148,7 +148,7 @@ class RulesScenario(Scenario):
             queues=self.queues,
             publishes_per_s=min(self.setting.publishes_per_s, 3.0) if publishes else 0.0,
             consumes=consumes,
-            prefetch=self.world.chance(f"prefetch/{name}").choice([1, 3, 10]),
+            prefetch=self.world.random_stream(f"prefetch/{name}").choice([1, 3, 10]),
             roles=self.roles,
             travels=self.checker.travels,
             choir=self.choir,
@@ -168,15 +168,17 @@ class RulesScenario(Scenario):
         found.seen["values received by watchers"] = self.choir.told
         found.seen["chords"] = len(self.choir.ended)
         found.seen["claims of chords"] = sum(
-            book.shelf.claims for book in self.checker.books.values() if isinstance(book, RulesBook)
+            book.shelf.claims
+            for book in self.checker.books.values()
+            if isinstance(book, RulesShardModel)
         )
         found.seen["queues expired"] = sum(
             book.ledger.expired
             for book in self.checker.books.values()
-            if isinstance(book, RulesBook)
+            if isinstance(book, RulesShardModel)
         )
         for book in self.checker.books.values():
-            assert isinstance(book, RulesBook)
+            assert isinstance(book, RulesShardModel)
             counts = {f"counted: {state.name.lower()}": n for state, n in book.ends.counted.items()}
             for what, count in {**counts, "removed tasks finalized": len(book.ends.ended)}.items():
                 found.seen[what] = found.seen.get(what, 0) + count
@@ -189,10 +191,10 @@ class RulesScenario(Scenario):
 
     def heal(self) -> None:
         super().heal()
-        self.agree_on_time()
+        self.synchronize_clocks()
         for client in self.clients.values():
             assert isinstance(client, RulesClient)
-            client.make_peace()
+            client.start_recovery()
 
     def until(self, time_ms: float) -> None:
         super().until(time_ms)
@@ -209,8 +211,8 @@ class RulesScenario(Scenario):
                 for node in self.nodes.values()
             )
 
-    def _unrest(self) -> list[str]:
-        unrest = super()._unrest()
+    def _pending_work(self) -> list[str]:
+        unrest = super()._pending_work()
         for node in self.nodes.values():
             if node.engine is None:
                 continue
@@ -224,12 +226,12 @@ class RulesScenario(Scenario):
                 if leaving := shard.machine[QueueMachine].transfer_count:
                     unrest.append(f"{node.name}: {leaving} leave {number}")
         for book in self.checker.books.values():
-            assert isinstance(book, RulesBook)
-            unrest += book.ends.unrest()
+            assert isinstance(book, RulesShardModel)
+            unrest += book.ends.pending_work()
         unrest += [f"{group} is not ended" for group in self.choir.open]
         for client in self.clients.values():
             assert isinstance(client, RulesClient)
-            unrest += client.result_client.lacking()
+            unrest += client.result_client.missed_values()
         return unrest
 
     # --- final checks ---------------------------------------------------------------------

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.simulation.client import LOOK_MS, SimClient
+from tests.simulation.client import POLL_MS, SimClient
 from tests.simulation.steady_clock import SteadyClock
 
 BEAT_MS = 20.0
@@ -23,7 +23,7 @@ class TimedClient(SimClient):
         self._waiting: list[Callable[[], None]] = []  #: actions deferred until the pause ends
         world = arguments[1]
         self.clock = SteadyClock(world)
-        self.clock.go_at(1 + world.chance(f"{arguments[0]}/clock").uniform(-0.009, 0.009))
+        self.clock.set_pace(1 + world.chance(f"{arguments[0]}/clock").uniform(-0.009, 0.009))
         super().__init__(*arguments, **named)
         self._beat()
 
@@ -69,11 +69,11 @@ class TimedClient(SimClient):
             self._transmit()
         self._world.after(BEAT_MS, self._beat)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self.paused:
-            self._world.after(LOOK_MS, self._look)
+            self._world.after(POLL_MS, self._poll)
         else:
-            super()._look()
+            super()._poll()
 
     def receive(self, identity: bytes, frame: bytes) -> None:
         if self.paused:
@@ -82,7 +82,7 @@ class TimedClient(SimClient):
             super().receive(identity, frame)
 
 
-class Then:
+class Callback:
     """Callback that runs a function when a call completes."""
 
     def __init__(self, act: Callable[[], None]) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.simulation.schedule import Catalogue, a_client, a_node, between, one_of
+from tests.simulation.schedule import FaultCatalog, a_client, a_node, between, one_of
 
 if TYPE_CHECKING:
     from tests.simulation.timed.scenario import TimedScenario
 
-PAUSES: Catalogue[TimedScenario] = Catalogue()
-WILD: Catalogue[TimedScenario] = Catalogue()
+PAUSES: FaultCatalog[TimedScenario] = FaultCatalog()
+WILD: FaultCatalog[TimedScenario] = FaultCatalog()
 """Clock faults, enabled only in seeds that allow clocks to exceed their bound."""
 
 
@@ -33,8 +33,8 @@ def fast_clock(scene: TimedScenario, node: str, pace: float, for_ms: float) -> N
     """Speed up a node's clock, so that it expires leases early."""
     scene.unsound.add(node)
     clock = scene.nodes[node].clock
-    clock.go_at(pace)
-    scene.world.after(for_ms, lambda: clock.go_at(1.0))
+    clock.set_pace(pace)
+    scene.world.after(for_ms, lambda: clock.set_pace(1.0))
 
 
 @WILD.kind(5_000, node=a_node, by_ms=one_of(100.0, 450.0, 3_000.0))
@@ -51,6 +51,6 @@ def slow_clock(scene: TimedScenario, client: str, pace: float, for_ms: float) ->
     if found is None:
         return False
     scene.unsound.add(client)
-    found.clock.go_at(pace)
-    scene.world.after(for_ms, lambda: found.clock.go_at(1.0))
+    found.clock.set_pace(pace)
+    scene.world.after(for_ms, lambda: found.clock.set_pace(1.0))
     return True

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, ClassVar
 
 from tests.simulation.scenario import WARM_UP_MS, Scenario
-from tests.simulation.schedule import Catalogue, Fault
+from tests.simulation.schedule import Fault, FaultCatalog
 from tests.simulation.setting import Setting, draw_setting
 from tests.simulation.timed.client import TimedClient
 from tests.simulation.timed.faults import PAUSES, WILD
@@ -21,7 +21,7 @@ class TimedScenario(Scenario):
     """Base class for the scenarios that involve leases."""
 
     level: ClassVar[str]
-    own_faults: ClassVar[Catalogue[Any]]  #: in addition to cluster faults and pauses
+    own_faults: ClassVar[FaultCatalog[Any]]  #: in addition to cluster faults and pauses
 
     def __init__(
         self,
@@ -36,16 +36,16 @@ class TimedScenario(Scenario):
         self.unsound: set[str] = set()  #: nodes and clients whose clocks exceeded the bound
         setting = replace(setting or draw_setting(seed), earlier=True)
         super().__init__(seed, *arguments, setting=setting)
-        chance = self.world.chance(f"{self.level}/clocks")
+        chance = self.world.random_stream(f"{self.level}/clocks")
         for node in self.nodes.values():
-            node.clock.go_at(1 + chance.uniform(-0.009, 0.009))
+            node.clock.set_pace(1 + chance.uniform(-0.009, 0.009))
 
     @property
     def timed(self) -> Mapping[str, TimedClient]:
         """Clients that have their own clocks, by name."""
         return {name: each for name, each in self.clients.items() if isinstance(each, TimedClient)}
 
-    def _catalogues(self) -> list[Catalogue[Any]]:
+    def _catalogues(self) -> list[FaultCatalog[Any]]:
         return [self.own_faults, PAUSES, *([WILD] if self.wild else [])]
 
     def _draw(self, seed: int) -> list[Fault]:
@@ -62,7 +62,7 @@ class TimedScenario(Scenario):
 
     def heal(self) -> None:
         super().heal()
-        self.agree_on_time()
+        self.synchronize_clocks()
         for client in self.timed.values():
             client.peace = True
             client.resume()

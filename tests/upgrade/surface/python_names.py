@@ -70,7 +70,7 @@ SPECIAL = (
 FOR_THE_PACKAGE = {
     "Client": "call check_publish engine events_waiting io_thread wait",
     "Cache": (
-        "bind client computes edited find finds looks options performs plans reads reads_many "
+        "bind client computes edited find finds looks options performs plans reads read_values "
         "run seconds"
     ),
     "Consumer": "cancel deaf doubted hand seat window window_seq",

@@ -59,8 +59,8 @@ def lines() -> Iterator[str]:
     yield from (f"queue argument x-{name}" for name in rules)
     yield from (f"policy setting {name}" for name, rule in rules.items() if rule.in_policies)
     yield f"policy setting {defined('ALTERNATE')}"
-    limits = defined("founding_limits")(defined("Config")())
-    yield from (f"limit {name}" for name in defined("values_of")(limits))
+    limits = defined("initial_limits")(defined("Config")())
+    yield from (f"limit {name}" for name in defined("limits_as_dict")(limits))
     yield from _alarms()
     for word, kind in (("transport", Options), ("result", LinkOptions)):
         for field in msgspec.structs.fields(kind):
@@ -105,7 +105,7 @@ def defined(name: str) -> Any:
 
 async def _routes() -> list[str]:
     """Return the registered routes; a stub engine is enough because no request is made."""
-    view = SimpleNamespace(look=None, counters=None, status=None)
+    view = SimpleNamespace(capture_status=None, counters=None, status=None)
     runner = await defined("start_web")(view, "127.0.0.1", 0, "127.0.0.1:1")
     try:
         return [

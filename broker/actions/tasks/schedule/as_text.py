@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from broker.actions.tasks.schedule.views import EntryView, ScheduleView
-from broker.actions.tasks.timeline.as_text import word_of
-from broker.actions.tasks.timeline.sentences import error_text
-from broker.tables import Columns, listed, table_of
-from broker.wire.status import age_text, moment_text, printable
+from broker.actions.tasks.timeline.as_text import task_state_label
+from broker.actions.tasks.timeline.summaries import error_text
+from broker.tables import Columns, format_item_table, format_listing
+from broker.wire.status import age_text, printable, timestamp_text
 
 NO_SCHEDULER: Final = (
     "No RaftMQ scheduler was found; start one with `celery -A app beat -S raftmq`. The periodic "
@@ -20,18 +20,18 @@ def schedule_text(view: ScheduleView) -> str:
     """Format the schedulers, their entries and the tasks with an ETA."""
     lines = [printable(each.sentence) for each in view.schedulers] or [NO_SCHEDULER]
     if view.entries:
-        lines += ["", table_of(view.entries, _entry_columns(view))]
+        lines += ["", format_item_table(view.entries, _entry_columns(view))]
     if view.scheduled:
         columns: Columns = {
             "DUE": lambda line: _from_now(line.due_ms, view.now_ms),
             "TASK": lambda line: line.task or f"message {line.message_id}",
-            "TIME": lambda line: moment_text(line.due_ms or 0),
+            "TIME": lambda line: timestamp_text(line.due_ms or 0),
             "QUEUE": lambda line: line.queue,
             "TASK ID": lambda line: line.task_id or None,
             "NOTE": lambda line: line.note or (f"retry {line.retries}" if line.retries else ""),
         }
         lines += ["", "Tasks with an ETA:"]
-        lines += listed(view.scheduled, columns, view.scheduled_count)[1:]
+        lines += format_listing(view.scheduled, columns, view.scheduled_count)[1:]
     else:
         lines += ["", "No tasks with an ETA are queued."]
     gaps = [f"Incomplete: {printable(gap)}" for gap in view.gaps]
@@ -61,7 +61,7 @@ def _result(entry: EntryView) -> str | None:
     if entry.last is None:
         return f"not sent: {entry.fault}" if entry.fault else None
     why = error_text(entry.last) or ("" if entry.last.state == "success" else entry.last.note)
-    return word_of(entry.last.state) + (f": {why}" if why else "")
+    return task_state_label(entry.last.state) + (f": {why}" if why else "")
 
 
 def _from_now(at_ms: int | None, now_ms: int) -> str | None:

@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from textwrap import indent
 
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.sentences import duration_text, error_text
+from broker.actions.tasks.timeline.summaries import duration_text, error_text
 from broker.actions.tasks.timeline.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
-from broker.tables import Columns, fields, table_of
-from broker.wire.status import moment_text, printable
+from broker.tables import Columns, fields, format_item_table
+from broker.wire.status import printable, timestamp_text
 
 
-def story_text(story: Story, *, with_details: bool = True) -> str:
+def timeline_text(story: Story, *, with_details: bool = True) -> str:
     """Format a timeline: the summary, followed by the events and the related tasks.
 
     Args:
@@ -43,7 +43,7 @@ def _sections(story: Story, with_details: bool) -> Iterator[str]:
 
 
 def _event(event: StoryEvent) -> str:
-    when = "now" if event.at_ms is None else moment_text(event.at_ms)
+    when = "now" if event.at_ms is None else timestamp_text(event.at_ms)
     return f"{when:<23}  {printable(event.text)}"
 
 
@@ -58,7 +58,9 @@ def _group(title: str, group: GroupStory, story: Story) -> str:
 def _list(title: str, some: TaskList, now_ms: int) -> str:
     text = _table(title, some.tasks, now_ms)
     if (more := sum(some.states.values()) - len(some.tasks)) > 0:
-        counts = ", ".join(f"{count:,} {word_of(state)}" for state, count in some.states.items())
+        counts = ", ".join(
+            f"{count:,} {task_state_label(state)}" for state, count in some.states.items()
+        )
         text += f"\n... and {more:,} more (use --limit to see them). Total: {counts}"
     return text
 
@@ -66,7 +68,7 @@ def _list(title: str, some: TaskList, now_ms: int) -> str:
 def _table(title: str, lines: Sequence[TaskLine], now_ms: int) -> str:
     columns: Columns = {
         "TASK ID": lambda line: line.task_id,
-        "STATE": lambda line: word_of(line.state),
+        "STATE": lambda line: task_state_label(line.state),
         "TASK": lambda line: line.task or None,
         "QUEUE": lambda line: line.queue or None,
         "WORKER": lambda line: line.worker or None,
@@ -74,10 +76,10 @@ def _table(title: str, lines: Sequence[TaskLine], now_ms: int) -> str:
         "NOTE": lambda line: "; ".join(filter(None, (error_text(line), line.note))),
         "ARGUMENTS": lambda line: line.arguments[:60],
     }
-    return f"{title}\n{table_of(lines, columns)}" if lines else ""
+    return f"{title}\n{format_item_table(lines, columns)}" if lines else ""
 
 
-def word_of(state: str) -> str:
+def task_state_label(state: str) -> str:
     """Return the display name of a task state."""
     return "reserved" if state == views.HELD else state.replace("_", " ")
 

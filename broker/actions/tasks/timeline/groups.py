@@ -17,26 +17,26 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.history import Limits, Past, is_key
-from broker.actions.tasks.timeline.queues import PREVIEW, Present, Unread, Window
-from broker.actions.tasks.timeline.sentences import Tally, group_sentence
+from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget, is_valid_result_key
+from broker.actions.tasks.timeline.queues import PREVIEW, PartialScan, QueueReader, Window
+from broker.actions.tasks.timeline.summaries import GroupProgress, group_sentence
 from broker.actions.tasks.timeline.traces import (
     Trace,
-    age_of,
-    attention_of,
+    age_key,
+    attention_key,
     body_of,
     current_line,
+    current_traces,
     json_of,
-    listed,
-    present,
-    unsent,
+    task_list,
+    unsent_line,
     was_sent,
 )
 from broker.actions.tasks.timeline.views import GroupStory, TaskLine
 from broker.client import Client
 from broker.wire.followers import followers_in
 from broker.wire.queues import MessageView
-from broker.wire.task_ends import EndState, Follower, name_of
+from broker.wire.task_ends import EndState, Follower, sanitize_name
 from broker.wire.tasks import TaskFilter
 
 CHORD_KEY: Final = "chord-unlock-"
@@ -47,28 +47,32 @@ GROUP: Final = "celery.group"
 
 RUNS_MAX: Final = 10_000
 """Maximum number of runs read per group. Beyond it, only unsuccessful runs are read."""
-WRONG_MAX: Final = 1000
+UNSUCCESSFUL_MAX: Final = 1000
 SAVED_BYTES_MAX: Final = 1 << 20
 """Maximum size of a saved list of parts. Larger lists are not decoded."""
 PUBLISH_MS: Final = 20
 """Upper bound on the time to publish one part, used to estimate when the first was sent."""
-_WRONG: Final = tuple(EndState[name.upper()] for name in (*views.BROKEN, views.IGNORED))
+_UNSUCCESSFUL: Final = tuple(
+    EndState[name.upper()] for name in (*views.UNSUCCESSFUL, views.IGNORED)
+)
 
 
-class Gathering:
+class GroupCollector:
     """Collects the available information about one group."""
 
-    def __init__(self, client: Client, past: Past, now: Present, limits: Limits, id: str) -> None:
+    def __init__(
+        self, client: Client, past: HistoryReader, now: QueueReader, limits: SearchBudget, id: str
+    ) -> None:
         self._client, self._past, self._now, self._limits, self._id = client, past, now, limits, id
         self._traces: list[Trace] = []
         self._ids: list[str] = []  #: IDs of all parts, if a list of them was found
         self._body: Follower | None = None
         self._later: set[str] = set()
         """IDs of the tasks after the group. Celery may give the chord body the group's ID too."""
-        self._unread: list[Unread] = []
+        self._unread: list[PartialScan] = []
         self._has_all_runs = True
 
-    def story(self, known: Iterable[Trace], limit: int, now_ms: int) -> GroupStory | None:
+    def collect(self, known: Iterable[Trace], limit: int, now_ms: int) -> GroupStory | None:
         """Return the group's progress, or None if there is no evidence that it was sent.
 
         Args:
@@ -84,8 +88,8 @@ class Gathering:
             self._read_queues()
             # A part that finished between the two reads was in neither the history nor a queue.
             wanted = TaskFilter(leads_to=self._id, since_ms=since_ms)
-            self._add(self._past.runs(wanted, WRONG_MAX).traces)
-            self._ask_for_missing()
+            self._add(self._past.runs(wanted, UNSUCCESSFUL_MAX).traces)
+            self._fetch_missing()
             progress, body = self._progress(), self._body_line()
         parts = self._parts()
         if not parts and progress is None:
@@ -93,17 +97,17 @@ class Gathering:
         tally = self._tally(parts, progress)
         if tally.unseen or not tally.is_size_exact:
             for each in self._unread:
-                self._limits.miss(each.text)
+                self._limits.note_gap(each.text)
         return GroupStory(
             group_id=self._id,
-            sentence=group_sentence(tally, body, self._now.obstacle, now_ms),
+            sentence=group_sentence(tally, body, self._now.stall_reason, now_ms),
             size=tally.size,
             is_size_exact=tally.is_size_exact,
             ended=tally.ended,
             unseen=tally.unseen,
             counted=None if progress is None else progress.count,
             body=body,
-            parts=listed(parts, limit),
+            parts=task_list(parts, limit),
         )
 
     # --- reading --------------------------------------------------------------------------
@@ -121,11 +125,11 @@ class Gathering:
 
     def _progress(self) -> Any:
         key = CHORD_KEY + self._id
-        return self._client.results.chord_progress(key) if is_key(key) else None
+        return self._client.results.chord_progress(key) if is_valid_result_key(key) else None
 
     def _read_saved(self) -> None:
         key = GROUP_KEY + self._id
-        data = self._client.results.get(key) if is_key(key) else None
+        data = self._client.results.get(key) if is_valid_result_key(key) else None
         if data is not None and len(data) <= SAVED_BYTES_MAX:
             match json_of(data, dict[str, Any]):
                 case {"result": [_, list(results)]}:
@@ -135,14 +139,14 @@ class Gathering:
         """Read the group's finished runs, and return the time from which to read newer ones."""
         runs = self._past.runs(TaskFilter(leads_to=self._id), RUNS_MAX)
         self._add(runs.traces)
-        self._has_all_runs = runs.is_whole
-        if runs.traces and not runs.is_whole:
+        self._has_all_runs = runs.is_complete
+        if runs.traces and not runs.is_complete:
             until_ms = (runs.traces[-1].line.ended_ms or 0) + 1
-            wanted = TaskFilter(leads_to=self._id, states=_WRONG, until_ms=until_ms)
-            self._add(self._past.runs(wanted, WRONG_MAX).traces)
-            self._limits.miss(
+            wanted = TaskFilter(leads_to=self._id, states=_UNSUCCESSFUL, until_ms=until_ms)
+            self._add(self._past.runs(wanted, UNSUCCESSFUL_MAX).traces)
+            self._limits.note_gap(
                 f"Only the latest {len(runs.traces):,} runs of group {self._id} were read, plus "
-                f"up to {WRONG_MAX:,} earlier ones that did not succeed."
+                f"up to {UNSUCCESSFUL_MAX:,} earlier ones that did not succeed."
             )
         return max(0, (runs.traces[0].line.ended_ms or 0) - 1000) if runs.traces else 0
 
@@ -151,11 +155,13 @@ class Gathering:
         for message in self._now.search(self._window(), PREVIEW, self._unread):
             is_part = message.headers.get("group") == self._id
             if message.task == UNLOCK and self._id in message.body and not is_part:
-                self._read_unlock(self._now.whole(message))
+                self._read_unlock(self._now.with_full_body(message))
             elif is_part or self._id in message.body:
                 is_wanted = not is_part or (self._body is None and not is_body_read)
                 is_body_read |= is_part
-                self._add([self._now.trace(self._now.whole(message) if is_wanted else message)])
+                self._add(
+                    [self._now.trace(self._now.with_full_body(message) if is_wanted else message)]
+                )
 
     def _window(self) -> Window:
         """Return the period in which the group's parts can have been published."""
@@ -169,7 +175,7 @@ class Gathering:
     def _index_of(self, trace: Trace) -> int | None:
         if trace.line.group_id == self._id:
             return trace.line.group_index
-        part = self._part_behind(trace)
+        part = self._part_of_step(trace)
         return part.group_index if part is not None and part.group_index >= 0 else None
 
     def _read_unlock(self, message: MessageView) -> None:
@@ -178,17 +184,17 @@ class Gathering:
                 self._ids = list(dict.fromkeys(_ids_in(results)))
                 self._note_body(followers_in({"chord": body}, self._id))
 
-    def _ask_for_missing(self) -> None:
+    def _fetch_missing(self) -> None:
         """Look up by ID the tasks that should have a message or result but were not found."""
         missing = [line for line in self._parts() if line.state in _OPEN]
         ids = dict.fromkeys(line.task_id for line in missing)
-        for trace in present(self._traces).values():
-            part = self._part_behind(trace)
+        for trace in current_traces(self._traces).values():
+            part = self._part_of_step(trace)
             if part is not None and part.task_id in ids and trace.line.state == "success":
                 ids[trace.followers[0].task_id] = None
-        self._add(self._adopted(self._now.find(list(ids))))
+        self._add(self._assign_to_group(self._now.find(list(ids))))
 
-    def _adopted(self, traces: list[Trace]) -> list[Trace]:
+    def _assign_to_group(self, traces: list[Trace]) -> list[Trace]:
         """Assign the traces of listed parts to this group, regardless of their message headers."""
         ids = set(self._ids)
         return [
@@ -201,8 +207,8 @@ class Gathering:
     def _body_line(self) -> TaskLine | None:
         if self._body is None:
             return None
-        if members := present(self._body_members()):
-            line = min((each.line for each in members.values()), key=attention_of)
+        if members := current_traces(self._body_members()):
+            line = min((each.line for each in members.values()), key=attention_key)
             return replace(line, note="one task of a group")
         id = self._body.task_id
         sent = [each.line.sent_ms for each in self._traces if each.line.sent_ms]
@@ -211,7 +217,7 @@ class Gathering:
             *self._past.runs(TaskFilter(task_id=id, since_ms=since_ms), 1).traces
         ]
         if not was_sent(traces):
-            return unsent(self._body)
+            return unsent_line(self._body)
         return current_line(traces, self._past.results([id]))
 
     def _body_members(self) -> list[Trace]:
@@ -237,7 +243,7 @@ class Gathering:
 
     # --- counting -------------------------------------------------------------------------
 
-    def _part_behind(self, trace: Trace) -> Follower | None:
+    def _part_of_step(self, trace: Trace) -> Follower | None:
         """Return the part of this group that a task is a step of, if any."""
         for each in trace.followers:
             if each.header_id == self._id or each.task_id in self._later:
@@ -248,19 +254,21 @@ class Gathering:
 
     def _parts(self) -> list[TaskLine]:
         """Return the current state of each part."""
-        own = present(each for each in self._traces if each.line.group_id == self._id)
+        own = current_traces(each for each in self._traces if each.line.group_id == self._id)
         members = {each.line.task_id for each in self._body_members()}
         later = self._later | members
         parts = {id: trace.line for id, trace in own.items() if id not in later}
         steps: dict[Follower, list[Trace]] = {}
-        for trace in present(t for t in self._traces if t.line.group_id != self._id).values():
+        for trace in current_traces(
+            t for t in self._traces if t.line.group_id != self._id
+        ).values():
             # Once the body has been sent, such a step can only belong to a chain in the body.
-            if (part := self._part_behind(trace)) is not None and not members:
+            if (part := self._part_of_step(trace)) is not None and not members:
                 steps.setdefault(part, []).append(trace)
         for part, traces in steps.items():
             # A task that replaced itself finishes as ignored, and the last step inherits its ID.
             if part.task_id not in parts or parts[part.task_id].state == "ignored":
-                parts[part.task_id] = _stand_in(part, traces)
+                parts[part.task_id] = _line_for_unsent_part(part, traces)
         missing = [id for id in self._ids if id not in parts]
         stored = {each.line.task_id: each.line for each in self._past.results(missing)}
         for index, id in enumerate(self._ids):
@@ -269,19 +277,19 @@ class Gathering:
                 parts[id] = replace(line, group_id=self._id, group_index=index, traceback="")
         return list(parts.values())
 
-    def _tally(self, parts: list[TaskLine], progress: Any) -> Tally:
+    def _tally(self, parts: list[TaskLine], progress: Any) -> GroupProgress:
         known = progress.size if progress is not None and progress.size else len(self._ids)
         highest = max((line.group_index or 0 for line in parts), default=-1)
         counted = 0 if progress is None else progress.count
         size = known or max(len(parts), highest + 1, counted)
         seen = [line for line in parts if line.state != views.UNKNOWN]
-        ended = sum(line.state in views.ENDED for line in seen)
+        ended = sum(line.state in views.FINAL_STATES for line in seen)
         others = len(seen) - ended
         # The chord's count may include parts missing from the history, but never ignored ones.
         uncounted = sum(line.state == views.IGNORED for line in seen)
         ended = max(ended, min(counted + uncounted, size - others))
         is_sending = progress is not None and not progress.size
-        return Tally(
+        return GroupProgress(
             parts=seen,
             size=max(size, ended + others),
             is_size_exact=bool(known)
@@ -294,22 +302,20 @@ class Gathering:
         )
 
 
-_OPEN: Final = (*views.RUNS_AGAIN, "ignored", views.NOT_SENT, views.UNKNOWN)
+_OPEN: Final = (*views.RETRYING, "ignored", views.NOT_SENT, views.UNKNOWN)
 """States in which a part may have a message that the searches did not find."""
 
 
-def _stand_in(part: Follower, steps: list[Trace]) -> TaskLine:
+def _line_for_unsent_part(part: Follower, steps: list[Trace]) -> TaskLine:
     """Represent an unsent part by the step that it is waiting for, or that has failed."""
-    going = [
-        each.line for each in steps if each.line.state in (*views.IN_QUEUES, *views.RUNS_AGAIN)
-    ]
-    broken = [each.line for each in steps if each.line.state in views.BROKEN]
+    going = [each.line for each in steps if each.line.state in (*views.IN_QUEUES, *views.RETRYING)]
+    broken = [each.line for each in steps if each.line.state in views.UNSUCCESSFUL]
     if not going and not broken:
-        last = max(steps, key=age_of).line
-        return replace(unsent(part), note=f"it follows {last.task}, which has finished")
-    step = min(going or broken, key=attention_of)
+        last = max(steps, key=age_key).line
+        return replace(unsent_line(part), note=f"it follows {last.task}, which has finished")
+    step = min(going or broken, key=attention_key)
     note = "; ".join(filter(None, (f"a step before {part.task}", step.note)))
-    return replace(step, group_index=unsent(part).group_index, note=note)
+    return replace(step, group_index=unsent_line(part).group_index, note=note)
 
 
 def _ids_in(results: list[Any], depth: int = 0) -> Iterator[str]:
@@ -319,4 +325,4 @@ def _ids_in(results: list[Any], depth: int = 0) -> Iterator[str]:
             case [_, list(inner)] if depth < 8:
                 yield from _ids_in(inner, depth + 1)
             case [[str(id), _], None]:
-                yield name_of(id)
+                yield sanitize_name(id)

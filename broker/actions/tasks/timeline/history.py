@@ -10,51 +10,51 @@ import msgspec
 
 from broker.actions.tasks.timeline.traces import Trace, trace_of_result, trace_of_row
 from broker.client import Client
-from broker.client.session.checks import KEY_BYTES_MAX, parts
+from broker.client.session.checks import KEY_BYTES_MAX, chunked
 from broker.errors import AccessRefused, Refused
 from broker.wire.task_ends import RESULT_KEY
 from broker.wire.tasks import FoundTasks, GoneWorker, SearchHistory, TaskFilter
 
 SEARCH_S: Final = 1.5
 """Time limit for one search."""
-ANSWER_S: Final = 8.0
+TIME_BUDGET_S: Final = 8.0
 """Time limit for the request. After it, each further search performs only its first step."""
 STEP_ROWS: Final = 500
 RESULTS_MAX: Final = 1000
-RESULTS_AT_ONCE: Final = 20
+RESULTS_PER_REQUEST: Final = 20
 
 
-class Limits:
+class SearchBudget:
     """The remaining time budget of a request, and notes on what had to be skipped."""
 
-    def __init__(self, seconds: float = ANSWER_S) -> None:
+    def __init__(self, seconds: float = TIME_BUDGET_S) -> None:
         self._ends = time.monotonic() + seconds
         self.gaps: list[str] = []
 
-    def is_over(self) -> bool:
+    def is_exhausted(self) -> bool:
         return time.monotonic() >= self._ends
 
-    def search_ends(self) -> float:
+    def search_deadline(self) -> float:
         """Return the `time.monotonic` deadline for a search that starts now."""
         return min(self._ends, time.monotonic() + SEARCH_S)
 
-    def miss(self, gap: str) -> None:
+    def note_gap(self, gap: str) -> None:
         """Record a note for the user about information that is missing from the response."""
         if gap not in self.gaps:
             self.gaps.append(gap)
 
 
-class Runs(NamedTuple):
+class FoundRuns(NamedTuple):
     """The runs found by a search, newest first."""
 
     traces: list[Trace]
-    is_whole: bool
+    is_complete: bool
 
 
-class Past:
+class HistoryReader:
     """Reads finished runs, stored results and disconnected workers from the cluster."""
 
-    def __init__(self, client: Client, limits: Limits) -> None:
+    def __init__(self, client: Client, limits: SearchBudget) -> None:
         self._client, self._limits = client, limits
         self.is_kept = False
         self.oldest_ms: int | None = None
@@ -63,27 +63,27 @@ class Past:
         except AccessRefused:
             raise
         except Refused as error:
-            limits.miss(f"Finished runs are not shown: {error}.")
+            limits.note_gap(f"Finished runs are not shown: {error}.")
             return
         self.is_kept, self.oldest_ms = size.keep_ms > 0, size.oldest_ms
         if not self.is_kept:
-            limits.miss("Finished runs are not shown, because the task history is disabled.")
+            limits.note_gap("Finished runs are not shown, because the task history is disabled.")
 
-    def runs(self, wanted: TaskFilter, most: int, *, tracebacks: bool = False) -> Runs:
+    def runs(self, wanted: TaskFilter, most: int, *, tracebacks: bool = False) -> FoundRuns:
         """Return up to `most` runs that match a filter, newest first."""
         if not self.is_kept:
-            return Runs([], False)
+            return FoundRuns([], False)
         found: list[Trace] = []
-        ends = self._limits.search_ends()
+        ends = self._limits.search_deadline()
         after: tuple[int, ...] | None = ()
         while after is not None and len(found) < most:
             step = self._step(wanted, after, min(STEP_ROWS, most - len(found)), tracebacks)
             found += map(trace_of_row, step.rows)
             after = step.next
             if after is not None and len(found) < most and time.monotonic() >= ends:
-                self._limits.miss("The search timed out before covering the whole history.")
+                self._limits.note_gap("The search timed out before covering the whole history.")
                 break
-        return Runs(found, after is None)
+        return FoundRuns(found, after is None)
 
     def _step(
         self, wanted: TaskFilter, after: tuple[int, ...], limit: int, tracebacks: bool
@@ -106,9 +106,9 @@ class Past:
         Only the first `RESULTS_MAX` IDs are looked up, and only until the time limit.
         """
         found: list[Trace | None] = []
-        ends = self._limits.search_ends()
-        usable = [id for id in task_ids[:RESULTS_MAX] if is_key(RESULT_KEY + id)]
-        for ids in parts(usable, RESULTS_AT_ONCE):
+        ends = self._limits.search_deadline()
+        usable = [id for id in task_ids[:RESULTS_MAX] if is_valid_result_key(RESULT_KEY + id)]
+        for ids in chunked(usable, RESULTS_PER_REQUEST):
             values = self._client.results.get_many(RESULT_KEY + id for id in ids)
             found += map(trace_of_result, ids, values)
             if time.monotonic() >= ends:
@@ -116,6 +116,6 @@ class Past:
         return [each for each in found if each is not None]
 
 
-def is_key(key: str) -> bool:
+def is_valid_result_key(key: str) -> bool:
     """Return whether a key is short enough for the result store."""
     return len(key.encode()) <= KEY_BYTES_MAX

@@ -7,11 +7,11 @@ from typing import Final
 
 from broker.client import Client
 from broker.errors import NotFound
-from broker.wire.keys import KEY, KEYS_LISTED_MAX, KeysView, KeyView, key_fault
+from broker.wire.keys import KEY, KEYS_LISTED_MAX, KeysView, KeyView, key_error
 from broker.wire.queues import MessageView
 from broker.wire.status import age_text
 
-ASKED_MAX: Final = 50
+LOOKUPS_MAX: Final = 50
 """Maximum number of keys fetched individually because they are not among a queue's largest."""
 
 
@@ -24,15 +24,15 @@ class KeyWaits:
         self._texts: dict[tuple[str, str], str] = {}  #: keyed by (queue, fairness key)
         self._asked = 0
 
-    def why(self, message: MessageView) -> str:
+    def explain(self, message: MessageView) -> str:
         """Describe the hold or limit that is delaying a ready message, or return "" if unknown."""
         queue, given = message.queue, message.headers.get(KEY)
-        key = "" if key_fault(given) else str(given)
+        key = "" if key_error(given) else str(given)
         if queue not in self._queues:
             self._queues[queue] = self._read(queue, None)
         seen = self._queues[queue]
         is_unlisted = (queue, key) not in self._texts and seen.total > len(seen.keys)
-        if is_unlisted and self._asked < ASKED_MAX:
+        if is_unlisted and self._asked < LOOKUPS_MAX:
             self._asked += 1
             self._read(queue, key)
         return self._texts.setdefault((queue, key), "")

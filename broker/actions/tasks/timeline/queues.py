@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from broker.actions.tasks.timeline.history import Limits
+from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.timeline.key_waits import KeyWaits
-from broker.actions.tasks.timeline.sentences import NO_CONSUMER
-from broker.actions.tasks.timeline.traces import SeenWorker, Trace, trace_of_message
+from broker.actions.tasks.timeline.summaries import NO_CONSUMER
+from broker.actions.tasks.timeline.traces import Trace, WorkerReport, trace_of_message
 from broker.actions.tasks.timeline.views import WAITING
 from broker.client import Client
 from broker.client.tasks.lookup import started_tasks
@@ -27,7 +27,7 @@ from broker.errors import NotFound
 from broker.wire.queues import PREVIEW_MAX, MessageView
 from broker.wire.status import QueueStatus
 
-LOOKED_MAX: Final = {"scheduled": 2000, "ready": 5000, "checked_out": 2000, "parked": 1000}
+SCANNED_MAX: Final = {"scheduled": 2000, "ready": 5000, "checked_out": 2000, "parked": 1000}
 """Maximum number of messages that one search scans across all queues, by state. The states are in
 lifecycle order, so that a message that advances during the scan is still found.
 """
@@ -47,25 +47,25 @@ class Window(NamedTuple):
     until_ms: int = 1 << 62
 
 
-class Unread(NamedTuple):
+class PartialScan(NamedTuple):
     """A queue and state that a search could not scan completely."""
 
     queue: str
     state: str
     messages: int  #: total number in this state
-    looked: int
+    scanned: int
 
     @property
     def text(self) -> str:
         state = STATE_WORDS.get(self.state, self.state)
         has = f"Queue {self.queue} has {self.messages:,} {state} messages"
-        return f"{has}, of which only {self.looked:,} were searched."
+        return f"{has}, of which only {self.scanned:,} were searched."
 
 
-class Present:
+class QueueReader:
     """Reads task messages from the queues of the client's virtual host."""
 
-    def __init__(self, client: Client, limits: Limits) -> None:
+    def __init__(self, client: Client, limits: SearchBudget) -> None:
         self._client, self._limits = client, limits
         self._key_waits = KeyWaits(client)
 
@@ -77,11 +77,11 @@ class Present:
         return {each.name: each for each in every if each.vhost == vhost and not each.exclusive}
 
     @cached_property
-    def _workers(self) -> dict[int, SeenWorker]:
+    def _workers(self) -> dict[int, WorkerReport]:
         workers = {}
         for session in self._client.inspect("sessions"):
             if "worker" in (info := session["info"]):
-                workers[session["id"]] = SeenWorker(str(info["worker"]), started_tasks(info))
+                workers[session["id"]] = WorkerReport(str(info["worker"]), started_tasks(info))
         return workers
 
     def trace(self, message: MessageView) -> Trace:
@@ -90,10 +90,10 @@ class Present:
         queue = self.queues.get(message.queue)
         trace = trace_of_message(message, worker, has_consumers=not queue or bool(queue.consumers))
         if trace.line.state == WAITING and queue is not None and queue.keys is not None:
-            return trace._replace(line=replace(trace.line, note=self._key_waits.why(message)))
+            return trace._replace(line=replace(trace.line, note=self._key_waits.explain(message)))
         return trace
 
-    def whole(self, message: MessageView) -> MessageView:
+    def with_full_body(self, message: MessageView) -> MessageView:
         """Return a message with as much of its body as the cluster will return."""
         if len(message.body) < PREVIEW:
             return message
@@ -108,7 +108,7 @@ class Present:
     def find(self, task_ids: Sequence[str]) -> list[Trace]:
         """Look up the messages of tasks by ID, up to `FOUND_MAX` and the time limit."""
         found: list[Trace] = []
-        ends = self._limits.search_ends()
+        ends = self._limits.search_deadline()
         places = self._client.find_tasks(task_ids[:FOUND_MAX]).values()
         for place in (place for some in places for place in some):
             if (message := self._message(place.queue, place.id)) is not None:
@@ -117,10 +117,12 @@ class Present:
                 break
         return found
 
-    def search(self, window: Window, preview: int, unread: list[Unread]) -> Iterator[MessageView]:
+    def search(
+        self, window: Window, preview: int, unread: list[PartialScan]
+    ) -> Iterator[MessageView]:
         """Yield task messages from all queues, and append incomplete scans to `unread`."""
-        for state, left in LOOKED_MAX.items():
-            ends = self._limits.search_ends()
+        for state, left in SCANNED_MAX.items():
+            ends = self._limits.search_deadline()
             counts = {name: _count(queue, state) for name, queue in self.queues.items()}
             names = sorted((name for name in counts if counts[name]), key=counts.__getitem__)
             for place, name in enumerate(names):
@@ -132,7 +134,7 @@ class Present:
                     yield from (each for each in messages if each.task_id)
                 left -= looked
                 if not is_whole and (count := getattr(self.queues[name], state)) > looked:
-                    unread.append(Unread(name, state, count, looked))
+                    unread.append(PartialScan(name, state, count, looked))
 
     def _pages(
         self, queue: str, state: str, window: Window, preview: int
@@ -170,9 +172,9 @@ class Present:
                     return each.id
             return None
 
-        return last_of(known.id, first_behind)
+        return find_largest(known.id, first_behind)
 
-    def obstacle(self, name: str) -> str:
+    def stall_reason(self, name: str) -> str:
         """Return why a queue is not delivering, such as "has no consumer", or "" if it is."""
         queue = self.queues.get(name)
         if queue is not None and queue.is_paused:
@@ -186,7 +188,7 @@ def _count(queue: QueueStatus, state: str) -> int:
     return int(getattr(queue, state) or moving)
 
 
-def last_of(first: int, first_behind: Callable[[int], int | None]) -> int:
+def find_largest(first: int, first_behind: Callable[[int], int | None]) -> int:
     """Find the largest number in a set, using about two lookups per bit.
 
     Args:

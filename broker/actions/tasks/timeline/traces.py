@@ -22,16 +22,16 @@ from broker.wire.task_ends import (
     EndState,
     Follower,
     TaskEnd,
-    cut,
-    end_of,
+    build_run_record,
     is_failed_body,
-    name_of,
     outcome_of,
+    sanitize_name,
+    truncate_text,
 )
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import EndedTask
 
-_ORDER: Final = (views.DEAD, *views.BROKEN, views.IGNORED, *views.UNDER_WAY)
+_ORDER: Final = (views.DEAD, *views.UNSUCCESSFUL, views.IGNORED, *views.IN_PROGRESS)
 _LAST: Final = ("merged", "success")
 
 
@@ -43,7 +43,7 @@ class Trace(NamedTuple):
     evidence: Evidence = status.NO_EVIDENCE
 
 
-class SeenWorker(NamedTuple):
+class WorkerReport(NamedTuple):
     """A worker's name and running tasks, from its most recent report."""
 
     name: str
@@ -64,19 +64,21 @@ def trace_of_row(row: EndedTask) -> Trace:
         message=end.message,
         traceback=end.traceback,
     )
-    return Trace(line, end.followers, status.of_run(line.state, end.sent_ms, row.ended_ms))
+    return Trace(line, end.followers, status.run_evidence(line.state, end.sent_ms, row.ended_ms))
 
 
 def trace_of_message(
-    message: MessageView, worker: SeenWorker | None, *, has_consumers: bool = True
+    message: MessageView, worker: WorkerReport | None, *, has_consumers: bool = True
 ) -> Trace:
     """Return the trace of a queued message, given its consumer's report if there is one."""
-    end = end_of(message.headers, EndState.SUCCESS, message.published_ms)
+    end = build_run_record(message.headers, EndState.SUCCESS, message.published_ms)
     due_ms, holder = status.eta_ms(message), message.holder
     name, begun_ms = "", worker.begun_ms.get(end.task_id) if worker else None
-    evidence = status.of_message(message, is_reported=bool(begun_ms), has_consumers=has_consumers)
+    evidence = status.message_evidence(
+        message, is_reported=bool(begun_ms), has_consumers=has_consumers
+    )
     state, note = evidence.status.value, _note_for(message, evidence.status)
-    if holder is not None and state in views.UNDER_WAY:
+    if holder is not None and state in views.IN_PROGRESS:
         name = worker.name if worker else f"{holder.host or '?'}:{holder.pid or '?'}"
         if state != views.SCHEDULED:
             begun_ms = max(begun_ms or 0, holder.since_ms, due_ms or 0)
@@ -140,8 +142,8 @@ def json_of(data: bytes | str | None, kind: Any) -> Any:
 def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
     """Return the trace of a stored result, or None unless the result has a final state."""
     stored = json_of(data, dict[str, Any]) or {}
-    evidence = status.of_result({**stored, "status": str(stored.get("status"))})
-    if (state := evidence.status.value) not in views.ENDED:
+    evidence = status.result_evidence({**stored, "status": str(stored.get("status"))})
+    if (state := evidence.status.value) not in views.FINAL_STATES:
         return None
     error = stored.get("result") if state != "success" else None
     error = error if isinstance(error, dict) else {}
@@ -149,18 +151,18 @@ def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
     message = " ".join(map(str, said)) if isinstance(said, list) else str(said)
     line = TaskLine(
         task_id=task_id,
-        task=name_of(stored.get("name")),
+        task=sanitize_name(stored.get("name")),
         state=state,
-        worker=name_of(stored.get("worker")),
-        error=name_of(error.get("exc_type")),
-        message=cut(redact(message), MESSAGE_MAX),
+        worker=sanitize_name(stored.get("worker")),
+        error=sanitize_name(error.get("exc_type")),
+        message=truncate_text(redact(message), MESSAGE_MAX),
         traceback=redact(str(stored.get("traceback") or ""))[-TRACEBACK_MAX:],
         note="from its stored result",
     )
     return Trace(line, (), evidence)
 
 
-def unsent(follower: Follower) -> TaskLine:
+def unsent_line(follower: Follower) -> TaskLine:
     """Return the `TaskLine` for a follower that has not been sent yet."""
     return TaskLine(
         task_id=follower.task_id,
@@ -171,7 +173,7 @@ def unsent(follower: Follower) -> TaskLine:
     )
 
 
-def age_of(trace: Trace) -> tuple[int, int, int]:
+def age_key(trace: Trace) -> tuple[int, int, int]:
     """Return a sort key that orders a task's traces from oldest to newest.
 
     The publish time comes first, because a retry may finish before the run that sent it has been
@@ -197,12 +199,12 @@ def is_settled(message: Trace, runs: list[Trace]) -> bool:
         run.retries == line.retries
         and abs((run.sent_ms or 0) - (line.sent_ms or 0)) < status.SLACK_MS
         and (run.ended_ms or 0) >= seen_ms - status.SLACK_MS
-        and (run.state not in views.RUNS_AGAIN or has_later_run)
+        and (run.state not in views.RETRYING or has_later_run)
         for run in (each.line for each in runs)
     )
 
 
-def present(traces: Iterable[Trace]) -> dict[str, Trace]:
+def current_traces(traces: Iterable[Trace]) -> dict[str, Trace]:
     """Return the trace that determines the current status of each task, by task ID."""
     by_task: dict[str, dict[Evidence, Trace]] = {}
     for trace in traces:
@@ -212,22 +214,22 @@ def present(traces: Iterable[Trace]) -> dict[str, Trace]:
 
 def current_line(traces: list[Trace], stored: list[Trace]) -> TaskLine:
     """Return a task's current state, given its traces and its stored result, if any."""
-    (line,) = (each.line for each in present(traces).values())
+    (line,) = (each.line for each in current_traces(traces).values())
     if line.state in (views.RUNNING, views.HELD):
         return line  # the run record follows the result within milliseconds and is more detailed
-    state = present([*traces, *stored]).get(line.task_id, Trace(line)).line.state
+    state = current_traces([*traces, *stored]).get(line.task_id, Trace(line)).line.state
     return (
         line if state == line.state else replace(line, state=state, note="from its stored result")
     )
 
 
-def attention_of(line: TaskLine) -> tuple[int, int, int]:
+def attention_key(line: TaskLine) -> tuple[int, int, int]:
     """Return a sort key that puts problems first, then unfinished tasks, then successes."""
     rank = _ORDER.index(line.state) if line.state in _ORDER else len(_ORDER) + (line.state in _LAST)
     return rank, line.group_index or 0, line.sent_ms or 0
 
 
-def listed(lines: Iterable[TaskLine], limit: int) -> TaskList:
+def task_list(lines: Iterable[TaskLine], limit: int) -> TaskList:
     """Return the `limit` tasks that most need attention, with counts of all tasks by state."""
-    ordered = sorted(lines, key=attention_of)
+    ordered = sorted(lines, key=attention_key)
     return TaskList(tasks=ordered[:limit], states=dict(Counter(line.state for line in ordered)))

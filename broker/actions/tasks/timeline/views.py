@@ -17,11 +17,11 @@ UNKNOWN: Final = "unknown"
 """Together with the outcomes of runs, these are the values of `Status`."""
 NOT_SENT: Final = "not_sent"
 
-RUNS_AGAIN: Final = ("retry", CRASHED)
-UNDER_WAY: Final = (RUNNING, HELD, WAITING, SCHEDULED)
-IN_QUEUES: Final = (*UNDER_WAY, DEAD)
-ENDED: Final = tuple(name for name in STATE_NAMES if name != "retry")
-BROKEN: Final = ("failure", "lost", "revoked", "rejected")
+RETRYING: Final = ("retry", CRASHED)
+IN_PROGRESS: Final = (RUNNING, HELD, WAITING, SCHEDULED)
+IN_QUEUES: Final = (*IN_PROGRESS, DEAD)
+FINAL_STATES: Final = tuple(name for name in STATE_NAMES if name != "retry")
+UNSUCCESSFUL: Final = ("failure", "lost", "revoked", "rejected")
 """Final states that fail a task's chord and stop its chain."""
 IGNORED: Final = "ignored"
 """Celery does not count an ignored task toward its chord."""

@@ -16,12 +16,12 @@ from broker.client.cache.coherence import CacheCoherence
 from broker.client.client import Client
 from broker.client.locks.locking import BlockingLocks
 from broker.client.session.calls import Call
-from broker.client.session.io_thread import raise_anew
+from broker.client.session.io_thread import raise_copy
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.sender import Sender
 from broker.errors import DeadlineExceeded, refusal
 from broker.protocol import Invalidated, RefusedAnswer, Replied
-from tests.broker.client.cache.cache_house import CacheHouse
+from tests.broker.client.cache.fake_directory import FakeDirectory
 from tests.broker.client.locks.simulated_lock_clients import SimulatedLockClients
 
 
@@ -81,21 +81,21 @@ class CacheClient(BlockingLocks):
         if not call.done:
             raise DeadlineExceeded("no answer")
         if call.error is not None:
-            raise_anew(call.error)
+            raise_copy(call.error)
         return call.value
 
     # --- replies from the directory -------------------------------------------------------
 
-    def hear(self, answer: Any) -> None:
+    def receive(self, answer: Any) -> None:
         match answer:
             case _ if self.cut:
                 pass
             case Invalidated():
-                self.coherence.invalidated(answer)
+                self.coherence.on_invalidated(answer)
             case Replied():
-                self.sender.answered(answer.seq, answer.value)
+                self.sender.resolve(answer.seq, answer.value)
             case RefusedAnswer():
-                self.sender.refused(answer.seq, refusal(answer.code, answer.text))
+                self.sender.reject(answer.seq, refusal(answer.code, answer.text))
 
 
 class SimulatedCacheClients:
@@ -105,7 +105,7 @@ class SimulatedCacheClients:
         self.late_ms = 0
         self.mute = False
         self.locks = SimulatedLockClients()
-        self.house = CacheHouse(lambda: self.now_ms)
+        self.house = FakeDirectory(lambda: self.now_ms)
         self.clients: list[CacheClient] = []
 
     @property
@@ -128,12 +128,12 @@ class SimulatedCacheClients:
                 for op in client.sender.take(0):
                     again = True
                     if not client.cut:
-                        self.house.hear(client.number, op)
+                        self.house.handle_operation(client.number, op)
             self.house.work()
             out, self.house.out = self.house.out, []
             for number, answer in out:
                 again = True
-                self.clients[number - 1].hear(answer)
+                self.clients[number - 1].receive(answer)
 
     def pass_time(self, ms: int) -> None:
         self.late_ms += ms

@@ -16,10 +16,10 @@ import pytest
 import broker.client.cache.calls
 from broker.client.aio_cache import AsyncCache
 from broker.client.cache.cache import Cache
-from broker.client.cache.calls import lock_of
-from broker.client.cache.copies import CacheAsk
+from broker.client.cache.calls import compute_lock_arguments
+from broker.client.cache.copies import CacheRequest
 from broker.client.client import Client
-from broker.client.locks import time_left
+from broker.client.locks import deadline
 from broker.client.session.calls import Call
 from broker.errors import (
     CacheUnavailable,
@@ -269,14 +269,14 @@ def test_fallback_reads_newest_value_without_lease(town: SimulatedCacheClients) 
     here = town.client().cache(fallback=True, timeout=1)
     here.put("a", 1)
     said: list[Any] = []
-    hear = town.house.hear
+    hear = town.house.handle_operation
 
     def without_leases(session: int, op: Any) -> None:
         said.append(op)
         if getattr(op, "newest", True) and "Join" not in type(op).__name__:
             hear(session, op)
 
-    town.house.hear = without_leases  # type: ignore[method-assign]
+    town.house.handle_operation = without_leases  # type: ignore[method-assign]
     assert here.get("a") == 1
     assert said[-1].newest
 
@@ -295,7 +295,7 @@ def test_read_is_retried_in_new_session_after_expiry(
     town.client().cache().put("a", 1)
     submit = client.submit
 
-    def lose(_: object, ask: CacheAsk) -> None:
+    def lose(_: object, ask: CacheRequest) -> None:
         client.submit = submit  # type: ignore[method-assign]
         ask.fail(SessionExpired("gone"))
 
@@ -432,9 +432,9 @@ Change = Callable[[Cache, Cache], object]
 def succeed(cache: Cache) -> None:
     """Simulate a failover to a leader that tracks no copies, and notify all sessions."""
     town = cast(CacheClient, cache.client).town
-    town.house.succeed()
+    town.house.fail_over()
     for client in town.clients:
-        client.coherence.resynced(1, town.house.term)
+        client.coherence.on_resync(1, town.house.term)
 
 
 CHANGES: dict[str, Change] = {
@@ -565,7 +565,7 @@ def test_wait_for_computation_times_out(
     client = town.client()
     cache = client.cache()
     for key in ("a", "f()"):
-        client.lock(owner=5, **lock_of("c", key)).acquire()
+        client.lock(owner=5, **compute_lock_arguments("c", key)).acquire()
     waits: list[float | None] = []
     ask = client.wait
 
@@ -574,7 +574,7 @@ def test_wait_for_computation_times_out(
         return ask(call, timeout)
 
     monkeypatch.setattr(client, "wait", wait)
-    monkeypatch.setattr(time_left, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(deadline, "time", SimpleNamespace(monotonic=lambda: 0.0))
 
     def last_wait(**how: Any) -> float | None:
         for read in (
@@ -592,7 +592,7 @@ def test_wait_for_computation_times_out(
 def test_async_wait_for_computation_times_out(town: SimulatedCacheClients) -> None:
     client = town.client()
     for key in ("a", "f()"):
-        client.lock(owner=5, **lock_of("c", key)).acquire()
+        client.lock(owner=5, **compute_lock_arguments("c", key)).acquire()
 
     async def compute() -> int:
         return 1

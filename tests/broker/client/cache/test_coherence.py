@@ -7,7 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.client.cache.copies import Deposit, Edition, Flush, Look, WriteCall
+from broker.client.cache.copies import (
+    EditRequest,
+    FlushRequest,
+    ReadRequest,
+    StoreComputedRequest,
+    WriteRequest,
+)
 from broker.client.cache.plans import ANY, _put, _touch
 from broker.errors import (
     CacheUnavailable,
@@ -34,30 +40,37 @@ from broker.protocol import (
     TouchCached,
 )
 from broker.wire.cache import CacheLease, Copy, CopyEvent, OwnedChange, Renewed, Written
-from tests.broker.client.cache.cache_scene import LASTS_MS, SHARD, TERM, TTL_MS, CacheScene, found
+from tests.broker.client.cache.cache_harness import (
+    LASTS_MS,
+    SHARD,
+    TERM,
+    TTL_MS,
+    CacheHarness,
+    found,
+)
 
 BEAT_MS = TTL_MS // 3
 
 
 @pytest.fixture
-def scene() -> CacheScene:
-    return CacheScene()
+def scene() -> CacheHarness:
+    return CacheHarness()
 
 
 @pytest.fixture
-def volatile() -> CacheScene:
-    return CacheScene(volatile=True)
+def volatile() -> CacheHarness:
+    return CacheHarness(volatile=True)
 
 
 # --- leases -----------------------------------------------------------------------------------
 
 
-def test_session_joins_and_renews_before_first_read(scene: CacheScene) -> None:
-    ask = scene.look("a")
+def test_session_joins_and_renews_before_first_read(scene: CacheHarness) -> None:
+    ask = scene.start_read("a")
     join = scene.one(JoinCache)
     assert (join.shard, join.ttl_ms) == (SHARD, TTL_MS)
     renewal = scene.join(join)
-    assert scene.said() == [] and not ask.done
+    assert scene.take_sent() == [] and not ask.done
     scene.renewed(renewal)
     read = scene.one(ReadCache)
     assert read.keys == ("a",) and not read.newest
@@ -66,7 +79,7 @@ def test_session_joins_and_renews_before_first_read(scene: CacheScene) -> None:
 
 
 def test_lease_is_measured_from_sending_of_renewal(
-    scene: CacheScene,
+    scene: CacheHarness,
 ) -> None:
     """The reply may have been delayed after the leader sent it."""
     scene.shared()
@@ -81,8 +94,8 @@ def test_lease_is_measured_from_sending_of_renewal(
     assert scene.hit() == "miss"
 
 
-def test_late_renewal_reply_does_not_validate_lease(scene: CacheScene) -> None:
-    ask = scene.look("a")
+def test_late_renewal_reply_does_not_validate_lease(scene: CacheHarness) -> None:
+    ask = scene.start_read("a")
     renewal = scene.join()
     scene.now_ms += LASTS_MS
     scene.renewed(renewal)
@@ -92,32 +105,32 @@ def test_late_renewal_reply_does_not_validate_lease(scene: CacheScene) -> None:
 
 
 def test_lease_is_renewed_only_while_copies_are_read(
-    scene: CacheScene,
+    scene: CacheHarness,
 ) -> None:
     scene.shared()
     for _ in range(5):
         assert scene.hit() == b"1"
-        assert scene.said(BEAT_MS - 1) == []
+        assert scene.take_sent(BEAT_MS - 1) == []
         scene.renewed(scene.one(RenewCache, 1))
-    assert [op for _ in range(20) for op in scene.said(BEAT_MS)] == []
+    assert [op for _ in range(20) for op in scene.take_sent(BEAT_MS)] == []
     assert scene.part.due_ms(True) is None
     assert scene.hit() == "miss"
 
 
-def test_one_renewal_revalidates_idle_copies(scene: CacheScene) -> None:
+def test_one_renewal_revalidates_idle_copies(scene: CacheHarness) -> None:
     scene.shared("a", b"1")
     scene.shared("b", b"2")
     for _ in range(9):
-        scene.said(BEAT_MS)
-    ask = scene.look("a", "b")
+        scene.take_sent(BEAT_MS)
+    ask = scene.start_read("a", "b")
     scene.renewed(scene.one(RenewCache), 1, 120, keys=(("c", "b"),))
     assert found(ask, "a") == b"1" and scene.hit("a") == b"1"
-    see, read = scene.said()
+    see, read = scene.take_sent()
     assert (type(see), see.number, read.keys) == (SeeInvalidated, 1, ("b",))
     assert scene.part.leases.counts.lapses == 1
 
 
-def test_next_renewal_compensates_for_lost_one(scene: CacheScene) -> None:
+def test_next_renewal_compensates_for_lost_one(scene: CacheHarness) -> None:
     scene.shared()
     scene.hit()
     lost = scene.of(RenewCache, BEAT_MS)
@@ -129,20 +142,20 @@ def test_next_renewal_compensates_for_lost_one(scene: CacheScene) -> None:
     assert scene.hit() == b"1"
 
 
-def test_inconclusive_renewal_is_retried_soon(scene: CacheScene) -> None:
-    ask = scene.look("a")
+def test_inconclusive_renewal_is_retried_soon(scene: CacheHarness) -> None:
+    ask = scene.start_read("a")
     scene.answer(scene.join(), None)
-    assert scene.said() == []
+    assert scene.take_sent() == []
     scene.renewed(scene.one(RenewCache, 20))
     scene.read(scene.one(ReadCache), b"1")
     assert ask.done
 
 
-def test_rejected_join_fails_waiting_read(scene: CacheScene) -> None:
-    ask = scene.look("a")
+def test_rejected_join_fails_waiting_read(scene: CacheHarness) -> None:
+    ask = scene.start_read("a")
     scene.refuse(scene.one(JoinCache), InvalidArgument("ttl_ms"))
     assert isinstance(ask.error, InvalidArgument)
-    scene.look("a")
+    scene.start_read("a")
     scene.one(JoinCache)  # the next read retries the join
 
 
@@ -150,16 +163,16 @@ def test_rejected_join_fails_waiting_read(scene: CacheScene) -> None:
 
 
 @pytest.mark.parametrize("by", ["renewal", "resync", "invalidated", "read"])
-def test_leader_change_invalidates_all_copies(scene: CacheScene, by: str) -> None:
+def test_leader_change_invalidates_all_copies(scene: CacheHarness, by: str) -> None:
     scene.shared("a")
     scene.shared("b")
     scene.term += 1
     match by:
         case "renewal":
             scene.hit()
-            scene.say_lease(scene.of(RenewCache, BEAT_MS), CacheLease.TERM)
+            scene.reply_lease(scene.of(RenewCache, BEAT_MS), CacheLease.TERM)
         case "resync":
-            scene.part.resynced(SHARD, scene.term)
+            scene.part.on_resync(SHARD, scene.term)
         case "invalidated":
             scene.invalidate(1, 120, keys=[("c", "b")])
         case _:
@@ -172,33 +185,33 @@ def test_leader_change_invalidates_all_copies(scene: CacheScene, by: str) -> Non
     assert scene.hit("a") == "miss"
 
 
-def test_messages_from_former_leader_are_ignored(scene: CacheScene) -> None:
+def test_messages_from_former_leader_are_ignored(scene: CacheHarness) -> None:
     scene.shared()
-    scene.part.resynced(SHARD, TERM - 1)
-    scene.part.invalidated(Invalidated(SHARD, TERM - 1, 9, 120, True, [], [], []))
-    assert scene.hit() == b"1" and scene.said() == []
+    scene.part.on_resync(SHARD, TERM - 1)
+    scene.part.on_invalidated(Invalidated(SHARD, TERM - 1, 9, 120, True, [], [], []))
+    assert scene.hit() == b"1" and scene.take_sent() == []
 
 
-def test_renewal_from_former_term_is_withdrawn(scene: CacheScene) -> None:
+def test_renewal_from_former_term_is_withdrawn(scene: CacheHarness) -> None:
     scene.shared()
     scene.hit()
     old = scene.of(RenewCache, BEAT_MS)
-    scene.part.resynced(SHARD, TERM + 1)
+    scene.part.on_resync(SHARD, TERM + 1)
     assert old.seq not in scene.open, "its reply would be trusted"
 
 
 # --- reading ----------------------------------------------------------------------------------
 
 
-def test_concurrent_misses_share_one_request(scene: CacheScene) -> None:
+def test_concurrent_misses_share_one_request(scene: CacheHarness) -> None:
     first, op = scene.reading("a")
-    others = [scene.look("a") for _ in range(5)]
-    assert scene.said() == []
+    others = [scene.start_read("a") for _ in range(5)]
+    assert scene.take_sent() == []
     scene.read(op, b"1")
     assert [found(ask) for ask in (first, *others)] == [b"1"] * 6
 
 
-def test_read_reply_needs_valid_lease_of_same_term(scene: CacheScene) -> None:
+def test_read_reply_needs_valid_lease_of_same_term(scene: CacheHarness) -> None:
     """The leader answers reads from memory and may already have been deposed."""
     ask, op = scene.reading("a")
     scene.now_ms += LASTS_MS
@@ -206,7 +219,7 @@ def test_read_reply_needs_valid_lease_of_same_term(scene: CacheScene) -> None:
     assert not ask.done
     scene.renewed(scene.one(RenewCache))
     again = scene.one(ReadCache)
-    scene.part.resynced(SHARD, TERM + 1)
+    scene.part.on_resync(SHARD, TERM + 1)
     scene.read(again, b"old")
     assert not ask.done
     scene.term += 1
@@ -215,10 +228,10 @@ def test_read_reply_needs_valid_lease_of_same_term(scene: CacheScene) -> None:
     assert found(ask) == b"new"
 
 
-def test_reply_of_deposed_leader_is_ignored_under_new_lease(scene: CacheScene) -> None:
+def test_reply_of_deposed_leader_is_ignored_under_new_lease(scene: CacheHarness) -> None:
     ask, op = scene.reading("a")
     scene.term += 1
-    scene.part.resynced(SHARD, scene.term)
+    scene.part.on_resync(SHARD, scene.term)
     scene.renewed(scene.one(RenewCache))
     scene.read(op, b"old", term=TERM)
     assert not ask.done
@@ -226,7 +239,7 @@ def test_reply_of_deposed_leader_is_ignored_under_new_lease(scene: CacheScene) -
     assert found(ask) == b"new"
 
 
-def test_reply_older_than_own_write_is_ignored(scene: CacheScene) -> None:
+def test_reply_older_than_own_write_is_ignored(scene: CacheHarness) -> None:
     scene.shared()
     _, op = scene.write("a", b"new")
     ask, read = scene.reading("a")
@@ -241,16 +254,16 @@ def test_reply_older_than_own_write_is_ignored(scene: CacheScene) -> None:
     assert found(ask) == b"new"
 
 
-def test_uncacheable_value_is_returned_but_not_kept(scene: CacheScene) -> None:
+def test_uncacheable_value_is_returned_but_not_kept(scene: CacheHarness) -> None:
     ask, op = scene.reading("a")
     scene.read(op, b"1", keep=False)
     assert found(ask) == b"1" and scene.hit() == "miss"
 
 
-def test_value_invalidated_during_read_is_not_cached(scene: CacheScene) -> None:
+def test_value_invalidated_during_read_is_not_cached(scene: CacheHarness) -> None:
     """The invalidation overtakes the reply that carries the value."""
     ask, op = scene.reading("a")
-    late = scene.look("a")  # may follow the change, so it must not get the old value
+    late = scene.start_read("a")  # may follow the change, so it must not get the old value
     scene.invalidate(1, 100, keys=[("c", "a")])
     scene.read(op, b"old", as_of=100)
     assert found(ask) == b"old"
@@ -264,7 +277,7 @@ def test_value_invalidated_during_read_is_not_cached(scene: CacheScene) -> None:
     "names", [{"prefixes": [("c", "")]}, {"prefixes": [("c", "a")]}, {"everything": True}]
 )
 def test_bulk_invalidation_during_read_prevents_caching(
-    scene: CacheScene, names: dict[str, object]
+    scene: CacheHarness, names: dict[str, object]
 ) -> None:
     _, op = scene.reading("a")
     scene.invalidate(1, 100, **names)
@@ -272,13 +285,13 @@ def test_bulk_invalidation_during_read_prevents_caching(
     assert scene.hit() == "miss"
 
 
-def test_missing_key_is_cached(scene: CacheScene) -> None:
+def test_missing_key_is_cached(scene: CacheHarness) -> None:
     scene.shared("a", None)
     assert scene.hit() is None
-    assert scene.look("a").found["a"].data is None
+    assert scene.start_read("a").found["a"].data is None
 
 
-def test_copy_expires_before_its_key(scene: CacheScene) -> None:
+def test_copy_expires_before_its_key(scene: CacheHarness) -> None:
     _, op = scene.reading("a")
     sent_ms = scene.now_ms
     scene.now_ms += 100
@@ -290,9 +303,9 @@ def test_copy_expires_before_its_key(scene: CacheScene) -> None:
     scene.reading("a")
 
 
-def test_keys_omitted_from_full_reply_are_requested_again(scene: CacheScene) -> None:
+def test_keys_omitted_from_full_reply_are_requested_again(scene: CacheHarness) -> None:
     ask, op = scene.reading("a", "b")
-    scene.answer(op, [scene.says(b"1"), 0])
+    scene.answer(op, [scene.read_reply(b"1"), 0])
     assert not ask.done
     again = scene.one(ReadCache)
     assert again.keys == ("b",)
@@ -300,20 +313,20 @@ def test_keys_omitted_from_full_reply_are_requested_again(scene: CacheScene) -> 
     assert [found(ask, key) for key in "ab"] == [b"1", b"2"]
 
 
-def test_rejected_read_fails_all_waiters(scene: CacheScene) -> None:
+def test_rejected_read_fails_all_waiters(scene: CacheHarness) -> None:
     ask, op = scene.reading("a")
-    late = scene.look("a")
+    late = scene.start_read("a")
     scene.refuse(op, InvalidArgument("key"))
     assert isinstance(ask.error, InvalidArgument) and isinstance(late.error, InvalidArgument)
-    assert scene.table.under_way == {}
+    assert scene.table.pending == {}
 
 
-def test_newest_read_needs_no_lease_and_leaves_no_copy(scene: CacheScene) -> None:
-    ask = Look(scene.table, ("a", "b"), newest=True)
-    scene.part.ask(ask)
+def test_newest_read_needs_no_lease_and_leaves_no_copy(scene: CacheHarness) -> None:
+    ask = ReadRequest(scene.table, ("a", "b"), newest=True)
+    scene.part.submit(ask)
     op = scene.one(ReadCache)
     assert op.newest
-    scene.answer(op, [scene.says(b"1", keep=False), 0])
+    scene.answer(op, [scene.read_reply(b"1", keep=False), 0])
     again = scene.one(ReadCache)
     assert again.newest and again.keys == ("b",)
     scene.read(again, b"2", keep=False)
@@ -323,7 +336,7 @@ def test_newest_read_needs_no_lease_and_leaves_no_copy(scene: CacheScene) -> Non
 # --- invalidations ----------------------------------------------------------------------------
 
 
-def test_copy_is_dropped_before_invalidation_is_acknowledged(scene: CacheScene) -> None:
+def test_copy_is_dropped_before_invalidation_is_acknowledged(scene: CacheHarness) -> None:
     scene.shared()
     scene.invalidate(3, 120, keys=[("c", "a"), ("other", "a")])
     assert scene.hit() == "miss"
@@ -334,7 +347,7 @@ def test_copy_is_dropped_before_invalidation_is_acknowledged(scene: CacheScene) 
     assert see.seq not in scene.open
 
 
-def test_prefix_invalidation_drops_only_matching_keys(scene: CacheScene) -> None:
+def test_prefix_invalidation_drops_only_matching_keys(scene: CacheHarness) -> None:
     for key in ("ab", "ac", "b"):
         scene.shared(key)
     scene.invalidate(1, 120, prefixes=[("c", "a")])
@@ -343,14 +356,14 @@ def test_prefix_invalidation_drops_only_matching_keys(scene: CacheScene) -> None
     assert list(scene.table.copies) == [] and scene.table.bytes == 0
 
 
-def test_reconnect_or_resync_triggers_renewal(scene: CacheScene) -> None:
+def test_reconnect_or_resync_triggers_renewal(scene: CacheHarness) -> None:
     scene.shared()
     scene.part.resumed()
     scene.renewed(scene.one(RenewCache), 1, 120, keys=(("c", "a"),))
     assert scene.hit() == "miss"
     assert scene.one(SeeInvalidated).number == 1
     scene.shared()
-    scene.part.resynced(SHARD, TERM)
+    scene.part.on_resync(SHARD, TERM)
     assert scene.one(RenewCache).seen == 1
 
 
@@ -358,17 +371,17 @@ def test_reconnect_or_resync_triggers_renewal(scene: CacheScene) -> None:
 
 
 def test_copy_is_unreadable_while_write_is_pending(
-    scene: CacheScene,
+    scene: CacheHarness,
 ) -> None:
     scene.shared()
     ask, op = scene.write("a", b"2")
     assert scene.hit() == "miss" and not ask.done
     scene.written(op, 120)
     assert scene.hit() == b"2" and ask.value.done
-    assert scene.table.under_way == {}
+    assert scene.table.pending == {}
 
 
-def test_abandoned_write_is_still_retried(scene: CacheScene) -> None:
+def test_abandoned_write_is_still_retried(scene: CacheHarness) -> None:
     """The write may still be applied and the writer gets no invalidation, so it caches nothing."""
     scene.shared()
     ask, op = scene.write()
@@ -381,7 +394,7 @@ def test_abandoned_write_is_still_retried(scene: CacheScene) -> None:
     assert scene.hit() == b"2"
 
 
-def test_earlier_read_does_not_overwrite_written_copy(scene: CacheScene) -> None:
+def test_earlier_read_does_not_overwrite_written_copy(scene: CacheHarness) -> None:
     _, read = scene.reading("a")
     _, op = scene.write("a", b"new")
     scene.written(op, 120)
@@ -389,19 +402,19 @@ def test_earlier_read_does_not_overwrite_written_copy(scene: CacheScene) -> None
     assert scene.hit() == b"new"
 
 
-def test_earlier_read_is_not_cached_after_touch(scene: CacheScene) -> None:
+def test_earlier_read_is_not_cached_after_touch(scene: CacheHarness) -> None:
     """The reply to a touch has no value, so a new read queues behind the outdated one."""
     _, read = scene.reading("a")
-    scene.part.ask(WriteCall(scene.table, TouchCached(0, "c", "a", 5)))
+    scene.part.submit(WriteRequest(scene.table, TouchCached(0, "c", "a", 5)))
     scene.written(scene.one(TouchCached), 120)
-    again = scene.look("a")
+    again = scene.start_read("a")
     scene.read(read, b"old", as_of=119)
     assert scene.hit() == "miss" and not again.done
     scene.read(scene.one(ReadCache), b"new", as_of=121)
     assert found(again) == scene.hit() == b"new"
 
 
-def test_overwritten_write_is_not_cached(scene: CacheScene) -> None:
+def test_overwritten_write_is_not_cached(scene: CacheHarness) -> None:
     scene.shared()
     _, op = scene.write()
     scene.invalidate(1, 125, keys=[("c", "a")])
@@ -409,29 +422,29 @@ def test_overwritten_write_is_not_cached(scene: CacheScene) -> None:
     assert scene.hit() == "miss"
 
 
-def test_write_spanning_leader_change_is_not_cached(scene: CacheScene) -> None:
+def test_write_spanning_leader_change_is_not_cached(scene: CacheHarness) -> None:
     """Only the former leader may have tracked the copy."""
     scene.shared()
     _, op = scene.write()
     scene.term += 1
-    scene.part.resynced(SHARD, scene.term)
+    scene.part.on_resync(SHARD, scene.term)
     scene.renewed(scene.one(RenewCache))
     scene.written(op, 120)
     assert scene.hit() == "miss"
 
 
-def test_write_sent_before_join_is_not_cached(scene: CacheScene) -> None:
+def test_write_sent_before_join_is_not_cached(scene: CacheHarness) -> None:
     _, op = scene.write("a")
     scene.reading("b")
     scene.written(op, 120)
     assert scene.hit() == "miss"
 
 
-def test_write_sent_before_renewal_with_new_leader_is_not_cached(scene: CacheScene) -> None:
+def test_write_sent_before_renewal_with_new_leader_is_not_cached(scene: CacheHarness) -> None:
     """A leader tracks copies only for sessions that have renewed in its term."""
     scene.shared()
     scene.term += 1
-    scene.part.resynced(SHARD, scene.term)
+    scene.part.on_resync(SHARD, scene.term)
     ask, op = scene.write()
     (renewal,) = (op for op in scene.open.values() if isinstance(op, RenewCache))
     scene.renewed(renewal)
@@ -439,7 +452,7 @@ def test_write_sent_before_renewal_with_new_leader_is_not_cached(scene: CacheSce
     assert ask.done and scene.hit() == "miss"
 
 
-def test_write_without_valid_lease_is_not_cached(scene: CacheScene) -> None:
+def test_write_without_valid_lease_is_not_cached(scene: CacheHarness) -> None:
     scene.shared()
     _, op = scene.write()
     scene.now_ms += LASTS_MS
@@ -447,7 +460,7 @@ def test_write_without_valid_lease_is_not_cached(scene: CacheScene) -> None:
     assert scene.state() is Copy.INVALID
 
 
-def test_last_write_in_log_order_wins(scene: CacheScene) -> None:
+def test_last_write_in_log_order_wins(scene: CacheHarness) -> None:
     scene.shared()
     _, first = scene.write("a", b"first")
     _, second = scene.write("a", b"second")
@@ -457,7 +470,7 @@ def test_last_write_in_log_order_wins(scene: CacheScene) -> None:
     assert scene.hit() == b"first"
 
 
-def test_higher_version_wins_within_one_log_entry(scene: CacheScene) -> None:
+def test_higher_version_wins_within_one_log_entry(scene: CacheHarness) -> None:
     scene.shared()
     _, first = scene.write("a", b"first")
     _, second = scene.write("a", b"second")
@@ -466,39 +479,39 @@ def test_higher_version_wins_within_one_log_entry(scene: CacheScene) -> None:
     assert scene.hit() == b"first"
 
 
-def test_put_and_delete_in_one_log_entry_leave_no_copy(scene: CacheScene) -> None:
+def test_put_and_delete_in_one_log_entry_leave_no_copy(scene: CacheHarness) -> None:
     scene.shared()
     _, put = scene.write("a", b"put")
-    scene.part.ask(WriteCall(scene.table, DeleteCached(0, "c", "a")))
+    scene.part.submit(WriteRequest(scene.table, DeleteCached(0, "c", "a")))
     delete = scene.one(DeleteCached)
     scene.answer(delete, Written(True, 0, 120))
     scene.written(put, 120, 7)
     assert scene.hit() == "miss"
 
 
-def test_failed_conditional_write_and_touch_leave_no_copy(scene: CacheScene) -> None:
+def test_failed_conditional_write_and_touch_leave_no_copy(scene: CacheHarness) -> None:
     scene.shared()
     ask, op = scene.write("a", b"2", expected=9)
     scene.written(op, 120, 1, done=False)
     assert not ask.value.done and scene.hit() == "miss"
     scene.shared(as_of=121)
-    scene.part.ask(WriteCall(scene.table, TouchCached(0, "c", "a", 5)))
+    scene.part.submit(WriteRequest(scene.table, TouchCached(0, "c", "a", 5)))
     scene.written(scene.one(TouchCached), 122)
     assert scene.hit() == "miss"
 
 
-def test_rejected_write_fails_and_leaves_no_copy(scene: CacheScene) -> None:
+def test_rejected_write_fails_and_leaves_no_copy(scene: CacheHarness) -> None:
     scene.shared()
     ask, op = scene.write()
     scene.refuse(op, ResourceExhausted("full"))
     assert isinstance(ask.error, ResourceExhausted)
-    assert scene.state() is Copy.INVALID and scene.table.under_way == {}
+    assert scene.state() is Copy.INVALID and scene.table.pending == {}
 
 
-def test_flushing_client_is_invalidated_like_others(scene: CacheScene) -> None:
+def test_flushing_client_is_invalidated_like_others(scene: CacheHarness) -> None:
     scene.shared("ab")
-    ask = Flush(scene.table, "a")
-    scene.part.ask(ask)
+    ask = FlushRequest(scene.table, "a")
+    scene.part.submit(ask)
     op = scene.one(FlushCache)
     assert op.prefix == "a" and scene.hit("ab") == b"1"
     scene.invalidate(1, 120, prefixes=[("c", "a")])
@@ -510,12 +523,12 @@ def test_flushing_client_is_invalidated_like_others(scene: CacheScene) -> None:
 # --- eviction ---------------------------------------------------------------------------------
 
 
-def test_copies_are_evicted_at_capacity(scene: CacheScene) -> None:
+def test_copies_are_evicted_at_capacity(scene: CacheHarness) -> None:
     scene.shared("a", b"x" * 100)
-    small = CacheScene(capacity_bytes=2 * scene.table.bytes)
+    small = CacheHarness(capacity_bytes=2 * scene.table.bytes)
     for key in "abc":
         small.shared(key, b"x" * 100)
-    small.said()
+    small.take_sent()
     assert list(small.table.copies) == ["b", "c"]
     assert small.table.counts.gone == {CopyEvent.EVICT: 1}
 
@@ -523,7 +536,7 @@ def test_copies_are_evicted_at_capacity(scene: CacheScene) -> None:
 # --- ownership --------------------------------------------------------------------------------
 
 
-def test_owned_key_changes_locally_and_is_written_back_periodically(volatile: CacheScene) -> None:
+def test_owned_key_changes_locally_and_is_written_back_periodically(volatile: CacheHarness) -> None:
     volatile.owned()
     assert volatile.incr().value == 2 and volatile.incr().value == 3
     assert volatile.hit() == 3
@@ -534,10 +547,10 @@ def test_owned_key_changes_locally_and_is_written_back_periodically(volatile: Ca
     assert volatile.state() is Copy.MODIFIED, "the last change is not written back yet"
     volatile.written(volatile.of(ReturnCached, 1_000), 121)
     assert volatile.state() is Copy.EXCLUSIVE
-    assert not any(isinstance(op, ReturnCached) for op in volatile.said(5_000))
+    assert not any(isinstance(op, ReturnCached) for op in volatile.take_sent(5_000))
 
 
-def test_recalled_key_is_returned_with_changes(volatile: CacheScene) -> None:
+def test_recalled_key_is_returned_with_changes(volatile: CacheHarness) -> None:
     volatile.owned()
     volatile.incr()
     volatile.invalidate(0, 120, recalled=[("c", "a")])
@@ -545,53 +558,53 @@ def test_recalled_key_is_returned_with_changes(volatile: CacheScene) -> None:
     assert (back.change, back.value, back.keep) == (OwnedChange.VALUE, 2, False)
     assert volatile.hit() == "miss"
     volatile.invalidate(0, 120, recalled=[("c", "a")])  # resent before the return arrived
-    assert not any(isinstance(op, ReturnCached) for op in volatile.said())
+    assert not any(isinstance(op, ReturnCached) for op in volatile.take_sent())
     later = volatile.incr()
-    assert not later.done and not any(isinstance(op, OwnCached) for op in volatile.said())
+    assert not later.done and not any(isinstance(op, OwnCached) for op in volatile.take_sent())
     volatile.written(back, 121)
     assert volatile.of(OwnCached).key == "a"
     volatile.invalidate(0, 120, recalled=[("c", "a")])  # stale: the key was returned since
-    assert not any(isinstance(op, ReturnCached) for op in volatile.said())
+    assert not any(isinstance(op, ReturnCached) for op in volatile.take_sent())
     volatile.invalidate(0, 122, recalled=[("c", "a")])
     assert volatile.of(ReturnCached).key == "a"
     assert volatile.table.counts.lost == 0
 
 
-def test_returned_key_is_not_read_until_return_is_confirmed(volatile: CacheScene) -> None:
+def test_returned_key_is_not_read_until_return_is_confirmed(volatile: CacheHarness) -> None:
     """The directory would reply with the value from before the local change."""
     volatile.owned()
     volatile.invalidate(0, 120, recalled=[("c", "a")])
     back = volatile.of(ReturnCached)
-    ask = volatile.look("a")
-    assert not any(isinstance(op, ReadCache) for op in volatile.said())
+    ask = volatile.start_read("a")
+    assert not any(isinstance(op, ReadCache) for op in volatile.take_sent())
     volatile.written(back, 121)
     volatile.read(volatile.of(ReadCache), 1, as_of=121)
     assert found(ask) == 1
 
 
-def test_read_from_before_ownership_is_not_cached(volatile: CacheScene) -> None:
+def test_read_from_before_ownership_is_not_cached(volatile: CacheHarness) -> None:
     ask, read = volatile.reading("a")
     volatile.owned("a", as_of=110)
     volatile.invalidate(0, 110, recalled=[("c", "a")])
     volatile.written(volatile.of(ReturnCached), 120)
-    late = volatile.look("a")
+    late = volatile.start_read("a")
     volatile.read(read, None, as_of=119)
     assert found(ask) is None and volatile.hit() == "miss" and not late.done
     volatile.read(volatile.of(ReadCache), 1, as_of=120)
     assert found(late) == volatile.hit() == 1
 
 
-def test_recall_of_unowned_key_is_still_answered(volatile: CacheScene) -> None:
+def test_recall_of_unowned_key_is_still_answered(volatile: CacheHarness) -> None:
     """The directory may have granted ownership in a reply that was lost."""
     volatile.shared("b")
     volatile.invalidate(0, 120, recalled=[("c", "a"), ("c", "b")])
-    a, b = (op for op in volatile.said() if isinstance(op, ReturnCached))
+    a, b = (op for op in volatile.take_sent() if isinstance(op, ReturnCached))
     assert (a.key, a.change, a.keep, b.key) == ("a", OwnedChange.NONE, False, "b")
     volatile.answer(a, Written(False, 0, 120))
     assert volatile.table.counts.lost == 0 and volatile.hit("b") == b"1"
 
 
-def test_recall_that_overtakes_grant_cancels_it(volatile: CacheScene) -> None:
+def test_recall_that_overtakes_grant_cancels_it(volatile: CacheHarness) -> None:
     volatile.shared("b")
     ask = volatile.incr("a")
     own = volatile.of(OwnCached)
@@ -605,7 +618,7 @@ def test_recall_that_overtakes_grant_cancels_it(volatile: CacheScene) -> None:
 
 
 def test_key_is_not_owned_again_while_write_back_is_pending(
-    volatile: CacheScene,
+    volatile: CacheHarness,
 ) -> None:
     """The pending write-back could overwrite newer changes with an old value."""
     volatile.owned()
@@ -614,13 +627,13 @@ def test_key_is_not_owned_again_while_write_back_is_pending(
     back = volatile.of(ReturnCached)
     ask = volatile.incr()
     volatile.answer(back, Written(False, 0, 121))
-    assert not any(isinstance(op, OwnCached) for op in volatile.said())
+    assert not any(isinstance(op, OwnCached) for op in volatile.take_sent())
     volatile.answer(saved, Written(False, 0, 121))
     volatile.answer(volatile.of(OwnCached), Written(True, 0, 122))
     assert ask.value == 1
 
 
-def test_prefix_invalidation_writes_back_owned_value(volatile: CacheScene) -> None:
+def test_prefix_invalidation_writes_back_owned_value(volatile: CacheHarness) -> None:
     """The flush may be a duplicate of one that completed long ago and will delete nothing."""
     volatile.owned("ab")
     volatile.incr("ab")
@@ -630,10 +643,10 @@ def test_prefix_invalidation_writes_back_owned_value(volatile: CacheScene) -> No
     assert (back.change, back.value, back.keep) == (OwnedChange.VALUE, 2, False)
 
 
-def test_newest_read_waits_for_write_back(volatile: CacheScene) -> None:
+def test_newest_read_waits_for_write_back(volatile: CacheHarness) -> None:
     volatile.owned()
-    ask = Look(volatile.table, ("a",), newest=True)
-    volatile.part.ask(ask)
+    ask = ReadRequest(volatile.table, ("a",), newest=True)
+    volatile.part.submit(ask)
     back = volatile.one(ReturnCached)
     volatile.written(back, 121)
     volatile.read(volatile.one(ReadCache), 1, as_of=121, keep=False)
@@ -641,7 +654,7 @@ def test_newest_read_waits_for_write_back(volatile: CacheScene) -> None:
 
 
 def test_ownership_granted_after_lease_expiry_is_not_used(
-    volatile: CacheScene,
+    volatile: CacheHarness,
 ) -> None:
     """Another session may have owned and changed the key in the meantime."""
     ask = volatile.incr()
@@ -654,7 +667,7 @@ def test_ownership_granted_after_lease_expiry_is_not_used(
     assert (back.change, back.keep) == (OwnedChange.NONE, False)
 
 
-def test_read_from_before_fencing_is_not_cached(volatile: CacheScene) -> None:
+def test_read_from_before_fencing_is_not_cached(volatile: CacheHarness) -> None:
     """The directory sends no invalidation for a key that it expected the session to return."""
     volatile.owned("b")
     _, read = volatile.reading("a")
@@ -666,7 +679,7 @@ def test_read_from_before_fencing_is_not_cached(volatile: CacheScene) -> None:
     assert volatile.hit() == "miss"
 
 
-def test_incr_is_applied_as_soon_as_ownership_is_granted(volatile: CacheScene) -> None:
+def test_incr_is_applied_as_soon_as_ownership_is_granted(volatile: CacheHarness) -> None:
     """If the value had to be read first, repeated recalls could starve the increment."""
     ask = volatile.incr("a", 5)
     volatile.renewed(volatile.join())
@@ -676,7 +689,7 @@ def test_incr_is_applied_as_soon_as_ownership_is_granted(volatile: CacheScene) -
     assert (told.value, told.ttl_ms) == (8, -1)  # -1 keeps the TTL stored in the directory
 
 
-def test_put_replaces_owned_value_without_reading_it(volatile: CacheScene) -> None:
+def test_put_replaces_owned_value_without_reading_it(volatile: CacheHarness) -> None:
     ask = volatile.put(b"new")
     volatile.renewed(volatile.join())
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120))
@@ -684,7 +697,7 @@ def test_put_replaces_owned_value_without_reading_it(volatile: CacheScene) -> No
     assert volatile.of(ReturnCached, 1_000).ttl_ms == 0
 
 
-def test_unread_key_is_returned_after_failed_incr(volatile: CacheScene) -> None:
+def test_unread_key_is_returned_after_failed_incr(volatile: CacheHarness) -> None:
     ask = volatile.incr()
     volatile.renewed(volatile.join())
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120))
@@ -694,7 +707,7 @@ def test_unread_key_is_returned_after_failed_incr(volatile: CacheScene) -> None:
     assert (back.change, back.keep) == (OwnedChange.NONE, False)
 
 
-def test_touch_reads_value_of_owned_key(volatile: CacheScene) -> None:
+def test_touch_reads_value_of_owned_key(volatile: CacheHarness) -> None:
     ask = volatile.edit(_touch(5_000), blind=False)
     volatile.renewed(volatile.join())
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120))
@@ -704,14 +717,14 @@ def test_touch_reads_value_of_owned_key(volatile: CacheScene) -> None:
     assert (told.value, told.ttl_ms) == (b"x", 4_000)
 
 
-def test_copy_of_same_version_is_not_read_again(volatile: CacheScene) -> None:
+def test_copy_of_same_version_is_not_read_again(volatile: CacheHarness) -> None:
     volatile.shared("a", 3, version=77)
     ask = volatile.incr()
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120, 3))
     assert ask.value == 4
 
 
-def test_ownership_granted_before_flush_is_ignored(volatile: CacheScene) -> None:
+def test_ownership_granted_before_flush_is_ignored(volatile: CacheHarness) -> None:
     volatile.shared("a", 3, version=77)
     ask = volatile.incr()
     own = volatile.one(OwnCached)
@@ -723,7 +736,7 @@ def test_ownership_granted_before_flush_is_ignored(volatile: CacheScene) -> None
 
 
 @pytest.mark.parametrize("lease", [CacheLease.FENCED, CacheLease.UNKNOWN])
-def test_fenced_session_loses_owned_keys(volatile: CacheScene, lease: CacheLease) -> None:
+def test_fenced_session_loses_owned_keys(volatile: CacheHarness, lease: CacheLease) -> None:
     volatile.shared("s")
     volatile.owned("a")
     volatile.written(volatile.of(ReturnCached, 1_000), 120)
@@ -731,21 +744,21 @@ def test_fenced_session_loses_owned_keys(volatile: CacheScene, lease: CacheLease
     volatile.now_ms += LASTS_MS
     assert volatile.hit("a") == "miss" and not volatile.incr("a").done
     volatile.epoch += 1
-    volatile.say_lease(volatile.of(RenewCache), lease)
+    volatile.reply_lease(volatile.of(RenewCache), lease)
     assert volatile.table.owned == {} and volatile.table.counts.lost == 1
     renewal = volatile.join(volatile.of(JoinCache))
     volatile.renewed(renewal)
     assert (volatile.hit("s") == b"1") is (lease is CacheLease.FENCED)
 
 
-def test_ownership_from_former_epoch_is_ignored(volatile: CacheScene) -> None:
+def test_ownership_from_former_epoch_is_ignored(volatile: CacheHarness) -> None:
     volatile.shared("s")
     ask = volatile.incr("a")
     own = volatile.of(OwnCached)
     volatile.now_ms += LASTS_MS
-    volatile.look("s")
+    volatile.start_read("s")
     volatile.epoch += 1
-    volatile.say_lease(volatile.of(RenewCache), CacheLease.FENCED)
+    volatile.reply_lease(volatile.of(RenewCache), CacheLease.FENCED)
     volatile.renewed(volatile.join(volatile.of(JoinCache)))
     volatile.answer(own, Written(True, 0, 120))  # granted before the session was fenced
     assert not ask.done and volatile.table.owned == {}
@@ -753,55 +766,55 @@ def test_ownership_from_former_epoch_is_ignored(volatile: CacheScene) -> None:
 
 
 def test_ownership_rejected_for_stale_epoch_is_retried_after_rejoin(
-    volatile: CacheScene,
+    volatile: CacheHarness,
 ) -> None:
     volatile.shared("s")
     ask = volatile.incr("a")
     volatile.refuse(volatile.of(OwnCached), PreconditionFailed("join again"))
     volatile.epoch += 1
-    volatile.say_lease(volatile.of(RenewCache), CacheLease.FENCED)
+    volatile.reply_lease(volatile.of(RenewCache), CacheLease.FENCED)
     volatile.renewed(volatile.join(volatile.of(JoinCache)))
     volatile.answer(volatile.of(OwnCached), Written(True, 0, 120))
     assert ask.value == 1
 
 
-def test_ownership_limit_makes_client_return_keys(volatile: CacheScene) -> None:
+def test_ownership_limit_makes_client_return_keys(volatile: CacheHarness) -> None:
     volatile.owned("a")
     volatile.owned("b")
     ask = volatile.incr("c")
     volatile.refuse(volatile.of(OwnCached), ResourceExhausted("the limit"))
-    back, own = volatile.said()
+    back, own = volatile.take_sent()
     assert (back.key, own.key) == ("a", "c")
     volatile.written(back, 120)
     volatile.answer(own, Written(True, 0, 121))
     assert ask.value == 1
 
 
-def test_ownership_limit_returns_keys_of_other_cache(volatile: CacheScene) -> None:
+def test_ownership_limit_returns_keys_of_other_cache(volatile: CacheHarness) -> None:
     """The limit applies per session, not per cache."""
     volatile.owned("a")
     options = volatile.table.options._replace(name="d")
     other = volatile.part.table(options, threading.RLock(), lambda: None)
-    ask = Edition(other, "a", _put(b"x", 0, ANY))
-    volatile.part.ask(ask)
+    ask = EditRequest(other, "a", _put(b"x", 0, ANY))
+    volatile.part.submit(ask)
     volatile.refuse(volatile.of(OwnCached), ResourceExhausted("the limit"))
-    back, own = volatile.said()
+    back, own = volatile.take_sent()
     assert (back.cache, own.cache) == ("c", "d")
     volatile.written(back, 120)
     volatile.answer(own, Written(True, 0, 121))
     assert ask.done and ask.error is None
 
 
-def test_ownership_survives_leader_change_but_needs_new_lease(volatile: CacheScene) -> None:
+def test_ownership_survives_leader_change_but_needs_new_lease(volatile: CacheHarness) -> None:
     volatile.owned()
     volatile.term += 1
-    volatile.part.resynced(SHARD, volatile.term)
+    volatile.part.on_resync(SHARD, volatile.term)
     assert volatile.hit() == "miss" and not volatile.incr().done
     volatile.renewed(volatile.one(RenewCache))
     assert volatile.hit() == 2
 
 
-def test_stale_invalidation_does_not_affect_newer_ownership(volatile: CacheScene) -> None:
+def test_stale_invalidation_does_not_affect_newer_ownership(volatile: CacheHarness) -> None:
     volatile.owned(as_of=125)
     for names in ({"keys": [("c", "a")]}, {"prefixes": [("c", "")]}, {"everything": True}):
         volatile.invalidate(1, 124, **names)
@@ -811,7 +824,7 @@ def test_stale_invalidation_does_not_affect_newer_ownership(volatile: CacheScene
     assert volatile.hit() == "miss"
 
 
-def test_full_invalidation_returns_owned_keys(volatile: CacheScene) -> None:
+def test_full_invalidation_returns_owned_keys(volatile: CacheHarness) -> None:
     """A full invalidation may stand for a flush that ended the ownership."""
     volatile.owned()
     volatile.invalidate(300, 120, everything=True)
@@ -819,7 +832,7 @@ def test_full_invalidation_returns_owned_keys(volatile: CacheScene) -> None:
 
 
 def test_rejected_write_back_loses_value_and_returns_key(
-    volatile: CacheScene,
+    volatile: CacheHarness,
 ) -> None:
     volatile.owned()
     volatile.refuse(volatile.of(ReturnCached, 1_000), InvalidArgument("too large"))
@@ -829,19 +842,19 @@ def test_rejected_write_back_loses_value_and_returns_key(
 
 
 def test_owned_key_is_written_back_before_eviction() -> None:
-    small = CacheScene(volatile=True, capacity_bytes=1)
+    small = CacheHarness(volatile=True, capacity_bytes=1)
     small.owned()
     back = small.of(ReturnCached)
     assert (back.value, back.keep) == (1, False) and len(small.table.copies) == 0
 
 
-def test_expired_owned_value_reads_as_missing(volatile: CacheScene) -> None:
+def test_expired_owned_value_reads_as_missing(volatile: CacheHarness) -> None:
     volatile.owned("x")
     ask = volatile.put(7, "a", ttl_ms=500)
     volatile.answer(volatile.of(OwnCached), Written(True, 0, 120))
     assert ask.value is not None and volatile.hit() == 7
     volatile.now_ms += 500
-    assert volatile.look("a").found["a"].data is None
+    assert volatile.start_read("a").found["a"].data is None
     assert volatile.incr("a").value == 1
 
 
@@ -849,20 +862,20 @@ def test_expired_owned_value_reads_as_missing(volatile: CacheScene) -> None:
 
 
 @pytest.fixture
-def deposit(scene: CacheScene) -> Iterator[Deposit]:
+def deposit(scene: CacheHarness) -> Iterator[StoreComputedRequest]:
     """Provide a pending request to store a computed value under a missing key."""
     scene.shared("b")
-    with scene.table.watched("a") as watch:
+    with scene.table.watch_key("a") as watch:
         _, read = scene.reading("a")
         scene.read(read, None)
-        assert watch.told
-        ask = Deposit(scene.table, watch, b"x", 5_000)
-        scene.part.ask(ask)
+        assert watch.is_tracked
+        ask = StoreComputedRequest(scene.table, watch, b"x", 5_000)
+        scene.part.submit(ask)
         yield ask
 
 
 def test_computed_value_is_stored_by_returning_ownership(
-    scene: CacheScene, deposit: Deposit
+    scene: CacheHarness, deposit: StoreComputedRequest
 ) -> None:
     scene.answer(scene.one(OwnCached), Written(True, 0, 120))
     assert scene.hit() == "miss"  # not stored in the directory yet
@@ -878,17 +891,17 @@ def test_computed_value_is_stored_by_returning_ownership(
     assert deposit.value is True and scene.state() is Copy.INVALID
 
 
-def test_watch_covers_read_concurrent_with_own_write(scene: CacheScene) -> None:
+def test_watch_covers_read_concurrent_with_own_write(scene: CacheHarness) -> None:
     """The client keeps no copy in this case, but the directory tracks one."""
     scene.shared("a")
     _, delete = scene.write()
-    with scene.table.watched("a") as watch:
+    with scene.table.watch_key("a") as watch:
         _, read = scene.reading("a")
         scene.read(read, None, keep=False)
-        assert not watch.told
+        assert not watch.is_tracked
         _, read = scene.reading("a")
         scene.read(read, None)
-        assert watch.told and scene.hit() == "miss"
+        assert watch.is_tracked and scene.hit() == "miss"
         scene.written(delete, 120)
         assert not watch.broken
         scene.invalidate(1, 121, keys=[("c", "a")])
@@ -896,7 +909,7 @@ def test_watch_covers_read_concurrent_with_own_write(scene: CacheScene) -> None:
 
 
 def test_computed_value_is_dropped_if_key_changes_before_grant(
-    scene: CacheScene, deposit: Deposit
+    scene: CacheHarness, deposit: StoreComputedRequest
 ) -> None:
     own = scene.one(OwnCached)
     scene.invalidate(1, 119, keys=[("c", "a")])
@@ -905,19 +918,23 @@ def test_computed_value_is_dropped_if_key_changes_before_grant(
     assert scene.of(ReturnCached).change == OwnedChange.NONE
 
 
-def test_storing_computed_value_waits_for_valid_lease(scene: CacheScene, deposit: Deposit) -> None:
+def test_storing_computed_value_waits_for_valid_lease(
+    scene: CacheHarness, deposit: StoreComputedRequest
+) -> None:
     own = scene.one(OwnCached)
     scene.now_ms += TTL_MS
     scene.answer(own, Written(True, 0, 120))
-    renewal, back = sorted(scene.said(), key=lambda op: type(op) is ReturnCached)
+    renewal, back = sorted(scene.take_sent(), key=lambda op: type(op) is ReturnCached)
     assert back.change == OwnedChange.NONE and not deposit.done
     scene.answer(back, Written(True, 0, 121))
-    assert not deposit.done and OwnCached not in map(type, scene.said())
+    assert not deposit.done and OwnCached not in map(type, scene.take_sent())
     scene.renewed(renewal, 1, 121, keys=[("c", "a")])
     assert deposit.value is False
 
 
-def test_recall_does_not_discard_computed_value(scene: CacheScene, deposit: Deposit) -> None:
+def test_recall_does_not_discard_computed_value(
+    scene: CacheHarness, deposit: StoreComputedRequest
+) -> None:
     own = scene.one(OwnCached)
     scene.invalidate(1, 120, recalled=[("c", "a")])
     scene.answer(own, Written(True, 0, 120))
@@ -929,40 +946,40 @@ def test_recall_does_not_discard_computed_value(scene: CacheScene, deposit: Depo
 # --- shutdown ---------------------------------------------------------------------------------
 
 
-def test_close_returns_owned_keys_and_leaves_directory(volatile: CacheScene) -> None:
+def test_close_returns_owned_keys_and_leaves_directory(volatile: CacheHarness) -> None:
     volatile.owned()
     volatile.part.close()
     assert volatile.hit() == "miss"
-    back, leave = volatile.said()
+    back, leave = volatile.take_sent()
     assert isinstance(back, ReturnCached) and isinstance(leave, LeaveCache)
     assert (back.value, leave.shard) == (1, SHARD)
-    ask = volatile.look("a")
+    ask = volatile.start_read("a")
     assert isinstance(ask.error, ClientClosed)
 
 
-def test_close_sends_nothing_after_lease_expiry(scene: CacheScene) -> None:
+def test_close_sends_nothing_after_lease_expiry(scene: CacheHarness) -> None:
     scene.shared()
     scene.now_ms += LASTS_MS
     scene.part.close()
-    assert scene.said() == []
+    assert scene.take_sent() == []
 
 
-def test_session_expiry_drops_copies_and_fails_waiters(volatile: CacheScene) -> None:
+def test_session_expiry_drops_copies_and_fails_waiters(volatile: CacheHarness) -> None:
     volatile.owned()
-    waiting = [volatile.look("x"), volatile.incr("y")]
+    waiting = [volatile.start_read("x"), volatile.incr("y")]
     volatile.reading("z")
     error = SessionExpired("gone")
     volatile.part.fail(error)
     assert [ask.error for ask in waiting] == [error, error]
     assert volatile.hit() == "miss" and volatile.table.counts.lost == 1
     volatile.sender.fail(error)  # the session fails all unanswered requests
-    assert isinstance(volatile.look("a").error, RaftMQError)
+    assert isinstance(volatile.start_read("a").error, RaftMQError)
 
 
-def test_forked_child_has_no_copies(scene: CacheScene) -> None:
+def test_forked_child_has_no_copies(scene: CacheHarness) -> None:
     scene.shared()
     ask, _ = scene.reading("b")
-    scene.part.forked(ClientClosed("the parent's"))
+    scene.part.after_fork(ClientClosed("the parent's"))
     assert scene.hit() == "miss" and scene.part.calls() == [ask]
     scene.sender.fail(ClientClosed("the parent's"))
 

@@ -16,15 +16,15 @@ from typing import Any, NamedTuple
 import pytest
 
 from broker.client.cache.copies import (
-    CacheAsk,
+    CacheRequest,
     CacheSettings,
     ChangeWatch,
     CopyTable,
-    Deposit,
-    Edition,
-    Flush,
-    Look,
-    WriteCall,
+    EditRequest,
+    FlushRequest,
+    ReadRequest,
+    StoreComputedRequest,
+    WriteRequest,
 )
 from broker.client.cache.local_copy import LocalCopy
 from broker.client.cache.plans import _add
@@ -39,8 +39,8 @@ from broker.protocol import (
     Welcome,
 )
 from broker.wire.cache import Read
-from tests.broker.client.cache.cache_house import CacheHouse, Key
-from tests.support.at_length import further
+from tests.broker.client.cache.fake_directory import FakeDirectory, Key
+from tests.support.long_variants import long_cases
 
 KEYS = ("a", "ab", "b")
 LEASE_MS = 500
@@ -55,12 +55,12 @@ class Client:
     number: int
     stands_until: int = 0  #: the process is suspended until this time
     cut_until: int = 0  #: the client is partitioned until this time
-    asks: list[tuple[CacheAsk, int]] = field(default_factory=list)  #: with their start times
+    asks: list[tuple[CacheRequest, int]] = field(default_factory=list)  #: with their start times
     hand: tuple[LocalCopy, Any, int] | None = None
     """A read that has fetched a copy but not yet checked the clock."""
 
 
-class Deposed(NamedTuple):
+class DeposedLeader(NamedTuple):
     """The state of a leader that has not yet learned of its replacement."""
 
     term: int
@@ -75,13 +75,13 @@ class World:
     def __init__(self, seed: int, *, clients: int = 3, volatile: bool = False) -> None:
         self.chance = random.Random(seed)
         self.now_ms = 1_000
-        self.house = CacheHouse(lambda: self.now_ms)
+        self.house = FakeDirectory(lambda: self.now_ms)
         self.house.written = self._written
         self.history: dict[Key, list[tuple[int, Any]]] = {}
         self.mail: list[tuple[int, int, Callable[[], None]]] = []
         self.sent = 0
         self.faults = True
-        self.deposed: Deposed | None = None
+        self.deposed: DeposedLeader | None = None
         self.hits = self.reads = 0
         self.clients = [self._client(number, volatile) for number in range(1, clients + 1)]
 
@@ -137,11 +137,11 @@ class World:
         if isinstance(op, ReadCache) and self.deposed and self.chance.random() < 0.5:
             keys = [(op.cache, key) for key in op.keys]
             if all(self.deposed.owners.get(key, client.number) == client.number for key in keys):
-                self._answer(client, self._said_by_the_deposed(op))  # otherwise it awaits the owner
+                self._answer(client, self._stale_reply(op))  # otherwise it awaits the owner
         else:
-            self.house.hear(client.number, op)
+            self.house.handle_operation(client.number, op)
 
-    def _said_by_the_deposed(self, op: ReadCache) -> Replied:
+    def _stale_reply(self, op: ReadCache) -> Replied:
         assert self.deposed is not None
         term, index, keys, _ = self.deposed
         reads = []
@@ -153,8 +153,8 @@ class World:
     def succeed(self) -> None:
         """Replace the leader. The old one keeps answering, and clients learn of it later."""
         house = self.house
-        self.deposed = Deposed(house.term, house.index, dict(house.keys), dict(house.owners))
-        self.house.succeed()
+        self.deposed = DeposedLeader(house.term, house.index, dict(house.keys), dict(house.owners))
+        self.house.fail_over()
         for client in self.clients:
             self._answer(client, Resync(1, self.house.term))
 
@@ -174,16 +174,16 @@ class World:
 
     # --- callers --------------------------------------------------------------------------
 
-    def begin(self, client: Client, ask: CacheAsk) -> None:
+    def begin(self, client: Client, ask: CacheRequest) -> None:
         client.asks.append((ask, self.now_ms))
-        client.core.cache.ask(ask)
+        client.core.cache.submit(ask)
 
     def finish(self, client: Client) -> None:
         """Check the results of completed calls."""
         for ask, began_ms in [each for each in client.asks if each[0].done]:
             client.asks.remove((ask, began_ms))
             assert ask.error is None, ask.error
-            if isinstance(ask, Look):
+            if isinstance(ask, ReadRequest):
                 for key, found in ask.found.items():
                     self.check_read(key, found.data, began_ms)
 
@@ -213,7 +213,7 @@ class World:
                 self.finish(client)
 
 
-SEEDS = [*range(10), *further(range(10, 100))]
+SEEDS = [*range(10), *long_cases(range(10, 100))]
 
 
 def act(world: World, count: int) -> None:
@@ -228,14 +228,14 @@ def act(world: World, count: int) -> None:
         world.hit(client)
     elif dice < 0.8:
         keys = (key,) if chance.random() < 0.7 else KEYS
-        world.begin(client, Look(client.table, keys))
+        world.begin(client, ReadRequest(client.table, keys))
     elif dice < 0.88:
         put = PutCached(0, "c", key, str(count).encode())
-        world.begin(client, WriteCall(client.table, put))
+        world.begin(client, WriteRequest(client.table, put))
     elif dice < 0.9:
-        world.begin(client, WriteCall(client.table, DeleteCached(0, "c", key)))
+        world.begin(client, WriteRequest(client.table, DeleteCached(0, "c", key)))
     elif dice < 0.905:
-        world.begin(client, Flush(client.table, chance.choice(["", "a"])))
+        world.begin(client, FlushRequest(client.table, chance.choice(["", "a"])))
     elif dice < 0.91:
         client.stands_until = world.now_ms + chance.choice([50, 600, 1_500])
     elif dice < 0.915:
@@ -263,7 +263,7 @@ class Counters:
     def __init__(self, world: World) -> None:
         self.world = world
         self.known = dict.fromkeys(KEYS, 0)
-        self.asked: list[tuple[CacheAsk, dict[str, int]]] = []
+        self.asked: list[tuple[CacheRequest, dict[str, int]]] = []
         self.counted: dict[str, list[int]] = {key: [] for key in KEYS}
 
     @property
@@ -271,28 +271,28 @@ class Counters:
         """Whether no session has been fenced, so that no local change can have been lost."""
         return all(guest.epoch == 1 for guest in self.world.house.guests.values())
 
-    def look(self, client: Client, key: str) -> None:
+    def read(self, client: Client, key: str) -> None:
         """Read `key` from memory if possible, otherwise from the directory."""
-        found = client.table.found(key)
+        found = client.table.get_entry(key)
         if found is None:
-            ask = Look(client.table, (key,))
+            ask = ReadRequest(client.table, (key,))
             self.asked.append((ask, dict(self.known)))
-            client.core.cache.ask(ask)
+            client.core.cache.submit(ask)
         else:
-            self.hear(key, found.data, self.known[key])
+            self.observe(key, found.data, self.known[key])
 
     def add(self, client: Client, key: str) -> None:
         edit = _add(1, 0, 0)
         edited = client.table.edit(key, edit)
         if edited is None:
-            ask = Edition(client.table, key, edit)
+            ask = EditRequest(client.table, key, edit)
             self.asked.append((ask, dict(self.known)))
-            client.core.cache.ask(ask)
+            client.core.cache.submit(ask)
         else:
             self.counted[key].append(edited.answer)
-            self.hear(key, edited.answer, self.known[key] + 1)
+            self.observe(key, edited.answer, self.known[key] + 1)
 
-    def hear(self, key: str, data: Any, least: int) -> None:
+    def observe(self, key: str, data: Any, least: int) -> None:
         number = data or 0
         assert not self.is_true or number >= least, f"{key} is {number}, and was {least} before"
         self.known[key] = max(self.known[key], number)
@@ -302,12 +302,12 @@ class Counters:
         for ask, known in [each for each in self.asked if each[0].done]:
             self.asked.remove((ask, known))
             assert ask.error is None, ask.error
-            if isinstance(ask, Edition):
+            if isinstance(ask, EditRequest):
                 self.counted[ask.key].append(ask.value)
-                self.hear(ask.key, ask.value, known[ask.key] + 1)
-            elif isinstance(ask, Look):
+                self.observe(ask.key, ask.value, known[ask.key] + 1)
+            elif isinstance(ask, ReadRequest):
                 for key, found in ask.found.items():
-                    self.hear(key, found.data, known[key])
+                    self.observe(key, found.data, known[key])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -321,7 +321,7 @@ def test_volatile_counters_are_monotonic(seed: int) -> None:
         if dice < 0.5:
             counters.add(client, key)
         elif dice < 0.97:
-            counters.look(client, key)
+            counters.read(client, key)
         elif dice < 0.99 and key in client.table.owned:
             client.core.cache._drop(client.table, key)  # simulate an eviction
         elif dice > 0.997:
@@ -354,9 +354,9 @@ class Computation:
     key: str
     block: AbstractContextManager[ChangeWatch]
     watch: ChangeWatch
-    look: Look
+    look: ReadRequest
     made: int | None = None  #: the source value at the time of the computation
-    deposit: Deposit | None = None
+    deposit: StoreComputedRequest | None = None
 
 
 class Sources:
@@ -366,7 +366,7 @@ class Sources:
         self.world = world
         self.now = dict.fromkeys(KEYS, 0)
         self.least = dict.fromkeys(KEYS, 0)
-        self.forgotten: list[tuple[CacheAsk, tuple[str, ...], dict[str, int]]] = []
+        self.forgotten: list[tuple[CacheRequest, tuple[str, ...], dict[str, int]]] = []
         self.under_way: list[Computation] = []
         self.stored = 0
 
@@ -376,15 +376,15 @@ class Sources:
         keys = KEYS if is_all else (key,)
         for each in keys:
             self.now[each] += 1
-        delete = WriteCall(client.table, DeleteCached(0, "c", key))
-        ask = Flush(client.table, "") if is_all else delete
+        delete = WriteRequest(client.table, DeleteCached(0, "c", key))
+        ask = FlushRequest(client.table, "") if is_all else delete
         self.forgotten.append((ask, keys, dict(self.now)))
-        client.core.cache.ask(ask)
+        client.core.cache.submit(ask)
 
     def compute(self, client: Client, key: str) -> None:
-        block = client.table.watched(key)
-        watch, look = block.__enter__(), Look(client.table, (key,))
-        client.core.cache.ask(look)
+        block = client.table.watch_key(key)
+        watch, look = block.__enter__(), ReadRequest(client.table, (key,))
+        client.core.cache.submit(look)
         self.under_way.append(Computation(client, key, block, watch, look))
 
     def go_on(self) -> None:
@@ -400,10 +400,10 @@ class Sources:
                     self._end(one)
             elif one.made is not None:
                 if self.world.chance.random() < 0.1:
-                    one.deposit = Deposit(one.client.table, one.watch, one.made, 0)
-                    one.client.core.cache.ask(one.deposit)
+                    one.deposit = StoreComputedRequest(one.client.table, one.watch, one.made, 0)
+                    one.client.core.cache.submit(one.deposit)
             elif one.look.done:
-                if one.look.found[one.key].data is None and one.watch.told:
+                if one.look.found[one.key].data is None and one.watch.is_tracked:
                     one.made = self.now[one.key]
                 else:
                     self._end(one)
@@ -432,7 +432,7 @@ def test_computation_never_stores_outdated_value(seed: int) -> None:
         elif dice < 0.14:
             sources.forget(client, key)
         elif dice < 0.2:
-            client.core.cache.ask(Look(client.table, (key,)))
+            client.core.cache.submit(ReadRequest(client.table, (key,)))
         elif dice < 0.205:
             client.stands_until = world.now_ms + chance.choice([50, 600, 1_500])
         elif dice < 0.21:

@@ -9,7 +9,7 @@ from typing import Any
 
 from broker.client.locks.requests import LockRequests
 from broker.client.session.calls import Call
-from broker.client.session.io_thread import raise_anew
+from broker.client.session.io_thread import raise_copy
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.sender import Sender
 from broker.client.session.waiting import Platform
@@ -35,7 +35,7 @@ from broker.wire.commands import (
     LockConvert,
     LockRelease,
 )
-from broker.wire.effects import LockTold
+from broker.wire.effects import LockNotification
 
 SESSION = 7
 
@@ -96,7 +96,7 @@ class SimulatedLockClients:
         if not call.done:
             raise DeadlineExceeded("no answer")
         if call.error is not None:
-            raise_anew(call.error)
+            raise_copy(call.error)
         return call.value
 
     # --- the cluster ----------------------------------------------------------------------
@@ -106,19 +106,19 @@ class SimulatedLockClients:
             for op in operations:
                 answer = self.perform(command(op, SESSION))
                 if isinstance(answer, Refusal):
-                    self.sender.refused(op.seq, refusal(answer.code, answer.text))
+                    self.sender.reject(op.seq, refusal(answer.code, answer.text))
                 else:
-                    self.sender.answered(op.seq, 1 if isinstance(op, OpenLease) else answer)
+                    self.sender.resolve(op.seq, 1 if isinstance(op, OpenLease) else answer)
 
     def perform(self, operation: Any) -> Any:
         """Apply a command, forward its notifications to the client, and return the reply."""
         self.context.effects = []
         answer = self.machine.commands()[type(operation)](operation)
         for effect in self.context.effects:
-            assert isinstance(effect, LockTold)
+            assert isinstance(effect, LockNotification)
             if effect.session == SESSION:
                 told = (effect.request, effect.outcome, effect.token, effect.cycle)
-                self.requests.news(LockNews(1, *told))
+                self.requests.on_notification(LockNews(1, *told))
         return answer
 
     # --- other sessions -------------------------------------------------------------------
@@ -132,7 +132,7 @@ class SimulatedLockClients:
         answer = self.perform(LockAcquire(session, seq, seq, 1, "/", "", name, 1, 0, 1, 0, 0, ""))
         return int(answer[1])
 
-    def let_go(self, name: str, session: int = 1) -> None:
+    def release_other(self, name: str, session: int = 1) -> None:
         self._seq += 1
         self.perform(LockRelease(session, self._seq, self._seq, "/", "", name, 1, 0))
 

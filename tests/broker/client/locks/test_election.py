@@ -34,7 +34,7 @@ def test_resigned_leadership_cannot_check_or_end_next_one(town: SimulatedLockCli
     first = election.campaign()
     first.resign()
     town.take("a")
-    town.let_go("a")
+    town.release_other("a")
     second = election.campaign()
     assert second.token > first.token
     assert first.state is LockState.FREE
@@ -63,7 +63,7 @@ def test_on_lost_callback_receives_lost_leadership(
     """The callback's thread may run only after the candidate has been reelected."""
     again, done = threading.Event(), threading.Event()
     told: list[Leadership] = []
-    for_others = BaseLock._without_owner
+    for_others = BaseLock._lost_lock_factory
 
     def late(self: BaseLock) -> Callable[[Hold], BaseLock]:
         lock_of = for_others(self)
@@ -80,7 +80,7 @@ def test_on_lost_callback_receives_lost_leadership(
             leadership.resign()
         done.set()
 
-    monkeypatch.setattr(BaseLock, "_without_owner", late)
+    monkeypatch.setattr(BaseLock, "_lost_lock_factory", late)
     election = candidate(town, on_lost=resign)
     first = election.campaign()
     town.break_("a")

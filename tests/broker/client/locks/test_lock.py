@@ -11,10 +11,10 @@ from typing import Any, cast
 
 import pytest
 
-import broker.client.locks.acquires
+import broker.client.locks.acquisitions
 import broker.client.locks.base_lock
+import broker.client.locks.deadline
 import broker.client.locks.lock
-import broker.client.locks.time_left
 from broker.client.client import Client
 from broker.client.locks.calls import LockSpec, LockState
 from broker.client.locks.lock import Lock
@@ -30,9 +30,9 @@ LIBRARY = {
     module.__file__
     for module in (
         broker.client.locks.lock,
-        broker.client.locks.acquires,
+        broker.client.locks.acquisitions,
         broker.client.locks.base_lock,
-        broker.client.locks.time_left,
+        broker.client.locks.deadline,
         broker.client.session.session,
     )
 }
@@ -145,7 +145,7 @@ def test_timeout_leaves_no_waiter_or_hold(town: SimulatedLockClients) -> None:
     town.busy = True
     with pytest.raises(LockTimeout, match="the cluster did not confirm"):
         lock.acquire(wait=3)
-    town.let_go("a")
+    town.release_other("a")
     town.busy = False
     town.work()
     assert len(town.requests) == 0 and town.held == 0, "the late grant was not released"
@@ -201,7 +201,7 @@ def test_upgrade_waits_for_pending_downgrade(town: SimulatedLockClients, mode: M
             lock.upgrade(wait=1) if mode is Mode.SHARED else lock.downgrade()
         if mode is Mode.SHARED:
             (late,) = town.sender.take(0)
-            town.sender.answered(late.seq, town.perform(command(late, SESSION)))
+            town.sender.resolve(late.seq, town.perform(command(late, SESSION)))
         with pytest.raises(LockTimeout):
             lock.upgrade(wait=1)
         town.busy = False
@@ -299,7 +299,7 @@ def at_every_step(scene: Callable[[Interrupt], SimulatedLockClients]) -> int:
 
 def known(lock: Lock) -> int:
     """Return the number of acquires that `lock` tracks and can release."""
-    return len(lock._mine)
+    return len(lock._acquisitions)
 
 
 @pytest.mark.parametrize("with_others", [False, True], ids=["free", "held"])
@@ -321,7 +321,7 @@ def test_interrupted_acquire_leaks_nothing(late: bool, with_others: bool) -> Non
         town.busy = False
         town.work()
         if with_others:
-            town.let_go("a")
+            town.release_other("a")
         if known(lock):  # acquire() was about to return
             assert interrupt.hit.startswith("acquire:"), interrupt.hit
             lock.release()
@@ -389,7 +389,7 @@ def test_finished_threads_leave_no_state_in_lock(town: SimulatedLockClients) -> 
     lock = make(town)
     for _ in range(5):
         in_thread(lambda: lock.acquired().release())
-    assert len(lock._mine) == 0
+    assert len(lock._acquisitions) == 0
 
 
 def test_interrupt_in_inner_block_keeps_outer_hold(town: SimulatedLockClients) -> None:

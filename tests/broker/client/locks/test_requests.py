@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.client.locks.calls import Acquire, LockState, Stage
-from broker.client.locks.errors import lost, timed_out
+from broker.client.locks.errors import lock_timeout_error, lost
 from broker.errors import (
     ClientClosed,
     Deadlock,
@@ -29,15 +29,22 @@ from broker.protocol import (
     RenewLeases,
 )
 from broker.wire.locks import CycleMember, LockOutcome, Mode
-from tests.broker.client.locks.lock_scene import SHARD, TTL_MS, WAITING, Ear, LockScene, granted
+from tests.broker.client.locks.lock_harness import (
+    SHARD,
+    TTL_MS,
+    WAITING,
+    LockHarness,
+    LossRecorder,
+    granted,
+)
 
 BEAT_MS = TTL_MS // 3
 LASTS_MS = TTL_MS * 99 // 100 - 10
 
 
 @pytest.fixture
-def scene() -> LockScene:
-    return LockScene()
+def scene() -> LockHarness:
+    return LockHarness()
 
 
 def failure(ask: Acquire | object) -> RaftMQError:
@@ -49,14 +56,14 @@ def failure(ask: Acquire | object) -> RaftMQError:
 # --- acquire ----------------------------------------------------------------------------------
 
 
-def test_first_acquire_opens_lease_and_later_ones_reuse_it(scene: LockScene) -> None:
+def test_first_acquire_opens_lease_and_later_ones_reuse_it(scene: LockHarness) -> None:
     first = scene.ask("a")
     lease = scene.one(OpenLease)
     assert (lease.domain, lease.ttl_ms) == ("", TTL_MS)
     second = scene.ask("b", agent=2)
-    assert scene.said() == []
+    assert scene.take_sent() == []
     scene.answer(lease, SHARD)
-    a, b = scene.said()
+    a, b = scene.take_sent()
     assert (a.name, a.lease, a.agent, a.wait_ms) == ("a", lease.lease, 1, -1)
     assert (b.name, b.lease, b.agent) == ("b", lease.lease, 2)
     scene.answer(a, granted(100))
@@ -66,7 +73,7 @@ def test_first_acquire_opens_lease_and_later_ones_reuse_it(scene: LockScene) -> 
     assert other.lease.number != lease.lease
 
 
-def test_rejected_lease_fails_waiting_acquire(scene: LockScene) -> None:
+def test_rejected_lease_fails_waiting_acquire(scene: LockHarness) -> None:
     ask = scene.ask()
     scene.refuse(scene.one(OpenLease), ResourceExhausted("64 leases"))
     assert isinstance(failure(ask), ResourceExhausted)
@@ -75,7 +82,7 @@ def test_rejected_lease_fails_waiting_acquire(scene: LockScene) -> None:
 
 
 def test_notification_grants_wait_and_cluster_timeout_is_longer(
-    scene: LockScene,
+    scene: LockHarness,
 ) -> None:
     ask, op = scene.waiting(wait_ms=5_000)
     assert op.wait_ms > 5_000
@@ -85,7 +92,7 @@ def test_notification_grants_wait_and_cluster_timeout_is_longer(
     assert scene.open == {}
 
 
-def test_notification_that_overtakes_reply_completes_acquire(scene: LockScene) -> None:
+def test_notification_that_overtakes_reply_completes_acquire(scene: LockHarness) -> None:
     ask, op = scene.asked()
     scene.news(op.seq, LockOutcome.GRANTED, 500)
     assert ask.value.token == 500
@@ -97,7 +104,7 @@ def test_notification_that_overtakes_reply_completes_acquire(scene: LockScene) -
     [(LockOutcome.BUSY, LockTimeout), (LockOutcome.TIMEOUT, LockTimeout)],
 )
 def test_ungranted_acquire_raises_timeout_with_hint(
-    scene: LockScene, outcome: LockOutcome, kind: type[RaftMQError]
+    scene: LockHarness, outcome: LockOutcome, kind: type[RaftMQError]
 ) -> None:
     ask, op = scene.asked(tries=outcome is LockOutcome.BUSY)
     assert op.wait_ms == (0 if outcome is LockOutcome.BUSY else -1)
@@ -107,7 +114,7 @@ def test_ungranted_acquire_raises_timeout_with_hint(
     assert len(scene.part) == 0
 
 
-def test_deadlock_error_describes_cycle(scene: LockScene) -> None:
+def test_deadlock_error_describes_cycle(scene: LockHarness) -> None:
     ask, op = scene.waiting("b", agent=4)
     cycle = (CycleMember(7, 4, "", "b", 1, 41), CycleMember(6, 2, "", "a", 1, 40))
     scene.news(op.seq, LockOutcome.DEADLOCK, 0, cycle)
@@ -121,7 +128,7 @@ def test_deadlock_error_describes_cycle(scene: LockScene) -> None:
     ) in str(error)
 
 
-def test_long_deadlock_cycle_is_truncated_in_message(scene: LockScene) -> None:
+def test_long_deadlock_cycle_is_truncated_in_message(scene: LockHarness) -> None:
     ask, op = scene.waiting("b", agent=4)
     cycle = tuple(CycleMember(7 + n, 1, "", f"lock {n}", 1, 40 + n) for n in range(500))
     scene.news(op.seq, LockOutcome.DEADLOCK, 0, cycle)
@@ -130,14 +137,14 @@ def test_long_deadlock_cycle_is_truncated_in_message(scene: LockScene) -> None:
     assert len(str(error)) < 4_000 and "(at least 500 owners in the cycle)" in str(error)
 
 
-def test_rejection_is_passed_to_caller(scene: LockScene) -> None:
+def test_rejection_is_passed_to_caller(scene: LockHarness) -> None:
     ask, op = scene.asked()
     scene.refuse(op, PreconditionFailed("you hold it shared: upgrade it"))
     assert isinstance(failure(ask), PreconditionFailed)
     assert len(scene.part) == 0
 
 
-def test_acquire_with_missing_lease_is_retried_under_new_lease(scene: LockScene) -> None:
+def test_acquire_with_missing_lease_is_retried_under_new_lease(scene: LockHarness) -> None:
     ask, op = scene.asked()
     scene.refuse(op, NotFound("lease 1"))
     again = scene.one(OpenLease)
@@ -149,7 +156,7 @@ def test_acquire_with_missing_lease_is_retried_under_new_lease(scene: LockScene)
     assert ask.value.token == 9
 
 
-def test_wait_with_expired_lease_is_retried_until_timeout(scene: LockScene) -> None:
+def test_wait_with_expired_lease_is_retried_until_timeout(scene: LockHarness) -> None:
     patient, op = scene.waiting("a", wait_ms=60_000)
     hasty, other = scene.waiting("b", agent=2, wait_ms=100)
     scene.now_ms += 200
@@ -162,12 +169,12 @@ def test_wait_with_expired_lease_is_retried_until_timeout(scene: LockScene) -> N
     assert again.name == "a" and again.seq not in (op.seq, other.seq)
 
 
-def test_requests_are_serialized_per_owner_and_lock(scene: LockScene) -> None:
+def test_requests_are_serialized_per_owner_and_lock(scene: LockHarness) -> None:
     """The cluster would reject an owner's second acquire while the first is waiting."""
     first, op = scene.waiting(agent=1)
     second = scene.ask(agent=1)
     third = scene.ask(agent=2)
-    (other,) = scene.said()
+    (other,) = scene.take_sent()
     assert other.agent == 2 and not third.done
     scene.news(op.seq, LockOutcome.GRANTED, 500)
     assert first.done
@@ -177,10 +184,12 @@ def test_requests_are_serialized_per_owner_and_lock(scene: LockScene) -> None:
 
 
 @pytest.mark.parametrize("is_swapped", [False, True], ids=["in order", "swapped"])
-def test_identical_acquire_is_pipelined_behind_release(scene: LockScene, is_swapped: bool) -> None:
+def test_identical_acquire_is_pipelined_behind_release(
+    scene: LockHarness, is_swapped: bool
+) -> None:
     ask, hold = scene.held(token=5)
     released, again = scene.release(ask), scene.ask()
-    first, second = scene.said()
+    first, second = scene.take_sent()
     assert (type(first), type(second)) == (ReleaseLock, AcquireLock)
     answers = [(first, (0, 0)), (second, granted(6))]
     for op, value in reversed(answers) if is_swapped else answers:
@@ -192,10 +201,10 @@ def test_identical_acquire_is_pipelined_behind_release(scene: LockScene, is_swap
     assert scene.one(ReleaseLock).token == 6
 
 
-def test_acquire_that_overtakes_release_continues_hold(scene: LockScene) -> None:
+def test_acquire_that_overtakes_release_continues_hold(scene: LockHarness) -> None:
     ask, hold = scene.held(token=5)
     released, again = scene.release(ask), scene.ask()
-    first, second = scene.said()
+    first, second = scene.take_sent()
     scene.answer(second, granted(5, 2))
     scene.answer(first, (1, 0))
     assert released.value == (1, 0) and again.value is hold
@@ -205,7 +214,7 @@ def test_acquire_that_overtakes_release_continues_hold(scene: LockScene) -> None
     assert hold.state(scene.now_ms) is LockState.FREE and len(scene.part) == 0
 
 
-def test_different_acquire_waits_for_release_reply(scene: LockScene) -> None:
+def test_different_acquire_waits_for_release_reply(scene: LockHarness) -> None:
     """If it arrived first, it could be rejected as an upgrade or for its limit."""
     ask, _ = scene.held(mode=Mode.SHARED)
     scene.release(ask)
@@ -220,7 +229,7 @@ def test_different_acquire_waits_for_release_reply(scene: LockScene) -> None:
     assert type(scene.one(ReleaseLock)) is ReleaseLock, "it is held shared now"
 
 
-def test_acquire_of_other_lock_waits_for_pending_releases(scene: LockScene) -> None:
+def test_acquire_of_other_lock_waits_for_pending_releases(scene: LockHarness) -> None:
     """Otherwise the owner would appear to hold and wait, which could be taken for a deadlock."""
     outer, _ = scene.held("a")
     inner, op = scene.asked("a")
@@ -228,43 +237,43 @@ def test_acquire_of_other_lock_waits_for_pending_releases(scene: LockScene) -> N
     scene.release(inner)
     scene.release(outer)
     elsewhere, other = scene.ask("b"), scene.ask("b", agent=2)
-    first, second, of_other = scene.said()
+    first, second, of_other = scene.take_sent()
     assert (type(first), type(second)) == (ReleaseLock, ReleaseLock)
     assert (of_other.name, of_other.agent) == ("b", 2)
     scene.answer(second, (1, 0))
-    assert scene.said() == []
+    assert scene.take_sent() == []
     scene.answer(first, (0, 0))
     op = scene.one(AcquireLock)
     assert (op.name, op.agent) == ("b", 1) and not elsewhere.done and not other.done
 
 
-def test_acquire_after_release_uses_its_own_ttl(scene: LockScene) -> None:
+def test_acquire_after_release_uses_its_own_ttl(scene: LockHarness) -> None:
     short, _ = scene.held()
     long, op = scene.asked(ttl_ms=10 * TTL_MS)
     scene.answer(op, granted(100, 2))
     scene.release(short)
     scene.release(long)
     again = scene.ask(ttl_ms=10 * TTL_MS)
-    for op in scene.said():
+    for op in scene.take_sent():
         scene.answer(op, (0, 0))
     scene.answer(scene.one(OpenLease), SHARD)
     scene.answer(scene.one(AcquireLock), granted(101))
     assert again.value.lease.ttl_ms == 10 * TTL_MS
 
 
-def test_loss_is_not_reported_after_release(scene: LockScene) -> None:
-    ear = Ear()
+def test_loss_is_not_reported_after_release(scene: LockHarness) -> None:
+    ear = LossRecorder()
     outer, _ = scene.held(ear=ear)
     inner, op = scene.asked(ear=ear)
     scene.answer(op, granted(100, 2))
     scene.release(inner)
     scene.release(outer)
     scene.now_ms += LASTS_MS + 1
-    scene.said()
+    scene.take_sent()
     assert ear.heard == []
 
 
-def test_abandoned_grant_is_released_before_next_acquire(scene: LockScene) -> None:
+def test_abandoned_grant_is_released_before_next_acquire(scene: LockHarness) -> None:
     given_up, op = scene.asked(mode=Mode.SHARED)
     scene.part.drop(given_up)
     again = scene.ask()
@@ -274,11 +283,11 @@ def test_abandoned_grant_is_released_before_next_acquire(scene: LockScene) -> No
     assert again.value.mode is Mode.EXCLUSIVE
 
 
-def test_pipelined_acquire_can_wait_and_be_abandoned(scene: LockScene) -> None:
+def test_pipelined_acquire_can_wait_and_be_abandoned(scene: LockHarness) -> None:
     ask, _ = scene.held()
     scene.release(ask)
     again = scene.ask()
-    first, second = scene.said()
+    first, second = scene.take_sent()
     scene.answer(first, (0, 0))
     scene.answer(second, WAITING)
     scene.part.drop(again)
@@ -286,9 +295,9 @@ def test_pipelined_acquire_can_wait_and_be_abandoned(scene: LockScene) -> None:
     assert len(scene.part) == 0
 
 
-def test_grant_under_expired_lease_is_retried(scene: LockScene) -> None:
+def test_grant_under_expired_lease_is_retried(scene: LockHarness) -> None:
     scene.held("b", agent=2)
-    scene.said(BEAT_MS - 1)
+    scene.take_sent(BEAT_MS - 1)
     ask, op = scene.asked("a")
     scene.answer(scene.of(RenewLeases, 1), [False])
     scene.answer(op, granted(7))
@@ -298,9 +307,9 @@ def test_grant_under_expired_lease_is_retried(scene: LockScene) -> None:
     assert ask.value.token == 9
 
 
-def test_new_token_reveals_lost_hold(scene: LockScene) -> None:
+def test_new_token_reveals_lost_hold(scene: LockHarness) -> None:
     """The grant arrives before the notification of the loss."""
-    ear = Ear()
+    ear = LossRecorder()
     _, hold = scene.held(token=5, ear=ear)
     again, op = scene.asked()
     scene.answer(op, granted(8))
@@ -312,19 +321,19 @@ def test_new_token_reveals_lost_hold(scene: LockScene) -> None:
 # --- abandoned requests -----------------------------------------------------------------------
 
 
-def test_acquire_abandoned_before_sending_leaves_nothing(scene: LockScene) -> None:
+def test_acquire_abandoned_before_sending_leaves_nothing(scene: LockHarness) -> None:
     ask = scene.ask()
     lease = scene.one(OpenLease)
     scene.part.drop(ask)
     scene.answer(lease, SHARD)
-    assert scene.said() == []
+    assert scene.take_sent() == []
     assert ask.done and len(scene.part) == 0
 
 
-def test_abandoned_acquire_releases_late_grant(scene: LockScene) -> None:
+def test_abandoned_acquire_releases_late_grant(scene: LockHarness) -> None:
     ask, op = scene.asked()
     scene.part.drop(ask)
-    assert scene.said() == [], "a cancel could overtake the acquire, and find nothing"
+    assert scene.take_sent() == [], "a cancel could overtake the acquire, and find nothing"
     scene.answer(op, granted(77))
     release = scene.one(ReleaseLock)
     assert (release.name, release.agent, release.token) == ("a", 1, 77)
@@ -332,7 +341,7 @@ def test_abandoned_acquire_releases_late_grant(scene: LockScene) -> None:
     assert len(scene.part) == 0
 
 
-def test_abandoned_acquire_cancels_wait(scene: LockScene) -> None:
+def test_abandoned_acquire_cancels_wait(scene: LockHarness) -> None:
     ask, op = scene.asked()
     scene.part.drop(ask)
     scene.answer(op, WAITING)
@@ -343,7 +352,7 @@ def test_abandoned_acquire_cancels_wait(scene: LockScene) -> None:
 
 
 @pytest.mark.parametrize("told_first", [True, False])
-def test_late_cancel_releases_grant(scene: LockScene, told_first: bool) -> None:
+def test_late_cancel_releases_grant(scene: LockHarness, told_first: bool) -> None:
     ask, op = scene.waiting()
     scene.part.drop(ask)
     cancel = scene.one(CancelLock)
@@ -358,42 +367,42 @@ def test_late_cancel_releases_grant(scene: LockScene, told_first: bool) -> None:
     assert len(scene.part) == 0 and scene.open == {}
 
 
-def test_acquire_abandoned_after_grant_releases_once(scene: LockScene) -> None:
+def test_acquire_abandoned_after_grant_releases_once(scene: LockHarness) -> None:
     """This happens if the caller is interrupted right after the grant."""
     ask, _ = scene.held(token=5)
     scene.part.drop(ask)
     scene.part.drop(ask)
     scene.answer(scene.one(ReleaseLock), (0, 1))
-    assert scene.said() == [] and len(scene.part) == 0
+    assert scene.take_sent() == [] and len(scene.part) == 0
 
 
-def test_abandoning_twice_cancels_once(scene: LockScene) -> None:
+def test_abandoning_twice_cancels_once(scene: LockHarness) -> None:
     ask, _ = scene.waiting()
     scene.part.drop(ask)
     scene.part.drop(ask)
     scene.one(CancelLock)
 
 
-def test_abandoning_during_release_releases_once(scene: LockScene) -> None:
+def test_abandoning_during_release_releases_once(scene: LockHarness) -> None:
     ask, _ = scene.held()
     scene.release(ask)
     scene.one(ReleaseLock)
     scene.part.drop(ask)
-    assert scene.said() == []
+    assert scene.take_sent() == []
 
 
-def test_next_acquire_waits_for_cancel_of_abandoned_one(scene: LockScene) -> None:
+def test_next_acquire_waits_for_cancel_of_abandoned_one(scene: LockHarness) -> None:
     ask, _ = scene.waiting()
     scene.part.drop(ask)
     cancel = scene.one(CancelLock)
     again = scene.ask()
-    assert scene.said() == []
+    assert scene.take_sent() == []
     scene.answer(cancel, (LockOutcome.CANCELLED, 0, 0, None))
     scene.answer(scene.one(AcquireLock), granted(6))
     assert again.value.token == 6
 
 
-def test_abandoned_reentrant_acquire_keeps_outer_hold(scene: LockScene) -> None:
+def test_abandoned_reentrant_acquire_keeps_outer_hold(scene: LockHarness) -> None:
     _, hold = scene.held(token=5)
     inner, op = scene.asked()
     assert op.lease == hold.lease.number
@@ -406,7 +415,7 @@ def test_abandoned_reentrant_acquire_keeps_outer_hold(scene: LockScene) -> None:
 # --- release and convert ----------------------------------------------------------------------
 
 
-def test_hold_ends_with_last_release(scene: LockScene) -> None:
+def test_hold_ends_with_last_release(scene: LockHarness) -> None:
     outer, hold = scene.held(token=5)
     inner, op = scene.asked(ttl_ms=3 * TTL_MS)
     assert op.lease == hold.lease.number, "a hold keeps its original lease"
@@ -419,7 +428,7 @@ def test_hold_ends_with_last_release(scene: LockScene) -> None:
     assert hold.state(scene.now_ms) is LockState.FREE and len(scene.part) == 0
 
 
-def test_requests_on_lost_hold_fail_immediately(scene: LockScene) -> None:
+def test_requests_on_lost_hold_fail_immediately(scene: LockHarness) -> None:
     first, hold = scene.held(mode=Mode.SHARED)
     seconds = []
     for count in (2, 3):
@@ -428,15 +437,15 @@ def test_requests_on_lost_hold_fail_immediately(scene: LockScene) -> None:
         seconds.append(ask)
     releasing = scene.release(first)
     asks = [*(scene.release(each) for each in seconds), scene.convert(hold, Mode.EXCLUSIVE)]
-    for op in scene.said():
+    for op in scene.take_sent():
         assert type(op) is ReleaseLock
         scene.refuse(op, PreconditionFailed("nobody holds it"))
     assert all(isinstance(failure(each), LockLost) for each in (releasing, *asks))
-    assert scene.said() == [] and len(scene.part) == 0
+    assert scene.take_sent() == [] and len(scene.part) == 0
 
 
-def test_released_hold_is_forgotten(scene: LockScene) -> None:
-    ear = Ear()
+def test_released_hold_is_forgotten(scene: LockHarness) -> None:
+    ear = LossRecorder()
     ask, hold = scene.held(ear=ear)
     scene.release(ask)
     scene.answer(scene.one(ReleaseLock), (0, 1))
@@ -445,8 +454,8 @@ def test_released_hold_is_forgotten(scene: LockScene) -> None:
     assert scene.part._by_seq == {}
 
 
-def test_rejected_release_raises_lock_lost(scene: LockScene) -> None:
-    ear, other = Ear(), Ear()
+def test_rejected_release_raises_lock_lost(scene: LockHarness) -> None:
+    ear, other = LossRecorder(), LossRecorder()
     first, hold = scene.held(ear=ear)
     _, op = scene.asked(ear=other)
     scene.answer(op, granted(100, 2))
@@ -460,7 +469,7 @@ def test_rejected_release_raises_lock_lost(scene: LockScene) -> None:
     )
 
 
-def test_upgrade_changes_token_and_request_id_of_hold(scene: LockScene) -> None:
+def test_upgrade_changes_token_and_request_id_of_hold(scene: LockHarness) -> None:
     ask, op = scene.asked(mode=Mode.SHARED)
     scene.answer(op, granted(5))
     hold = ask.value
@@ -479,7 +488,7 @@ def test_upgrade_changes_token_and_request_id_of_hold(scene: LockScene) -> None:
     assert hold.state(scene.now_ms) is LockState.EXPIRED
 
 
-def test_deadlocked_upgrade_keeps_shared_hold(scene: LockScene) -> None:
+def test_deadlocked_upgrade_keeps_shared_hold(scene: LockHarness) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     cycle = [(7, 1, "", "a", 1, 100), (8, 1, "", "a", 1, 99)]
@@ -497,7 +506,7 @@ def test_deadlocked_upgrade_keeps_shared_hold(scene: LockScene) -> None:
     ],
 )
 def test_failed_conversion_error_names_current_mode(
-    scene: LockScene, mode: Mode, to: Mode, outcome: LockOutcome
+    scene: LockHarness, mode: Mode, to: Mode, outcome: LockOutcome
 ) -> None:
     _, hold = scene.held(mode=mode)
     convert = scene.convert(hold, to)
@@ -517,13 +526,13 @@ def test_failed_conversion_error_names_current_mode(
     ],
 )
 def test_unanswered_conversion_error_names_current_mode(
-    scene: LockScene, mode: Mode, to: Mode, said: str
+    scene: LockHarness, mode: Mode, to: Mode, said: str
 ) -> None:
     _, hold = scene.held(mode=mode)
-    assert said in str(timed_out(scene.convert(hold, to), 1.0, unanswered=True))
+    assert said in str(lock_timeout_error(scene.convert(hold, to), 1.0, unanswered=True))
 
 
-def test_rejected_upgrade_triggers_status_query(scene: LockScene) -> None:
+def test_rejected_upgrade_triggers_status_query(scene: LockHarness) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     scene.refuse(scene.one(ConvertLock), PreconditionFailed("you do not hold it"))
@@ -532,28 +541,28 @@ def test_rejected_upgrade_triggers_status_query(scene: LockScene) -> None:
     assert hold.state(scene.now_ms) is LockState.EXPIRED
 
 
-def test_release_waits_for_pending_upgrade(scene: LockScene) -> None:
+def test_release_waits_for_pending_upgrade(scene: LockHarness) -> None:
     """The upgrade gives the hold a new token, so the release must name that one."""
     ask, hold = scene.held(mode=Mode.SHARED, token=5)
     scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
     scene.release(ask)
-    assert scene.said() == []
+    assert scene.take_sent() == []
     scene.answer(convert, granted(8))
     assert scene.one(ReleaseLock).token == 8
 
 
-def test_release_precedes_unstarted_requests(scene: LockScene) -> None:
+def test_release_precedes_unstarted_requests(scene: LockHarness) -> None:
     outer, _ = scene.held()
     _, op = scene.asked()
     scene.ask()
     scene.release(outer)
-    assert scene.said() == []
+    assert scene.take_sent() == []
     scene.answer(op, granted(100, 2))
-    assert [type(op) for op in scene.said()] == [ReleaseLock, AcquireLock]
+    assert [type(op) for op in scene.take_sent()] == [ReleaseLock, AcquireLock]
 
 
-def test_abandoned_upgrade_is_reverted(scene: LockScene) -> None:
+def test_abandoned_upgrade_is_reverted(scene: LockHarness) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
@@ -566,7 +575,7 @@ def test_abandoned_upgrade_is_reverted(scene: LockScene) -> None:
 
 
 def test_release_is_sent_after_abandoned_upgrade_is_granted(
-    scene: LockScene,
+    scene: LockHarness,
 ) -> None:
     ask, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
@@ -582,7 +591,7 @@ def test_release_is_sent_after_abandoned_upgrade_is_granted(
 
 
 def test_abandoned_upgrade_is_reverted_after_partial_release(
-    scene: LockScene,
+    scene: LockHarness,
 ) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     inner, op = scene.asked(mode=Mode.SHARED)
@@ -598,7 +607,7 @@ def test_abandoned_upgrade_is_reverted_after_partial_release(
 
 
 def test_retried_request_does_not_wait_for_later_release(
-    scene: LockScene,
+    scene: LockHarness,
 ) -> None:
     """Two threads share an owner: one releases the lock while the other acquires it."""
     first, _ = scene.held()
@@ -612,20 +621,20 @@ def test_retried_request_does_not_wait_for_later_release(
 
 
 def test_upgrade_unknown_to_cluster_is_retried(
-    scene: LockScene,
+    scene: LockHarness,
 ) -> None:
     """The notification was lost and the cluster has forgotten the outcome. The hold is intact."""
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
     scene.answer(convert, WAITING)
-    scene.part._checked(convert.seq, LockOutcome.UNKNOWN, 0, None)
+    scene.part._on_polled_status(convert.seq, LockOutcome.UNKNOWN, 0, None)
     scene.answer(scene.one(ConvertLock), granted(101))
     assert upgrade.value is hold and hold.state(scene.now_ms) is LockState.VALID
     assert (hold.token, hold.mode) == (101, Mode.EXCLUSIVE)
 
 
-def test_waiting_upgrade_fails_when_hold_is_lost(scene: LockScene) -> None:
+def test_waiting_upgrade_fails_when_hold_is_lost(scene: LockHarness) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
@@ -637,7 +646,7 @@ def test_waiting_upgrade_fails_when_hold_is_lost(scene: LockScene) -> None:
 
 
 @pytest.mark.parametrize("after_ms", [0, TTL_MS])
-def test_upgrade_granted_after_loss_of_hold_fails(scene: LockScene, after_ms: int) -> None:
+def test_upgrade_granted_after_loss_of_hold_fails(scene: LockHarness, after_ms: int) -> None:
     _, hold = scene.held(mode=Mode.SHARED)
     upgrade = scene.convert(hold, Mode.EXCLUSIVE)
     convert = scene.one(ConvertLock)
@@ -645,18 +654,18 @@ def test_upgrade_granted_after_loss_of_hold_fails(scene: LockScene, after_ms: in
     scene.news(hold.seq, LockOutcome.LOST)
     scene.answer(convert, granted(101))
     assert isinstance(failure(upgrade), LockLost)
-    assert AskLocks not in map(type, scene.said(60_000))
+    assert AskLocks not in map(type, scene.take_sent(60_000))
 
 
 # --- lease renewal ----------------------------------------------------------------------------
 
 
 def test_lease_in_use_is_renewed_three_times_per_ttl(
-    scene: LockScene,
+    scene: LockHarness,
 ) -> None:
     ask, hold = scene.held()
     for _ in range(4):
-        assert not [op for op in scene.said(BEAT_MS - 1) if isinstance(op, RenewLeases)]
+        assert not [op for op in scene.take_sent(BEAT_MS - 1) if isinstance(op, RenewLeases)]
         sent = scene.now_ms + 1
         renewal = scene.of(RenewLeases, 1)
         assert renewal.leases == (hold.lease.number,)
@@ -668,21 +677,21 @@ def test_lease_in_use_is_renewed_three_times_per_ttl(
     scene.answer(scene.one(ReleaseLock), (0, 1))
     closing = scene.one(CloseLease, TTL_MS // 2)
     scene.answer(closing, None)
-    assert scene.said(10 * TTL_MS) == [] and scene.part.due_ms(True) is None
+    assert scene.take_sent(10 * TTL_MS) == [] and scene.part.due_ms(True) is None
 
 
-def test_leases_of_one_domain_are_renewed_together(scene: LockScene) -> None:
+def test_leases_of_one_domain_are_renewed_together(scene: LockHarness) -> None:
     _, first = scene.held("a")
     _, second = scene.held("b", agent=2, ttl_ms=TTL_MS + 3)
     _, third = scene.held("c", agent=3, domain="other")
-    renewals = scene.said(BEAT_MS)
+    renewals = scene.take_sent(BEAT_MS)
     assert sorted((op.domain, op.leases) for op in renewals) == [
         ("", (first.lease.number, second.lease.number)),
         ("other", (third.lease.number,)),
     ]
 
 
-def test_acquire_renews_its_lease(scene: LockScene) -> None:
+def test_acquire_renews_its_lease(scene: LockHarness) -> None:
     _, hold = scene.held("a")
     scene.now_ms += 1_000
     sent = scene.now_ms
@@ -690,27 +699,27 @@ def test_acquire_renews_its_lease(scene: LockScene) -> None:
     scene.now_ms += 500
     scene.answer(op, WAITING)
     assert hold.lease.deadline_ms == sent + LASTS_MS
-    assert not [each for each in scene.said(BEAT_MS - 501) if isinstance(each, RenewLeases)]
+    assert not [each for each in scene.take_sent(BEAT_MS - 501) if isinstance(each, RenewLeases)]
     scene.of(RenewLeases, 1)
 
 
-def test_long_lease_is_not_renewed_with_short_one(scene: LockScene) -> None:
+def test_long_lease_is_not_renewed_with_short_one(scene: LockHarness) -> None:
     _, short = scene.held("a", ttl_ms=900)
     scene.held("b", agent=2, ttl_ms=90_000)
     assert scene.one(RenewLeases, 300).leases == (short.lease.number,)
 
 
 def test_hold_past_deadline_is_in_jeopardy_until_renewed(
-    scene: LockScene,
+    scene: LockHarness,
 ) -> None:
-    ear = Ear()
+    ear = LossRecorder()
     _, hold = scene.held(ear=ear)
     first, late = hold.lease.deadline_ms, scene.one(RenewLeases, BEAT_MS)
     scene.now_ms = first - 1
     assert hold.state(scene.now_ms) is LockState.VALID
     scene.now_ms = first
     assert hold.state(scene.now_ms) is LockState.JEOPARDY
-    scene.said()
+    scene.take_sent()
     assert len(ear.heard) == 1 and "was not renewed" in ear.heard[0]
     # Other operations under the lease no longer renew it.
     _, op = scene.asked("b", agent=2)
@@ -719,11 +728,11 @@ def test_hold_past_deadline_is_in_jeopardy_until_renewed(
     scene.answer(late, [True])
     assert hold.state(scene.now_ms) is LockState.VALID
     scene.now_ms = hold.lease.deadline_ms
-    scene.said()
+    scene.take_sent()
     assert len(ear.heard) == 1, "notified twice"
 
 
-def test_inconclusive_renewal_is_retried(scene: LockScene) -> None:
+def test_inconclusive_renewal_is_retried(scene: LockHarness) -> None:
     _, hold = scene.held()
     before = hold.lease.deadline_ms
     scene.answer(scene.one(RenewLeases, BEAT_MS), [None])
@@ -733,8 +742,8 @@ def test_inconclusive_renewal_is_retried(scene: LockScene) -> None:
     assert hold.lease.deadline_ms == scene.now_ms + LASTS_MS
 
 
-def test_expired_lease_loses_its_holds(scene: LockScene) -> None:
-    ear = Ear()
+def test_expired_lease_loses_its_holds(scene: LockHarness) -> None:
+    ear = LossRecorder()
     first, hold = scene.held("a", ear=ear)
     _, op = scene.asked("a", ear=ear)
     scene.answer(op, granted(100, 2))
@@ -748,8 +757,8 @@ def test_expired_lease_loses_its_holds(scene: LockScene) -> None:
 
 
 @pytest.mark.parametrize("outcome", [LockOutcome.LOST, LockOutcome.BROKEN])
-def test_loss_notification_is_final(scene: LockScene, outcome: LockOutcome) -> None:
-    ear = Ear()
+def test_loss_notification_is_final(scene: LockHarness, outcome: LockOutcome) -> None:
+    ear = LossRecorder()
     _, hold = scene.held(ear=ear)
     renewal = scene.one(RenewLeases, BEAT_MS)
     scene.news(hold.seq, outcome)
@@ -757,20 +766,20 @@ def test_loss_notification_is_final(scene: LockScene, outcome: LockOutcome) -> N
     assert hold.state(scene.now_ms) is LockState.EXPIRED and len(ear.heard) == 1
 
 
-def test_grant_past_deadline_completes_after_renewal(scene: LockScene) -> None:
+def test_grant_past_deadline_completes_after_renewal(scene: LockHarness) -> None:
     ask, op = scene.waiting()
     renewal = scene.of(RenewLeases, BEAT_MS)
-    scene.said(TTL_MS)
+    scene.take_sent(TTL_MS)
     scene.news(op.seq, LockOutcome.GRANTED, 9)
     assert not ask.done and ask.stage is Stage.LATE
-    (rushed,) = [each for each in scene.said() if isinstance(each, RenewLeases)]
+    (rushed,) = [each for each in scene.take_sent() if isinstance(each, RenewLeases)]
     assert renewal.seq not in scene.open, "its reply would be outdated"
     scene.answer(rushed, [True])
     assert ask.value.token == 9
 
 
 def test_grant_past_deadline_completes_with_renewal_in_same_iteration(
-    scene: LockScene,
+    scene: LockHarness,
 ) -> None:
     ask, op = scene.waiting()
     renewal = scene.of(RenewLeases, BEAT_MS)
@@ -782,12 +791,12 @@ def test_grant_past_deadline_completes_with_renewal_in_same_iteration(
 
 
 @pytest.mark.parametrize("goes", [True, False])
-def test_grant_past_deadline_is_discarded_if_lease_expired(scene: LockScene, goes: bool) -> None:
+def test_grant_past_deadline_is_discarded_if_lease_expired(scene: LockHarness, goes: bool) -> None:
     ask, op = scene.waiting()
-    scene.said(BEAT_MS)
-    scene.said(TTL_MS)
+    scene.take_sent(BEAT_MS)
+    scene.take_sent(TTL_MS)
     scene.news(op.seq, LockOutcome.GRANTED, 9)
-    (rushed,) = [each for each in scene.said() if isinstance(each, RenewLeases)]
+    (rushed,) = [each for each in scene.take_sent() if isinstance(each, RenewLeases)]
     if goes:
         scene.part.drop(ask)
         scene.one(ReleaseLock)
@@ -799,32 +808,32 @@ def test_grant_past_deadline_is_discarded_if_lease_expired(scene: LockScene, goe
     assert ask.value.token == 11
 
 
-def test_obsolete_renewals_are_not_resent(scene: LockScene) -> None:
+def test_obsolete_renewals_are_not_resent(scene: LockHarness) -> None:
     scene.held()
     for _ in range(12):
-        scene.said(BEAT_MS)
+        scene.take_sent(BEAT_MS)
     renewals = [op for op in scene.open.values() if isinstance(op, RenewLeases)]
     assert 1 <= len(renewals) <= 4
 
 
-def test_disconnected_client_sends_nothing_and_detects_jeopardy(scene: LockScene) -> None:
-    ear = Ear()
+def test_disconnected_client_sends_nothing_and_detects_jeopardy(scene: LockHarness) -> None:
+    ear = LossRecorder()
     _, hold = scene.held(ear=ear)
     scene.in_service = False
-    assert scene.said(TTL_MS) == [] and len(ear.heard) == 1
+    assert scene.take_sent(TTL_MS) == [] and len(ear.heard) == 1
     scene.in_service = True
     scene.part.resumed()
-    kinds = {type(op) for op in scene.said()}
+    kinds = {type(op) for op in scene.take_sent()}
     assert kinds == {RenewLeases, AskLocks}
     assert hold.state(scene.now_ms) is LockState.JEOPARDY
 
 
-def test_expired_idle_lease_is_not_reused(scene: LockScene) -> None:
+def test_expired_idle_lease_is_not_reused(scene: LockHarness) -> None:
     ask, hold = scene.held()
     scene.release(ask)
     scene.answer(scene.one(ReleaseLock), (0, 1))
     scene.in_service = False
-    scene.said(TTL_MS)
+    scene.take_sent(TTL_MS)
     scene.in_service = True
     scene.ask()
     assert scene.one(OpenLease).lease != hold.lease.number
@@ -833,18 +842,18 @@ def test_expired_idle_lease_is_not_reused(scene: LockScene) -> None:
 # --- lost notifications -----------------------------------------------------------------------
 
 
-def test_waits_and_holds_are_polled_together_every_two_seconds(scene: LockScene) -> None:
+def test_waits_and_holds_are_polled_together_every_two_seconds(scene: LockHarness) -> None:
     _, hold = scene.held("a", ttl_ms=90_000)
     ask, op = scene.waiting("b", agent=2, ttl_ms=90_000)
     question = scene.one(AskLocks, 2_000)
     assert set(question.requests) == {hold.seq, op.seq}
-    assert scene.said(2_000) == [], "polled again before the reply"
+    assert scene.take_sent(2_000) == [], "polled again before the reply"
     answers = {hold.seq: (LockOutcome.GRANTED, 100, None), op.seq: (0, 300, None)}
     scene.answer(question, [answers[each] for each in question.requests])
     assert ask.value.token == 300 and hold.state(scene.now_ms) is LockState.VALID
 
 
-def test_wait_is_polled_repeatedly(scene: LockScene) -> None:
+def test_wait_is_polled_repeatedly(scene: LockHarness) -> None:
     _, op = scene.waiting(ttl_ms=90_000)
     for _ in range(3):
         question = scene.one(AskLocks, 2_000)
@@ -852,7 +861,7 @@ def test_wait_is_polled_repeatedly(scene: LockScene) -> None:
         scene.answer(question, [(LockOutcome.WAITING, 0, None)])
 
 
-def test_due_ms_returns_next_deadline(scene: LockScene) -> None:
+def test_due_ms_returns_next_deadline(scene: LockHarness) -> None:
     """The session's I/O thread sleeps until that deadline."""
     assert scene.part.due_ms(True) is None
     scene.held("a", ttl_ms=90_000)
@@ -860,27 +869,27 @@ def test_due_ms_returns_next_deadline(scene: LockScene) -> None:
     assert scene.part.due_ms(False) == scene.now_ms + 30_000, "no polling while disconnected"
     scene.waiting("b", agent=2, ttl_ms=90_000)
     assert scene.part.due_ms(True) == scene.now_ms + 2_000
-    scene.said(2_000)
+    scene.take_sent(2_000)
     assert scene.part.due_ms(True) == scene.now_ms - 2_000 + 30_000, "then it is renewed"
 
 
-def test_resync_triggers_immediate_renewal_and_poll(scene: LockScene) -> None:
+def test_resync_triggers_immediate_renewal_and_poll(scene: LockHarness) -> None:
     _, hold = scene.held("a")
     scene.held("b", agent=2, domain="other")
-    scene.part.resynced(SHARD + 1, 1)
-    assert scene.said() == []
-    scene.part.resynced(SHARD, 1)
-    assert {type(op) for op in scene.said(1)} == {RenewLeases, AskLocks}
+    scene.part.on_resync(SHARD + 1, 1)
+    assert scene.take_sent() == []
+    scene.part.on_resync(SHARD, 1)
+    assert {type(op) for op in scene.take_sent(1)} == {RenewLeases, AskLocks}
     (question,) = [op for op in scene.open.values() if isinstance(op, AskLocks) and not op.domain]
     scene.answer(question, [(LockOutcome.BROKEN, 0, None)])
     assert hold.state(scene.now_ms) is LockState.EXPIRED
 
 
-def test_poll_reply_is_ignored_during_release(scene: LockScene) -> None:
-    ear = Ear()
+def test_poll_reply_is_ignored_during_release(scene: LockHarness) -> None:
+    ear = LossRecorder()
     ask, hold = scene.held(ear=ear)
     scene.part.resumed()
-    question, _ = sorted(scene.said(1), key=lambda op: type(op).__name__)
+    question, _ = sorted(scene.take_sent(1), key=lambda op: type(op).__name__)
     release = scene.release(ask)
     scene.answer(question, [(LockOutcome.UNKNOWN, 0, None)])
     assert ear.heard == [] and not hold.lost
@@ -888,10 +897,10 @@ def test_poll_reply_is_ignored_during_release(scene: LockScene) -> None:
     assert release.value == (0, 1)
 
 
-def test_hold_unknown_to_cluster_is_lost(scene: LockScene) -> None:
+def test_hold_unknown_to_cluster_is_lost(scene: LockHarness) -> None:
     _, hold = scene.held()
     scene.part.resumed()
-    question, _ = sorted(scene.said(1), key=lambda op: type(op).__name__)
+    question, _ = sorted(scene.take_sent(1), key=lambda op: type(op).__name__)
     scene.answer(question, [(LockOutcome.UNKNOWN, 0, None)])
     assert hold.state(scene.now_ms) is LockState.EXPIRED
 
@@ -899,8 +908,8 @@ def test_hold_unknown_to_cluster_is_lost(scene: LockScene) -> None:
 # --- shutdown ---------------------------------------------------------------------------------
 
 
-def test_close_closes_leases_without_calling_listeners(scene: LockScene) -> None:
-    ear = Ear()
+def test_close_closes_leases_without_calling_listeners(scene: LockHarness) -> None:
+    ear = LossRecorder()
     _, hold = scene.held("a", ear=ear)
     ask, _ = scene.waiting("b", agent=2)
     scene.part.close()
@@ -911,7 +920,7 @@ def test_close_closes_leases_without_calling_listeners(scene: LockScene) -> None
     assert isinstance(failure(late), ClientClosed)
 
 
-def test_close_withdraws_unanswered_requests(scene: LockScene) -> None:
+def test_close_withdraws_unanswered_requests(scene: LockHarness) -> None:
     scene.held("a")
     scene.of(RenewLeases, BEAT_MS)
     scene.asked("b", agent=2)
@@ -919,15 +928,15 @@ def test_close_withdraws_unanswered_requests(scene: LockScene) -> None:
     assert {type(op) for op in scene.open.values()} == {CloseLease}
 
 
-def test_dropped_client_does_not_call_listeners(scene: LockScene) -> None:
-    ear = Ear()
+def test_dropped_client_does_not_call_listeners(scene: LockHarness) -> None:
+    ear = LossRecorder()
     _, hold = scene.held(ear=ear)
     scene.part.fail(ClientClosed("the client was dropped"))
     assert hold.state(scene.now_ms) is LockState.EXPIRED and ear.heard == []
 
 
-def test_session_expiry_loses_holds(scene: LockScene) -> None:
-    ear = Ear()
+def test_session_expiry_loses_holds(scene: LockHarness) -> None:
+    ear = LossRecorder()
     first, hold = scene.held("a", ear=ear)
     ask, _ = scene.waiting("b", agent=2)
     scene.part.fail(SessionExpired("the session is over"))
@@ -939,16 +948,16 @@ def test_session_expiry_loses_holds(scene: LockScene) -> None:
     assert isinstance(failure(scene.release(first)), SessionExpired)
 
 
-def test_forked_child_inherits_no_holds(scene: LockScene) -> None:
-    ear = Ear()
+def test_forked_child_inherits_no_holds(scene: LockHarness) -> None:
+    ear = LossRecorder()
     _, hold = scene.held(ear=ear)
-    scene.part.forked(ClientClosed("this client belongs to the parent process"))
+    scene.part.after_fork(ClientClosed("this client belongs to the parent process"))
     assert hold.state(scene.now_ms) is LockState.EXPIRED and ear.heard == []
     assert isinstance(lost(hold), NotHolder)
-    assert scene.said(TTL_MS) == []
+    assert scene.take_sent(TTL_MS) == []
 
 
-def test_reentrant_hold_is_tracked_by_one_request_id(scene: LockScene) -> None:
+def test_reentrant_hold_is_tracked_by_one_request_id(scene: LockHarness) -> None:
     """Notifications about the owner's later acquires do not affect the hold."""
     _, hold = scene.held()
     for count in range(2, 50):

@@ -26,7 +26,7 @@ from broker.protocol import AskLocks, LockNews, OpenLease, RenewLeases
 from broker.shard.contract import Context, Refusal
 from broker.shard.limits import Limits
 from broker.wire.commands import LeaseExpire, LockBreak
-from broker.wire.effects import LockTold
+from broker.wire.effects import LockNotification
 from broker.wire.locks import Mode
 from tests.broker.client.locks.simulated_lock_clients import command
 
@@ -147,19 +147,19 @@ class Walk:
             answer = self._apply(command(op, session))
         if isinstance(answer, Refusal):
             error = refusal(answer.code, answer.text)
-            self._on_the_way.append(partial(sender.refused, op.seq, error))
+            self._on_the_way.append(partial(sender.reject, op.seq, error))
         else:
             value = SHARD if isinstance(op, OpenLease) else answer
-            self._on_the_way.append(partial(sender.answered, op.seq, value))
+            self._on_the_way.append(partial(sender.resolve, op.seq, value))
 
     def _apply(self, entry: Any) -> Any:
         self._context.effects = []
         answer = self.machine.commands()[type(entry)](entry)
         for told in self._context.effects:
-            assert isinstance(told, LockTold)
+            assert isinstance(told, LockNotification)
             if self._is_calm or self._chance.random() < 0.9:
                 news = LockNews(SHARD, told.request, told.outcome, told.token, told.cycle)
-                self._on_the_way.append(partial(self.parts[told.session].news, news))
+                self._on_the_way.append(partial(self.parts[told.session].on_notification, news))
         return answer
 
 

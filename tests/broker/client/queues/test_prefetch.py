@@ -67,7 +67,7 @@ class World:
         for _ in range(len(shard.back) if whole else min(1, len(shard.back))):
             what, value = shard.back.popleft()
             if what == "delivery":
-                if self.window.arrive(shard.credit):
+                if self.window.admit_delivery(shard.credit):
                     self.served.append(number)
                 else:
                     released += 1
@@ -90,7 +90,7 @@ class World:
             shard.to.append(("ack", 1))
 
     def steer(self) -> None:
-        for credit in self.window.steer():
+        for credit in self.window.rebalance():
             shard = next(shard for shard in self.shards if shard.credit is credit)
             shard.to.append(("window", credit.window))
             self.commands += 1

@@ -8,7 +8,7 @@ import pytest
 
 from broker.client.queues import consuming
 from broker.client.queues.deliveries import Consumer
-from broker.client.queues.read_ahead import KEPT_MS
+from broker.client.queues.read_ahead import BUFFERED_MS_MAX
 from broker.client.session.calls import Call
 from broker.wire.commands import Outcome
 from tests.broker.client.model import Broker
@@ -29,7 +29,7 @@ def exchange(broker: Broker) -> None:
     broker.turn()
     for shard in broker.shards:
         shard.apply(1000)
-        broker.hear(shard.number, 1000)
+        broker.deliver_replies(shard.number, 1000)
     broker.take_events()
     broker.settle(0, Outcome.ACK)
 
@@ -87,7 +87,7 @@ def test_order_survives_failovers_reconnects_and_pace_changes() -> None:
                 case "apply":
                     broker.shards[0].apply(amount)
                 case "hear":
-                    broker.hear(0, amount)
+                    broker.deliver_replies(0, amount)
                 case "take":
                     had = len(broker.hands)
                     broker.take_events()
@@ -97,7 +97,7 @@ def test_order_survives_failovers_reconnects_and_pace_changes() -> None:
                 case "moment":
                     broker.now_ms += 2
                 case "pause":
-                    broker.now_ms += KEPT_MS
+                    broker.now_ms += BUFFERED_MS_MAX
                 case "leader":
                     broker.lose_leader(0)
                 case "link":
@@ -119,7 +119,7 @@ def test_nothing_is_buffered_for_canceled_consumer() -> None:
     broker.publish(1)
     broker.turn()
     broker.shards[1].apply(1000)
-    broker.hear(1, 1000)
+    broker.deliver_replies(1, 1000)
     assert {each.consumer for each in broker.window.ahead.kept} == {broker.consumers[1]}
     check_all_come(broker)
 
@@ -131,7 +131,7 @@ def test_large_messages_are_not_read_ahead(monkeypatch: pytest.MonkeyPatch) -> N
     broker.consume(0)
     for _ in range(MESSAGES):
         exchange(broker)
-        assert not (broker.window.ahead.room or broker.window.ahead.ending)
+        assert not (broker.window.ahead.extra_window or broker.window.ahead.ending)
     monkeypatch.undo()
     for _ in range(MESSAGES):
         broker.publish(0)

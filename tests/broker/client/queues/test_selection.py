@@ -105,7 +105,7 @@ def count(messages: list[MessageView]) -> selection.ActionResult:
 
 def test_removal_visits_all_pages() -> None:
     fake = FakeQueue([message(id) for id in range(2500)])
-    outcome = selection.act(fake.client, CHOSEN, selection.remove(fake.client, "q"))
+    outcome = selection.apply_action(fake.client, CHOSEN, selection.remove(fake.client, "q"))
     assert (outcome.matched, outcome.done, outcome.skipped) == (2500, 2500, {})
     assert outcome.next is None
     assert fake.messages == {}
@@ -113,24 +113,24 @@ def test_removal_visits_all_pages() -> None:
 
 def test_limit_stops_action_and_returns_cursor() -> None:
     fake = FakeQueue([message(id) for id in range(30)])
-    first = selection.act(fake.client, CHOSEN, count, limit=12)
+    first = selection.apply_action(fake.client, CHOSEN, count, limit=12)
     assert (first.matched, first.next) == (12, (0, 11))
-    second = selection.act(fake.client, CHOSEN, count, limit=12, after=first.next)
+    second = selection.apply_action(fake.client, CHOSEN, count, limit=12, after=first.next)
     assert (second.matched, second.next) == (12, (0, 23))
-    third = selection.act(fake.client, CHOSEN, count, limit=12, after=second.next)
+    third = selection.apply_action(fake.client, CHOSEN, count, limit=12, after=second.next)
     assert (third.matched, third.next) == (6, None)
 
 
 def test_page_budget_stops_action_and_returns_cursor() -> None:
     fake = FakeQueue([message(id, task="other") for id in range(100)], looks=10)
-    outcome = selection.act(fake.client, CHOSEN._replace(task="mine"), count, looks=3)
+    outcome = selection.apply_action(fake.client, CHOSEN._replace(task="mine"), count, looks=3)
     assert (outcome.matched, outcome.next) == (0, (0, 29))
 
 
 def test_empty_pages_do_not_stop_action() -> None:
     fake = FakeQueue([*(message(id, task="other") for id in range(50)), message(99, task="mine")])
     fake.looks = 10
-    outcome = selection.act(fake.client, CHOSEN._replace(task="mine"), count)
+    outcome = selection.apply_action(fake.client, CHOSEN._replace(task="mine"), count)
     assert (outcome.matched, outcome.next) == (1, None)
 
 
@@ -147,17 +147,17 @@ def test_immediately_requeued_messages_do_not_loop_forever() -> None:
         assert moved < 10_000
         return selection.ActionResult(len(messages), len(messages))
 
-    standing = selection.standing(fake.client, CHOSEN)
+    standing = selection.count_in_state(fake.client, CHOSEN)
     assert standing == 2500
-    outcome = selection.act(fake.client, CHOSEN, back_again, most=standing)
+    outcome = selection.apply_action(fake.client, CHOSEN, back_again, most=standing)
     assert 2500 <= outcome.done < 2500 + LIMIT_MAX
-    assert selection.standing(fake.client, CHOSEN._replace(ids=(1, 2))) is None
+    assert selection.count_in_state(fake.client, CHOSEN._replace(ids=(1, 2))) is None
 
 
 def test_id_list_larger_than_page_is_fully_processed() -> None:
     fake = FakeQueue([message(id) for id in range(3000)])
     chosen = CHOSEN._replace(ids=tuple(range(500, 3500)))
-    outcome = selection.act(fake.client, chosen, selection.remove(fake.client, "q"))
+    outcome = selection.apply_action(fake.client, chosen, selection.remove(fake.client, "q"))
     assert outcome.done == 2500
     assert sorted(fake.messages) == list(range(500))
 
@@ -174,7 +174,7 @@ def test_rate_limit_is_respected() -> None:
         return outcome
 
     began = time.monotonic()
-    outcome = selection.act(fake.client, CHOSEN, step, rate=100.0)
+    outcome = selection.apply_action(fake.client, CHOSEN, step, rate=100.0)
     assert 0.3 <= time.monotonic() - began < 2.0
     assert steps == [10, 10, 10, 10]
     assert outcome.done == 40
@@ -184,7 +184,7 @@ def test_dry_run_predicts_revocation() -> None:
     states = ("ready", "scheduled", "parked", "checked_out", "checked_out", "departing")
     fake = FakeQueue([message(id, state, task_id="t") for id, state in enumerate(states)])
     fake.messages[9] = message(9, task_id="other")
-    assert selection.would_revoke(fake.client, ["t", "unknown"]) == (3, 2)
+    assert selection.preview_revoke(fake.client, ["t", "unknown"]) == (3, 2)
 
 
 def test_concurrently_removed_message_is_reported_as_skipped() -> None:
@@ -194,7 +194,7 @@ def test_concurrently_removed_message_is_reported_as_skipped() -> None:
         del fake.messages[2]
         return selection.remove(fake.client, "q")(messages)
 
-    outcome = selection.act(fake.client, CHOSEN, late)
+    outcome = selection.apply_action(fake.client, CHOSEN, late)
     assert (outcome.matched, outcome.done) == (5, 4)
     assert outcome.skipped == {"it was not waiting any more": 1}
 
@@ -226,10 +226,12 @@ def test_redrive_returns_dead_letters_and_skips_other_messages() -> None:
             message(6, "parked"),
         ]
     )
-    dry = selection.act(fake.client, CHOSEN, selection.redrive(fake.client, "q", dry_run=True))
+    dry = selection.apply_action(
+        fake.client, CHOSEN, selection.redrive(fake.client, "q", dry_run=True)
+    )
     assert (dry.matched, dry.done, sum(dry.skipped.values())) == (6, 0, 2)
     assert (fake.moved, fake.woken) == ([], [])
-    outcome = selection.act(fake.client, CHOSEN, selection.redrive(fake.client, "q"))
+    outcome = selection.apply_action(fake.client, CHOSEN, selection.redrive(fake.client, "q"))
     assert (outcome.matched, outcome.done) == (6, 4)
     assert fake.moved == [("", "a", [1, 3]), ("", "b", [2])]
     assert fake.woken == [6]
@@ -243,7 +245,9 @@ def test_move_skips_and_reports_unroutable_messages() -> None:
     fake = FakeQueue([])
     for id, key in enumerate(keys):
         fake.messages[id] = msgspec.structs.replace(message(id), routing_key=key)
-    outcome = selection.act(fake.client, CHOSEN, selection.move(fake.client, "q", "exchange", None))
+    outcome = selection.apply_action(
+        fake.client, CHOSEN, selection.move(fake.client, "q", "exchange", None)
+    )
     assert (outcome.matched, outcome.done) == (5, 3)
     assert list(outcome.skipped.values()) == [2]
     assert fake.moved == [("exchange", None, [0, 2, 4])]
@@ -263,10 +267,10 @@ def test_dry_run_skips_same_messages_as_real_run(
 ) -> None:
     states = ("ready", "scheduled", "parked", "checked_out", "departing")
     fake = FakeQueue([message(id, state) for id, state in enumerate(states)])
-    dry = selection.act(fake.client, CHOSEN, make(fake.client, "q", dry_run=True))
+    dry = selection.apply_action(fake.client, CHOSEN, make(fake.client, "q", dry_run=True))
     assert len(fake.messages) == 5
     assert (fake.moved, fake.woken) == ([], [])
-    real = selection.act(fake.client, CHOSEN, make(fake.client, "q"))
+    real = selection.apply_action(fake.client, CHOSEN, make(fake.client, "q"))
     assert real.done == count == dry.matched - sum(dry.skipped.values())
     assert dry.skipped == real.skipped
 
@@ -274,6 +278,6 @@ def test_dry_run_skips_same_messages_as_real_run(
 def test_dry_run_detects_missing_target() -> None:
     fake = FakeQueue([message(1)])
     with pytest.raises(NotFound):
-        selection.act(
+        selection.apply_action(
             fake.client, CHOSEN, selection.move(fake.client, "q", "", "gone", dry_run=True)
         )

@@ -27,7 +27,7 @@ class Broker:
         return self.sender.take(0)
 
     def answer(self, op: WatchResults, value: Any) -> None:
-        self.sender.answered(op.seq, value)
+        self.sender.resolve(op.seq, value)
 
     def add(self, *keys: str) -> WatchResults:
         self.watches.add(self, keys)
@@ -35,10 +35,10 @@ class Broker:
         assert isinstance(op, WatchResults) and op.keys == keys
         return op
 
-    def told(self, key: str, value: bytes) -> None:
+    def on_value(self, key: str, value: bytes) -> None:
         self.told_of.append((key, value))
 
-    def refused(self, error: RaftMQError) -> None:
+    def on_rejected(self, error: RaftMQError) -> None:
         self.errors.append(error)
 
 
@@ -49,23 +49,23 @@ def broker() -> Broker:
 
 def test_older_value_after_newer_one_is_ignored(broker: Broker) -> None:
     op = broker.add("a")
-    broker.watches.stored(Stored(1, "a", 7, b"seven"))
+    broker.watches.on_stored(Stored(1, "a", 7, b"seven"))
     broker.answer(op, [(1, 1, 5, b"five")])
-    broker.watches.stored(Stored(1, "a", 7, b"seven"))
-    broker.watches.stored(Stored(1, "a", 9, b"nine"))
+    broker.watches.on_stored(Stored(1, "a", 7, b"seven"))
+    broker.watches.on_stored(Stored(1, "a", 9, b"nine"))
     assert broker.told_of == [("a", b"seven"), ("a", b"nine")]
 
 
 def test_counter_in_overtaken_reply_is_ignored(broker: Broker) -> None:
     op = broker.add("n")
-    broker.watches.stored(Stored(1, "n", 21, b"2"))
+    broker.watches.on_stored(Stored(1, "n", 21, b"2"))
     broker.answer(op, [(1, 1, 20, b"1")])  # the counter's value as of position 20
-    broker.watches.stored(Stored(1, "n", 22, b"1"))
+    broker.watches.on_stored(Stored(1, "n", 22, b"1"))
     assert broker.told_of == [("n", b"2"), ("n", b"1")]
 
 
 def test_reply_from_former_leader_is_requested_again(broker: Broker) -> None:
-    broker.watches.resynced(1, 5)
+    broker.watches.on_resync(1, 5)
     op = broker.add("a")
     broker.answer(op, [(1, 4, 0, None)])
     (again,) = broker.turn()
@@ -77,7 +77,7 @@ def test_reply_from_former_leader_is_requested_again(broker: Broker) -> None:
 
 def test_resync_during_pending_watch_repeats_request(broker: Broker) -> None:
     op = broker.add("a", "b")
-    broker.watches.resynced(1, 5)  # the session does not know the keys' shards yet
+    broker.watches.on_resync(1, 5)  # the session does not know the keys' shards yet
     assert broker.turn() == []
     broker.answer(op, [(1, 5, 0, None), (2, 3, 0, None)])
     (again,) = broker.turn()
@@ -87,7 +87,7 @@ def test_resync_during_pending_watch_repeats_request(broker: Broker) -> None:
 def test_resync_rewatches_one_shard_and_reconnect_all(broker: Broker) -> None:
     op = broker.add("a", "b")
     broker.answer(op, [(1, 5, 0, None), (2, 3, 0, None)])
-    broker.watches.resynced(2, 3)
+    broker.watches.on_resync(2, 3)
     assert [each.keys for each in broker.turn()] == [("b",)]
     broker.watches.resumed()
     assert [each.keys for each in broker.turn()] == [("a", "b")]
@@ -108,13 +108,13 @@ def test_key_is_watched_until_last_listener_leaves(broker: Broker) -> None:
     broker.watches.discard(broker, ("a", "unknown"))
     broker.watches.discard(broker, ("a",))
     assert broker.turn() == []
-    broker.watches.stored(Stored(1, "a", 3, b"3"))
+    broker.watches.on_stored(Stored(1, "a", 3, b"3"))
     assert (broker.told_of, other.told_of) == ([], [("a", b"3")])
-    broker.watches.leave(other)
+    broker.watches.remove_listener(other)
     assert [type(each) for each in broker.turn()] == [UnwatchResults]
     assert len(broker.watches) == 0
     # A watch that a retried request recreated is removed when it produces a notification.
-    broker.watches.stored(Stored(1, "a", 4, b"4"))
+    broker.watches.on_stored(Stored(1, "a", 4, b"4"))
     assert [type(each) for each in broker.turn()] == [UnwatchResults]
 
 
@@ -137,9 +137,9 @@ def test_many_keys_are_split_across_operations(broker: Broker) -> None:
 def test_rejected_watch_is_reported_once_and_keeps_other_keys(broker: Broker) -> None:
     broker.answer(broker.add("a"), [(1, 1, 0, None)])
     op = broker.add("b", "c")
-    broker.sender.refused(op.seq, ResourceExhausted("too many"))
+    broker.sender.reject(op.seq, ResourceExhausted("too many"))
     assert len(broker.errors) == 1 and len(broker.watches) == 1
     # The node may have registered some of the rejected keys, so they are unwatched.
     assert [each.keys for each in broker.turn()] == [("b", "c")]
-    broker.watches.stored(Stored(1, "a", 4, b"4"))
+    broker.watches.on_stored(Stored(1, "a", 4, b"4"))
     assert broker.told_of == [("a", b"4")]

@@ -32,7 +32,7 @@ from broker.wire.features import Feature
 from broker.wire.tasks import RecordRun
 
 
-class Scene:
+class CoreHarness:
     """A harness for a `ClientCore` that is connected to node a."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Scene:
     def welcome(self, node: str = "a", boot: int = 1) -> None:
         self.core.receive([Welcome(7, b"t", 1, node, boot, 5000, 1000, [])])
 
-    def said(self, *answers: AnyAnswer) -> list[AnyOperation]:
+    def exchange(self, *answers: AnyAnswer) -> list[AnyOperation]:
         self.core.receive(list(answers))
         self.core.finish_turn()
         return self.core.take(self.now_ms)
@@ -58,9 +58,9 @@ class Scene:
     def consumer(self, id: int = 1, shard: int = 3) -> Consumer:
         consumer = Consumer(id, "q", None, "", self.window)
         self.core.consuming.consume(Call(), consumer)
-        (consume,) = self.said()
+        (consume,) = self.exchange()
         assert isinstance(consume, Consume)
-        assert self.said(Replied(consume.seq, (shard, 9))) == []
+        assert self.exchange(Replied(consume.seq, (shard, 9))) == []
         return consumer
 
     def deliver(
@@ -68,253 +68,253 @@ class Scene:
     ) -> DeliveryAnswer:
         return DeliveryAnswer(shard, term, 1, 9, id, count, "", "q", 0, b"x", token or id)
 
-    def hand(self) -> list[Delivery]:
+    def take_deliveries(self) -> list[Delivery]:
         found = [event for event in self.core.consuming.events.queue if isinstance(event, Delivery)]
         self.core.consuming.events.queue.clear()
         return found
 
     def got(self) -> list[int]:
         """Return the IDs of the messages delivered to the application, in order."""
-        return [delivery.message.id for delivery in self.hand()]
+        return [delivery.message.id for delivery in self.take_deliveries()]
 
 
 @pytest.fixture
-def scene() -> Scene:
-    return Scene()
+def scene() -> CoreHarness:
+    return CoreHarness()
 
 
-def test_floor_is_lowest_unanswered_sequence_number(scene: Scene) -> None:
+def test_floor_is_lowest_unanswered_sequence_number(scene: CoreHarness) -> None:
     calls = [scene.publish() for _ in range(3)]
-    assert [op.seq for op in scene.said() if isinstance(op, Publish)] == [1, 2, 3]
-    scene.said(Confirmed((2,)))
+    assert [op.seq for op in scene.exchange() if isinstance(op, Publish)] == [1, 2, 3]
+    scene.exchange(Confirmed((2,)))
     assert (scene.core.floor, [call.done for call in calls]) == (1, [False, True, False])
-    scene.said(Confirmed((1, 3)))
+    scene.exchange(Confirmed((1, 3)))
     assert scene.core.floor == 4
 
 
-def test_operation_is_resent_every_two_seconds_until_answered(scene: Scene) -> None:
+def test_operation_is_resent_every_two_seconds_until_answered(scene: CoreHarness) -> None:
     scene.publish()
-    first = scene.said()
+    first = scene.exchange()
     scene.now_ms = 1_999
-    assert scene.said() == []
+    assert scene.exchange() == []
     scene.now_ms = 2_000
-    assert scene.said() == first
+    assert scene.exchange() == first
     scene.now_ms = 4_000
-    assert scene.said() == first
-    scene.said(Confirmed((1,)))
+    assert scene.exchange() == first
+    scene.exchange(Confirmed((1,)))
     scene.now_ms = 9_000
-    assert scene.said() == []
+    assert scene.exchange() == []
 
 
-def test_reconnect_resends_in_order_then_reports_held_messages(scene: Scene) -> None:
+def test_reconnect_resends_in_order_then_reports_held_messages(scene: CoreHarness) -> None:
     scene.consumer()
-    scene.said(scene.deliver(50))
+    scene.exchange(scene.deliver(50))
     scene.publish()
-    scene.said()
+    scene.exchange()
     scene.core.link_lost()
     scene.publish()
-    assert scene.said() == []
+    assert scene.exchange() == []
     assert scene.core.hello().session == 7
     scene.welcome("b")
-    publishes = scene.said()
+    publishes = scene.exchange()
     assert [type(op) for op in publishes] == [Publish, Publish, Held]
     assert publishes[-1] == Held(4, 3, ((9, 50),), (1,))
 
 
-def test_deliveries_from_former_term_are_ignored(scene: Scene) -> None:
+def test_deliveries_from_former_term_are_ignored(scene: CoreHarness) -> None:
     scene.consumer()
-    assert scene.said(Resync(3, 5)) == [Held(2, 3, (), (1,))]
-    scene.said(scene.deliver(50, term=4))
-    assert scene.hand() == []
-    scene.said(scene.deliver(50, term=5), Confirmed((2,)))
+    assert scene.exchange(Resync(3, 5)) == [Held(2, 3, (), (1,))]
+    scene.exchange(scene.deliver(50, term=4))
+    assert scene.take_deliveries() == []
+    scene.exchange(scene.deliver(50, term=5), Confirmed((2,)))
     assert scene.got() == [50]
-    assert scene.said(Resync(3, 4)) == []
+    assert scene.exchange(Resync(3, 4)) == []
 
 
-def test_resync_from_former_leader_resends_nothing(scene: Scene) -> None:
+def test_resync_from_former_leader_resends_nothing(scene: CoreHarness) -> None:
     scene.publish()
-    first = scene.said()
-    assert scene.said(Resync(3, 5)) == first
-    assert scene.said(Resync(3, 4)) == []
-    assert scene.said(Resync(3, 5)) == first
+    first = scene.exchange()
+    assert scene.exchange(Resync(3, 5)) == first
+    assert scene.exchange(Resync(3, 4)) == []
+    assert scene.exchange(Resync(3, 5)) == first
 
 
 def test_deliveries_lost_in_failover_precede_new_ones(
-    scene: Scene,
+    scene: CoreHarness,
 ) -> None:
     scene.consumer()
-    scene.said(scene.deliver(50))
-    scene.core.consuming.settle(scene.hand(), Outcome.ACK)
+    scene.exchange(scene.deliver(50))
+    scene.core.consuming.settle(scene.take_deliveries(), Outcome.ACK)
     # 51 and 52 are lost. The settlement frees a slot, so 53 arrives before they are resent.
-    assert [type(op) for op in scene.said(Resync(3, 2))] == [SettleMessages, Held]
-    assert scene.said(scene.deliver(53, term=2), Confirmed((2,))) == []
+    assert [type(op) for op in scene.exchange(Resync(3, 2))] == [SettleMessages, Held]
+    assert scene.exchange(scene.deliver(53, term=2), Confirmed((2,))) == []
     assert scene.got() == []
     lost = (scene.deliver(51, term=2), scene.deliver(52, term=2))
-    scene.said(*lost, Confirmed((3,)), scene.deliver(54, term=2))
+    scene.exchange(*lost, Confirmed((3,)), scene.deliver(54, term=2))
     assert scene.got() == [51, 52, 53, 54]
 
 
-def test_deliveries_lost_in_reconnect_precede_new_ones(scene: Scene) -> None:
+def test_deliveries_lost_in_reconnect_precede_new_ones(scene: CoreHarness) -> None:
     scene.consumer()
     scene.core.link_lost()
     scene.core.hello()
     welcome = Welcome(7, b"t", 2, "b", 1, 5000, 1000, [])
-    assert scene.said(welcome, scene.deliver(52)) == [Held(2, 3, ((9, 52),), (1,))]
-    assert scene.said(scene.deliver(53)) == []
+    assert scene.exchange(welcome, scene.deliver(52)) == [Held(2, 3, ((9, 52),), (1,))]
+    assert scene.exchange(scene.deliver(53)) == []
     assert scene.got() == []
-    scene.said(scene.deliver(51), Confirmed((2,)))
+    scene.exchange(scene.deliver(51), Confirmed((2,)))
     assert scene.got() == [51, 52, 53]
 
 
-def test_second_gap_gets_its_own_query(scene: Scene) -> None:
+def test_second_gap_gets_its_own_query(scene: CoreHarness) -> None:
     scene.consumer()
-    assert scene.said(Resync(3, 2)) == [Held(2, 3, (), (1,))]
-    said = scene.said(scene.deliver(52, term=2), Resync(3, 2), Confirmed((2,)))
+    assert scene.exchange(Resync(3, 2)) == [Held(2, 3, (), (1,))]
+    said = scene.exchange(scene.deliver(52, term=2), Resync(3, 2), Confirmed((2,)))
     assert said == [Held(3, 3, ((9, 52),), (1,))]
     assert scene.got() == []
-    scene.said(scene.deliver(51, term=2), Confirmed((3,)))
+    scene.exchange(scene.deliver(51, term=2), Confirmed((3,)))
     assert scene.got() == [51, 52]
 
 
-def test_delivery_in_new_term_reveals_gap_before_resync(scene: Scene) -> None:
+def test_delivery_in_new_term_reveals_gap_before_resync(scene: CoreHarness) -> None:
     scene.consumer()
-    scene.said(scene.deliver(50))
-    assert scene.said(scene.deliver(52, term=2)) == [Held(2, 3, ((9, 50), (9, 52)), (1,))]
-    scene.said(scene.deliver(51, term=2), Confirmed((2,)))
+    scene.exchange(scene.deliver(50))
+    assert scene.exchange(scene.deliver(52, term=2)) == [Held(2, 3, ((9, 50), (9, 52)), (1,))]
+    scene.exchange(scene.deliver(51, term=2), Confirmed((2,)))
     assert scene.got() == [50, 51, 52]
 
 
-def test_delivery_before_consume_reply_reveals_gap(scene: Scene) -> None:
+def test_delivery_before_consume_reply_reveals_gap(scene: CoreHarness) -> None:
     scene.core.consuming.consume(Call(), Consumer(1, "q", None, "", scene.window))
-    scene.said()
-    assert scene.said(scene.deliver(52)) == [Held(2, 3, ((9, 52),))]
-    scene.said(scene.deliver(51), Confirmed((2,)))
+    scene.exchange()
+    assert scene.exchange(scene.deliver(52)) == [Held(2, 3, ((9, 52),))]
+    scene.exchange(scene.deliver(51), Confirmed((2,)))
     assert scene.got() == [51, 52]
 
 
-def test_deliveries_behind_gap_are_released_on_cancel(scene: Scene) -> None:
+def test_deliveries_behind_gap_are_released_on_cancel(scene: CoreHarness) -> None:
     """The missing message is released too, so the next consumer receives both in order."""
     consumer = scene.consumer()
-    scene.said(Resync(3, 2))
-    scene.said(scene.deliver(52, term=2))
+    scene.exchange(Resync(3, 2))
+    scene.exchange(scene.deliver(52, term=2))
     scene.core.consuming.cancel(Call(), consumer)
-    assert scene.said() == [Cancel(3, 3, 1)]
-    said = scene.said(Confirmed((3,)))
+    assert scene.exchange() == [Cancel(3, 3, 1)]
+    said = scene.exchange(Confirmed((3,)))
     assert said == [SettleMessages(4, 3, 9, Outcome.RELEASE, (52,))]
-    said = scene.said(scene.deliver(51, term=2), Confirmed((2,)))
+    said = scene.exchange(scene.deliver(51, term=2), Confirmed((2,)))
     assert said == [SettleMessages(5, 3, 9, Outcome.RELEASE, (51,))]
     assert scene.got() == []
-    scene.said(Confirmed((4, 5)))
+    scene.exchange(Confirmed((4, 5)))
     assert (scene.window.unsettled, scene.core.unanswered) == (0, 0)
 
 
-def test_held_or_settled_message_is_not_delivered_twice(scene: Scene) -> None:
+def test_held_or_settled_message_is_not_delivered_twice(scene: CoreHarness) -> None:
     scene.consumer()
-    scene.said(scene.deliver(50), scene.deliver(50))
-    (delivery,) = scene.hand()
+    scene.exchange(scene.deliver(50), scene.deliver(50))
+    (delivery,) = scene.take_deliveries()
     scene.core.consuming.settle((delivery,), Outcome.ACK)
-    assert scene.said(scene.deliver(50)) == [SettleMessages(2, 3, 9, Outcome.ACK, (50,))]
-    assert scene.hand() == []
+    assert scene.exchange(scene.deliver(50)) == [SettleMessages(2, 3, 9, Outcome.ACK, (50,))]
+    assert scene.take_deliveries() == []
 
 
-def test_requeued_message_can_be_redelivered_before_confirm(scene: Scene) -> None:
+def test_requeued_message_can_be_redelivered_before_confirm(scene: CoreHarness) -> None:
     scene.consumer()
-    scene.said(scene.deliver(50))
-    scene.core.consuming.settle(scene.hand(), Outcome.REQUEUE)
-    scene.said()
-    scene.said(scene.deliver(50, count=1), scene.deliver(50, count=2), Confirmed((2,)))
-    assert [delivery.count for delivery in scene.hand()] == [2]
+    scene.exchange(scene.deliver(50))
+    scene.core.consuming.settle(scene.take_deliveries(), Outcome.REQUEUE)
+    scene.exchange()
+    scene.exchange(scene.deliver(50, count=1), scene.deliver(50, count=2), Confirmed((2,)))
+    assert [delivery.count for delivery in scene.take_deliveries()] == [2]
 
 
-def test_redelivery_of_released_message_triggers_query(scene: Scene) -> None:
+def test_redelivery_of_released_message_triggers_query(scene: CoreHarness) -> None:
     scene.consumer()
     scene.core.consuming.set_prefetch(scene.window, 1)
-    scene.said()
-    said = scene.said(scene.deliver(50), scene.deliver(51))
+    scene.exchange()
+    said = scene.exchange(scene.deliver(50), scene.deliver(51))
     assert [type(op) for op in said] == [SettleMessages]
     release = said[0]
     assert isinstance(release, SettleMessages)
     assert (release.outcome, release.ids) == (Outcome.RELEASE, (51,))
     assert scene.got() == [50]
     scene.core.consuming.set_prefetch(scene.window, 3)
-    scene.said()
+    scene.exchange()
     # 51 may be assigned to this session again. Later messages wait until that is clear.
-    assert scene.said(scene.deliver(51, token=60), scene.deliver(52, token=60)) == []
-    said = scene.said(Confirmed((release.seq,)))
+    assert scene.exchange(scene.deliver(51, token=60), scene.deliver(52, token=60)) == []
+    said = scene.exchange(Confirmed((release.seq,)))
     (held,) = [op for op in said if isinstance(op, Held)]
     assert held.held == ((9, 50), (9, 52))
     assert scene.got() == []
-    scene.said(scene.deliver(51, token=60), Confirmed((held.seq,)))
+    scene.exchange(scene.deliver(51, token=60), Confirmed((held.seq,)))
     assert scene.got() == [51, 52]
 
 
-def test_message_without_consumer_is_released(scene: Scene) -> None:
-    assert scene.said(scene.deliver(50)) == [SettleMessages(1, 3, 9, Outcome.RELEASE, (50,))]
+def test_message_without_consumer_is_released(scene: CoreHarness) -> None:
+    assert scene.exchange(scene.deliver(50)) == [SettleMessages(1, 3, 9, Outcome.RELEASE, (50,))]
 
 
-def test_settlements_are_batched_by_outcome(scene: Scene) -> None:
+def test_settlements_are_batched_by_outcome(scene: CoreHarness) -> None:
     scene.consumer()
-    scene.said(*(scene.deliver(id) for id in (1, 2, 3, 4)))
-    one, two, three, four = scene.hand()
+    scene.exchange(*(scene.deliver(id) for id in (1, 2, 3, 4)))
+    one, two, three, four = scene.take_deliveries()
     scene.core.consuming.settle((one,), Outcome.ACK)
     scene.core.consuming.settle((two,), Outcome.DROP)
     scene.core.consuming.settle((three, one), Outcome.ACK)
-    assert scene.said() == [
+    assert scene.exchange() == [
         SettleMessages(2, 3, 9, Outcome.ACK, (1, 3)),
         SettleMessages(3, 3, 9, Outcome.DROP, (2,)),
     ]
     assert four.checkouts.held == {4: four}
 
 
-def test_newer_window_update_replaces_older_one(scene: Scene) -> None:
+def test_newer_window_update_replaces_older_one(scene: CoreHarness) -> None:
     scene.consumer()
     scene.core.consuming.set_prefetch(scene.window, 5)
-    assert scene.said() == [SetWindow(2, 3, 1, 5)]
+    assert scene.exchange() == [SetWindow(2, 3, 1, 5)]
     scene.core.consuming.set_prefetch(scene.window, 6)
-    assert scene.said() == [SetWindow(3, 3, 1, 6)]
+    assert scene.exchange() == [SetWindow(3, 3, 1, 6)]
     scene.now_ms = 2_000
-    assert scene.said() == [SetWindow(3, 3, 1, 6)]
+    assert scene.exchange() == [SetWindow(3, 3, 1, 6)]
     assert scene.core.floor == 3
 
 
-def test_cancel_waits_for_consume_reply(scene: Scene) -> None:
+def test_cancel_waits_for_consume_reply(scene: CoreHarness) -> None:
     consumer = Consumer(1, "q", None, "", scene.window)
     scene.core.consuming.consume(Call(), consumer)
     cancelled = Call()
     scene.core.consuming.cancel(cancelled, consumer)
-    assert [type(op) for op in scene.said()] == [Consume]
-    assert scene.said(Replied(1, (3, 9))) == [Cancel(2, 3, 1)]
-    scene.said(Confirmed((2,)))
+    assert [type(op) for op in scene.exchange()] == [Consume]
+    assert scene.exchange(Replied(1, (3, 9))) == [Cancel(2, 3, 1)]
+    scene.exchange(Confirmed((2,)))
     assert cancelled.done
     assert scene.core.consuming.consumers == {}
 
 
-def test_memory_queue_deliveries_do_not_carry_over_to_other_node(scene: Scene) -> None:
+def test_memory_queue_deliveries_do_not_carry_over_to_other_node(scene: CoreHarness) -> None:
     consumer = scene.consumer(shard=MEMORY_SHARD)
-    scene.said(scene.deliver(50, term=99, shard=MEMORY_SHARD))
-    (delivery,) = scene.hand()
+    scene.exchange(scene.deliver(50, term=99, shard=MEMORY_SHARD))
+    (delivery,) = scene.take_deliveries()
     scene.core.link_lost()
     scene.core.hello()
     scene.welcome("b")
-    (consume,) = scene.said()
+    (consume,) = scene.exchange()
     assert isinstance(consume, Consume)
     assert consume.consumer == consumer.id
-    (held,) = scene.said(Replied(consume.seq, (MEMORY_SHARD, 9)))
+    (held,) = scene.exchange(Replied(consume.seq, (MEMORY_SHARD, 9)))
     assert isinstance(held, Held)
-    scene.said(scene.deliver(50, term=1, shard=MEMORY_SHARD), Confirmed((held.seq,)))
-    (again,) = scene.hand()
+    scene.exchange(scene.deliver(50, term=1, shard=MEMORY_SHARD), Confirmed((held.seq,)))
+    (again,) = scene.take_deliveries()
     scene.core.consuming.settle((delivery,), Outcome.ACK)
-    assert scene.said() == []
+    assert scene.exchange() == []
     scene.core.consuming.settle((again,), Outcome.ACK)
-    assert [type(op) for op in scene.said()] == [SettleMessages]
+    assert [type(op) for op in scene.exchange()] == [SettleMessages]
     assert scene.window.unsettled == 0
 
 
-def test_deliveries_behind_gap_survive_loss_of_memory_queue(scene: Scene) -> None:
+def test_deliveries_behind_gap_survive_loss_of_memory_queue(scene: CoreHarness) -> None:
     """The client holds the only remaining copy of these messages."""
     scene.consumer(shard=MEMORY_SHARD)
-    scene.said(Resync(MEMORY_SHARD, 1))
-    scene.said(scene.deliver(50, shard=MEMORY_SHARD))
+    scene.exchange(Resync(MEMORY_SHARD, 1))
+    scene.exchange(scene.deliver(50, shard=MEMORY_SHARD))
     assert scene.got() == []
     scene.core.link_lost()
     scene.core.hello()
@@ -322,64 +322,66 @@ def test_deliveries_behind_gap_survive_loss_of_memory_queue(scene: Scene) -> Non
     assert scene.got() == [50]
 
 
-def test_missing_memory_queue_cancels_its_consumer(scene: Scene) -> None:
+def test_missing_memory_queue_cancels_its_consumer(scene: CoreHarness) -> None:
     consumer = scene.consumer(shard=MEMORY_SHARD)
     scene.core.link_lost()
     scene.welcome("a", boot=2)
-    (consume,) = scene.said()
+    (consume,) = scene.exchange()
     assert isinstance(consume, Consume)
-    scene.said(RefusedAnswer(consume.seq, 404, "gone"))
+    scene.exchange(RefusedAnswer(consume.seq, 404, "gone"))
     assert list(scene.core.consuming.events.queue) == [ConsumerCancelled(consumer)]
 
 
-def test_memory_queue_consumer_survives_reconnect_to_same_node(scene: Scene) -> None:
+def test_memory_queue_consumer_survives_reconnect_to_same_node(scene: CoreHarness) -> None:
     scene.consumer(shard=MEMORY_SHARD)
     scene.core.link_lost()
     scene.welcome()
-    assert scene.said() == [Held(2, MEMORY_SHARD, (), (1,))]
+    assert scene.exchange() == [Held(2, MEMORY_SHARD, (), (1,))]
 
 
-def test_withdrawn_publish_is_not_resent_and_frees_its_slot(scene: Scene) -> None:
+def test_withdrawn_publish_is_not_resent_and_frees_its_slot(scene: CoreHarness) -> None:
     group = PublishGroup()
     call = scene.publish(group=group)
-    scene.said()
+    scene.exchange()
     scene.core.withdraw(call)
     scene.now_ms = 5_000
-    assert scene.said() == []
-    assert (scene.core.floor, group.under_way, group.bytes_under_way) == (2, 0, 0)
+    assert scene.exchange() == []
+    assert (scene.core.floor, group.unconfirmed, group.unconfirmed_bytes) == (2, 0, 0)
 
 
-def test_closing_channel_cancels_consumers_and_requeues(scene: Scene) -> None:
+def test_closing_channel_cancels_consumers_and_requeues(scene: CoreHarness) -> None:
     scene.consumer()
-    scene.said(scene.deliver(50))
+    scene.exchange(scene.deliver(50))
     scene.core.consuming.close_channel(Call(), scene.window)
-    assert scene.said() == [Cancel(2, 3, 1), SettleMessages(3, 3, 9, Outcome.REQUEUE, (50,))]
-    assert scene.said(scene.deliver(51)) == [SettleMessages(4, 3, 9, Outcome.RELEASE, (51,))]
+    assert scene.exchange() == [Cancel(2, 3, 1), SettleMessages(3, 3, 9, Outcome.REQUEUE, (50,))]
+    assert scene.exchange(scene.deliver(51)) == [SettleMessages(4, 3, 9, Outcome.RELEASE, (51,))]
 
 
-def test_rejection_fails_only_its_call(scene: Scene) -> None:
+def test_rejection_fails_only_its_call(scene: CoreHarness) -> None:
     call = scene.publish()
-    scene.said()
-    scene.said(RefusedAnswer(1, 404, "no such exchange"))
+    scene.exchange()
+    scene.exchange(RefusedAnswer(1, 404, "no such exchange"))
     assert isinstance(call.error, NotFound)
     assert scene.core.error is None
 
 
 @pytest.mark.parametrize(("code", "kind"), [(320, SessionExpired), (403, AccessRefused)])
-def test_denied_session_fails_all_calls(scene: Scene, code: int, kind: type[Exception]) -> None:
+def test_denied_session_fails_all_calls(
+    scene: CoreHarness, code: int, kind: type[Exception]
+) -> None:
     call = scene.publish()
-    scene.said(Denied(code, "no"))
+    scene.exchange(Denied(code, "no"))
     assert isinstance(scene.core.error, kind)
     assert isinstance(call.error, kind)
 
 
-def test_denied_link_does_not_fail_session(scene: Scene) -> None:
-    scene.said(Denied(503, "say Hello first"))
+def test_denied_link_does_not_fail_session(scene: CoreHarness) -> None:
+    scene.exchange(Denied(503, "say Hello first"))
     assert scene.core.error is None
     assert scene.core.denied is not None
 
 
-def test_large_payloads_get_separate_frames(scene: Scene) -> None:
+def test_large_payloads_get_separate_frames(scene: CoreHarness) -> None:
     for _ in range(3):
         scene.publish(bytes(600_000))
     scene.core.finish_turn()
@@ -390,14 +392,14 @@ def test_large_payloads_get_separate_frames(scene: Scene) -> None:
 
 
 def test_operation_fails_after_move_to_node_that_cannot_decode_it() -> None:
-    scene, call = Scene(), Call()
+    scene, call = CoreHarness(), Call()
 
     def welcome(node: str, feature: int) -> Welcome:
         return Welcome(7, b"t", 1, node, 1, 5000, 1000, [], feature=feature)
 
-    scene.said(welcome("new", Feature.RECORDED_RUNS))
+    scene.exchange(welcome("new", Feature.RECORDED_RUNS))
     scene.core.sender.send(lambda seq: RecordRun(seq, "q", b""), call=call)
     scene.publish()
-    assert list(map(type, scene.said())) == [RecordRun, Publish]
-    assert list(map(type, scene.said(welcome("old", Feature.KEYS)))) == [Publish]
+    assert list(map(type, scene.exchange())) == [RecordRun, Publish]
+    assert list(map(type, scene.exchange(welcome("old", Feature.KEYS)))) == [Publish]
     assert isinstance(call.error, PreconditionFailed) and scene.core.error is None

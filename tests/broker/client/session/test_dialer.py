@@ -6,29 +6,29 @@ from broker.client.session.dialer import Dialer
 
 
 def test_discovered_nodes_are_tried_after_first_is_lost() -> None:
-    dialer = Dialer.of_url(["first:1"])
-    dialer.served(dialer.next())
-    dialer.learn(["first:1"])
-    dialer.learn(["first:1", "second:1", "third:1"])
+    dialer = Dialer.from_url(["first:1"])
+    dialer.record_success(dialer.next())
+    dialer.update_nodes(["first:1"])
+    dialer.update_nodes(["first:1", "second:1", "third:1"])
     dialer.lost("first:1")
     assert [dialer.next() for _ in range(3)] == ["second:1", "third:1", "first:1"]
 
 
 def test_unadvertised_node_is_forgotten_only_after_failing() -> None:
-    dialer = Dialer.of_url(["of-url:1"])
-    dialer.learn(["second:1", "third:1"])
-    dialer.learn(["third:1"])  # a node that just started may not list the second yet
+    dialer = Dialer.from_url(["of-url:1"])
+    dialer.update_nodes(["second:1", "third:1"])
+    dialer.update_nodes(["third:1"])  # a node that just started may not list the second yet
     assert dialer.nodes == ["of-url:1", "second:1", "third:1"]
     for node in dialer.nodes:
         dialer.failed(node, 0.5)
-    dialer.learn(["third:1"])
+    dialer.update_nodes(["third:1"])
     assert dialer.nodes == ["of-url:1", "third:1"]
 
 
 def test_new_session_starts_with_previously_discovered_nodes() -> None:
-    Dialer.of_url(["begin:1"]).learn(["begin:1", "grown:1"])
-    assert Dialer.of_url(["begin:1"]).nodes == ["begin:1", "grown:1"]
-    assert Dialer.of_url(["other:1"]).nodes == ["other:1"]
+    Dialer.from_url(["begin:1"]).update_nodes(["begin:1", "grown:1"])
+    assert Dialer.from_url(["begin:1"]).nodes == ["begin:1", "grown:1"]
+    assert Dialer.from_url(["other:1"]).nodes == ["other:1"]
 
 
 def test_clients_of_lost_node_spread_over_remaining_nodes() -> None:
@@ -43,8 +43,8 @@ def test_clients_of_lost_node_spread_over_remaining_nodes() -> None:
 def test_timeout_grows_after_each_failed_round_up_to_limit() -> None:
     dialer, allowed = Dialer(["a:1", "b:1"]), []
     for _ in range(8):
-        allowed.append(dialer.patience)
+        allowed.append(dialer.timeout_factor)
         dialer.failed(dialer.next(), 0.5)
     assert allowed == [1, 1, 2, 2, 4, 4, 4, 4]
-    dialer.served(dialer.next())
-    assert dialer.patience == 1
+    dialer.record_success(dialer.next())
+    assert dialer.timeout_factor == 1

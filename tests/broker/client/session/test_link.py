@@ -13,10 +13,10 @@ import pytest
 
 from broker.client import Client
 from broker.client.session import io_thread
-from broker.client.session.thread_line import Place
+from broker.client.session.thread_gate import GateTicket
 from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.protocol import AnyAnswer, Denied
-from broker.wire.zmtp import opening
+from broker.wire.zmtp import encode_handshake
 from tests.broker.client.loopback import Loopback
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import Cluster, eventually
@@ -64,7 +64,7 @@ def test_wrong_port_is_not_reported_as_unreachable(
 
 @pytest.mark.parametrize("url", ["raftmq://127.0.0.1:{}//", "raftmqs://127.0.0.1:{}//"])
 @pytest.mark.parametrize(
-    "first", [b"", opening(b"ROUTER")], ids=["immediately", "after its greeting"]
+    "first", [b"", encode_handshake(b"ROUTER")], ids=["immediately", "after its greeting"]
 )
 def test_closed_connection_suggests_busy_node_or_missing_tls(
     url: str, first: bytes, monkeypatch: pytest.MonkeyPatch
@@ -88,7 +88,7 @@ def test_closed_connection_suggests_busy_node_or_missing_tls(
         thread.join()
 
 
-class Denying(Loopback):
+class DenyingNode(Loopback):
     """A node that denies the first connection with a reason and ignores all later ones."""
 
     def _operate(self, op: Any, identity: bytes, answers: list[AnyAnswer]) -> None:
@@ -100,7 +100,7 @@ def test_timed_out_last_attempt_does_not_mask_earlier_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     give_up_after(monkeypatch, "_lose", 700)
-    with Denying() as node:
+    with DenyingNode() as node:
         with pytest.raises(ConnectFailed, match=r"rejected the session: try again in 8 s$"):
             Client(node.url, connect_timeout=WAIT_S).open()
         assert node.mute
@@ -125,7 +125,7 @@ def test_starved_io_thread_reports_busy_machine(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     goes_on = threading.Event()
-    monkeypatch.setattr(Place, "begin_turn", lambda place: goes_on.wait(20))
+    monkeypatch.setattr(GateTicket, "begin_turn", lambda place: goes_on.wait(20))
     try:
         with Loopback() as node, pytest.raises(ConnectFailed, match="its machine is too busy"):
             Client(node.url, connect_timeout=0.01).open()

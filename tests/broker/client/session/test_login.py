@@ -23,19 +23,19 @@ def bare(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(f"RAFTMQ_{name}", raising=False)
 
 
-def said(url: str) -> tuple[str, bytes]:
+def credentials_for(url: str) -> tuple[str, bytes]:
     user, credentials = Login(parse_url(url))()
     return user, credentials.get("password", b"")
 
 
 def test_environment_supplies_credentials_missing_from_url(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert said("raftmq://h") == ("guest", b"")
+    assert credentials_for("raftmq://h") == ("guest", b"")
     monkeypatch.setenv("RAFTMQ_USER", "shop")
     monkeypatch.setenv("RAFTMQ_PASSWORD", "of the shop")
-    assert said("raftmq://h") == ("shop", b"of the shop")
-    assert said("raftmq://other@h") == ("other", b"of the shop")
-    assert said("raftmq://other:own@h") == ("other", b"own")
-    assert said("raftmq://guest:own@h") == ("guest", b"own")
+    assert credentials_for("raftmq://h") == ("shop", b"of the shop")
+    assert credentials_for("raftmq://other@h") == ("other", b"of the shop")
+    assert credentials_for("raftmq://other:own@h") == ("other", b"own")
+    assert credentials_for("raftmq://guest:own@h") == ("guest", b"own")
     assert repr(Login(parse_url("raftmq://other:own@h"))()) == "<login of other>"
 
 
@@ -45,9 +45,9 @@ def test_trailing_newline_in_password_file_is_ignored(
 ) -> None:
     file = tmp_path / "password"
     file.write_bytes(f" with spaces {end}".encode())
-    assert said(f"raftmq://shop@h/?password_file={file}") == ("shop", b" with spaces ")
+    assert credentials_for(f"raftmq://shop@h/?password_file={file}") == ("shop", b" with spaces ")
     monkeypatch.setenv("RAFTMQ_PASSWORD_FILE", str(file))
-    assert said("raftmq://shop@h") == ("shop", b" with spaces ")
+    assert credentials_for("raftmq://shop@h") == ("shop", b" with spaces ")
 
 
 def test_password_file_is_reread_at_each_login(tmp_path: Path) -> None:
@@ -74,10 +74,10 @@ def test_invalid_password_file_is_named_without_its_content(
 ) -> None:
     file = tmp_path / "file"
     with pytest.raises(ConfigError, match="cannot be read"):
-        said(f"raftmq://shop@h/?password_file={file}")
+        credentials_for(f"raftmq://shop@h/?password_file={file}")
     file.write_text(text)
     with pytest.raises(ConfigError, match=f"{file} {fault}") as caught:
-        said(f"raftmq://shop@h/?password_file={file}")
+        credentials_for(f"raftmq://shop@h/?password_file={file}")
     assert "secret" not in str(caught.value)
 
 
@@ -85,10 +85,10 @@ def test_password_and_password_file_conflict(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setenv("RAFTMQ_PASSWORD", "one")
     monkeypatch.setenv("RAFTMQ_PASSWORD_FILE", "/another")
     with pytest.raises(ConfigError, match="are both set"):
-        said("raftmq://h")
+        credentials_for("raftmq://h")
 
 
-class Listening(Loopback):
+class RecordingNode(Loopback):
     """A node that records the client's `Hello`."""
 
     said: Hello
@@ -105,12 +105,12 @@ def test_plaintext_password_is_sent_only_to_local_host(
 ) -> None:
     if not is_private:
         monkeypatch.setattr(Link, "is_private", False)
-    with Listening() as node, Client(node.url.replace("//", "//shop:secret@", 1)):
+    with RecordingNode() as node, Client(node.url.replace("//", "//shop:secret@", 1)):
         assert node.said.user == "shop"
         assert node.said.credentials == ({"password": b"secret"} if is_private else {})
 
 
-class Checking(Listening):
+class SlowLoginNode(RecordingNode):
     """A node that sends heartbeats while it slowly checks a password.
 
     It advances the client's clock after each heartbeat that the client has received.
@@ -123,7 +123,7 @@ class Checking(Listening):
     def _is_heard(self, identity: bytes) -> bool:
         self._socket.send_multipart([identity, join_answers([encode_answer(Beat(True))])])
         io = self.client._io
-        return io is not None and io._heard == self.now_ms
+        return io is not None and io._last_received_ms == self.now_ms
 
     def _operate(self, op, identity, answers) -> None:
         if isinstance(op, Hello):
@@ -136,7 +136,7 @@ class Checking(Listening):
 
 def test_client_waits_during_slow_password_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(io_thread, "WELCOME_MS", 400)
-    with Checking() as node:
+    with SlowLoginNode() as node:
         node.now_ms = io_thread._now_ms()
         monkeypatch.setattr(io_thread, "_now_ms", lambda: node.now_ms)
         node.client = Client(node.url.replace("//", "//shop:secret@", 1))

@@ -12,7 +12,7 @@ import random
 
 import pytest
 
-from broker.client.queues.read_ahead import KEPT_MS
+from broker.client.queues.read_ahead import BUFFERED_MS_MAX
 from broker.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
 from tests.broker.client.model import Broker
@@ -53,7 +53,7 @@ def step(broker: Broker, what: str, chance: random.Random) -> None:
         case "apply":
             broker.shards[number].apply(amount)
         case "hear":
-            broker.hear(number, amount)
+            broker.deliver_replies(number, amount)
         case "ack":
             broker.settle(chance.randrange(100), Outcome.ACK)
         case "requeue":
@@ -65,7 +65,7 @@ def step(broker: Broker, what: str, chance: random.Random) -> None:
         case "moment":
             broker.now_ms += 2
         case "pause":
-            broker.now_ms += KEPT_MS
+            broker.now_ms += BUFFERED_MS_MAX
         case "lose leader":
             broker.lose_leader(number)
         case "lose commands":

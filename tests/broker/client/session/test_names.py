@@ -16,7 +16,7 @@ from broker.client.session.link import Link
 from broker.client.session.url import parse_url
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ConnectFailed
-from broker.system.host_names import Names, find_addresses, numeric
+from broker.system.host_names import Resolver, find_addresses, numeric
 from tests.broker.client.loopback import Loopback
 from tests.broker.client.session.test_link import give_up_after
 from tests.support.ports import free_port
@@ -47,7 +47,7 @@ def node() -> Iterator[Loopback]:
         yield node
 
 
-def io_thread(hosts: str, names: Names) -> IoThread:
+def io_thread(hosts: str, names: Resolver) -> IoThread:
     return IoThread(
         ClientCore(token=b"a secret token!!"),
         parse_url(f"raftmq://{hosts}//").nodes,
@@ -60,7 +60,7 @@ def io_thread(hosts: str, names: Names) -> IoThread:
 @pytest.mark.timing
 def test_unresolved_name_barely_delays_next_node(node: Loopback) -> None:
     servers = Servers()
-    names = Names(servers)
+    names = Resolver(servers)
     for _ in range(2):
         began = time.monotonic()
         it = io_thread(f"gone.example:1,127.0.0.1:{node.port}", names)
@@ -74,7 +74,7 @@ def test_unresolved_name_barely_delays_next_node(node: Loopback) -> None:
 @pytest.mark.timing
 def test_link_is_down_immediately_if_lookup_is_overdue() -> None:
     servers = Servers()
-    names = Names(servers, patience_s=0)
+    names = Resolver(servers, patience_s=0)
     began = time.monotonic()
     with zmq.Context() as context:
         link = Link(context, "gone.example:1", WakeSignal(), names)
@@ -87,18 +87,20 @@ def test_link_is_down_immediately_if_lookup_is_overdue() -> None:
 @pytest.mark.parametrize("node", ["", "a", "a:", "a:b", "127.0.0.1:99999"])
 def test_malformed_node_address_fails_link(node: str) -> None:
     with zmq.Context() as context:
-        link = Link(context, node, WakeSignal(), Names(lambda _: ["127.0.0.1"], patience_s=SECONDS))
+        link = Link(
+            context, node, WakeSignal(), Resolver(lambda _: ["127.0.0.1"], patience_s=SECONDS)
+        )
         ends = time.monotonic() + SECONDS
         while not link.down:
             assert time.monotonic() < ends
             link.wait(100)
-            link.look()
+            link.poll_events()
         link.close()
 
 
 def test_late_dns_answer_is_used(node: Loopback) -> None:
     servers = Servers()
-    it = io_thread(f"slow.example:{node.port}", Names(servers, patience_s=0.01))
+    it = io_thread(f"slow.example:{node.port}", Resolver(servers, patience_s=0.01))
     threading.Timer(0.2, servers.end).start()
     it.wait(it.opened, SECONDS)
     it.close(SECONDS)
@@ -107,7 +109,7 @@ def test_late_dns_answer_is_used(node: Loopback) -> None:
 def test_dns_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     give_up_after(monkeypatch, "_lose", 200)
     servers = Servers()
-    it = io_thread("gone.example:1", Names(servers, patience_s=0.01))
+    it = io_thread("gone.example:1", Resolver(servers, patience_s=0.01))
     with pytest.raises(
         ConnectFailed, match=r"gone.example:1 is not found: no DNS server has responded"
     ):
@@ -116,7 +118,7 @@ def test_dns_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_client_finds_working_address_among_several(node: Loopback) -> None:
-    names = Names(Servers(both=["::1", "127.0.0.2", "127.0.0.1"]))
+    names = Resolver(Servers(both=["::1", "127.0.0.2", "127.0.0.1"]))
     it = io_thread(f"both:{node.port}", names)
     it.wait(it.opened, SECONDS)
     assert it.core.in_service
@@ -132,19 +134,19 @@ def test_ipv6_only_host_connects(host: str) -> None:
         router.ipv6 = True
         port = free_port()
         router.bind(f"tcp://[::1]:{port}")
-        names = Names(Servers(v6only=["::1"]), patience_s=SECONDS)
+        names = Resolver(Servers(v6only=["::1"]), patience_s=SECONDS)
         link = Link(context, f"{host}:{port}", WakeSignal(), names)
         ends = time.monotonic() + SECONDS
         while not link.up:
             assert not link.down and time.monotonic() < ends
             link.wait(100)
-            link.look()
+            link.poll_events()
         link.close()
 
 
 def test_ip_addresses_are_not_resolved() -> None:
     servers = Servers()
-    names = Names(servers)
+    names = Resolver(servers)
     for host, address in (("127.0.0.1", "127.0.0.1"), ("2001:db8::1", "2001:db8::1")):
         assert names.look_up(host, lambda: None).done
         assert names.addresses(host, 1) == [address]
@@ -161,7 +163,7 @@ def test_failed_lookup_keeps_known_addresses() -> None:
             raise answer
         return answer
 
-    names, seen = Names(find, patience_s=SECONDS), []
+    names, seen = Resolver(find, patience_s=SECONDS), []
     while answers:
         ended = threading.Event()
         lookup = names.look_up("node.example", ended.set)

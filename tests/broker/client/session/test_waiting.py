@@ -18,7 +18,7 @@ def test_wakeup_just_before_sleep_is_not_lost() -> None:
     seen = []
     with Loopback() as node, Client(node.url) as client:
         io = client.io_thread()
-        due, wait = io._due, io._link.wait
+        due, wait = io._next_wakeup_ms, io._link.wait
 
         def last_moment(now: int) -> int:
             seen.append("last moment")
@@ -31,7 +31,7 @@ def test_wakeup_just_before_sleep_is_not_lost() -> None:
             wait(timeout_ms)
 
         def observe() -> None:
-            io._link.wait, io._due = sleep, last_moment
+            io._link.wait, io._next_wakeup_ms = sleep, last_moment
 
         io.submit(observe)  # runs at a known point of the I/O thread's loop
         eventually(lambda: "sleep" in seen, 5, "the thread to sleep")

@@ -8,7 +8,13 @@ import pytest
 
 from broker.actions.tasks.timeline import views
 from broker.client.tasks import status
-from broker.client.tasks.status import Status, decide, in_celery_style, of_result, of_run
+from broker.client.tasks.status import (
+    Status,
+    celery_state_name,
+    decide,
+    result_evidence,
+    run_evidence,
+)
 from broker.wire.queues import FAILED_TASKS, Ending, MessageView
 from broker.wire.task_ends import CRASHED, STATE_NAMES
 
@@ -22,15 +28,17 @@ def message(state="ready", sent_ms=5000, *, queue="celery", **fields):
     place = {"queue": queue, "id": 1, "state": state, "exchange": "", "routing_key": queue}
     sizes = {"priority": 0, "deliveries": 0, "bytes": 0, "age_ms": 9000 - sent_ms}
     view = MessageView(**place, **sizes, published_ms=sent_ms, **fields)
-    return status.of_message(view, **options)
+    return status.message_evidence(view, **options)
 
 
 def result(state, sent_ms=5000):
-    return of_result({"status": state, "raftmq_run": [sent_ms, 1 if sent_ms == 5000 else 2, 0]})
+    return result_evidence(
+        {"status": state, "raftmq_run": [sent_ms, 1 if sent_ms == 5000 else 2, 0]}
+    )
 
 
 def run(state, sent_ms=5000, ended_ms=8000):
-    return of_run(state, sent_ms, ended_ms)
+    return run_evidence(state, sent_ms, ended_ms)
 
 
 MOVED = {"queue": "letters", "deaths": [{"queue": "celery"}]}
@@ -53,7 +61,7 @@ CASES = {
     "result before the ack": ([message("checked_out"), result("SUCCESS")], Status.SUCCEEDED),
     "inexact publish time": ([message("checked_out", 5900), result("FAILURE")], Status.FAILED),
     "state set by the caller": (
-        [message("checked_out"), of_result({"status": "SENT"})],
+        [message("checked_out"), result_evidence({"status": "SENT"})],
         Status.RESERVED,
     ),
     "finished while it was read": ([message(), run("failure", ended_ms=9001)], Status.FAILED),
@@ -71,7 +79,7 @@ CASES = {
     "revoked part of a group": ([message(revoked=True)], Status.REVOKED),
     "expired in its queue": ([message(headers={"expires": PAST})], Status.REVOKED),
     "not expired yet": ([message(headers={"expires": FUTURE})], Status.QUEUED),
-    "purged": ([status.of_removal(Ending.PURGED)], Status.REVOKED),
+    "purged": ([status.removal_evidence(Ending.PURGED)], Status.REVOKED),
     "merged": ([result("SUCCESS"), run("merged")], Status.MERGED),
     "own state, then Ignore": ([result("FAILURE"), run("ignored")], Status.FAILED),
     "parked": ([message("parked"), result("FAILURE"), run("lost")], Status.DEAD),
@@ -102,7 +110,7 @@ def test_status_is_independent_of_evidence_order(evidence, expected):
     ],
 )
 def test_celery_style_status_agrees_with_matching_result(found, stored, spelling):
-    assert in_celery_style(found, stored) == spelling
+    assert celery_state_name(found, stored) == spelling
 
 
 def test_history_and_timeline_states_match_status_enum():
@@ -112,4 +120,4 @@ def test_history_and_timeline_states_match_status_enum():
 
 @pytest.mark.parametrize("date_done", ["1970-01-02T00:00:00Z", "1970-01-02T01:00:00+01:00"])
 def test_result_from_other_backend_is_dated_by_date_done(date_done):
-    assert of_result({"status": "SUCCESS", "date_done": date_done}).sent_ms == 86_400_000
+    assert result_evidence({"status": "SUCCESS", "date_done": date_done}).sent_ms == 86_400_000

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster.snapshots.allowance import Allowance
 from broker.cluster.snapshots.incoming_snapshot import (
     IncomingSnapshot,
-    progress_over,
+    empty_progress_chunk,
     saved_progress,
 )
+from broker.cluster.snapshots.token_bucket import TokenBucket
 from broker.wire.commands import command_id, last_id
 from broker.wire.peers import Bodies, PullBodies, PullState, State
 from raftlog.memory_store import MemoryStore
@@ -31,7 +31,7 @@ def begin(store: MemoryStore, index: int, giver: str = "n1") -> IncomingSnapshot
 def take(transfer: IncomingSnapshot, part: Bodies | State) -> bool:
     """Deliver `part` as the response to the next pull; return whether it was accepted."""
     transfer.asked_ms = 0
-    return transfer.arrived(part, 1)
+    return transfer.accept_part(part, 1)
 
 
 def bodies(transfer: IncomingSnapshot, to: int, *ids: int) -> Bodies:
@@ -60,16 +60,20 @@ def test_transfer_pulls_all_bodies_then_all_chunks(store: MemoryStore) -> None:
     assert take(transfer, bodies(transfer, last_id(5)))
     write(store, transfer)
     for number in range(2):
-        assert not transfer.whole
+        assert not transfer.is_complete
         assert transfer.pull() == PullState(GROUP, 1, 5, number)
         assert take(transfer, chunk(5, number))
         write(store, transfer)
-    assert transfer.whole
+    assert transfer.is_complete
     assert transfer.snapshot == Snapshot(5, 1, US)
     storage = store.storages[GROUP]
     assert storage.body_ids(0, 9) == [ONE, ONE + 7]
     store.write(
-        [GroupWrite(GROUP, install=Mark(5, 1, US, storage.chunks_of(5)), chunks=[progress_over()])]
+        [
+            GroupWrite(
+                GROUP, install=Mark(5, 1, US, storage.chunks_of(5)), chunks=[empty_progress_chunk()]
+            )
+        ]
     )
     assert begin(store, 9).pull() == PullBodies(GROUP, 1, 9, 0)
 
@@ -97,9 +101,9 @@ def test_new_leader_or_checkpoint_reuses_bodies_but_not_chunks(store: MemoryStor
     assert begin(store, 5, "n3").pull() == PullState(GROUP, 1, 5, 0)
     assert begin(store, 4).pull() == PullState(GROUP, 1, 4, 0)
     assert begin(store, 6).pull() == PullBodies(GROUP, 1, 6, last_id(5))
-    transfer.offered("n3", request(6, term=2), 10)
+    transfer.handle_offer("n3", request(6, term=2), 10)
     assert transfer.pull() == PullBodies(GROUP, 1, 6, last_id(5))
-    transfer.offered("n1", request(9, term=1), 11)  # an offer from a deposed leader
+    transfer.handle_offer("n1", request(9, term=1), 11)  # an offer from a deposed leader
     assert transfer.giver == "n3"
 
 
@@ -127,16 +131,16 @@ def test_transfer_completes_if_all_chunks_were_saved_before_restart(store: Memor
     take(transfer, chunk(5, 0, chunks=1))
     write(store, transfer)
     transfer = begin(store, 5)
-    assert not transfer.whole
+    assert not transfer.is_complete
     assert transfer.pull() == PullState(GROUP, 1, 5, 1)
     assert take(transfer, chunk(5, 1, chunks=1, data=b""))
     assert transfer.part is None
-    assert transfer.whole
+    assert transfer.is_complete
 
 
 def test_unrequested_or_invalid_parts_are_ignored(store: MemoryStore) -> None:
     transfer = begin(store, 5)
-    assert not transfer.arrived(bodies(transfer, ONE, ONE), 0), "no pull is pending"
+    assert not transfer.accept_part(bodies(transfer, ONE, ONE), 0), "no pull is pending"
     wrong = [
         chunk(5, 0),
         bodies(transfer, ONE, ONE + 1),
@@ -157,7 +161,7 @@ def test_unrequested_or_invalid_parts_are_ignored(store: MemoryStore) -> None:
 
 
 def test_allowance_limits_bytes_per_second() -> None:
-    allowance, taken = Allowance(1000, 0), 0
+    allowance, taken = TokenBucket(1000, 0), 0
     for now_ms in range(0, 10_001, 50):
         allowance.fill(now_ms)
         while allowance.left:

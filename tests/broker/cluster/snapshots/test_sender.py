@@ -18,7 +18,7 @@ from tests.broker.server.test_engine import LoneNode, hello
 SHARD = 1
 
 
-class Giver:
+class SnapshotSource:
     """A leader with one queue, and a fake peer that pulls snapshot parts from it."""
 
     def __init__(self, **settings: int) -> None:
@@ -68,7 +68,7 @@ def test_live_bodies_are_sent_once_and_in_order(
     monkeypatch: pytest.MonkeyPatch, ids_max: int
 ) -> None:
     monkeypatch.setattr("broker.cluster.snapshots.living_bodies.IDS_MAX", ids_max)
-    giver = Giver()
+    giver = SnapshotSource()
     bodies = [b"%d" % n for n in range(40)]
     for n in range(0, 40, 8):
         giver.publish(*bodies[n : n + 8])
@@ -78,7 +78,7 @@ def test_live_bodies_are_sent_once_and_in_order(
 
 
 def test_bodies_published_after_checkpoint_are_not_sent() -> None:
-    giver = Giver()
+    giver = SnapshotSource()
     giver.publish(b"a")
     index = giver.shard.applied
     giver.publish(b"b")
@@ -86,7 +86,7 @@ def test_bodies_published_after_checkpoint_are_not_sent() -> None:
 
 
 def test_bodies_acknowledged_since_checkpoint_are_not_sent() -> None:
-    giver = Giver()
+    giver = SnapshotSource()
     giver.publish(b"a", b"b", b"c")
     index = giver.shard.applied
     (_, replied) = giver.node.say(p.Get(90, "q"), p.Get(91, "q"))
@@ -97,7 +97,7 @@ def test_bodies_acknowledged_since_checkpoint_are_not_sent() -> None:
 
 def test_part_size_is_bounded_but_one_body_always_fits() -> None:
     part_bytes = 1000
-    giver = Giver(snapshot_part_bytes=part_bytes)
+    giver = SnapshotSource(snapshot_part_bytes=part_bytes)
     third, huge = b"x" * (part_bytes // 3), b"y" * (2 * part_bytes)
     giver.publish(third, third, third, huge, b"last")
     sizes = [[len(x) for x in payloads([part])] for part in giver.pull_all(giver.shard.applied)]
@@ -105,7 +105,7 @@ def test_part_size_is_bounded_but_one_body_always_fits() -> None:
 
 
 def test_log_ranges_without_messages_need_no_extra_pulls() -> None:
-    giver = Giver()
+    giver = SnapshotSource()
     giver.publish(b"a")
     for _ in range(50):
         giver.node.say(p.PurgeQueue(giver.seq + 1, "nothing"), p.PurgeQueue(giver.seq + 2, "q"))
@@ -115,7 +115,7 @@ def test_log_ranges_without_messages_need_no_extra_pulls() -> None:
 
 
 def test_only_leader_serves_pulls_and_only_up_to_applied_index() -> None:
-    giver = Giver()
+    giver = SnapshotSource()
     giver.publish(b"a")
     giver.sender.pull_bodies(giver.peer, PullBodies(SHARD, 1, giver.shard.applied + 1, 0))
     giver.sender.pull_bodies(giver.peer, PullBodies(SHARD, 2, giver.shard.applied, 0))
@@ -128,7 +128,7 @@ def test_only_leader_serves_pulls_and_only_up_to_applied_index() -> None:
 
 
 def test_state_pull_returns_chunk_or_index_of_current_checkpoint() -> None:
-    giver = Giver()
+    giver = SnapshotSource()
     assert giver.state(1, 0).index == 0
     giver.publish(b"a")
     us, index = Membership(voters=(1,)), giver.shard.applied
@@ -146,7 +146,7 @@ def test_state_pull_returns_chunk_or_index_of_current_checkpoint() -> None:
 
 
 def test_checkpoint_is_retained_while_being_pulled() -> None:
-    giver = Giver()
+    giver = SnapshotSource()
     giver.publish(b"a")
     giver.node.engine.tick(giver.node.now_ms + 50)
     giver.pull(giver.shard.applied, 0)

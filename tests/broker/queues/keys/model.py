@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 
 from broker.wire.key_limits import NO_LIMITS, KeyLimits, Rate
-from broker.wire.keys import USUAL, KeySettings
+from broker.wire.keys import DEFAULT_KEY_SETTINGS, KeySettings
 
 ENDINGS = None
 """Pseudo-key for messages that are delivered only for finalization."""
 
 
 @dataclass
-class Place:
+class RateSlot:
     """One task start counted against one rate limit."""
 
     key: str | None  #: None for the queue's own rate limit
@@ -40,7 +40,7 @@ class Message:
     token: int = 0
     runs_as: str | None = ENDINGS
     turn_before: int = 0
-    places: list[Place] = field(default_factory=list)
+    places: list[RateSlot] = field(default_factory=list)
 
     @property
     def lane(self) -> str | None:
@@ -58,8 +58,8 @@ class Model:
         self.out: list[Message] = []
         self.windows: dict[int, int] = {}
         self.line: list[int] = []  #: sessions with free capacity, in delivery order
-        self.places: list[Place] = []
-        self.settings: dict[str | None, KeySettings] = defaultdict(lambda: USUAL)
+        self.places: list[RateSlot] = []
+        self.settings: dict[str | None, KeySettings] = defaultdict(lambda: DEFAULT_KEY_SETTINGS)
         self.held: dict[str, int] = defaultdict(int)
         self.turns: dict[str | None, int] = defaultdict(int)
         self.delivered: list[tuple[int, int, int, bool]] = []  #: (session, id, count, is_ending)
@@ -75,7 +75,7 @@ class Model:
             return self.limits.rate
         return self.settings[key].rate or self.limits.rate_per_key
 
-    def _counts(self, place: Place) -> bool:
+    def _counts(self, place: RateSlot) -> bool:
         rate = self.rate(place.key)
         window_ms = rate.window_ms if rate else 0
         return place.from_ms is None or place.from_ms + window_ms > self.now
@@ -120,7 +120,7 @@ class Model:
         message.count += 1
         self._wait_from_now(key)
         whose = [] if key is ENDINGS else [each for each in (key, None) if self.rate(each)]
-        message.places = [Place(each) for each in whose]
+        message.places = [RateSlot(each) for each in whose]
         self.places += message.places
 
     def _has_room(self, session: int) -> bool:

@@ -7,8 +7,8 @@ from typing import Any
 
 from broker import protocol as p
 from broker.wire.keys import KEY
-from tests.broker.tasks.test_backup import made_of, taken
-from tests.broker.tasks.working import Worker, Working
+from tests.broker.tasks.task_cluster import TaskCluster, Worker
+from tests.broker.tasks.test_backup import restore_cluster, take_backup
 
 
 def keys(asker: Worker) -> dict[str, tuple[Any, ...]]:
@@ -17,7 +17,7 @@ def keys(asker: Worker) -> dict[str, tuple[Any, ...]]:
 
 
 def test_backup_preserves_fairness_keys_limits_and_holds(tmp_path: Path) -> None:
-    old = Working(hours_ago=0)
+    old = TaskCluster(hours_ago=0)
     ann = old.worker()
     ann.call(lambda seq: p.DeclareQueue(seq, "mail", arguments={"x-running-per-key": 1}))
     ann.call(lambda seq: p.SetKey(seq, "mail", "slow", 3, 0, "1/h"))
@@ -27,9 +27,9 @@ def test_backup_preserves_fairness_keys_limits_and_holds(tmp_path: Path) -> None
         ann.call(lambda seq, it=payload: p.Publish(seq, "", "mail", True, 0, None, it))
     ann.call(lambda seq: p.Consume(seq, 2, "mail", 10))
     assert keys(ann)["slow"] == (1, 1, 3, "running-per-key")
-    taken(old, tmp_path / "backup")
+    take_backup(old, tmp_path / "backup")
 
-    bob = made_of(tmp_path / "backup").worker(name="w2@web2")
+    bob = restore_cluster(tmp_path / "backup").worker(name="w2@web2")
     bob.call(lambda seq: p.Consume(seq, 2, "mail", 10))
     assert keys(bob) == {
         "slow": (2, 0, 3, "rate-per-key"),

@@ -9,19 +9,19 @@ import pytest
 from celery import Celery
 
 from broker import protocol as p
-from broker.queues.keys.limited_tasks import HOUSEKEEPING
+from broker.queues.keys.limited_tasks import MAINTENANCE_TASKS
 from broker.wire import commands as c
 from broker.wire.features import Feature
 from broker.wire.key_limits import KEY_SETTINGS, KeyLimits, Rate
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
 from tests.broker.queues.keys.test_machine import QUEUE, OneQueue
-from tests.broker.queues.test_policies import Asked
+from tests.broker.queues.test_policies import ClusterClient
 
 LEAD_MS = 5000
 LIMITS = {"running": 1, "running-per-key": 1, "rate": "1/h", "rate-per-key": "1/h"}
 
 
-class TaskQueue(Asked):
+class TaskQueue(ClusterClient):
     """Three-node cluster with the queue "q" and a client that publishes as Celery does."""
 
     def __init__(self, *limits: str) -> None:
@@ -98,15 +98,15 @@ def test_expired_task_does_not_wait_for_rate_limit(limit: str) -> None:
 
 
 def test_housekeeping_names_are_builtin_tasks() -> None:
-    assert Celery(set_as_current=False).tasks.keys() >= HOUSEKEEPING
+    assert Celery(set_as_current=False).tasks.keys() >= MAINTENANCE_TASKS
 
 
 @pytest.mark.parametrize("limit", LIMITS)
 def test_housekeeping_tasks_are_exempt_from_limits(limit: str) -> None:
     queue = TaskQueue(limit)
-    for task in ("celery.chord_unlock", "work", "celery.starmap", *sorted(HOUSEKEEPING)):
+    for task in ("celery.chord_unlock", "work", "celery.starmap", *sorted(MAINTENANCE_TASKS)):
         queue.send(task)
-    assert queue.fetch_all() == 2 + len(HOUSEKEEPING)
+    assert queue.fetch_all() == 2 + len(MAINTENANCE_TASKS)
     assert [each["task"] for each in queue.messages("ready")] == ["celery.starmap"]
 
 

@@ -12,7 +12,7 @@ from broker.wire.key_limits import (
     WINDOW_MS_MAX,
     KeyLimits,
     Rate,
-    limits_fault,
+    limits_error,
     limits_of,
     rate_of,
 )
@@ -37,7 +37,7 @@ def test_rate_is_parsed_and_normalized(written: object, shown: str) -> None:
 
 @pytest.mark.parametrize("wrong", ["", "0/s", "0.5/s", "5/0s", "5/M", "5/32d", "5/", -1, True, 1.5])
 def test_invalid_rate_is_rejected_with_reason(wrong: object) -> None:
-    assert limits_fault({"x-rate": wrong}, "x-").startswith("argument 'x-rate' must ")
+    assert limits_error({"x-rate": wrong}, "x-").startswith("argument 'x-rate' must ")
     assert limits_of({"x-rate": wrong}) is None
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from broker.errors import Code
-from broker.queues.keys import turns as turns_module
-from broker.queues.keys.turns import Turns
+from broker.queues.keys import scheduler as turns_module
+from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.machine import DUE_MAX, QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
@@ -74,8 +74,8 @@ class OneQueue:
         return "".join(sorted(self.keys[each.id] for each in self.out))
 
     @property
-    def turns(self) -> Turns | None:
-        return self.shard[QueueMachine].turns(QUEUE)
+    def turns(self) -> FairScheduler | None:
+        return self.shard[QueueMachine].scheduler_of(QUEUE)
 
 
 def test_new_key_is_served_next_then_keys_alternate() -> None:
@@ -179,7 +179,7 @@ def test_purged_and_lost_tasks_are_finalized_despite_limits() -> None:
     queue.apply(c.EndsSort("", "", tuple(purged), (b"", b""), tuple(purged)))
     queue.apply(c.Subscribe(*queue.head(), 1, QUEUE, 5, arguments=ABLE))
     assert sorted(each.id for each in queue.out if each.ending) == [lost, *purged]
-    assert queue.turns is not None and queue.turns.at_work == 0
+    assert queue.turns is not None and queue.turns.running_count == 0
     first = queue.out.pop(0)
     queue.apply(c.Hold(*queue.head(), QUEUE, first.id, first.token, 5000))
     assert len(queue.work_off()) == 3

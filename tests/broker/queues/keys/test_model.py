@@ -23,7 +23,7 @@ from broker.wire.queues import AWAITED
 from broker.wire.settings import QueueSettings
 from tests.broker.queues.keys.model import Message, Model
 from tests.broker.queues.test_machine import machine
-from tests.support.at_length import at_length
+from tests.support.long_variants import long_variant
 
 QUEUE, PUBLISHER = 1, 7
 
@@ -179,7 +179,9 @@ class KeysAgree(RuleBasedStateMachine):
 
     def order_of_holders(self, session: int) -> list[bool]:
         """Return whether each holder of the session's messages is for started tasks, in order."""
-        consumers = [consumer for _, consumer, _ in self.shard[QueueMachine].checkouts(session)]
+        consumers = [
+            consumer for _, consumer, _ in self.shard[QueueMachine].in_flight_messages(session)
+        ]
         return list(dict.fromkeys(consumer == -2 for consumer in consumers))
 
     @precondition(lambda self: self.model.ready or self.model.out)
@@ -228,13 +230,13 @@ class KeysAgree(RuleBasedStateMachine):
 
     @invariant()
     def counts_agree(self) -> None:
-        model, turns = self.model, self.shard[QueueMachine].turns(QUEUE)
+        model, turns = self.model, self.shard[QueueMachine].scheduler_of(QUEUE)
         if turns is not None:
             ready = Counter(each.key for each in model.ready if not each.is_ending)
             assert {key.name: key.ready for key in turns.largest(9) if key.ready} == ready
             for key in turns.by_name.values():
                 assert key.running == model.running(key.name)
-                assert bool(turns.waits_for(key, model.now)) != model.may_run(key.name)
+                assert bool(turns.blocking_limit(key, model.now)) != model.may_run(key.name)
 
 
 TestKeysAgree = KeysAgree.TestCase
@@ -245,4 +247,4 @@ TestKeysAgree.settings = settings(
     report_multiple_bugs=False,
     phases=[Phase.reuse, Phase.generate],
 )
-TestKeysAgreeAtLength = at_length(TestKeysAgree)
+TestKeysAgreeAtLength = long_variant(TestKeysAgree)

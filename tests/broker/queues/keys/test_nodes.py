@@ -11,37 +11,37 @@ from broker.errors import Code
 from broker.wire.features import Feature
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KEY, KEY_LOGGED
-from tests.broker.queues.test_policies import Asked
+from tests.broker.queues.test_policies import ClusterClient
 
 
 @pytest.fixture
-def asked() -> Asked:
-    return Asked()
+def asked() -> ClusterClient:
+    return ClusterClient()
 
 
-def declare(asked: Asked, name: str, arguments: dict[str, Any] | None = None) -> Any:
+def declare(asked: ClusterClient, name: str, arguments: dict[str, Any] | None = None) -> Any:
     return asked.ask(lambda seq: p.DeclareQueue(seq, name, arguments=arguments))
 
 
-def publish(asked: Asked, key: object, options: dict[str, Any] | None = None) -> Any:
+def publish(asked: ClusterClient, key: object, options: dict[str, Any] | None = None) -> Any:
     payload = p.encode_content(p.Content({}, {KEY: key}, b""))
     return asked.ask(p.Publish, "", "q", True, 0, options, payload)
 
 
-def keys(asked: Asked) -> dict[str, int]:
+def keys(asked: ClusterClient) -> dict[str, int]:
     return {each["key"]: each["ready"] for each in asked.ask(p.ListKeys, "q")["keys"]}
 
 
-def limits(asked: Asked, queue: str) -> set[KeyLimits | None]:
+def limits(asked: ClusterClient, queue: str) -> set[KeyLimits | None]:
     return {each.limits for each in asked.settings(queue)}
 
 
-def pretend_old_peers(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
+def pretend_old_peers(asked: ClusterClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.KEYS - 1)
     asked.three_nodes.run(20)
 
 
-def test_fairness_key_is_taken_from_header(asked: Asked) -> None:
+def test_fairness_key_is_taken_from_header(asked: ClusterClient) -> None:
     declare(asked, "q")
     for key in ("a", 17, "17", None, "", "é" * 127):
         assert publish(asked, key) is None
@@ -50,7 +50,7 @@ def test_fairness_key_is_taken_from_header(asked: Asked) -> None:
     assert keys(asked) == {"": 4, "17": 2, "a": 1, "é" * 127: 1}
 
 
-def test_invalid_keys_and_limits_are_rejected(asked: Asked) -> None:
+def test_invalid_keys_and_limits_are_rejected(asked: ClusterClient) -> None:
     declare(asked, "q")
     refusals = {
         "the broker's own": publish(asked, None, {KEY_LOGGED: "a"}),
@@ -74,7 +74,7 @@ def test_invalid_keys_and_limits_are_rejected(asked: Asked) -> None:
     assert keys(asked) == {}
 
 
-def test_limits_from_arguments_and_policies_reach_shard(asked: Asked) -> None:
+def test_limits_from_arguments_and_policies_reach_shard(asked: ClusterClient) -> None:
     declare(asked, "q", {"x-running": 5})
     assert limits(asked, "q") == {KeyLimits(running=5)}
     assert asked.policy("p", "^q$", {"running": 2, "rate-per-key": "60/m"}) is None
@@ -83,7 +83,7 @@ def test_limits_from_arguments_and_policies_reach_shard(asked: Asked) -> None:
     assert limits(asked, "q") == {KeyLimits(running=5)}
 
 
-def test_fairness_keys_are_unavailable_until_all_nodes_are_upgraded(asked: Asked) -> None:
+def test_fairness_keys_are_unavailable_until_all_nodes_are_upgraded(asked: ClusterClient) -> None:
     with pytest.MonkeyPatch.context() as patch:
         pretend_old_peers(asked, patch)
         declare(asked, "q")
@@ -100,11 +100,11 @@ def test_fairness_keys_are_unavailable_until_all_nodes_are_upgraded(asked: Asked
     assert keys(asked) == {"": 1, "late": 1}
 
 
-def test_queue_from_earlier_release_can_be_redeclared(asked: Asked) -> None:
+def test_queue_from_earlier_release_can_be_redeclared(asked: ClusterClient) -> None:
     """Earlier releases stored any arguments. The valid ones take effect after the upgrade."""
     wrong, right = {"x-rate": "whatever"}, {"x-running": 5}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("broker.queues.keys.routes.KeyPlans.has_limits", lambda *_: False)
+        patch.setattr("broker.queues.keys.routes.KeyPlanner.has_limits", lambda *_: False)
         declare(asked, "wrong", wrong)
         declare(asked, "right", right)
     assert limits(asked, "right") == {None}

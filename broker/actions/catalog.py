@@ -1,0 +1,55 @@
+"""The registry of all actions, from which the CLI and the HTTP API are generated."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.actions import (
+    bindings,
+    caches,
+    exchanges,
+    keys,
+    locks,
+    messages,
+    nodes,
+    policies,
+    queues,
+    sessions,
+    users,
+)
+from broker.actions.action import Action, ActionDefinition
+from broker.actions.tasks import (
+    deploys,
+    history,
+    list_schedules,
+    retry_many,
+    revoke,
+    show_timeline,
+    workers,
+)
+
+CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
+    *queues.ACTIONS,
+    *keys.ACTIONS,
+    *exchanges.ACTIONS,
+    *bindings.ACTIONS,
+    *policies.ACTIONS,
+    *messages.ACTIONS,
+    *revoke.ACTIONS,
+    *history.ACTIONS,
+    *retry_many.ACTIONS,
+    *deploys.ACTIONS,
+    *workers.ACTIONS,
+    *show_timeline.ACTIONS,
+    *list_schedules.ACTIONS,
+    *locks.ACTIONS,
+    *caches.ACTIONS,
+    *sessions.ACTIONS,
+    *users.ACTIONS,
+)
+ALL: Final[tuple[type[ActionDefinition], ...]] = (*CLIENT_ACTIONS, *nodes.ACTIONS)
+
+
+def actions_of(kind: str) -> tuple[type[Action], ...]:
+    """Return the client actions of a command group, such as "queue"."""
+    return tuple(each for each in CLIENT_ACTIONS if each.command.partition(" ")[0] == kind)

@@ -1,0 +1,94 @@
+"""Listing of sessions, with the number of messages and locks that each one holds."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from broker.errors import AccessRefused
+from broker.wire.locks import LOCKS_MAX
+from broker.wire.queues import LIMIT_MAX
+from broker.wire.status import QueueStatus, SessionStatus
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+PAGES_MAX: Final = 20
+"""Maximum number of pages read per queue, and for locks. Items beyond it are not counted."""
+
+
+class SeenSession(msgspec.Struct, frozen=True, kw_only=True):
+    """A session, with the messages and locks that it holds in the caller's virtual host."""
+
+    id: int
+    user: str
+    vhost: str
+    node: str
+    program: str  #: the worker's name, or the name that the client reported
+    host: str
+    pid: str
+    connected: bool  #: false while the session is in its grace period
+    messages: int | None = None  #: unacknowledged messages; None in other virtual hosts
+    locks: int | None = None
+
+
+def list_session_usage(client: Client) -> list[SeenSession]:
+    """Return all sessions except the caller's own, oldest first."""
+    vhost = client.address.vhost
+    sessions = msgspec.convert(client.inspect("sessions"), list[SessionStatus])
+    try:
+        messages, locks = _messages(client), _locks(client)
+    except AccessRefused:  # the user is not allowed to read messages
+        vhost, messages, locks = "", Counter(), Counter()
+    return [
+        SeenSession(
+            id=each.id,
+            user=each.user,
+            vhost=each.vhost,
+            node=each.node,
+            program=_client_name(each.client, each.info),
+            host=each.client.get("hostname", ""),
+            pid=each.client.get("pid", ""),
+            connected=each.connected,
+            messages=messages[each.id] if each.vhost == vhost else None,
+            locks=locks[each.id] if each.vhost == vhost else None,
+        )
+        for each in sorted(sessions, key=lambda each: each.id)
+        if each.id != client.session
+    ]
+
+
+def _client_name(client: dict[str, str], info: dict[str, Any]) -> str:
+    """Return the best display name that a client has reported."""
+    return str(info.get("worker") or client.get("name") or client.get("program") or "?")
+
+
+def _messages(client: Client) -> Counter[int]:
+    """Count the in-flight messages in the virtual host, by session."""
+    held: Counter[int] = Counter()
+    for queue in msgspec.convert(client.inspect("queues"), list[QueueStatus]):
+        if queue.vhost != client.address.vhost or queue.exclusive or not queue.checked_out:
+            continue
+        after = None
+        for _ in range(PAGES_MAX):
+            page = client.browse(queue.name, "checked_out", after, LIMIT_MAX, preview=0)
+            held.update(each.holder.session for each in page.messages if each.holder is not None)
+            after = page.next
+            if after is None:
+                break
+    return held
+
+
+def _locks(client: Client) -> Counter[int]:
+    """Count the held locks in the virtual host, by session."""
+    held: Counter[int] = Counter()
+    after = None
+    for _ in range(PAGES_MAX):
+        page = client.locks.list(after=after, limit=LOCKS_MAX)
+        held.update(holder.by.session for each in page.locks for holder in each.holders)
+        after = page.next
+        if after is None:
+            break
+    return held

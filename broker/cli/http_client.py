@@ -1,0 +1,142 @@
+"""A minimal HTTP client for requests to nodes."""
+
+from __future__ import annotations
+
+import http.client
+import ssl
+import urllib.error
+import urllib.request
+from base64 import b64encode
+from urllib.parse import urlsplit
+
+import msgspec
+
+from broker.config import is_local_host
+from broker.http.cookies import COOKIE, node_cookie
+from broker.security.credentials import (
+    cluster_secret_from_environment,
+    node_hosts_from_environment,
+    password_from_environment,
+    user_from_environment,
+)
+from broker.security.tls import TlsFiles, client_fault, context_for, fault_of
+from broker.system.host_names import RESOLVER, Resolver
+from broker.wire.status import NodeStatus, decode_status
+
+TIMEOUT_S = 2.0
+BODY_BYTES_MAX = 64 << 20
+LOGIN_NEEDS_TLS = (
+    "the node requires a login, but credentials are never sent unencrypted: use https:// "
+    "instead of http://"
+)
+
+
+# Bypass any proxy, because it could read passwords and responses.
+_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+class NoTls(OSError):
+    """The TLS handshake failed, for example on the certificate. The message suggests a remedy."""
+
+
+class NoHttp(OSError):
+    """The port does not speak HTTP, for example because it is the client port."""
+
+
+def is_http_url(url: str) -> bool:
+    return url.lower().startswith(("http://", "https://"))
+
+
+def fetch(
+    url: str,
+    path: str,
+    timeout_s: float = TIMEOUT_S,
+    body: bytes | None = None,
+    names: Resolver = RESOLVER,
+    trust: TlsFiles | None = None,
+    login: tuple[str, bytes] | None = None,
+    method: str = "",
+) -> tuple[int, bytes]:
+    """Send a request and return (HTTP status, body).
+
+    Without a password, the request carries a cookie for read-only access if this process can read
+    the cluster secret. Passwords and cookies are sent only over TLS or to the local machine.
+
+    Args:
+        trust: The CA for an https:// URL. Defaults to RAFTMQ_CA or the system's CAs.
+        login: The user name and password. Defaults to those in the environment.
+        method: Defaults to POST if there is a body, and to GET otherwise.
+
+    Raises:
+        OSError: If there is no response. This is `NoHttp` if the port does not speak HTTP, and
+            `NoTls` if the TLS handshake fails.
+        ValueError: If the URL is invalid.
+    """
+    if not is_http_url(url):
+        raise ValueError("this is not an http:// URL")  # the URL may contain a password
+    if "@" in url:
+        raise ValueError("an http:// URL must not contain a user name or password")
+    try:
+        host = urlsplit(url).hostname or ""
+        names.wait(host, timeout_s)
+        headers = {} if body is None else {"Content-Type": "application/json"}
+        is_sealed = url.lower().startswith("https") or is_local_host(host)
+        if is_sealed:
+            headers |= _authorization(host, login)
+        request = urllib.request.Request(
+            url.rstrip("/") + path, body, headers, method=method or None
+        )
+        opener = _opener
+        if url.lower().startswith("https"):
+            secure = urllib.request.HTTPSHandler(context=context_for(trust or TlsFiles()))
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), secure)
+        with opener.open(request, timeout=timeout_s) as answer:
+            return answer.status, answer.read(BODY_BYTES_MAX)
+    except urllib.error.HTTPError as error:
+        with error:
+            if error.code == 401 and not is_sealed and _authorization(host, login):
+                return error.code, msgspec.json.encode({"error": LOGIN_NEEDS_TLS})
+            return error.code, error.read(BODY_BYTES_MAX)
+    except http.client.HTTPException as error:
+        raise NoHttp(f"{url} does not speak HTTP: {error}") from error
+    except OSError as error:
+        reason = getattr(error, "reason", error)
+        if isinstance(reason, ssl.SSLError):
+            why = client_fault(fault_of(reason), host, ca=trust.ca if trust is not None else "")
+            raise NoTls(f"{url} is {why}") from error
+        # A node's client port closes the connection when it receives an HTTP request.
+        if isinstance(reason, ConnectionResetError | BrokenPipeError):
+            raise NoHttp(f"{url} does not speak HTTP: {error}") from error
+        raise
+
+
+def _authorization(host: str, login: tuple[str, bytes] | None) -> dict[str, str]:
+    """Return the authentication header for a host, or {} without a password or cluster secret."""
+    user, password = login or (user_from_environment(), password_from_environment())
+    if password:
+        return {"Authorization": f"Basic {b64encode(user.encode() + b':' + password).decode()}"}
+    # The cookie is derived from the secret, so it may be sent only to the cluster's own nodes.
+    if (is_local_host(host) or host.lower() in node_hosts_from_environment()) and (
+        secret := cluster_secret_from_environment()
+    ):
+        return {"Cookie": f"{COOKIE}={node_cookie(secret)}"}
+    return {}
+
+
+def access_error(code: int, answer: bytes) -> str:
+    """Return the error message of a 401 or 403 response, or "" for any other status."""
+    if code not in (401, 403):
+        return ""
+    try:
+        return msgspec.json.decode(answer, type=dict[str, str])["error"]
+    except (msgspec.DecodeError, KeyError):
+        return f"the node responded with HTTP status {code}"
+
+
+def status_of(url: str) -> NodeStatus | None:
+    """Return the status of the node at `url`, or None if it does not respond with one."""
+    try:
+        code, body = fetch(url, "/status")
+        return decode_status(body) if code == 200 else None
+    except (OSError, msgspec.DecodeError):
+        return None

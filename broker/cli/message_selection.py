@@ -1,0 +1,224 @@
+"""Options for selecting messages, and the shared flow of commands that change them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from broker.actions.queues_as_text import messages_text
+from broker.cli.confirmation import confirm
+from broker.cli.connection import connected, options, per_second, seconds
+from broker.cli.progress import ProgressLine
+from broker.cli.terminal import echo
+from broker.wire.queues import LIMIT_MAX, STATES
+from broker.wire.status import printable
+
+if TYPE_CHECKING:
+    from broker.client import Client
+    from broker.client.queues.selection import Action, ActionResult, Selection, Target
+    from broker.wire.queues import MessageView
+
+COUNT_MAX = 10_000
+"""Maximum number of messages counted for a prompt, which says "at least" beyond it."""
+NAMES_SHOWN_MAX = 5
+"""Maximum number of task names in a hint."""
+STATE_ALIASES: Final = {
+    "in-flight": "checked_out",
+    "in_flight": "checked_out",
+    "checked-out": "checked_out",
+    "dead": "parked",
+}
+"""Other spellings that --state accepts, mapped to the state's name in the protocol."""
+
+filter_options = options(
+    click.option(
+        "--task",
+        metavar="NAME",
+        help="Only messages of the Celery task with this full name, for example shop.tasks.pay.",
+    ),
+    click.option(
+        "--older-than",
+        metavar="TIME",
+        help="Only messages older than this, for example 90s, 15m, 2h or 1d.",
+    ),
+    click.option(
+        "--id",
+        "ids",
+        multiple=True,
+        metavar="ID",
+        help="Only the message with this number or task ID. Can be repeated.",
+    ),
+)
+
+
+class _State(click.Choice):  # type: ignore[type-arg]  # not generic in click 8.1
+    """A message state, given by its protocol name or by one of `STATE_ALIASES`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(STATE_ALIASES.get(value, value), param, ctx)
+
+
+def state_option(default: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return the --state option with the given default."""
+    return click.option(
+        "--state",
+        type=_State(STATES),
+        default=default,
+        metavar="STATE",
+        show_default=True,
+        help="Message state: ready, scheduled, in-flight or dead (also called parked).",
+    )
+
+
+def selection(
+    queue: str, state: str, task: str | None, older_than: str | None, ids: tuple[str, ...]
+) -> list[Selection]:
+    """Convert filter options into selections. Each task ID requires a separate selection."""
+    from broker.client.queues.selection import Selection
+
+    age = seconds(older_than)
+    numbers = tuple(int(id) for id in ids if id.isdecimal())
+    tasks = [id for id in ids if not id.isdecimal()]
+    chosen = [Selection(queue, state, task, id, age) for id in tasks]
+    if numbers:
+        # Message numbers match in any state, unless the user has specified one.
+        source = click.get_current_context().get_parameter_source("state")
+        has_state = source is ParameterSource.COMMANDLINE
+        chosen.append(Selection(queue, state, task, None, age, numbers, ids_in_state=has_state))
+    return chosen or [Selection(queue, state, task, None, age)]
+
+
+def change_messages(
+    queue: str,
+    verb: str,
+    *,
+    to: str | None = None,
+    exchange: str | None = None,
+    routing_key: str | None = None,
+    states: tuple[str, ...] = (),
+    state: str = "ready",
+    task: str | None = None,
+    older_than: str | None = None,
+    ids: tuple[str, ...] = (),
+    rate: str | None = None,
+    url: str,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    """Count the selected messages, ask for confirmation, change them, and print the result.
+
+    Args:
+        verb: The name of the change, such as "move".
+        states: Several states to select instead of the single `state`.
+    """
+    from broker.client.queues import selection as sel
+
+    chosen = selection(queue, states[0] if states else state, task, older_than, ids)
+    for other in () if ids else states[1:]:
+        chosen += selection(queue, other, task, older_than, ())
+    pace, target = per_second(rate), _target(verb, to, exchange, routing_key)
+    with connected(url) as client:
+
+        def finish(outcome: ActionResult) -> None:
+            _print_outcome(outcome, verb, dry_run=dry_run, as_json=as_json)
+            if not outcome.matched:
+                suggest_task_names(client, chosen)
+
+        preview = sel.action_of(client, queue, verb, target, dry_run=True)
+        if dry_run:
+            finish(_apply_to_all(client, chosen, preview, None))
+            return
+        if not yes:
+            counted = sel.ActionResult()
+            with ProgressLine() as say:
+                say("counting messages")
+                for each in chosen:
+                    counted.add(sel.apply_action(client, each, preview, limit=COUNT_MAX))
+            count = counted.matched - sum(counted.skipped.values())
+            if not count:
+                finish(counted)
+                return
+            least = "at least " if count >= COUNT_MAX else ""
+            what = f"{least}{messages_text(count)} in queue '{queue}'"
+            confirm(f"{verb.capitalize()} {what}?", yes=False)
+        finish(_apply_to_all(client, chosen, sel.action_of(client, queue, verb, target), pace))
+
+
+def suggest_task_names(client: Client, chosen: list[Selection]) -> None:
+    """Print the full task names that contain --task, in case only part of a name was given."""
+    word = (chosen[0].task or "").lower()
+    if not word:
+        return
+    names: dict[str, None] = {}
+    for state in dict.fromkeys(each.state for each in chosen):
+        page = client.browse(chosen[0].queue, state, limit=LIMIT_MAX, preview=0)
+        names |= dict.fromkeys(each.task for each in page.messages if word in each.task.lower())
+    if names:
+        some = ", ".join(map(printable, sorted(names)[:NAMES_SHOWN_MAX]))
+        echo(f"--task requires the full name; the queue contains {some}", err=True)
+
+
+def _target(
+    verb: str, to: str | None, exchange: str | None, routing_key: str | None
+) -> Target | None:
+    """Return the destination given by the options, or None if the change implies its own."""
+    if verb != "move":
+        return None if to is None else ("", to)
+    if (to is None) == (exchange is None):
+        raise click.UsageError("specify a destination with either --to QUEUE or --exchange NAME")
+    if to is not None and routing_key is not None:
+        raise click.UsageError(
+            "--routing-key can only be used with --exchange, because --to names the queue itself"
+        )
+    return ("", to) if to is not None else (exchange or "", routing_key)
+
+
+def _apply_to_all(
+    client: Client, chosen: list[Selection], action: Action, rate: float | None
+) -> ActionResult:
+    from broker.client.queues import selection as sel
+
+    total, done = sel.ActionResult(), 0
+
+    with ProgressLine() as say:
+
+        def counted(messages: list[MessageView]) -> ActionResult:
+            nonlocal done
+            result = action(messages)
+            done += result.matched
+            say(f"{messages_text(done)} so far")
+            return result
+
+        for each in chosen:
+            total.add(
+                sel.apply_action(
+                    client, each, counted, rate=rate, most=sel.count_in_state(client, each)
+                )
+            )
+    return total
+
+
+def _print_outcome(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: bool) -> None:
+    if as_json:
+        plain: dict[str, Any] = {
+            "matched": outcome.matched,
+            "done": outcome.done,
+            "skipped": outcome.skipped,
+            "dry_run": dry_run,
+        }
+        click.echo(msgspec.json.encode(plain))
+        return
+    if dry_run:
+        count = outcome.matched - sum(outcome.skipped.values())
+        echo(f"would {verb} {messages_text(count)}; nothing was changed")
+    elif not outcome.matched:
+        echo(f"nothing to {verb}: no messages match")
+    else:
+        echo(f"{verb}: {messages_text(outcome.done)}")
+    for why, count in outcome.skipped.items():
+        echo(f"skipped {messages_text(count)}, because {why}")

@@ -1,0 +1,140 @@
+"""Builds the message that retries a failed task from its original message.
+
+    kept      name, arguments, time limits, priority, fairness key, other headers, chain, callbacks
+    changed   a new id, the failed task as the parent, and a retry count of 0
+    removed   ETA, expiry, deduplication id, membership in a group or chord
+
+The new task does not join the original chord, because other result backends would count it as an
+extra part. Instead, a header names the part that it replaces, which RaftMQ's backend uses to repair
+the chord.
+
+Only JSON bodies are parsed, and argument values are preserved exactly. Nothing is ever unpickled.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from uuid import UUID, uuid5
+
+import msgspec
+from msgspec import Raw
+
+from broker.client.tasks.runs import TaskRun
+from broker.protocol import Content, ProtocolError, decode_content
+from broker.wire.queues import DEATHS
+from broker.wire.task_ends import KeptMessage
+from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
+
+_RETRY_ID_NAMESPACE: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
+"""UUID namespace for retry ids. Changing it would let retried tasks be retried a second time."""
+REPAIRS_PART: Final = "raftmq_repairs_part"
+"""Header with the chord's group id and the failed part's id. In a chain, the last task has it."""
+_DROPPED_HEADER_PREFIXES: Final = (DEATHS, "x-deduplication-", "x-first-death-", "x-last-death-")
+"""Prefixes of the headers that apply only to the original message."""
+_CHORD_OPTIONS: Final = ("chord", "group_id", "group_index")
+_PART_IDS: Final = ("group_id", "task_id")
+_NULL: Final = Raw(b"null")
+
+_Object = dict[str, Raw]
+_decode_body = msgspec.json.Decoder(tuple[Raw, Raw, _Object]).decode
+_decode_chain = msgspec.json.Decoder(list[_Object] | None).decode
+_decode_object = msgspec.json.Decoder(_Object).decode
+
+
+def retry_id(run: TaskRun) -> str:
+    """Return the deterministic task id for the retry of a failed run."""
+    return str(uuid5(_RETRY_ID_NAMESPACE, f"{run.ended_ms} {run.task_id}"))
+
+
+def decode_kept_message(kept: KeptMessage | None) -> Content | None:
+    """Decode a stored message. Return None if it is missing or not in Celery's protocol 2."""
+    try:
+        content = None if kept is None else decode_content(kept.payload)
+    except ProtocolError:
+        return None
+    return content if content is not None and {"task", "id"} <= content.headers.keys() else None
+
+
+def build_retry_message(old: Content, new_id: str) -> Content:
+    """Return a copy of a task message, reset to run as a new task with the id `new_id`."""
+    headers = {
+        name: value
+        for name, value in old.headers.items()
+        if not name.startswith(_DROPPED_HEADER_PREFIXES)
+    }
+    headers |= {
+        "id": new_id,
+        "parent_id": old.headers["id"],
+        "root_id": old.headers.get("root_id") or old.headers["id"],
+        "retries": 0,
+        "eta": None,
+        "expires": None,
+        "group": None,  # keeps result backends from counting the task toward a chord
+        "group_index": None,
+    }
+    if old.headers.get("group") is not None:
+        headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]
+    properties = {name: value for name, value in old.properties.items() if name != "expiration"}
+    properties["correlation_id"] = new_id
+    is_json = properties.get("content_type") == "application/json"
+    return Content(properties, headers, _without_chord(old.body) if is_json else old.body)
+
+
+def _without_chord(body: bytes) -> bytes:
+    """Return the body with the task, and the last task of its chain, detached from any chord."""
+    try:
+        args, kwargs, links = _decode_body(body)
+        chain = _decode_chain(links.get("chain", _NULL))
+        for link in chain or ():
+            if link.get("subtask_type", _NULL) != _NULL:
+                return _decoded_without_chord(body)
+            options = _decode_object(link.get("options", b"{}"))
+            if options.get("chord", _NULL) != _NULL:
+                kept = {
+                    name: value for name, value in options.items() if name not in _CHORD_OPTIONS
+                }
+                link["options"] = Raw(msgspec.json.encode(_with_repair_header(kept, options)))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return _decoded_without_chord(body)
+    return msgspec.json.encode((args, kwargs, {**links, "chain": chain, "chord": None}))
+
+
+def _with_repair_header(kept: _Object, options: _Object) -> dict[str, Any]:
+    headers = msgspec.json.decode(options.get("headers", _NULL), type=_Object | None) or {}
+    ids = [options.get(name, _NULL) for name in _PART_IDS]
+    return {**kept, "headers": {**headers, REPAIRS_PART: ids}}
+
+
+def _decoded_without_chord(body: bytes) -> bytes:
+    """Detach a body from its chord by fully decoding it.
+
+    This is the slow path of `_without_chord`, for nested workflows and for JSON with a lone
+    surrogate or NaN, which msgspec cannot skip over.
+    """
+    try:
+        args, kwargs, links = decode_task_json(body, tuple[Any, Any, dict[str, Any]], exact=True)
+        for link in msgspec.convert(links.get("chain"), list[Any] | None) or ():
+            _detach(link)
+        return encode_task_json((args, kwargs, {**links, "chord": None}))
+    except UNREADABLE:  # the body may be compressed
+        return body
+
+
+def _detach(signature: Any) -> None:
+    """Rewrite a signature and its final tasks to repair their chord instead of joining it."""
+    match signature:
+        case {"subtask_type": "chord", "kwargs": {"body": body}}:
+            inner = [body]
+        case {"subtask_type": "chain" | "group", "kwargs": {"tasks": list(tasks)}}:
+            inner = tasks
+        case _:
+            inner = []
+    for each in inner:
+        _detach(each)
+    match signature:
+        case {"options": dict(options)} if options.get("chord") is not None:
+            signature["options"] = {name: options[name] for name in options.keys() - _CHORD_OPTIONS}
+            if not inner:
+                headers = msgspec.convert(options.get("headers"), dict[str, Any] | None) or {}
+                ids = [options.get(name) for name in _PART_IDS]
+                signature["options"]["headers"] = {**headers, REPAIRS_PART: ids}

@@ -1,0 +1,77 @@
+"""Caches responses that are expensive to compute, such as node status and metrics.
+
+Only one response is computed at a time, and all waiting requests share it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+Seen = TypeVar("Seen")
+
+SNAPSHOT_CACHE_THRESHOLD_S: Final = 0.005
+"""CPU time in seconds above which a cluster snapshot is cached."""
+RESPONSE_CACHE_THRESHOLD_S: Final = 0.05
+"""CPU time in seconds above which a response about this node is cached."""
+CACHE_TIME_MAX_S: Final = 1.0
+"""Maximum time in seconds that a response stays cached."""
+SHARE: Final = 0.05
+"""Target share of one CPU for recomputing a response, which determines the cache time."""
+
+
+def cache_time_s(cost_s: float, from_s: float) -> float:
+    """Return the cache time for a result that cost `cost_s` of CPU time (0: no caching)."""
+    return min(CACHE_TIME_MAX_S, cost_s / SHARE) if cost_s > from_s else 0.0
+
+
+PAUSE_FACTOR = 4
+"""Pause between two computations, as a multiple of the CPU time that the first one took."""
+
+
+class CachedResponse(Generic[Seen]):
+    """A response body that is recomputed on demand once the cached copy is stale."""
+
+    def __init__(self, look: Callable[[], Seen], make: Callable[[Seen], bytes]) -> None:
+        """Set up the two stages that compute the response.
+
+        Args:
+            look: Takes a snapshot. It runs on the event loop, so the snapshot is consistent.
+            make: Renders the snapshot. It runs in a thread.
+        """
+        self._take_snapshot, self._make = look, make
+        self._making = asyncio.Lock()
+        self._next: asyncio.Task[bytes] | None = None  #: queued; has not taken its snapshot
+        self._now: asyncio.Task[bytes] | None = None  #: the loop holds only a weak reference
+        self._rests_until = 0.0
+        self._snapshot_at = 0.0  #: time at which `_now` took its snapshot
+        self._kept_s = 0.0  #: cache time of `_now`
+
+    async def get(self) -> bytes:
+        """Return the response body, either fresh or cached for at most `CACHE_TIME_MAX_S` seconds."""
+        if self._now is not None and time.monotonic() < self._snapshot_at + self._kept_s:
+            return await asyncio.shield(self._now)
+        if self._next is None:
+            self._next = asyncio.create_task(self._make_next())
+        # Canceling one request must not cancel the computation that others are waiting for.
+        return await asyncio.shield(self._next)
+
+    async def _make_next(self) -> bytes:
+        async with self._making:
+            await asyncio.sleep(self._rests_until - time.monotonic())
+            self._now, self._next = self._next, None
+            start = time.thread_time()
+            self._snapshot_at = time.monotonic()
+            seen = self._take_snapshot()
+            looked_s = time.thread_time() - start
+            page, made_s = await asyncio.to_thread(self._render_timed, seen)
+            self._rests_until = time.monotonic() + PAUSE_FACTOR * (looked_s + made_s)
+            self._kept_s = cache_time_s(looked_s + made_s, RESPONSE_CACHE_THRESHOLD_S)
+            return page
+
+    def _render_timed(self, seen: Seen) -> tuple[bytes, float]:
+        start = time.thread_time()
+        page = self._make(seen)
+        return page, time.thread_time() - start

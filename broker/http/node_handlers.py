@@ -1,0 +1,313 @@
+"""HTTP handlers for node status, metrics, log level, membership, limits and backups."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import cache, partial
+from typing import Any, Final, Literal, Protocol
+
+import msgspec
+from aiohttp import web
+
+from broker.actions.nodes import LeaderChange, NodeChange
+from broker.cluster.backup import BackupPull, BackupTicket
+from broker.cluster.counters import Counters
+from broker.cluster.members.changes import OK, MembershipChanges
+from broker.config import split_address
+from broker.errors import Code, Refused
+from broker.http.access import ACCESS
+from broker.http.cached_response import CachedResponse
+from broker.http.metrics import CONTENT_TYPE, measure, render_metrics
+from broker.http.responses import BadRequest, error, response
+from broker.sessions.combined_status import GatheredStatus
+from broker.sessions.queries import BackupQueries
+from broker.shard.contract import Refusal
+from broker.version import __version__
+from broker.wire.status import (
+    ClusterStatus,
+    NodeStatus,
+    ShardMove,
+    encode_cluster,
+    encode_status,
+)
+
+CHANGE_S = 5.0
+"""Timeout in seconds for a limit change to take effect on this node."""
+LIMITS_POLL_S = 0.02
+"""Polling interval in seconds while waiting for a limit change."""
+ATTEMPTS = 50
+"""Number of polls after which a limit change is resubmitted."""
+MEMBERS_S = 10.0
+"""Timeout in seconds for a membership change."""
+MEMBERS_POLL_S = 0.1
+BACKUPS_MAX = 64
+"""Maximum number of backup tickets kept. A backup whose ticket is evicted must restart."""
+BACKUP_S = 5.0
+"""Timeout in seconds for a shard's leader to return a backup part."""
+METRICS_PAUSE_S = 0.0002
+"""Duration in seconds of each pause in which the metrics thread yields to the event loop."""
+
+
+class LazyOpenApiDocument:
+    """The OpenAPI document, generated on first use."""
+
+    def __init__(self, make: Callable[[], Any]) -> None:
+        self.made: Callable[[], bytes] = cache(lambda: msgspec.json.encode(make()))
+
+
+DOCUMENT: Final = web.AppKey("document", LazyOpenApiDocument)
+
+
+class PathList(msgspec.Struct, frozen=True):
+    """All routes, in the form `GET /queues`."""
+
+    paths: list[str]
+
+
+class NewLogLevel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A log level."""
+
+    level: Literal["debug", "info", "warning", "error"]
+
+
+class EngineView(Protocol):
+    """The interface through which the HTTP server accesses the engine."""
+
+    @property
+    def node(self) -> str:
+        """The name of the node."""
+        ...
+
+    @property
+    def counters(self) -> Counters: ...
+
+    def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
+        """Query all nodes and call `then` with the combined responses."""
+        ...
+
+    def capture_status(self) -> Callable[[], NodeStatus]:
+        """Snapshot the node and return a function that computes its status in any thread."""
+        ...
+
+    def readiness(self) -> tuple[bool, str]:
+        """Return whether the node is ready to serve clients and, if not, why."""
+        ...
+
+    @property
+    def changes(self) -> MembershipChanges:
+        """The membership changes that operators have requested."""
+        ...
+
+    def members(self) -> ClusterStatus:
+        """Return the cluster membership."""
+        ...
+
+    def limits(self) -> dict[str, int]:
+        """Return the limits currently in effect."""
+        ...
+
+    def change_limits(self, changes: Mapping[str, int]) -> str:
+        """Request a change of limits. Return an error message, or "" if it was submitted."""
+        ...
+
+    @property
+    def backups(self) -> BackupQueries:
+        """The component that fetches backup parts from shard leaders."""
+        ...
+
+
+class NodeHandlers:
+    """Handlers for node-level and membership routes. They run on the node's event loop."""
+
+    def __init__(self, view: EngineView) -> None:
+        self._view = view
+        self._status = CachedResponse(view.capture_status, _encode_node_status)
+        rest = partial(time.sleep, METRICS_PAUSE_S)
+        self._metrics = CachedResponse(
+            lambda: measure(view.counters, view.capture_status()),
+            partial(render_metrics, rest=rest),
+        )
+        self._tickets: deque[str] = deque(maxlen=BACKUPS_MAX)
+
+    def name(self) -> str:
+        """Return the name of this node."""
+        return self._view.node
+
+    async def document(self, request: web.Request) -> bytes:
+        """Return the OpenAPI document for this API."""
+        return await asyncio.to_thread(request.app[DOCUMENT].made)
+
+    async def paths(self, request: web.Request) -> bytes:
+        """List all routes."""
+        found = {
+            f"{route.method} {route.resource.canonical}"
+            for route in request.app.router.routes()
+            if route.resource is not None and route.method != "HEAD"
+        }
+        in_order = sorted(found, key=lambda path: path.split()[::-1])
+        return msgspec.json.format(msgspec.json.encode({"paths": in_order}))
+
+    async def health(self, request: web.Request) -> object:
+        """Liveness probe: return 200 while the process is running."""
+        return {"alive": True}
+
+    async def ready(self, request: web.Request) -> object:
+        """Readiness probe: return 200 if the node can serve clients, otherwise 503."""
+        ready, reason = self._view.readiness()
+        if ready:
+            return {"ready": True}
+        # The reason contains node names, so with security on it is available only from /status.
+        told = {"reason": reason} if request.app[ACCESS].is_security_off() else {}
+        return response({"ready": False, **told}, 503)
+
+    async def status(self, request: web.Request) -> bytes:
+        """Return the status of this node, including its shards, queues and sessions."""
+        return await self._status.get()
+
+    async def metrics(self, request: web.Request) -> web.Response:
+        """Return Prometheus metrics."""
+        return web.Response(body=await self._metrics.get(), headers={"Content-Type": CONTENT_TYPE})
+
+    async def log_level(self, request: web.Request) -> object:
+        """Return this node's log level."""
+        level = logging.getLogger("raftmq").getEffectiveLevel()
+        return {"level": logging.getLevelName(level).lower()}
+
+    async def change_log(self, request: web.Request, body: NewLogLevel) -> object:
+        """Set this node's log level until it restarts, for example `{"level": "debug"}`."""
+        logging.getLogger("raftmq").setLevel(body.level.upper())
+        return {"level": body.level}
+
+    async def members(self, request: web.Request) -> bytes:
+        """List the members of the cluster."""
+        return encode_cluster(self._view.members())
+
+    async def change_members(self, request: web.Request, body: NodeChange, *, kind: str) -> object:
+        """Add, promote or remove a node."""
+        host, port = split_address(body.address)
+        if (kind == "add") != bool(body.address) or (body.address and not host):
+            raise BadRequest(
+                f"address {body.address!r}: `add` requires host:peer-port, such as 192.0.2.4:7651; "
+                "other operations take no address"
+            )
+        return await self._change(kind, body.node, host, port)
+
+    async def change_leaders(
+        self, request: web.Request, body: LeaderChange, *, kind: str
+    ) -> object:
+        """Change shard leadership. Only `rebalance` also moves replicas."""
+        if (kind in ("rebalance", "finalize")) == bool(body.node):
+            needed = f"`{kind}` takes no node" if body.node else f"`{kind}` requires a node name"
+            raise BadRequest(f"node: {needed}")
+        if body.shards and kind != "transfer":
+            raise BadRequest("shards: only `transfer` accepts this field")
+        return await self._change(kind, body.node, "", 0, body.shards)
+
+    async def moves(self, request: web.Request) -> list[ShardMove]:
+        """List the replica moves that `rebalance` would make to even out the nodes."""
+        sizes: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
+        moves = self._view.members().uneven
+
+        def on_sizes(gathered: GatheredStatus) -> None:
+            if not sizes.done():
+                sizes.set_result(gathered.known.sizes)
+
+        if moves:
+            self._view.gather("sizes", on_sizes)
+        known = await sizes if moves else {}
+        return [msgspec.structs.replace(move, bytes=known.get(move.shard)) for move in moves]
+
+    async def _change(self, kind: str, *body: Any) -> object:
+        changes = self._view.changes
+        number = changes.begin(kind, *body)
+        try:
+            for _ in range(int(MEMBERS_S / MEMBERS_POLL_S)):
+                verdict = changes.poll(number)
+                if verdict is not None:
+                    break
+                await asyncio.sleep(MEMBERS_POLL_S)
+        finally:
+            changes.end(number)
+        if verdict is None:
+            text = (
+                f"the leader of shard 0 did not respond within {MEMBERS_S:g} s, so the change may "
+                "or may not have been applied: check /cluster/members and retry if necessary"
+            )
+            return error(503, text)
+        if verdict.code != OK:
+            raise Refused(verdict.text, verdict.code)
+        return {"done": verdict.text}
+
+    async def limits(self, request: web.Request) -> object:
+        """Return the cluster's limits."""
+        return self._view.limits()
+
+    async def change_limits(self, request: web.Request, body: dict[str, msgspec.Raw]) -> object:
+        """Change cluster limits, for example `{"queues_max": 50000}`."""
+        changes: dict[str, int] = {}
+        for name, value in body.items():
+            try:
+                changes[name] = msgspec.json.decode(value, type=int)
+            except msgspec.DecodeError as fault:
+                raise BadRequest(f"{name}: {fault}") from fault
+        for attempt in range(int(CHANGE_S / LIMITS_POLL_S)):
+            # Resubmit periodically, because the request is lost if the leader of shard 0 fails.
+            if attempt % ATTEMPTS == 0 and (text := self._view.change_limits(changes)):
+                raise BadRequest(text)
+            await asyncio.sleep(LIMITS_POLL_S)
+            limits = self._view.limits()
+            if changes.items() <= limits.items():
+                return limits
+        text = (
+            f"the new limits did not take effect within {CHANGE_S:g} s: check /status to confirm "
+            "that shard 0 has a leader, then retry"
+        )
+        return error(503, text)
+
+    async def begin_backup(self, request: web.Request) -> BackupTicket:
+        """Start a backup, as `raftmq backup` does.
+
+        The response contains a ticket that is required to fetch the parts, which ensures that every
+        backup appears in the audit log.
+        """
+        self._tickets.append(secrets.token_hex(16))
+        view = self._view
+        cluster, shards = view.members().cluster, view.backups.shards
+        return BackupTicket(cluster, shards, __version__, self._tickets[-1])
+
+    async def back_up(self, request: web.Request, shard: str, body: BackupPull) -> web.Response:
+        """Return the next part of a shard's backup. Used by `raftmq backup`.
+
+        The response is a `BackupAnswer` encoded as MessagePack.
+        """
+        if body.ticket not in self._tickets:
+            return error(409, "unknown ticket: start the backup with POST /cluster/backup")
+        if len(shard) > 5 or int(shard) >= self._view.backups.shards:
+            raise Refused(f"there is no shard {shard}", Code.NOT_FOUND)
+        answered: asyncio.Future[msgspec.Raw | Refusal] = asyncio.get_running_loop().create_future()
+
+        def on_part(answer: msgspec.Raw | Refusal) -> None:
+            if not answered.done():
+                answered.set_result(answer)
+
+        give_up = self._view.backups.ask(int(shard), body.wish, on_part)
+        try:
+            answer = await asyncio.wait_for(answered, BACKUP_S)
+        except asyncio.TimeoutError:
+            text = f"the leader of shard {shard} did not respond within {BACKUP_S:g} s: try again"
+            return error(503, text)
+        finally:
+            give_up()
+        if isinstance(answer, Refusal):
+            raise Refused(answer.text, answer.code)
+        return web.Response(body=bytes(answer), content_type="application/octet-stream")
+
+
+def _encode_node_status(look: Callable[[], NodeStatus]) -> bytes:
+    return encode_status(msgspec.structs.replace(look(), pid=os.getpid()))

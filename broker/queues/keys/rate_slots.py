@@ -1,0 +1,78 @@
+"""Sliding-window accounting for one rate limit, of a fairness key or of a whole queue.
+
+    delivered             starts          ends, or the margin elapses
+        |------- open -------|---------------------|--------- the window ---------| free again
+
+A task occupies one of the rate's slots when it is delivered, but it may start much later, because
+the worker prefetched it or the delivery was lost in a failover. The slot's window therefore begins
+only once the shard knows that the task has performed its rate-limited action. The next task in the
+same slot then starts at least a full window later, regardless of how long either delivery took.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right, insort
+from dataclasses import dataclass, field
+from typing import Final
+
+from broker.structures.due_times import NEVER
+from broker.wire.key_limits import Rate
+
+OPEN: Final = -1
+UNCOUNTED: Final = 0
+"""States of a running task's rate slot. Any other value is the start time of the slot's window."""
+
+
+def _empty_times() -> array[int]:
+    return array("Q")
+
+
+@dataclass(slots=True)
+class RateSlots:
+    """The occupied slots of a rate limit."""
+
+    open: int = 0  #: slots of tasks that were delivered but are not known to have started
+    times: array[int] = field(default_factory=_empty_times)
+    """Window start times of the other slots, ascending. The earliest windows may have ended."""
+
+    def free_at(self, rate: Rate) -> int:
+        """Return when another task may be delivered, or `NEVER` if all slots are still open."""
+        left = rate.starts - self.open
+        if left <= 0:
+            return NEVER
+        return 0 if len(self.times) < left else self.times[-left] + rate.window_ms
+
+    def available(self, rate: Rate, at_ms: int) -> int:
+        """Return how many tasks may be delivered at `at_ms`. Negative if the rate was lowered."""
+        counting = len(self.times) - bisect_right(self.times, at_ms - rate.window_ms)
+        return rate.starts - self.open - counting
+
+    def last_window_end(self, rate: Rate | None) -> int:
+        """Return when the last window ends."""
+        return self.times[-1] + _window_ms(rate) if self.times else 0
+
+    def start_window(self, at_ms: int, now_ms: int, rate: Rate | None) -> None:
+        """Start the window of an open slot at `at_ms`."""
+        self.open -= 1
+        times = self.times
+        # Trim only once half of the windows have ended, because trimming moves all the rest.
+        if times and times[len(times) // 2] + _window_ms(rate) <= now_ms:
+            self.trim(now_ms, rate)
+        insort(times, at_ms)
+
+    def end(self, counted: int, now_ms: int, rate: Rate | None) -> None:
+        """Record that a task has finished. `counted` is the state of its slot; see `OPEN`."""
+        if counted == OPEN:
+            self.start_window(now_ms, now_ms, rate)
+        elif counted > now_ms:
+            del self.times[bisect_left(self.times, counted)]
+            insort(self.times, now_ms)
+
+    def trim(self, now_ms: int, rate: Rate | None) -> None:
+        """Discard the windows that have ended."""
+        del self.times[: bisect_right(self.times, now_ms - _window_ms(rate))]
+
+
+def _window_ms(rate: Rate | None) -> int:
+    return 0 if rate is None else rate.window_ms

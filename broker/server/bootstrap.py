@@ -1,0 +1,167 @@
+"""Bootstraps a new cluster: a founding node contacts the other founders before storing anything.
+
+`FounderAgreement` decides what to do based on their responses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace as replace_fields
+
+from broker.cluster.founders import FounderAgreement, NextStep
+from broker.cluster.members.identity import (
+    JOIN_BYTE,
+    ClusterIdentity,
+    JoinAnswer,
+    JoinAsk,
+    decode_join_request,
+    decode_join_response,
+    encode_join,
+    founding_identity,
+)
+from broker.config import Config, join_address
+from broker.server.joining import SILENT_MAX, connect_to_peer, join, proofs_of, startup_context
+from broker.server.net.certificates import Certificates, log_incoming_tls_failure
+from broker.server.net.router_socket import Port
+from broker.server.net.socket_watcher import SocketWatcher
+from broker.shard.limits import limits_as_dict
+from broker.shard.opening import initial_limits
+from broker.wire.zmtp import UNKNOWN_SENDER_BYTES_MAX
+
+REQUEST_INTERVAL_S = 0.25
+ABSENT_S = 5.0
+"""How long a founding node waits for absent founders. It could do nothing alone anyway."""
+ANSWERS_MAX = 100
+"""Maximum number of unsent responses per connection. Beyond it, the connection is closed."""
+log = logging.getLogger("raftmq.node")
+
+
+async def bootstrap_cluster(
+    config: Config, given: Collection[str] = ()
+) -> tuple[Config, ClusterIdentity] | None:
+    """Agree on a new cluster with the other founders and return the settings and cluster identity.
+
+    If the cluster already exists, join it instead. Return None if the process was signaled to stop.
+    Raise `ConfigError` if this node's settings differ from those of the other founders.
+    """
+    charter = founding_identity(config)
+    others = [peer for peer in config.cluster_nodes if peer.id != config.node_id]
+    if not others:
+        return config, charter
+    with startup_context() as (watch, stopped):
+        limits = limits_as_dict(initial_limits(config))
+        first_nodes = FounderAgreement(config.node_id, charter, limits)
+        meeting = _FounderExchange(
+            watch, config, first_nodes, JoinAsk(config.node_id, charter, limits)
+        )
+        try:
+            step = await meeting.negotiate(stopped)
+        finally:
+            meeting.close()
+            await asyncio.sleep(0)  # let the canceled tasks finish
+    if step is NextStep.JOIN:
+        places = ",".join(join_address(peer.host, peer.peer_port) for peer in others)
+        log.info(
+            "the other nodes in --cluster-nodes have already created a cluster without this node"
+        )
+        return await join(replace(config, join=places), given)
+    return None if step is NextStep.WAIT else (config, charter)
+
+
+class _FounderExchange:
+    """Exchanges join requests with the other founders over the regular peer ports."""
+
+    def __init__(
+        self, watch: SocketWatcher, config: Config, first_nodes: FounderAgreement, own: JoinAsk
+    ) -> None:
+        """Connect to the other founders. `own` is the request that describes this node."""
+        self._first_nodes, self._own = first_nodes, own
+        self._ask = encode_join(own)
+        self._node, self._came = config.node_id, asyncio.Event()
+        self._proofs = proofs = proofs_of(config)
+        certificates = Certificates(config) if config.tls_cert else None
+        self._links = [
+            connect_to_peer(peer, watch, config, proofs, partial(self._handle_response, peer.id))
+            for peer in config.cluster_nodes
+            if peer.id != config.node_id
+        ]
+        self._port: Port | None = None
+        try:
+            self._port = Port(
+                config.peer_host,
+                config.peer_port,
+                frames_max=ANSWERS_MAX,
+                message_bytes_max=UNKNOWN_SENDER_BYTES_MAX,
+                tls=certificates.server if certificates is not None else lambda: None,
+                on_fault=log_incoming_tls_failure,
+                proofs=proofs,
+            )
+        except OSError:
+            return  # `Node` reports the error when it binds the same address
+        self._port.listen(watch, self._came.set)
+
+    async def negotiate(self, stopped: asyncio.Event) -> NextStep:
+        """Poll the other founders until the next step is decided, and return that step.
+
+        Return `NextStep.WAIT` if the process was signaled to stop first.
+        """
+        began, said = time.monotonic(), ""
+        while not stopped.is_set():
+            self._proofs.reload_if_changed()
+            for link in self._links:
+                link.heartbeat(SILENT_MAX)
+                link.send(self._ask)
+            ask_at = time.monotonic() + REQUEST_INTERVAL_S
+            while (left_s := ask_at - time.monotonic()) > 0 and not stopped.is_set():
+                is_late = self._port is None or time.monotonic() - began > ABSENT_S
+                step = self._first_nodes.next_step(is_late=is_late)
+                if (text := self._first_nodes.differences()) and text != said:
+                    log.warning("%s", text)
+                    said = text
+                if step is not NextStep.WAIT:
+                    return step
+                with suppress(asyncio.TimeoutError):
+                    await asyncio.wait_for(self._came.wait(), left_s)
+                self._came.clear()
+                self._serve()
+        return NextStep.WAIT
+
+    def close(self) -> None:
+        """Close the links and release the peer port for the node."""
+        for link in self._links:
+            link.close()
+        if self._port is not None:
+            self._port.close()
+
+    def _serve(self) -> None:
+        """Respond to the join requests that have arrived."""
+        if self._port is None:
+            return
+        for identity, frame in self._port.take():
+            if frame[:1] != JOIN_BYTE:
+                continue  # from a node that is already running and will resend it
+            try:
+                ask = decode_join_request(frame)
+            except msgspec.DecodeError:
+                continue
+            self._first_nodes.record_request(ask)
+            answer = JoinAnswer(f"node {self._node} is about to create a cluster")
+            if ask.founds is not None:
+                answer = replace_fields(answer, founds=self._own.founds, limits=self._own.limits)
+            self._port.send(identity, encode_join(answer), frames_max=ANSWERS_MAX)
+
+    def _handle_response(self, node: str, frame: bytes) -> None:
+        try:
+            answer = decode_join_response(frame)
+        except msgspec.DecodeError:
+            return
+        self._first_nodes.record_response(node, answer)
+        self._came.set()

@@ -1,0 +1,43 @@
+"""Watches many sockets through a single file descriptor registered with the event loop.
+
+uvloop's `add_reader` drops a socket after a reset even if it still has unread data, which would
+lose a client's last messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+import socket
+from collections.abc import Callable
+
+
+class SocketWatcher:
+    """A selector attached to an event loop. `close` leaves the watched sockets open."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._selector = selector = selectors.DefaultSelector()
+        loop.add_reader(selector.fileno(), self._ready)
+
+    def set(self, sock: socket.socket, events: int, on_event: Callable[[int], None]) -> None:
+        """Call `on_event` when any of `events` (READ, WRITE) occurs. Pass 0 to stop watching."""
+        if not events:
+            self.forget(sock)
+        elif sock in self._selector.get_map():
+            self._selector.modify(sock, events, on_event)
+        else:
+            self._selector.register(sock, events, on_event)
+
+    def forget(self, sock: socket.socket) -> None:
+        """Stop watching a socket, if it is watched."""
+        if sock in self._selector.get_map():
+            self._selector.unregister(sock)
+
+    def close(self) -> None:
+        self.loop.remove_reader(self._selector.fileno())
+        self._selector.close()
+
+    def _ready(self) -> None:
+        for key, events in self._selector.select(0):
+            key.data(events)

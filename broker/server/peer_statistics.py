@@ -1,0 +1,71 @@
+"""Keeps copies of other nodes' last hour of statistics, in case those nodes stop or restart.
+
+    a row ends --a few seconds--> all nodes are queried --> copies of their rows
+                                              | the node responds: it reports its own rows
+                                              ' it stopped or restarted: the copy is reported
+
+A restarted node has lost its rows and recovers them from its peers in the same way. The statistics
+are lost if all nodes restart at the same time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from broker.cluster.cluster import Cluster
+from broker.wire.status import Hour
+
+if TYPE_CHECKING:
+    from broker.sessions.combined_status import NodeReport
+
+HOURS: Final = "hours"
+"""Name of the query that returns only the rows. Older versions don't respond to it."""
+
+ROW_MS: Final = 10_000
+ROWS: Final = 360
+ASKED_AFTER_MS: Final = 3000
+"""Delay after the end of a row, so that nodes whose clocks lag have completed it too."""
+KEPT_MAX: Final = 100
+"""Maximum number of copies; the newest are kept. A node in a crash loop adds one per restart."""
+
+
+class PeerStatistics:
+    """Copies of the statistics of other nodes and of this node's earlier processes."""
+
+    def __init__(
+        self, cluster: Cluster, ask_nodes: Callable[[str, Callable[[NodeReport], None]], None]
+    ) -> None:
+        self._cluster, self._ask_nodes = cluster, ask_nodes
+        self._copies: dict[int, Hour] = {}  #: keyed by boot ID
+        self._asked = 0  #: the last row for which the nodes were queried
+
+    def poll_nodes(self) -> None:
+        """Query all nodes once per completed row. Called every second."""
+        row = (self._cluster.unix_ms - ASKED_AFTER_MS) // ROW_MS
+        if row != self._asked:
+            self._asked = row
+            self._ask_nodes(HOURS, self._store_copies)
+
+    def unreachable_copies(self) -> dict[int, Hour]:
+        """Return the copies, keyed by boot ID, of processes that are no longer reachable."""
+        cluster = self._cluster
+        telling = {peer.boot for peer in cluster.peers.values() if cluster.is_reachable(peer)}
+        return {boot: hour for boot, hour in self._copies.items() if boot not in telling}
+
+    def copies(self) -> dict[int, Hour]:
+        """Return all copies, keyed by boot ID."""
+        return dict(self._copies)
+
+    def _store_copies(self, known: NodeReport) -> None:
+        for hour in (*known.hours.values(), *known.ended.values()):
+            copy = self._copies.get(hour.boot)
+            if hour.boot != self._cluster.boot and (copy is None or copy.newest < hour.newest):
+                self._copies[hour.boot] = hour
+        oldest = self._cluster.unix_ms // ROW_MS - ROWS
+        newest_first = sorted(self._copies.values(), key=lambda hour: hour.newest, reverse=True)
+        self._copies = {
+            hour.boot: hour
+            for hour in newest_first[:KEPT_MAX]
+            if hour.boot and hour.newest > oldest
+        }

@@ -1,0 +1,64 @@
+"""A node's periodic work: heartbeats, request retries and regular checks."""
+
+from __future__ import annotations
+
+from broker.cluster.clock import TickProposer
+from broker.cluster.cluster import Cluster
+from broker.cluster.leadership import ShardLeadership
+from broker.cluster.limits import LimitPropagator
+from broker.cluster.link_log import PeerLog
+from broker.server.peer_frames import PeerDispatcher
+from broker.sessions.clients import Clients
+from broker.wire.features import NEWEST
+
+ANNOUNCE_MS = 400
+"""Interval at which a node announces the shards it leads. This doubles as its heartbeat."""
+
+RETRY_MS = 300
+MOVE_MS = 200
+UPKEEP_MS = 1000
+
+
+class PeriodicWork:
+    """Runs each component's periodic work when it is due."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        clients: Clients,
+        peers: PeerDispatcher,
+        leadership: ShardLeadership,
+        limiter: LimitPropagator,
+    ) -> None:
+        self._cluster, self._clients, self._peers = cluster, clients, peers
+        self._leadership, self._limiter = leadership, limiter
+        self._silence, self.timekeeper = PeerLog(cluster), TickProposer(cluster)
+        self._due: dict[str, int] = {}
+
+    def tick(self) -> None:
+        """Run the work that is due."""
+        self._peers.auditor.propose()
+        self.timekeeper.tick()
+        self._clients.tick()
+        if self._is_due("again", RETRY_MS):
+            self._clients.retry_requests()
+        if self._is_due("move", MOVE_MS):
+            self._peers.mover.run()
+        if self._is_due("leads", ANNOUNCE_MS):
+            self._leadership.announce()
+        if self._is_due("beat", self._cluster.config.beat_ms):
+            self._clients.heartbeats.send()
+        if self._is_due("upkeep", UPKEEP_MS):
+            self._silence.log_changes()
+            self._limiter.run()
+            if self._cluster.is_founding and self._cluster.config.hold_upgrades:
+                self._cluster.use_feature(NEWEST)  # otherwise a restart would disable all features
+            self._clients.run_maintenance()
+            self._leadership.balance()
+
+    def _is_due(self, what: str, every_ms: int) -> bool:
+        now_ms = self._cluster.now_ms
+        if now_ms < self._due.get(what, 0):
+            return False
+        self._due[what] = now_ms + every_ms
+        return True

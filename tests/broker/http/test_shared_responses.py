@@ -1,0 +1,33 @@
+"""Tests that identical requests share one expensive response."""
+
+from __future__ import annotations
+
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from broker.actions.tasks.history import ShowTaskStats
+from broker.http.action_endpoints import endpoint
+from broker.http.shared_responses import ANSWERS_MAX, SharedResponses
+
+
+def test_response_is_cached_until_expiry_but_error_is_not() -> None:
+    now = [0.0]
+    shared, make = SharedResponses(1.0, lambda: now[0]), count().__next__
+    assert [shared.get(question, make) for question in "aab"] == [0, 0, 1]
+    now[0] = 1.0
+    with pytest.raises(ZeroDivisionError):
+        shared.get("a", lambda: 1 / 0)
+    assert shared.get("a", make) == 2
+    for number in range(ANSWERS_MAX):
+        shared.get(number, lambda: None)
+    assert shared.get("a", make) == 3
+
+
+def test_responses_are_not_shared_across_vhosts_or_filters() -> None:
+    made, numbers = endpoint(ShowTaskStats, lambda change: change), count()
+    tasks = SimpleNamespace(numbers=lambda *_, **how: next(numbers))
+    shop, other = (SimpleNamespace(tasks=tasks, address=SimpleNamespace(vhost=v)) for v in "so")
+    asked = [(shop, ""), (shop, ""), (other, ""), (shop, "pay")]
+    assert [made.answer(client, task=task) for client, task in asked] == [b"0", b"0", b"1", b"2"]

@@ -1,0 +1,385 @@
+"""Tests for finalizing and recording tasks that leave their queue without having run."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+import pytest
+
+from broker import protocol as p
+from broker.queues import machine, queue
+from broker.queues.finalize import leader as end_sorting
+from broker.queues.finalize import pending as unended
+from broker.queues.finalize.pending import HOUR_MS, IN_FLIGHT_MAX, OVERTAKING_MAX
+from broker.queues.machine import QueueMachine
+from broker.wire import commands as c
+from broker.wire.commands import Outcome
+from broker.wire.features import Feature
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, Ending, QueueTally
+from tests.broker.queues.test_machine import machine as new_machine
+from tests.broker.tasks.task_cluster import TaskCluster, Worker
+
+ALONE = b'[[], {}, {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
+NEW = {ENDS_TASKS: True, ENDS_REMOVED: True}
+DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+WHO = "guest@web1"
+
+
+class RemovalCluster:
+    """Three-node cluster with the queue "q" and a session that publishes and removes tasks."""
+
+    def __init__(self, arguments: dict[str, Any] | None = None) -> None:
+        self.cluster = TaskCluster()
+        self.ann = self.cluster.worker(queues=())
+        self.ask(p.DeclareQueue, "q", arguments=arguments)
+
+    def ask(self, kind: Any, *values: Any, **named: Any) -> Any:
+        return self.ann.call(lambda seq: kind(seq, *values, **named))
+
+    def send(self, *ids: str, body: bytes = ALONE, options: Any = (), **headers: Any) -> None:
+        def publish(id: str) -> p.Publish:
+            content = p.Content({}, {"task": "shop.pay", "id": id, **headers}, body)
+            said = {"key": p.task_key(id, awaited="group" in headers), **dict(options)}
+            return p.Publish(self.ann.next(), "", "q", False, 0, said, p.encode_content(content))
+
+        self.ann.say(*map(publish, ids))
+        self.cluster.settle()
+
+    def consumer(self, arguments: Any = NEW, window: int = 1000, name: str = "q") -> Worker:
+        party = self.cluster.worker("n2", queues=())
+        party.call(lambda seq: p.Consume(seq, 1, name, window, arguments=arguments))
+        return party
+
+    def leave(self, party: Worker) -> None:
+        party.say(p.Goodbye())
+        self.cluster.run(3)
+
+    def got(self, party: Worker, outcome: int | None = Outcome.ACK) -> list[tuple[str, int, str]]:
+        """Run briefly and return `(task ID, ending, detail)` for each delivery to `party`."""
+        self.cluster.run(6)
+        self.last = party.deliveries()
+        party.heard.clear()
+        if self.last and outcome is not None:
+            party.settle(self.last, outcome)
+        return [(p.headers_of(m.payload)["id"], m.ending, m.detail) for m in self.last]
+
+    def history(self) -> list[tuple[str, str, str]]:
+        self.cluster.run(6)
+        runs = self.ann.tasks.history(limit=1000, within=None).runs
+        return sorted((run.task_id, run.state, run.message) for run in runs)
+
+    @property
+    def queues(self) -> QueueMachine:
+        return self.cluster.leader_replica(1).machine[QueueMachine]
+
+    def tally(self) -> QueueTally:
+        record = self.cluster.engines["n1"]._cluster.topology.queue_named("/", "q")
+        return self.queues.tally(record.id)
+
+    def bodies(self) -> int:
+        """Check that replicas and checkpoints agree; return the number of retained messages."""
+        self.cluster.run(6)
+        machines = [engine.shards[1].machine for engine in self.cluster.engines.values()]
+        (state,) = {each.snapshot() for each in machines}
+        for each in machines[:1]:
+            each.restore(state)
+            each.check()
+            assert each.snapshot() == state
+        return len(self.queues.ids_between(0, 1 << 62))
+
+
+def message_id(shop: RemovalCluster, task: str) -> int:
+    return shop.ask(p.FindTasks, (task,))[0][2]
+
+
+REMOVALS = {
+    "purge": (lambda s: s.ask(p.PurgeQueue, "q"), Ending.PURGED, f"purged by {WHO}"),
+    "delete": (
+        lambda s: s.ask(p.RemoveMessages, "q", (message_id(s, "a"),)),
+        Ending.DELETED,
+        f"deleted by {WHO}",
+    ),
+    "revoke": (
+        lambda s: s.ask(p.RevokeTasks, (p.task_key("a"),)),
+        Ending.WITHDRAWN,
+        f"revoked by {WHO}",
+    ),
+    "delete the queue": (
+        lambda s: (s.ask(p.DeleteQueue, "q"), s.ask(p.DeclareQueue, "q")),
+        Ending.QUEUE_DELETED,
+        f"deleted with its queue by {WHO}",
+    ),
+}
+
+
+@pytest.mark.parametrize("is_scheduled", [False, True])
+@pytest.mark.parametrize("how", REMOVALS)
+def test_removed_task_is_recorded_and_finalized_by_first_worker(how, is_scheduled) -> None:
+    remove, ending, why = REMOVALS[how]
+    shop = RemovalCluster()
+    shop.send("a", options={"not_before_ms": shop.cluster.unix_ms + HOUR_MS * is_scheduled})
+    remove(shop)
+    assert shop.history() == [("a", "revoked", why)]
+    assert shop.tally() == QueueTally(unended=1) and shop.bodies() == 1
+    assert shop.ask(p.FindTasks, ("a",)) == []
+    assert shop.ask(p.FindTasks, ("a",), True)[0][3:] == ["ending", ending, WHO]
+    worker = shop.consumer()
+    assert shop.got(worker, None) == [("a", ending, WHO)]
+    assert shop.tally() == QueueTally(consumers=1, unended=1) and shop.bodies() == 1
+    worker.settle(shop.last, ends=[b"\x93\xa1t\xa1a\x04"])
+    assert shop.bodies() == 0 and len(shop.history()) == 1
+
+
+def test_expired_and_dropped_tasks_do_not_count_toward_queue_length() -> None:
+    shop = RemovalCluster({"x-max-length": 1})
+    shop.send("old", options={"ttl_ms": 0})
+    shop.send("first", "second")
+    assert shop.history() == [
+        ("first", "revoked", "dropped by a full queue"),
+        ("old", "revoked", "expired"),
+    ]
+    assert (shop.tally().ready, shop.tally().unended) == (1, 2)
+    assert sorted(shop.got(shop.consumer())) == [
+        ("first", Ending.DROPPED, ""),
+        ("old", Ending.EXPIRED, ""),
+        ("second", 0, ""),
+    ]
+
+
+def test_finalization_is_delivered_only_to_capable_workers() -> None:
+    shop = RemovalCluster()
+    first = shop.consumer()
+    shop.send("lost")
+    shop.got(first, Outcome.BEGUN)
+    shop.leave(first)
+    shop.send("purged")
+    shop.send("member", group="g")
+    shop.ask(p.RevokeTasks, (p.task_key("member"),))
+    assert shop.ask(p.PurgeQueue, "q") == 1
+    assert shop.got(shop.consumer(None)) == []
+    assert shop.ask(p.FetchMessage, "q") is None and shop.tally().ready == 0
+    assert shop.bodies() == 3
+    earlier = shop.consumer({ENDS_TASKS: True})
+    assert shop.got(earlier) == [("lost", Ending.LOST, ""), ("member", Ending.REVOKED, "")]
+    assert shop.got(shop.consumer()) == [("purged", Ending.PURGED, WHO)]
+
+
+def test_paused_queue_delivers_finalizations() -> None:
+    shop = RemovalCluster()
+    worker = shop.consumer()
+    shop.ask(p.PauseQueue, "q")
+    shop.send("a")
+    shop.ask(p.PurgeQueue, "q")
+    shop.send("b")
+    assert shop.got(worker) == [("a", Ending.PURGED, WHO)]
+
+
+def test_pending_finalization_survives_worker_loss_and_leader_change() -> None:
+    shop = RemovalCluster()
+    shop.send("a")
+    shop.ask(p.PurgeQueue, "q")
+    shop.cluster.transfer(shop.cluster.followers()[0])
+    first = shop.consumer()
+    assert shop.got(first, None) == [("a", Ending.PURGED, WHO)]
+    first.call(lambda seq: p.AttachSession(seq, 1, ()))
+    assert shop.got(first, None) == [("a", Ending.PURGED, WHO)]
+    shop.leave(first)
+    assert shop.got(shop.consumer()) == [("a", Ending.PURGED, WHO)]
+    assert len(shop.history()) == 1 and shop.bodies() == 0
+
+
+def test_released_finalization_is_redelivered() -> None:
+    """A worker releases it while its result backend is down, for example."""
+    shop = RemovalCluster()
+    shop.send("a")
+    shop.ask(p.PurgeQueue, "q")
+    worker = shop.consumer()
+    for outcome in (Outcome.RELEASE, Outcome.ACK):
+        assert shop.got(worker, outcome) == [("a", Ending.PURGED, WHO)]
+    assert shop.bodies() == 0
+
+
+def test_released_lost_task_rotates_through_all_workers() -> None:
+    """Any of the workers may still be running the task, regardless of its free capacity."""
+    shop = RemovalCluster()
+    first = shop.consumer()
+    shop.send("a")
+    shop.got(first, Outcome.BEGUN)
+    workers = [shop.consumer(window=window) for window in (10, 1000, 1)]
+    shop.leave(first)
+    for number in (1, 2, 0, 1):
+        assert shop.got(workers[number], Outcome.RELEASE) == [("a", Ending.LOST, "")]
+    assert shop.bodies() == 1
+
+
+def test_removed_task_without_possible_waiter_is_only_recorded() -> None:
+    shop = RemovalCluster()
+    shop.send("alone", ignore_result=True)
+    shop.send("linked", ignore_result=True, body=ALONE.replace(b'"chain": null', b'"chain": [1]'))
+    shop.send("member", ignore_result=True, group="g")
+    for options in (None, {"key": 1}):
+        shop.ask(p.Publish, "", "q", False, 0, options, b"no task")
+    assert shop.ask(p.PurgeQueue, "q") == 5
+    assert [id for id, *_ in shop.history()] == ["alone", "linked", "member"]
+    assert [id for id, *_ in shop.got(shop.consumer())] == ["linked", "member"]
+    assert shop.bodies() == 0
+
+
+def test_finalizations_and_ready_tasks_do_not_starve_each_other() -> None:
+    shop = RemovalCluster()
+    shop.send(*map(str, range(400)))
+    shop.ask(p.PurgeQueue, "q")
+    shop.send(*(f"new{n}" for n in range(500)))
+    shop.cluster.run(6)
+    worker = shop.consumer(window=200)
+    endings = [ending for _, ending, _ in shop.got(worker, None)]
+    assert endings == [Ending.PURGED] * OVERTAKING_MAX + [0] * (200 - OVERTAKING_MAX)
+    assert sum(bool(ending) for _, ending, _ in shop.got(shop.consumer())) == (
+        IN_FLIGHT_MAX - OVERTAKING_MAX
+    )
+
+
+def test_pending_finalizations_are_limited_in_number_and_age(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(machine, "WAITING_MAX", 2)
+    shop = RemovalCluster()
+    shop.send("a", "b", "c")
+    shop.ask(p.PurgeQueue, "q")
+    assert len(shop.history()) == 3 and shop.bodies() == 2
+    shop.cluster.advance_clock(end_sorting.RETENTION_MS - HOUR_MS)
+    assert shop.bodies() == 2
+    shop.cluster.advance_clock(2 * HOUR_MS)
+    assert shop.bodies() == 0
+
+
+def test_removed_tasks_waiting_to_be_recorded_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unended, "UNSORTED_MAX", 2)
+    shop = RemovalCluster({"x-max-length": 1})
+    shop.send("a", "b", "c", "d")
+    shop.ask(p.PurgeQueue, "q")
+    assert [id for id, *_ in shop.history()] == ["a", "b"]
+
+
+# --- dead letters -------------------------------------------------------------------------
+
+
+def with_dead_letters() -> RemovalCluster:
+    """Return a `RemovalCluster` with a dead-letter exchange, after its worker has left."""
+    shop = RemovalCluster(DEAD)
+    shop.leave(shop.consumer())
+    return shop
+
+
+def test_dead_letter_is_finalized_once_and_kept() -> None:
+    shop = with_dead_letters()
+    shop.ask(p.DeclareQueue, "dead")
+    shop.send("a", options={"ttl_ms": 0})
+    assert shop.history() == [("a", "revoked", "expired, and kept as a dead letter")]
+    assert shop.got(shop.consumer()) == [("a", Ending.EXPIRED, "dead letter")]
+    assert shop.ask(p.PurgeQueue, "dead") == 1
+    assert len(shop.history()) == 1 and shop.bodies() == 0
+
+
+@pytest.mark.parametrize("arguments", [NEW, None])
+def test_dead_letter_with_consumer_is_not_finalized(arguments) -> None:
+    shop = with_dead_letters()
+    shop.ask(p.DeclareQueue, "dead")
+    other = shop.consumer(arguments, name="dead")
+    shop.send("a", options={"ttl_ms": 0})
+    assert shop.got(other) == [("a", 0, "")]
+    assert shop.history() == [] and shop.bodies() == 0
+
+
+@pytest.mark.parametrize(("headers", "ends"), [({}, 0), ({"expires": "2020-01-01"}, 1)])
+def test_ttl_in_workerless_delay_queue_finalizes_only_tasks_with_expires(headers, ends) -> None:
+    shop = RemovalCluster(DEAD)
+    shop.ask(p.DeclareQueue, "dead")
+    shop.send("a", options={"ttl_ms": 0}, **headers)
+    assert len(shop.history()) == ends
+
+
+def test_parked_task_is_finalized_unless_requeued_first() -> None:
+    shop = with_dead_letters()
+    shop.send("a", "b", options={"ttl_ms": 0})
+    assert len(shop.history()) == 2 == shop.tally().parked
+    shop.ask(p.WakeMessages, "q", (message_id(shop, "b"),))
+    worker = shop.consumer()
+    assert shop.got(worker, None) == [("a", Ending.EXPIRED, ""), ("b", 0, "")]
+    assert shop.bodies() == 2
+    worker.settle(shop.last)
+    assert shop.tally() == QueueTally(parked=1, consumers=1)
+
+
+# --- merged calls -------------------------------------------------------------------------
+
+SAME = {"dedup_id": "page-17"}
+
+
+@pytest.mark.parametrize("first", ["a", str(uuid.UUID(int=17 << 70 | 5))])
+def test_merged_call_is_finalized_after_first_call_leaves_queue(first: str) -> None:
+    shop = RemovalCluster()
+    shop.send(first, options=SAME)
+    assert shop.bodies() == 1
+    shop.send(first, "z", "z", options=SAME)
+    shop.send("beat", options=SAME, beat_due="2026-01-01")
+    assert shop.history() == [("z", "merged", f"merged into {first}")]
+    assert shop.tally().ready == 1 and shop.bodies() == 2
+    worker = shop.consumer()
+    assert shop.got(worker, Outcome.BEGUN) == [(first, 0, "")]
+    running = shop.last
+    assert shop.got(worker) == []
+    worker.settle(running, Outcome.ENDED)
+    assert shop.got(worker, Outcome.REQUEUE) == [("z", Ending.MERGED, first)]
+    assert worker.deliveries() == [] and shop.bodies() == 1
+    assert shop.got(worker) == [("z", Ending.MERGED, first)]
+    assert shop.last[0].count == 2 and shop.bodies() == 0
+
+
+def test_merged_call_does_not_wait_for_parked_first_call() -> None:
+    shop = RemovalCluster({"x-delivery-limit": 0})
+    worker = shop.consumer()
+    shop.send("a", "b", options=SAME)
+    assert shop.got(worker, Outcome.REQUEUE) == [("a", 0, "")]
+    assert shop.got(worker) == [("a", Ending.UNDELIVERABLE, "")]
+    assert shop.got(worker) == [("b", Ending.MERGED, "a")] and shop.tally().parked == 1
+
+
+def test_call_is_merged_into_first_call_of_its_deduplication_window(monkeypatch) -> None:
+    monkeypatch.setattr(queue, "MERGED_MAX", 1)
+    shop = RemovalCluster({"x-deduplication-window": 1000})
+    shop.send("a", options=SAME)
+    shop.cluster.advance_clock(2000)
+    shop.send("b", "c", "beyond the limit", options=SAME)
+    assert shop.history() == [("c", "merged", "merged into b")]
+
+
+# --- replication --------------------------------------------------------------------------
+
+
+def test_removed_tasks_are_not_finalized_until_all_nodes_are_upgraded(monkeypatch) -> None:
+    lacks = lambda self, feature: "too old" if feature >= Feature.ALL_ENDS else ""  # noqa: E731
+    with monkeypatch.context() as earlier:
+        earlier.setattr("broker.cluster.cluster.Cluster.lacks", lacks)
+        shop = RemovalCluster()
+        shop.send("a", "b", options=SAME)
+        shop.ask(p.PurgeQueue, "q")
+        shop.send("c")
+        assert shop.history() == [] and shop.bodies() == 1
+    shop.cluster.run_until(lambda: shop.queues.finalization_enabled)
+    shop.ask(p.PurgeQueue, "q")
+    assert [id for id, *_ in shop.history()] == ["c"]
+
+
+def test_task_classified_by_two_leaders_is_recorded_once() -> None:
+    shard = new_machine()
+    counted: list[int] = []
+    shard._context.ledger = type("Ledger", (), {"ended": lambda *told: counted.append(told[3])})()
+    shard.apply(1, 1, [c.EndsBegin(), c.QueueCreate(1, 0, None, vhost="/", name="q")])
+    ids = (c.command_id(2, 0), c.command_id(2, 1))
+    sent = [c.Enqueue(7, n, 0, (1,), "", "", 0, {"key": n}, b"") for n in (1, 2)]
+    shard.apply(2, 2, [*sent, c.Purge(7, 3, 0, 1)])
+    sort = c.EndsSort("/", "q", ids, (b"1", b"2"), ids[:1])
+    shard.apply(3, 3, [sort, sort])
+    assert counted == list(ids)

@@ -1,0 +1,111 @@
+"""Browser tests for task timelines, stuck chords and the schedule page."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import chain
+from celery.schedules import crontab
+
+from kombu_transport.beat import RaftMQScheduler
+from tests.browser.conftest import Open
+from tests.kombu_transport.test_timeline import Shop
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import entry_points_installed
+
+pytestmark = pytest.mark.browser
+
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(scope="module")
+def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        Shop(cluster, tmp_path_factory.mktemp("shop")) as shop,
+    ):
+        yield shop
+
+
+def fits(page: Any) -> bool:
+    return bool(page.evaluate("document.documentElement.scrollWidth <= innerWidth"))
+
+
+def test_chord_page_links_to_its_parts_and_updates_live(
+    look: Open, shop: Shop, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    parts = [shop.part("celery", number) for number in range(8)]
+    stuck = chain(shop.part(), shop.part("slow", MARKUP), shop.part())
+    body = shop.chord([*parts, stuck, shop.part(gate=str(gate))])
+    shop.story(body.id, "8 of 10 have finished", "1 is waiting", "running")
+    page = look(f"#/tasks?id={body.id}&vhost={shop.vhost}")
+    waits = "1 is waiting in queue slow, which has no consumer: a step before shop.part"
+    page.get_by_text(f"{waits}; 1 has been running").wait_for()
+    rows = page.get_by_role("table", name="Chord header").locator("tbody tr")
+    assert rows.count() == 10 and MARKUP in rows.nth(1).inner_text()
+    gate.touch()
+    page.get_by_text("9 of 10 have finished").wait_for()
+    rows.filter(has_text=MARKUP).get_by_role("link").click()
+    page.get_by_role("region", name="Current state").get_by_text(
+        "shop.part has been waiting"
+    ).wait_for()
+    assert page.get_by_role("table", name="Followed by").get_by_text("shop.total").is_visible()
+    assert page.locator("main img").count() == 0
+
+
+def test_search_offers_task_link_only_for_possible_ids(look: Open, shop: Shop) -> None:
+    body = shop.chord([shop.part("nobody")])
+    page = look(f"#/tasks?text={body.id}&vhost={shop.vhost}")
+    page.get_by_text("a task that has not been sent yet").get_by_role("link").click()
+    page.get_by_text("1 is waiting in queue nobody").wait_for()
+    page.go_back()
+    search = page.get_by_label("Search tasks by argument")
+    with page.expect_request_finished(lambda request: "/tasks/no.such.task" in request.url):
+        search.fill("no.such.task")
+    page.get_by_text("No runs contain this word").wait_for()
+    assert not page.get_by_role("link", name="open it").is_visible()
+    search.fill(body.parent.results[0].id)
+    page.get_by_text("Found a task with this ID").wait_for()
+
+
+def test_failed_task_page_shows_runs_traceback_and_parents(look: Open, shop: Shop) -> None:
+    shop.app.send_task("shop.order", ("o", 1), task_id="o-1")
+    shop.story("o-last", "failed")
+    phone = look(f"#/tasks?id=o-last&vhost={shop.vhost}", phone=True, dark=True)
+    phone.get_by_role("region", name="Timeline").wait_for()
+    assert fits(phone)
+    page = look(f"#/tasks?id=o-last&vhost={shop.vhost}")
+    events = page.get_by_role("region", name="Timeline").get_by_role("listitem")
+    events.first.wait_for()
+    assert events.count() == 6 and "TimeoutError: the bank is slow" in events.nth(2).inner_text()
+    assert page.locator(".axis .ran").count() == 2
+    assert page.get_by_text('raise KeyError("currency")').first.is_visible()
+    page.get_by_role("list", name="Parent tasks, root first").get_by_role("link").first.click()
+    page.get_by_role("table", name="Child tasks").get_by_text("('o', 0)").wait_for()
+
+
+def test_schedule_shows_results_and_overdue_entries(look: Open, shop: Shop) -> None:
+    shop.app.conf.beat_schedule = {
+        MARKUP: {"task": "shop.part", "schedule": 1, "kwargs": {"how": "fail"}},
+        "report": {"task": "shop.total", "schedule": crontab("30", "7", "mon-fri")},
+    }
+    shop.part().apply_async(countdown=3600)
+    page = look(f"#/schedule?vhost={shop.vhost}")
+    page.get_by_text("No RaftMQ scheduler found").wait_for()
+    scheduler = RaftMQScheduler(app=shop.app)
+    eventually(lambda: scheduler.tick() and scheduler.schedule[MARKUP].total_run_count, 20, "a run")
+    scheduler.close()
+    page.get_by_text("No RaftMQ scheduler of shop is active").wait_for()
+    entry = page.get_by_role("row").filter(has_text=MARKUP)
+    entry.get_by_text("overdue by").wait_for()
+    entry.get_by_text("KeyError: 'currency'").wait_for()
+    assert page.get_by_text("at 07:30 on Monday to Friday (UTC)").is_visible()
+    assert "in 59 min" in page.get_by_role("table", name="Scheduled tasks").inner_text()
+    entry.get_by_role("link", name="failure").click()
+    page.get_by_role("region", name="Current state").get_by_text(
+        "shop.part failed on w1@test"
+    ).wait_for()

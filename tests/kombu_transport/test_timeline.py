@@ -1,0 +1,320 @@
+"""Tests of task timelines for real workflows, with each kind of result backend."""
+
+from __future__ import annotations
+
+import json
+import time
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery, chain, chord, group
+from click.testing import CliRunner
+
+from broker.actions.tasks.show_timeline import ShowTimeline
+from broker.actions.tasks.timeline import groups, key_waits, queues
+from broker.actions.tasks.timeline.views import Story
+from broker.cli import cli
+from broker.client import Client
+from broker.errors import NotFound
+from broker.wire.queues import Outcome
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import entry_points_installed, python_path
+
+pytestmark = pytest.mark.slow
+
+
+class Shop:
+    """An application and its worker, in a dedicated virtual host."""
+
+    def __init__(self, cluster: Cluster, folder: Path, backend: str = "") -> None:
+        self.vhost = folder.name
+        self.url = f"{cluster.url.rstrip('/')}/{self.vhost}"
+        settings = {"result_backend": backend or self.url, "task_acks_late": False}
+        self.app = Celery("shop", broker=self.url, set_as_current=False)
+        self.app.conf.update(settings)
+        self.client = Client(self.url)
+        self.worker = Worker(
+            self.url,
+            folder,
+            pool="threads",
+            concurrency=4,
+            application="tests.kombu_transport.story_app",
+            configuration=settings,
+            environment=python_path(folder / "installed"),
+        )
+
+    def __enter__(self) -> Shop:
+        self.worker.start()
+        self.worker.wait_ready()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.worker.end()
+        self.client.close()
+        self.app.close()
+
+    def part(self, queue: str = "celery", *args: Any, **kwargs: Any) -> Any:
+        return self.app.signature("shop.part", args, kwargs, queue=queue, immutable=True)
+
+    def total(self) -> Any:
+        return self.app.signature("shop.total")
+
+    def chord(self, parts: list[Any]) -> Any:
+        return chord(parts, self.total(), app=self.app).apply_async()
+
+    def story(self, id: str, *words: str, limit: int = 1000, header: str = "") -> Story:
+        """Wait for a task's timeline summary to contain all `words`, and return the timeline.
+
+        The summary of its chord must also start with `header`.
+        """
+        ends = time.monotonic() + 20
+        while True:
+            try:
+                story = ShowTimeline(id, limit).act(self.client)
+                said = story.sentence
+            except NotFound as error:
+                said = str(error)
+            else:
+                of_chord = story.header.sentence if story.header else ""
+                if all(word in said for word in words) and of_chord.startswith(header):
+                    return story
+                said += f" / {of_chord}"
+            assert time.monotonic() < ends, said
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with entry_points_installed(tmp_path_factory.mktemp("installed")):
+        yield
+
+
+@pytest.fixture(scope="module")
+def shop(
+    single: Cluster, installed: None, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Shop]:
+    with Shop(single, tmp_path_factory.mktemp("shop")) as shop:
+        yield shop
+
+
+@pytest.fixture
+def slow(shop: Shop) -> Iterator[str]:
+    """The name of a queue that has no consumer."""
+    name = f"slow-{uuid.uuid4().hex[:6]}"
+    yield name
+    shop.client.delete_queue(name)
+
+
+def test_chord_progress_is_shown_for_body_group_and_part_ids(
+    shop: Shop, slow: str, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    parts = [shop.part() for _ in range(17)]
+    body = shop.chord([*parts, shop.part(slow), shop.part(slow), shop.part(gate=str(gate))])
+    waits = (
+        f"17 of 20 have finished; 2 are waiting in queue {slow}, which has no consumer; "
+        "1 has been running"
+    )
+    story = shop.story(body.id, f"shop.total is waiting for a chord: {waits} on w1@test for ")
+    header = story.header
+    assert (story.task.state, story.gaps, header.group_id) == ("not_sent", [], body.parent.id)
+    assert (header.size, header.counted, header.unseen) == (20, 17, 0)
+    assert header.parts.states == {"running": 1, "waiting": 2, "success": 17}
+    assert [each.group_index for each in header.parts.tasks[:4]] == [19, 17, 18, 0]
+    assert shop.story(body.parent.id, waits).group.body.task_id == body.id
+    for part, said in ((0, "succeeded on w1@test"), (17, f"in queue {slow}, which has no")):
+        assert waits in shop.story(body.parent[part].id, said).group.sentence
+    gate.touch()
+    waiting = [each.message_id for each in header.parts.tasks[1:3]]
+    shop.client.move_messages(slow, waiting, "", "celery")
+    finished = "20 of 20 have finished. The chord body shop.total succeeded"
+    story = shop.story(body.id, "shop.total succeeded on w1@test after", header=finished)
+    assert story.group is None
+
+
+def test_timeline_names_limit_that_blocks_each_part(
+    shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, limits = shop.client, {"running-per-key": 1, "rate-per-key": "1/h"}
+    client.declare_queue(slow, durable=True)
+    client.set_policy(slow, f"^{slow}$", limits)
+    client.hold_key(slow, "c", 7200)
+    body = shop.chord([shop.part(slow).set(headers={"x-key": key}) for key in "aabbccd"])
+    eventually(lambda: client.queue_keys(slow).limits == limits, 20, "the limits")
+    channel = client.channel()
+    channel.get(slow)
+    channel.settle([channel.get(slow)], Outcome.ACK)
+    place = f"in queue {slow}, which has no consumer"
+    said = (
+        f"5 are waiting {place} (2: key 'c' is on hold for another ",
+        "1: key 'a' has reached running-per-key=1",
+        "1: key 'b' has reached rate-per-key=1/h",
+    )
+    shop.story(body.id, *said)
+    monkeypatch.setattr(key_waits, "KEYS_LISTED_MAX", 1)
+    client.set_policy(slow, f"^{slow}$", {"running": 1})
+    shop.story(body.parent[6].id, f"{place}: the queue has reached running=1.")
+    channel.close()
+
+
+def test_chained_body_is_not_counted_as_chord_part(shop: Shop, slow: str) -> None:
+    body = chain(shop.total(), shop.part(slow), shop.part())
+    last = chord([shop.part(), shop.part()], body, app=shop.app).apply_async()
+    waiting = shop.story(last.id, "It follows shop.part", slow).before[0]
+    # A task sends the next one before its own run is recorded.
+    first = shop.story(
+        waiting.parent_id, header="2 of 2 have finished. The chord body shop.total succeeded"
+    )
+    assert first.group is None and shop.story(waiting.task_id).group is None
+
+
+@pytest.mark.parametrize("argument", ["", "x" * 10_000])
+def test_chord_is_found_before_any_part_has_run(shop: Shop, slow: str, argument: str) -> None:
+    body = shop.chord([shop.part(slow, argument) for _ in range(3)])
+    shop.client.pause_queue(slow)
+    shop.story(
+        body.id, f"0 of 3 have finished; 3 are waiting in queue {slow}, which is paused since"
+    )
+
+
+def test_timeline_shows_chord_failed_by_failed_part(shop: Shop) -> None:
+    body = shop.chord([shop.part(), shop.part(how="fail")])
+    said = "2 of 2 have finished (1 failed with KeyError). The chord body shop.total will not run"
+    story = shop.story(body.id, "shop.total was not sent", said)
+    assert (story.task.state, story.task.error) == ("failure", "ChordError")
+
+
+def test_timeline_shows_chord_failed_by_rejected_part(shop: Shop, slow: str) -> None:
+    body = shop.chord([shop.part(how="reject"), shop.part(slow)])
+    shop.story(body.id, "1 of 2 has finished (1 was rejected)", "shop.total will not run")
+
+
+def test_timeline_shows_chord_blocked_by_ignored_part(shop: Shop) -> None:
+    body = shop.chord([shop.part(), shop.part(how="ignore"), shop.part(how="later")])
+    said = "2 of 3 have finished (1 raised Ignore); 1 is due in 59m. Celery does not count"
+    assert shop.story(body.id, said).header.counted == 1
+
+
+def test_current_chain_step_represents_its_chord_part(shop: Shop, slow: str) -> None:
+    stuck = chain(shop.part(), shop.part(slow), shop.part())
+    body = shop.chord([chain(shop.part(), shop.part()), stuck])
+    story = shop.story(body.id, f"1 of 2 has finished; 1 is waiting in queue {slow}")
+    step = story.header.parts.tasks[0]
+    assert (step.group_index, step.note) == (1, "a step before shop.part")
+    assert shop.story(step.task_id).group.group_id == story.header.group_id
+
+
+def test_timeline_follows_nested_chord_and_subsequent_chain(shop: Shop, slow: str) -> None:
+    inner = chord([shop.part(), shop.part(slow)], shop.total(), app=shop.app)
+    last = (chord([inner, shop.part()], shop.total(), app=shop.app) | shop.part()).apply_async()
+    shop.story(last.id, "shop.part is waiting for a chord", f"1 is waiting in queue {slow}")
+    shop.story(last.parent.id, f"1 of 2 has finished; 1 is waiting in queue {slow}")
+
+
+def test_unsent_chain_task_names_its_predecessor(shop: Shop, slow: str) -> None:
+    last = chain(shop.part(), shop.part(slow), shop.part(), shop.total()).apply_async()
+    story = shop.story(last.id, "shop.total has not been sent. It follows shop.part", slow)
+    assert [each.task_id for each in story.before] == [last.parent.parent.id]
+    assert [each.task for each in shop.story(last.parent.parent.id).after][-1] == "shop.total"
+    last = chain(shop.part(how="fail"), shop.total()).apply_async()
+    shop.story(last.id, "was not sent, because shop.part failed on w1@test", "KeyError")
+    header = group([shop.part(), shop.part()], app=shop.app)
+    last = chain(shop.part(slow), header, shop.total()).apply_async()
+    shop.story(last.id, "shop.total has not been sent. It follows shop.part", slow)
+
+
+def test_timeline_lists_runs_parents_and_children(shop: Shop, slow: str) -> None:
+    shop.app.send_task("shop.order", (slow, 2), task_id=f"{slow}-2")
+    story = shop.story(f"{slow}-last", "Retry 1 of shop.part failed on w1@test")
+    assert [run.state for run in story.runs] == ["retry", "failure"]
+    states = "waiting running retry waiting running failure"
+    assert [each.state for each in story.events] == states.split()
+    assert "TimeoutError: the bank is slow" in story.events[2].text
+    assert 'raise KeyError("currency")' in story.task.traceback
+    assert [each.task_id for each in story.parents] == [f"{slow}-{n}" for n in (2, 1, 0)]
+    assert shop.story(f"{slow}-0", "succeeded").children.states == {"failure": 1, "waiting": 1}
+    assert [each.task_id for each in shop.story(f"{slow}-2").children.tasks] == [f"{slow}-1"]
+
+
+def test_parts_are_found_at_tail_of_deep_queue(
+    shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(queues.SCANNED_MAX, "ready", 300)
+    monkeypatch.setattr(groups, "PUBLISH_MS", 0)
+    shop.client.declare_queue(slow)
+    with shop.client.pipeline() as pipeline:
+        for number in range(3000):
+            pipeline.publish(b"", routing_key=slow, priority=0 if number % 3 else 5)
+    body = shop.chord([shop.part(), shop.part(slow)])
+    shop.story(body.id, f"1 of 2 has finished; 1 is waiting in queue {slow}")
+    monkeypatch.setitem(queues.SCANNED_MAX, "ready", 100)
+    story = shop.story(body.id, f"1 was not found and may be further back in queue {slow}, which")
+    assert story.gaps == [
+        f"Queue {slow} has 3,001 ready messages, of which only 100 were searched."
+    ]
+
+
+def test_large_chord_is_counted_and_early_failure_is_found(
+    shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(groups, "RUNS_MAX", 10)
+    monkeypatch.setattr(groups, "UNSUCCESSFUL_MAX", 10)
+    body = shop.chord([shop.part(how="fail"), *(shop.part() for _ in range(98)), shop.part(slow)])
+    story = shop.story(
+        body.id, "99 of 100 have finished (1 failed with KeyError); 1 is waiting", limit=5
+    )
+    assert len(story.header.parts.tasks) == 5 and "Only the latest 10 runs" in story.gaps[0]
+
+
+def test_chord_is_counted_from_result_backend_without_history(shop: Shop, slow: str) -> None:
+    shop.client.tasks.keep(keep_ms=0)
+    try:
+        body = shop.chord([shop.part(), shop.part(), shop.part(slow)])
+        story = shop.story(body.id, f"2 of 3 have finished; 1 is waiting in queue {slow}")
+        assert story.gaps == ["Finished runs are not shown, because the task history is disabled."]
+        assert shop.story(body.parent[0].id, "succeeded").task.note == "from its stored result"
+    finally:
+        shop.client.tasks.keep(keep_ms=3_600_000)
+
+
+def test_chord_progress_is_shown_with_polling_result_backend(
+    single: Cluster, installed: None, tmp_path: Path
+) -> None:
+    with Shop(single, tmp_path, f"file://{tmp_path}") as shop:
+        body = shop.chord([shop.part(), shop.part("slow"), shop.part("slow")])
+        story = shop.story(
+            body.id, "1 of 3 has finished; 2 are waiting in queue slow, which has no consumer"
+        )
+        assert story.header.counted is None
+        shop.story(shop.chord([shop.part("slow")]).id, "0 of 1 have finished; 1 is waiting")
+
+
+def test_pickled_chord_is_found_without_decoding(shop: Shop, slow: str) -> None:
+    body = shop.chord([shop.part(slow).set(serializer="pickle") for _ in range(2)])
+    assert "not JSON" in shop.story(body.id, "0 of 2 have finished; 2 are waiting").gaps[0]
+
+
+def test_timeline_shows_chord_failed_by_purged_or_unknown_part(shop: Shop, slow: str) -> None:
+    body = shop.chord([shop.part(), shop.part(slow)])
+    shop.story(body.id, "1 of 2 has finished")
+    shop.client.purge_queue(slow)
+    shop.story(body.id, "(1 was revoked)", f"until queue {slow} has a worker")
+    body = shop.chord([shop.app.signature("nobody.knows"), shop.part(slow)])
+    shop.story(body.id, "(1 was rejected with NotRegistered)", "shop.total will not run")
+
+
+def test_cli_and_http_api_return_same_timeline(single: Cluster, shop: Shop, slow: str) -> None:
+    body = shop.chord([shop.part("celery", "\x1b[2J", how="fail"), shop.part(), shop.part(slow)])
+    sentence = shop.story(body.id, "2 of 3 have finished").sentence
+    told = CliRunner().invoke(cli, ["task", "story", f" {body.id}", "--limit=2", "--url", shop.url])
+    assert told.output.startswith(sentence) and "... and 1 more" in told.output
+    assert body.parent[2].id in told.output and "\x1b" not in told.output
+    status, answer = single.nodes[0].http(f"/tasks/{body.id}/story?vhost={shop.vhost}", 10)
+    assert (status, json.loads(answer)["sentence"]) == (200, sentence)
+    assert single.nodes[0].http(f"/tasks/{body.id}/story", 10)[0] == 404  # another virtual host
+    assert single.nodes[0].http("/tasks/%00/story", 10)[0] == 400
+    told = CliRunner().invoke(cli, ["task", "story", "order-4711", "--url", shop.url])
+    assert told.exit_code == 1 and "has the ID 'order-4711'" in told.output

@@ -1,0 +1,29 @@
+"""Shard model that forwards each applied entry to the cache model in `model.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from broker.cache.machine import CacheMachine
+from broker.shard.machine import ShardMachine
+from broker.wire.commands import AnyCommand
+from broker.wire.effects import Effect
+from raftlog.messages import Entry
+from tests.simulation.shard_model import ShardModel
+
+Applied: TypeAlias = Callable[[int, Entry, Sequence[AnyCommand], ShardMachine], None]
+
+
+@dataclass
+class CacheShardModel(ShardModel):
+    applied: Applied = lambda *_: None  #: called when an entry is first applied on any node
+
+    def record_entry(self, entry: Entry, node: str) -> None:
+        self._entry = entry
+        super().record_entry(entry, node)
+
+    def _after_entry(self, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
+        self.machine[CacheMachine].check()
+        self.applied(self.shard, self._entry, commands, self.machine)
