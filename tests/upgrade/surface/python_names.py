@@ -70,8 +70,8 @@ SPECIAL = (
 FOR_THE_PACKAGE = {
     "Client": "call check_publish engine events_waiting io_thread wait",
     "Cache": (
-        "bind client computes edited find finds looks options performs plans reads read_values "
-        "run seconds"
+        "bind client execute_plan find options plans read_entries read_or_compute read_value "
+        "read_values read_versioned run seconds try_local_edit"
     ),
     "Consumer": "cancel deaf doubted hand seat window window_seq",
 }
