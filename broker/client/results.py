@@ -149,8 +149,8 @@ class Results:
     def put_nowait(self, *args: Any, **options: Any) -> Asked[bool]:
         """Start a `put` and return a future for its result.
 
-        This blocks only while `PENDING_REQUESTS_MAX` such operations are pending. Operations may complete out
-        of order.
+        This blocks only while `PENDING_REQUESTS_MAX` such operations are pending. Operations may
+        complete out of order.
         """
         return self._submit(self._put_request(*args, **options))
 

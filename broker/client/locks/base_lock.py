@@ -158,7 +158,7 @@ class BaseLock:
     # --- helpers for blocking methods -----------------------------------------------------
 
     def _add_holders_to_error(self, error: NotHolder) -> NotHolder:
-        """Add the lock's current holders to the error, if the cluster responds within `HOLDER_LOOKUP_TIMEOUT_S`."""
+        """Add the lock's current holders to the error, if the cluster reports them in time."""
         if not self._session.is_open:
             return error
         try:

@@ -55,8 +55,8 @@ def lost(hold: Hold, reason: str | None = None) -> LockError:
     domain, name, _ = hold.key
     if hold.inherited:
         text = (
-            f"{describe_lock(domain, name)} is not held by this process: {INHERITED}. Acquire it in "
-            "this process"
+            f"{describe_lock(domain, name)} is not held by this process: {INHERITED}. Acquire it "
+            "in this process"
         )
         return NotHolder(text, name=name, domain=domain)
     if reason is None:
@@ -74,9 +74,9 @@ def not_holder_error(key: Key) -> NotHolder:
     """Return the error for a caller that does not hold the lock."""
     domain, name, agent = key
     return NotHolder(
-        f"{describe_lock(domain, name)} is not held by this thread or task (owner {agent}) through this "
-        "object. Release it in the thread or task that acquired it, or pass the same owner= in "
-        "all of them",
+        f"{describe_lock(domain, name)} is not held by this thread or task (owner {agent}) "
+        "through this object. Release it in the thread or task that acquired it, or pass the same "
+        "owner= in all of them",
         name=name,
         domain=domain,
     )
@@ -123,13 +123,15 @@ def lock_timeout_error(request: LockCall, wait: float | None, *, unanswered: boo
     if unanswered:
         text = (
             f"the cluster did not confirm {within} whether {describe_lock(domain, name)} was "
-            f"{_requested_action(request)}. {_describe_remaining_hold(request)}{_describe_late_grant(request)}. Check with `raftmq status` "
+            f"{_requested_action(request)}. {_describe_remaining_hold(request)}"
+            f"{_describe_late_grant(request)}. Check with `raftmq status` "
             "that the cluster has a majority, then try again"
         )
     else:
         text = (
-            f"{describe_lock(domain, name)} was not {_requested_action(request)} {within}: other clients hold it "
-            f"or are waiting for it. {_describe_remaining_hold(request)}. {_holders_hint(domain, name)}"
+            f"{describe_lock(domain, name)} was not {_requested_action(request)} {within}: "
+            f"other clients hold it or are waiting for it. {_describe_remaining_hold(request)}. "
+            f"{_holders_hint(domain, name)}"
         )
     return LockTimeout(text, name=name, domain=domain)
 

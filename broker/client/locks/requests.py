@@ -68,8 +68,8 @@ class _OwnerQueue:
     def next_to_begin(self) -> LockRequest | Release | None:
         """Return the next request to start, or None if there is none or one is in progress.
 
-        Releases go first, because other requests may be blocked on them (see `PendingReleases`), and a
-        release queued behind such a request would never be sent.
+        Releases go first, because other requests may be blocked on them (see `PendingReleases`),
+        and a release queued behind such a request would never be sent.
         """
         if not self.requests or self.requests[0].stage is not Stage.QUEUED:
             return None

@@ -1,7 +1,8 @@
 """Read-ahead, which buffers extra messages so that a fast consumer never waits for the broker.
 
-    slow --`FAST_MESSAGES` settled within `FAST_MS`------> fast: the shard sends `READ_AHEAD_MESSAGES` extra
-         <--none settled for `BUFFERED_MS_MAX`, or slower pace--         messages, which are buffered
+A consumer counts as fast once it settles `FAST_MESSAGES` messages within `FAST_MS`. The shard then
+sends `READ_AHEAD_MESSAGES` extra messages, which the client buffers. The consumer counts as slow
+again when it drops below that rate, or settles nothing for `BUFFERED_MS_MAX`.
 
 The application still sees no more than its prefetch limit. When the consumer slows down, the client
 releases the buffered messages to their queue positions so that other consumers can receive them.

@@ -45,7 +45,7 @@ from broker.protocol import ProtocolError, decode_answers, encode_operations
 from broker.system.host_names import RESOLVER, Resolver
 
 CONNECT_MS = 500
-"""Handshake timeout before the next node is tried. `Dialer.timeout_factor` extends it in later rounds."""
+"""Handshake timeout for one node. `Dialer.timeout_factor` extends it in later rounds."""
 WELCOME_MS = 2_000
 """Time allowed for a node to open or resume the session."""
 REFUSED_MS = 1_000

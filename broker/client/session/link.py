@@ -239,7 +239,7 @@ class Link:
 
 
 class LinkFactory(Protocol):
-    """Factory that starts a connection to a node and returns a `Link`, `PlaintextLink` or `TlsLink`."""
+    """Factory that starts connecting to a node and returns the link for that connection."""
 
     def __call__(
         self, context: zmq.Context[zmq.Socket[bytes]], node: str, wake: WakeSignal, names: Resolver

@@ -85,7 +85,7 @@ class Session:
         self.in_clear = ""
         """For a client embedded in a node, that node's host:port, which is reached without TLS."""
         self.leaves_at_once = False
-        """Whether frames are written straight to the kernel instead of libzmq. See `PlaintextLink`."""
+        """Whether frames bypass libzmq and go straight to the kernel. See `PlaintextLink`."""
         link_factory(self.address)  # fail early if a TLS file is unusable
         self.login: Callable[[], LoginData] = Login(self.address)
         """Returns the credentials for each login. Clients embedded in a node replace it."""

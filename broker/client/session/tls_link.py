@@ -326,10 +326,10 @@ class NullEncryption:
 class PlaintextLink(TlsLink):
     """A `TlsLink` without encryption, used to write frames directly to the kernel.
 
-    While `has_unsent_data` is false, all frames are in the kernel and will be sent even if the process
-    is killed. libzmq cannot guarantee this because it sends from a background thread. The drawback
-    is that if the application holds the GIL for 3 s, the link misses the node's PINGs and the node
-    closes the connection.
+    While `has_unsent_data` is false, all frames are in the kernel and will be sent even if the
+    process is killed. libzmq cannot guarantee this because it sends from a background thread. The
+    drawback is that if the application holds the GIL for 3 s, the link misses the node's PINGs and
+    the node closes the connection.
     """
 
     def __init__(

@@ -97,7 +97,10 @@ class TaskLookup:
         return message.deliveries > (message.holder is not None)
 
     def read_history(self, progress: Callable[[int], object] = lambda left: None) -> TaskLookup:
-        """Add evidence from the task history and return self. See `read_task_history` for `progress`."""
+        """Add evidence from the task history and return self.
+
+        See `read_task_history` for `progress`.
+        """
         if not self.needs_history:
             return self
         self.past = past = read_task_history(self._client, self.task_id, progress)
