@@ -78,7 +78,8 @@ class KeyDirectory:
     ) -> None:
         """Start a directory for the current term.
 
-        `clock` excludes this node's pauses. `tell` sends the result of `take_invalidations` to the sessions.
+        `clock` measures time without this node's pauses. `tell` is a callback that sends the result
+        of `take_invalidations` to the sessions.
         """
         self.term = shard.raft.term
         self.copies = Copies()

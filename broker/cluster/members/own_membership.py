@@ -1,13 +1,13 @@
 """Decides whether this node is no longer a member of the cluster and must stop.
 
-Peers signal this with a `Dismissed` record or by addressing a frame to a different disk ID. A
-single frame never stops a node, regardless of its sender:
+Peers signal this with a `Dismissed` record or by addressing a frame to a different disk ID (the ID
+of a node's data directory). A single frame never stops a node, regardless of its sender. The
+outcome depends on this node's own replica of the node list:
 
-    this node's replica of the node list                      result
-    has a different disk ID for this node                     the node stops
-    has this node's disk ID                                   nothing; the peers are mistaken
-    has no disk ID, and a majority of peers dismiss it        the node stops
-    ... a minority keeps doing so, and there is no leader     the node stops after `CONFIRM_DISMISSAL_MS`
+- If the list has a different disk ID for this node, the node stops.
+- If the list has this node's disk ID, the peers are mistaken and nothing happens.
+- If the list has no disk ID for this node, the node stops once a majority of its peers dismiss it.
+  It also stops if a minority keeps dismissing it for `CONFIRM_DISMISSAL_MS` and there is no leader.
 
 A node whose disk ID is disputed ignores all frames until the dispute is resolved. Peers may be
 relying on data from its lost disk, so it must not vote or acknowledge anything.
