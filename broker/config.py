@@ -209,8 +209,8 @@ class Config:
     )
 
     # --- limits on client requests ---------------------------------------------------------
-    # Exceeding one rejects the request but keeps the connection. The `founding_limit` limits affect the
-    # outcome of `apply`, so they are stored in the replicated log.
+    # Exceeding one rejects the request but keeps the connection. The `founding_limit` limits affect
+    # the outcome of `apply`, so they are stored in the replicated log.
 
     frame_bytes_max: int = setting(
         64 << 20, "Maximum frame size. A connection that sends a larger frame is closed."

@@ -50,7 +50,7 @@ class CachedResponse(Generic[Seen]):
         self._kept_s = 0.0  #: cache time of `_now`
 
     async def get(self) -> bytes:
-        """Return the response body, either fresh or cached for at most `CACHE_TIME_MAX_S` seconds."""
+        """Return the response body, fresh or cached for at most `CACHE_TIME_MAX_S` seconds."""
         if self._now is not None and time.monotonic() < self._snapshot_at + self._kept_s:
             return await asyncio.shield(self._now)
         if self._next is None:

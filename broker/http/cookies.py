@@ -3,9 +3,9 @@
     32-byte signature | Ticket in MessagePack        encoded as URL-safe base64
 
 The signing key is derived from the cluster secret, so every node accepts every other node's
-cookies. A command that can read the secret gets a cookie from `node_cookie` and may read node status
-without a user account. Scripts that stop a node therefore need no password and are unaffected by
-password changes.
+cookies. A command that can read the secret gets a cookie from `node_cookie` and may read node
+status without a user account. Scripts that stop a node therefore need no password and are
+unaffected by password changes.
 """
 
 from __future__ import annotations

@@ -129,7 +129,8 @@ class Tls:
     def decrypt(self, data: bytes) -> bytes:
         """Decrypt received bytes and return the plaintext.
 
-        Raise `TlsFault` on failure; `pending_output` then returns the alert to send to the other side.
+        Raise `TlsFault` on failure; `pending_output` then returns the alert to send to the other
+        side.
         """
         if not self._begun:
             if data[0] not in (HANDSHAKE, ALERT):

@@ -15,10 +15,11 @@ The engine receives frames and ticks, and returns frames to send and data to wri
       end()        apply, effects
       peer_frames(), part_frames(), client_frames()          -> sent last
 
-If `is_short` is true after `begin`, there is nothing to send before `acknowledge_writes` or after `end`.
+If `is_short` is true after `begin`, there is nothing to send before `acknowledge_writes` or after
+`end`.
 
-The steps are implemented in `iteration.py`. `node.py` and the simulation drive the engine in the same
-way.
+The steps are implemented in `iteration.py`. `node.py` and the simulation drive the engine in the
+same way.
 """
 
 from __future__ import annotations

@@ -104,7 +104,8 @@ class Exposure:
     ) -> None:
         """Load the stored security state, or initialize it.
 
-        `is_secured` and `is_ready` are not called before the first `persist_state`, `is_on` or `warning`.
+        `is_secured` and `is_ready` are not called before the first `persist_state`, `is_on` or
+        `warning`.
 
         Args:
             config: The node's settings.

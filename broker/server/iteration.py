@@ -171,7 +171,9 @@ class IterationRunner:
         return applied
 
     def wait_for_disk(self) -> None:
-        """Record that a background write has started. Call `run_during_write` until `acknowledge_writes`.
+        """Record that a background write has started.
+
+        Call `run_during_write` until `acknowledge_writes`.
 
         The write may also be one that the store started itself, without `start_reads`.
         """

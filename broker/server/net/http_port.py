@@ -4,7 +4,8 @@
                                          other: plaintext ---------------------^
     idle --first byte of a request--> receiving --complete--> responding --> idle
 
-This module doesn't parse HTTP. The HTTP server reports the progress of each request to its `HttpConnection`.
+This module doesn't parse HTTP. The HTTP server reports the progress of each request to its
+`HttpConnection`.
 
 | waiting for                 | timeout                                     | on timeout     |
 |-----------------------------|---------------------------------------------|----------------|

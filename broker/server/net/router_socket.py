@@ -236,8 +236,8 @@ class Port:
     ) -> None:
         """Start accepting connections. `on_messages` is called when messages are available.
 
-        `knows` decides which senders may send more than `UNKNOWN_SENDER_BYTES_MAX` at a time. If it is
-        None, all senders may.
+        `knows` decides which senders may send more than `UNKNOWN_SENDER_BYTES_MAX` at a time. If it
+        is None, all senders may.
         """
         self._watch, self._on_messages, self._knows = watch, on_messages, knows
         if self._large_bytes_per_s:
