@@ -320,7 +320,10 @@ def _probe_client_port(
 
 
 def _probe_client_port_tls(node: str, trust: TlsFiles, told_s: float) -> tuple[str, int] | None:
-    """Like `_probe_client_port`, but over TLS. Raise `NotReachable` if the certificate is invalid."""
+    """Like `_probe_client_port`, but over TLS.
+
+    Raise `NotReachable` if the certificate is invalid.
+    """
     # Imported late, because most commands do not need it.
     from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT
     from broker.client.session.tls_link import TlsLink

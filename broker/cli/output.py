@@ -45,7 +45,7 @@ _CLIENTS: Final = "broker.cli.output.clients"
 
 
 def _store_in_context(place: str) -> Callable[[click.Context, click.Parameter, Any], None]:
-    """Return a callback that stores an option's value in the click context, for `print_result` to read."""
+    """Return a callback that stores an option's value in the click context for `print_result`."""
 
     def note(context: click.Context, _: click.Parameter, value: Any) -> None:
         context.meta[place] = value

@@ -97,7 +97,8 @@ def causes_text(causes: Sequence[FailureCause], limit: int) -> str:
     if not rest:
         return text
     runs = count_text(sum(cause.count for cause in rest), "run")
-    return f"{text}\n... and {count_text(len(rest), 'more cause')} with {runs}; use --limit to see more"
+    more = count_text(len(rest), "more cause")
+    return f"{text}\n... and {more} with {runs}; use --limit to see more"
 
 
 # --- statistics ---------------------------------------------------------------------------
@@ -147,7 +148,10 @@ def stats_text(numbers: TaskNumbers, until: str) -> str:
     if not total.runs:
         return f"No tasks have finished {span}."
     failed = f"{total.failed:,} failed ({_failure_rate(total)})" if total.failed else "none failed"
-    return f"{count_text(total.runs, 'run')} {span}; {failed}\n\n{format_item_table(numbers.tasks, STATS_COLUMNS)}"
+    return (
+        f"{count_text(total.runs, 'run')} {span}; {failed}\n\n"
+        f"{format_item_table(numbers.tasks, STATS_COLUMNS)}"
+    )
 
 
 # --- size and limits ----------------------------------------------------------------------

@@ -91,7 +91,8 @@ def _lines(gone: GoneWorker) -> list[str]:
     fates = []
     if gone.returned:
         fates.append(
-            f"{count_text(gone.returned, 'task')} {'was' if gone.returned == 1 else 'were'} requeued"
+            f"{count_text(gone.returned, 'task')} "
+            f"{'was' if gone.returned == 1 else 'were'} requeued"
         )
     if gone.lost:
         lost = f"{gone.lost:,}" if gone.returned else count_text(gone.lost, "task")

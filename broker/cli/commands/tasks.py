@@ -145,7 +145,8 @@ def _final_states(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
     "--limit",
     type=click.IntRange(1, LISTED_MAX),
     metavar="N",
-    help=f"Maximum number of group members or child tasks in the timeline.  [default: {LISTED_DEFAULT}]",
+    help=f"Maximum number of group members or child tasks in the timeline.  "
+    f"[default: {LISTED_DEFAULT}]",
 )
 @options(url_option, json_option)
 def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: bool) -> None:

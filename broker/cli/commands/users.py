@@ -149,8 +149,8 @@ def _password_from(file: str | None) -> str | None:
         given = strip_trailing_blanks(found.decode("utf-8", "surrogateescape"))
     if len(given) < MIN_LENGTHS["admin_password"]:
         echo(
-            f"the password is short and easy to guess: use {MIN_LENGTHS['admin_password']} characters "
-            "or more, or let the command generate one",
+            f"the password is short and easy to guess: use {MIN_LENGTHS['admin_password']} "
+            "characters or more, or let the command generate one",
             err=True,
         )
     return given

@@ -38,8 +38,8 @@ TIMEOUT_S = 8.0
 class RepairLink:
     """A context manager that holds connections to all peers.
 
-    The event loop runs only during `fetch`. With a certificate the connections use TLS, like those of
-    a running node.
+    The event loop runs only during `fetch`. With a certificate the connections use TLS, like those
+    of a running node.
     """
 
     def __init__(self, config: Config, *, cluster: bytes, disk: bytes) -> None:

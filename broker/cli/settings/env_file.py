@@ -1,7 +1,8 @@
 """Reading of `.env` files, including detection of lines that are probably mistakes.
 
 The file is often shared with a whole project, so only the RaftMQ lines must be valid. A line that
-resembles a setting but is not one is reported as a `IgnoredSetting`, with its location but not its value.
+resembles a setting but is not one is reported as an `IgnoredSetting`, with its location but not
+its value.
 """
 
 from __future__ import annotations

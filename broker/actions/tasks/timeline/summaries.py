@@ -99,7 +99,10 @@ def state_text(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
             )
         case views.WAITING:
             since_ms = max(line.sent_ms or 0, line.due_ms or 0)
-            return f"has been waiting{_elapsed_phrase(since_ms, now_ms)} in {_queue(line.queue, obstacle)}{note}"
+            return (
+                f"has been waiting{_elapsed_phrase(since_ms, now_ms)} "
+                f"in {_queue(line.queue, obstacle)}{note}"
+            )
         case views.SCHEDULED:
             return f"is {_due(line.due_ms, now_ms)} in {_queue(line.queue, obstacle)}"
         case views.DEAD:
@@ -259,7 +262,10 @@ def _missing_clauses(
         have = {part.queue for part in by_state.get(views.WAITING, ())}
         name = max(tally.deep, key=lambda name: (name in have, bool(obstacle(name))))
         place = f"queue {name}" if name in have else _queue(name, obstacle)
-        yield f"{_count_phrase(tally.unseen, 'was', 'were')} not found and may be further back in {place}"
+        yield (
+            f"{_count_phrase(tally.unseen, 'was', 'were')} not found "
+            f"and may be further back in {place}"
+        )
     elif tally.is_ended_exact:
         yield f"{_count_phrase(tally.unseen, 'is', 'are')} neither in a queue nor in the history"
     else:
