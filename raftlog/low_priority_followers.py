@@ -1,11 +1,12 @@
-"""Thrifty replication: followers that the quorum does not need receive entries in batches.
+"""Batched replication to the followers that are not needed for a quorum.
 
-    replicate to all followers --a quorum has acknowledged--> defer the remaining followers
-              ^---- `restart_ranking`: on each flush and heartbeat, or if a member is unreachable ----'
+An append with ten entries costs a follower about as much as an append with one, so batching saves
+work. The leader first replicates to all followers. Once a quorum has acknowledged, it defers
+appends to the remaining followers. Because the fastest followers keep priority, a slow or distant
+follower does not delay commits.
 
-An append with ten entries costs a follower about as much as an append with one. The followers that
-acknowledge first keep priority until the next `restart_ranking`, so a slow or distant follower does not
-delay commits.
+`restart_ranking` repeats this selection on each flush and heartbeat, and when a member becomes
+unreachable.
 """
 
 from __future__ import annotations

@@ -318,11 +318,11 @@ class RawNode:
             raft.leading.progress[member].recent_active = True
 
     def allow_idle(self, may_be_idle: bool) -> None:
-        """Allow or forbid this leader to skip heartbeats while the group is idle.
+        """Set whether this leader may skip heartbeats while the group is idle.
 
-        Allow this only if the host regularly announces this node's leadership to all members, which
-        then call `on_liveness_signal`. The leader should still send an occasional heartbeat, because a member may
-        have lost track of the leader.
+        Allow this only if the application regularly announces this node's leadership to all
+        members, which then call `on_liveness_signal`. The leader should still send an occasional
+        heartbeat, because a member may have lost track of the leader.
         """
         if self._raft.leading is not None:
             self._raft.leading.may_be_idle = may_be_idle

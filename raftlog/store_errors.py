@@ -25,13 +25,13 @@ _DOUBLE_VOTE_WARNING = (
     "in one election."
 )
 CORRUPTION_HINT = (
-    f"{_UNCHANGED_NOTE} `raftmq node verify` lists all damaged records, and `raftmq node repair` replaces "
-    "them with copies from other nodes. If some cannot be replaced, remove this node and add one "
-    f"under a new name. {_DOUBLE_VOTE_WARNING}"
+    f"{_UNCHANGED_NOTE} `raftmq node verify` lists all damaged records, and "
+    "`raftmq node repair` replaces them with copies from other nodes. If some cannot be replaced, "
+    f"remove this node and add one under a new name. {_DOUBLE_VOTE_WARNING}"
 )
 RESTORE_FILE_HINT = (
-    f"{_UNCHANGED_NOTE} Restore the file exactly as this node last wrote it. If it is lost, remove this "
-    f"node and add one under a new name. {_DOUBLE_VOTE_WARNING}"
+    f"{_UNCHANGED_NOTE} Restore the file exactly as this node last wrote it. If it is lost, "
+    f"remove this node and add one under a new name. {_DOUBLE_VOTE_WARNING}"
 )
 
 

@@ -1,13 +1,17 @@
 """Tracking of the time for which grace periods are paused because clients cannot reconnect.
 
-A disconnected client may be queued behind a thousand others, so grace periods are paused while:
+A disconnected client may have to wait behind a thousand others to reconnect, so grace periods are
+paused while any of the following is true:
 
-    many sessions are resuming    all nodes see this in the metadata shard's entries
-    many clients wait at a node   for a TLS handshake or a session; the node notifies its peers
-    this node cannot serve        the metadata shard has no leader, or the process was suspended
+- Many sessions are resuming. Every node sees this in the metadata shard's entries.
+- Many clients are waiting at one node for a TLS handshake or a session. That node notifies its
+  peers.
+- This node cannot serve clients, because the metadata shard has no leader or the process was
+  suspended.
 
 New sessions alone never cause a pause, however many there are, because short-lived publishers
-connect all the time. `SessionExpiry` limits the total pause of each grace period to `grace_pause_ms_max`.
+connect all the time. `SessionExpiry` limits the total pause of each grace period to
+`grace_pause_ms_max`.
 """
 
 from __future__ import annotations
@@ -20,7 +24,11 @@ from broker.cluster.clock import PAUSE_MS
 from broker.cluster.cluster import Cluster
 
 STORM_CLIENTS: Final = 20
-"""Number of clients waiting at one node, or resuming within `STORM_WINDOW_MS`, in a reconnect storm."""
+"""Number of clients that counts as a reconnect storm.
+
+The clients must either be waiting at the same node or have resumed their sessions within
+`STORM_WINDOW_MS`.
+"""
 STORM_WINDOW_MS: Final = 1000
 """Detection window for a reconnect storm, and how long a node keeps reporting one to its peers."""
 

@@ -1,15 +1,17 @@
 """Client authentication, which precedes the session request to the metadata shard.
 
-    Hello --> security is off and there is no password to check   --> accept
-          --> these credentials were already verified here        --> accept
-          --> these credentials recently failed                   --> reject
-          --> the user is being throttled (`login_throttle.py`)          --> reject immediately
-          --> otherwise verify the password in a worker thread    --> correct: accept
-                                                                  --> wrong: reject
+The first of these rules that applies decides the outcome of a client's `Hello`:
 
-Hashing a password takes 0.1 s, so the engine never does it. `take_checks` returns the passwords to
-verify, and the node's event loop reports each result through `on_check_result`. Clients with the same
-credentials share one check, so a thousand workers that connect together cost a single hash.
+1. If security is off and there is no password to check, the client is accepted.
+2. If this node has already verified the same credentials, the client is accepted.
+3. If the same credentials recently failed, the login fails without another check.
+4. If the user is being throttled (see `login_throttle.py`), the login fails immediately.
+5. Otherwise, the password is verified in a background thread.
+
+Hashing a password takes 0.1 s, which would block the node's event loop. `take_checks` therefore
+returns the passwords to verify, and the caller reports each result through `on_check_result`.
+Clients with the same credentials share one check, so a thousand workers that connect together cost
+a single hash.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ class LostClients:
     def __init__(
         self, cluster: Cluster, held: Iterable[Callable[[int], list[tuple[int, bool]]]]
     ) -> None:
-        """Create the tracker. `held` contains the `Service.in_flight_counts` hook of each service."""
+        """Create the tracker. `held` contains each service's `in_flight_counts` method."""
         self._cluster, self._held = cluster, tuple(held)
         self._expected: dict[int, LostWorker] = {}
 

@@ -43,7 +43,10 @@ class Host:
     reads: TopologyReads
     clock: AwakeClock
     ask_nodes: Callable[[str, Callable[[Any], None]], None]
-    """Queries all nodes and passes the merged `Known` to a callback. See `Inspector.query_nodes`."""
+    """Function that queries all nodes and passes their merged `NodeReport` to a callback.
+
+    See `Inspector.query_nodes`.
+    """
 
 
 class Service:

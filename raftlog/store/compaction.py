@@ -99,7 +99,8 @@ def _verify_intact(path: Path) -> Report:
     report = verify_locked(path)
     if report.damages:
         raise StoreCorrupt(
-            f"{path} was not compacted, because it is damaged: {report.damages[0]}. {CORRUPTION_HINT}"
+            f"{path} was not compacted, because it is damaged: {report.damages[0]}. "
+            f"{CORRUPTION_HINT}"
         )
     return report
 

@@ -79,7 +79,10 @@ class WritePlan(NamedTuple):
 
 
 class LmdbGroup:
-    """The LMDB-backed `GroupStorage`. `LmdbStore` writes it via `plan`, `put` and `apply_to_memory`."""
+    """The LMDB-backed `GroupStorage` of one Raft group.
+
+    To write to the group, `LmdbStore` calls `plan`, `put` and `apply_to_memory` in that order.
+    """
 
     __slots__ = (
         "_linked",

@@ -372,7 +372,7 @@ class LmdbStore:
         return _run_if_any(self.start_journal_merge())
 
     def start_journal_merge(self) -> PendingWrite | None:
-        """Return a `PendingWrite` that performs `merge_journal`, or None if the journal is empty."""
+        """Prepare a journal merge as a `PendingWrite`, or return None if the journal is empty."""
         if not self.journal.has_unmerged:
             return None
         self._raise_if_failed()
