@@ -63,7 +63,8 @@ class CycleMember(NamedTuple):
 Cycle: TypeAlias = tuple[CycleMember, ...]
 """The participants in a deadlock.
 
-A very long cycle is truncated to its first members and its last member; see `deadlocks.cycle_report`.
+A very long cycle is truncated to its first members and its last member; see
+`deadlocks.cycle_report`.
 """
 
 

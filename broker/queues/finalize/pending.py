@@ -308,7 +308,10 @@ class ShardFinalizations:
 
 
 class PendingFinalizationsState(msgspec.Struct, frozen=True, array_like=True):
-    """The checkpoint state of `PendingFinalizations`. Dicts keep their order, which all replicas share."""
+    """The checkpoint state of `PendingFinalizations`.
+
+    The dicts are saved in insertion order, which is the same on all replicas.
+    """
 
     vhost: str
     name: str

@@ -235,7 +235,10 @@ class FairScheduler:
         return self.by_number[rank & _NUMBER] if rank else None
 
     def take(self, key: FairnessKey) -> tuple[int, int]:
-        """Remove a key's next message and return (id, priority). Then call `record_delivery` or `reindex`."""
+        """Remove a key's next ready message and return its (id, priority).
+
+        The caller must call `record_delivery` or `reindex` afterward.
+        """
         priority = key.filled.bit_length() - 1
         id = self.oldest(key, priority)
         self._remove_from_lane(key, id, priority)
@@ -488,7 +491,10 @@ def _is_unused(key: FairnessKey) -> bool:
 
 
 def _rank(key: FairnessKey) -> int:
-    """Return the sort value in `FairScheduler.round` of a key with ready messages. Lowest is next."""
+    """Return the value by which a key with ready messages is sorted in `FairScheduler.round`.
+
+    The key with the lowest value is served next.
+    """
     below_highest = PRIORITY_MAX + 1 - key.filled.bit_length()
     load = (key.running << _LOAD_BITS) // key.settings.weight
     return ((below_highest << _BITS | load) << _BITS | key.turn) << _BITS | key.number
