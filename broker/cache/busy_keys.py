@@ -15,7 +15,7 @@ from broker.wire.commands import CacheChange, CacheExpire, CacheWrite
 CHANGE_BYTES: Final = 256
 
 Name: TypeAlias = tuple[int, int]
-"""(session, seq) of a write."""
+"""The identity of a write: (session ID, sequence number within the session)."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -36,7 +36,7 @@ class PendingWrite:
 
 @dataclass(slots=True, frozen=True)
 class PendingRead:
-    """A read that is queued because one of its keys is busy."""
+    """A read that is queued because a write, flush or recall is in progress on one of its keys."""
 
     later: DeferredAnswer
     question: ReadQuestion
@@ -79,8 +79,9 @@ class WaitQueue:
         return item
 
     def take_changes(self, room: int) -> list[PendingWrite]:
-        """Remove and return the first writes that only change the value, up to `room` bytes.
+        """Remove and return the oldest `CacheChange` writes, up to `room` bytes in total.
 
+        These writes change a key's value but not its owner, so they can be proposed as one batch.
         Each write counts as at least `CHANGE_BYTES`.
         """
         taken: list[PendingWrite] = []
@@ -100,7 +101,7 @@ class WaitQueue:
 
     @property
     def has_changes(self) -> bool:
-        """Whether the queue contains a write that only changes the value."""
+        """Whether the queue contains a `CacheChange`, the kind of write that can be batched."""
         return any(
             isinstance(item, PendingWrite) and isinstance(item.command, CacheChange)
             for item in self._items
@@ -109,9 +110,9 @@ class WaitQueue:
 
 @dataclass(slots=True, eq=False)
 class BusyKey:
-    """A key with an operation in progress, or a flush of all keys with the prefix `key`.
+    """A cache key with an operation in progress, or a flush of all keys with the prefix `key`.
 
-    Further reads and writes of the key wait until it is quiet again.
+    Further reads and writes of the key wait until the operation has finished.
     """
 
     key: bytes
@@ -124,12 +125,14 @@ class BusyKey:
     entry that could contain the write; beyond that, the write will never be applied.
     """
     awaits: dict[int, int] = field(default_factory=dict)
-    """Sessions that have not acknowledged the invalidation, each mapped to the `AwakeClock` time
-    until which it may read its stale copy. A time of 0 is set by the next tick.
+    """Sessions that have not yet acknowledged the invalidation of this key.
+
+    Each is mapped to the `AwakeClock` time until which it may read its stale copy. A time of 0 is a
+    placeholder that the next tick replaces.
     """
-    owner: int = 0  #: the session that must return the key
+    owner: int = 0  #: the owning session that has been asked to give up the key
     waiting: WaitQueue = field(default_factory=WaitQueue)
-    since_ms: int = 0  #: when `state` last changed, by the loop iteration's clock
+    since_ms: int = 0  #: wall-clock time at which `state` last changed
 
     def has_write(self, name: Name) -> bool:
         """Return whether the given write is being replicated or is the next to be proposed."""

@@ -3,11 +3,15 @@
 The shard's leader keeps a *directory* of which sessions have copies of which keys. A key is *quiet*
 if no write to it is pending and it is not being recalled from a session that owns it.
 
-    read  --> if quiet, respond and record that the session has a copy
-    write --> invalidate all copies --all acknowledged, or leases expired--> the log --> quiet
-                                                                                          |
-              other reads and writes of the key wait in order <---------------------------+
-              (writes that are queued by then are proposed together)
+A read of a quiet key is answered immediately, and the leader records that the session now has a
+copy. A write takes three steps:
+
+1. The leader invalidates all copies of the key.
+2. It waits until each session has acknowledged the invalidation or its lease has expired.
+3. It appends the write to the log. Once the write is applied, the key is quiet again.
+
+Meanwhile, other reads and writes of the key wait in arrival order. Writes that are already queued
+at step 3 are proposed together with the first write.
 
 `KEY_STEPS` in `broker.wire.cache` lists the states of a key in the directory, and
 `broker.cache.service` explains why the protocol is safe.
@@ -38,9 +42,9 @@ from broker.wire.commands import encode
 RESEND_MS: Final = 200
 """Interval after which the leader resends an unacknowledged invalidation."""
 EXPIRED_PER_TICK: Final = 1_000
-"""Maximum number of expired keys whose removal starts per shard and tick."""
+"""Maximum number of expired keys that a shard starts to remove in one tick."""
 RETURNED_WITHIN: Final = 4
-"""Time that a live session has to return a recalled key, as a multiple of its lease TTL."""
+"""How long a session may take to give up a recalled key, as a multiple of its lease TTL."""
 ORPHAN_CHECK_TICKS: Final = 20
 """Interval, in ticks, between scans for writes that will never reach the log."""
 ANSWER_BYTES: Final = 256 << 10
@@ -62,8 +66,12 @@ class KeyActivity(NamedTuple):
     state: KeyState
     for_ms: int  #: how long the key has been in this state
     waiters: list[tuple[int, bool]]
-    """(session, is a write) in arrival order. Session 0 is the leader removing the expired key."""
-    sharers: list[int]  #: sessions that may have a copy; a CLEARING key is waiting for them
+    """(session ID, whether it is writing) for each waiting operation, in arrival order.
+
+    Session 0 is the leader itself, waiting to remove the expired key.
+    """
+    #: sessions that may have a copy; in the CLEARING state, the write waits for these sessions
+    sharers: list[int]
 
 
 class KeyDirectory:
@@ -93,12 +101,13 @@ class KeyDirectory:
         )
         self._cache = shard.machine[CacheMachine]
         self._counts = cluster.counters.of(CacheCounts)
-        self._busy: dict[bytes, BusyKey] = {}  #: keys that are not in here are quiet
-        self._flushes: deque[BusyKey] = deque()  #: only the first one is running
+        self._busy: dict[bytes, BusyKey] = {}  #: keys that have an operation in progress
+        self._flushes: deque[BusyKey] = deque()  #: pending flushes; only the first one is running
         self._unclear: dict[int, None] = {}
         """Sessions that may have copies known only to an earlier leader."""
         self._fresh: list[Sharer] = []
-        self._behind: dict[int, None] = {}  #: sessions to check on every tick
+        #: sessions whose leases and acknowledgements are checked on every tick
+        self._behind: dict[int, None] = {}
         self._expiring: list[bytes] = []  #: expired keys whose removal the next tick proposes
         for node in self._cache.nodes():
             sharer = Sharer(node.session, node.ttl_ms, cleared=False, fresh=True)
@@ -208,7 +217,7 @@ class KeyDirectory:
         self._shard.inbox.add(write.session, data, write.topology)
 
     def _close(self, busy: BusyKey) -> None:
-        """Mark a key as quiet and resume its queued reads and writes in order."""
+        """Finish the operation on a busy key and resume its queued reads and writes in order."""
         del self._busy[busy.key]
         waiting = busy.waiting
         if busy.write is not None:
@@ -318,7 +327,7 @@ class KeyDirectory:
                 left -= len(read.value)
             is_owned = (
                 self._cache.owner(key) is not None
-            )  # if so, the requester is the owner; see `read`
+            )  # an owned key can only be read by its owner; see `read`
             if (
                 sharer is not None
                 and read.ttl_ms
@@ -332,9 +341,9 @@ class KeyDirectory:
         return answers
 
     def _value(self, key: bytes) -> Read:
-        """Return a key's value, without permission to cache it.
+        """Read a key's value and return it as a `Read` that the client may not cache.
 
-        A `ttl_ms` of 0 means that the key has expired and will soon be removed.
+        A `ttl_ms` of 0 in the result means that the key has expired and will soon be removed.
         """
         shard = self._shard
         found = shard.machine[CacheMachine].stored_value(key)
@@ -373,7 +382,7 @@ class KeyDirectory:
             self._unclear.pop(sharer.session, None)
             if (
                 node.lost_keys
-            ):  # only an earlier leader knew whether the session was notified of the loss
+            ):  # the session may not have been notified that a flush revoked its keys
                 sharer.invalidate_all()
         self._record_acknowledgement(sharer, question.seen)
         if not sharer.fresh:
@@ -389,7 +398,7 @@ class KeyDirectory:
             self._record_acknowledgement(sharer, number)
 
     def leave(self, session: int) -> None:
-        """Release a session's copies and treat its lease as expired."""
+        """Forget the copies of a session that stops using the cache, and expire its lease."""
         sharer = self.sharers.get(session)
         if sharer is not None:
             sharer.fresh, sharer.expires_ms = False, 0
@@ -412,7 +421,7 @@ class KeyDirectory:
         self._release(sharer, sharer.seen)
 
     def _release(self, sharer: Sharer, number: int) -> None:
-        """Unblock the writes that wait for the session's acknowledgement of `number` or lower."""
+        """Stop waiting for a session that has acknowledged all invalidations up to `number`."""
         for busy in [busy for busy, at in sharer.awaited.items() if at <= number]:
             self._stop_waiting(busy, sharer)
 
@@ -429,7 +438,7 @@ class KeyDirectory:
                 self._stop_waiting(busy, sharer)
 
     def _stop_waiting(self, busy: BusyKey, sharer: Sharer) -> None:
-        """Stop a write or flush from waiting for this session, and proceed if it was the last."""
+        """Stop a write or flush from waiting for a session, and propose it if no others remain."""
         del sharer.awaited[busy]
         busy.awaits.pop(sharer.session, None)
         if not busy.awaits and busy.state is KeyState.CLEARING:
@@ -457,7 +466,7 @@ class KeyDirectory:
             self._shard.submit(c.CacheFence(sharer.session, epoch))
 
     def _fence_late(self, sharer: Sharer, epoch: int, awake_ms: int) -> None:
-        """Fence a session that keeps renewing its lease but doesn't return a recalled key.
+        """Revoke the keys of a session that renews its lease but doesn't give up a recalled key.
 
         The session no longer uses the key, for the reason given in `_release_late`. Its changes may
         still be in transit, though, so it gets some time to return the key.
@@ -542,7 +551,7 @@ class KeyDirectory:
             self._finish_write(busy, (command.session, command.seq))
 
     def _check_recall(self, key: bytes) -> None:
-        """Proceed with a recalled key if its owner has returned it."""
+        """Resume the operations that wait for a recalled key, if its owner has given it up."""
         busy = self._busy.get(key)
         if busy is None or busy.state is not KeyState.RECALLING:
             return
@@ -552,7 +561,7 @@ class KeyDirectory:
             self._transition(busy, KeyEvent.RETURNED)
 
     def _finish_write(self, busy: BusyKey, name: Name) -> None:
-        """Record that a write was applied or abandoned. After the last one, the key is quiet.
+        """Record that a write was applied or abandoned, and release the key if none remain.
 
         Writes that this directory did not propose are ignored.
         """
@@ -582,8 +591,9 @@ class KeyDirectory:
             self._abandon_orphaned_writes()
 
     def _start_lease_timers(self) -> None:
-        """Start each renewed lease at the first tick after its renewal, so it never expires
-        early.
+        """Set the expiry time of each lease that was renewed since the last tick.
+
+        Counting from the tick after the renewal ensures that a lease never expires early.
         """
         fresh, self._fresh = self._fresh, []
         for sharer in fresh:
@@ -601,7 +611,8 @@ class KeyDirectory:
             if not sharer.is_live(awake_ms):
                 self._expire_lease(sharer)
                 if not sharer.fencing:
-                    self._behind.pop(session, None)  # it catches up when it renews
+                    # the session receives its pending invalidations when it renews its lease
+                    self._behind.pop(session, None)
                 continue
             self._release_late(sharer, awake_ms)
             node = self._cache.node(session)

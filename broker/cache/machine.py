@@ -1,10 +1,12 @@
 """The replicated state machine for one shard's cache keys: values, expiry times and owners.
 
-    table     key -> version, numeric value and expiry time. Byte values are not kept in memory;
-              they are read from the log, with the version as their ID. Version 0 means that the
-              key has an owner but no value
-    alive     the versions whose bytes are still needed
-    rights    the sessions that have joined, and the keys that they own
+The state has three parts:
+
+- `_table` maps each key to its version, numeric value and expiry time. Byte values are not kept in
+  memory; they are read from the log, with the version as their ID. Version 0 means that the key has
+  an owner but no value.
+- `_alive` holds the versions whose bytes are still needed.
+- `_rights` holds the sessions that use this shard's cache, and the keys that they own.
 
 Keys never expire through the passage of time alone. The leader first invalidates all copies of an
 expired key and then removes it with a `CacheExpire` command.
@@ -91,7 +93,7 @@ class CacheMachine(Machine):
 
     @property
     def is_used(self) -> bool:
-        """Whether the shard has any keys or joined sessions."""
+        """Whether the shard has any cache keys, or any sessions that use its cache."""
         return bool(self._table or self._rights)
 
     def stored_value(self, key: bytes) -> StoredValue | None:
@@ -121,11 +123,14 @@ class CacheMachine(Machine):
         return self._rights.owner(key)
 
     def node(self, session: int) -> JoinedSession | None:
-        """Return a joined session, or None. Callers must not modify it."""
+        """Return the record of a session that uses this cache, or None. Do not modify it."""
         return self._rights.node(session)
 
     def nodes(self) -> Iterator[JoinedSession]:
-        """Yield all joined sessions. Consume the iterator before the next entry is applied."""
+        """Return an iterator over the sessions that use this shard's cache.
+
+        Consume the iterator before the next log entry is applied.
+        """
         return self._rights.nodes()
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
@@ -137,7 +142,7 @@ class CacheMachine(Machine):
         return self._table.next_expiry_ms()
 
     def ids_between(self, low: int, high: int) -> array[int]:
-        """Return the IDs in [low, high] whose bodies are still needed, in ascending order."""
+        """Return the IDs of the stored byte values from `low` to `high` inclusive, in order."""
         return self._alive.between(low, high)
 
     def owners(self) -> list[SpaceOwner]:
@@ -171,7 +176,8 @@ class CacheMachine(Machine):
     def _execute(self, command: c.CacheJoin | c.CacheWrite) -> Answer:
         """Execute a client's command, unless its session has ended."""
         if self._rights.is_over(command.session):
-            return Refusal(Code.SESSION_EXPIRED, "the session is over")  # a late command
+            # sent before the session ended
+            return Refusal(Code.SESSION_EXPIRED, "the session is over")
         done = self._operations[type(command)](command)
         if isinstance(command, c.CacheChange) and command.crowded and isinstance(done, Written):
             return done._replace(crowded=True)
@@ -245,9 +251,9 @@ class CacheMachine(Machine):
         return self._written(before or _NOTHING)
 
     def _take_back(self, command: c.CacheReturn) -> Written | Refusal:
-        """Store the value that a key's owner returns.
+        """Store the changes that a key's owner has made in its client's memory.
 
-        The key limit doesn't apply, because an owned key is already in the table.
+        The limit on the number of keys doesn't apply, because an owned key is already in the table.
         """
         key, value = command.key, command.value
         entry = self._table.get(key) or _NOTHING
@@ -300,9 +306,7 @@ class CacheMachine(Machine):
         return min(self._context.now_ms + ttl_ms, NUMBER_MAX) if ttl_ms > 0 else 0
 
     def _limit_rejection(self, before: KeyEntry | None) -> Refusal | None:
-        """Return a rejection if the key is new and the shard is at its key limit, otherwise
-        None.
-        """
+        """Return a rejection if a write would add a key to a full shard, otherwise None."""
         if before is not None or len(self._table) < self._context.limits.cache_keys_per_shard_max:
             return None
         text = f"{len(self._table)} keys are cached in this shard, which is the limit"
@@ -312,7 +316,7 @@ class CacheMachine(Machine):
     # --- checkpoints ----------------------------------------------------------------------
 
     def save(self) -> dict[str, Any]:
-        """Return the checkpoint state, which is identical for machines that behave identically."""
+        """Return the cache's state for a checkpoint. Equivalent replicas return equal states."""
         return {"cache": CacheState(*self._table.packed(), self._rights.state())}
 
     def load(self, saved: MachineState) -> None:

@@ -51,18 +51,18 @@ def _empty_histograms() -> dict[KeyState, DurationHistogram]:
 class CacheCounts:
     """Cache counters for the shards that this node leads."""
 
-    reads: int = 0  #: served by this node; excludes hits in the clients' local copies
+    reads: int = 0  #: reads served by this node; excludes hits in the clients' local copies
     writes: int = 0
     expired: int = 0
-    invalidations: int = 0  #: counted once per session
+    invalidations: int = 0  #: invalidations sent, counted once per receiving session
     heeded: int = 0  #: acknowledged invalidations
     recalls: int = 0  #: keys recalled from their owners
     lapses: int = 0  #: leases that expired while a write was waiting for their session
-    fencings: int = 0  #: sessions fenced after their lease expired
+    fencings: int = 0  #: sessions whose owned keys were revoked after their lease expired
     turns: Counter[tuple[KeyState, KeyState]] = field(default_factory=_zero_transitions)
     """State transitions of keys in the directory: (old state, new state) -> count."""
     rounds: dict[KeyState, DurationHistogram] = field(default_factory=_empty_histograms)
-    """Time that keys spent in CLEARING and RECALLING, in whole ms by the loop iteration's clock.
+    """Histograms of the time that keys spent in the CLEARING and RECALLING states, in ms.
 
     CLEARING starts with the first invalidation and ends when the last session has acknowledged it
     or that session's lease has expired.

@@ -29,11 +29,13 @@ class JoinedSession:
     """A session that has joined the shard and may cache and own keys."""
 
     session: int
-    epoch: int  #: incremented each time the session is fenced
+    epoch: int  #: incremented each time the session's lease expires and its keys are revoked
     ttl_ms: int  #: the lease's TTL
     over: bool = False  #: the session has ended
-    owned: dict[bytes, None] = field(default_factory=dict)  #: the keys that it owns
-    lost_keys: bool = False  #: it lost keys to a flush in this epoch and may not know yet
+    owned: dict[bytes, None] = field(default_factory=dict)  #: keys that the session owns
+    #: a flush revoked some of the session's keys in this epoch, and its client may not have been
+    #: notified yet
+    lost_keys: bool = False
 
 
 class JoinedSessionState(msgspec.Struct, frozen=True, array_like=True):
@@ -48,7 +50,7 @@ class JoinedSessionState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class KeyOwners:
-    """The joined sessions of one shard and the owners of its keys."""
+    """Tracks the sessions that use one shard's cache and which session owns each key."""
 
     def __init__(self) -> None:
         self._joined: dict[int, JoinedSession] = {}
@@ -107,7 +109,7 @@ class KeyOwners:
             del self._joined[owner].owned[key]
 
     def revoke_all(self, keys: Iterable[bytes]) -> None:
-        """Revoke keys from their owners, and flag the owners as possibly unaware of it."""
+        """Revoke keys from their owners, and record that the owners must be notified."""
         for key in [key for key in keys if key in self._owners]:
             self._joined[self._owners[key]].lost_keys = True
             self.revoke(key)

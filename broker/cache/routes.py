@@ -1,10 +1,11 @@
 """Validates cache operations and routes each to the shard of its key.
 
-ReadCache                     queries to the keys' leaders, merged in key order
-PutCached and other writes    one command, which the leader delays until no copy remains
-FlushCache                    a saga that flushes one shard at a time
-JoinCache                     one command to the specified shard
-RenewCache, LeaveCache, SeeInvalidated, ShowCached, CountCaches   queries
+- `ReadCache` queries the leaders of the keys' shards and merges the results in key order.
+- A write such as `PutCached` becomes one command, which the leader delays until all cached copies
+  of the key have been invalidated.
+- `FlushCache` flushes the shards one at a time.
+- `JoinCache` becomes one command to the specified shard.
+- `RenewCache`, `LeaveCache`, `SeeInvalidated`, `ShowCached` and `CountCaches` are queries.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ CacheOperation: TypeAlias = (
 
 READ: Final = "cache.read"
 READ_NEWEST: Final = "cache.read_newest"
-"""The query types of `ReadQuestion`."""
+"""The query types for a `ReadQuestion`. Results of `READ_NEWEST` are not cached by the client."""
 RENEW: Final = "cache.renew"
 LEAVE: Final = "cache.leave"
 SEE: Final = "cache.see"
@@ -51,7 +52,7 @@ BOUNDS: Final = (
     *((field, 0, NUMBER_MAX) for field in ("term", "epoch", "seen", "number")),
 )
 COUNTED_MAX: Final = 5_000
-"""Maximum number of keys counted individually per shard, at one or two microseconds each."""
+"""Maximum number of keys that a shard scans to count them. Each takes 1 to 2 microseconds."""
 
 _counts = msgspec.msgpack.Decoder(dict[str, int])
 
@@ -67,7 +68,10 @@ class ReadQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RenewQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The query for `RenewCache`. The response is a `Renewed`, or None if the client must retry."""
+    """A request to renew a session's cache lease (`RenewCache`).
+
+    The response is a `Renewed`, or None if the client must retry.
+    """
 
     session: int
     term: int
@@ -76,13 +80,13 @@ class RenewQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaveQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The query for `LeaveCache`. The response is None."""
+    """A request to release a session's cached copies (`LeaveCache`). The response is None."""
 
     session: int
 
 
 class SeeQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The query for `SeeInvalidated`. The response is None."""
+    """A session's acknowledgement of invalidations (`SeeInvalidated`). The response is None."""
 
     session: int
     term: int
@@ -90,7 +94,7 @@ class SeeQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShowQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The query for `ShowCached`. The response is a `CachedView` or None."""
+    """A request for the state of one key (`ShowCached`). The response is a `CachedView` or None."""
 
     vhost: str
     cache: str

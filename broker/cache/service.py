@@ -59,10 +59,10 @@ class CacheService(Service):
         return routes.cache_plan(caller, operation, self._cluster.config)
 
     def register(self, questions: QueryDispatcher) -> None:
-        """Register the cache queries.
+        """Register the handlers for cache queries.
 
-        Ordinary reads don't need a round of heartbeats, because the reader's lease gives the same
-        guarantee.
+        For ordinary reads, the leader doesn't have to confirm its leadership with a round of
+        heartbeats, because the reader's lease gives the same guarantee.
         """
         for kind, weight in ((routes.READ, 1), (bulk_kind(routes.READ), 16)):
             questions.register(kind, routes.ReadQuestion, self._read, weight, newest=False)
@@ -124,7 +124,7 @@ class CacheService(Service):
     # --- directories ----------------------------------------------------------------------
 
     def _directory(self, shard: Shard) -> KeyDirectory:
-        """Return the directory of a shard in service, creating a new one for each Raft term."""
+        """Return the key directory of a shard that this node leads. Each term gets a new one."""
         assert shard.in_service, shard.number
         directory = self._directories.get(shard.number)
         if directory is None or directory.term != shard.raft.term:

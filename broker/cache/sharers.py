@@ -1,15 +1,12 @@
 """Tracks, in the leader's memory, which sessions may have cached copies of which keys.
 
-A *sharer* is a session that may have copies. The leader numbers each session's invalidations:
+A *sharer* is a session that may have copies. The leader numbers each session's invalidations
+consecutively. `Sharer.number` is the last number issued, and `Sharer.seen` is the last one that the
+session has acknowledged. The invalidations in between are repeated in every message to the session
+until it acknowledges them.
 
-    number    1   2   3   4   5      incremented for each key invalidated for the session
-    seen          ^                  the last number that the session has acknowledged
-    unseen            3   4   5      resent in every message until they are acknowledged
-
-Copies are indexed both ways:
-
-    `Copies`, by key           the sessions that a write to the key must wait for
-    `Sharer.copies`            the keys to forget when the session ends
+Copies are indexed in both directions. `Copies` maps each key to the sessions that a write to the
+key must wait for, and `Sharer.copies` holds the keys to forget when a session ends.
 
 Sessions don't report the copies that they evict, so a session may have fewer copies than the leader
 has recorded, but never more. If the leader has recorded too many, it invalidates all of the
@@ -46,7 +43,8 @@ class Copies:
             return False
         is_full = len(sharer.copies) >= most
         if is_full:
-            sharer.former |= sharer.copies  # may still hold unacknowledged earlier copies
+            # the session may use these copies until it acknowledges the invalidation
+            sharer.former |= sharer.copies
             sharer.copies = {}
             sharer.cleared_at = sharer.invalidate_all()
         sharer.copies[key] = None
@@ -116,25 +114,31 @@ class PendingInvalidations(NamedTuple):
 class Sharer:
     """A session that may have copies: its lease, copies and unacknowledged invalidations.
 
-    Times are in milliseconds on a leader's clock that excludes the leader's own pauses.
+    Lease times are in milliseconds on `AwakeClock`, which excludes the leader's own pauses.
     """
 
     session: int
     ttl_ms: int  #: the lease's TTL
-    cleared: bool  #: it has acknowledged this term, so it has no copies from earlier terms
-    fresh: bool = False  #: its lease was renewed since the last tick
-    expires_ms: int = 0  #: when its lease is guaranteed to have expired
-    fencing: bool = False  #: the leader has proposed to fence it
+    #: the session has acknowledged this Raft term, so it has no copies from earlier terms
+    cleared: bool
+    fresh: bool = False  #: the lease was renewed since the last tick
+    expires_ms: int = 0  #: time by which the lease is guaranteed to have expired
+    fencing: bool = False  #: the leader has proposed to revoke the session's keys
     notified_ms: int = 0
     number: int = 0
     seen: int = 0
     copies: dict[bytes, None] = field(default_factory=dict)
     """The keys that the session has cached, possibly including some that it has evicted."""
     former: dict[bytes, None] = field(default_factory=dict)
-    """Keys that the session will have dropped once it acknowledges `cleared_at`."""
+    """Keys that the session may still have cached until it acknowledges invalidation
+    `cleared_at`.
+    """
     cleared_at: int = 0
     awaited: dict[BusyKey, int] = field(default_factory=dict)
-    """Blocked writes, each mapped to the invalidation number it awaits, or 0 for the new term."""
+    """Writes that wait for this session, each mapped to the invalidation number it waits for.
+
+    0 means that the write waits for the session to acknowledge the leader's new term.
+    """
     recalled: dict[bytes, int] = field(default_factory=dict)
     """Keys that the session owns and must return, each mapped to the time it was recalled."""
     _keys: dict[bytes, int] = field(default_factory=dict)
@@ -203,7 +207,7 @@ class Sharer:
 
 
 def _names(keys: dict[bytes, int]) -> Names:
-    """Return (cache, key) for each key. The virtual host is always the session's own."""
+    """Decode internal keys into (cache name, key) pairs, omitting the session's virtual host."""
     return tuple(name_of(key) for key in keys)
 
 

@@ -21,7 +21,7 @@ from broker.wire.cache import CachedView, CacheParty, CacheWaiter, Copier, Direc
 from broker.wire.placement import cache_key
 
 SHOWN_MAX: Final = 500
-"""Maximum number of sharers, and of waiters, shown for one key."""
+"""Maximum length of the lists of caching sessions and waiting sessions shown for one key."""
 
 
 class CacheViews:
@@ -33,7 +33,11 @@ class CacheViews:
         directories: Mapping[int, KeyDirectory],
         directory_of: Callable[[View], KeyDirectory | None],
     ) -> None:
-        """`directories` covers the shards led by this node; `directory_of` finds a view's entry."""
+        """Create the query handlers.
+
+        `directories` holds the key directory of each shard that this node leads. `directory_of`
+        returns the directory for a query's shard, or None if this node no longer leads that shard.
+        """
         self._cluster, self._directories, self._directory_of = cluster, directories, directory_of
 
     def register(self, questions: QueryDispatcher) -> None:
