@@ -1,20 +1,18 @@
 """Serves a shard to an online backup, one part at a time.
 
-    backup                                shard's leader
-      has nothing       ----------------->
-                        <-- bodies -------   live bodies, up to the checkpoint
-      has these bodies  ----------------->
-                        <-- checkpoint ---   the state, in chunks
-                        <-- entries ------   the log after the checkpoint
-      has entry 812     ----------------->   ... repeated until all shards have caught up
+The backup requests parts from the shard's leader, which sends them in this order:
+
+1. The live message bodies, up to the shard's checkpoint.
+2. The checkpoint, in chunks.
+3. The log entries after the checkpoint, until the backup has caught up on all shards.
 
 Each request states the backup's progress, so the leader keeps no state and a new leader can
-continue after a failover. As for a lagging replica (snapshots/incoming_snapshot.py), bodies remain
-valid under any leader and any later checkpoint. If the log after the backup's checkpoint has been
-compacted, the backup receives the newer checkpoint.
+continue after a failover. As in a snapshot transfer (`snapshots/incoming_snapshot.py`), received
+bodies remain valid under any leader and any later checkpoint. If the log after the backup's
+checkpoint has been compacted, the backup receives the newer checkpoint.
 
-If a majority of the disks is lost, the shards on the remaining disks are read in the same way. A
-backup file is a sequence of these parts (`broker/backup/file_format.py`), from which
+If most nodes have lost their disks, the same code reads the shards from the remaining data
+directories. A backup file is a sequence of these parts (`broker/backup/file_format.py`), from which
 `broker/backup/restored_state.py` builds the state of a new cluster.
 """
 
@@ -36,13 +34,16 @@ from raftlog.messages import Entry
 QUESTION: Final = "backup"
 """The query type that `BackupSource` handles."""
 PART_BYTES: Final = 256 << 10
-"""Target size of a part. Clients wait while it is collected. A single message may exceed it."""
+"""Target size of one part of a backup.
+
+The node serves no clients while it reads a part. A single large message may exceed this size.
+"""
 
 
 class BackupProgress(msgspec.Struct, frozen=True, array_like=True):
     """How much of a shard a backup has received."""
 
-    bodies: int = 0  #: has all live bodies up to this ID
+    bodies: int = 0  #: all live bodies up to this ID have been received
     checkpoint: int = -1  #: checkpoint index; 0 if the shard had none, -1 if not started
     chunks: int = 0  #: number of checkpoint chunks received
     is_whole: bool = False  #: the checkpoint is complete
@@ -54,7 +55,10 @@ class BackupRequest(msgspec.Struct, frozen=True, array_like=True):
 
     has: BackupProgress = BackupProgress()
     only_bodies: bool = False
-    """Postpone the checkpoint, because the log can't be compacted while a backup depends on it."""
+    """Whether to send only message bodies and leave the checkpoint for a later request.
+
+    The log cannot be compacted while a backup depends on its checkpoint.
+    """
 
 
 class BackupTicket(msgspec.Struct, frozen=True):
@@ -135,7 +139,7 @@ class ShardReader:
         self._bodies = LiveBodyReader(part_bytes)
 
     def answer(self, shard: Shard, request: BackupRequest, now_ms: int) -> BackupAnswer:
-        """Return the next part. `now_ms` is the wall-clock time."""
+        """Return the next part of a shard for a backup. `now_ms` is the wall-clock time."""
         has, part = self._next(shard, request)
         reach = shard.storage.checkpoint.index if shard.storage.checkpoint is not None else 0
         left = shard.machine.count_between(has.bodies + 1, last_id(reach))

@@ -66,7 +66,7 @@ class TickProposer:
         return False
 
     def _is_tick_pending(self, shard: Shard) -> bool:
-        """Return whether the last `Tick` may still be pending: no newer entry has been applied."""
+        """Return whether the last proposed `Tick` may still be waiting to be applied."""
         proposed = self._proposed.get(shard.number)
         if proposed is None or proposed.term != shard.raft.term:
             return False
@@ -74,7 +74,7 @@ class TickProposer:
 
 
 AHEAD_MAX_MS = 60_000
-"""How far a node's clock may be ahead of the majority before the node distrusts it."""
+"""How far a node's clock may be ahead of most other nodes before it uses their time instead."""
 
 
 PAUSE_MS: Final = 500
@@ -93,12 +93,13 @@ class AwakeClock:
         self.awake_ms = 0  #: time since startup, excluding pauses
 
     def tick(self) -> None:
-        """Add the time since the last tick."""
+        """Advance the clock by the time since the last tick, excluding pauses."""
         cluster = self._cluster
         gap, self._ticked_ms = cluster.now_ms - self._ticked_ms, cluster.now_ms
         if cluster.disk_speed.writing_ms > PAUSE_MS:
             return  # lease renewals may be waiting for this write
-        # A slow node has only long gaps. Time must still advance for it, although more slowly.
+        # On a slow node every gap looks like a pause. Its leases must still expire, so a long gap
+        # counts as one tick.
         self.awake_ms += gap if gap <= PAUSE_MS else min(gap, cluster.config.tick_ms)
 
 
@@ -120,7 +121,7 @@ class Clock:
         return cluster.unix_ms
 
     def validate(self, unix_ms: int) -> int:
-        """Return `unix_ms`, or the peers' time if it is too far ahead of the majority."""
+        """Return `unix_ms`, or the peers' time if `unix_ms` is far ahead of most nodes' clocks."""
         latest = unix_ms - AHEAD_MAX_MS
         cluster = self._cluster
         now_ms, doubts, most = cluster.now_ms, 0, 0

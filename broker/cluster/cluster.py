@@ -30,15 +30,18 @@ from raftlog.ready import Role
 NOT_FINALIZED = "the upgrade is not finalized: run `raftmq cluster finalize` first"
 REACH_AGAIN_MS = 1000
 STALLED_BYTES_MAX = 1 << 20
-"""Limit on internal commands queued at a leader whose disk has stalled. Nodes resend them."""
+"""Maximum size of the internal commands that a leader queues while its disk is stalled.
+
+Further commands are dropped, and their senders retry.
+"""
 
 
 class ReplicaSet(NamedTuple):
-    """The nodes that hold a group's replicas, as reported by its leader."""
+    """The nodes that hold a shard's replicas, as reported by the shard's leader."""
 
     term: int
     version: int
-    """Version of the node list that the group has converged to, or 0 while it is still moving."""
+    """Version of the node list that this placement matches, or 0 while replicas are moving."""
     voters: tuple[int, ...]
     learners: tuple[int, ...]
 
@@ -79,8 +82,9 @@ class Cluster:
         self.low_priority = False  #: a shard has work waiting for `Engine.flush`
         self.deferred: dict[Callable[[], None], None] = {}  #: work queued by `defer`, in order
         self.idle = False
-        """The node had no work, and nothing has arrived since then except `appended`."""
-        self.appended: dict[int, Shard] = {}  #: see `FollowerFastPath`
+        """Whether the node had no work and has received only new log entries since then."""
+        #: shards that have received new log entries from their leaders; see `FollowerFastPath`
+        self.appended: dict[int, Shard] = {}
         self.unix_ms = 0  #: validated wall-clock time of this loop iteration; see `Clock`
         self.clock_ms = 0  #: raw wall-clock time of this node
         self.clock_reports: list[RemoteNode] = []
@@ -97,19 +101,23 @@ class Cluster:
         self.unheard: list[str] = []  #: peers from which no frames arrive directly
         self.detours: dict[str, str] = {}  #: peer -> the node that relays frames to it
         self.unreached = False
-        """This node receives frames from the leader of shard 0 but cannot reach it."""
+        """Whether this node receives frames from the leader of shard 0 but cannot send to it."""
         self.replica_sets: dict[int, ReplicaSet] = {}  #: keyed by shard number
         self.leaving = False  #: this node is shutting down and transferring its leadership
         self.isolated = False
-        """This node has lost the leader of shard 0 and is transferring its leadership."""
+        """Whether this node has lost contact with the leader of shard 0.
+
+        An isolated node transfers the shards that it leads to other nodes.
+        """
         self.disk_speed = DiskSpeed(config.write_thread_us)
         self.after_write: list[Callable[[], None]] = []
         """Work that must wait until the background write has finished."""
         self.crowded = False  #: many clients are waiting to connect; see `GraceClock`
         self.pressure = Pressure(self.node)
         self.unsent_bytes: Callable[[], dict[bytes | str, int]] = dict
-        """Returns the size of each connection's send buffer, keyed by client identity or peer
-        name.
+        """A callback that returns the number of bytes in each connection's send buffer.
+
+        The result is keyed by client identity or peer name.
         """
         self.dismissed: tuple[int, str] | None = None
         """(exit code, reason) if this node must stop."""
@@ -125,11 +133,12 @@ class Cluster:
         self._reach_ms = 0  #: earliest time to send `FeaturesReach` again
         self._targets: dict[int, Target] = {}
         self._pending_moves: dict[int, tuple[set[str], set[str]]] | None = None
-        self._targets_of = -1  #: node list revision of the two caches above
+        #: node list revision for which `_targets` and `_pending_moves` are valid
+        self._targets_of = -1
         own = config.peer(self.node)
         raft = self.shard_zero.raft
         self.is_founding = not raft.last_index and raft.id in raft.membership.voters
-        """This process is creating the cluster, so there is no earlier version to roll back to."""
+        """Whether this process is creating the cluster. If so, there is no upgrade to roll back."""
         self.head = FrameHeader(
             self.id,
             self.node,
@@ -145,8 +154,8 @@ class Cluster:
     def defer(self, work: Callable[[], None]) -> None:
         """Schedule one call of `work` in the next phase of the loop iteration.
 
-        It runs before leaders propose or after entries are applied, and always before the
-        iteration's frames are sent.
+        The call happens either before this node proposes new log entries or after it applies
+        committed ones, and always before the iteration's frames are sent.
         """
         self.deferred[work] = None
         self.idle = False
@@ -158,9 +167,9 @@ class Cluster:
             work()
 
     def between_writes(self, work: Callable[..., None], *args: object) -> None:
-        """Call `work` now, or after the current background write if there is one.
+        """Call `work` now, or after the current background disk write if there is one.
 
-        Use this for work that writes or that depends on all earlier writes.
+        Use this for work that writes to disk or that requires all earlier writes to have finished.
         """
         if self.disk_speed.is_writing:
             self.after_write.append(partial(work, *args))
@@ -206,10 +215,10 @@ class Cluster:
         return ""
 
     def use_feature(self, feature: Feature) -> bool:
-        """Return whether a feature can be used and, if so, record that in shard 0.
+        """Return whether all nodes support a feature and, if so, record that in shard 0.
 
-        Use this for features that must remain available to a node that starts while another node is
-        down.
+        The record keeps the feature available to a node that restarts while another node is down
+        and cannot report its version.
         """
         if self.shard_zero.machine.features >= feature:
             return True
@@ -230,7 +239,7 @@ class Cluster:
             shard.submit(FeaturesReach(int(feature)))
 
     def target(self, number: int) -> Target:
-        """Return the nodes that should hold a group's replicas."""
+        """Return the nodes that should hold a shard's replicas."""
         self._invalidate_placements()
         target = self._targets.get(number)
         if target is None:
@@ -297,14 +306,12 @@ class Cluster:
         return node is not None and node.drained
 
     def should_offload(self, name: str) -> bool:
-        """Return whether a node should be relieved of work because it is drained or has a slow
-        disk.
-        """
+        """Return whether a node should shed its work because it is drained or its disk is slow."""
         judged = self.disk_speed if name == self.node else self.peers.get(name)
         return (judged is not None and judged.is_slow) or self.is_drained(name)
 
     def majority_write_us(self, raft: RawNode) -> float:
-        """Return the write latency of the fastest majority of a group's voters."""
+        """Return the time in microseconds that a majority of a shard's voters needs to write."""
         known = {
             peer.raft_id: peer.write_us for peer in self.peers.values() if self.is_reachable(peer)
         }
@@ -332,12 +339,12 @@ class Cluster:
         return [node for node in self.live_nodes() if raft_id(node) in voters]
 
     def led_shard(self, number: int) -> Shard | None:
-        """Return the shard if this node is its leader, even if it is not in service yet."""
+        """Return a shard if this node is its leader, even if it is not ready to serve it yet."""
         shard = self.shards.get(number)
         return shard if shard is not None and shard.raft.role is Role.LEADER else None
 
     def served_shards(self) -> list[Shard | MemoryShard]:
-        """Return the shards that this node serves as leader, plus its memory shard."""
+        """Return the shards that this node serves as leader, plus its in-memory queues' shard."""
         return [*(shard for shard in self.shards.values() if shard.in_service), self.memory]
 
     def submit(self, number: int, command: bytes, session: int = 0) -> None:
@@ -370,8 +377,8 @@ class Cluster:
     def is_open(self, session: int) -> bool:
         """Return whether a session is open, so that its commands may still be executed.
 
-        Session 0 represents the nodes themselves, and shards send transfers under negative numbers.
-        These sessions never end.
+        Session 0 stands for the nodes themselves, and negative session numbers stand for shards
+        that transfer messages to other shards. These sessions never end.
         """
         return session <= 0 or session in self.registry
 
@@ -379,8 +386,9 @@ class Cluster:
         """Return whether this leader must reject publishes because too many commands are pending.
 
         There is one limit per session and one for all sessions together. Only publishes are
-        rejected. Settlements free space, and a client would treat a rejected settlement as done.
-        Transfers are sent only a few at a time and cannot be taken back.
+        rejected. Acknowledgements are always accepted, because they free space and a client would
+        treat a rejected one as done. Transfers between shards are also accepted, because they are
+        sent only a few at a time and cannot be undone.
         """
         shard = self.shards.get(number)
         if shard is None or session < 0:
@@ -392,16 +400,17 @@ class Cluster:
         )
 
     def leader_of(self, number: int) -> str:
-        """Return the name of a shard's leader, in service or not, or "" if it is unknown."""
+        """Return the name of a shard's leader, or "" if it is unknown.
+
+        The leader may not be ready to serve the shard yet.
+        """
         shard = self.shards.get(number)
         if shard is not None and shard.raft.leader:
             return self.names.get(shard.raft.leader, "")
         return self.leaders.node_of(number)
 
     def is_reachable(self, peer: RemoteNode) -> bool:
-        """Return whether a frame from the peer has arrived recently, directly or through a
-        relay.
-        """
+        """Return whether a frame from the peer has arrived recently, directly or via a relay."""
         return self.now_ms - peer.heard_ms < self.config.link_lost_ms
 
     def counts_for_quorum(self, peer: RemoteNode) -> bool:
@@ -411,7 +420,8 @@ class Cluster:
     def is_connected(self, peer: RemoteNode) -> bool:
         """Return whether the peer should be reported as running.
 
-        A link reset counts as down, because that is the only immediate sign of a killed process.
+        A peer whose connection was reset counts as down, because a reset is the only immediate sign
+        of a killed process.
         """
         return self.is_reachable(peer) and peer.heard_ms > peer.reset_ms
 
@@ -424,8 +434,9 @@ class Cluster:
         }
 
     def is_linked(self, peer: RemoteNode) -> bool:
-        """Return whether a frame arrived directly from the peer within the longest election
-        timeout.
+        """Return whether a frame has recently arrived from the peer without a relay.
+
+        The time limit is the longest election timeout.
         """
         silent_ms = 2 * self.config.election_ticks * self.config.tick_ms
         return self.now_ms - peer.linked_ms < silent_ms

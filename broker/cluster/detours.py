@@ -1,6 +1,7 @@
 """Relays frames through a third node when the direct link to a peer is broken.
 
-    n2 --- cut --- n3        n2 --Detour(n3, frame)--> n1 --Detour(n3, frame)--> n3
+For example, if the link between n2 and n3 is down, n2 wraps each frame for n3 in a `Detour` record
+and sends it to n1, which forwards it to n3.
 
 Each node reports the peers from which it receives nothing directly (`Leads.unheard`), so a sender
 can detect a link that is broken in only one direction. A relayed frame has a normal sequence number
@@ -18,7 +19,10 @@ from broker.wire.peers import Detour, PeerFrame
 
 PROBE_MS = 500
 UNREACHED_MS = 2000
-"""Time before a node considers itself unreachable, so that peers can report after a restart."""
+"""How long a node may fail to reach the leader of shard 0 before it stops serving clients.
+
+The delay gives peers time to report the state of their links after a restart.
+"""
 
 
 class Detours:
@@ -31,8 +35,10 @@ class Detours:
         """The last time that the leader of shard 0 was reachable, or that there was no leader."""
 
     def tick(self) -> bool:
-        """Update the routes. Return whether the set of silent peers changed and must be
-        announced.
+        """Choose a relay for each peer whose direct link is broken.
+
+        Return whether the set of peers from which nothing arrives directly has changed, in which
+        case the caller must announce it.
         """
         cluster = self._cluster
         peers = [peer for peer in cluster.peers.values() if not peer.unlisted]
@@ -67,7 +73,7 @@ class Detours:
         return None
 
     def frames(self) -> list[tuple[str, bytes]]:
-        """Hand the frames for unreachable peers to their relays.
+        """Queue the frames for peers with a broken direct link on their relay nodes.
 
         Return the probe frames to send over the broken links.
         """

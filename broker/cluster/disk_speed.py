@@ -1,8 +1,8 @@
 """Classifies this node's disk as fast, slow or stalled, based on its write latency.
 
-    fast --writes take far longer than on another node for 1.5 s--> slow: the node hands over
-      ^                                                             its shards and clients
-      +--writes have been fast for 30 s, doubled after each relapse--+
+A disk becomes *slow* when its writes have taken far longer than another node's for 1.5 s. The node
+then hands over its shards and clients. The disk counts as fast again once its writes have been fast
+for 30 s. That period doubles each time the disk becomes slow again soon after recovering.
 
 A node compares itself only with nodes that could lead in its place. So nothing moves if all disks
 are slow, and no shard moves to a node that reports a slow disk.
@@ -20,39 +20,50 @@ from statistics import median_low
 from typing import Final
 
 WRITES: Final = 5
-"""Number of writes whose median is used, so that one large or delayed write has no effect."""
+"""Number of recent writes whose median is the disk's latency. The median ignores outliers."""
 SLOW_US: Final = 50_000
 SLOWER: Final = 5
-"""A disk is slow if writes take at least `SLOW_US` and `SLOWER` times as long as on a peer."""
+"""How many times slower than a peer's disk a disk must be to count as slow.
+
+Its writes must also take at least `SLOW_US`.
+"""
 SLOW_FOR_MS: Final = 1500
 RECOVERY_MS: Final = 30_000
 RECOVERY_MS_MAX: Final = 32 * 60_000
 RELAPSE_MS: Final = 60 * 60_000
-"""Period after a recovery in which becoming slow again counts as a relapse."""
+"""If a disk becomes slow again within this time of recovering, its recovery period doubles."""
 
 HICCUP_US: Final = 200_000
 WARY_MS: Final = 60_000
 """How long writes stay in the background thread after a single write exceeded `HICCUP_US`."""
 STALLED_MS_MIN: Final = 3000
 STALLED_MS_MAX: Final = 30_000
-"""Bounds on the stall timeout, which is `SLOWER` times the majority's write latency."""
+"""Lower and upper bounds on how long a write may take before the disk counts as stalled.
+
+Within these bounds, the timeout is `SLOWER` times the write latency of a majority of the nodes.
+"""
 
 
 class DiskSpeed:
     """Tracks recent write latency and derives whether the disk is slow or stalled."""
 
     def __init__(self, thread_us: int) -> None:
-        """For `thread_us`, see `Config.write_thread_us`."""
+        """Writes that take `thread_us` microseconds or more move to a background thread.
+
+        See `Config.write_thread_us`.
+        """
         self.is_slow = False
         self.is_stalled = False
         self.wants_thread = not thread_us  #: the next write should use the background thread
         self.is_writing = False  #: a background write is in progress
-        self.writing_ms = 0  #: its duration, counted in ticks so that node pauses are excluded
+        #: duration of the background write so far, measured with ticks to exclude node pauses
+        self.writing_ms = 0
         self._thread_us = thread_us
         self._writes_us: deque[int] = deque(maxlen=WRITES)
-        self._wary_ms = 0  #: remainder of `WARY_MS`
+        self._wary_ms = 0  #: time left of the `WARY_MS` period after a very slow write
         self._ticked = False  #: a tick has occurred during the current write
-        self._since_ms: int | None = None  #: when the latency started to contradict `is_slow`
+        #: when the latency crossed the threshold for changing `is_slow`
+        self._since_ms: int | None = None
         self._quick_for_ms = RECOVERY_MS
         self._recovered_ms: int | None = None
 
@@ -88,12 +99,19 @@ class DiskSpeed:
         return not self.is_stalled and self.writing_ms >= STALLED_MS_MIN
 
     def update_stalled(self, majority_us: float) -> bool:
-        """Update and return `is_stalled`, given the majority's latency. Requires `may_stall`."""
+        """Decide whether the current write has stalled, and return the new `is_stalled`.
+
+        `majority_us` is the write latency of a majority of the nodes. Call this only if `may_stall`
+        is true.
+        """
         self.is_stalled = self.writing_ms >= min(SLOWER * majority_us / 1000, STALLED_MS_MAX)
         return self.is_stalled
 
     def update_slow(self, now_ms: int, others_us: list[int]) -> bool:
-        """Update `is_slow` from the latencies of eligible leaders. Return whether it changed."""
+        """Decide whether the disk is slow, and return whether `is_slow` changed.
+
+        `others_us` holds the write latencies of the peers that could take over this node's shards.
+        """
         limit_us = max(SLOW_US, SLOWER * min(others_us)) if others_us else math.inf
         # Hysteresis keeps a disk near the threshold from flapping.
         contradicts = 2 * self.write_us < limit_us if self.is_slow else self.write_us >= limit_us

@@ -12,14 +12,14 @@ from raftlog.node import RawNode, Role
 SHARDS_PER_TICK = 2
 """Maximum number of elections that a node starts per tick.
 
-They share fsyncs, and the limit bounds the work of one loop iteration.
+Elections in the same tick share an fsync, and the limit bounds the work of one loop iteration.
 """
 RANK_TICKS = 4
-"""Delay, in ticks, between successive candidates."""
+"""Number of ticks that each candidate waits after the previous one before starting an election."""
 
 
 def campaign_delays(cluster: Cluster, dead: str) -> dict[int, int]:
-    """Return how many ticks this node waits before campaigning, keyed by shard.
+    """Return how many ticks this node waits before starting an election, keyed by shard.
 
     The result covers every local replica whose leader is the node `dead`.
     """
@@ -41,10 +41,10 @@ def campaign_delays(cluster: Cluster, dead: str) -> dict[int, int]:
 
 
 def waits_for_disks(cluster: Cluster, raft: RawNode) -> bool:
-    """Return whether to skip this tick for elections because votes are still being written.
+    """Return whether to hold the election timer for this tick while votes are written to disk.
 
     Otherwise no election could finish when a write takes longer than the election timeout. Voters
-    wait as long as the candidate does, so that they don't preempt it.
+    wait as long as the candidate does, so that they don't start a competing election.
     """
     if not raft.is_term_durable:
         return cluster.disk_speed.is_writing

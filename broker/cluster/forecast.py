@@ -1,4 +1,4 @@
-"""Predicts when a node's disk or data file will be full, based on the last hour."""
+"""Predicts when a node's disk or data file will be full, based on its growth in the last hour."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ class Forecast:
         )
 
     def update(self, now_s: float, gauges: Sequence[Gauge]) -> float | None:
-        """Return the seconds until the first resource reaches its reserve, or None if none will."""
+        """Sample the free space and return the seconds until a resource is full, or None.
+
+        A resource is full when only its reserve is left. None means that no resource is filling up.
+        """
         times = []
         for gauge in gauges:
             samples = self._samples[gauge.resource]
@@ -33,7 +36,11 @@ class Forecast:
 
 
 def _fill_rate(samples: list[tuple[float, int]]) -> float:
-    """Return the fill rate in bytes per second, from the slower half so that bursts don't count."""
+    """Return the rate at which free space is shrinking, in bytes per second.
+
+    The rate is measured over the earlier and the later samples separately, and the lower one is
+    used so that a short burst doesn't count.
+    """
     if len(samples) < SAMPLES_MIN:
         return 0
     size = len(samples) // 3

@@ -1,10 +1,11 @@
 """Checks that a cluster's founding nodes agree on their settings before anything is stored.
 
-    founder --- J, JoinAsk, its proposed cluster ------> every other node in --cluster-nodes
-            <-- J, JoinAnswer, that node's proposal ----
+Each founding node sends its proposed settings in a `JoinAsk` to every other node in
+`--cluster-nodes`, and receives that node's proposal in a `JoinAnswer`. The responses determine what
+it does next:
 
-    the other founders                               this node
-    propose the same cluster                         starts
+    if the other founders                            this node
+    propose the same settings                        starts
     are not running                                  starts after a timeout
     have a majority for a different proposal         stops and reports the difference
     disagree, with no majority                       waits until the settings match
@@ -75,9 +76,10 @@ class FounderAgreement:
                 self._claimed = None
 
     def next_step(self, *, is_late: bool) -> NextStep:
-        """Return the next step. Raise `ConfigError` if this node's settings rule it out.
+        """Return whether this node should wait, create the cluster or join an existing one.
 
-        `is_late` means that the other founders have had enough time to respond.
+        `is_late` means that the other founders have had enough time to respond. Raise `ConfigError`
+        if this node's settings conflict with those of the existing cluster or of most founders.
         """
         existing = self._existing or (self._claimed if is_late else None)
         if existing is not None:

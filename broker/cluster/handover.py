@@ -1,21 +1,17 @@
 """Transfers leadership away from a node that should stop leading, avoiding an election timeout.
 
-serving --- signaled to stop ---> leaving: each shard goes to the most up-to-date voter that is
-                              reachable and is not leaving too
-        --- all shards transferred, or no node can take them ---> stopped
+A node gives up its shards in five situations:
 
-serving --- drained by an operator ---> shards go to undrained nodes that will keep their replica.
-                              If there is none, the node leads until another node has a replica
-        --- undrained ---> serving
-
-serving --- slow disk, see `disk_speed.py` ---> as when drained, until the disk recovers. A shard
-                              stays if every majority includes a disk that is nearly as slow and
-                              an election would take seconds
-        --- stalled disk ---> all shards go to any node that can lead
-
-serving --- no leader of shard 0 for `link_lost_ms` ---> isolated: shards are transferred, because
-                              the node cannot learn of new sessions and so cannot serve them
-        --- a leader is found again ---> serving
+- It is shutting down. Each shard goes to the most up-to-date voter that is reachable and is not
+  also shutting down. The node stops once all shards are transferred or no node can take them.
+- An operator has drained it. Shards go to undrained nodes that will keep their replica. If there is
+  no such node, this node leads until another node has a replica or the operator undrains it.
+- Its disk is slow (see `disk_speed.py`). It behaves as if drained until the disk recovers, but
+  keeps a shard if every majority includes a disk that is nearly as slow and an election would take
+  seconds.
+- Its disk has stalled. All shards go to any node that can lead.
+- It has had no contact with a leader of shard 0 for `link_lost_ms`. Such an *isolated* node cannot
+  learn of new sessions and so cannot serve them. It resumes when it finds a leader again.
 """
 
 from __future__ import annotations
@@ -41,7 +37,7 @@ class LeadershipHandover:
         self._led_ms = cluster.now_ms  #: the last time that shard 0 had a known leader
 
     def tick(self) -> None:
-        """Update the isolation and disk states, and transfer leadership if necessary."""
+        """Check for isolation and for a slow disk, and transfer leadership if necessary."""
         cluster = self._cluster
         if cluster.shard_zero.raft.leader:
             self._led_ms = cluster.now_ms
@@ -93,7 +89,7 @@ class LeadershipHandover:
         return "but the node keeps leading the shards whose other replicas are also slow"
 
     def _must_step_down(self) -> bool:
-        """Return whether any other node would be a better leader than this one."""
+        """Return whether this node must give up its shards, even to a drained or slow node."""
         cluster = self._cluster
         return cluster.leaving or cluster.isolated or cluster.disk_speed.is_stalled
 
@@ -113,9 +109,10 @@ class LeadershipHandover:
                 raft.transfer_leader(successors[0].raft_id)
 
     def _should_transfer(self, raft: RawNode) -> bool:
-        """Return whether to transfer a shard.
+        """Return whether to transfer leadership of a shard to another node.
 
-        If a slow disk is the only reason, the election must be fast or the next leader much faster.
+        If the only reason is this node's slow disk, transfer only if the election will be quick or
+        a majority of the voters has much faster disks.
         """
         cluster = self._cluster
         if self._must_step_down() or cluster.is_drained(cluster.node):

@@ -1,7 +1,7 @@
 """Tracks the leader of each shard, as announced by the nodes.
 
-When a shard gets a new leader or a frame from its leader is lost, clients *resync*: they report to
-the shard what they hold and what they are missing.
+When a shard gets a new leader or a frame from its leader is lost, clients *resync*: they report
+their state to the shard so that it can resend anything that they have missed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from broker.protocol import Resync, encode_answer
 
 
 class Leaders:
-    """The most recent in-service leader of each shard, which may be this node."""
+    """The last node that announced itself as the leader of each shard, which may be this node."""
 
     def __init__(self, tell_clients: Callable[[bytes], None]) -> None:
         """`tell_clients` broadcasts an encoded response to all clients of this node."""
@@ -33,13 +33,13 @@ class Leaders:
         return self._terms.get(shard, (0, ""))[0]
 
     def record_leader(self, shard: int, term: int, node: str) -> None:
-        """Record that `node` serves a shard as its leader, and resync if the term is new."""
+        """Record that `node` leads a shard. If the term is new, ask clients to resync with it."""
         if term > self.term_of(shard):
             self._terms[shard] = (term, node)
             self._resync(shard, term)
 
     def resync_led_by(self, node: str) -> None:
-        """Resync all shards that a node leads, after one of its frames was lost."""
+        """Ask clients to resync with all shards that a node leads, after a frame was lost."""
         for shard, (term, leader) in self._terms.items():
             if leader == node:
                 self._resync(shard, term)

@@ -1,9 +1,10 @@
 """Shard leadership: entering service, announcing it and returning shards to preferred leaders.
 
-after a crash       `waits` determines the order in which the other nodes campaign
-normal operation    the first voter in `Cluster.target` leads; any other leader returns the shard
-                    once that node is healthy (`ShardLeadership.balance`)
-before a shutdown   `LeadershipHandover` transfers all shards to other nodes
+- In normal operation, the first voter in `Cluster.target` leads. Any other leader hands the shard
+  back once that node is healthy (`ShardLeadership.balance`).
+- After a leader crashes, `campaign_delays` determines the order in which the other nodes start
+  elections.
+- Before a node shuts down, `LeadershipHandover` transfers all its shards to other nodes.
 
 Elections themselves are implemented in `raftlog.raft`.
 """
@@ -22,7 +23,7 @@ BALANCE_AFTER_MS = 5000
 
 
 class ShardLeadership:
-    """Puts newly led shards into service, announces them and rebalances leadership."""
+    """Starts serving the shards in which this node is elected, and rebalances leadership."""
 
     def __init__(
         self,
@@ -51,13 +52,16 @@ class ShardLeadership:
             lead(shard)
 
     def announce(self, busy_ms: int = 0) -> None:
-        """Announce to all peers which shards this node leads. For `busy_ms`, see `Leads`."""
+        """Announce to all peers which shards this node leads.
+
+        `busy_ms` is how long this node may be unresponsive during an upcoming long-running step.
+        """
         shards = self._cluster.shards.items()
         led = [(number, shard.raft.term) for number, shard in shards if shard.in_service]
         self._send_leads(led, busy_ms)
 
     def excuse_busy_peers(self) -> None:
-        """Treat peers as alive while they are busy with a large frame that they announced."""
+        """Report peers to Raft as alive during a long-running step that they have announced."""
         cluster = self._cluster
         for peer in cluster.peers.values():
             if cluster.now_ms < peer.busy_until_ms:

@@ -1,9 +1,8 @@
 """Propagates the cluster's limits from shard 0 to all other state machines.
 
-shard 0, no limits yet   its leader initializes them once from its own settings
-an operator              changes the limits in shard 0
-other shards             their leaders copy the limits from shard 0
-in-memory queues         are updated immediately, because they are not replicated
+The leader of shard 0 initializes the limits once from its own settings, and operators can change
+them later. The leaders of the other shards copy the limits from shard 0 through their logs.
+In-memory queues are not replicated, so they are updated immediately.
 """
 
 from __future__ import annotations
@@ -28,9 +27,7 @@ class LimitPropagator:
 
     @property
     def limits(self) -> Limits:
-        """The limits in the local replica of shard 0, or this node's settings if none are
-        stored.
-        """
+        """The cluster's limits from shard 0, or this node's settings if none are stored yet."""
         return self._metadata.limits
 
     def change(self, changes: Mapping[str, int]) -> str:

@@ -14,12 +14,15 @@ class PeerLog:
         self._cluster = cluster
         self._began_ms = cluster.now_ms
         self._logged: list[str] = []
-        self._detours: dict[str, str] = {}  #: as last logged
+        self._detours: dict[str, str] = {}  #: the relay for each peer, as last logged
         self._unknown = [peer.id for peer in cluster.config.cluster_nodes]
         """Nodes named in the settings that have not yet been checked against the node list."""
 
     def log_changes(self) -> None:
-        """Log any changes. Unreachable peers are expected just after startup and are not logged."""
+        """Log the peers that have become unreachable or reachable since the last call.
+
+        Unreachable peers are expected just after startup and are not logged then.
+        """
         cluster = self._cluster
         self._log_detours()
         self._log_unknown_nodes()

@@ -37,7 +37,7 @@ class FrameHeader:
     disk: bytes
     endpoint: str  #: host:port at which peers reach this node
     page: str = ""  #: host:port of this node's dashboard
-    zone: str = ""  #: `Config.zone`
+    zone: str = ""  #: this node's failure domain (`Config.zone`)
     holds_upgrade: bool = False
 
     def frame(
@@ -78,7 +78,7 @@ class RemoteNode:
 
     node: str
     raft_id: int
-    features: int = 0  #: see `PeerFrame.features`
+    features: int = 0  #: the feature level that the peer supports; see `PeerFrame.features`
     holds_upgrade: bool = False
     boot: int = 0  #: boot ID in the peer's last frame, or 0 if none has arrived
     number_in: int = 0
@@ -96,7 +96,7 @@ class RemoteNode:
     stopped: str = ""
     """The reason that the peer gave for stopping, or "" if it is running or gave none."""
     busy_until_ms: int = 0
-    """Time until which the peer is processing a large frame, so that silence is not a failure."""
+    """Time until which the peer has announced that it is busy and may not respond."""
     leaving: bool = False  #: the peer has stopped or is stopping, and must not become a leader
     is_stalled: bool = False  #: a disk write is stuck, so the peer doesn't respond to leaders
     write_us: int = 0  #: this and the next two fields are from the peer's last `Leads`
@@ -134,15 +134,16 @@ class RemoteNode:
             seqs.append(seq)
 
     def answer_transfer(self, source: int, shard: int, number: int, *, misrouted: bool) -> None:
-        """Queue an acknowledgement for a transfer from a shard that the peer leads."""
+        """Queue an acknowledgement for messages transferred from a shard that the peer leads."""
         record = self.transfer_answers.get((source, shard))
         if record is None:
             record = self.transfer_answers[source, shard] = TransferAnswers(source, shard, [], [])
         (record.misrouted if misrouted else record.seqs).append(number)
 
     def relay(self, session: int, epoch: int, answer: bytes) -> None:
-        """Queue an encoded response for a session that the peer has served since at least
-        `epoch`.
+        """Queue an encoded response for the peer to pass on to one of its sessions.
+
+        The peer must have served the session since at least `epoch`.
         """
         answers = self.relays.get((session, epoch))
         if answers is None:
@@ -161,7 +162,8 @@ class RemoteNode:
     def frame(self, head: FrameHeader, topology: int) -> bytes:
         """Encode all pending records as one frame. Return b"" if there are none.
 
-        Deliveries precede confirms, because a cancel must be confirmed after the last delivery.
+        Deliveries precede confirms, because a client must receive a consumer's last delivery before
+        the confirmation that the consumer was canceled.
         """
         records = self.records
         if self.relays:

@@ -34,7 +34,10 @@ from broker.wire.pressure import (
 HYSTERESIS: Final = 1.25
 LOW_SHARE: Final = 0.2
 LOW_BYTES_MAX: Final = 8 << 30
-"""The low mark is `LOW_SHARE` of the capacity, capped at this size for large disks."""
+"""Upper bound on the free space at which a resource counts as low.
+
+Without it, the threshold of `LOW_SHARE` of the capacity would be too high for large disks.
+"""
 BUFFER_SHARE: Final = 1 / 8
 CHECKPOINT_COPIES: Final = 2
 """Memory needed to encode a checkpoint, as a multiple of its size."""
@@ -74,7 +77,7 @@ def scarcity(gauge: Gauge) -> tuple[int, float]:
 
 
 def size_in(resource: str, usage: Usage) -> int:
-    """Return how many bytes of a resource an owner uses."""
+    """Return how many bytes of disk space or memory a queue or other consumer of space uses."""
     return usage.memory if resource == MEMORY else usage.bytes
 
 
@@ -83,7 +86,8 @@ def shortage_text(
 ) -> str:
     """Return a message that explains why a node rejects data and how to fix it.
 
-    `vhost` is the recipient's virtual host. Queues in other virtual hosts are not named.
+    `vhost` is the virtual host of the client that receives the message. Queues in other virtual
+    hosts are not named.
     """
     cause, remedy = _CAUSES.get(gauge.resource, (f"it is low on {gauge.resource}", "add capacity"))
     cause = cause.format(capacity=bytes_text(gauge.capacity))
@@ -117,8 +121,10 @@ class Pressure:
         self.admitted = 0  #: total bytes that this node's clients have sent to shards
         self.unchecked_until = 0.0
         """Admission checks can be skipped while `admitted` is below this value."""
-        self.expedites = False  #: see `broker.sessions.admission`
-        self.full_in_s: float | None = None  #: see `Signs`
+        #: some resource is close to its reserve; see `broker.sessions.admission`
+        self.expedites = False
+        #: predicted seconds until storage is full; see `Forecast`
+        self.full_in_s: float | None = None
 
     @property
     def report(self) -> PressureReport:

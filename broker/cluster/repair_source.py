@@ -1,4 +1,4 @@
-"""Serves log entries and bodies to a node that is repairing its data directory.
+"""Serves log entries and message bodies to a node that is repairing its data directory.
 
 The repairing node verifies each copy against what remains of its own records; see
 docs/internals/storage.md. Records that are also missing or corrupt here are omitted from the
@@ -27,7 +27,7 @@ PART_BYTES = 1 << 20
 
 
 class RepairSource:
-    """Handles `EntryPull` requests."""
+    """Answers a peer's `EntryPull` requests for copies of its damaged records."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -67,9 +67,10 @@ class RepairSource:
         return self._read(f"entry {index} of shard {group}", lambda: storage.entry(index))
 
     def _body(self, storage: GroupStorage, group: int, id: int) -> bytes | None:
-        """Return a body from the body table or, failing that, from its log entry.
+        """Return a message body from the body table or, failing that, from its log entry.
 
-        Both are identical unless a removed task was trimmed, which the receiver checks.
+        The two copies are identical unless the body of a removed task was trimmed. The receiver
+        checks for that case.
         """
         body = self._read(f"body {id} of shard {group}", lambda: storage.body(id))
         if body is not None:

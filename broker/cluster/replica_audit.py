@@ -1,10 +1,9 @@
 """Consistency audit: periodically compares a shard's replicas and stops a node that diverged.
 
-    leader, every `audit_ms` if anything was applied    Audit -> the log
-    each replica, after applying the Audit              state hash -> the other replicas
-    each replica, on receiving their hashes             all equal: nothing happens
-                                                        a majority differs from it: StateDiffers
-                                                        no majority: logged and counted
+1. Every `audit_ms`, the leader appends an `Audit` entry to the log, unless nothing has been applied
+since the last one. 2. Each replica applies the entry, hashes its state and sends the hash to the
+other replicas. 3. Each replica compares the hashes. If a majority agrees on a hash that differs
+from its own, it raises `StateDiffers`. Any other mismatch is only logged and counted.
 
 A replica with incorrect state is worse than one that is down. A node stops only if a majority of
 the voters agrees on a different state, so an audit can never cost a group its quorum.
@@ -26,10 +25,13 @@ from raftlog.messages import Membership
 from raftlog.quorum import VoteResult, joint_vote
 
 AUDITS_KEPT = 4
-"""Number of audits remembered per shard, because replicas apply an entry at different times."""
+"""Number of recent audits whose hashes are kept per shard, so that slow replicas are compared."""
 
 MS_PER_MIB = 5_000
-"""Minimum interval between audits per MiB of state, because capturing it blocks the shard."""
+"""Minimum interval between audits for each MiB of a shard's state.
+
+Capturing the state blocks the shard, so large shards are audited less often.
+"""
 
 HASHED_BYTES_MAX = 2 << 20
 """Maximum amount of state hashed per tick."""
@@ -76,8 +78,9 @@ class Auditor:
                     shard.submit(Audit())
 
     def start_hashing(self, shard: Shard) -> None:
-        """Start hashing a shard's state after it has applied an `Audit`. May raise
-        `StateDiffers`.
+        """Start hashing a shard's state after the shard has applied an `Audit` entry.
+
+        Raise `StateDiffers` if the hash shows that this node has diverged.
         """
         audits = self._audits_of(shard)
         audits.last = index = shard.applied

@@ -1,20 +1,21 @@
 """Handles operators' requests to change the cluster's membership and leadership.
 
-    every leader       moves its groups one at a time and announces their replicas (Groups)
-    leader of shard 0  completes the change once all groups match the new list (ClusterSettle)
-    every node         drops a replica when the group's leader reports that it has moved
-
-A group counts as moved only when a majority of its new nodes has the log up to the last membership
-change. Otherwise data that the old nodes had acknowledged would be on fewer disks than before.
-
-    any node --Change--> leader: is the change already applied?   respond with success
-       ^                         is it invalid?                   respond with the remedy
-       |                         otherwise                        propose it, no response yet
-       +-- retried until there is a response ---------------------+
+Any node accepts a request and resends it to the leader of shard 0 until there is a response. The
+leader responds with success if the change is already applied, or with an error and its remedy if
+the change is invalid. Otherwise it proposes the change and doesn't respond yet.
 
 Requests are idempotent, because the leader reports success only after it has applied the change.
 Each command carries the version of the node list that it was based on, so a duplicate has no
 effect.
+
+Once the node list has changed, the replicas follow:
+
+1. Every leader moves its Raft groups one at a time and announces their replicas (`Groups`).
+2. A node drops a replica when the group's leader reports that the replica has moved.
+3. The leader of shard 0 completes the change once all groups match the new list (`ClusterSettle`).
+
+A group counts as moved only when a majority of its new nodes has the log up to the last membership
+change. Otherwise data that the old nodes had acknowledged would be on fewer disks than before.
 """
 
 from __future__ import annotations
@@ -327,7 +328,7 @@ class MembershipChanges:
         return None
 
     def _spread_copies(self) -> Verdict | None:
-        """Start spreading the replicas evenly across the nodes. `Rebalance` performs the moves."""
+        """Start spreading the replicas evenly across the nodes. `Rebalancer` performs the moves."""
         cluster, members = self._cluster, self._cluster.members
         if not cluster.pending_moves():
             if members.is_settled():

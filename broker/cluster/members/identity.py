@@ -1,10 +1,8 @@
 """The cluster identity (charter) stored in each data directory, and the join protocol.
 
-    new node                       any node of the cluster
-       | --- J, JoinAsk ------------> |   is this name in the node list?
-       | <-- J, JoinAnswer ---------- |   no: the reason; the new node retries
-       |                              |   yes: the cluster identity
-       | stores the identity and no longer needs --join
+A new node sends a `JoinAsk` to any node of the cluster. If its name is in the node list, the
+`JoinAnswer` contains the cluster identity. The new node stores the identity and no longer needs
+`--join`. Otherwise the response gives the reason for the rejection, and the new node retries.
 
 Founding nodes write the identity when they first start. The settings that a cluster was created
 with never change, and the stored ID applies even if `--cluster-nodes` is changed later.
@@ -27,11 +25,12 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
     """The cluster that a data directory belongs to, and the nodes to contact first."""
 
     cluster: bytes  #: the cluster ID, which is included in every peer frame
-    name: str  #: `cluster_name`
+    name: str  #: the `cluster_name` setting
     shards: int
     replication_factor: int
-    nodes: tuple[tuple[str, str, int], ...]  #: (name, host, peer port) when this was written
-    secured: bool = False  #: security was on when this was written, or from the start
+    #: (name, host, peer port) of each node at the time the identity was stored
+    nodes: tuple[tuple[str, str, int], ...]
+    secured: bool = False  #: security was on when the identity was stored
 
     def peers(self) -> tuple[Peer, ...]:
         """Return the nodes in the form that `Config` uses."""
@@ -54,9 +53,7 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
         }
 
     def check(self, config: Config) -> None:
-        """Raise `ConfigError` if the shard count or replication factor differs from the
-        cluster's.
-        """
+        """Raise `ConfigError` if `config` has the wrong shard count or replication factor."""
         self.check_given({"shards": config.shards, "replication_factor": config.replication_factor})
 
     def check_given(self, given: Mapping[str, object]) -> None:
@@ -75,7 +72,7 @@ class JoinAsk(msgspec.Struct, frozen=True, array_like=True):
 
     node: str
     founds: ClusterIdentity | None = None  #: the cluster that a founding node proposes
-    limits: dict[str, int] = {}  #: the limits that it proposes
+    limits: dict[str, int] = {}  #: the limits that a founding node proposes
     exists: bool = False  #: the sender already belongs to the cluster in `founds`
 
 

@@ -37,14 +37,17 @@ from broker.wire.plans import TOPOLOGY
 from broker.wire.status import excerpt
 
 NAME = "cluster"
-"""Store key for the cluster identity."""
+"""The key under which the cluster identity is stored in the data directory."""
 
 KNOWN_MAX = 1000
-"""Maximum number of peer names remembered until restart. Frames from further ones are dropped."""
+"""Maximum number of peer names that a node remembers until it restarts.
+
+Beyond this limit, frames from unknown nodes that are not in the node list are dropped.
+"""
 LOGGED_REJECTIONS_MAX = 64
 """Maximum number of nodes for which dropped frames are logged."""
 UNLISTED_PEER_MS = 10_000
-"""How long an unlisted or dismissed peer is remembered after its last frame."""
+"""How long a peer that is not in the node list is remembered after its last frame."""
 DISMISS_MS = 1000
 ADDRESS_MS = 2000
 """How long to try one address of an unreachable peer before moving on to the next."""
@@ -187,7 +190,10 @@ class NodeList:
         return peer
 
     def _unlisted_peer(self, frame: PeerFrame) -> RemoteNode | None:
-        """Return a peer object for an unlisted node, using the address in its frame."""
+        """Return a `RemoteNode` for a sender that is not in the node list, or None.
+
+        The sender's address is taken from its frame.
+        """
         cluster, name = self._cluster, frame.sender
         peer = self._unlisted.get(name)
         if peer is None:

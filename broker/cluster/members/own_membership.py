@@ -28,7 +28,10 @@ WIPED_CODE = 2
 
 CONFIRM_DISMISSAL_MS = 10_000
 ANY_BOOT = 0
-"""Placeholder boot ID for a dispute that only ends when a node confirms this disk ID."""
+"""Placeholder for a peer's boot ID in `OwnMembership._disputes`.
+
+It matches no real boot ID, so the dispute ends only when this node's disk ID is confirmed.
+"""
 
 
 @dataclass(slots=True)
@@ -41,18 +44,19 @@ class _MembershipReport:
 
 
 class OwnMembership:
-    """Collects peers' claims that this node is not a member, and stops the node if they hold."""
+    """Collects peers' claims that this node is not a member, and stops it once confirmed."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._reports: dict[str, _MembershipReport] = {}
         self._disputes: dict[str, int] = {}
-        """Peers that expect a different disk ID for this node, mapped to their boot ID at the
-        time.
-        """
+        """Peers that expect this node to have a different disk ID, each mapped to its boot ID."""
 
     def is_for_this_disk(self, frame: PeerFrame) -> bool:
-        """Return whether to accept a frame, which requires this node's disk ID to be undisputed."""
+        """Return whether to accept a frame, based on the disk ID that it is addressed to.
+
+        All frames are rejected while a peer disputes this node's disk ID.
+        """
         disk = self._cluster.head.disk
         if frame.target_disk == disk or self._is_registered():
             self._disputes.clear()
@@ -69,12 +73,12 @@ class OwnMembership:
                 frame.sender, WIPED_CODE, wrong_directory_message(self._cluster.node)
             )
         elif self._disputes.get(frame.sender) == frame.boot:
-            # The node list never drops a disk ID, so this process's earlier claim was a mistake.
+            # The node list never drops a disk ID, so the sender's earlier claim was a mistake.
             del self._disputes[frame.sender]
         return not self._disputes
 
     def handle_dismissal(self, sender: str, record: Dismissed) -> None:
-        """Process a peer's notice that this node has been dismissed."""
+        """Process a peer's notice that this node was removed or has the wrong data directory."""
         if record.disk != self._cluster.head.disk:
             return  # addressed to another process that used this name
         if record.code != REMOVED_CODE:
@@ -84,9 +88,7 @@ class OwnMembership:
         self._record_report(sender, record.code, record.text)
 
     def _is_registered(self) -> bool:
-        """Return whether the node list records this node's disk ID, which never changes once
-        set.
-        """
+        """Return whether the node list records this node's disk ID. It never changes once set."""
         own = self._cluster.members.get(self._cluster.node)
         return own is not None and own.disk == self._cluster.head.disk
 

@@ -21,7 +21,10 @@ from raftlog.messages import Membership
 from raftlog.ready import Status
 
 ANNOUNCE_MS = 2000
-"""Interval at which leaders announce their groups' replicas. Changes are announced immediately."""
+"""Interval at which a leader reports which nodes hold the replicas of its shards.
+
+Changes are reported immediately.
+"""
 HAND_OVER_MS = 1000
 """Time after which an unfinished leadership transfer is retried."""
 
@@ -31,14 +34,14 @@ class Rebalancer:
 
     def __init__(self, cluster: Cluster, nodes: NodeList) -> None:
         self._cluster, self._nodes = cluster, nodes
-        self.given_up: set[int] = set()  #: groups that this node must drop
+        self.given_up: set[int] = set()  #: shards whose local replica must be deleted
         self._announced_ms = 0
         self._announced: dict[int, ReplicaSet] = {}
         self._handed_over_ms: dict[int, int] = {}
         self._logged: dict[int, str] = {}
 
     def run(self) -> None:
-        """Run one reconciliation pass. Called several times per second."""
+        """Move replicas one step closer to their target nodes. Called several times per second."""
         self._nodes.sync_peers()
         self._nodes.expire()
         self._nodes.register()
@@ -49,9 +52,9 @@ class Rebalancer:
     # --- moving replicas ------------------------------------------------------------------
 
     def _move(self) -> None:
-        """Move the groups that this node leads, one at a time.
+        """Move the replicas of the shards that this node leads, one shard at a time.
 
-        A group that is waiting for an unreachable node doesn't block the others.
+        A shard that is waiting for an unreachable node doesn't block the others.
         """
         cluster = self._cluster
         if not cluster.members.version:
@@ -85,7 +88,7 @@ class Rebalancer:
         )
 
     def _move_one(self, shard: Shard, target: Target, live: set[int]) -> bool:
-        """Advance a group's move by one step. Return whether the other groups must wait for it."""
+        """Take the next step in moving a shard's replicas. Return whether others must wait."""
         membership = shard.raft.membership
         if _matches_target(membership, target):
             self._log_progress(shard, "")
@@ -167,7 +170,8 @@ class Rebalancer:
             and told.learners == membership.learners
             and not membership.outgoing
         ):
-            return told  # a safe group stays safe, so skip the progress check
+            # a completed move stays complete, so skip the check of the replicas' progress
+            return told
         target = self._cluster.target(shard.number)
         if not _matches_target(membership, target) or not _is_safe(raft.status(), shard.changed_at):
             version = 0

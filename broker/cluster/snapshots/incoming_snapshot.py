@@ -1,21 +1,16 @@
 """The snapshot transfer from a shard's leader to a replica whose next entry has been compacted.
 
-    leader                           replica
-      SnapshotRequest  ---------------------->    recorded, but not yet passed to Raft
-                       <-- PullBodies after 0 --
-      Bodies up to 7   ---------------------->    written to disk, with the progress
-                       <-- PullBodies after 7 --
-      ...                                         all of the checkpoint's bodies received
-                       <-- PullState 0 --------
-      State 0 of 2     ---------------------->    written to disk
-      ...                                         all chunks received: Raft gets the request,
-                                                  and the snapshot in its Ready is installed
-      AppendReply      <----------------------    in one transaction
+1. The leader offers the snapshot in a `SnapshotRequest`. The replica records the request but
+doesn't pass it to Raft yet. 2. The replica fetches the checkpoint's message bodies with
+`PullBodies` requests, and writes each part to disk together with its progress. 3. It fetches the
+chunks of the checkpoint with `PullState` requests and writes them to disk. 4. It passes the request
+to Raft, installs the snapshot in one transaction and sends the leader an `AppendReply`.
 
 The replica pulls each part, so the leader keeps no state and a lost part is simply requested again.
-Only the bodies of messages that are live on the sender are transferred; any later leader has the
-settlements of the other messages in its log. A dead ID never becomes live again, so received bodies
-remain valid under any leader and any later checkpoint.
+
+Only the bodies of messages that still exist on the sender are transferred; any later leader has the
+removal of the other messages in its log. A removed message never comes back under the same ID, so
+received bodies remain valid under any leader and any later checkpoint.
 """
 
 from __future__ import annotations
@@ -32,13 +27,15 @@ from raftlog.storage import GroupStorage
 from raftlog.write import GroupWrite, Mark
 
 PROGRESS_INDEX = (1 << 64) - 1
-"""Index of the pseudo-checkpoint whose chunk 0 stores the `Progress`."""
+"""Reserved checkpoint index under which a transfer's `Progress` is stored, as chunk 0."""
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
-    """Stored progress: bodies up to ID `to`, and chunks of checkpoint `index` from node `giver`.
+    """The progress of a snapshot transfer, stored on disk so that the transfer can resume.
 
-    Bodies stay on disk if the transfer is abandoned, because only dead bodies are removed.
+    Message bodies have been received up to ID `to`. The stored chunks belong to checkpoint `index`
+    from node `giver`. Bodies stay on disk if the transfer is abandoned, because only the bodies of
+    removed messages are deleted.
     """
 
     to: int = 0
@@ -59,7 +56,10 @@ def saved_progress(storage: GroupStorage) -> Progress:
 
 @dataclass(slots=True)
 class IncomingSnapshot:
-    """The state of one group's snapshot transfer. A part counts once it is included in a write."""
+    """The state of a snapshot that this node is receiving for one shard.
+
+    A part counts as received once it is included in a disk write.
+    """
 
     group: int
     storage: GroupStorage
@@ -96,9 +96,9 @@ class IncomingSnapshot:
     # --- offers ---------------------------------------------------------------------------
 
     def handle_offer(self, giver: str, request: SnapshotRequest, now_ms: int) -> None:
-        """Process a leader's offer, switching to it if it is newer.
+        """Process a leader's offer of a snapshot, switching to that snapshot if it is newer.
 
-        A repeated offer only confirms that it is still valid.
+        A repeated offer only keeps the transfer from timing out.
         """
         self.heard_ms = now_ms
         if request.term < self.request.term:

@@ -1,6 +1,7 @@
 """Reads a shard's live message bodies in parts, for a lagging replica or a backup.
 
-Between parts, only the live IDs of one range of the log are cached.
+A body is *live* if the shard still needs it. Between parts, the reader caches only the live IDs of
+one range of the log.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ IDS_MAX = 16_384
 """Maximum number of live IDs fetched in one lookup."""
 
 RANGES_MAX = 16
-"""Maximum number of ranges that one part may cover when few IDs are live."""
+"""Maximum number of ID lookups for one part, which bounds the work when few bodies are live."""
 
 
 @dataclass(slots=True)
@@ -42,8 +43,9 @@ class LiveBodyReader:
         self._stretches.pop(number, None)
 
     def part(self, shard: Shard, after: int, to: int) -> tuple[int, list[tuple[int, bytes]]]:
-        """Return (last ID covered, bodies) for the next live bodies in the range (`after`,
-        `to`].
+        """Return the next live bodies whose IDs are above `after` and at most `to`.
+
+        The result is (last ID covered, list of (ID, body)).
         """
         bodies: list[tuple[int, bytes]] = []
         size = 0

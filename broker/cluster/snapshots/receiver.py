@@ -139,10 +139,10 @@ class SnapshotReceiver:
         return bool(transfers) and any(each.part is not None for each in transfers.values())
 
     def write(self, shard: Shard, *, installs: bool) -> GroupWrite | None:
-        """Return the data that a transfer adds to the group's write in this iteration.
+        """Return the snapshot data to include in a shard's next disk write, or None.
 
-        `installs` means that the group's Ready contains the snapshot, so this write completes the
-        transfer.
+        `installs` means that Raft's `Ready` for the shard contains the snapshot, so this write
+        completes the transfer.
         """
         transfer = self._transfer(shard)
         if transfer is None:

@@ -19,7 +19,7 @@ from raftlog.messages import Membership, SnapshotRequest
 from raftlog.ready import Role
 
 PULL_SILENCE_MS = 5000
-"""Time without a pull after which a snapshot has failed and Raft probes the replica again."""
+"""How long a replica may go without requesting a part before its transfer counts as failed."""
 
 
 @dataclass(slots=True)
@@ -60,10 +60,10 @@ class SnapshotSender:
                 self._fail(*key)
 
     def tick(self) -> None:
-        """Forget completed snapshots, and fail those that are no longer being pulled.
+        """Forget completed transfers, and fail those whose replica has stopped requesting parts.
 
-        A replica may postpone a group while it receives others. Raft then offers the snapshot
-        again.
+        A replica may postpone one shard's snapshot while it receives others. Raft then offers the
+        snapshot again.
         """
         for (number, member), offer in list(self._offers.items()):
             shard = self._cluster.shards.get(number)
@@ -104,7 +104,10 @@ class SnapshotSender:
         peer.parts.append(Bodies(pull.group, pull.incarnation, pull.index, pull.after, to, bodies))
 
     def pull_state(self, peer: RemoteNode, pull: PullState) -> None:
-        """Send a checkpoint chunk, or only the current checkpoint's metadata if it has changed."""
+        """Send the requested chunk of a checkpoint.
+
+        If the shard has a different checkpoint by now, send only that checkpoint's metadata.
+        """
         shard = self._record_pull(peer, pull)
         if shard is None:
             return

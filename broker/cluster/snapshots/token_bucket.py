@@ -9,7 +9,7 @@ BURST_MS = 250
 
 @dataclass(slots=True)
 class TokenBucket:
-    """A token bucket of bytes. A part may overdraw it, which delays the next part."""
+    """A token bucket with one token per byte. It can go negative, which delays the next part."""
 
     bytes_per_s: int
     now_ms: int
