@@ -1,8 +1,8 @@
 """Matches message headers against the arguments of a binding to a headers exchange.
 
-    x-match     all (the default)       any                all-with-x, any-with-x
-    requires    every field             at least one       the same, but fields starting
-                (fields starting with `x-` are ignored)    with `x-` are included
+The binding's `x-match` argument selects the mode. With `all` (the default), every field of the
+binding must match; with `any`, at least one must. Both modes ignore fields that start with `x-`.
+The modes `all-with-x` and `any-with-x` include those fields.
 
 If a field is None in the binding, the message must have that header with any value. Otherwise the
 type and value must be equal by AMQP's rules.

@@ -109,7 +109,11 @@ class MetadataMachine(Machine):
     # --- sessions -------------------------------------------------------------------------
 
     def admits(self, session: int) -> bool:
-        """Return whether a session exists. Always true in other shards, which use `SessionDown`."""
+        """Return whether this shard should accept commands from a session.
+
+        Shard 0 checks that the session exists. Other shards always return True, because they learn
+        of ended sessions through `SessionDown` commands.
+        """
         return self._context.shard != 0 or session in self.registry
 
     def _open_session(self, command: c.SessionOpen) -> None:

@@ -29,7 +29,7 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
     host: str
     port: int  #: the peer port
     state: NodeState
-    disk: bytes = b""  #: disk ID at first contact; b"" until then
+    disk: bytes = b""  #: ID of the node's data directory; b"" until the node first connects
     founder: bool = False
     changed: int = 0  #: the list version at which the node entered its state
     drained: bool = False  #: the node leads no shards as long as others can
@@ -43,7 +43,7 @@ class MembersState(msgspec.Struct, frozen=True, array_like=True):
     settled: int = 0
     nodes: list[NodeRecord] = []
     leaders: tuple[tuple[int, str], ...] = ()  #: (shard, node) pairs chosen by operators
-    even: bool = False  #: see `Members.even`
+    even: bool = False  #: replicas are spread evenly; see `Members.even`
 
 
 class Members:
@@ -56,7 +56,8 @@ class Members:
         self._nodes: dict[str, NodeRecord] = {}
         self.leaders: dict[int, str] = {}
         """For each shard, the node that an operator chose as its preferred leader."""
-        self.even = False  #: replicas use the even placement that clusters with zones use
+        #: replicas are spread evenly across the nodes, as in a cluster with zones
+        self.even = False
 
     # --- views ----------------------------------------------------------------------------
 
@@ -77,7 +78,7 @@ class Members:
         return [node for node in self._nodes.values() if node.state is not NodeState.REMOVED]
 
     def is_settled(self) -> bool:
-        """Return whether all Raft groups have reached the current version."""
+        """Return whether the replicas of all shards match the current version of the node list."""
         return self.settled == self.version
 
     # --- commands -------------------------------------------------------------------------
@@ -129,9 +130,9 @@ class Members:
             self._set_state(node, NodeState.LEAVING)
 
     def record_contact(self, command: c.NodeSeen) -> None:
-        """Record a node's disk ID on first contact, and update its address on later contacts.
+        """Record a node's disk ID when it first connects, and update its address afterward.
 
-        A contact with a different disk ID is ignored.
+        The command is ignored if it has a different disk ID than the recorded one.
         """
         node = self._nodes.get(command.name)
         if node is None or node.state is NodeState.REMOVED or not command.disk:
@@ -144,7 +145,7 @@ class Members:
         self.revision += 1
 
     def settle(self, command: c.ClusterSettle) -> None:
-        """Record that all groups have reached this version, and mark leaving nodes as removed."""
+        """Complete a membership change after all replicas have moved, removing leaving nodes."""
         if command.version != self.version:
             return
         self.settled = self.version

@@ -138,7 +138,11 @@ class _Alternative:
         return bool(at & last)
 
     def _step(self, state: int, character: str) -> int:
-        """Compute and cache the next state. The high bits of `state` start a new match here."""
+        """Compute and cache the automaton's next state for a character.
+
+        The high bits of `state` hold the positions at which a new match may start with this
+        character.
+        """
         if self.remembered >= REMEMBERED_MAX:
             self.steps.clear()
             self.remembered = 0

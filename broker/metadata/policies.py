@@ -116,8 +116,8 @@ def settings_under(
 ) -> QueueSettings:
     """Combine a queue's arguments and policy, both already validated, into its settings.
 
-    The limits in `key_limits.py` take effect only if `has_limits` is true, which means that all
-    nodes support them.
+    Concurrency and rate limits (`key_limits.py`) take effect only if `has_limits` is true, which
+    means that all nodes support them.
     """
     settings = {} if policy is None else policy.settings
     others = (ALTERNATE, *KEY_SETTINGS)

@@ -19,7 +19,7 @@ from broker.wire.status import PolicyStatus, printable
 
 Kind = Literal["queue", "exchange"]
 _KINDS: Mapping[Kind, str] = {"queue": EXCHANGES, "exchange": QUEUES}
-"""Each kind, with the value of `apply_to` that excludes it."""
+"""For queues and for exchanges, the `apply_to` value of policies that never apply to them."""
 
 
 class Resource(NamedTuple):
@@ -37,14 +37,17 @@ class PolicyConflict(msgspec.Struct, frozen=True, kw_only=True):
 
     vhost: str
     policy: str
-    shadowed_by: str  #: the policy that applies instead; "" if declared arguments do
+    #: the policy that applies instead, or "" if the declared arguments take precedence
+    shadowed_by: str
     settings: dict[str, Any]  #: the settings of `policy` that have no effect
     kind: Kind
     names: list[str]  #: all affected queues or exchanges
     exists: bool = True  #: false if nothing matches yet, in which case `names` has examples
     is_override: bool = False
-    """True if a higher priority or an argument replaces every setting, which is usually intended.
-    False if a setting is lost or the order of the policy names decides.
+    """Whether a higher-priority policy or an argument replaces every ineffective setting.
+
+    Such an override is usually intended. This is False if a setting has no replacement, or if the
+    policies have equal priority so that their names decide which one applies.
     """
 
     def __str__(self) -> str:
@@ -66,12 +69,12 @@ class PolicyResolver:
     """Matches the policies of a cluster against its queues and exchanges."""
 
     def __init__(self, policies: Iterable[PolicyStatus], resources: Iterable[Resource]) -> None:
-        """Raise `PatternFault` if the pattern of a policy is invalid."""
+        """Compile and match the policies. Raise `PatternFault` if a pattern is invalid."""
         self._ranked = [(each, Pattern(each.pattern)) for each in sorted(policies, key=precedence)]
         self._matches = [(each, self._matching(each)) for each in resources]
 
     def matched_by(self, policy: PolicyStatus) -> list[Resource]:
-        """Return the resources that a policy matches, whether or not it applies to them."""
+        """Return the queues and exchanges that a policy matches, even if another policy wins."""
         return [resource for resource, policies in self._matches if policy in policies]
 
     def governed_by(self, policy: PolicyStatus) -> list[Resource]:
@@ -149,7 +152,8 @@ def _argument_wins(resource: Resource, name: str, value: object) -> bool:
     argument = f"x-{name}"
     if argument not in resource.arguments:
         return False
-    # Both sides need a dead-letter exchange, because a routing key alone is an invalid argument.
+    # Add a dead-letter exchange to both sets of arguments, because a dead-letter routing key alone
+    # is invalid.
     base = {"x-dead-letter-exchange": ""} if name == "dead-letter-routing-key" else {}
     resolve = limits_of if name in KEY_SETTINGS else settings_of
     declared = {**base, argument: resource.arguments[argument]}

@@ -14,7 +14,7 @@ class ExchangeRecord(msgspec.Struct, frozen=True, array_like=True):
 
     vhost: str
     name: str
-    kind: str  #: one of KINDS
+    kind: str  #: direct, fanout, topic or headers
     durable: bool
     auto_delete: bool
     internal: bool
@@ -50,7 +50,7 @@ class PolicyRecord(msgspec.Struct, frozen=True, array_like=True):
     vhost: str
     name: str
     pattern: str  #: see `Pattern`
-    apply_to: str  #: queues, exchanges, all
+    apply_to: str  #: "queues", "exchanges" or "all"
     priority: int  #: the highest matching priority applies; ties are broken by name
     settings: dict[str, Any]  #: keyed by argument name without the `x-` prefix
 
@@ -66,4 +66,4 @@ class TopologyState(msgspec.Struct, frozen=True, array_like=True):
     policies_index: int = 0
     paused: list[int] | None = None
     """Sorted IDs of the individually paused queues, or None if pausing has never been used."""
-    has_limits: bool = False  #: limits in queue arguments are in effect
+    has_limits: bool = False  #: concurrency and rate limits in queue arguments are in effect

@@ -1,10 +1,10 @@
 """A virtual host's exchanges, queues and policies, and the routing of messages to queues.
 
-    exchange --bindings--> queues
-        |   \\------------> other exchanges, each visited at most once
-        +--no match------> its alternate exchange, if any
+An exchange routes a message through its bindings to queues and to other exchanges. Each exchange is
+visited at most once. A message that matches no binding goes to the exchange's alternate exchange,
+if it has one.
 
-`bound` indexes the same bindings by destination.
+`VirtualHost.bound` indexes the same bindings by destination.
 """
 
 from __future__ import annotations
@@ -39,14 +39,15 @@ KINDS = ("direct", "fanout", "topic", "headers")
 Target: TypeAlias = tuple[int, int]
 """A queue's address: (shard, queue ID)."""
 Destination: TypeAlias = Target | str
-"""A queue, or the name of an exchange."""
+"""The destination of a binding: a queue's address or an exchange's name."""
 
 ROUTES_MAX = 4096  #: maximum cached routes per exchange; at the limit the cache is cleared
 
 
 class Route(NamedTuple):
-    """The destinations that an exchange's own bindings select, deduplicated and in binding
-    order.
+    """The queues and exchanges that an exchange's bindings select for a message.
+
+    Each destination appears once, in the order of the bindings.
     """
 
     queues: tuple[Target, ...]
@@ -61,7 +62,10 @@ class Exchange:
     bindings: dict[str, dict[Destination, dict[bytes, Arguments | None]]] = field(
         default_factory=dict
     )
-    """Routing key -> destination -> encoded arguments -> arguments. No level is ever empty."""
+    """The bindings, nested by routing key, destination and encoded arguments.
+
+    The innermost values are the arguments. None of the nested dictionaries is ever empty.
+    """
     patterns: dict[str, Words] = field(default_factory=dict)  #: topic exchanges only
     conditions: dict[tuple[str, Destination, bytes], Condition] = field(default_factory=dict)
     """The condition of each binding of a headers exchange."""
@@ -194,13 +198,14 @@ class VirtualHost:
     queues: dict[str, QueueRecord] = field(default_factory=dict)
     policies: Policies = field(default_factory=Policies)
     bound: dict[Destination, dict[tuple[str, str], None]] = field(default_factory=dict)
-    """Reverse index of the bindings: destination -> (exchange, key). Has no empty entries."""
+    """The (exchange, routing key) pairs bound to each destination that has any bindings."""
     governed: dict[str, EffectiveSettings] = field(
         default_factory=dict
     )  #: cached results of `effective_settings`
     #: cached results of `alternate`
     alternates: dict[str, str | None] = field(default_factory=dict)
-    paused: set[str] = field(default_factory=set)  #: queue names; for lookups, never iterated
+    #: names of the paused queues; never iterated, because set order is not deterministic
+    paused: set[str] = field(default_factory=set)
 
     @property
     def declared(self) -> int:
@@ -260,8 +265,9 @@ class VirtualHost:
     def unbind(
         self, source: str, target: Destination, key: str, arguments: Arguments | None
     ) -> int:
-        """Remove a binding. Return the number removed, including those of auto-deleted
-        exchanges.
+        """Remove a binding and return the number of bindings removed.
+
+        The count can exceed 1 if an auto-delete exchange is removed along with its last binding.
         """
         exchange = self.exchanges[source]
         if not exchange.unbind(key, target, arguments):

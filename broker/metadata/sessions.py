@@ -27,7 +27,7 @@ class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
     epoch: int
     grace_ms: int
     client: dict[str, str]
-    opened_ms: int  #: timestamp of the log entry
+    opened_ms: int  #: timestamp of the log entry that opened the session
     resumed: bool = False  #: the client has reconnected since the session was opened
     turn: int = 0  #: sequence number of the client's connection to this node
 
@@ -70,9 +70,9 @@ class Registry:
     def open(self, command: c.SessionOpen) -> fx.SessionMoved | fx.SessionRefused:
         """Open a session, or return the one that this client has already opened.
 
-        If a node fails before it welcomes a client, the client repeats the request on another node,
-        and its token identifies the session. Once the session has been resumed, a further open
-        request is stale and is rejected.
+        If a node fails before it completes the handshake, the client repeats the request on another
+        node, and its token identifies the session. Once the session has been resumed, a further
+        open request is stale and is rejected.
         """
         record = self._records.get(self._by_token.get(command.token, 0))
         if record is not None:

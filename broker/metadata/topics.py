@@ -19,8 +19,8 @@ def words_of(key: str) -> Words:
 def matches(pattern: Words, key: Words) -> bool:
     """Return whether a pattern matches the whole key, in at most len(pattern) * len(key) steps.
 
-    On a mismatch, only the most recent `#` backtracks. Earlier ones don't need to, because it can
-    consume the same words. This keeps patterns with many `#` fast.
+    On a mismatch, only the most recent `#` backtracks, because it can consume any words that an
+    earlier `#` could. This keeps patterns with many `#` wildcards fast.
     """
     at = word = 0
     retry_at = retry_word = -1

@@ -1,9 +1,7 @@
 """The topology in shard 0: the exchanges, queues, bindings and policies of all virtual hosts.
 
-    vhost --- exchange name --> Exchange --- bindings --> queue ID or exchange name
-      |                                                       |
-      +------ queue name -----------------> QueueRecord <-----+
-      +------ policy name ----------------> PolicyRecord
+Each virtual host indexes its exchanges, queues and policies by name. An exchange's bindings refer
+to queues by ID and to other exchanges by name.
 
 A virtual host is created by its first declaration. Each has the default exchange "", which routes a
 message to the queue named by its routing key, as well as amq.direct, amq.fanout, amq.topic,
@@ -37,7 +35,7 @@ _FLAGS = c.QueueFlag.DURABLE | c.QueueFlag.EXCLUSIVE | c.QueueFlag.AUTO_DELETE
 
 
 class Topology:
-    """All declarations in the cluster.
+    """All exchanges, queues, bindings and policies that are declared in the cluster.
 
     `version` is incremented by every change that may affect routing.
     """
@@ -45,7 +43,8 @@ class Topology:
     def __init__(self, context: Context) -> None:
         self.version = 0
         self.policies_index = 0  #: log index of the last policy change, or 0
-        self.has_limits = False  #: a queue or policy has used limits at some point
+        #: a queue or policy has used concurrency or rate limits at some point
+        self.has_limits = False
         self._context = context
         self._vhosts: dict[str, routing.VirtualHost] = {}
         self._queues: dict[int, QueueRecord] = {}
@@ -101,7 +100,7 @@ class Topology:
 
     @property
     def has_paused(self) -> bool:
-        """Whether pausing has ever been used, in which case every node must support it."""
+        """Whether a queue has ever been paused. If so, every node must support pausing."""
         return self._paused is not None
 
     def is_paused(self, record: QueueRecord) -> bool:
@@ -345,7 +344,7 @@ class Topology:
         return None
 
     def enable_limits(self) -> None:
-        """Put the limits in queue arguments into effect, now that all nodes support them."""
+        """Put queues' concurrency and rate limits into effect, now that all nodes support them."""
         if not self.has_limits:
             self.has_limits = True
             for vhost in self._vhosts.values():

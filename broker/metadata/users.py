@@ -1,9 +1,8 @@
 """The cluster's users and its security switch, replicated to every node.
 
-    no users --- AccessFound, UserPut ---> users --- SecuritySet ---> clients must log in
-                                                 <------------------
-
-While security is off, every client has full access.
+A new cluster has no users until `AccessFound` or `UserPut` creates the first one. `SecuritySet`
+turns security on or off. While security is on, clients must log in; while it is off, every client
+has full access.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True):
     """A user."""
 
     name: str
-    passwords: list[wire.PasswordHash]  #: newest first, at most two
+    passwords: list[wire.PasswordHash]  #: password hashes, newest first; at most two
     grants: dict[str, int]  #: virtual host or `*` -> `Role`
     changed: int  #: log index of the user's last change
 
@@ -57,7 +56,7 @@ class Access:
         return self._users.get(name)
 
     def role(self, name: str, vhost: str) -> wire.Role:
-        """Return a user's role in a virtual host. Pass `*` for the role that applies in all."""
+        """Return a user's role in a virtual host. Pass `*` to get the user's cluster-wide role."""
         if not self.on:
             return wire.Role.ADMIN
         user = self._users.get(name)
