@@ -1,9 +1,10 @@
 """Consistency audit: periodically compares a shard's replicas and stops a node that diverged.
 
 1. Every `audit_ms`, the leader appends an `Audit` entry to the log, unless nothing has been applied
-since the last one. 2. Each replica applies the entry, hashes its state and sends the hash to the
-other replicas. 3. Each replica compares the hashes. If a majority agrees on a hash that differs
-from its own, it raises `StateDiffers`. Any other mismatch is only logged and counted.
+   since the last one.
+2. Each replica applies the entry, hashes its state and sends the hash to the other replicas.
+3. Each replica compares the hashes. If a majority agrees on a hash that differs from its own, it
+   raises `StateDiffers`. Any other mismatch is only logged and counted.
 
 A replica with incorrect state is worse than one that is down. A node stops only if a majority of
 the voters agrees on a different state, so an audit can never cost a group its quorum.

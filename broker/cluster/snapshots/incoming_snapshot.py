@@ -1,10 +1,12 @@
 """The snapshot transfer from a shard's leader to a replica whose next entry has been compacted.
 
 1. The leader offers the snapshot in a `SnapshotRequest`. The replica records the request but
-doesn't pass it to Raft yet. 2. The replica fetches the checkpoint's message bodies with
-`PullBodies` requests, and writes each part to disk together with its progress. 3. It fetches the
-chunks of the checkpoint with `PullState` requests and writes them to disk. 4. It passes the request
-to Raft, installs the snapshot in one transaction and sends the leader an `AppendReply`.
+   doesn't pass it to Raft yet.
+2. The replica fetches the checkpoint's message bodies with `PullBodies` requests, and writes each
+   part to disk together with its progress.
+3. It fetches the chunks of the checkpoint with `PullState` requests and writes them to disk.
+4. It passes the request to Raft, installs the snapshot in one transaction and sends the leader an
+   `AppendReply`.
 
 The replica pulls each part, so the leader keeps no state and a lost part is simply requested again.
 
