@@ -110,8 +110,8 @@ class FounderAgreement:
             if limits.get(name, own) != own:
                 self._other_limits[name] = (
                     f"--{name.replace('_', '-')} is {own} on {self._node} but {limits[name]} on "
-                    f"{node}: the cluster will start with one of these values; use `raftmq "
-                    "cluster limits` to change it"
+                    f"{node}: the cluster will start with one of these values; run `raftmq "
+                    "cluster limits` to change the limit afterward"
                 )
 
     def _dissenters(self) -> dict[tuple[object, ...], list[str]]:
