@@ -23,8 +23,8 @@ class Config:
     election_tick: int = 10
     #: Interval between a leader's heartbeats.
     heartbeat_tick: int = 2
-    #: Snapshot timeout. If the driver reports no progress on a snapshot transfer for this long, the
-    #: leader resumes probing the follower.
+    #: Snapshot timeout. If the application reports no progress on a snapshot transfer for this
+    #: long, the leader resumes probing the follower.
     snapshot_tick: int = 600
 
     # --- elections -----------------------------------------------------------------------
@@ -49,8 +49,8 @@ class Config:
     #: Maximum total size of uncommitted proposals. Beyond it, proposing raises `ProposalDropped`.
     #: One proposal is always allowed.
     max_uncommitted_bytes: int = 64 << 20
-    #: Maximum bytes of committed entries per Ready. A Ready can always hold one entry, and the
-    #: remainder follows in the next Ready.
+    #: Maximum bytes of committed entries in one `Ready`. A `Ready` can always hold one entry, and
+    #: the remainder follows in the next one.
     max_committed_bytes_per_ready: int = 4 << 20
     #: Maximum bytes of already durable entries to keep in memory at the tail of the log.
     max_cached_bytes: int = 1 << 20
@@ -64,10 +64,10 @@ class Config:
     #: piggybacked on the next append or heartbeat.
     eager_commit: bool = True
     #: Send entries immediately only to as many followers as a quorum requires (the "thrifty"
-    #: optimization of Paxos). The remaining, low-priority followers receive entries when the host
-    #: calls `flush`, and at each heartbeat.
+    #: optimization of Paxos). The remaining, low-priority followers receive entries when the
+    #: application calls `flush`, and at each heartbeat.
     low_priority_followers: bool = False
-    #: Reserved for writing several Readies to disk concurrently. Not supported.
+    #: Reserved for writing several `Ready` batches to disk concurrently. Not supported.
     async_storage_writes: bool = False
 
     # --- startup -------------------------------------------------------------------------

@@ -37,11 +37,14 @@ class EntryCache:
         return self._bytes
 
     def group_entries(self, group: int) -> dict[int, Entry]:
-        """Return the live dict of a group's cached entries by index. Do not modify it."""
+        """Return a group's cached entries by index. Do not modify the dict: it is not a copy."""
         return self._groups.setdefault(group, {})
 
     def add(self, group: int, entry: Entry) -> None:
-        """Cache an entry, replacing any at its index. Skip entries larger than the cache."""
+        """Cache an entry, replacing the one at the same index.
+
+        An entry that is larger than the whole cache is not cached.
+        """
         entries = self.group_entries(group)
         size = len(entry.data) + ENTRY_OVERHEAD_BYTES
         if size > self.bytes_max:

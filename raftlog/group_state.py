@@ -77,7 +77,7 @@ def new_state(membership: Membership) -> GroupState:
 
 
 def dropped_state(state: GroupState, last_term: int) -> GroupState:
-    """Return the tombstone of a dropped group: its voting state and log edition."""
+    """Return the state to keep for a dropped group: only its voting state and log edition."""
     return msgspec.structs.replace(
         new_state(Membership()),
         incarnation=state.incarnation,

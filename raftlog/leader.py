@@ -44,7 +44,7 @@ from raftlog.reads import ReadRounds
 from raftlog.ready import ReadState
 
 IDLE_AFTER: Final = 3
-"""Number of heartbeats that an idle leader sends to propagate its final commit index."""
+"""Number of heartbeats to send before going idle, so that followers get the last commit index."""
 
 
 @dataclass(slots=True)
@@ -177,7 +177,10 @@ class Leader:
         return self.pending_change
 
     def leave_joint_if_due(self) -> None:
-        """Propose leaving an `auto_leave` joint configuration once it has been applied."""
+        """Propose the second phase of a joint membership change once the first has been applied.
+
+        This does nothing unless the membership has `auto_leave` set.
+        """
         raft = self._raft
         if not raft.membership.auto_leave or self.transferee:
             return
@@ -269,8 +272,8 @@ class Leader:
                 if index >= progress.match:
                     progress.become_replicate()
             case ProgressState.SNAPSHOT:
-                # The follower may have caught up with the log's first index through an earlier
-                # append rather than through the snapshot.
+                # An earlier append, rather than the snapshot, may have brought the follower up to
+                # the start of the log.
                 if progress.match + 1 >= self._raft.log.first_index():
                     progress.become_replicate()
             case _:
@@ -297,7 +300,10 @@ class Leader:
             self.send_wanted = True
 
     def _bootstrap_member(self, member: int, progress: Progress) -> None:
-        """Send a snapshot to a new member, which rejects even index 0 because it has no state."""
+        """Send a snapshot to a new member that has no state yet.
+
+        Such a member identifies itself by rejecting an append at index 0.
+        """
         if progress.match == 0 and progress.state is not ProgressState.SNAPSHOT:
             self._send_snapshot(member, progress)
 
@@ -429,7 +435,7 @@ class Leader:
         return True
 
     def report_snapshot(self, member: int, ok: bool) -> None:
-        """Record the outcome of a snapshot transfer and return the member to probing.
+        """Record the outcome of a snapshot transfer and resume probing the member's log.
 
         After a successful transfer, the member's own reply updates its match index.
         """
@@ -578,10 +584,10 @@ class Leader:
         raft.messages.append(SnapshotRequest(raft.id, member, raft.term, snapshot))
 
     def compactable_to(self) -> int:
-        """Return the highest index that can be compacted without stranding an active member.
+        """Return the highest index that can be compacted without forcing a snapshot transfer.
 
-        A member that has missed two quorum checks does not hold back compaction until it responds
-        again.
+        Entries that an active member still needs are kept. A member that has missed two quorum
+        checks does not hold back compaction until it responds again.
         """
         index = self._raft.log.applied
         for member, progress in self.progress.items():

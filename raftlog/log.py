@@ -90,7 +90,7 @@ class Log:
         return self.storage.first_index()
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries in [low, high), limited to `max_bytes` but at least one."""
+        """Return the entries in [low, high) that fit in `max_bytes`, and always at least one."""
         first = self.tail_first
         if low >= first:
             return limit_size(self.tail[low - first : high - first], max_bytes)
@@ -108,10 +108,10 @@ class Log:
         return self.tail[self.stable + 1 - self.tail_first :]
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Return whether a log with this last entry is at least as up to date (thesis §3.6.1).
+        """Return whether a candidate's log is at least as up to date as this one (thesis §3.6.1).
 
-        If this replica previously dropped a log, the other log must also be at least as up to date
-        as the dropped one.
+        The arguments describe the candidate's last entry. If this replica previously dropped a log,
+        the candidate's log must also be at least as up to date as the dropped one.
         """
         return (last_term, last_index) >= max((self.last_term(), self.last), self.floor)
 

@@ -24,21 +24,23 @@ class LowPriorityFollowers:
 
     members: frozenset[int] = frozenset()
     has_deferred_entries: bool = False  #: whether deferred entries are waiting for a flush
-    _mark: int = 0  #: followers are ranked by who acknowledges this index first; 0 when done
+    _mark: int = 0  #: the first followers to acknowledge this index keep priority; 0 once they have
     _fastest: set[int] = field(default_factory=set)
 
     def restart_ranking(self, mark: int, quick: Collection[int] = ()) -> None:
-        """Restart the ranking: replicate to all followers until a quorum acknowledges `mark`.
+        """Select the fastest followers again, and defer no appends in the meantime.
 
-        `quick` lists the followers that have already acknowledged it.
+        The selection ends when a quorum has acknowledged the index `mark`. `quick` lists the
+        followers that have already done so.
         """
         self.members, self.has_deferred_entries = frozenset(), False
         self._mark, self._fastest = mark, set(quick)
 
     def record_ack(self, member: int, index: int, voters: Collection[int], leader: int) -> None:
-        """Record that a member acknowledged `index`, and finish the ranking at a quorum.
+        """Record that a member acknowledged `index`, to identify the fastest followers.
 
-        `voters` includes the leader. If it is empty, no follower is deferred.
+        Once these form a quorum with the leader, the other followers become low priority. `voters`
+        includes the leader. If it is empty, no follower is deferred.
         """
         if not self._mark or index < self._mark or member not in voters:
             return

@@ -1,11 +1,9 @@
 """Membership changes, as a pure function from one configuration to the next.
 
-    single quorum --simple change of at most one voter--------------> single quorum
-    single quorum --joint change--> joint consensus --empty change--> single quorum
-
-If only one voter changes, every old majority overlaps every new one, so joint consensus is not
-needed (thesis §4.1). All other changes use joint consensus (§4.3), in which each decision requires
-a majority of both the old and the new voters.
+If only one voter changes, every old majority overlaps every new one, so the change is made in a
+single step (thesis §4.1). All other changes use joint consensus (§4.3), in which each decision
+requires a majority of both the old and the new voters. A second, empty change then ends joint
+consensus.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ class StepKind(IntEnum):
 class Transition(IntEnum):
     """Whether a change uses joint consensus, and how the joint configuration is left."""
 
-    AUTO = 0  #: simple for a single step, otherwise like JOINT_AUTO
+    AUTO = 0  #: no joint consensus for a single step; otherwise like JOINT_AUTO
     JOINT_AUTO = 1  #: joint; the leader leaves the joint configuration automatically
     JOINT_EXPLICIT = 2  #: joint until the application proposes an empty change
 

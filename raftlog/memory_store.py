@@ -262,7 +262,10 @@ class MemoryStore:
 def _list_page(
     numbers: list[int], low: int, limit: int, bytes_of: Callable[[int], int]
 ) -> list[int]:
-    """Return a page of `numbers` starting at `low`, with the on-disk store's page limits."""
+    """Return up to `limit` of `numbers`, starting at the value `low`.
+
+    Large records shorten the result, exactly as they do in the on-disk store.
+    """
     found: list[int] = []
     parts = 0
     for at in range(bisect_left(numbers, low), len(numbers)):

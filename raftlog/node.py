@@ -33,7 +33,7 @@ from raftlog.storage import Storage
 LIVENESS_SIGNALS_MAX: Final = 4
 """Maximum number of consecutive liveness signals that a follower accepts as heartbeats.
 
-An idle leader sends a real heartbeat after every two signals.
+See `RawNode.on_liveness_signal`. An idle leader sends a real heartbeat after every two signals.
 """
 
 __all__ = [
@@ -86,9 +86,9 @@ class RawNode:
         self._leader, self._role = raft.leader, raft.role
         self._outstanding: Ready | None = None
         self._applies_later = False  #: committed entries are deferred until `flush`
-        #: True if no event has occurred since `has_ready` returned False. A host with many groups
-        #: uses this to avoid polling each group in every loop iteration. While it is True, the term
-        #: and role equal those of the last Ready.
+        #: True if no event has occurred since `has_ready` returned False. An application with many
+        #: groups uses this to avoid polling each group in every loop iteration. While it is True,
+        #: the term and role equal those of the last Ready.
         self.quiet = False
 
     # --- state ---------------------------------------------------------------------------
@@ -149,7 +149,7 @@ class RawNode:
         return self._raft.membership
 
     def compactable_to(self) -> int:
-        """Return the highest index that can be compacted without stranding other members.
+        """Return the highest index that can be compacted without forcing a snapshot transfer.
 
         A leader retains the entries that active members still need; see `Leader.compactable_to`.
         """
@@ -195,9 +195,9 @@ class RawNode:
             self.quiet = False
 
     def idle_ticks(self) -> int:
-        """Return the number of upcoming ticks in which no timer expires, absent other events.
+        """Return the number of ticks that can pass without a timer expiring, if no event occurs.
 
-        A driver that uses virtual time can skip these ticks with `pass_ticks`.
+        A simulation that uses virtual time can skip these ticks with `pass_ticks`.
         """
         return self._raft.idle_ticks()
 
@@ -268,7 +268,7 @@ class RawNode:
         return self._raft.apply_change(change)
 
     def read_index(self, context: bytes | int) -> None:
-        """Request a read index for a linearizable read. A later Ready has the `ReadState`.
+        """Start a linearizable read. Its result arrives as a `ReadState` in a later `Ready`.
 
         A follower forwards the request to its leader. The request may be lost, so retry it after a
         timeout, or when the leader or term changes.
@@ -296,10 +296,10 @@ class RawNode:
         return leading is not None and leading.low_priority_followers.has_deferred_entries
 
     def flush(self) -> None:
-        """Release deferred work.
+        """Release the replication and apply work that was deferred for batching.
 
-        Send pending entries to low-priority followers, and include deferred committed entries in
-        the next Ready.
+        This sends pending entries to low-priority followers, and includes deferred committed
+        entries in the next `Ready`.
         """
         if self._applies_later:
             self._applies_later = self.quiet = False
@@ -328,9 +328,11 @@ class RawNode:
             self._raft.leading.may_be_idle = may_be_idle
 
     def on_liveness_signal(self, member: int, *, leads_in: int) -> None:
-        """Accept a liveness signal from a member's host in place of a heartbeat or its reply.
+        """Treat a sign of life from a member as a heartbeat or a heartbeat reply.
 
-        `leads_in` is the term in which the member leads this group, or 0 if it is a follower.
+        The application calls this for traffic outside Raft, so that idle groups can skip
+        heartbeats. `leads_in` is the term in which the member leads this group, or 0 if it is a
+        follower.
         """
         raft = self._raft
         if raft.leading is not None:
@@ -352,9 +354,9 @@ class RawNode:
             self._raft.leading.report_unreachable(member)
 
     def needs_snapshot(self, snapshot: Snapshot) -> bool:
-        """Return whether stepping this snapshot would replace the local log.
+        """Return whether this snapshot would replace the local log when passed to `step`.
 
-        If True, the driver must write all of the snapshot's data to disk before it calls `step`. If
+        If True, the caller must write all of the snapshot's data to disk before it calls `step`. If
         False, it calls `step` immediately, and the reply informs the leader that no snapshot is
         needed.
         """
@@ -404,7 +406,7 @@ class RawNode:
     # --- the Ready cycle -----------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Return whether `ready` has work. Always False while a Ready awaits `advance`."""
+        """Return whether `ready` has work to return. Always False between `ready` and `advance`."""
         if self.quiet or self._outstanding is not None:
             return False
         self.quiet = not self._has_updates()
@@ -495,10 +497,11 @@ class RawNode:
         return ready
 
     def _hard_state(self, must_sync: bool) -> HardState | None:
-        """Return the hard state if it changed, or if a write can carry an unsaved commit index.
+        """Return the hard state to include in the next `Ready`, or None if there is none to write.
 
-        Every durable entry is thus stored with the commit index known when it arrived, so a
-        restarted node cannot overlook a committed membership change.
+        It is included if it has changed, or if the `Ready` needs a disk write anyway and the commit
+        index is not yet saved. Every durable entry is thus stored with the commit index known when
+        it arrived, so a restarted node cannot overlook a committed membership change.
         """
         raft = self._raft
         term, vote, commit = raft.term, raft.vote, raft.log.committed

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from enum import Enum
 
 INDEX_MAX = (1 << 63) - 1
-"""An index larger than any log's, which an empty voter set is deemed to have acknowledged."""
+"""A value above every real log index, returned as the quorum index of an empty voter set."""
 
 
 class VoteResult(Enum):
@@ -50,7 +50,7 @@ def majority_vote(voters: Sequence[int], votes: Mapping[int, bool]) -> VoteResul
 def joint_vote(
     voters: Sequence[int], outgoing: Sequence[int], votes: Mapping[int, bool]
 ) -> VoteResult:
-    """Return the outcome of a joint vote, which is lost if it is lost in either voter set."""
+    """Return the outcome of a vote that needs a majority of both the new and the old voters."""
     results = (majority_vote(voters, votes), majority_vote(outgoing, votes))
     if VoteResult.LOST in results:
         return VoteResult.LOST

@@ -53,7 +53,7 @@ from raftlog.storage import Storage
 
 
 class Raft:
-    """The Raft state machine of one node. Drivers access it through `RawNode`."""
+    """The Raft state machine of one node. Applications use it through `RawNode`."""
 
     __slots__ = (
         "_candidacies",
@@ -301,7 +301,10 @@ class Raft:
             self._count_vote(self.id, granted=True)
 
     def _in_leader_lease(self) -> bool:
-        """Return whether a recently active leader makes this node ignore elections (§4.2.3)."""
+        """Return whether to ignore vote requests because the leader was recently active.
+
+        See thesis §4.2.3.
+        """
         return (
             self.config.check_quorum
             and self.leader != NO_NODE
@@ -347,17 +350,17 @@ class Raft:
                 self.become_follower(self.term, NO_NODE)  # until the membership change is applied
 
     def _campaign_if_requester_behind(self, request: PreVoteRequest) -> None:
-        """Campaign immediately if the leader seems dead and the requester's log is behind.
+        """Start an election if the leader seems dead and a pre-vote came from an outdated log.
 
-        The requester is typically a low-priority follower. Its pre-vote was rejected, so there is
-        no reason to wait for this node's own election timeout.
+        The node that requested the pre-vote is typically a low-priority follower. Its request was
+        rejected, so there is no reason to wait for this node's own election timeout.
         """
         asked, own = (request.last_term, request.last_index), (self.log.last_term(), self.log.last)
         if self._leader_suspected and self.config.pre_vote and asked < own:
             self.campaign()
 
     def _wins_tie_break(self, request: PreVoteRequest) -> bool:
-        """Return whether this node wins the tie-break against a simultaneous pre-candidate.
+        """Return whether this node takes precedence over another that also started a pre-vote.
 
         Followers that lose their leader together also start pre-votes together. Granting each
         other's requests would split the vote and waste an election timeout, so with equal logs the
@@ -452,7 +455,7 @@ class Raft:
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
                 raise AssertionError(f"there are two leaders in term {self.term}: {message}")
             case PreVoteReply() | VoteReply() | StaleTerm() | TimeoutNow() | ReadIndexReply():
-                pass  # stale
+                pass  # a stale message for a role that this node no longer has
             case _:
                 assert_never(message)
 
@@ -585,7 +588,10 @@ class Raft:
     # --- reads ---------------------------------------------------------------------------
 
     def read_index(self, context: bytes | int) -> None:
-        """Start a read on the leader or forward it there. Raise `ReadRefused` on failure."""
+        """Start a linearizable read, forwarding it to the leader if necessary.
+
+        Raise `ReadRefused` if no leader is known or too many reads are pending.
+        """
         if self.leading is not None:
             self.leading.read(self.id, context)
             return

@@ -1,6 +1,7 @@
 """ReadIndex requests that wait for the leader to confirm its leadership (thesis §6.4).
 
-    add --> waiting for round n+1 --open_round--> heartbeats n+1 sent --quorum--> confirmed
+A read waits for the next round of heartbeats, and is confirmed once a quorum has replied to that
+round.
 
 Heartbeat rounds are numbered from 1 in each term. All reads in one loop iteration share a round,
 and a reply to a round also confirms all earlier rounds.

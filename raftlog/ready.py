@@ -1,4 +1,4 @@
-"""The values that a Raft node returns to its driver: `Ready` and `Status`."""
+"""The values that a Raft node returns to the application that drives it: `Ready` and `Status`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class SoftState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReadState(msgspec.Struct, frozen=True, array_like=True):
-    """A confirmed read index: the read `context` can be served once `index` is applied."""
+    """A confirmed read, identified by `context`. Serve it once the log is applied up to `index`."""
 
     context: bytes | int
     index: int

@@ -52,7 +52,7 @@ Listings are used to delete records, and a transaction deletes about 1,000 parts
 """
 
 NO_CHAIN = 0
-"""The `previous` checksum of the first entry in a log."""
+"""The value stored as the `previous` checksum of a log's first entry, which has no predecessor."""
 
 GROUP_MAX = (1 << 16) - 1
 
@@ -90,7 +90,7 @@ group_key = _GROUP_KEY.pack
 
 
 pack_txn_id = _TXN_ID.pack
-"""Pack a transaction ID into the data of the "turn" record in the main database."""
+"""Pack a transaction ID for storage in LMDB's main database; see store/meta.py."""
 
 
 class RecordDamaged(ValueError):
@@ -110,7 +110,10 @@ class DecodedRecord(NamedTuple):
 
 
 def encode_record(key: bytes, entry: Entry, previous: int) -> tuple[bytes, int]:
-    """Encode an entry chained to the checksum `previous`. Return (record, chain checksum)."""
+    """Encode a log entry as a record, and return the record and its checksum.
+
+    `previous` is the checksum of the preceding entry, which links the two records.
+    """
     head = _HEAD.pack(FORMAT, entry.kind, entry.term, previous)
     chain = crc32(entry.data, crc32(key + head))
     return b"".join((head, _CRC.pack(chain), entry.data)), chain
@@ -157,7 +160,10 @@ def count_parts(record_bytes: int) -> int:
 
 
 def stored_chains(record: bytes) -> tuple[int, int] | None:
-    """Return an entry record's unverified (previous, chain), or None if it is truncated."""
+    """Return the `previous` and `chain` checksums of an entry record without verifying them.
+
+    Return None if the record is too short to contain them.
+    """
     if len(record) < HEAD_BYTES:
         return None
     return _HEAD.unpack_from(record)[3], _CRC.unpack_from(record, _HEAD.size)[0]
@@ -174,7 +180,10 @@ def seal(key: bytes, data: bytes) -> bytes:
 
 
 def unseal(key: bytes, record: bytes) -> bytes:
-    """Verify a sealed record and return its data, or raise `RecordDamaged` or `RecordTooNew`."""
+    """Verify the checksum that `seal` added to a record, and return the original data.
+
+    Raise `RecordDamaged` if the record is corrupt, or `RecordTooNew` if its format is unsupported.
+    """
     if len(record) < _SEAL.size:
         raise RecordDamaged(f"it has {len(record)} bytes, but must have at least {_SEAL.size}")
     format, crc = _SEAL.unpack_from(record)

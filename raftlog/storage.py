@@ -31,7 +31,7 @@ class Storage(Protocol):
         ...
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries in [low, high), limited to `max_bytes` but at least one.
+        """Return the entries in [low, high) that fit in `max_bytes`, and always at least one.
 
         Raise `Compacted` or `Unavailable` if the range extends beyond the log.
         """
@@ -116,7 +116,7 @@ class GroupStorage(Storage, Protocol):
         ...
 
     def chunks_of(self, index: int) -> int:
-        """Return the number of consecutive chunks, from 0, stored for the checkpoint at `index`."""
+        """Return how many chunks of the checkpoint at `index` are stored, up to the first gap."""
         ...
 
     @property
@@ -130,7 +130,7 @@ class GroupStore(Protocol):
 
     @property
     def disk_id(self) -> bytes:
-        """16 random bytes that identify the data directory, so a replaced disk is detected."""
+        """Random 16-byte ID of the data directory, used to detect that a disk was replaced."""
         ...
 
     @property
@@ -262,7 +262,10 @@ class MemoryStorage:
 
 
 def limit_size(entries: list[Entry], max_bytes: int) -> list[Entry]:
-    """Return the longest prefix of `entries` that fits in `max_bytes`, at least one entry."""
+    """Return the longest prefix of `entries` that fits in `max_bytes`.
+
+    The first entry is always included, even if it is larger.
+    """
     size = 0
     for count, entry in enumerate(entries):
         size += len(entry.data)

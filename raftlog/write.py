@@ -46,11 +46,12 @@ class GroupWrite(NamedTuple):
     compact_to: int | None = None
     #: indices of compacted entries whose records are deleted
     drop_entries: Sequence[int] = ()
-    #: (message ID, body)
+    #: message bodies to store, as (message ID, body) pairs
     bodies: Sequence[tuple[int, bytes]] = ()
     #: IDs of the messages whose bodies are deleted
     drop_bodies: Sequence[int] = ()
-    #: (checkpoint index, chunk number from 0, data of at most CHUNK_BYTES_MAX)
+    #: checkpoint chunks to store, as (checkpoint index, chunk number from 0, data) tuples; each
+    #: holds at most CHUNK_BYTES_MAX bytes
     chunks: Sequence[tuple[int, int, bytes]] = ()
     #: marks a checkpoint as complete: recovery starts from it, and older chunks are discarded
     mark: Mark | None = None

@@ -12,7 +12,7 @@ from raftlog.store.records import DATABASES, Records
 
 
 class FreeSpace(NamedTuple):
-    """Remaining capacity in bytes under each limit. The smaller value applies."""
+    """The store's remaining capacity in bytes. The smaller of the two fields applies."""
 
     in_file: int  #: until the file reaches its maximum size
     on_disk: int  #: until the disk is full

@@ -1,9 +1,8 @@
 """Offline compaction of a node's LMDB file.
 
 LMDB reuses the pages of deleted records but never returns them to the file system, so the file
-stays at its peak size.
-
-    data.mdb --copy used pages--> compacted/data.mdb --verify, fsync--> rename
+stays at its peak size. Compaction copies the used pages to compacted/data.mdb, verifies and fsyncs
+the copy, and renames it over the original.
 
 The only change made before the final rename is that the journal is merged into LMDB and replaced
 with an empty one. The rename is atomic, so a crash leaves either the old or the new file. The next

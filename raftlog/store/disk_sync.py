@@ -37,7 +37,7 @@ sync_file = _sync_fully if F_FULLFSYNC else os.fsync
 """Flush an open file to stable storage. Raises `OSError` on failure."""
 
 sync_data = getattr(os, "fdatasync", sync_file)
-"""Like `sync_file`, for a file whose size has not changed. Used on the hot path."""
+"""Flush a file's data to stable storage. Faster than `sync_file` if the size is unchanged."""
 
 
 def sync_directory(path: Path) -> None:

@@ -86,7 +86,7 @@ def lock_existing_directory(path: Path) -> int:
 
 
 def check_file_meta_pages(file: Path) -> bool:
-    """Verify both meta pages before LMDB selects one and ignores the other.
+    """Verify both meta pages of an LMDB file before LMDB opens it and uses only the newer one.
 
     Return True if a failed commit left a meta page that must be overwritten.
     """

@@ -1,8 +1,10 @@
 """Incremental deletion of unreferenced records, a small batch with each write.
 
-    log          records of an old edition          replaced by a snapshot
-    checkpoint   chunks of an older checkpoint      replaced by a newer checkpoint
-    all three    records of a dropped group
+Three kinds of records become unreferenced:
+
+- entries of a log that a snapshot has replaced, which have an old edition number
+- chunks of a checkpoint that a newer checkpoint has replaced
+- all entries, bodies and chunks of a dropped group
 
 These records are never read again, and the same rules find them after a restart, so no single
 transaction has to delete an unbounded number of them.

@@ -50,7 +50,7 @@ class StoreReader(Protocol):
 
     @property
     def journal(self) -> Journal:
-        """The journal, from which only the entries not yet merged into LMDB are read."""
+        """The write-ahead journal, which holds the entries that are not yet in LMDB."""
 
     def begin_lmdb_read(self) -> AbstractContextManager[Txn]:
         """Open an LMDB read transaction that excludes unmerged journal writes."""
@@ -99,7 +99,10 @@ class LmdbGroup:
     def __init__(
         self, store: StoreReader, number: int, state: GroupState, sizes: Sequence[int]
     ) -> None:
-        """Internal; use `LmdbStore.group`. `sizes` is the data size of each log entry."""
+        """Initialize the group. Use `LmdbStore.group` instead of calling this directly.
+
+        `sizes` lists the data size of each log entry.
+        """
         self.number = number
         self.state = state  #: the current durable state
         self.merged_index = state.last_index  #: later entries are only in the journal
@@ -310,7 +313,7 @@ class LmdbGroup:
     # --- for the store -------------------------------------------------------------------
 
     def plan(self, write: GroupWrite) -> WritePlan:
-        """Validate and encode a write. An invalid write is a bug and fails an assertion."""
+        """Validate and encode a `GroupWrite`. An invalid one is a bug and fails an assertion."""
         old = self.state
         check_write(write, old.extent)
         state = msgspec.structs.replace(old, hard_state=write.hard_state or old.hard_state)

@@ -1,11 +1,8 @@
 """A write-ahead journal that makes a small batch durable with one write and one fsync.
 
-    append  append  append ...  absorb: merge all batches in ONE synced LMDB transaction,
-    |--1--|---2---|--3--|               then restart the journal at its first page
-    ^ after LMDB transaction `base`
-
-Batches also stay in memory until they are merged. Their total size is bounded by the size of the
-journal file.
+Batches are appended to the journal one after another. They are later merged into LMDB in a single
+durable transaction, and the journal starts again from the beginning of its file. Batches also stay
+in memory until they are merged. Their total size is bounded by the size of the journal file.
 
 LMDB always contains a consistent state of the store as of some batch, and the journal contains the
 later batches. Every LMDB transaction must therefore merge the journal, because a new transaction ID
@@ -43,14 +40,14 @@ JOURNAL_BYTES = 1 << 20
 """Default size of the journal file."""
 
 BATCHES_MIN = 32
-"""A batch larger than 1/`BATCHES_MIN` of the journal file is written directly to LMDB.
+"""Minimum number of batches that fit in the journal. Larger batches go directly to LMDB.
 
-Every batch is written to LMDB eventually. Journaling it first takes half the time for batches up to
-32 KiB, and breaks even at 60 KiB.
+Every batch is written to LMDB eventually. Journaling a batch first halves the write time for
+batches up to 32 KiB, and brings no gain at 60 KiB.
 """
 
 MERGE_GROWTH_FACTOR = 4
-"""Worst-case growth of the LMDB file from merging the journal, as a multiple of its size.
+"""Worst-case growth of the LMDB file during a merge, as a multiple of the journal's size.
 
 Each record may need its own page, and LMDB also copies every page on the path from the root.
 """
@@ -62,7 +59,10 @@ class Journal:
     __slots__ = ("_at", "_base", "_fd", "_log", "_number", "_seed", "_states", "size", "written")
 
     def __init__(self, fd: int, size: int, disk_id: bytes, base: int) -> None:
-        """Internal; use `open_journal` or `make_journal`. The file must be fully merged."""
+        """Wrap an open journal file that has no unmerged batches.
+
+        Use `open_journal` or `make_journal` instead of calling this directly.
+        """
         self.size = size
         self.written = 0  #: bytes written since the journal was opened
         self._fd = fd

@@ -96,7 +96,7 @@ def encoded_batch_size(puts: Sequence[Put]) -> int:
 
 
 def round_up_to_pages(size: int) -> int:
-    """Round `size` up to a whole number of pages, at least one, and return it in bytes."""
+    """Round a size in bytes up to a multiple of the page size, with a minimum of one page."""
     return max(1, -(-size // PAGE_BYTES)) * PAGE_BYTES
 
 

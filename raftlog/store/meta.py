@@ -52,7 +52,7 @@ class MetaDamaged(ValueError):
 
 
 def seal_txn_id(turn: int) -> bytes:
-    """Return the record that transaction `turn` stores under `TXN_ID_KEY`."""
+    """Return the checksummed record that stores the transaction ID `turn` under `TXN_ID_KEY`."""
     return seal(TXN_ID_KEY, pack_txn_id(turn))
 
 
@@ -71,7 +71,7 @@ def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) ->
 
     Raises:
         MetaDamaged: The meta pages are corrupt.
-        OtherFormat: The file was written by an incompatible version of LMDB.
+        UnsupportedFormat: The file was written by an incompatible version of LMDB.
     """
     first = read(0, META_BYTES)
     if _format_of(first) not in (0, DATA_FORMAT):
@@ -110,7 +110,10 @@ def _is_supported(meta: bytes) -> bool:
 
 
 def _format_of(beginning: bytes) -> int:
-    """Return an LMDB file's format version (whose offset varies), or 0 for other files."""
+    """Return the data format version from the start of an LMDB file, or 0 for other files.
+
+    The position of the version field differs between LMDB versions, so this searches for it.
+    """
     for at in range(0, min(len(beginning), _FORMAT_WITHIN) - _MAGIC_VERSION.size + 1, 4):
         magic, version = _MAGIC_VERSION.unpack_from(beginning, at)
         if magic == MAGIC:

@@ -1,10 +1,10 @@
 """A write split into phases, so that a background thread can wait for the disk.
 
-    store thread          start ............. reads see the previous state ............. end
-    any one thread              sync: fills the LMDB transaction | waits for the disk
-                                                                 ^ `filled`
+The thread that owns the store prepares a `PendingWrite`. Any one thread then calls `sync`, which
+fills the LMDB transaction, calls its `filled` callback and waits for the disk. Finally, the owning
+thread calls `end`. Until then, reads see the previous state.
 
-The store thread must not use the store until `filled` is called, and must not start another write
+The owning thread must not use the store until `filled` is called, and must not start another write
 before `end`.
 """
 
@@ -21,11 +21,16 @@ class PendingWrite(NamedTuple):
     """A write that has been validated and encoded but is not yet durable."""
 
     sync: Callable[[Callable[[], None]], None]
-    """Make the write durable, or raise `StoreFailed`. Takes the `filled` callback."""
+    """Function that makes the write durable, or raises `StoreFailed`.
+
+    Its argument is the `filled` callback, which signals that the store can be read again.
+    """
     end: Callable[[], None]
-    """Make the write visible in the store. Call this only after `sync` has succeeded."""
+    """Function that makes the write visible to reads. Call it only after `sync` has succeeded."""
     fills: bool
-    """Whether `sync` starts by using the store. If False, it never calls `filled`."""
+    """Whether `sync` needs exclusive use of the store at first. If False, it never calls
+    `filled`.
+    """
 
     def run(self) -> None:
         """Perform the whole write in the calling thread."""

@@ -1,9 +1,8 @@
 """File permissions of the data directory, which keep messages private to the node's user.
 
-    other users have access         assumed accidental: restricted to the owner
-    only the group has access       assumed deliberate, for example for backups: left as is
-
-The files follow the permissions of the directory.
+If all users have access to the directory, this is assumed to be accidental, and the access is
+revoked. Access for the group alone is assumed to be deliberate, for example for backups, and is
+left unchanged. The files follow the permissions of the directory.
 """
 
 from __future__ import annotations

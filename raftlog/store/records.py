@@ -188,7 +188,10 @@ class Records:
     def entry_data(
         self, txn: Txn, group: int, edition: int, index: int, bytes_max: int
     ) -> bytes | None:
-        """Return up to `bytes_max` unverified bytes of an entry's data, or None if absent."""
+        """Return the first `bytes_max` bytes of an entry's data without verifying the checksum.
+
+        Return None if the entry is absent.
+        """
         end = HEAD_BYTES + bytes_max
         record = read_record(txn, self.log, entry_key(group, edition, index), end)
         return None if record is None else record[HEAD_BYTES:end]
@@ -332,7 +335,7 @@ class Records:
 
 
 def _parts_before(cursor: lmdb.Cursor[bytes]) -> int:
-    """Step back to the previous record's last part and return that part's number."""
+    """Move the cursor back to the last part of the previous record, and return its part number."""
     cursor.prev()
     key = cursor.key()
     return int.from_bytes(key[KEY_BYTES:], "big")
@@ -362,7 +365,7 @@ def read_record(
 
 
 def put_record(txn: Txn, db: lmdb._Database | None, key: bytes, record: bytes) -> None:
-    """Write a record, split into parts if necessary, replacing any with the same key."""
+    """Write a record, split into page-sized parts if necessary, replacing any existing one."""
     if len(record) <= PART_BYTES:
         if txn.put(key, record, db=db, overwrite=False):
             return

@@ -1,16 +1,12 @@
 """Offline repair of corrupt records, using replacements verified against local checksums.
 
-    entry i    The replacement is encoded after the preceding entry. It is accepted if that
-               reproduces the checksum stored in the next entry or in the group state:
+A replacement log entry is encoded with the checksum of the preceding entry. It is accepted if that
+reproduces the checksum stored in the next entry or in the group state. If a neighbor is missing or
+corrupt, the `previous` and `chain` fields of the corrupt record itself are used. A range of
+adjacent corrupt entries can be repaired together if the checksums match at both ends.
 
-               chain(i-1) --> encode(entry i) --> chain(i) == previous(i+1)
-
-               If a neighbor is missing or corrupt, the `previous` and `chain` fields of the
-               corrupt record itself are used. A range of adjacent corrupt entries can be
-               repaired together if the checksums match at both ends.
-
-    body,      The replacement is accepted if it matches the checksum in the corrupt record,
-    chunk      or if it equals the stored data and only the checksum is corrupt.
+A replacement message body or checkpoint chunk is accepted if it matches the checksum in the corrupt
+record, or if it equals the stored data and only the checksum is corrupt.
 
 A 32-bit checksum is sufficient because the replacement comes from a replica: it is either identical
 or from an unrelated log. The checksum does not need to resist forgery.
@@ -64,7 +60,7 @@ class Repair:
     __slots__ = ("_env", "_records")
 
     def __init__(self, env: lmdb.Environment, records: Records) -> None:
-        """Internal; use `open_repair`."""
+        """Wrap an open directory. Use `open_repair` instead of calling this directly."""
         self._env = env
         self._records = records
 
@@ -76,12 +72,15 @@ class Repair:
 
     @property
     def disk_id(self) -> bytes:
-        """The `GroupStore.disk_id`, or empty if the directory is still in format 1."""
+        """The directory's random disk ID, or b"" if its format is too old to have one."""
         with self._env.begin() as txn:
             return self._records.meta_value(txn, DISK_KEY) or b""
 
     def incarnation(self, group: int) -> int:
-        """Return a group's incarnation. Raise `RepairRefused` if its state is unreadable."""
+        """Return a group's incarnation number, which distinguishes groups that reuse an ID.
+
+        Raise `RepairRefused` if the group's state is unreadable.
+        """
         with self._env.begin() as txn:
             return self._state(txn, group).incarnation
 

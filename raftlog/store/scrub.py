@@ -1,7 +1,7 @@
 """Background scrubbing: rate-limited verification of an open store to find corruption early.
 
-    pass    group 0: log, messages, checkpoint, state · group 1: ... · node metadata
-            |---slice---|---slice---|...                  sized by the rate limit
+Each *pass* verifies the log, message bodies, checkpoint and state of every group, and then the
+node's metadata. A pass is divided into *slices*, whose size is set by the rate limit.
 
 A corrupt record is reported once, and no other action is taken: if the record were in use, reading
 it would already have raised an error. Chain checksums between entries are verified only within a
@@ -22,9 +22,9 @@ from raftlog.store.verify import Damage
 from raftlog.store_errors import CorruptRecord, RecordLocation
 
 PAGE = 64
-"""Number of keys listed at a time."""
+"""Number of record keys to fetch from LMDB at a time."""
 SLICE_BYTES_MAX = 1 << 20
-"""Maximum bytes read in one slice after a pause. At least one record is always read."""
+"""Maximum bytes that one call to `Scrubber.run` reads. At least one record is always read."""
 REPORTED_MAX = 1000
 """Maximum number of corrupt records tracked to avoid reporting them again in later passes."""
 
@@ -122,7 +122,10 @@ class Scrubber:
     def _scrub_section(
         self, txn: Txn, group: int | None, name: str
     ) -> Iterator[tuple[int, CorruptRecord | None]]:
-        """Yield (size, error or None) for each record, advancing `_low` before each yield."""
+        """Verify one section of the store, yielding each record's size and its error or None.
+
+        `_low` is advanced before each yield, so that the next slice can resume from there.
+        """
         records = self._store.records
         if group is None:
             for key in (FORMAT_KEY, DISK_KEY, IDENTITY_KEY):

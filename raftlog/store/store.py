@@ -87,7 +87,7 @@ __all__ = ["Identity", "LmdbStore"]
 DISK_ID_BYTES = 16
 
 SPARE_BYTES = 1 << 20
-"""Map space reserved for LMDB's internal B-trees.
+"""Space in LMDB's memory map that is reserved for its internal B-trees.
 
 If less is available, batches bypass the journal and are acknowledged only once they are in LMDB.
 """
@@ -122,7 +122,7 @@ class LmdbStore:
     )
 
     def __init__(self, path: Path, env: lmdb.Environment, lock: int, cache_bytes: int) -> None:
-        """Internal; use `open`."""
+        """Initialize the store. Use `LmdbStore.open` instead of calling this directly."""
         self.path = path
         self.records = Records(path)
         self.storages: dict[int, LmdbGroup] = {}
@@ -204,7 +204,10 @@ class LmdbStore:
         return store
 
     def close(self) -> None:
-        """Close the store and release its lock. Idempotent; no sync may be in progress."""
+        """Close the store and release its lock. Calling this again has no effect.
+
+        No `PendingWrite.sync` call may be in progress.
+        """
         if self._lock is not None:
             if self._failure is None and not self._is_writing:
                 with suppress(StoreFailed):  # the data is already durable in the journal
@@ -294,7 +297,7 @@ class LmdbStore:
             return file_usage(self._env, self.records)
 
     def free_space_bytes(self) -> int:
-        """Return the remaining capacity in bytes under the tighter of the `room` limits."""
+        """Return the bytes left until the disk is full or the store reaches its maximum size."""
         return min(self.free_space())
 
     # --- writing -------------------------------------------------------------------------
@@ -317,7 +320,7 @@ class LmdbStore:
             self._start_plans(plans).run()
 
     def start(self, batch: Sequence[GroupWrite]) -> PendingWrite:
-        """Prepare a non-empty batch like `write`, and return it as a `PendingWrite`."""
+        """Validate and encode a non-empty batch, and return a `PendingWrite` that persists it."""
         self._raise_if_failed()
         plans = self._plan(batch)
         puts = self._journal_puts(plans)
@@ -387,7 +390,7 @@ class LmdbStore:
         return _run_if_any(self.start_collecting())
 
     def start_collecting(self) -> PendingWrite | None:
-        """Return a `PendingWrite` that performs `collect_garbage`, or None if there is none."""
+        """Prepare a garbage collection step as a `PendingWrite`, or return None if none is due."""
         if not self._garbage:
             return None
         self._raise_if_failed()
@@ -411,7 +414,8 @@ class LmdbStore:
 
     def _journal_puts(self, plans: list[WritePlan]) -> list[Put]:
         """Return the records to journal for a batch, or [] if it must go directly to LMDB."""
-        # While there is garbage, each batch deletes some, which requires an LMDB transaction.
+        # While there are unreferenced records, each batch deletes some of them, which requires an
+        # LMDB transaction.
         if self._garbage or not self._journal_fits or not all(plan.only_appends for plan in plans):
             return []
         puts = [put for plan in plans for put in plan.puts()]
@@ -515,9 +519,9 @@ class LmdbStore:
         return PendingWrite(sync, end, fills=True)
 
     def _check_journal_fits(self) -> None:
-        """Update `_journal_fits`: whether a full journal would fit in LMDB's map.
+        """Check whether LMDB has space to merge a full journal, and set `_journal_fits`.
 
-        Journaled batches are acknowledged, so merging them must not run out of space.
+        Journaled batches have already been acknowledged, so merging them must not run out of space.
         """
         self._journal_fits = (
             free_map_bytes(self._env) > MERGE_GROWTH_FACTOR * self.journal.size + SPARE_BYTES

@@ -33,7 +33,7 @@ from raftlog.store.records import DISK_KEY, VALUE_PREFIX, Records, Txn, node_rec
 from raftlog.store_errors import CorruptRecord, RecordLocation, StoreCorrupt
 
 PAGE = 256
-"""Number of keys listed at a time."""
+"""Number of record keys to fetch from LMDB at a time."""
 
 
 class Damage(NamedTuple):
@@ -72,7 +72,7 @@ def verify_directory(path: Path) -> Report:
 
 
 def verify_locked(path: Path) -> Report:
-    """Like `verify_directory`, for a caller that already holds the directory lock."""
+    """Verify every record in a data directory whose lock the caller already holds."""
     check_file_meta_pages(path / DATA_FILE)
     with open_readonly(path) as env:
         records = Records(path)
@@ -89,7 +89,10 @@ def verify_locked(path: Path) -> Report:
 
 
 def _verify_with_journal(path: Path, puts: list[Put]) -> Report:
-    """Verify the store with the journal's `puts` applied in a transaction that is aborted."""
+    """Verify the store including its unmerged journal records, without modifying it.
+
+    The records, `puts`, are applied in a transaction that is then aborted.
+    """
     with open_stopped(path) as (env, records), translating_errors(path):
         txn = env.begin(write=True)
         try:
