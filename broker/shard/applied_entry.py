@@ -11,7 +11,7 @@ from broker.wire.effects import Effect
 
 @dataclass(slots=True)
 class AppliedEntry:
-    """An applied log entry and its effects, which are executed only if `in_service`."""
+    """An applied log entry and its effects, which only the shard's active leader executes."""
 
     shard: int
     term: int  #: this node's term when it applied the entry

@@ -1,8 +1,8 @@
 """Scheduling and incremental writing of a shard's checkpoints.
 
-    IDLE --- enough log applied, state captured ---> WRITING --- last chunk and mark ---> IDLE
-       ^                                         (a chunk per step)
-       +----------------- abandoned --------------------+
+Once enough of the log has been applied, the shard's state is captured and written one chunk per
+step. The last chunk is written with a `Mark`, which completes the checkpoint. Until then, the
+checkpoint can be abandoned.
 
 On restart, a node loads the last complete checkpoint and replays all later entries. A checkpoint is
 therefore triggered either by the number of commands since the last one, which bounds replay time,
@@ -47,7 +47,7 @@ class _PendingCheckpoint:
     buffer: bytearray = field(default_factory=bytearray)
 
     def fill(self) -> None:
-        """Buffer more than one chunk of encoded state, or all that remains."""
+        """Encode state until the buffer holds more than one chunk or the state is exhausted."""
         while len(self.buffer) <= CHUNK_BYTES_MAX and (piece := next(self.pieces, None)):
             self.buffer += piece
 
@@ -103,7 +103,7 @@ class Checkpointer:
 
     @property
     def due(self) -> bool:
-        """Whether enough has been applied to start a new checkpoint."""
+        """Whether the log has grown enough since the last checkpoint to start a new one."""
         replay = self._shard.replay
         if replay.commands < self._commands_max and replay.bytes < self._bytes_max:
             return False
@@ -149,7 +149,7 @@ class Checkpointer:
         return CheckpointPiece((writing.index, number, data), mark)
 
     def abandon(self) -> None:
-        """Abandon the checkpoint. Its chunks are deleted after the next one completes."""
+        """Abandon the checkpoint in progress. A later checkpoint cleans up its chunks."""
         if self._writing is not None:  # it may have been scheduled but not started
             self._shard.replay.add(self._writing.replay)
         self._writing = None

@@ -42,12 +42,12 @@ class ReplyAfterEffects(NamedTuple):
 Answer: TypeAlias = Any
 """The result of an operation, which determines the response to the client.
 
-None          success: a plain confirm
-`Refusal`     the operation was rejected
-`MISROUTED`   the operation was not performed and must be routed again
-`ReplyAfterEffects`        any of the others, sent after the operation's effects
-an effect     sent as is
-other values  sent in a `Reply`
+- None means success, and the client receives a plain confirm.
+- A `Refusal` means that the operation was rejected.
+- `MISROUTED` means that the operation was not performed and must be routed again.
+- `ReplyAfterEffects` wraps a response that is sent after the operation's effects.
+- An effect is sent unchanged.
+- Any other value is sent in a `Reply`.
 """
 
 Apply: TypeAlias = Callable[[Any], Answer]
@@ -83,7 +83,10 @@ class TaskLedger:
 
 
 class SpaceOwner(NamedTuple):
-    """A consumer of disk space, such as a queue, with its body IDs. See `broker.wire.pressure`."""
+    """A queue or other object that uses disk space, with the IDs of its stored bodies.
+
+    See `broker.wire.pressure`.
+    """
 
     kind: str
     count_between: Callable[[int, int], int]
@@ -102,7 +105,10 @@ class SpaceOwner(NamedTuple):
         vhost: str = "",
         name: str = "",
     ) -> SpaceOwner:
-        """Create an owner whose `add_between` appends its IDs to a list as several arrays."""
+        """Create a `SpaceOwner` for an object whose IDs are split across several arrays.
+
+        `add_between(low, high, parts)` must append those arrays to the list `parts`.
+        """
 
         def ids_between(low: int, high: int) -> array[int]:
             parts: list[array[int]] = []
@@ -133,16 +139,17 @@ class Context:
     On shard 0, the service's state machine removes a session from here when it ends.
     """
     freed_bytes: int = 0
-    """Total size of the large commands released since startup. Not replicated."""
+    """Total size of the large commands that became garbage since startup. Not replicated."""
     features: int = 0
     """The newest `Feature` that the log has enabled in this shard.
 
-    A state machine must check it before applying a command differently from an earlier release.
+    A state machine must check this before it uses behavior that earlier releases lack, so that all
+    replicas agree during a rolling upgrade.
     """
     session_end_reason: str = ""  #: reason given by the `SessionDown` being applied
     ledger: TaskLedger = field(default_factory=TaskLedger)  #: set by the tasks state machine
     released: set[int] | None = None
-    """Indices of entries whose bodies may have become garbage, as hints for the sweeper.
+    """Indices of log entries that may have become garbage, for the sweeper to examine first.
 
     Tracked only while the node is low on disk space. Not replicated.
     """
@@ -188,7 +195,10 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Machine(Protocol):
-    """A service's replicated state machine in a shard. Methods with a body are optional."""
+    """The interface of a service's replicated state machine in a shard.
+
+    Methods that have a default implementation are optional.
+    """
 
     for_clients: ClassVar[tuple[type[Command], ...]] = ()
     """Command types that are ignored when the broker itself submits them (as session 0)."""
@@ -204,9 +214,10 @@ class Machine(Protocol):
         return
 
     def end_entry(self, ids_between: Callable[[int, int], array[int]]) -> None:
-        """Perform work that was deferred until the end of the entry.
+        """Perform work that was deferred until all commands of a log entry have been applied.
 
-        `ids_between` is like the method of that name, but covers all state machines of the shard.
+        The `ids_between` argument works like `Machine.ids_between`, but covers all state machines
+        of the shard.
         """
         return
 
@@ -239,7 +250,7 @@ class Machine(Protocol):
         return 0
 
     def bodiless_count(self) -> int:
-        """Return the number of items that outlive their commands, such as deduplication ids."""
+        """Return the number of items that have no stored body, such as deduplication IDs."""
         return 0
 
     def removed_between(self, low: int, high: int) -> set[int]:
@@ -247,7 +258,10 @@ class Machine(Protocol):
         return set()
 
     def owners(self) -> Iterable[SpaceOwner]:
-        """Return the owners of the stored bodies. Entries may be applied during iteration."""
+        """Return the queues and other objects that use disk space, for usage estimates.
+
+        Log entries may be applied while the caller iterates over the result.
+        """
         return ()
 
     def has_ready(self, queue: int) -> bool:

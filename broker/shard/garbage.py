@@ -1,13 +1,13 @@
 """Garbage collection of the message data that a shard retains on disk after compaction.
 
-    retained entry   no live messages: deleted
-                     at least half of its bytes are live: kept
-                     otherwise: the live bodies are copied out and the entry is deleted
-    survivor         a body that was copied out: deleted when its message is gone
-    removed task     trimmed wherever it is stored; see `trimming.py`
+Log entries stay on disk after compaction because they contain message bodies. The sweeper deletes
+such a *retained entry* once it has no live messages. If less than half of its bytes are live, the
+sweeper copies out the live bodies and then deletes the entry. A copied body is called a *survivor*,
+and is deleted when its message is gone. The messages of removed tasks are trimmed wherever they are
+stored; see `trimming.py`.
 
-    IDLE --- log was compacted -----> scan the newly compacted entries ----------> IDLE
-    IDLE --- enough messages gone --> scan all entries, then all survivors ------> IDLE
+After each compaction, the sweeper scans the newly compacted entries. Once enough messages have been
+deleted, it runs a full scan of all retained entries and then all survivors.
 
 The sweeper keeps no per-message or per-entry state. It queries the state machine for the live IDs
 in a range, and periodically counts the live messages. A full scan starts only after a fixed
@@ -36,20 +36,26 @@ IDLE_SCAN_DIVISOR = 16
 """On an idle shard, a full scan starts once 1/`IDLE_SCAN_DIVISOR` of the messages are gone."""
 
 FREED_BYTES = 32 << 20
-"""Bytes of freed task history or removed tasks that trigger a full scan, regardless of count."""
+"""Amount of freed task history or removed task data that triggers a full scan.
+
+This applies however few messages have been deleted.
+"""
 
 COPY_BYTES_MAX = 1 << 20
-"""Maximum bytes of bodies copied per step. One entry's bodies are always allowed."""
+"""Maximum bytes of message bodies copied per step. A step can always copy one whole entry."""
 CRITICAL_COPY_BYTES_MAX = 64 << 10
-"""Maximum bytes of bodies copied per step when the disk is nearly full.
+"""Maximum bytes of message bodies copied per step when the disk is nearly full.
 
-Entries with more live data are left in place. Disabling copying entirely would let one small result
-pin a large, otherwise dead entry.
+Entries with more live data are left in place. The limit is not zero, because one small result could
+then keep a large, otherwise unused entry on disk.
 """
 MEASURED_ENTRIES_MAX = 64
 """Maximum number of entries with live messages to read per step. Each may need a disk read."""
 HEAD_BYTES = 2048
-"""Size of the initial read of an entry, enough for the offset table of a few hundred commands."""
+"""Bytes to read from the start of an entry to get its table of command offsets.
+
+This is enough for a few hundred commands.
+"""
 IDS_MAX = 1 << 16
 """Maximum number of live IDs to fetch per step, unless a single entry has more."""
 
@@ -78,12 +84,12 @@ class Sweeper:
         self._freed_max = min(FREED_BYTES, log_bytes_max)
         self._entries_max = self._stride = entries_max
         self._entry: int | None = None  #: next retained entry to scan
-        self._body: int | None = None  #: next survivor to scan, once the entries are done
+        self._body: int | None = None  #: next copied body to scan, after the entries
         self._live_count = 0  #: live messages outside the log at the last full scan
         self._before = 0  #: last compacted index at the last `scan_newly_compacted`
         self._applied = 0  #: applied index at the last `check_garbage_threshold`
         self._reach = 0  #: highest live survivor ID beyond the compacted part of the log
-        self._ahead = 0  #: ID of a survivor that was ahead of the applied index
+        self._ahead = 0  #: ID of a copied body that is newer than the applied index
         self._freed = 0  #: the state machine's `freed_bytes` at the last full scan
         self._released: list[int] = []  #: sorted indices of entries to examine first
         self._is_released_next = False
@@ -100,7 +106,7 @@ class Sweeper:
         return self._entry is not None or self._body is not None
 
     def start_full_scan(self) -> None:
-        """Start a full scan of all retained entries and survivors."""
+        """Start a full scan of all retained log entries and all bodies copied out of them."""
         self._before = self._shard.storage.first_index() - 1
         self._entry = self._body = 0
         self._trimmer.restart()
@@ -162,7 +168,7 @@ class Sweeper:
 
     @property
     def _end(self) -> int:
-        """The first ID above those of all retained entries and survivors."""
+        """The lowest ID that is higher than every ID in a retained entry or copied body."""
         return max(c.command_id(self._before + 1, 0), self._reach + 1)
 
     def _count(self, first: int, end: int) -> int:
@@ -174,8 +180,8 @@ class Sweeper:
     def _sweep_entries(self, low: int, swept: SweepWrite) -> int | None:
         """Sweep retained entries starting at `low`. Return the next index, or None when done."""
         storage = self._shard.storage
-        # The stride shrinks when the previous step found mostly live entries, to avoid listing
-        # entries that this step would not reach.
+        # `_stride` is the number of entries to list. It shrinks when the previous step found mostly
+        # live entries, to avoid listing entries that this step would not reach.
         indices = storage.kept_entries(low, self._stride)
         if not indices:
             return None
@@ -186,7 +192,7 @@ class Sweeper:
         at = copied = weighed = 0
         copy_max = CRITICAL_COPY_BYTES_MAX if self.is_critical else COPY_BYTES_MAX
         for index in indices:
-            # Skip the IDs of survivors from deleted entries between the retained ones.
+            # Skip the IDs of bodies that were copied out of entries that no longer exist.
             at = bisect_left(ids, c.command_id(index, 0), at)
             end = bisect_left(ids, c.command_id(index + 1, 0), at)
             if end == at:
@@ -209,7 +215,9 @@ class Sweeper:
     def _measure_entry(
         self, index: int, ids: array[int], removed: set[int]
     ) -> tuple[int, int, int]:
-        """Return an entry's total size, its live bytes and its bytes in large removed tasks."""
+        """Return the size in bytes of an entry, of its live part, and of its large removed
+        tasks.
+        """
         storage = self._shard.storage
         head = storage.entry_bytes(index, HEAD_BYTES)
         try:
@@ -242,12 +250,12 @@ class Sweeper:
     # --- survivors ------------------------------------------------------------------------
 
     def _sweep_survivors(self, low: int, swept: SweepWrite) -> int | None:
-        """Sweep survivors starting at `low`. Return the next ID, or None when done."""
+        """Sweep the copied bodies, starting at ID `low`. Return the next ID, or None when done."""
         found = self._shard.storage.body_ids(low, self._entries_max)
         ids = [id for id in found if id <= self._last_applied_id]
         if not ids:
-            # A survivor that arrived with a snapshot can be ahead of the state machine, so its
-            # liveness is not known yet.
+            # A body that arrived with a snapshot can be newer than the state machine, which cannot
+            # yet determine whether it is still needed.
             self._ahead = found[0] if found else 0
             return None
         ids = self._limit_batch(ids, 1)
@@ -263,7 +271,7 @@ class Sweeper:
             if at == len(living) or living[at] != id:
                 swept.drop_bodies.append(id)
             elif id >= self._end:
-                # This survivor arrived with a snapshot that is ahead of the start of the log.
+                # This body arrived with a snapshot and lies beyond the compacted part of the log.
                 end, self._reach = self._end, id
                 self._live_count += self._count(end, self._end)
         return ids[-1] + 1
@@ -279,7 +287,7 @@ class Sweeper:
     # --- live messages --------------------------------------------------------------------
 
     def _limit_batch(self, places: list[int], ids_each: int) -> list[int]:
-        """Return a prefix of `places` that spans at most `IDS_MAX` live messages.
+        """Shorten a list of entry indices or body IDs to cover at most `IDS_MAX` live messages.
 
         At least one record is always returned. `ids_each` is the size of the ID range that one
         record covers.

@@ -18,7 +18,8 @@ class Limits(msgspec.Struct, frozen=True):
     window_max: int = 65_535  #: prefetch window in messages; larger values are clamped
     ready_per_queue_max: int = 50_000_000  #: ready and scheduled messages per queue
     dedup_ids_per_queue_max: int = 1_000_000  #: deduplication IDs tracked per queue
-    remembered_per_session_max: int = 1 << 20  #: cached responses at or above the floor, per shard
+    #: cached responses to a session's operations, per shard
+    remembered_per_session_max: int = 1 << 20
     results_per_shard_max: int = 1_000_000  #: values, counters, chords and chord parts
     parts_per_chord_max: int = 100_000
     #: UTF-8 length of queue and exchange names and routing keys (code 502)
@@ -37,7 +38,7 @@ LIMIT_MAX = (1 << 53) - 1
 
 
 def validate_limit_changes(changes: Mapping[str, int]) -> str:
-    """Return an error message if a limit name or value is invalid, otherwise ""."""
+    """Return an error message if a limit's name or value is invalid, otherwise ""."""
     for name, value in changes.items():
         if name not in Limits.__struct_fields__:
             return f"there is no limit {name!r}, only {', '.join(Limits.__struct_fields__)}"

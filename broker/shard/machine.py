@@ -1,20 +1,17 @@
 """A shard's top-level state machine, which dispatches commands to the services.
 
-Each log entry is applied to one state machine per service. The shard itself deduplicates session
-operations: it applies each operation once, caches the response, and returns the cached response if
-the client retries.
-
-    entry (index, now_ms, commands)
-        -> the services' state machines, by command type
-        -> effects, in order
+A log entry consists of an index, a timestamp and a list of commands. Each command is passed to the
+state machine of the service that handles its type, and the resulting effects are returned in order.
 
 State machines are deterministic. They use no clock, randomness or ordering other than the log's, so
-the same entries produce the same state and effects on every replica. A session's operation is
-handled as follows:
+the same entries produce the same state and effects on every replica.
 
-    already applied    the cached response, or no response if it is below the floor
-    unknown queue      `Misrouted`; nothing is applied or cached
-    otherwise          applied, and the response is cached and sent
+The shard deduplicates each session's operations, so that clients can safely retry them:
+
+- A new operation is applied, and its response is cached and sent.
+- An operation that was already applied gets the cached response. It gets no response if it is below
+  the session's *floor*, the lowest sequence number that the client is still waiting for.
+- An operation on an unknown queue gets `Misrouted`, and nothing is applied or cached.
 
 Session 0 is the broker itself. Its operations are not deduplicated and get no response.
 """
@@ -95,7 +92,9 @@ class ShardMachine:
         self.applied = 0  #: index of the last applied entry
         self.now_ms = 0  #: timestamp of the last entry; never decreases
         self.topology_index = 0
-        """Index of the metadata shard that a leader must have applied before it proposes here."""
+        """The metadata shard index that a leader must have applied before proposing to this
+        shard.
+        """
         self.limits_index = 0  #: metadata shard entry that set the limits; 0 if none has
         self.audited = 0  #: index of the last entry with an `Audit`; not replicated
         self._initial_limits = limits
@@ -134,7 +133,10 @@ class ShardMachine:
         self._context.features = features
 
     def apply(self, index: int, now_ms: int, commands: list[AnyCommand]) -> list[Effect]:
-        """Apply an entry and return its effects in order. Indices increase but may have gaps."""
+        """Apply a log entry and return its effects in order.
+
+        `index` must increase with each call, but may skip values.
+        """
         assert index > self.applied, f"entry {index} after entry {self.applied}"
         context, operations = self._context, self._operations
         self.applied = context.index = index
@@ -160,7 +162,7 @@ class ShardMachine:
     # --- views ----------------------------------------------------------------------------
 
     def __getitem__(self, kind: type[_M]) -> _M:
-        """Return a service's state machine. Its identity is stable, even across `restore`."""
+        """Return a service's state machine, which stays the same object even after `restore`."""
         machine = self._kinds[kind]
         assert isinstance(machine, kind)
         return machine
@@ -224,18 +226,27 @@ class ShardMachine:
         return chain.from_iterable(machine.owners() for machine in self._machines)
 
     def take_released(self, *, keep_tracking: bool) -> set[int]:
-        """Return and clear `Context.released`."""
+        """Return and clear the indices of the log entries that may have become garbage.
+
+        `keep_tracking` selects whether to continue collecting them in `Context.released`.
+        """
         released, self._context.released = self._context.released, set() if keep_tracking else None
         return released or set()
 
     # --- checkpoints ----------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
-        """Serialize the state without bodies. All replicas produce equal bytes at an index."""
+        """Serialize the state, excluding message bodies.
+
+        Replicas that have applied the same entries produce identical bytes.
+        """
         return b"".join(self.snapshot_pieces())
 
     def snapshot_pieces(self) -> Iterator[memoryview]:
-        """Capture the state and encode it lazily. Entries may be applied during iteration."""
+        """Capture the state now, and return an iterator that serializes it piece by piece.
+
+        Log entries may be applied during iteration without affecting the result.
+        """
         fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
             fields |= machine.save()
@@ -360,7 +371,7 @@ class ShardMachine:
         command: ClientCommand,
         effects: list[Effect],
     ) -> bool:
-        """Resend the cached response to a retried operation, unless it is below the floor.
+        """Resend the cached response to a retried operation if the client still needs it.
 
         Return False if the operation must be applied again.
         """

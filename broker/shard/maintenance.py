@@ -1,7 +1,8 @@
 """Background maintenance that bounds disk usage: checkpoints, log compaction and sweeping.
 
-    log grows --> checkpoint, in chunks --> compaction --> sweep the compacted entries
-                  messages are deleted  -------------------> sweep all retained records
+When a shard's log has grown enough, the shard writes a checkpoint and compacts the log. The sweeper
+(see `garbage.py`) then deletes the compacted entries that are no longer needed. It scans the
+remaining records again once enough messages have been deleted.
 
 Maintenance is added to regular writes in small steps: at most one checkpoint chunk and one sweep
 step per tick. It therefore adds little latency, and a node with many shards does not write all of
@@ -21,7 +22,7 @@ from broker.shard.shard import Shard
 from raftlog.write import GroupWrite
 
 CHECK_INTERVAL_MS = 1000
-"""Interval between checks for compactable logs and for enough garbage to sweep."""
+"""Interval between checks for logs that can be compacted and garbage that is worth sweeping."""
 
 URGENT_CHECK_INTERVAL_MS = 200
 
@@ -61,7 +62,7 @@ class Maintenance:
     """Schedules the checkpoint, compaction and sweep steps of a node's shards."""
 
     def __init__(self, config: Config, shards: Mapping[int, Shard]) -> None:
-        """Create the scheduler. `shards` may change, and is reread on every tick."""
+        """Create the scheduler. Shards may be added to or removed from `shards` later."""
         self._config, self._shards = config, shards
         self._now_ms = 0
         self._by_shard: dict[int, _ShardMaintenance] = {}
@@ -159,8 +160,8 @@ class Maintenance:
             if shard.receiving:
                 keeping.received = True
             elif keeping.received:
-                # The snapshot transfer was abandoned because the log caught up. The bodies received
-                # so far may now be garbage.
+                # The snapshot transfer was abandoned because the replica caught up from the log.
+                # The bodies received so far may now be garbage.
                 keeping.received = False
                 keeping.sweeper.start_full_scan()
             keeping.sweeper.scan_newly_compacted()

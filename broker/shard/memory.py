@@ -55,10 +55,10 @@ class MemoryShard:
         self.waiting.append(command)
 
     def apply_next(self, now_ms: int, boot: int) -> AppliedEntry:
-        """Apply the oldest waiting command as a single-command entry.
+        """Apply the oldest waiting command as if it were a log entry of its own.
 
-        The node's boot ID, `boot`, serves as the term, because the shard does not survive a
-        restart.
+        The node's boot ID, `boot`, takes the place of the Raft term, because the shard does not
+        survive a restart.
         """
         command = self.waiting.popleft()
         effects = self.apply(now_ms, command)

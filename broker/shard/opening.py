@@ -46,7 +46,7 @@ def open_shards(
     storages: Mapping[int, GroupStorage],
     random: RandomSource,
 ) -> dict[int, Shard]:
-    """Open a shard for each storage and return the shards by number."""
+    """Open the shard in each of `storages` and return the shards by number."""
     preferred = preferred_leaders(config)
     return {
         number: open_shard(config, machines, number, storage, random, preferred[number])

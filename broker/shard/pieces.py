@@ -1,4 +1,7 @@
-"""Incremental encoding of a large state over several ticks, byte-identical to msgspec's."""
+"""Incremental msgpack encoding of a large state, so that a checkpoint does not stall the node.
+
+The output is identical to what msgspec would produce in a single call.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ def array_header(length: int) -> bytes:
 
 
 def encode_binary_pieces(items: Sequence[bytes], item_bytes: int) -> Iterator[bytes]:
-    """Yield the pieces of a msgpack binary that concatenates items of `item_bytes` each."""
+    """Encode `items` as one concatenated msgpack binary value, and yield it in pieces.
+
+    Each item must be `item_bytes` long.
+    """
     size = len(items) * item_bytes
     if size < 1 << 8:
         yield bytes([0xC4, size])

@@ -1,21 +1,16 @@
 """A shard's inbox, which fairly schedules the commands that are waiting to be proposed.
 
-    seq   ... 4  5  6 | 7  8  9  10  11
-          forgotten   | floor: the lowest seq that the client is still waiting for
-          no response | applied: cached response      not applied: apply it
+The broker's internal commands are proposed first, in order. Sessions are then served round-robin:
+each adds a limited share of its commands to the log entry, in order, and moves to the back of the
+line. A session thus waits only for its own commands and for one share of every other session,
+however large their backlogs are.
 
-A client retries an operation until it gets a response. The shard applies it once and caches the
-response until the client's floor, which every command carries, passes the operation.
+A session is skipped while its next command requires a newer topology than this node has applied.
+Session 0, which the nodes themselves use, is scheduled like any other.
 
-    internal commands    first, in order
-    session commands     round-robin across sessions, in order within each
-                         +-> first: takes its share of the entry, then moves to the back
-                         |   ...
-                         +-- last
-
-A session thus waits only for its own commands and for one share of every other session, however
-large their backlogs are. A session is skipped while its next command requires a newer topology than
-this node has applied. Session 0, which the nodes themselves use, is scheduled like any other.
+A client retries an operation until it gets a response. The shard applies the operation once and
+caches the response until the client's *floor* passes it. The floor, which every command carries, is
+the lowest sequence number that the client is still waiting for.
 """
 
 from __future__ import annotations
@@ -26,9 +21,12 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 SHARE_BYTES: Final = 64 << 10
-"""Bytes that a session may add to an entry per round."""
+"""Bytes that a session may add to a log entry before the next session is served."""
 COMMAND_BYTES: Final = 256
-"""Minimum bytes charged per command, because many small commands cost as much as a few large."""
+"""Minimum size that a command counts for in a session's share of a log entry.
+
+Without it, a session with many small commands would get more than its share of processing time.
+"""
 _INTERNAL: Final = -1
 
 
@@ -124,9 +122,10 @@ class Inbox:
     def take(
         self, topology: int, is_open: Callable[[int], bool], bytes_max: int, commands_max: int
     ) -> list[WaitingCommand]:
-        """Remove and return the commands for the next entry. The first one always fits.
+        """Remove and return the commands for the next log entry.
 
-        Commands of closed sessions are discarded.
+        The first command is taken even if it exceeds `bytes_max`. Commands of closed sessions are
+        discarded.
         """
         taken: list[WaitingCommand] = []
         size = 0
@@ -169,7 +168,7 @@ class Inbox:
         return taken
 
     def put_back(self, taken: list[WaitingCommand]) -> None:
-        """Return commands to the front of the inbox after their proposal was dropped."""
+        """Put commands back at the front of the inbox after Raft rejected their proposal."""
         turns = dict.fromkeys(item.session for item in taken if item.session != _INTERNAL)
         for item in reversed(taken):
             self.size += len(item.command)

@@ -22,16 +22,21 @@ class AppliedOperations:
     floor: int = 0
     done: dict[int, CachedResponse | None] = field(default_factory=dict)
     order: deque[int] = field(default_factory=deque)
-    """The keys of `done` in arrival order. Repeatedly popping a dict's first key is slow."""
+    """The keys of `done` in arrival order, because repeatedly popping a dict's first key is
+    slow.
+    """
 
     def advance(self, floor: int) -> None:
-        """Raise the floor and evict the operations below it. The floor never decreases."""
+        """Evict the operations with a sequence number below `floor`. The floor never decreases.
+
+        The client has received the responses to these operations and will not retry them.
+        """
         if floor <= self.floor:
             return
         self.floor = floor
         done, order = self.done, self.order
-        # A low seq that arrived late is evicted only after the higher ones ahead of it. That is
-        # harmless, because the floor is checked first.
+        # An operation that arrived out of order is evicted only after those that arrived before it.
+        # That is harmless, because the floor is checked first.
         while order and order[0] < floor:
             del done[order.popleft()]
 
@@ -58,7 +63,7 @@ class SessionState(msgspec.Struct, frozen=True, array_like=True):
 
     id: int
     floor: int
-    done: list[int]  #: seqs in arrival order; a flat list because it can be very long
+    done: list[int]  #: sequence numbers in arrival order; a flat list because it can be long
     answers: list[tuple[Any, ...]]
     """A (seq, kind, ...) tuple for each cached response other than a plain `Confirm`."""
     consumers: list[tuple[int, int]] = []  #: (queue, consumer)

@@ -1,14 +1,13 @@
 """A shard: one Raft group and the state machine that applies its log.
 
-    commands -> inbox -> propose (leader) -> entry -> committed -> ShardMachine.apply -> effects
-                  |
-                  +-- waits until this node's topology is at least as new as the
-                      one that was used to route the command
+Commands wait in the inbox until the leader proposes them as a log entry. A command is not proposed
+until this node's topology is at least as new as the one that was used to route it. Once the entry
+is committed, `ShardMachine.apply` applies it and returns its effects.
 
-A leader is *in service* once it has applied its own no-op entry. Until then it neither proposes
-commands nor executes effects, because earlier entries belong to previous leaders. Clients are
-notified of the new leader, and report the messages they have in flight and the responses they are
-missing.
+A leader is *in service* once it has applied the no-op entry that starts its term. Until then it
+neither proposes commands nor executes effects, because earlier entries belong to previous leaders.
+Clients are notified of the new leader, and report the messages they have in flight and the
+responses they are missing.
 """
 
 from __future__ import annotations
@@ -102,7 +101,7 @@ class Shard:
         self.storage = storage
         self.inbox = Inbox()
         self.applied = raft.applied
-        self.serving_term = 0  #: term of this node's applied no-op; 0 if not in service
+        self.serving_term = 0  #: term in which this node is the active leader, or 0
         self.full = False  #: Raft dropped a proposal; retry after the next applied entry
         self.changed_at = 0  #: index of the last applied membership change
         self.receiving = ""  #: name of the node that is sending a snapshot, if any
@@ -117,7 +116,7 @@ class Shard:
 
     @property
     def in_service(self) -> bool:
-        """Whether this node leads the shard and has applied its own no-op."""
+        """Whether this node is the active leader: elected, and with all earlier entries applied."""
         return self.serving_term != 0 and self.raft.leads_in(self.serving_term)
 
     def is_caught_up(self, member: int) -> bool:
@@ -127,7 +126,10 @@ class Shard:
         return progress is not None and is_caught_up(progress, status)
 
     def can_propose(self, topology: int) -> bool:
-        """Return whether `propose` has work, given the metadata shard's applied index."""
+        """Return whether any command is ready to be proposed.
+
+        `topology` is the metadata shard's applied index on this node.
+        """
         return (
             (self.inbox.urgent or any(map(self.machine.has_ready, self.inbox.low_priority_queues)))
             and not self.full
@@ -154,17 +156,15 @@ class Shard:
     def flush(self) -> None:
         """Release the shard's low-priority work for the next loop iteration.
 
-        No client is waiting for this work, so it is delayed and batched to reduce its cost:
-
-            leader      message acknowledgments                 share a log entry
-                        entries for low-priority followers      share an append message
-            follower    committed entries                       are applied together
+        No client is waiting for this work, so it is delayed and batched to reduce its cost. A
+        leader combines message acknowledgments into one log entry, and sends several entries at
+        once to its low-priority followers. A follower applies several committed entries together.
         """
         self.inbox.flush()
         self.raft.flush()
 
     def leave_service(self) -> None:
-        """Leave service after losing leadership. Clients retry the discarded commands."""
+        """Stop acting as the leader, and discard the pending commands, which clients will retry."""
         self.serving_term = 0
         self.inbox.clear()
 
@@ -241,7 +241,11 @@ class Shard:
         return command
 
     def time_of(self, id: int) -> int:
-        """Return a command's Unix timestamp in milliseconds, exact if its entry is cached."""
+        """Return a command's Unix timestamp in milliseconds.
+
+        The result is exact if the command's entry is cached, and otherwise accurate to about a
+        second.
+        """
         batch = self._batches.get(index_of(id))
         return self.machine.time_of(id) if batch is None else batch.now_ms
 
@@ -266,7 +270,11 @@ class Shard:
         return decode(data)
 
     def read_encoded_command(self, id: int) -> bytes | memoryview | None:
-        """Return an encoded command from its entry or its copied body, or None if deleted."""
+        """Read the encoded command with this ID, or return None if it has been deleted.
+
+        The command comes from its log entry, or from the copy that was made when the entry was
+        deleted.
+        """
         index = index_of(id)
         batch = self._batches.get(index)
         if batch is None:

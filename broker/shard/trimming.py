@@ -1,13 +1,11 @@
 """Trimming of the stored messages of removed tasks that are pending finalization.
 
-A removed task never runs, so its arguments can be discarded. Its callbacks, chain and chord are
-still needed.
+A removed task never runs, so its arguments can be discarded to save disk space. Its callbacks,
+chain and chord are still needed to finalize it.
 
-    message                          what is kept
-    small                            everything
-    large, plain JSON                everything except the arguments
-    still large, within the budget   all that remains
-    over the budget                  the headers; the worker finalizes only the task itself
+A small message is kept unchanged. A large message in plain JSON loses its arguments. A message that
+is still large after that counts against a space budget. If it does not fit, only its headers are
+kept, and the worker finalizes only the task itself.
 
 Each replica trims its own copy while sweeping, without a log entry. This is safe because bodies are
 not part of the replicated state, and a removed task never returns to a queue.
@@ -39,7 +37,7 @@ class Trimmer:
         self._admitted: set[int] = set()  #: IDs of the messages charged to the budget
 
     def restart(self) -> None:
-        """Reset the budget before a full sweep, which charges all messages again."""
+        """Reset the space budget before a full sweep, which counts every message again."""
         self._left_bytes = self._budget_bytes
         self._admitted.clear()
 

@@ -1,4 +1,4 @@
-"""Sampling-based estimates of the disk space that each owner uses in a shard.
+"""Estimates of the disk space that each queue or other `SpaceOwner` uses in a shard.
 
 State machines track only the IDs of their bodies, because storing sizes would double their memory
 use. The estimate is the number of IDs times the mean size of an evenly spaced sample.
@@ -21,13 +21,14 @@ ITEM_MEMORY_BYTES: Final = 40
 SAMPLES: Final = 8
 READ_COST: Final = 10
 IDS_PER_COST: Final = 2000
-"""Number of IDs that can be counted for one unit of cost. Each owner costs at least 1."""
+"""Number of IDs that can be counted in one of the work units that `estimate_usage` yields."""
 
 
 def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
-    """Estimate the usage of each owner incrementally, yielding the cost of each step.
+    """Estimate the space that each queue or other owner uses, in small steps.
 
-    Entries may be applied between steps. The generator's return value is the usage list.
+    The generator yields the approximate work done in each step, so that the caller can spread it
+    over time. Log entries may be applied between steps. The return value is the list of estimates.
     """
     found = []
     for owner in shard.machine.owners():
@@ -48,7 +49,7 @@ def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
 
 
 def _find(shard: Shard, owner: SpaceOwner, rank: int, cost: int) -> Generator[int, None, int]:
-    """Find an owner's ID at approximately position `rank`. Return 0 if it was deleted."""
+    """Find the ID at about position `rank` among an owner's sorted IDs, or 0 if it was deleted."""
     low, high = 0, shard.applied
     while low < high:
         middle = (low + high) // 2
