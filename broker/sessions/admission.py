@@ -32,30 +32,34 @@ _NEVER: Final = max(Level) + 1
 
 
 class AdmissionClass(NamedTuple):
-    rejected_at: int  #: the `Level` at which operations are rejected
+    rejected_at: int  #: the pressure `Level` at which these operations are rejected
     floor: float
-    """Fraction of the disk reserve that must remain free.
+    """Fraction of the disk reserve that must remain free after admitting an operation.
 
-    This also stops bursts between two measurements, and messages larger than the remaining space.
+    Unlike the pressure level, this limit also stops bursts between two measurements, and messages
+    that are larger than the remaining space.
     """
     memory_floor: float
-    """Fraction of the memory reserve that must remain free; loading a checkpoint needs half."""
+    """Fraction of the memory reserve that must remain free after admitting an operation.
+
+    Loading a checkpoint needs half of the reserve.
+    """
 
 
 CACHE_WRITE: Final = AdmissionClass(Level.FULL, 2, 2)
-"""Cache writes, which stop before the reserve is reached.
+"""Admission class for cache writes, which are rejected before they reach the reserve.
 
-Workers cannot drain a cache, so it must never block tasks.
+Workers cannot drain a cache as they drain a queue, so a cache must never use space that tasks need.
 """
 NEW_MESSAGE: Final = AdmissionClass(Level.FULL, 3 / 4, 3 / 4)
 DRAINING: Final = AdmissionClass(_NEVER, 1 / 4, 5 / 8)
-"""Results, and messages that a worker publishes on behalf of a task.
+"""Admission class for results, and for messages that a worker publishes on behalf of a task.
 
-No level rejects these, because the level's hysteresis would wait for space that only the blocked
-workers can free.
+These are not rejected at any pressure level. The level drops only after space has been freed, and
+only the workers that would be blocked can free it.
 """
 SMALL: Final = AdmissionClass(_NEVER, 1 / 8, 1 / 2)
-"""Small results and follow-up tasks, and control traffic between workers."""
+"""Admission class for small results, small follow-up tasks and worker control messages."""
 
 ADDS_DATA: Final[dict[type, str]] = {
     p.Publish: "messages",
@@ -88,7 +92,10 @@ def _is_from_worker(publish: p.Publish) -> bool:
 
 
 def prioritize_workflow_step(publish: p.Publish) -> p.Publish:
-    """Raise a workflow step to top priority. Retries are excluded: they free no space."""
+    """Return `publish` with the highest priority if it is the next step of a workflow.
+
+    Retries keep their priority, because running them sooner frees no space.
+    """
     headers = p.headers_of(publish.payload)
     is_step = headers.get("parent_id") and not (headers.get("retries") or headers.get(DEATHS))
     return replace(publish, priority=9) if is_step and 0 <= publish.priority < 9 else publish
@@ -103,10 +110,11 @@ class Admission:
     def rejection(
         self, operation: ClientOperation, sends: list[Send], vhost: str, *, is_repeated: bool
     ) -> str:
-        """Return a rejection message, or charge the operation's size and return "".
+        """Return an error message if there is no space for an operation, or "" to admit it.
 
-        `is_repeated` means that a shard may already have an earlier copy of the operation, so the
-        client cannot be promised that nothing was stored.
+        The size of an admitted operation is added to `Pressure.admitted`. `is_repeated` means that
+        a shard may already have an earlier copy of the operation, so the client cannot be promised
+        that nothing was stored.
         """
         pressure, size = self._pressure, 0
         for place, command in sends:
@@ -122,7 +130,7 @@ class Admission:
         return ""
 
     def _safe_until(self) -> float:
-        """Return the `Pressure.admitted` value up to which no admission check is needed."""
+        """Return the total that `Pressure.admitted` can reach before a check is needed again."""
         gauges = self._cluster.live_gauges()
         return min((_limit(CACHE_WRITE, *each[1:]) for each in gauges), default=math.inf)
 
@@ -144,7 +152,7 @@ class Admission:
 
 
 def _limit(purpose: AdmissionClass, known: NodePressure, gauge: Gauge) -> float:
-    """Return the `Pressure.admitted` value up to which a resource admits `purpose`."""
+    """Return the total of admitted bytes above which a disk or memory gauge rejects `purpose`."""
     if gauge.level >= purpose.rejected_at:
         return 0
     floor, copies = purpose.floor, 1

@@ -9,7 +9,7 @@ from broker.sessions.service import Services
 from broker.sessions.sessions import LocalSession
 
 REDIRECT_FRACTION = (2, 3)
-"""Fraction of a client's operations that one other node must lead to trigger a redirect."""
+"""Fraction of a client's operations that must go to one other node to trigger a redirect."""
 
 
 class Affinity:
@@ -19,7 +19,10 @@ class Affinity:
         self._cluster, self._holds = cluster, services.pins_session
 
     def find_better_node(self, local: LocalSession) -> str:
-        """Return the host:port to redirect a client to, or "", and reset its usage counts."""
+        """Return the host:port of a better node for a client, or "" if it should stay here.
+
+        This also resets the client's per-shard operation counts.
+        """
         uses, local.uses = local.uses, {}
         cluster = self._cluster
         if cluster.should_offload(cluster.node):

@@ -1,9 +1,8 @@
 """Audit logging of the administrative actions of this node's clients, and their outcomes.
 
-    operation --> response is sent                   --> record with the outcome
-              --> client disconnects before that     --> record: "not answered"
-    HTTP request, see `broker.http.auditing`          --> record
-    rejected login or operation                      --> record, at most 20 per second
+An administrative operation is recorded with its outcome when the response is sent, or as "not
+answered" if the client disconnects first. HTTP requests are recorded by `broker.http.auditing`.
+Rejected logins and operations are also recorded, up to 20 per second.
 
 Routine application traffic (declaring, publishing, consuming, locking and caching) is not recorded.
 """
@@ -101,7 +100,7 @@ class AuditLog:
         return session is not None and session.client.get("name") == COMMAND_NAME
 
     def record_outcomes(self, local: LocalSession, frame: bytes) -> None:
-        """Record the outcomes of the audited operations that an outgoing frame responds to."""
+        """Record the outcome of each audited operation whose response is in an outgoing frame."""
         asked = self.waiting.get(local.caller.session)
         if asked is None:
             return
@@ -178,8 +177,8 @@ class AuditLog:
 def _is_http_session(local: LocalSession) -> bool:
     """Return whether a session belongs to this node's HTTP server.
 
-    The HTTP server writes its own audit records, because only it has the requesting user and
-    address.
+    The HTTP server writes its own audit records, because the user and address behind each request
+    are not visible here.
     """
     return local.link is not None and local.link.is_own
 

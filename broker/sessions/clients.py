@@ -177,12 +177,14 @@ class Clients:
             tick()
 
     def retry_requests(self) -> None:
-        """Retry requests to peers that have had no response."""
+        """Resend the session requests and operations that are still waiting for a response."""
         self.handshake.retry_requests()
         self.operations.retry_requests()  # also retries the topology reads that logins wait for
 
     def run_maintenance(self) -> None:
-        """Run the once-per-second maintenance, which catches work that events have missed."""
+        """Run the periodic session maintenance, such as expiry and cleanup. Called once a
+        second.
+        """
         self.first_admin.run()
         self.audit.record_abandoned()
         self.expiry.remove_closed_sessions()

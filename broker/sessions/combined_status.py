@@ -53,24 +53,24 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeReport(msgspec.Struct, array_like=True):
-    """The data for which a node is authoritative: its share of a cluster-wide status."""
+    """One node's contribution to the cluster-wide status: the data that it is the source of."""
 
     counts: dict[int, Counts] = {}  #: by queue, for the queues that the node leads or hosts
     infos: dict[int, dict[str, Any]] = {}
-    """By session: the information that the node's clients have reported about themselves."""
-    caches: dict[str, DirectoryView] = {}  #: by node
+    """The information that each of the node's clients has reported about itself, by session ID."""
+    caches: dict[str, DirectoryView] = {}  #: cache statistics, by node name
     cut: dict[int, str] = {}
-    """By session: why the client would be disconnected if security were enabled."""
+    """The reason each client would be disconnected if security were enabled, by session ID."""
     open: dict[str, list[str]] = {}
-    """By node: the settings that it needs before security can be enabled."""
-    hours: dict[str, Hour] = {}  #: by node
-    signs: dict[str, Signs] = {}  #: by node
-    alone: dict[str, bool] = {}  #: by node: whether it is reachable only from localhost
+    """The settings that each node still needs before security can be enabled, by node name."""
+    hours: dict[str, Hour] = {}  #: statistics for the last hour, by node name
+    signs: dict[str, Signs] = {}  #: health indicators, by node name
+    alone: dict[str, bool] = {}  #: whether each node is reachable only from localhost
     sizes: dict[int, int] = {}
-    """Approximate replica size in bytes of each shard that the node leads and that would move."""
+    """Approximate size in bytes of each shard that the node leads and a rebalance would move."""
     ended: dict[int, Hour] = {}
-    """By boot ID: a node's statistics for the hour before it stopped or became unreachable."""
-    records: dict[str, list[AuditRecord]] = {}  #: by node: its recent audit records
+    """Statistics for the last hour of each stopped or unreachable node, by boot ID."""
+    records: dict[str, list[AuditRecord]] = {}  #: recent audit records, by node name
     pauses: dict[str, list[PauseDecision]] = {}  #: by node: recent pauses and resumes
     tasks: dict[int, ShardTasks] = {}  #: by shard, for the shards that the node leads
 
@@ -148,7 +148,8 @@ def report(what: str, known: NodeReport, status: NodeStatus) -> Any:
         nodes = sorted({status.node, *(peer.node for peer in status.peers)})
         lacks = {node: known.open.get(node) for node in nodes}
         if all(lacks.values()) and all(known.alone.get(node) for node in nodes):
-            # Nodes on a single machine need no secret, but if one has it, all must.
+            # A cluster on a single machine needs no secret. Once one node has a secret, however,
+            # all nodes need it.
             lacks = {node: [] for node in nodes}
         return {"sessions": cut_off, "nodes": lacks}
     if what == "caches":

@@ -1,8 +1,8 @@
-"""Execution of the effects of applied entries: responses to sessions, and service side effects.
+"""Execution of the effects of applied log entries, such as responses to clients.
 
 A response goes to the node that hosts the session, either locally or in the next frame to that
-peer. A shard can also send commands to another shard, as session -(shard + 1). The response then
-goes to the leader of the sending shard.
+peer. A shard can also send commands to another shard, using the negative session ID -(shard + 1).
+The response then goes to the leader of the sending shard.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class EffectExecutor:
         relay: SessionNotifier,
         services: Services,
     ) -> None:
-        # Cache these attributes to save a lookup per message.
+        # Copy these attributes to avoid an extra attribute lookup for every message.
         self._node, self._peers = cluster.node, cluster.peers
         self._registry, self._cluster = cluster.registry, cluster
         self._sessions, self._operations = sessions, operations

@@ -1,12 +1,12 @@
 """Expiry of sessions whose client stays disconnected for the entire grace period.
 
-local session     hosted by this node, which times it from when the connection was lost
-orphaned session  its node is down or has lost its state: the metadata shard's leader, or the
-                  node itself, times it from when that was detected
+Normally the node that hosts a session measures the grace period, starting when the connection is
+lost. A session is *orphaned* if its node is down or has lost its state. The metadata shard's
+leader, or the node itself, then measures the grace period from the time it detects this.
 
-Grace periods are paused while the cluster cannot accept reconnections (`grace_clock.py`), but for
-at most `grace_pause_ms_max` in total. A dead client's session therefore always expires, whatever
-other clients do.
+Grace periods are paused while the cluster cannot accept reconnections (see `grace_clock.py`), but
+for at most `grace_pause_ms_max` in total. A dead client's session therefore always expires,
+whatever other clients do.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class SessionExpiry:
         self._cluster, self._sessions, self._lost, self._clock = cluster, sessions, lost, clock
         self._orphans: dict[int, _GraceStart] = {}  #: sessions that no node is hosting
         self._unlinked: dict[int, _GraceStart] = {}  #: local sessions without a connection
-        self._paused_ms = 0  #: `GraceClock.paused_ms` at the last run
+        self._paused_ms = 0  #: `GraceClock.paused_ms` at the last call to `run`
 
     def cancel_grace_period(self, session: int, *, is_new: bool) -> None:
         """Cancel the grace period of a session that has connected to any node."""
@@ -54,7 +54,7 @@ class SessionExpiry:
             self._clock.record_resume()
 
     def reset_orphans(self) -> None:
-        """Restart the grace periods of orphaned sessions, whose recent activity is unknown."""
+        """Restart the grace periods of orphaned sessions, which may have reconnected unnoticed."""
         self._orphans.clear()
 
     def on_session_ended(self, session: int, reason: str) -> None:
@@ -109,7 +109,8 @@ class SessionExpiry:
             if local.closing:
                 submit(TOPOLOGY, encode(SessionClose(session, 0, local.closing)))
             elif local.link is None:
-                # If the connection was lost since the last run, credit all pauses since that run.
+                # If the connection was lost since the last call to `run`, extend the grace period
+                # by all pauses since that call.
                 away = before.get(session) or _GraceStart(local.lost_ms, self._paused_ms)
                 self._unlinked[session] = away
                 if self._is_expired(away, local.grace_ms):
@@ -145,7 +146,8 @@ class SessionExpiry:
     def _can_expire_sessions(self, node: str) -> bool:
         """Return whether a peer is able to expire its own sessions.
 
-        It is not while it is shutting down or has no contact with the metadata shard's leader.
+        A peer cannot do so while it is shutting down or has no contact with the metadata shard's
+        leader.
         """
         peer = self._cluster.peers.get(node)
         return peer is not None and self._cluster.is_reachable(peer) and not peer.leaving

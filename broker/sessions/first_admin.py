@@ -1,4 +1,4 @@
-"""Creation of a cluster's initial `admin` user, and reset of its lost password."""
+"""Creation of a cluster's initial `admin` user, and password reset for that user."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY
 
 START_MS: Final = 60_000
-"""Time after the first client connects during which a new cluster can still start secured."""
+"""How long a client must have been connected for the cluster to count as in use.
+
+Until then, creating the first user can also enable security.
+"""
 SECURITY_OFF_WARNING: Final = (
     f"created the first user, '{p.ADMIN_NAME}', but security is off: anyone who can reach a node "
     "has full access. Run `raftmq security status` to see which clients would be locked out, then "
@@ -33,7 +36,7 @@ class FirstAdmin:
 
     def __init__(self, cluster: Cluster, auth: ClientAuth, reads: TopologyReads) -> None:
         self._cluster, self._auth, self._reads = cluster, auth, reads
-        self._is_reset = False  #: the password reset is done, so later changes are not undone
+        self._is_reset = False  #: the password was reset; repeating that would undo later changes
         self._is_reading = False  #: a read of the current users is in progress
         self._leaves_open = False  #: the admin was created without enabling security
 

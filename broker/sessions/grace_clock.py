@@ -39,7 +39,7 @@ class GraceClock:
     def __init__(self, cluster: Cluster, waiting: Callable[[], int]) -> None:
         """Create the clock. `waiting` returns the number of clients waiting to connect here."""
         self._cluster, self._waiting = cluster, waiting
-        self.paused_ms = 0  #: total since this node started
+        self.paused_ms = 0  #: total pause time since this node started
         self._ticked_ms = cluster.now_ms
         self._storm_until_ms = 0
         self._resumed_ms: deque[int] = deque(

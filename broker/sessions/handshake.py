@@ -1,9 +1,10 @@
 """The session handshake: handling `Hello`, and opening, moving and ending local sessions.
 
-Hello --> authenticate (logins.py) --> request to the metadata shard, with retries
-                                       --> assigned to this node: Welcome
-                                       --> rejected or timed out: connection dropped
-hosted here --> moved to another connection or node, or ended
+When a client sends `Hello`, the node authenticates it (see `logins.py`) and requests a session from
+the metadata shard, retrying if necessary. If the session is assigned to this node, the client
+receives `Welcome`. If the request is rejected or times out, the connection is dropped.
+
+The node then hosts the session until it ends or the client resumes it on another node.
 """
 
 from __future__ import annotations
@@ -59,10 +60,10 @@ Shorter tokens could collide between clients, and every node stores the token fo
 session.
 """
 RETRY_MS = 1000
-"""Interval before a request is resent to the same metadata shard leader.
+"""Interval before a session request is resent to the same metadata shard leader.
 
-Each copy of a resume is applied and gets a response, so retrying sooner would add load just when
-the leader is overloaded.
+The leader applies and responds to every copy of a resume request, so retrying sooner would add load
+just when it is overloaded.
 """
 SLOW_WRITE_US = 500_000
 """Write latency at which a client might give up on a node before its session is opened."""
@@ -114,7 +115,7 @@ class Handshakes:
     def _request_session(
         self, identity: bytes, hello: Hello, origin: Origin, logged_in: bool
     ) -> None:
-        """Request a session from the metadata shard for a client that has passed login."""
+        """Request a session from the metadata shard after a client's login was accepted."""
         record = self._cluster.registry.get(hello.session)
         if self._cluster.access.on and record is not None and record.user != hello.user:
             self.deny(identity, Code.ACCESS_REFUSED, _wrong_user_message(hello.user))
@@ -187,9 +188,9 @@ class Handshakes:
     def send_beat_to_waiting(self, beat: Beat) -> None:
         """Send a heartbeat to the clients that are still waiting for a session.
 
-        A heartbeat from a serving node keeps the client waiting, so it is sent only while other
-        sessions are being opened or the disks are slow. In those cases the client will be served
-        eventually, whereas on another node it would have to start over.
+        A heartbeat from a serving node stops the client from failing over, so it is sent only while
+        other sessions are being opened or the disks are slow. In those cases the client will be
+        served eventually, whereas on another node it would have to start over.
         """
         has_welcomed, self._has_welcomed = self._has_welcomed, False
         if not self._pending:
@@ -200,7 +201,10 @@ class Handshakes:
             self.denied += [(asked.link.identity, frame) for asked in self._prune_pending()]
 
     def _why_slow(self) -> str:
-        """Return a message if slow disks on a quorum, not just here, delay sessions, or ""."""
+        """Return a message that explains the delay if most nodes have slow disks, otherwise "".
+
+        A disk that is slow only on this node does not count.
+        """
         cluster = self._cluster
         write_us = cluster.majority_write_us(cluster.shard_zero.raft)
         if not SLOW_WRITE_US <= write_us < math.inf or cluster.disk_speed.write_us > 2 * write_us:
@@ -232,7 +236,7 @@ class Handshakes:
             return  # the same entry also ended the session
         link = self._sessions.by_number.get(moved.link)
         local = self._attach_session(record, moved, link)
-        # Security may have been enabled since this client passed login.
+        # Security may have been enabled since this client's login was accepted.
         if link is not None and not self._close_if_denied(local):
             told = " ".join(record.client.values())
             self._cluster.detail(f"session {session} of user {record.user!r} connected: {told}")
@@ -244,8 +248,8 @@ class Handshakes:
             before = local.role
             self._update_role(local)
             if not self._close_if_denied(local) and local.role < Role.APP <= before:
-                # It may have consumers, which would keep receiving messages that it can no longer
-                # acknowledge.
+                # The session may have consumers, which would keep receiving messages that the
+                # client is no longer allowed to acknowledge.
                 local.closing = "its user may only look at the virtual host from now on"
 
     def _close_if_denied(self, local: LocalSession) -> bool:

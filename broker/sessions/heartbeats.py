@@ -31,7 +31,8 @@ class Heartbeats:
     ) -> None:
         self._cluster, self._sessions = cluster, sessions
         self._handshake, self._affinity = handshake, affinity
-        self._left: list[LocalSession] = []  #: sessions still due in this round, as a stack
+        #: stack of the sessions that still need a heartbeat in this round
+        self._left: list[LocalSession] = []
         self._each_tick = BEATS_PER_TICK
 
     def send(self) -> None:
@@ -43,7 +44,8 @@ class Heartbeats:
         self._send_next(len(self._left))
         config, beat = self._cluster.config, self._beat()
         self._handshake.send_beat_to_waiting(beat)
-        self._handshake.send_to_pending_logins(p.encode_answer(beat))  # prevents a failover
+        # Keep clients with a pending login from failing over.
+        self._handshake.send_to_pending_logins(p.encode_answer(beat))
         self._left = list(reversed(self._sessions.by_session.values()))
         self._each_tick = max(
             BEATS_PER_TICK, len(self._left) * config.tick_ms // config.beat_ms + 1

@@ -22,7 +22,10 @@ from broker.wire.status import (
 KINDS = ("queues", "sessions", "caches", "status")
 
 COPIES = "copies"
-"""Inspection kind for this node's copies of peer statistics, used when a peer does not reply."""
+"""Inspection kind that returns this node's saved copies of its peers' statistics.
+
+The copies are used when a peer does not reply.
+"""
 
 INSPECTION_MS = 1000
 """Timeout after which a response is built from the replies received so far."""
@@ -63,7 +66,7 @@ class Inspector:
         self.query_nodes(what, told)
 
     def query_nodes(self, what: str, then: Callable[[NodeReport], None]) -> None:
-        """Query all nodes like `gather`, but pass `then` only the merged `NodeReport`."""
+        """Query all nodes, and call `then` with the `NodeReport` merged from their replies."""
         self._count += 1
         number = self._count
         peers = self._cluster.peers.values()
@@ -80,7 +83,9 @@ class Inspector:
             self._complete(number)
 
     def build_reply(self, what: str) -> object:
-        """Return this node's reply to a peer's inspection, empty if the kind is unknown."""
+        """Return this node's reply to a peer's inspection request. It is empty for unknown
+        kinds.
+        """
         return self._status.build_report(what)
 
     def on_reply(self, number: int, node: str, value: object) -> None:

@@ -1,11 +1,10 @@
 """Throttling of password guessing that does not lock out misconfigured clients.
 
-    a known wrong password         rejected without hashing, and not counted again
-    10 distinct ones in a minute   logins for that user from that address with an unverified
-                                   password must retry later
+A password that has already failed is rejected without hashing and is not counted again. A worker
+that keeps restarting with an outdated password therefore does not block other clients.
 
-A worker that keeps restarting with an outdated password therefore does not block other clients.
-Passwords that this node has already verified bypass the throttle.
+After 10 different wrong passwords in a minute, further logins for that user from that address must
+wait and retry. Passwords that this node has already verified bypass the throttle.
 """
 
 from __future__ import annotations
@@ -16,7 +15,10 @@ from typing import Final
 FAILURES_MAX: Final = 10
 FAILURE_WINDOW_MS: Final = 60_000
 BACKOFF_MS_MAX: Final = 30_000
-"""Maximum backoff. After 10 wrong passwords in a minute, it starts at 1 s and doubles."""
+"""Maximum wait between login attempts.
+
+The wait starts at 1 s after 10 wrong passwords in a minute, and doubles with each further failure.
+"""
 KEPT_MAX: Final = 10_000
 
 
@@ -25,7 +27,9 @@ class LoginThrottle:
 
     def __init__(self) -> None:
         self._wrong: dict[bytes, int] = {}
-        """Digest of a wrong user and password -> the user record's `changed` value at the time."""
+        """Digests of rejected credentials, each with the user record's `changed` value at the
+        time.
+        """
         self._times: dict[tuple[str, str], deque[int]] = {}  #: (user, address) -> failure times
 
     def record_failure(self, key: bytes, changed: int, user: str, address: str, now: int) -> None:

@@ -38,7 +38,10 @@ CHECKS_WAITING_MAX: Final = 64
 CHECKS_PER_ADDRESS_MAX: Final = 16
 """Maximum number of queued password checks per address, which leaves capacity for others."""
 REFUSED_AFTER_MS: Final = 1000
-"""Delay from `Hello` to a failed login's rejection, so timing does not reveal which users exist."""
+"""Time from `Hello` until a failed login is rejected.
+
+The fixed delay keeps response times from revealing which users exist.
+"""
 TOO_MANY_LOGINS: Final = "too many pending logins: try again later"
 PENDING_LOGINS_MAX: Final = 10_000
 """Maximum number of pending logins.
@@ -87,7 +90,7 @@ LOCAL: Final = ClientAuth()
 
 
 class Check(NamedTuple):
-    """A password to verify outside the engine."""
+    """A password to verify in a background thread, outside the event loop."""
 
     number: int
     password: bytes
@@ -99,7 +102,7 @@ class LoginAttempt(NamedTuple):
 
     user: str
     password: bytes
-    vhost: str | None  #: None if each request specifies its own
+    vhost: str | None  #: None for HTTP, where each request names a virtual host
     origin: Origin
     came_ms: int
     let_in: Callable[[bool], None]  #: called with whether the user was authenticated
@@ -154,7 +157,10 @@ class Authenticator:
         self._denials: list[tuple[LoginAttempt, str]] = []
 
     def authenticate_client(self, identity: bytes, hello: Hello) -> None:
-        """Authenticate a client, possibly asynchronously, ignoring repeats in the meantime."""
+        """Authenticate a client's `Hello`. The outcome may be reported asynchronously.
+
+        Further `Hello` messages from the client are ignored while its login is pending.
+        """
         if identity in self._pending:
             return
         self._pending[identity] = None
@@ -162,7 +168,9 @@ class Authenticator:
         # Drop the credentials to keep the state of a waiting client small.
         short = {} if own_key is None else {OWN_KEY: b""}
         kept = msgspec.structs.replace(hello, credentials=short)
-        origin = self.auth.origin(identity)  # `let_in` capturing `attempt` would create a cycle
+        # Use a local variable, because referring to `attempt` in `let_in` would create a reference
+        # cycle.
+        origin = self.auth.origin(identity)
 
         def let_in(logged_in: bool) -> None:
             del self._pending[identity]
@@ -378,7 +386,10 @@ class Authenticator:
         return guesses.wait_ms(user, address, now_ms) or (REFUSED_AFTER_MS if is_busy else 0)
 
     def _shed_attempt(self, attempt: LoginAttempt, text: str = TOO_MANY_LOGINS) -> None:
-        """Skip the password check under load. The client can retry, here or on another node."""
+        """Skip the password check because of overload or throttling.
+
+        With security on, the login is rejected, and the client can retry here or on another node.
+        """
         if self._access.on:
             self._cluster.counters.logins_refused += 1
             attempt.deny(Code.COMMAND_INVALID, text)
@@ -386,7 +397,10 @@ class Authenticator:
             attempt.let_in(False)
 
     def _key(self, user: str, password: bytes) -> bytes:
-        """Return a keyed digest of the credentials, which is useless outside this process."""
+        """Return a keyed digest of a user and password, so that the password is not cached.
+
+        The digest is useless outside this process.
+        """
         key = self.auth.own_key[:64] or self._cluster.boot.to_bytes(8, "big")
         return hashlib.blake2b(msgspec.msgpack.encode((user, password)), key=key).digest()
 
@@ -401,7 +415,7 @@ NO_PASSWORD: Final = (
 
 
 def _precheck_login(origin: Origin, password: bytes) -> str:
-    """Return an error that rejects a login before its password is verified, or ""."""
+    """Return an error message if a login fails the checks that need no hashing, otherwise ""."""
     if not origin.is_safe:
         return TLS_REQUIRED
     if not password:

@@ -1,7 +1,7 @@
 """Logging of consumers that disconnected unexpectedly, and of their in-flight messages.
 
-    grace period expires --count its messages--> the metadata shard closes the session: log it
-                                            '--> the client reconnects: nothing is logged
+When a session's grace period expires, its in-flight messages are counted. The loss is logged once
+the metadata shard has closed the session. If the client reconnects first, nothing is logged.
 
 Message counts are included only if this node hosts all shards, since they would otherwise be
 incomplete. Clients that only publish or wait for results are not logged, because they leave nothing

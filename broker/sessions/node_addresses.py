@@ -1,10 +1,8 @@
-"""Distribution of the nodes' client addresses to this node's clients.
+"""Distribution of the cluster's node addresses to the clients of this node.
 
 To fail over, a client needs the current address of every node, including nodes that joined or moved
-after it connected:
-
-    Welcome                          all nodes known so far; after startup, possibly only this one
-    a node joins, leaves or moves    the next Beat carries the full list again
+after it connected. `Welcome` lists all nodes known so far, which just after startup may be only
+this one. Whenever a node joins, leaves or moves, the next heartbeat carries the full list again.
 """
 
 from __future__ import annotations
@@ -34,9 +32,10 @@ class NodeAddresses:
         return self._known
 
     def take_update(self, link: ClientLink, known: list[str]) -> list[str]:
-        """Return `known` and mark it as sent, or return [] if the client already has it.
+        """Return the address list `known` if the client has not received it yet, otherwise [].
 
-        The node's internal clients cannot fail over, so they never receive addresses.
+        The list is then marked as sent. The node's internal clients cannot fail over, so they never
+        receive addresses.
         """
         if link.nodes is known or link.is_own:
             return []

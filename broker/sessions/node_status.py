@@ -1,4 +1,4 @@
-"""Reporting of a node's readiness, status and authoritative statistics."""
+"""Reporting of a node's readiness and status, and of its part of the cluster's statistics."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ from raftlog.membership import is_voter
 APPLY_LAG_MAX = 1000
 """Maximum number of committed but unapplied entries per shard on a ready node.
 
-This is a few milliseconds of work. Under load, a replica always has some.
+Applying this many takes a few milliseconds. The limit is not zero because a replica under load
+always lags slightly.
 """
 
 
@@ -160,10 +161,10 @@ class StatusReporter:
         )
 
     def build_report(self, what: str) -> NodeReport:
-        """Return the data of the given kind for which this node is authoritative.
+        """Return this node's contribution to a cluster-wide report.
 
-        `what` is "queues", "sessions", "status" (both of those), "caches", "security", "sizes" or
-        "audit".
+        `what` selects the report: "queues", "sessions", "status" (both of those), "caches",
+        "security", "sizes" or "audit".
         """
         known = NodeReport()
         if what == RECORDS:

@@ -1,9 +1,9 @@
 """Execution of client operations, from routing to the response.
 
-operate --> route --> send to each target --> collect responses --> respond to the client
-              |               ^                    |
-              |               +-- next saga step --+
-              +--> wait for the latest topology, then route again
+The node routes each operation, sends it to the target shards or nodes, collects their responses and
+then responds to the client. A multistep operation (a *saga*) repeats the sending and collecting for
+each step. If the node's copy of the topology may be out of date, it waits for the latest topology
+and routes the operation again.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ from broker.wire.plans import (
 )
 
 ARRAY_16: Final = 0xDC
-"""First byte of a command with 16 or more fields. In shorter ones, the second byte is the tag."""
+"""The msgpack marker that starts an encoded command with 16 or more fields.
+
+In a command with fewer fields, the second byte is the tag that identifies its type.
+"""
 
 FULL = (
     "too much data is waiting to be replicated (session_bytes_max, unconfirmed_bytes_max): reduce "
@@ -80,7 +83,9 @@ class Operations:
         self._rejection = Admission(cluster).rejection
         self._before_log = services.before_log
         self._misrouted: dict[tuple[int, int], Place] = {}
-        """Misrouted operations: (session, seq) -> the target that did not have the queue."""
+        """Operations to route again, by (session, seq), with the target that did not have the
+        queue.
+        """
 
     def operate(self, local: LocalSession, operation: p.AnyOperation) -> None:
         """Start an operation, or resend its current step if it is already in progress."""
@@ -140,7 +145,7 @@ class Operations:
             self.read_topology()
 
     def read_topology(self) -> None:
-        """Start a topology read for the waiting operations, and resume completed ones."""
+        """Start reading the latest topology, and resume the operations whose read has completed."""
         self.reads.begin()
         for then in self.reads.take_ready():
             then()
@@ -222,7 +227,7 @@ class Operations:
             self._track_targets(local, operation, plan)
             self._send(local, operation.seq, plan)
         elif isinstance(plan, SkippableSend) and local.may_be_applied(operation.seq):
-            # keeps an earlier copy from applying later
+            # Write the redundant command anyway, so that an earlier copy cannot be applied later.
             self._send(local, operation.seq, [plan.send])
         elif isinstance(plan, SkippableSend) and fresh:
             local.respond(p.Confirmed((operation.seq,)))
@@ -278,7 +283,7 @@ class Operations:
         self._questions.send_query(session, seq, query, told)
 
     def _gather(self, local: LocalSession, seq: int, plan: Gather) -> None:
-        """Send all queries of an operation, and respond once every part has been answered."""
+        """Send all queries of an operation, and respond to the client once each has a response."""
         session, wanted = local.caller.session, len(plan.queries)
         if not wanted:
             self._respond(local, plan.join([]))
@@ -352,9 +357,11 @@ class Operations:
                 self.on_response(local, place, ConfirmRecord(p.MEMORY_SHARD, 0, []), seq)
 
     def submit_to_shard(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
-        """Add a command to the inbox of a locally led shard, or pass it to `before_log`.
+        """Submit a command to a shard that this node leads.
 
-        `topology` is the metadata shard's applied index at the time the command was routed.
+        The command goes to the service's `before_log` hook if there is one, and otherwise to the
+        shard's inbox. `topology` is the metadata shard's applied index at the time the command was
+        routed.
         """
         before_log = self._before_log.get(command[1]) if command[0] < ARRAY_16 else None
         if before_log is None:

@@ -1,4 +1,4 @@
-"""Attribution of queue pauses to a user and a time, based on the nodes' audit logs.
+"""Lookup of who paused a queue and when, based on the nodes' audit logs.
 
 The replicated state records only that a queue is paused. The user and time are informational and
 may be missing: nodes keep only recent records, a node may be down, and pausing through a policy

@@ -1,16 +1,14 @@
 """Read-only queries, served by a shard's leader or by the node that hosts a memory queue.
 
-    ask --> pending <--- resend: timeout, leader change or client retry -------+
-              |                                                                |
-              +--> Question --> waiting --begin: one ReadIndex--> reading -----+ term ended
-                                  | (memory queue or stale read)       |
-                                  v                                    v confirmed and applied
-        callback <-- Answered <-- served, up to a limit per iteration <+
+The client's node sends each query to the serving node as a `Question`, and resends it after a
+timeout, a leader change or a client retry. The serving node responds with `Answered`, and serves
+only a limited number of queries per loop iteration. Queries have no side effects, so they can be
+sent and served any number of times.
 
-Queries have no side effects, so they can be sent and served any number of times. By default they
-are linearizable: the leader confirms its leadership with a heartbeat round that starts after the
-query arrives, and all queries in one loop iteration share that round. Some kinds skip the round
-because a stale result is acceptable: the client is notified of every later change. See `register`.
+By default, queries are linearizable: the leader confirms its leadership with a heartbeat round
+(Raft's ReadIndex) that starts after the query arrives, and all queries in one loop iteration share
+that round. Queries of memory queues skip the round. So do the kinds for which a stale result is
+acceptable because the client is notified of every later change. See `register`.
 """
 
 from __future__ import annotations
@@ -42,7 +40,10 @@ RESEND_MS: Final = 1000
 """Timeout after which a query without a response is resent."""
 
 WEIGHT_PER_ITERATION: Final = 64
-"""Maximum total weight of the queries served per loop iteration, to keep commit latency low."""
+"""Maximum total cost of the queries served per loop iteration, to keep commit latency low.
+
+Each kind of query declares its cost as the `weight` argument of `QueryDispatcher.register`.
+"""
 
 FULL: Final = (
     "too many requests for views are waiting (questions_max, questions_bytes_max): try again later"
@@ -58,9 +59,9 @@ class View(NamedTuple):
     shard: int
     machine: ShardMachine
     message: Callable[[int], Enqueue]
-    """Returns the `Enqueue` command of a live message."""
+    """Function that returns a message's `Enqueue` command, given the message ID."""
     bytes_read: Callable[[], int]
-    """Returns the total bytes read for messages, which a handler uses to bound its reads."""
+    """Function that returns the message bytes read from disk so far, so a handler can limit I/O."""
 
 
 def client_of(cluster: Cluster, session: int) -> dict[str, str]:
@@ -73,9 +74,10 @@ def client_of(cluster: Cluster, session: int) -> dict[str, str]:
 
 
 class DeferredAnswer:
-    """Returned by a query handler that will respond later, by calling `respond` at most once.
+    """A placeholder that a query handler returns in order to respond later.
 
-    If the service drops this object, for example after a leader change, the query is resent.
+    The handler's service calls `respond` at most once. If it drops this object instead, for example
+    after a leader change, the query is resent.
     """
 
     __slots__ = ("respond",)
@@ -97,7 +99,7 @@ class _QueryKind(NamedTuple):
 
 @dataclass(slots=True)
 class _OwnQuery:
-    """A pending query from this node, identified to peers by its `number`."""
+    """A query that this node has sent and that is still waiting for a response."""
 
     number: int
     key: tuple[int, int, int]
@@ -310,7 +312,7 @@ class QueryDispatcher:
                 self._reading[context] = _ReadRound(number, shard.raft.term, questions)
 
     def grant(self, context: bytes, index: int) -> None:
-        """Record the read index that must be applied before a read can be served."""
+        """Record that the read `context` can be served once the log is applied up to `index`."""
         self._granted.append((context, index))
 
     def serve(self) -> None:
@@ -421,7 +423,10 @@ class BackupQueries:
     """Fetches backup data from shard leaders on behalf of the node's HTTP server."""
 
     def __init__(self, questions: QueryDispatcher, shards: int, wake: Callable[[], None]) -> None:
-        """Create the fetcher. `shards` is the shard count; `wake` wakes the node to send."""
+        """Create the fetcher for a cluster with `shards` shards.
+
+        `wake` wakes the node's event loop, so that a new request is sent immediately.
+        """
         self.shards = shards
         self._questions, self._wake = questions, wake
 

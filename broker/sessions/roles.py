@@ -67,7 +67,7 @@ ADMIN_INSPECT_KINDS: Final = ("users", "security")
 """`Inspect` kinds that are restricted to admins."""
 
 CLUSTER_INSPECT_KINDS: Final = ("status",)
-"""`Inspect` kinds that describe the nodes, and so require a role in all virtual hosts."""
+"""`Inspect` kinds that describe the whole cluster and require a role in all virtual hosts."""
 
 
 def permission_error_message(operation: p.AnyOperation, user: str, role: Role, vhost: str) -> str:

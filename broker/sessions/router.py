@@ -54,7 +54,7 @@ class Router:
         }
 
     def plan(self, caller: Caller, operation: ClientOperation, *, fresh: bool) -> Plan:
-        """Return the routing plan for an operation. Invalid operations yield a rejection."""
+        """Return the routing plan for an operation, or a rejection if the operation is invalid."""
         try:
             return self._routes[type(operation)](caller, operation, fresh)
         except OperationRefused as refused:
@@ -86,10 +86,10 @@ class Router:
         return [send]
 
     def _check_pause_support(self, operation: p.PauseQueue | p.SetPolicy) -> str:
-        """Return an error if nodes with an older version prevent pausing, otherwise "".
+        """Return an error message if some node is too old to pause queues, otherwise "".
 
-        Once any queue has been paused, all nodes are known to support it, so the check is skipped
-        even if a node is down.
+        Once any queue has been paused, all nodes are known to support pausing. The check is then
+        skipped, so that pausing works even if a node is down.
         """
         pauses = isinstance(operation, p.PauseQueue) or "paused" in operation.settings
         if not pauses or self._topology.has_paused:
@@ -107,7 +107,7 @@ class Router:
         return [Send(TOPOLOGY, encode(command_for(operation, caller, has_limits=True)))]
 
     def _plan_listing(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:
-        """List objects from the latest topology, so that a client reads its own writes."""
+        """Plan a listing. It waits for the latest topology, so a client sees its own changes."""
         seq, what, arguments = operation.seq, operation.what, operation.arguments
         if what != USERS and (wrong := filter_fault(what, arguments)):
             return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, wrong)

@@ -1,14 +1,13 @@
 """The interface between a node and its services: queues, results, locks and caches.
 
 A service's replicated state lives in a state machine in each shard, and its `Service` class
-implements everything else. An operation passes through these hooks:
+implements everything else. An operation passes through these steps:
 
-    client --> route         on the client's node: selects the shard for a command or query
-               before_log    on the shard's leader: may delay the command
-               (the log, and the shard's state machine on every replica)
-               carry_out     on the leader: executes the state machine's effects
-               after_log     on the leader: reacts to an applied command
-    client <-- response
+    1. `route`, on the client's node, selects the shard for a command or query.
+    2. `before_log`, on the shard's leader, may delay the command.
+    3. The command is appended to the log, and the state machine applies it on every replica.
+    4. `execute_effect`, on the leader, executes the state machine's effects.
+    5. `after_log`, on the leader, reacts to the applied command.
 
 Each service declares the types that these hooks handle. The node never calls a hook that a service
 does not override.
@@ -93,9 +92,10 @@ class Service:
         """Discard the leader state of a shard that this node no longer leads."""
 
     def transferred(self, source: int, place: Place, seqs: list[int]) -> None:
-        """Handle confirms from `place` for commands that the locally led shard `source` sent.
+        """Handle confirms for commands that one shard sent to another shard or node.
 
-        A shard sends such commands as session -(shard + 1).
+        `source` is the sending shard, which this node leads, and `place` is the target. A shard
+        sends such commands with the negative session ID -(shard + 1).
         """
 
     def misrouted(self, source: int, place: Place, seqs: list[int]) -> None:
@@ -114,17 +114,17 @@ class Service:
         """Run time-based work. Called about 20 times per second."""
 
     def run_maintenance(self) -> None:
-        """Check for work that events may have missed. Called once a second."""
+        """Run periodic checks for work that no event has triggered. Called once a second."""
 
     def pins_session(self, session: int) -> bool:
         """Return whether a session would lose messages by moving to another node."""
         return False
 
     def in_flight_counts(self, session: int) -> list[tuple[int, bool]]:
-        """Return an (in-flight count, lost) pair for each consumer of a session in local shards.
+        """Return the number of in-flight messages of each of a session's consumers.
 
-        `lost` is True if the consumer's tasks are lost, rather than requeued, when the session
-        ends.
+        Only shards on this node are included. Each count is paired with a flag that is True if the
+        consumer's tasks are lost, rather than requeued, when the session ends.
         """
         return []
 
@@ -136,7 +136,7 @@ class Service:
         return dict
 
     def build_report(self, what: str) -> dict[str, Any]:
-        """Return the `Known` fields for which this node is authoritative.
+        """Return the `NodeReport` fields that this service contributes on this node.
 
         Called on every node to build a cluster-wide status.
         """
@@ -166,7 +166,7 @@ class Services:
             (each.delayed, each.before_log) for each in every
         )
         self.before_log = {tag_of(kind): before_log for kind, before_log in delayed.items()}
-        """Hooks by command tag, which the node can read without decoding the command."""
+        """The `before_log` hooks by command tag, which can be read without decoding the command."""
         self.after_log: dict[type, tuple[EntryHandler, ...]] = {
             kind: tuple(each.after_log for each in every if kind in each.commands)
             for kind in {kind for each in every for kind in each.commands}

@@ -7,7 +7,10 @@ from typing import Final
 from broker.cluster.cluster import Cluster
 
 RESERVE_DIVISOR: Final = 10
-"""The last 1/`RESERVE_DIVISOR` of `sessions_max` is withheld from a user who holds over half."""
+"""Divisor of `sessions_max` that gives the number of reserved sessions.
+
+A user who already holds more than half of `sessions_max` cannot use the reserve.
+"""
 
 
 def too_many_sessions(cluster: Cluster, user: str) -> str:

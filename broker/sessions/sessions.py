@@ -1,10 +1,11 @@
 """The connections (links) and sessions of this node's clients.
 
-A session is hosted by the node to which its client is connected.
+A link is created when a client's login is accepted. It waits for a session, and then carries that
+session until the connection is lost.
 
-    link:     Hello received --> waiting for a session --> in service (one session) --> lost
-    session:  in service <--> disconnected (grace period) --> closed by a metadata shard entry
-                    \\--> moved: the client resumed it on another node
+A session is hosted by the node to which its client is connected. When its link is lost, the grace
+period starts. The client can then resume the session on any node. If it does not, an entry in the
+metadata shard closes the session.
 
 The registry in the metadata shard is the authoritative record of all sessions. A `LocalSession`
 adds only node-local state, such as unsent responses and operations that are waiting for several
@@ -28,7 +29,8 @@ from broker.wire.plans import Caller, Place, Query, Saga, Send
 ATTACHES_PER_SECOND = 8
 """Maximum number of `AttachSession` operations per second from one session to one shard.
 
-A client sends one after each leader change, reconnection or gap.
+A client sends this operation after a leader change, after reconnecting, and when it detects a gap
+in its deliveries.
 """
 
 
@@ -59,10 +61,10 @@ class ClientLink:
     user: str = ""  #: the user named by the client, which may differ from the session's
     logged_in: bool = False  #: authenticated with a valid user and password
     is_safe: bool = False  #: safe from eavesdropping: encrypted or local
-    is_own: bool = False  #: opened by this node's HTTP server, so it cannot fail over
-    others: int = 0  #: operations below this seq may have been sent on earlier links
+    is_own: bool = False  #: opened by this node's HTTP server, which cannot fail over
+    others: int = 0  #: operations with a lower sequence number may have been sent on earlier links
     session: int = 0  #: 0 until the metadata shard has assigned a session
-    unread: int = 0  #: bytes sent since the client's last frame
+    unread: int = 0  #: bytes sent to the client since it last sent a frame
     nodes: list[str] = field(default_factory=list)
     """The node addresses last sent to the client; see `NodeAddresses`."""
 
@@ -78,7 +80,7 @@ class LocalSession:
     link: ClientLink | None  #: None while the client is disconnected
     lost_ms: int = 0  #: when the link was lost
     highest_seq: int = 0
-    """The highest seq received on the current link.
+    """The highest operation sequence number (seq) received on the current link.
 
     After reconnecting, a client resends all pending operations in order, so a response with a
     higher seq belongs to an operation that was sent to another node. Only that node has the list of
@@ -87,12 +89,12 @@ class LocalSession:
     """
     others: int = 0  #: `ClientLink.others` of the session's link
     repeated: set[int] = field(default_factory=set)
-    """Seqs that were received more than once on the current link."""
+    """Sequence numbers of the operations that the client has repeated on the current link."""
     rejected: dict[int, str] = field(default_factory=dict)
-    """Reasons for rejecting operations on this link before they reached a log, by seq.
+    """The error message of each operation that was rejected for lack of capacity, by seq.
 
-    The client may retry an operation before it reads the rejection, and that copy must not be
-    stored.
+    The client may retry an operation before it reads the rejection. The retry must be rejected too,
+    because the client will assume that nothing was stored.
     """
     role: int = Role.ADMIN  #: the user's role in the session's virtual host
     closing: str = ""  #: the reason, if the session is being closed
@@ -107,8 +109,8 @@ class LocalSession:
     unwritten: tuple[int, Send] | None = None
     """The seq and command of a redundant declaration that was not written to the log.
 
-    It is written after all if a later operation changes the topology before the client has the
-    response. Otherwise a retry of the declaration could undo that change.
+    If a later operation changes the topology before the client has the response, the declaration is
+    written first. Otherwise a retry of the declaration could undo that change.
     """
     info: dict[str, Any] = field(default_factory=dict)
     """The information that the client has reported with `Describe`."""
@@ -118,7 +120,7 @@ class LocalSession:
     attach_times_ms: dict[int, deque[int]] = field(default_factory=dict)
     """Times of the most recent `AttachSession` operations, by shard."""
     due: list[LocalSession] = field(default_factory=list, repr=False, compare=False)
-    """A reference to this node's `LocalSessions.due`."""
+    """The node-wide list of sessions with queued responses; see `LocalSessions.due`."""
 
     def may_be_applied(self, seq: int) -> bool:
         """Return whether a shard may have received an earlier copy of operation `seq`."""
@@ -152,7 +154,10 @@ class LocalSession:
         self.confirms += seqs
 
     def frame(self) -> bytes | None:
-        """Drain the queued responses into one frame. Return None if empty or disconnected."""
+        """Remove the queued responses and return them as one frame.
+
+        Return None if there are no responses or the client is disconnected.
+        """
         answers, confirms = self.answers, self.confirms
         if not answers and not confirms:
             return None
@@ -162,7 +167,10 @@ class LocalSession:
         return join_answers(answers) if self.link is not None else None
 
     def discard_below(self, floor: int) -> None:
-        """Discard the state of operations below the floor, whose responses the client has."""
+        """Discard the state of the operations with a sequence number below `floor`.
+
+        The client has already received their responses.
+        """
         for table in (self.missing, self.sagas, self.gathered):
             if table:
                 for seq in [seq for seq in table if seq < floor]:
@@ -183,7 +191,9 @@ class LocalSessions:
     by_number: dict[int, ClientLink] = field(default_factory=dict)
     by_session: dict[int, LocalSession] = field(default_factory=dict)
     due: list[LocalSession] = field(default_factory=list)
-    """Sessions with queued responses, so that idle sessions cost nothing per loop iteration."""
+    """Sessions with queued responses. This list avoids scanning idle sessions in every
+    iteration.
+    """
     _links: int = 0
 
     def open_link(self, identity: bytes, now_ms: int) -> ClientLink:

@@ -1,8 +1,8 @@
 """Linearizable reads of the metadata shard, for operations that need the latest topology.
 
-wait --> begin (one ReadIndex for all waiters) --> read index granted
-             ^                                          |
-             +-- again: no leader, or response lost     +--> served once it is applied
+Callers register a callback with `wait`, and `begin` starts one Raft ReadIndex request for all of
+them. The callbacks are ready once this node has applied the log up to the returned index. If there
+is no leader or the response is lost, `retry_reads` queues them for another request.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class TopologyReads:
         self._shard = shard_zero
         self._waiting: list[ReadCallback] = []
         self._in_progress: dict[int, list[ReadCallback]] = {}
-        """Read context -> the callbacks that are waiting for that read."""
+        """The callbacks that are waiting for each read in progress, by read number."""
         self._granted: list[tuple[int, int]] = []  # (read context, read index)
         self._count = 0
 
@@ -47,7 +47,7 @@ class TopologyReads:
                 pass  # no leader; `retry_reads` will retry
 
     def grant(self, context: object, index: int) -> None:
-        """Record the read index that must be applied before a read can be served."""
+        """Record that the read `context` can be served once the log is applied up to `index`."""
         assert isinstance(context, int)
         self._granted.append((context, index))
 
