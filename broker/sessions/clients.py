@@ -182,9 +182,7 @@ class Clients:
         self.operations.retry_requests()  # also retries the topology reads that logins wait for
 
     def run_maintenance(self) -> None:
-        """Run the periodic session maintenance, such as expiry and cleanup. Called once a
-        second.
-        """
+        """Run session maintenance, such as expiry and cleanup. Called once a second."""
         self.first_admin.run()
         self.audit.record_abandoned()
         self.expiry.remove_closed_sessions()

@@ -83,9 +83,7 @@ class Inspector:
             self._complete(number)
 
     def build_reply(self, what: str) -> object:
-        """Return this node's reply to a peer's inspection request. It is empty for unknown
-        kinds.
-        """
+        """Return this node's reply to a peer's inspection, or an empty one for unknown kinds."""
         return self._status.build_report(what)
 
     def on_reply(self, number: int, node: str, value: object) -> None:

@@ -27,9 +27,7 @@ class LoginThrottle:
 
     def __init__(self) -> None:
         self._wrong: dict[bytes, int] = {}
-        """Digests of rejected credentials, each with the user record's `changed` value at the
-        time.
-        """
+        """Digests of rejected credentials, with the user record's `changed` value at the time."""
         self._times: dict[tuple[str, str], deque[int]] = {}  #: (user, address) -> failure times
 
     def record_failure(self, key: bytes, changed: int, user: str, address: str, now: int) -> None:

@@ -83,9 +83,7 @@ class Operations:
         self._rejection = Admission(cluster).rejection
         self._before_log = services.before_log
         self._misrouted: dict[tuple[int, int], Place] = {}
-        """Operations to route again, by (session, seq), with the target that did not have the
-        queue.
-        """
+        """The target that lacked the queue, for each (session, seq) that must be routed again."""
 
     def operate(self, local: LocalSession, operation: p.AnyOperation) -> None:
         """Start an operation, or resend its current step if it is already in progress."""

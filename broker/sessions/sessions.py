@@ -191,9 +191,7 @@ class LocalSessions:
     by_number: dict[int, ClientLink] = field(default_factory=dict)
     by_session: dict[int, LocalSession] = field(default_factory=dict)
     due: list[LocalSession] = field(default_factory=list)
-    """Sessions with queued responses. This list avoids scanning idle sessions in every
-    iteration.
-    """
+    """Sessions with queued responses, so that a loop iteration need not scan idle sessions."""
     _links: int = 0
 
     def open_link(self, identity: bytes, now_ms: int) -> ClientLink:

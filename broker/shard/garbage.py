@@ -215,9 +215,7 @@ class Sweeper:
     def _measure_entry(
         self, index: int, ids: array[int], removed: set[int]
     ) -> tuple[int, int, int]:
-        """Return the size in bytes of an entry, of its live part, and of its large removed
-        tasks.
-        """
+        """Return the sizes of an entry, of its live part and of its large removed tasks."""
         storage = self._shard.storage
         head = storage.entry_bytes(index, HEAD_BYTES)
         try:

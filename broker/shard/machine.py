@@ -92,9 +92,7 @@ class ShardMachine:
         self.applied = 0  #: index of the last applied entry
         self.now_ms = 0  #: timestamp of the last entry; never decreases
         self.topology_index = 0
-        """The metadata shard index that a leader must have applied before proposing to this
-        shard.
-        """
+        """Metadata shard index that a leader must apply before it proposes to this shard."""
         self.limits_index = 0  #: metadata shard entry that set the limits; 0 if none has
         self.audited = 0  #: index of the last entry with an `Audit`; not replicated
         self._initial_limits = limits

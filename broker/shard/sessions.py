@@ -22,9 +22,7 @@ class AppliedOperations:
     floor: int = 0
     done: dict[int, CachedResponse | None] = field(default_factory=dict)
     order: deque[int] = field(default_factory=deque)
-    """The keys of `done` in arrival order, because repeatedly popping a dict's first key is
-    slow.
-    """
+    """The keys of `done` in arrival order, for eviction. Popping a dict's first key is slow."""
 
     def advance(self, floor: int) -> None:
         """Evict the operations with a sequence number below `floor`. The floor never decreases.

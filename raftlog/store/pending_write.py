@@ -28,9 +28,7 @@ class PendingWrite(NamedTuple):
     end: Callable[[], None]
     """Function that makes the write visible to reads. Call it only after `sync` has succeeded."""
     fills: bool
-    """Whether `sync` needs exclusive use of the store at first. If False, it never calls
-    `filled`.
-    """
+    """Whether `sync` starts with exclusive use of the store. Only then does it call `filled`."""
 
     def run(self) -> None:
         """Perform the whole write in the calling thread."""
