@@ -31,7 +31,7 @@ class DropReason(str, Enum):
     TRANSFERRING = "leadership is being transferred"
     UNCOMMITTED_LIMIT = "too many uncommitted bytes"
     CHANGE_PENDING = "another membership change is not applied yet"
-    TOO_MANY_READS = "too many reads wait already"
+    TOO_MANY_READS = "too many pending reads"
 
 
 class ProposalDropped(RaftError):

@@ -579,7 +579,7 @@ class Leader:
             snapshot = raft.log.storage.snapshot()
         except SnapshotUnavailable:
             return
-        assert snapshot.index + 1 >= raft.log.first_index(), "compacted beyond the snapshot"
+        assert snapshot.index + 1 >= raft.log.first_index(), "log was compacted past the snapshot"
         progress.become_snapshot(snapshot.index)
         raft.messages.append(SnapshotRequest(raft.id, member, raft.term, snapshot))
 

@@ -48,7 +48,7 @@ class Log:
         last, before = storage.last_index(), storage.first_index() - 1
         applied = max(applied, before)
         committed = max(committed, applied)
-        assert committed <= last, f"committed up to {committed}, but the log ends at {last}"
+        assert committed <= last, f"commit index {committed} exceeds last index {last}"
         log = cls(storage, cached_bytes_max, last, last, committed, applied, last + 1)
         hard_state, _ = storage.initial_state()
         log.floor = (hard_state.floor_term, hard_state.floor_index)

@@ -88,7 +88,7 @@ def next_membership(current: Membership, change: Change) -> Membership:
     if not change.steps:
         return _leave_joint(current)
     if is_joint(current):
-        raise ChangeInvalid("a membership change is running; only its end can be proposed")
+        raise ChangeInvalid("a joint membership change is in progress: complete it first")
     if change.transition is Transition.AUTO and len(change.steps) == 1:
         return _apply_simple(current, change)
     return _enter_joint(current, change)

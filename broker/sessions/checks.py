@@ -50,7 +50,7 @@ def check_fields(operation: ClientOperation, limits: Config) -> None:
             reject_if(f"{table} are nested more than {NESTING_MAX} levels deep")
         size, most = len(encode_arguments(arguments)), limits.header_bytes_max
         if size > most:
-            reject_if(f"{table} take {size} bytes; the limit is {most} (header_bytes_max)")
+            reject_if(f"{table} are {size} bytes in total; the limit is {most} (header_bytes_max)")
 
 
 @cache

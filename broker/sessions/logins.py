@@ -194,7 +194,7 @@ class Authenticator:
         elif compare_digest(own_key, self.auth.own_key):
             attempt.let_in(True)
         else:
-            self._refuse(attempt, "this node has restarted")
+            self._refuse(attempt, "the internal credential is no longer valid: the node restarted")
 
     def authenticate_user(
         self,

@@ -45,9 +45,7 @@ WEIGHT_PER_ITERATION: Final = 64
 Each kind of query declares its cost as the `weight` argument of `QueryDispatcher.register`.
 """
 
-FULL: Final = (
-    "too many requests for views are waiting (questions_max, questions_bytes_max): try again later"
-)
+FULL: Final = "too many queries are pending (questions_max, questions_bytes_max): try again later"
 
 OnAnswer: TypeAlias = "Callable[[msgspec.Raw | Refusal], None]"
 T = TypeVar("T")

@@ -86,7 +86,7 @@ def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) ->
     if even == odd == 0:
         return False  # nothing has been committed yet
     if even % 2 or not odd % 2 or abs(even - odd) != 1:
-        raise MetaDamaged(f"their transactions are {even} and {odd}, which are not consecutive")
+        raise MetaDamaged(f"their transaction IDs, {even} and {odd}, are not consecutive")
     put_back = False
     for meta, turn in ((first, even), (second, odd)):
         (root,) = _NUMBER.unpack_from(meta, _ROOT_AT)

@@ -137,7 +137,9 @@ class Records:
         """Return the group state stored under `key`."""
         if len(key) != 2:
             raise CorruptRecord(
-                self.path, RecordLocation("state", name=key.hex()), "it is not the key of a group"
+                self.path,
+                RecordLocation("state", name=key.hex()),
+                "its key is not a valid group ID",
             )
         data = self._read_sealed(
             txn, self.state, key, RecordLocation("state", int.from_bytes(key, "big"))
