@@ -160,7 +160,7 @@ class AsyncElection(Candidate[AsyncLock, AsyncLeadership]):
         return AsyncLeadership(self._current_lock() or await self._lock.acquired(wait))
 
     async def leader(self) -> str | None:
-        """Return the current leader's note, or None if there is no leader."""
+        """Return the `note` that identifies the current leader, or None if there is no leader."""
         return await asyncio.to_thread(self._leader_note)
 
     async def resign(self) -> None:

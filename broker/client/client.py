@@ -129,8 +129,8 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
     def describe(self, info: dict[str, Any], *, timeout: float | None = None) -> None:
         """Attach a description to this session, which operators see in the list of sessions.
 
-        It replaces any previous description. The cluster discards it when the session moves to
-        another node or its node restarts.
+        The new description replaces any previous one. The cluster discards the description when the
+        session moves to another node or its node restarts.
 
         Raises:
             InvalidArgument: `info` exceeds the size limit for message headers.

@@ -33,7 +33,10 @@ OLD_PATHS = {
 
 
 def install_old_paths(package: ModuleType) -> None:
-    """Install the aliases. Listed modules that still exist must already be imported."""
+    """Make the names in `OLD_PATHS` importable from their former modules.
+
+    Any listed module that still exists must be imported before this is called.
+    """
     for path, names in OLD_PATHS.items():
         module = sys.modules.get(f"{package.__name__}.{path}")
         if module is None:

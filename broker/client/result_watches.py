@@ -2,9 +2,9 @@
 
 `Watcher` is the public API. `Watches` is the session component that implements the protocol.
 
-    add --> sent to the broker --response--> watching (shard, term) --`Stored`--> the watchers
-             ^                                     |
-             +-- new leader, lost frame or new link: resent; the response has the current values
+The session sends `WatchResults` for each added key. The response contains the current values, and
+later values arrive in `Stored` messages. After a leader change, a lost frame or a reconnect, the
+session sends `WatchResults` again to catch up.
 
 A value may arrive both in the response and in a `Stored` message, in either order. Value ids are
 increasing, so the session drops any value that is not newer than the last one it reported. In a
@@ -35,7 +35,7 @@ KEYS_PER_OPERATION = 1_000
 
 
 class Listener(Protocol):
-    """Receiver of new values and rejections for a set of watched keys."""
+    """Interface that receives the new values of watched keys, and errors if a watch is rejected."""
 
     def on_value(self, key: str, value: bytes) -> None: ...
 
@@ -48,7 +48,7 @@ class _WatchedKey:
 
     key: str
     listeners: dict[Listener, None] = field(default_factory=dict)
-    seq: int = 0  #: seq of the pending `WatchResults`, or 0
+    seq: int = 0  #: sequence number of the pending `WatchResults`, or 0
     shard: int = -1  #: the key's shard, taken from the response
     id: int = 0  #: id of the last reported value
     missed: tuple[int, ...] = ()

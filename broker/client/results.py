@@ -41,7 +41,10 @@ from broker.errors import ContentTooLarge, DeadlineExceeded, InvalidArgument
 NUMBER_MAX = (1 << 63) - 1
 SIZE_MAX = 1 << 50
 PENDING_REQUESTS_MAX = 1_000
-"""Maximum pending `*_nowait` operations per session. Further calls block on the oldest one."""
+"""Maximum number of pending `*_nowait` operations per session.
+
+Further calls block until the oldest operation completes.
+"""
 
 T = TypeVar("T")
 
@@ -90,7 +93,7 @@ class ChordProgress(NamedTuple):
     #: number of distinct parts received
     count: int  # type: ignore[assignment]  # hides tuple.count, which is not needed here
     size: int | None  #: total number of parts, or None if not yet known
-    claimed: bool  #: the caller must complete the chord; exclusive while its session lasts
+    claimed: bool  #: the caller, and no other while its session lasts, must complete the chord
     ended: bool = False  #: a caller has consumed the values and called `chord_end`
 
 
@@ -205,7 +208,7 @@ class Results:
         return int(self._call(lambda seq: p.IncrementResult(seq, key, by, ttl_ms), timeout))
 
     def expire(self, key: str, ttl: float, *, timeout: float | None = None) -> bool:
-        """Expire a key `ttl` seconds from now, or never if 0. Return whether the key exists."""
+        """Set a key to expire in `ttl` seconds (0 for never), and return whether it exists."""
         check_key("key", key)
         ttl_ms = ttl_in_ms(ttl)
         return bool(self._call(lambda seq: p.ExpireResult(seq, key, ttl_ms), timeout))

@@ -21,7 +21,7 @@ from broker.client.session.checks import KEY_BYTES_MAX, truncate_with_hash
 DOMAIN: Final = "celery-beat"
 NAMES_KEY: Final = "celery-beat:names"
 NAMES_MAX: Final = 1000
-"""Maximum number of application names to read. The most recently registered are used."""
+"""Maximum number of application names to read, starting with the most recently registered."""
 DESCRIPTION_TTL_S: Final = 30 * 86_400.0
 """Time after which an application with no running scheduler is no longer listed."""
 ENTRIES_MAX: Final = 2000

@@ -32,7 +32,7 @@ class Caches:
     """
 
     def __init__(self, call: Callable[[Build, float | None], Any]) -> None:
-        """Use `call` to send a request and return its response."""
+        """Store `call`, the function that sends a request and returns the response."""
         self._call = call
 
     def list(self, *, timeout: float | None = None) -> Views:
@@ -40,15 +40,19 @@ class Caches:
         return msgspec.convert(self._call(CountCaches, timeout), Views)
 
     def count(self, cache: str, prefix: str = "", *, timeout: float | None = None) -> CacheView:
-        """Count a cache's keys that start with `prefix`. `cut` is set if the count is partial."""
+        """Count the keys in a cache that start with `prefix`.
+
+        If the count is incomplete, the result's `cut` field is true.
+        """
         _check_cache(cache, prefix)
         value = self._call(lambda seq: CountCaches(seq, cache, prefix), timeout)
         (view,) = msgspec.convert(value, Views)
         return view
 
     def show(self, key: str, cache: str, *, timeout: float | None = None) -> CachedView | None:
-        """Return a key's state, with up to 500 sessions that may cache it and 500 waiters.
+        """Return the state of a cached key, including its readers and waiters.
 
+        The result lists up to 500 sessions that may have a copy of the key, and up to 500 waiters.
         Return None if the key has no value, no cached copies and no waiters.
         """
         _check_cache(cache)
@@ -57,7 +61,7 @@ class Caches:
         return None if value is None else msgspec.convert(value, CachedView)
 
     def homes(self, *, timeout: float | None = None) -> Directories:
-        """Return each node's cache directory statistics, across all virtual hosts."""
+        """Return each node's statistics on the cached copies it tracks, for all virtual hosts."""
         return msgspec.convert(self._call(lambda seq: Inspect(seq, "caches"), timeout), Directories)
 
     def flush(self, cache: str, prefix: str = "", *, timeout: float | None = None) -> int:

@@ -1,11 +1,11 @@
-"""`Cache`, a coherent distributed cache that serves reads from local memory without staleness.
+"""`Cache`, a distributed cache that serves reads from local memory and never returns stale data.
 
     prices = client.cache("prices")
     prices.put("a", 17, ttl=3600.0)
     prices.get("a")                  # takes 1-2 microseconds and is never stale
 
-    get --local copy with a valid lease--> return the value
-     \\--otherwise--> read from the leader and keep a local copy
+If this process has a copy of the key and the copy's lease is valid, `get` returns it. Otherwise
+`get` reads the value from the shard leader and keeps a local copy.
 
 Before a key is modified, the shard leader invalidates this process's copy or waits for its lease to
 expire. A write is confirmed once it is on disk on a majority of replicas and no client can read the
@@ -47,13 +47,16 @@ class CacheStats(NamedTuple):
     hits: int  #: reads served locally; may undercount with concurrent threads
     misses: int  #: keys read from the leader
     gone: dict[str, int]
-    """Dropped copies by reason: evict, invalidate, write, claim, recall, term or fenced."""
+    """Number of copies dropped for each reason.
+
+    The reasons are evict, invalidate, write, claim, recall, term and fenced.
+    """
     steps: dict[str, int]  #: state transitions, with names like "SHARED>INVALID"
     owned: int  #: keys that this process owns and may modify locally
     lost: int  #: local writes that never reached the leader
     invalidations: int  #: invalidations received; this and the fields below cover all caches
     renewals: int  #: lease renewals
-    lapses: int  #: times that a lease had expired when it was needed
+    lapses: int  #: number of times that a read or write found its lease expired
     fencings: int  #: leases revoked by the leader, along with their key ownership
     terms: int  #: shard leader changes
 
@@ -83,7 +86,7 @@ class Cache(CacheCalls):
         return run(self.read_value(key, default, timeout))
 
     def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, Any]:
-        """Return a dict with the values of those keys that exist.
+        """Return a dict of the values of `keys`, omitting keys that do not exist.
 
         The read is not atomic: each value was current at some point during the call.
         """
@@ -151,7 +154,7 @@ class Cache(CacheCalls):
         return self.run(self.plans.add(key, by, initial, ttl), timeout)
 
     def touch(self, key: str, ttl: float, *, timeout: float | None = None) -> bool:
-        """Expire a key `ttl` seconds from now, or never if 0. Return whether the key exists."""
+        """Set a key to expire in `ttl` seconds (0 for never), and return whether it exists."""
         return self.run(self.plans.touch(key, ttl), timeout)
 
     def flush(self, prefix: str = "", *, timeout: float | None = None) -> int:
@@ -259,11 +262,11 @@ class Cache(CacheCalls):
     # --- blocking helpers -----------------------------------------------------------------
 
     def find(self, keys: Iterable[str], timeout: float | None = None) -> dict[str, CachedData]:
-        """Return the undecoded entries of those keys that exist."""
+        """Return the serialized cache entries for `keys`, omitting keys that do not exist."""
         return run(self.read_entries(keys, timeout))
 
     def run(self, plan: Plan[T], timeout: float | None) -> T:
-        """Execute a plan, blocking if necessary, and return its result."""
+        """Execute the requests planned for a cache call, and block until the result is ready."""
         edited = self.try_local_edit(plan)
         if edited is not None:
             return plan.answer((edited.answer,))

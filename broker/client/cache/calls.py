@@ -1,6 +1,7 @@
 """Cache operations, written as coroutines so that threads and asyncio can share them.
 
-    arguments --CachePlans--> Plan: the requests to send --CacheCalls--> result
+`CachePlans` turns the arguments of a call into a `Plan`, which lists the requests to send.
+`CacheCalls` sends those requests and returns the result.
 
 `Cache` runs the coroutines in the calling thread, and `AsyncCache` awaits them; see
 `broker.client.session.awaiting`. Methods that never wait for the cluster are plain functions.
@@ -52,7 +53,7 @@ MISSING: Final = object()
 UNKNOWN: Final = object()
 """Sentinel for a key that has no valid local copy and must be read from the cluster."""
 LOCK_TTL: Final = 5.0
-"""Seconds after which another process takes over a computation from a crashed one."""
+"""Seconds until another process takes over computing a value if the first process crashes."""
 WAIT: Final = 60.0
 """Default time to wait for another process to compute a value, in seconds."""
 LOCK_DOMAINS: Final = 64
@@ -121,7 +122,10 @@ class CacheCalls:
         return self._table.edit(*plan.edit)
 
     def bind(self, io: IoThread) -> CopyTable:
-        """Attach to this cache's copy table in a session, such as a new one after a fork."""
+        """Return this cache's table of local copies in the session that `io` runs.
+
+        The table is looked up again if the session has changed, for example after a fork.
+        """
         if self._table is None or self._io is not io:
             platform = io.platform
             coherence = io.part(CacheCoherence)
@@ -140,7 +144,7 @@ class CacheCalls:
         return default if found is None else self.plans.read(found)
 
     async def read_values(self, keys: Iterable[str], timeout: float | None) -> dict[str, Any]:
-        """Return the values of those keys that exist, from local copies or the leaders."""
+        """Return the values of `keys` from local copies or shard leaders, omitting missing keys."""
         found = await self.read_entries(keys, timeout)
         return {key: self.plans.read(each) for key, each in found.items()}
 
@@ -153,7 +157,7 @@ class CacheCalls:
     async def read_entries(
         self, keys: Iterable[str], timeout: float | None
     ) -> dict[str, CachedData]:
-        """Return the undecoded entries of those keys that exist."""
+        """Return the serialized cache entries for `keys`, omitting keys that do not exist."""
         seconds = self.seconds(timeout)
         names = tuple(keys) if not isinstance(keys, str | bytes) else keys
         ends = time.monotonic() + seconds
@@ -181,7 +185,7 @@ class CacheCalls:
     # --- plan execution -------------------------------------------------------------------
 
     async def execute_plan(self, plan: Plan[T], timeout: float | None) -> T:
-        """Execute a plan and return its result."""
+        """Send the requests planned for a cache call, and return the call's result."""
         edited = self.try_local_edit(plan)
         if edited is not None:
             return plan.answer((edited.answer,))
@@ -218,7 +222,11 @@ class CacheCalls:
         wait: float | None = WAIT,
         timeout: float | None = None,
     ) -> Any:
-        """Implement `Cache.get_or_compute`, using `locks` with the same wait strategy."""
+        """Return a key's cached value, computing it on a miss. See `Cache.get_or_compute`.
+
+        `locks` creates the lock that guards the computation. It must wait in the same way as this
+        cache, either by blocking or through asyncio.
+        """
         value = await self._read_or_missing(key, timeout)
         if value is not MISSING:
             return value

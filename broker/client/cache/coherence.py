@@ -1,8 +1,9 @@
 """Session component that implements the client side of the cache coherence protocol.
 
-    callers:  Look, Write, Flush, Edition --> CacheReads, CacheWrites, Ownership --> operations
-              (threads read valid copies directly from the `CopyTable`)
-    leaders:  `Invalidated`, responses    --> the same components, and `DirectoryLeases`
+Application threads read valid copies directly from the `CopyTable`. All other cache calls become
+requests, which `CacheReads`, `CacheWrites` and `Ownership` turn into operations for the shard
+leaders. The leaders' responses and `Invalidated` messages are handled by those three classes and by
+`DirectoryLeases`.
 
 `broker.wire.cache.STEPS` defines the state transitions of a copy. Methods run on the I/O thread
 unless documented otherwise.
@@ -84,7 +85,7 @@ class CacheCoherence(SessionComponent):
     # --- application calls, run on the I/O thread -----------------------------------------
 
     def submit(self, ask: CacheRequest) -> None:
-        """Start processing a cache request, which eventually resolves or fails."""
+        """Start processing a cache request. The caller receives the outcome through `ask`."""
         if self.error is not None:
             ask.fail(self.error)
         if ask.done:
@@ -118,7 +119,7 @@ class CacheCoherence(SessionComponent):
     # --- shutdown -------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Return all owned keys and give up the leases.
+        """Hand all owned keys back to the shard leaders and give up the cache leases.
 
         Operations that were already sent still receive their responses.
         """
@@ -201,7 +202,7 @@ class CacheCoherence(SessionComponent):
     # --- lease events ---------------------------------------------------------------------
 
     def apply_invalidation(self, lease: DirectoryLease, told: Invalidated | Renewed) -> None:
-        """Drop the invalidated copies and return the recalled keys."""
+        """Drop the invalidated copies, and hand any recalled keys back to the shard leader."""
         as_of = told.as_of
         if told.everything:
             self._invalidate_shard(lease, as_of)
@@ -236,14 +237,17 @@ class CacheCoherence(SessionComponent):
 
     @staticmethod
     def _is_newer(table: CopyTable, key: str, as_of: int) -> bool:
-        """Return whether the key became owned after index `as_of`, so the message is stale."""
+        """Return whether this session acquired the key after log index `as_of`.
+
+        If so, an invalidation or recall issued at `as_of` is out of date.
+        """
         kept = table.owned.get(key)
         return kept is not None and kept.owned_at > as_of
 
     def _invalidate_shard(self, lease: DirectoryLease, as_of: int) -> None:
-        """Drop all copies from a shard and return its owned keys.
+        """Drop all copies from a shard, and hand the keys owned there back to the leader.
 
-        The responses show whether this session still owned them.
+        The leader's responses show whether this session still owned those keys.
         """
         for table in self._tables():
             under_way = [key for key, work in table.pending.items() if work.lease is lease]
@@ -259,7 +263,7 @@ class CacheCoherence(SessionComponent):
             table.break_watches(lease)
 
     def lose_ownership(self, lease: DirectoryLease, as_of: int) -> None:
-        """Give up ownership of a shard's keys after the session was fenced at index `as_of`."""
+        """Give up a shard's owned keys because the leader revoked the lease at index `as_of`."""
         for table in self._tables():
             self._ownership.fence(table, lease, as_of)
             table.break_watches(lease)
@@ -278,7 +282,7 @@ class CacheStatsReporter(SessionComponent):
         self._next_ms = cache.now_ms() + REPORT_INTERVAL_MS
 
     def finish_turn(self, in_service: bool) -> None:
-        """Send a report if the reporting interval has elapsed."""
+        """Send the cache statistics to the cluster if the reporting interval has elapsed."""
         if in_service and self._cache.tables and (now := self._cache.now_ms()) >= self._next_ms:
             self._next_ms = now + REPORT_INTERVAL_MS
             self.send_report()

@@ -2,9 +2,11 @@
 
 `CopyTable.step` applies the state transitions in `broker.wire.cache.STEPS`. Any thread may read
 from `copies` without locking, provided that it makes the checks described in `LocalCopy`.
-Everything else requires `lock`, which is a native lock even under gevent and eventlet, because its
-holder never switches greenlets. A caller holds it to modify an owned key, and the I/O thread holds
-it to return the key, so no modification can follow the return.
+
+All other access requires `lock`. This is a native lock even under gevent and eventlet, which is
+safe because its holder never switches greenlets. A caller holds the lock while it modifies a key
+that the session owns, and the I/O thread holds it while it hands the key back to the leader. A key
+therefore cannot be modified after it has been handed back.
 """
 
 from __future__ import annotations
@@ -25,9 +27,9 @@ from broker.protocol import AddCached, DeleteCached, FlushCache, PutCached, Touc
 from broker.wire.cache import READABLE, STEPS, Copy, CopyAction, CopyEvent, Step
 
 NEVER: Final = 1 << 62
-"""The `ends_ms` of a value that does not expire."""
+"""Expiry time (`ends_ms`) of a value that never expires."""
 UNKNOWN_EXPIRY: Final = NEVER - 1
-"""The `ends_ms` of a key that became owned without being read, so its expiry is unknown here."""
+"""Placeholder expiry time for a key that this session acquired without reading its value."""
 
 Data: TypeAlias = "bytes | int | None"
 """A value in its stored form, or None if the key does not exist."""
@@ -46,7 +48,7 @@ _EVENTS: Final = len(CopyEvent)
 _TABLE: Final[list[Step | None]] = [
     STEPS.get((copy, event)) for copy in Copy for event in CopyEvent
 ]
-"""`STEPS` flattened into a list, to avoid hashing."""
+"""The state transition table `STEPS` as a flat list, which is faster to look up than a dict."""
 _OWN: Final = (Copy.EXCLUSIVE, Copy.MODIFIED)
 
 
@@ -256,9 +258,9 @@ class CopyTable:
 
     @contextmanager
     def watch_key(self, key: str) -> Iterator[ChangeWatch]:
-        """Watch a key for changes for the duration of the block, starting when it is read.
+        """Detect changes to a key during the `with` block, from the moment the key is read.
 
-        A key has at most one watch, so starting another breaks the first.
+        A key has at most one watch, so starting a second watch marks the first as broken.
         """
         with self.lock:
             self.break_watch(key)
@@ -283,7 +285,7 @@ class CopyTable:
             watch.broken = True
 
     def break_watches(self, lease: DirectoryLease, prefix: str = "") -> None:
-        """Break the watches on all keys that `lease` covers and that start with `prefix`."""
+        """Mark as possibly changed all watched keys under `lease` that start with `prefix`."""
         for key in list(self.watches):
             if key.startswith(prefix) and self.lease_of(key) is lease:
                 self.break_watch(key)
@@ -307,9 +309,10 @@ class CopyTable:
             return edited
 
     def own(self, kept: LocalCopy, asks: Iterable[EditRequest]) -> bool:
-        """Take ownership of a key and apply the waiting edits before it can be recalled.
+        """Record that this session now owns a key, and apply the writes that were waiting for it.
 
-        Return False if the stored value is unknown or the lease has expired.
+        Both happen in one step, so the leader cannot recall the key in between. Return False if the
+        stored value is unknown or the lease has expired.
         """
         with self.lock:
             now, changed = self._now_ms(), False
@@ -375,7 +378,7 @@ class EditResult(NamedTuple):
 
 
 Edit: TypeAlias = "Callable[[Data, int, int], EditResult]"
-"""A local write, called with the current data, the current version and the next version."""
+"""Function that modifies a key locally, given its data, its version and the next version."""
 
 
 class _Unread(bytes):
@@ -386,7 +389,7 @@ UNREAD: Final = _Unread()
 
 
 class CacheRequest(Call):
-    """Base class for an application's cache requests, each of which resolves or fails."""
+    """Base class for the cache requests that an application submits to the I/O thread."""
 
     __slots__ = ("asks", "table")
 
@@ -411,7 +414,7 @@ class CacheRequest(Call):
 
 
 class ReadRequest(CacheRequest):
-    """Request to read keys. It resolves with a dict of `CachedData` by key.
+    """Request to read keys. Its result is a dict that maps each key to its `CachedData`.
 
     With `newest`, the keys are always read from the leader and are not cached, so no lease is
     needed.
@@ -433,7 +436,10 @@ class ReadRequest(CacheRequest):
 
 
 class WriteRequest(CacheRequest):
-    """Request to write a key through its leader. It resolves with a `Written` once durable."""
+    """Request to write a key through its shard leader.
+
+    Its result is a `Written` response, which arrives once the write is durable.
+    """
 
     __slots__ = ("generation", "operation", "sent_ms")
 
@@ -445,7 +451,7 @@ class WriteRequest(CacheRequest):
 
 
 class FlushRequest(CacheRequest):
-    """Request to delete all keys with a prefix. It resolves with the number deleted."""
+    """Request to delete all keys with a prefix. Its result is the number of keys deleted."""
 
     __slots__ = ("operation",)
 
@@ -457,8 +463,8 @@ class FlushRequest(CacheRequest):
 class EditRequest(CacheRequest):
     """Request to modify a key locally as soon as the session owns it.
 
-    It resolves with the edit's result. A `blind` edit does not need the stored value and may be
-    passed `UNREAD` instead.
+    Its result is the return value of the edit. A `blind` edit does not need the stored value and
+    may be passed `UNREAD` instead.
     """
 
     __slots__ = ("blind", "edit", "key")
@@ -471,7 +477,7 @@ class EditRequest(CacheRequest):
 class StoreComputedRequest(CacheRequest):
     """Request to store a computed value if the key is still missing and has not been modified.
 
-    It resolves with whether the value was stored.
+    Its result is True if the value was stored.
     """
 
     __slots__ = ("data", "ttl_ms", "watch")
@@ -516,15 +522,15 @@ class PendingKeyOperations:
     since: int = 0  #: `DirectoryLease.written` when the read was sent
     asked: list[ReadRequest] = field(default_factory=list)  #: requests served by the pending read
     late: list[ReadRequest] = field(default_factory=list)
-    """Requests that arrived during the read. They can use its result only if still valid."""
+    """Requests that arrived while the read was pending. They share its result if still current."""
     writes: int = 0
     outcome: WriteOutcome = field(default_factory=WriteOutcome)
     returns: int = 0  #: number of pending `ReturnCached` operations
     returned: int = BEFORE_ALL
-    """Log index of the last `ReturnCached`, which satisfies all earlier recalls."""
+    """Log index at which the key was last handed back. Earlier recalls need no action."""
     claim: Claim | None = None
     waiting: list[tuple[CacheRequest, Callable[[], None]]] = field(default_factory=list)
-    """Requests to resume once the pending operations no longer block them."""
+    """Requests blocked by the pending operations, each with the function that resumes it."""
 
     @property
     def is_idle(self) -> bool:

@@ -16,7 +16,7 @@ class LruPolicy:
         #: never rebound, because readers keep a reference
         self.copies: dict[str, LocalCopy] = copies
         self.touch: Callable[[str], None] = copies.move_to_end
-        """Records a read of a key. Raises `KeyError` if the key has no copy."""
+        """Function that records a read of a key. It raises `KeyError` if the key is not cached."""
 
     def add(self, kept: LocalCopy) -> None:
         """Add a copy for a key that does not have one yet."""

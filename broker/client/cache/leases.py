@@ -1,16 +1,17 @@
 """Manages the leases that keep a session's cached copies valid, one from each shard leader.
 
-    --first read------> JoinCache --> RenewCache --LIVE--> valid --no reads since---------> expired
-                            ^          ^     |              |  ^                              |
-                            |          |     |              +--+ read since: RenewCache       |
-                            |          +-----+--TERM: all copies of the old term are dropped  |
-                            +--FENCED, UNKNOWN: ownership is lost        next read --> RenewCache
+The first read from a shard sends `JoinCache` and then `RenewCache`. The response to a renewal has
+one of these outcomes:
 
-    deadline = time at which the last successful `RenewCache` was first sent + 99% of the TTL
+- `LIVE`: the lease is valid. It is renewed for as long as the application keeps reading. An unused
+  lease expires, and the next read renews it.
+- `TERM`: the shard has a new leader. The session drops its copies from that shard and renews again.
+- `FENCED` or `UNKNOWN`: the session has lost the keys that it owned, and must join again.
 
-A lease is guaranteed valid until its deadline, however late the response arrived, because the
-leader counts from the time of its response and adds 1%. Times are in milliseconds on the lease
-clock. All methods run on the I/O thread.
+The deadline of a lease is the time at which the last successful `RenewCache` was first sent, plus
+99% of the TTL. The lease is guaranteed to be valid until then, however late the response arrived,
+because the leader counts from the time of its response and adds 1%. Times are in milliseconds on
+the lease clock. All methods run on the I/O thread.
 
 `CacheReads` and `CacheWrites` access keys under these leases.
 """
@@ -32,7 +33,7 @@ RENEWALS_PER_TTL: Final = 3
 """Number of renewals per TTL while a lease is in use."""
 MARGIN_MS: Final = 10
 RETRY_RENEWAL_MS: Final = 20
-"""Retry delay after a renewal that the leader could not decide."""
+"""Delay before retrying a lease renewal that the leader neither granted nor denied."""
 
 Names: TypeAlias = "Iterable[tuple[str, str]]"
 
@@ -41,7 +42,7 @@ class LeasedCopies(Protocol):
     """Interface through which lease events update the session's cached copies."""
 
     def apply_invalidation(self, lease: DirectoryLease, told: p.Invalidated | Renewed) -> None:
-        """Drop the invalidated copies and return the recalled keys, synchronously."""
+        """Immediately drop the invalidated copies and hand recalled keys back to the leader."""
 
     def leave_term(self, lease: DirectoryLease) -> None:
         """Drop all copies from this shard, because its new leader does not track them."""
@@ -58,7 +59,7 @@ class LeaseCounts:
     """Statistics for a session's cache leases."""
 
     renewals: int = 0
-    lapses: int = 0  #: times that a lease had expired when it was needed
+    lapses: int = 0  #: number of times that a read or write found its lease expired
     fencings: int = 0  #: leases revoked by the leader, along with their key ownership
     terms: int = 0  #: shard leader changes
     invalidations: int = 0  #: `Invalidated` messages applied
@@ -94,7 +95,10 @@ class DirectoryLeases:
             self._schedule(lease, now)
 
     def suspend(self, lease: DirectoryLease) -> None:
-        """Stop serving copies until the lease is renewed, after a response that contradicts it."""
+        """Stop serving a shard's cached copies until its lease has been renewed.
+
+        Call this when a response from the leader shows that the lease may no longer be valid.
+        """
         lease.deadline_ms = 0
         self._renew_soon(lease)
 
@@ -123,7 +127,7 @@ class DirectoryLeases:
         return self._due_ms
 
     def run_timers(self) -> None:
-        """Join shards as needed and renew the leases that are in use."""
+        """Obtain the leases that requests are waiting for, and renew those that are in use."""
         if self._due_ms is None or (now := self._sender.lease_clock()) < self._due_ms:
             return
         self._due_ms = None
@@ -259,7 +263,8 @@ class DirectoryLeases:
     ) -> None:
         lease.renewals.remove(renewal)
         told = None if value is None else Renewed(*value)
-        if told is None or told.term < lease.term:  # undecided, or from a deposed leader
+        # the leader gave no decision, or has since been replaced
+        if told is None or told.term < lease.term:
             lease.urgent = True
             self._schedule(lease, self._sender.lease_clock() + RETRY_RENEWAL_MS)
         elif told.lease in (CacheLease.FENCED, CacheLease.UNKNOWN):

@@ -30,7 +30,7 @@ class LocalCopy(msgspec.Struct, gc=False, eq=False):
     state: Copy = Copy.INVALID
     size: int = 0
     owned_at: int = 0  #: log index at which this session became the owner, if it did
-    uses: int = 0  #: reads since `rank` was assigned
+    uses: int = 0  #: number of reads since the LFU policy last set `rank`
     rank: int = 0
 
 
@@ -64,11 +64,11 @@ class DirectoryLease:
     """
     generation: int = 0
     """Incremented whenever the leader may have lost track of this session's copies."""
-    look_ms: int | None = None  #: time of the next renewal check, or None for on demand
-    urgent: bool = False  #: renew at that check even if unused
+    look_ms: int | None = None  #: when to next check for renewal; None if no check is scheduled
+    urgent: bool = False  #: renew at the next check even if no copy was read
     joining: bool = False
     renewals: list[CacheRenewal] = field(default_factory=list)
-    seeing: int = 0  #: seq of the pending `SeeInvalidated`, or 0
+    seeing: int = 0  #: sequence number of the pending `SeeInvalidated`, or 0
     waiting: list[tuple[Call, Callable[[], None]]] = field(default_factory=list)
 
     def is_live(self, now_ms: int) -> bool:

@@ -41,7 +41,7 @@ _PLAIN: Final[tuple[type[object], ...]] = (
     uuid.UUID,
     decimal.Decimal,
 )
-"""Types whose string form represents the complete value."""
+"""Argument types that can be part of a cache key because `str()` captures their whole value."""
 
 
 def name_of_call(
@@ -95,7 +95,10 @@ def name_of_call(
 def _arguments(
     run: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[dict[str, Any], str]:
-    """Return the arguments by name with defaults applied, and the `**kwargs` name or ""."""
+    """Return a call's arguments by name, and the name of the function's `**kwargs` parameter.
+
+    Defaults are filled in. The name is "" if the function has no such parameter.
+    """
     bound = inspect.signature(run).bind(*args, **kwargs)
     bound.apply_defaults()
     for name, parameter in bound.signature.parameters.items():

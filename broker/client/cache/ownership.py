@@ -1,16 +1,16 @@
 """Key ownership, which lets a session write a key locally until another session needs it.
 
-    --OwnCached--> owned --local write--> dirty --periodic write-back--> owned
-                     |                         |
-                     +--recalled or evicted ---+--> ReturnCached, with any changes --> not cached
+A session acquires a key with `OwnCached`. It then modifies the key in memory and periodically
+writes the changes back. When the leader recalls the key, or the key is evicted, the session hands
+it back with `ReturnCached`, which includes any unsent changes.
 
 A write to a key that the session does not own waits for ownership and is applied the moment it is
 granted. Otherwise the leader could recall the key first, and two processes could livelock by taking
 the key from each other without ever writing it. For the same reason, the key is not read first
 unless the write needs its value.
 
-Non-volatile caches use the same mechanism to store computed values, but return the key immediately;
-see `deposit`.
+Non-volatile caches use the same mechanism to store computed values, but hand the key back
+immediately; see `deposit`.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _TTLS: Final = {NEVER: 0, UNKNOWN_EXPIRY: -1}
 
 
 class Ownership:
-    """Acquires, writes back and returns the keys that a session may modify locally."""
+    """Manages the cache keys that a session owns and may therefore modify locally."""
 
     def __init__(
         self,
@@ -146,7 +146,10 @@ class Ownership:
 
     @staticmethod
     def _is_grant_valid(work: PendingKeyOperations, claim: Claim, written: Written) -> bool:
-        """Return whether a grant is still valid, with no fencing or deletion since it was made."""
+        """Return whether the session still owns a key that it was granted.
+
+        Ownership ends if the lease is revoked or the key is deleted after the grant.
+        """
         return claim.epoch == work.lease.epoch and written.as_of > work.floor
 
     def _on_value_read(
@@ -178,7 +181,7 @@ class Ownership:
         table.settle(work)
 
     def _deposit(self, table: CopyTable, work: PendingKeyOperations, written: Written) -> None:
-        """Return a newly owned key immediately, along with the computed value to store."""
+        """Store a computed value by handing the newly acquired key back to the leader with it."""
         work.claim = None
         made, depositor = _UNCHANGED, None
         for ask in [
@@ -186,7 +189,8 @@ class Ownership:
         ]:
             if written.version or ask.watch.broken:
                 ask.resolve(False)
-            elif work.lease.is_live(self._sender.lease_clock()):  # or we may have missed a write
+            # with an expired lease, the session could have missed another client's write
+            elif work.lease.is_live(self._sender.lease_clock()):
                 made, depositor = _LocalChange(OwnedChange.VALUE, ask.data, ask.ttl_ms), ask
         table.step(work.key, CopyEvent.RECALL)
         self._return(table, work, made, depositor=depositor)
@@ -206,9 +210,9 @@ class Ownership:
         table.settle(work)
 
     def _return_some_keys(self, lease: DirectoryLease) -> bool:
-        """Return an eighth of each cache's owned keys to a leader that has reached its limit.
+        """Give up one eighth of each cache's owned keys because the leader's limit was reached.
 
-        The least recently used keys go first. Return False if no keys were owned.
+        The least recently used keys are given up first. Return False if no keys were owned.
         """
         is_room = False
         for table in self._tables():
@@ -241,13 +245,16 @@ class Ownership:
     # --- returning keys -------------------------------------------------------------------
 
     def recall(self, table: CopyTable, key: str, as_of: int) -> None:
-        """Return a key that the leader recalled at index `as_of`, unless it was returned since."""
+        """Hand back a key that the leader recalled at log index `as_of`, if not already done."""
         work = table.pending.get(key)
         if work is None or as_of >= work.returned:
             self.return_key(table, key, CopyEvent.RECALL)
 
     def return_key(self, table: CopyTable, key: str, event: CopyEvent) -> None:
-        """Return a key and its changes to the leader. `event` is the cause, such as `EVICT`."""
+        """Hand an owned key back to the leader, along with any local changes.
+
+        `event` is the reason, such as `EVICT`.
+        """
         work = table.pending_for(key)
         if key in table.owned:
             table.break_watch(key)  # the leader may stop sending invalidations for this key
@@ -274,7 +281,7 @@ class Ownership:
             table.save_ms = self._sender.lease_clock() + table.options.write_back_ms
 
     def fence(self, table: CopyTable, lease: DirectoryLease, as_of: int) -> None:
-        """Drop ownership of a shard's keys after the session was fenced at log index `as_of`."""
+        """Drop a shard's owned keys because the leader revoked the lease at log index `as_of`."""
         for key in [key for key, kept in list(table.owned.items()) if kept.lease is lease]:
             if table.step(key, CopyEvent.FENCED) is CopyAction.LOSE:
                 table.counts.lost += 1
@@ -322,7 +329,8 @@ class Ownership:
             else:
                 table.counts.lost += changed
             if changed:
-                self._return(table, work, _UNCHANGED)  # return ownership anyway, without the change
+                # give up ownership anyway, without the change
+                self._return(table, work, _UNCHANGED)
             self._finish_return(table, work)
 
         self._sender.send(
@@ -344,7 +352,7 @@ class Ownership:
     def _on_written_back(table: CopyTable, kept: LocalCopy, version: int, *, done: bool) -> None:
         with table.lock:
             if table.owned.get(kept.key) is not kept:
-                return  # the key has since been returned with its latest changes
+                return  # the key has since been handed back with its latest changes
             if not done:
                 table.step(kept.key, CopyEvent.FENCED)
                 table.counts.lost += 1
@@ -364,7 +372,7 @@ def _waiting_edits(work: PendingKeyOperations) -> list[EditRequest]:
 
 
 class _CallbackWaiter:
-    """Call waiter that runs a function on the I/O thread when the call completes."""
+    """Adapter that runs a callback on the I/O thread when a `Call` completes."""
 
     __slots__ = ("set",)
 

@@ -47,7 +47,10 @@ from broker.wire.cache import Written
 ANY: Final = -NUMBER_MAX - 1
 """Expected version for an unconditional write. No key has it, and no caller can pass it."""
 VOLATILE_BYTES_MAX: Final = 1 << 20
-"""Maximum value size in a volatile cache, checked locally because the leader sees it too late."""
+"""Maximum size of a value in a volatile cache.
+
+The client enforces this limit, because the leader sees the value only after the write has returned.
+"""
 
 T = TypeVar("T")
 
@@ -93,7 +96,7 @@ class CachePlans:
     # --- reading --------------------------------------------------------------------------
 
     def fetch(self, keys: Iterable[str], *, newest: bool = False) -> Plan[dict[str, CachedData]]:
-        """Plan a read, which yields the `CachedData` of those keys that exist."""
+        """Return the plan for reading keys. Its result maps each existing key to its entry."""
         asked = checked_keys(keys)
         return Plan(
             lambda table: (ReadRequest(table, asked, newest=newest),) if asked else (),
@@ -108,7 +111,7 @@ class CachePlans:
     # --- writing --------------------------------------------------------------------------
 
     def put(self, values: Mapping[str, Any], ttl: float) -> Plan[list[int]]:
-        """Plan a write of several values, which yields their versions."""
+        """Return the plan for writing several values. Its result is the list of new versions."""
         checked_keys(values)
         ttl_ms = ttl_in_ms(ttl)
         stored = [(key, self.encode_value(value)) for key, value in values.items()]
@@ -120,13 +123,16 @@ class CachePlans:
         )
 
     def put_one(self, key: str, value: Any, ttl: float) -> Plan[int]:
-        """Plan a write of one value, which yields its version."""
+        """Return the plan for writing one value. Its result is the new version."""
         check_key("key", key)
         many = self.put({key: value}, ttl)
         return Plan(many.asks, lambda values: many.answer(values)[0], many.edit)
 
     def put_if(self, key: str, value: Any, version: int, ttl: float) -> Plan[bool]:
-        """Plan a write conditional on `version` (0 for a missing key), which yields its success."""
+        """Return the plan for writing a value only if the key is at `version`.
+
+        Version 0 requires that the key does not exist. The result is True if the value was stored.
+        """
         check_key("key", key)
         check_number("version", version, -NUMBER_MAX, NUMBER_MAX)
         data, ttl_ms = self.encode_value(value), ttl_in_ms(ttl)
@@ -138,7 +144,10 @@ class CachePlans:
         return self._writes([PutCached(0, self._name, key, data, ttl_ms, version)], _is_done)
 
     def store_computed(self, watch: ChangeWatch, value: Any, ttl: float) -> Plan[bool]:
-        """Plan storing a computed value unless `watch` is broken, which yields its success."""
+        """Return the plan for storing a computed value, unless `watch` detected a change.
+
+        The result is True if the value was stored.
+        """
         data, ttl_ms = self.encode_value(value), ttl_in_ms(ttl)
         if self._volatile:
             edit = _put_unbroken(watch, data, ttl_ms)
@@ -153,7 +162,7 @@ class CachePlans:
         )
 
     def delete(self, keys: Iterable[str]) -> Plan[int]:
-        """Plan a deletion, which yields the number of keys that existed."""
+        """Return the plan for deleting keys. Its result is the number of keys that existed."""
         names = dict.fromkeys(checked_keys(keys))
         if self._volatile:
             return self._edits([(key, _delete) for key in names], sum)
@@ -163,7 +172,7 @@ class CachePlans:
         )
 
     def add(self, key: str, by: int = 1, initial: int | None = 0, ttl: float = 0.0) -> Plan[int]:
-        """Plan an increment, which yields the new value."""
+        """Return the plan for incrementing a counter. Its result is the new value."""
         check_key("key", key)
         check_number("by", by, -NUMBER_MAX, NUMBER_MAX)
         if initial is not None:
@@ -181,7 +190,7 @@ class CachePlans:
         return self._writes([AddCached(0, self._name, key, by, ttl_ms, initial)], total)
 
     def touch(self, key: str, ttl: float) -> Plan[bool]:
-        """Plan a change of a key's time to live, which yields whether the key exists."""
+        """Return the plan for changing a key's TTL. Its result is True if the key exists."""
         check_key("key", key)
         ttl_ms = ttl_in_ms(ttl)
         if self._volatile:
@@ -189,7 +198,7 @@ class CachePlans:
         return self._writes([TouchCached(0, self._name, key, ttl_ms)], _is_done)
 
     def flush(self, prefix: str) -> Plan[int]:
-        """Plan the deletion of all keys with a prefix, which yields their number."""
+        """Return the plan for deleting all keys with a prefix. Its result is the number deleted."""
         if check_text("prefix", prefix):
             check_key("prefix", prefix)
         return Plan(lambda table: (FlushRequest(table, prefix),), lambda values: values[0])
@@ -239,7 +248,7 @@ def _put(data: bytes | int, ttl_ms: int, expected: int) -> Edit:
 
 
 def _put_unbroken(watch: ChangeWatch, data: bytes | int, ttl_ms: int) -> Edit:
-    """Return an edit that stores `data` if the key is missing and `watch` is not broken."""
+    """Return an edit that stores `data` if the key is missing and `watch` detected no change."""
     put = _put(data, ttl_ms, 0)
 
     def edit(stands: Data, version: int, next_version: int) -> EditResult:

@@ -1,18 +1,15 @@
 r"""Reads and writes cache keys through their shard leaders.
 
-    local copy, valid lease -----------------------------------------> served immediately
-    invalid lease --renewed--> retry
-    no copy --ReadCache--> response --current term, valid lease--> served
-                               |              \--cacheable, not invalidated since--> local copy
-                               +--otherwise: retry
+A read is served immediately if the key has a local copy and a valid lease. An expired lease is
+renewed first. If there is no copy, the client sends `ReadCache`, combining concurrent reads of a
+key into one request. It uses the response only if that comes from the current leader while the
+lease is valid, and otherwise retries. The value is kept as a local copy if the leader allows it and
+the key has not been invalidated in the meantime.
 
-Concurrent reads of a key are coalesced into a single request.
-
-    copy --dropped--> write, resent until acknowledged --> copy of the new value,
-                                                           unless invalidated since
-
-A write is resent even if its caller has given up. The key is not cached while the write is pending,
-because the leader sends invalidations for a write only to other sessions.
+A write drops the local copy and is resent until it is acknowledged, even if its caller has given
+up. The new value is then cached, unless the key has been invalidated in the meantime. The key is
+not cached while the write is pending, because the leader sends invalidations for a write only to
+other sessions.
 """
 
 from __future__ import annotations
@@ -162,7 +159,7 @@ class CacheReads:
     def _cache_if_valid(
         self, table: CopyTable, work: PendingKeyOperations, read: Read, found: CachedData
     ) -> bool:
-        """Cache a value unless the key may have changed since the read. Return whether it did."""
+        """Cache a value unless the key may have changed since the read. Return True if cached."""
         if (
             not read.keep
             or table.state(work.key) is not Copy.READING  # a local write is pending
@@ -201,7 +198,10 @@ def _to_entry(read: Read, sent_ms: int) -> CachedData:
 
 
 NO_GENERATION: Final = -1
-"""Generation of a write sent without a valid lease, when the leader may not track the session."""
+"""Placeholder lease generation for a write that is sent without a valid lease.
+
+The leader may not be tracking the session at that point, so the written value is not cached.
+"""
 
 
 class CacheWrites:

@@ -42,7 +42,7 @@ class Acquisitions:
             self.remove(request)
 
     def last(self, agent: int, hold: Hold | None = None) -> Acquire | None:
-        """Return an owner's latest acquisition, or None. Faster than `for_owner`."""
+        """Return an owner's latest acquisition, or None, without building the full list."""
         try:
             for acquire in reversed(self._all):
                 if acquire.key[2] == agent and (hold is None or acquire.hold is hold):

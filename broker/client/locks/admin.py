@@ -25,7 +25,7 @@ class Locks:
     """
 
     def __init__(self, call: Callable[[Build, float | None], Any]) -> None:
-        """Use `call` to send a request and return its response."""
+        """Store `call`, the function that sends a request and returns the response."""
         self._call = call
 
     def list(
@@ -114,10 +114,11 @@ class Locks:
         return int(self._call(lambda seq: BreakLock(seq, domain, name, token), timeout))
 
     def break_seen(self, seen: LockView, token: int = 0, *, timeout: float | None = None) -> Broken:
-        """Forcibly release a lock from the holders listed in `seen`, sparing later holders.
+        """Forcibly take a lock from the holders listed in `seen`, an earlier view of the lock.
 
-        A nonzero `token` removes only the holder with that fencing token. Otherwise, if `seen`
-        lists only some of the holders, all current holders are removed.
+        Holders that have acquired the lock since then keep it. A nonzero `token` removes only the
+        holder with that fencing token. Without a token, if `seen` lists only some of the holders,
+        all current holders are removed.
         """
         if not token and seen.held > len(seen.holders):
             freed = self.break_(seen.name, seen.domain, timeout=timeout)

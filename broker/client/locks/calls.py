@@ -1,8 +1,8 @@
 """Lock requests (`Acquire`, `Convert`, `Release`) and the `Hold` that represents a grant.
 
-    Acquire --granted--> Hold --one Release per acquisition--> released
-                          |  \\--Convert: shared <-> exclusive
-                          +--lease expired, lock broken or session ended--> lost, with a reason
+A successful `Acquire` produces a `Hold`, and `Convert` switches that hold between shared and
+exclusive mode. The hold ends once every acquisition has been matched by a `Release`. It is lost if
+its lease expires, an operator breaks the lock or the session ends.
 
 Only the I/O thread writes a `Hold`, but any thread may read it, so a holder can check its lock
 without blocking. Each request completes once. A caller can abandon a request at any time, even
@@ -54,7 +54,7 @@ class LockSpec(NamedTuple):
 
 
 OnLoss: TypeAlias = "Callable[[Hold, str], None]"
-"""Callback for a lost hold and the reason. It runs on the I/O thread and must not block."""
+"""Callback that receives a lost lock and the reason. It runs on the I/O thread; do not block."""
 
 
 @dataclass(slots=True, eq=False)
@@ -104,13 +104,13 @@ class Hold:
     lease: Lease
     mode: Mode
     token: int
-    seq: int  #: seq of the granted request, which identifies the hold in the cluster
+    seq: int  #: sequence number of the granted request; the cluster uses it as the hold's id
     lost: str = ""  #: reason that the lock was lost, or ""
     inherited: bool = False  #: held by the parent of this forked process
     over: bool = False  #: fully released
     acquires: int = 0  #: number of unreleased acquisitions
     listeners: list[OnLoss] = field(default_factory=list)
-    """One callback per acquisition that has `on_lost`. Each is removed when it is called."""
+    """The `on_lost` callbacks of this hold's acquisitions. Each is called at most once."""
     is_changing: bool = False
     """Whether the owner's last `Convert` is unresolved and may still be applied or rolled back.
 
@@ -126,7 +126,7 @@ class Hold:
         return LockState.VALID if self.lease.is_live(now_ms) else LockState.JEOPARDY
 
     def notify(self, reason: str) -> None:
-        """Call and remove all loss listeners, calling each distinct one once."""
+        """Call each distinct `on_lost` callback once with `reason`, then discard the callbacks."""
         listeners, self.listeners = self.listeners, []
         for listener in dict.fromkeys(listeners):
             listener(self, reason)
@@ -171,10 +171,10 @@ class LockCall(Call):
         self.ends_ms = ends_ms
         self.non_blocking = tries
         self.stage = Stage.QUEUED
-        self.seq = 0  #: seq of the operation, once sent
+        self.seq = 0  #: sequence number of the operation, once sent
         self.sent_ms = 0
         self.dropped = False  #: the caller has abandoned the request
-        self.lease: Lease | None = None  #: keeps the hold or the wait alive
+        self.lease: Lease | None = None  #: the lease under which the lock is held or awaited
         self.io: IoThread | None = None  #: the I/O thread that the request was submitted to
 
     @property
@@ -196,7 +196,7 @@ class LockCall(Call):
 
 
 class Acquire(LockCall):
-    """Request to acquire a lock. It resolves with a `Hold`."""
+    """Request to acquire a lock. Its result is the `Hold` that represents the grant."""
 
     __slots__ = ("for_block", "hold", "listener", "released", "spec")
 
@@ -235,7 +235,7 @@ class Acquire(LockCall):
 
 
 class Convert(LockCall):
-    """Request to upgrade or downgrade a hold. It resolves with that hold."""
+    """Request to upgrade or downgrade a lock that is held. Its result is the same `Hold`."""
 
     __slots__ = ("hold", "mode")
 
@@ -253,9 +253,9 @@ class Convert(LockCall):
 
 
 class Release(LockCall):
-    """Request to release one acquisition.
+    """Request to release one acquisition of a lock.
 
-    It resolves with the owner's number of remaining acquisitions and the lock's mode.
+    Its result is the owner's number of remaining acquisitions and the lock's mode.
     """
 
     __slots__ = ("acquire", "hold")

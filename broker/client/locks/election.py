@@ -1,6 +1,7 @@
 """Leader election: among several processes, the one that holds a named lock is the leader.
 
-    candidate --campaign--> leader; the client renews the lease --resign, or lost--> candidate
+A candidate calls `campaign` to become the leader. The client then renews its lease in the
+background until the leader resigns or loses the lock, at which point it can campaign again.
 
 Each term of leadership has a higher fencing token than all earlier ones. If the leader is
 partitioned from the cluster, `check` and `on_lost` report this before another candidate can be
@@ -36,7 +37,10 @@ class BaseLeadership(Generic[SomeLock]):
 
     @property
     def state(self) -> LockState:
-        """The lock state: `VALID` while leading. `FREE` (resigned) and `EXPIRED` are final."""
+        """The state of the leader's lock, which is `VALID` while the candidate is the leader.
+
+        The states `FREE` (after resigning) and `EXPIRED` are final.
+        """
         return self._lock.state
 
     @property
@@ -91,7 +95,10 @@ SomeLeadership = TypeVar("SomeLeadership", bound=BaseLeadership[Any])
 
 
 class Candidate(Generic[SomeLock, SomeLeadership]):
-    """Base class of election candidates. All threads or tasks that share one act as one owner."""
+    """Base class for candidates in a leader election.
+
+    All threads or tasks that share a candidate object count as a single lock owner.
+    """
 
     _new_lock: type[SomeLock]
     _new_leadership: type[SomeLeadership]
@@ -107,7 +114,7 @@ class Candidate(Generic[SomeLock, SomeLeadership]):
         self.name, self.domain = spec.name, spec.domain
         self._session, self._on_lost = client, on_lost
         spec = spec._replace(note=spec.note or f"{socket.gethostname()}:{os.getpid()}")
-        # keeps the lock object alive for `on_lost`
+        # The bound method keeps this candidate alive for as long as `on_lost` may be called.
         lost = None if on_lost is None else self._notify_lost
         self._lock = self._new_lock(client, spec, owner=new_agent(), on_lost=lost, confirm=True)
 
@@ -150,7 +157,7 @@ class Election(Candidate[Lock, Leadership]):
         return Leadership(self._current_lock() or self._lock.acquired(wait))
 
     def leader(self) -> str | None:
-        """Return the current leader's note, or None if there is no leader."""
+        """Return the `note` that identifies the current leader, or None if there is no leader."""
         return self._leader_note()
 
     def resign(self) -> None:

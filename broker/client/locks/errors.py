@@ -17,7 +17,10 @@ Participant: TypeAlias = tuple[int, int, str, str, int, int]
 """A member of a deadlock cycle, as (session, agent, domain, name, mode, token). See `Deadlock`."""
 
 CYCLE_SHOWN_MAX = 12
-"""Maximum number of cycle members in a message. `Deadlock.cycle` has all that the cluster sent."""
+"""Maximum number of deadlock participants named in an error message.
+
+`Deadlock.cycle` lists all the participants that the cluster reported.
+"""
 
 LEASE_EXPIRED = (
     "its lease expired before a renewal reached the cluster, so another client may now hold it"
@@ -31,7 +34,7 @@ _REASONS = {LockOutcome.LOST: LEASE_EXPIRED, LockOutcome.BROKEN: BROKEN}
 
 
 def loss_reason(outcome: int) -> str:
-    """Return the explanation for a `LockOutcome` that ended a hold involuntarily."""
+    """Return the text that explains why a lock was lost, given its `LockOutcome`."""
     return _REASONS.get(LockOutcome(outcome), FORGOTTEN)
 
 
@@ -46,12 +49,15 @@ def describe_lock(domain: str, name: str) -> str:
 
 
 def overdue_reason(ttl_ms: int) -> str:
-    """Return the explanation for a hold whose lease renewal is overdue."""
+    """Return the text that explains that a lock may be lost because its renewal is overdue."""
     return f"{_LATE} (ttl {ttl_ms / 1000:g} s)"
 
 
 def lost(hold: Hold, reason: str | None = None) -> LockError:
-    """Return the error for a lost or jeopardized hold. `reason` overrides the recorded one."""
+    """Return the error for a lock that was lost or may have been lost.
+
+    `reason` overrides the reason that is recorded in `hold`.
+    """
     domain, name, _ = hold.key
     if hold.inherited:
         text = (

@@ -1,15 +1,13 @@
 """Opens, renews and closes the leases that keep a session's locks alive.
 
-    OpenLease --Replied--> open --in use: RenewLeases, three times per TTL--> open
-        |                   |  \\--idle for a while: CloseLease--> gone
-        |                   +--renewal returns False, or unknown to the cluster--> gone
-        +--rejected: all requests waiting for the lease fail with that error
+A lease is created with `OpenLease`. If the cluster rejects it, all requests that are waiting for
+the lease fail with that error. While the lease is in use, `RenewLeases` renews it three times per
+TTL, in one operation for all leases of a domain. The lease ends when the client closes it after an
+idle period, or when the cluster reports that it no longer exists.
 
-    deadline = time at which the last successful renewal was first sent + 99% of the TTL
-
-A lease is guaranteed to exist until its deadline, however late the response arrived. After the
-deadline, only a renewal that returns True proves that it still exists. The leases of a domain are
-renewed together in one operation.
+The deadline of a lease is the time at which the last successful renewal was first sent, plus 99% of
+the TTL. The lease is guaranteed to exist until then, however late the response arrived. After the
+deadline, only a successful renewal proves that it still exists.
 
 Times are in milliseconds on `lease_clock`. All methods run on the I/O thread.
 """
@@ -27,11 +25,11 @@ from broker.errors import RaftMQError, ResourceExhausted
 from broker.protocol import REQUESTS_MAX
 
 RENEWALS_PER_TTL = 3
-"""Number of renewals per TTL."""
+"""Number of times that a lease is renewed within one TTL period."""
 IDLE_MS_MAX = 10_000
 """A lease is closed after being idle for this long or for half its TTL, whichever is shorter."""
 RETRY_RENEWAL_MS = 200
-"""Retry delay after a renewal for which the cluster could not confirm or deny the lease."""
+"""Delay before retrying a renewal if the cluster could not tell whether the lease exists."""
 
 
 class LeaseListener(Protocol):
@@ -42,7 +40,7 @@ class LeaseListener(Protocol):
     def lease_refused(self, lease: Lease, error: RaftMQError) -> None: ...
 
     def lease_gone(self, lease: Lease) -> None:
-        """Handle the end of a lease, which also ends all of its holds and waits."""
+        """Handle the end of a lease, which ends all locks and waiting requests that use it."""
 
     def lease_late(self, lease: Lease) -> None:
         """Handle a lease whose deadline passed without a confirmed renewal."""
@@ -145,7 +143,8 @@ class Leases:
             return
         self._due_ms = None
         due: dict[str, None] = {}
-        along: dict[str, list[Lease]] = {}  # by domain: candidates to batch with a due renewal
+        # leases, by domain, that can be renewed early along with one that is due
+        along: dict[str, list[Lease]] = {}
         for lease in list(self._leases.values()):
             if lease.in_use:
                 self._report_if_overdue(lease, now)

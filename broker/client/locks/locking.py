@@ -19,7 +19,7 @@ PERMITS_MAX: Final = 1_000_000
 
 
 def checked_ttl(ttl: float) -> float:
-    """Return `ttl`, or raise `InvalidArgument` if it is outside the widest possible range.
+    """Validate and return a lock's `ttl`. Raise `InvalidArgument` if it is not a valid duration.
 
     The cluster enforces its own, narrower limits.
     """
@@ -31,7 +31,7 @@ def checked_ttl(ttl: float) -> float:
 
 
 def checked_owner(owner: int | None) -> int | None:
-    """Return `owner`, or raise `InvalidArgument` if it is outside the application range."""
+    """Validate and return a lock's `owner` id. Raise `InvalidArgument` if it is out of range."""
     if owner is None:
         return None
     check_number("owner", owner, 0, FIRST_GENERATED - 1)
@@ -39,7 +39,10 @@ def checked_owner(owner: int | None) -> int | None:
 
 
 def checked_on_lost(on_lost: object) -> None:
-    """Raise `InvalidArgument` for a non-callable `on_lost` now, rather than when a lock is lost."""
+    """Raise `InvalidArgument` if `on_lost` is neither None nor callable.
+
+    Checking early reports the mistake when the lock is created instead of when it is lost.
+    """
     if on_lost is not None and not callable(on_lost):
         kind = type(on_lost).__name__
         raise InvalidArgument(f"on_lost is of type {kind}; it must be callable with (lock, reason)")
@@ -174,7 +177,8 @@ class LockFactory(Generic[SomeLock, SomeElection]):
     ) -> SomeLock:
         """Create a semaphore that up to `limit` owners can hold concurrently.
 
-        All users of the semaphore must pass the same limit. See `LockFactory` for the other arguments.
+        All users of the semaphore must pass the same limit. See `LockFactory` for the other
+        arguments.
         """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, Mode.PERMIT, checked_limit(limit), ttl, delay, note)
@@ -189,7 +193,7 @@ class LockFactory(Generic[SomeLock, SomeElection]):
         note: str = "",
         on_lost: Callable[[Any, str], object] | None = None,
     ) -> SomeElection:
-        """Create a candidate in a leader election, in which the holder of lock `name` leads.
+        """Create a candidate in a leader election. The holder of the lock `name` is the leader.
 
         `note` identifies this candidate to others, and defaults to its host name and process id.
         See `LockFactory` for the other arguments.

@@ -24,12 +24,12 @@ _thread = _Thread()
 
 
 def new_agent() -> int:
-    """Return a new agent id that is unique within the process."""
+    """Return a new lock owner id that is unique within the process."""
     return next(_numbers)
 
 
 def current_agent() -> int:
-    """Return the stable agent id of the calling task, greenlet or thread."""
+    """Return the lock owner id of the calling asyncio task, greenlet or thread."""
     who = _task() or _greenlet()
     if who is not None:
         agent = _known.get(who)

@@ -29,7 +29,10 @@ class PendingReleases:
             listeners.remove(release.acquire.listener)
 
     def block_if_needed(self, request: LockRequest) -> bool:
-        """Return whether a request must wait for a release. If so, `done` later returns its key."""
+        """Return whether a lock request must wait for one of its owner's pending releases.
+
+        If so, the request's key is recorded, and `done` returns it when a release completes.
+        """
         for release in self._by_owner.get(request.owner, ()):
             if not (isinstance(request, Acquire) and _is_reacquire(release, request)):
                 self._held_up.setdefault(request.owner, {})[request.key] = None

@@ -42,16 +42,16 @@ class RequestPoller:
         self._under_way: dict[str, int] = {}  #: number of pending polls by domain
 
     def waits(self, domain: str) -> None:
-        """Schedule a poll of a domain that has a waiting request."""
+        """Schedule a status poll for a lock domain in which a request is waiting."""
         self.schedule(domain, self._sender.lease_clock() + WAITING_MS)
 
     def schedule_for_holder(self, domain: str) -> None:
-        """Schedule a poll of a domain that has a held lock, unless one is scheduled already."""
+        """Schedule a status poll for a domain in which a lock is held, if none is scheduled."""
         if domain not in self._dues:
             self._dues[domain] = self._sender.lease_clock() + HELD_MS
 
     def schedule(self, domain: str, due_ms: int) -> None:
-        """Schedule a poll of a domain for no later than `due_ms`."""
+        """Schedule a status poll for a lock domain at `due_ms`, unless one is due earlier."""
         self._dues[domain] = min(due_ms, self._dues.get(domain, due_ms))
 
     def due_ms(self) -> int | None:

@@ -50,7 +50,7 @@ from broker.wire.locks import LockOutcome, Mode
 
 @dataclass(slots=True, eq=False)
 class _OwnerQueue:
-    """The hold and pending requests of one owner for one lock."""
+    """One owner's current grant and pending requests for one lock."""
 
     key: Key
     hold: Hold | None = None
@@ -61,7 +61,7 @@ class _OwnerQueue:
     """
 
     def put_next(self, request: LockRequest | Release) -> None:
-        """Insert a request at the front of the queue, behind any that is in progress."""
+        """Insert a request so that it runs next, after the request in progress if there is one."""
         is_busy = bool(self.requests) and self.requests[0].stage is not Stage.QUEUED
         self.requests.insert(1 if is_busy else 0, request)
 
@@ -89,7 +89,7 @@ class LockRequests(SessionComponent):
         self._sender = sender
         self.leases = Leases(sender, self)
         self._owner_queues: dict[Key, _OwnerQueue] = {}
-        #: keyed by operation seq, which is how the cluster identifies requests and holds
+        #: Requests and holds by sequence number, which is how the cluster identifies them.
         self._by_seq: dict[int, LockRequest | Hold] = {}
         self._releases = PendingReleases()
         self._checks = RequestPoller(sender, self._open_requests, self._on_polled_status)
@@ -162,7 +162,7 @@ class LockRequests(SessionComponent):
         self._end(str(error), requests)
 
     def after_fork(self, error: RaftMQError) -> None:
-        """Mark all locks as belonging to the parent, in a forked child."""
+        """Mark all locks as not held in a forked child, because they belong to the parent."""
         self.error = error
         for hold in self._holds():
             hold.inherited, hold.lost = True, errors.INHERITED
@@ -206,11 +206,11 @@ class LockRequests(SessionComponent):
                 self._checks.send_due_polls()
 
     def resumed(self, *, moved: bool = False) -> None:
-        """Renew and poll immediately after a reconnect, since notifications may have been lost."""
+        """Renew leases and poll lock requests after a reconnect, in case messages were lost."""
         self._renew_and_poll(None)
 
     def on_resync(self, shard: int, term: int) -> None:
-        """Renew and poll a shard's leases after a leader change or possible message loss."""
+        """Renew leases and poll lock requests on a shard whose messages may have been lost."""
         self._renew_and_poll(shard)
 
     def _renew_and_poll(self, shard: int | None) -> None:
@@ -226,7 +226,7 @@ class LockRequests(SessionComponent):
         self._update(entry, answer.outcome, answer.token, answer.cycle)
 
     def _on_polled_status(self, seq: int, outcome: int, token: int, cycle: Any) -> None:
-        """Handle the polled status of a request or hold."""
+        """Update a lock request or held lock with the status that a poll returned."""
         entry = self._by_seq.get(seq)
         if isinstance(entry, Hold) and (
             not entry.acquires or self._owner_queues[entry.key].requests
@@ -244,7 +244,11 @@ class LockRequests(SessionComponent):
             self._handle_outcome(entry, outcome, token, cycle)
 
     def _open_requests(self, domains: Collection[str]) -> tuple[dict[str, list[int]], set[str]]:
-        """Return the seqs of holds and waits by domain, and the set of domains with waits."""
+        """Return the held locks and waiting requests whose status must be polled.
+
+        The result is their sequence numbers by domain, and the set of domains in which a request is
+        waiting.
+        """
         seqs: dict[str, list[int]] = {}
         waiting: set[str] = set()
         for seq, entry in self._by_seq.items():
@@ -313,7 +317,10 @@ class LockRequests(SessionComponent):
             self._owner_queues.pop(place.key, None)
 
     def _start_acquire(self, place: _OwnerQueue, request: Acquire) -> None:
-        """Assign a lease and send the request once it is open. Reentry reuses the hold's lease."""
+        """Assign a lease to an acquire request, and send the request once the lease is open.
+
+        If the owner already holds the lock, the request uses the existing lease.
+        """
         if place.hold is not None:
             lease = place.hold.lease
         else:
@@ -424,7 +431,8 @@ class LockRequests(SessionComponent):
             case LockOutcome.DEADLOCK:
                 self._settle(request, errors.deadlock_error(request.key, cycle, self.session))
             case LockOutcome.UNKNOWN if isinstance(request, Convert):
-                self._retry(request)  # not applied, or the cluster would recognize this request
+                # the cluster has no record of the request, so it was not applied
+                self._retry(request)
             case _:
                 self._lease_ended(request)
 
@@ -470,7 +478,7 @@ class LockRequests(SessionComponent):
         return hold
 
     def _settle(self, request: LockRequest, error: RaftMQError | None = None) -> None:
-        """Complete a request with its hold or with `error`, then start the owner's next one."""
+        """Complete a lock request with its grant or `error`, and start the owner's next request."""
         if self._by_seq.get(request.seq) is request:
             del self._by_seq[request.seq]
         self._leave_lease(request)

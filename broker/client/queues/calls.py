@@ -30,7 +30,7 @@ from broker.errors import (
 
 
 class Pending(Call):
-    """Future for the confirm of a published message."""
+    """Future that completes when the broker confirms or rejects a published message."""
 
     __slots__ = ("_io", "_timeout")
 
@@ -131,7 +131,7 @@ class Pipeline:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """Flush, unless the block raised an exception, which a flush error would mask."""
+        """Wait for all confirms, unless the block raised an exception that must not be masked."""
         if kind is None:
             self.flush()
 
@@ -185,9 +185,10 @@ class Publishing(Session):
 
     @signature_of(Pipeline.publish)
     def publish_nowait(self, *args: Any, **options: Any) -> Pending:
-        """Publish without waiting for the confirm. `flush` or `Pending.wait` raises any error.
+        """Publish a message without waiting for the broker to confirm it.
 
-        If the publish window is full, block for up to `timeout` seconds.
+        If the broker rejects the message, `flush` or `Pending.wait` raises the error. If the
+        publish window is full, this method blocks for up to `timeout` seconds.
 
         Raises:
             DeadlineExceeded: The window remained full. The message was not sent.
@@ -210,7 +211,7 @@ class Publishing(Session):
 
 
 def check_publish(io: IoThread, exchange: str, routing_key: str, payload: bytes) -> None:
-    """Raise an error if the broker would reject the message for its size or names."""
+    """Raise an error if a message is too large, or its exchange or routing key is invalid."""
     body_max, header_max = io.core.body_bytes_max, io.core.header_bytes_max
     if body_max is not None and header_max is not None:
         fault = p.content_fault(payload, body_max, header_max)

@@ -112,7 +112,8 @@ class Channel:
         io.submit(self._consuming.consume, call, consumer)
         try:
             io.wait(call, self._timeout_or_default(timeout))
-        except BaseException:  # including interrupts: the caller has no consumer to cancel
+        # On any error or interrupt, the caller never gets the consumer and so cannot cancel it.
+        except BaseException:
             if not call.done or call.error is None:
                 consumer.deaf = True
                 io.submit(self._consuming.cancel, Call(), consumer)
@@ -164,11 +165,11 @@ class Channel:
             io.wake_up()  # the I/O thread may have started a longer sleep in the meantime
 
     def begin(self, delivery: Delivery) -> None:
-        """Acknowledge a message early, as work on it starts, so that the work is never repeated.
+        """Acknowledge a message when work on it starts, so that the work is never repeated.
 
         The message stops counting toward the prefetch limit, but the broker keeps it until `end` is
         called. If the session ends first, the message goes to another consumer with `is_lost` set.
-        Call this only if `delivery.message.may_begin` is true. It does not block.
+        Call this method only if `delivery.message.may_begin` is true. It does not block.
         """
         self._checked_io().submit(self._consuming.settle, (delivery,), int(Outcome.BEGUN))
 
@@ -180,10 +181,11 @@ class Channel:
         self._checked_io().submit(self._consuming.end, delivery, int(outcome))
 
     def start(self, delivery: Delivery) -> None:
-        """Record that work on a message starts now, for its queue's and key's rate limits.
+        """Report that work on a message starts now, so that rate limits count it from this time.
 
-        If neither this method nor `begin` is called, the message counts against those limits until
-        one rate window after it is settled. This method does not block.
+        This applies to the rate limits of the queue and of the message's fairness key. If neither
+        this method nor `begin` is called, the message counts against those limits until one rate
+        window after it is settled. This method does not block.
         """
         if delivery.message.is_counted:
             self._checked_io().submit(self._consuming.start, delivery)

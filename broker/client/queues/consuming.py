@@ -1,11 +1,14 @@
 """Session component that passes deliveries to the application and sends their settlements.
 
-    delivery --> ignored (duplicate), released (prefetch limit reached), or queued as an event
-    event --application--> settled --> one `SettleMessages` per queue, outcome and loop iteration
+To *settle* a message is to acknowledge, reject, requeue or release it. Settlements are batched into
+one `SettleMessages` per queue, outcome and loop iteration.
+
+A delivery is normally queued as an event for the application. If the prefetch limit has been
+reached, it is *released* instead, which returns it to its queue without counting the delivery.
 
 The broker may send a delivery twice, so the session ignores a delivery if:
 
-- it carries an old term;
+- it comes from a former leader of the shard;
 - the application already has the message; or
 - the application has settled the message but the broker has not confirmed this yet, which means
   that the delivery was sent before the settlement arrived.
@@ -16,11 +19,9 @@ until the broker confirms the release. The session then sends `AttachSession` wi
 has, and the broker resends any others that are in flight to the session.
 
 Whenever deliveries may have been lost, the session opens a *gap* and holds back later deliveries
-until it is closed, so that the application receives messages in the order in which they were sent:
-
-    ... 4 5 [6 7 lost] 8 9 --AttachSession--> 6 7, Confirmed
-
-The application receives 4 5, and then 6 7 8 9.
+until it is closed, so that the application receives messages in the order in which they were sent.
+For example, if deliveries 6 and 7 are lost, the session holds back 8 and 9 and sends
+`AttachSession`. The broker resends 6 and 7, and the application then receives 6, 7, 8 and 9.
 """
 
 from __future__ import annotations
@@ -74,7 +75,8 @@ class ConsumerManager(SessionComponent):
         #: `TaskEnd` records for `_settling`
         self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}
         self._ends_due_ms: int | None = None  #: deadline for sending batched task completions
-        self._windows: dict[ChannelWindow, None] = {}  #: of channels that have consumers
+        #: prefetch windows of the channels that have consumers
+        self._windows: dict[ChannelWindow, None] = {}
 
     # --- application calls ----------------------------------------------------------------
 
@@ -90,7 +92,10 @@ class ConsumerManager(SessionComponent):
         self._subscribe(consumer, call)
 
     def cancel(self, call: Call, consumer: Consumer) -> None:
-        """Cancel a consumer. `call` resolves after its last delivery, or now if it is gone."""
+        """Cancel a consumer, and resolve `call` once its last delivery has arrived.
+
+        If the consumer no longer exists, `call` is resolved immediately.
+        """
         self._flush_settlements()
         if consumer.id not in self.consumers:
             call.resolve()
@@ -127,7 +132,10 @@ class ConsumerManager(SessionComponent):
         self._send_windows(window.resize(count))
 
     def settle(self, deliveries: Iterable[Delivery], outcome: int) -> None:
-        """Queue settlements for deliveries, ignoring those that are no longer in flight."""
+        """Schedule deliveries to be acknowledged, requeued or otherwise settled with `outcome`.
+
+        Deliveries that are no longer in flight are ignored.
+        """
         settling = self._settling
         for delivery in deliveries:
             checkouts = delivery.checkouts
@@ -154,7 +162,7 @@ class ConsumerManager(SessionComponent):
                 ids.append(id)
 
     def end(self, delivery: Delivery, outcome: int = _ENDED) -> None:
-        """Queue the final settlement of a message that was settled as `BEGUN`."""
+        """Schedule the final outcome of a message that was acknowledged early with `BEGUN`."""
         checkouts, id = delivery.checkouts, delivery.message.id
         if not checkouts.lost:
             checkouts.settling[id] = (outcome, delivery.message.count)
@@ -350,14 +358,17 @@ class ConsumerManager(SessionComponent):
         return outcome == _REQUEUE and message.count > count
 
     def _release(self, checkouts: QueueCheckouts, message: p.MessageDelivery | p.Fetched) -> None:
-        """Release a message that never reached the application or a prefetch window."""
+        """Return a message to its queue without delivering it to the application.
+
+        The message must not have been counted toward the prefetch limit.
+        """
         checkouts.settling[message.id] = (_RELEASE, message.count)
         self._settling.setdefault((None, checkouts, _RELEASE), []).append(message.id)
 
     # --- gaps -----------------------------------------------------------------------------
 
     def _open_gap(self, view: ShardView) -> None:
-        """Open a gap and schedule an `AttachSession`, because deliveries may have been lost."""
+        """Hold back a shard's deliveries and ask it to resend any that may have been lost."""
         view.gap = True
         self._resync[view.number] = None
 
@@ -394,7 +405,7 @@ class ConsumerManager(SessionComponent):
         )
 
     def _close_gap(self, view: ShardView) -> None:
-        """Close a gap and pass on the held-back deliveries in the order they were sent."""
+        """Resume a shard's deliveries, starting with the held-back ones in their original order."""
         view.gap = False
         if view.behind:
             for delivery in view.held_back_deliveries():
@@ -433,8 +444,8 @@ class ConsumerManager(SessionComponent):
     def _can_delay_settlements(self) -> bool:
         """Return whether the queued settlements can be delayed for batching.
 
-        Only recent task completions can. Nothing waits on them, and sending them together with the
-        start of the next task saves the nodes a loop iteration.
+        This is true only if they are all recent task completions. Nothing waits for a completion,
+        and sending it together with the start of the next task saves the nodes a loop iteration.
         """
         if any(outcome != _ENDED for _, _, outcome in self._settling):
             return False
@@ -605,7 +616,7 @@ class ConsumerManager(SessionComponent):
                 self._send_window(consumers[credit])
 
     def _send_window(self, consumer: Consumer) -> None:
-        """Send the consumer's current window, superseding any unconfirmed earlier update."""
+        """Send a consumer's prefetch window to its shard, replacing any unconfirmed update."""
         checkouts, credit = consumer.checkouts, consumer.credit
         assert credit is not None
         if checkouts is None or credit.left:
@@ -663,7 +674,7 @@ class ConsumerManager(SessionComponent):
                 self._send_window(consumer)
 
     def _is_replicated_without_gap(self, consumer: Consumer) -> bool:
-        """Return whether the consumer's queue is replicated and its shard has no gap."""
+        """Return whether the consumer's queue is replicated and no deliveries may be missing."""
         checkouts = consumer.checkouts
         if checkouts is None or checkouts.shard == MEMORY_SHARD:
             return False
@@ -671,7 +682,10 @@ class ConsumerManager(SessionComponent):
 
     @staticmethod
     def _is_releasing(consumer: Consumer) -> bool:
-        """Return whether a release is pending, during which later messages could overtake it."""
+        """Return whether a message is being returned to the consumer's queue.
+
+        Until the broker confirms this, later messages could overtake the returned one.
+        """
         assert consumer.checkouts is not None
         return any(outcome == _RELEASE for outcome, _ in consumer.checkouts.settling.values())
 

@@ -1,9 +1,8 @@
 """Data structures of a consuming session: shards, queues, consumers and deliveries.
 
-    ShardView  --1:n-->  QueueCheckouts  --1:n-->  Delivery (unacknowledged)
-    Channel    --1:n-->  Consumer   --n:1-->  QueueCheckouts (known once the broker has replied)
-
-Queues and messages are indexed by id.
+A `ShardView` has one `QueueCheckouts` for each queue, which holds that queue's unacknowledged
+`Delivery` objects. Each `Consumer` belongs to a channel, and refers to the `QueueCheckouts` of its
+queue once the broker has accepted the consumer. Queues and messages are indexed by id.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from broker.wire.queues import Ending
 ACK_DELAY_MS = 5
 """Maximum time for which a fast consumer's acknowledgement is delayed for batching."""
 COMPLETION_DELAY_MS = 10
-"""Maximum time for which the completion of a `BEGUN` task is delayed for batching."""
+"""Maximum delay, for batching, in reporting that an early-acknowledged task has finished."""
 AHEAD_BYTES_MAX = 16 << 10
-"""Maximum size of a message that can be read ahead."""
+"""Maximum size of a message that the client may buffer beyond the prefetch limit."""
 
 NO_ACK_WINDOW = 1_000
 """Prefetch window of a `no_ack` consumer."""
@@ -42,7 +41,7 @@ class QueueCheckouts:
     settling: dict[int, tuple[int, int]] = field(default_factory=dict)
     """Unconfirmed settlements, as message id -> (outcome, delivery count)."""
     doubtful: set[int] = field(default_factory=set)
-    """Messages delivered again before their release was confirmed, which may be duplicates."""
+    """Ids of messages that arrived again while being released, and so may be duplicates."""
     lost: bool = False  #: the queue's messages were lost when its node failed
 
 
@@ -61,23 +60,26 @@ class Queues(dict[int, QueueCheckouts]):
 
 @dataclass(slots=True, eq=False)
 class ShardView:
-    """The session's state for one shard. Deliveries from a term below `term` are stale."""
+    """The session's consumer state for one shard.
+
+    `term` is the latest known Raft term. Deliveries from earlier terms are ignored.
+    """
 
     number: int
     queues: Queues
     term: int = 0
-    held_seq: int = 0  #: seq of the pending `AttachSession`, or 0
+    held_seq: int = 0  #: sequence number of the pending `AttachSession`, or 0
     gap: bool = False  #: deliveries may have been lost; cleared by the `AttachSession` response
     behind: dict[tuple[int, int], MessageDelivery] = field(default_factory=dict)
-    """Deliveries received during the gap, including ambiguous ones, by queue and message id."""
+    """Deliveries held back until lost ones are resent, keyed by (queue id, message id)."""
 
     @property
     def doubtful(self) -> bool:
-        """Whether any delivery is ambiguous, meaning either new or a duplicate."""
+        """Whether any delivery from this shard could be either a redelivery or a duplicate."""
         return any(checkouts.doubtful for checkouts in self.queues.values())
 
     def held_back_deliveries(self) -> list[Delivery]:
-        """Return the deliveries held back by the gap, in the order in which they were sent."""
+        """Return the deliveries held back while lost ones are resent, in their original order."""
         found = []
         for message in sorted(self.behind.values(), key=lambda message: message.token):
             checkouts = self.queues.get(message.queue)
@@ -118,7 +120,7 @@ class Consumer:
     # The remaining fields are internal to the session.
     checkouts: QueueCheckouts | None = None
     credit: ConsumerCredit | None = None
-    window_seq: int = 0  #: seq of the pending `CreditConsumer`, or 0
+    window_seq: int = 0  #: sequence number of the pending `CreditConsumer`, or 0
     deaf: bool = False  #: release any further deliveries instead of passing them on
     cancel: Call | None = None  #: pending cancellation, sent once the consumer's shard is known
 
@@ -175,9 +177,9 @@ class Delivery:
 
     @property
     def revoked(self) -> bool:
-        """Whether the task must not run, and is delivered only so that it can be finalized.
+        """Whether the task must not run, and is delivered only to record its final state.
 
-        Either it was revoked while queued, or `is_lost` is true.
+        This is true if the task was revoked while queued, or if `is_lost` is true.
         """
         return self.message.revoked
 

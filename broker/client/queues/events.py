@@ -26,7 +26,7 @@ class Events(Mailbox[Event]):
         self.queue: deque[Event] = deque()
         self.has_new_events = False  #: events were added since the last `announce`
         self.taken: deque[Delivery] = deque()
-        """Received `no_ack` deliveries that have not been acknowledged yet."""
+        """`no_ack` deliveries that the application has taken but that are not yet acknowledged."""
         self._ready: WakeSignal | None = None
         self._signalled = False
 
@@ -38,7 +38,7 @@ class Events(Mailbox[Event]):
         self.has_new_events = True
 
     def drain_taken(self) -> list[Delivery]:
-        """Remove and return all deliveries in `taken`."""
+        """Remove and return the `no_ack` deliveries that are waiting to be acknowledged."""
         return [self.taken.popleft() for _ in range(len(self.taken))]
 
     def announce(self) -> None:

@@ -1,6 +1,7 @@
 """`Client` methods that browse, remove, wake, move and revoke messages without consuming them.
 
-`Messages` operates on messages by id. To select messages with filters, use `Selection` and `act`.
+`Messages` operates on messages by id. To select messages with filters, use `Selection` and
+`apply_action` from `broker.client.queues.selection`.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ class Found(NamedTuple):
 
 
 class Removed(NamedTuple):
-    """A message that was removed from its queue and whose task is pending finalization."""
+    """A message that was removed from its queue, but whose task has no final state yet."""
 
     queue: str
     id: int
     state: str  #: always `ENDING`
     ending: int  #: an `Ending` value
-    detail: str  #: see `why_ended`
+    detail: str  #: details of the removal; see `removal_reason`
 
 
 class Revoked(NamedTuple):
@@ -141,7 +142,10 @@ class Messages(Session):
         return found
 
     def trace_task(self, task_id: str, *, timeout: float | None = None) -> list[Found | Removed]:
-        """Return a task's message locations, including removed messages pending finalization."""
+        """Return the locations of a task's messages.
+
+        Unlike `find_tasks`, this includes removed messages whose task has no final state yet.
+        """
         return next(iter(self.trace_tasks([task_id], timeout=timeout).values()))
 
     def trace_tasks(
@@ -162,7 +166,7 @@ class Messages(Session):
         return self._change(queue, ids, p.RemoveMessages, timeout)
 
     def wake_messages(self, queue: str, ids: Iterable[int], *, timeout: float | None = None) -> int:
-        """Make scheduled or parked messages ready in place, and return the number changed."""
+        """Make scheduled or parked messages ready for delivery, and return the number changed."""
         return self._change(queue, ids, p.WakeMessages, timeout)
 
     def move_messages(

@@ -62,9 +62,10 @@ class ConsumerCredit:
 
 @dataclass(slots=True, eq=False)
 class ChannelWindow:
-    """Sans-I/O state of a channel's prefetch window.
+    """Tracks a channel's prefetch limit and divides it among the channel's consumers.
 
-    The caller reports each event and then sends the window updates that `rebalance` returns.
+    This class performs no I/O. The caller reports each event and then sends the window updates that
+    `rebalance` returns.
     """
 
     limit: int = UNLIMITED
@@ -74,7 +75,7 @@ class ChannelWindow:
     """Read-ahead state. `Any` avoids a circular import of `Consumer` and `Delivery`."""
     credits: list[ConsumerCredit] = field(default_factory=list)
     dirty: bool = False  #: `rebalance` may need to adjust windows
-    bounces: int = 0  #: total number of bounces, for tests and diagnostics
+    bounces: int = 0  #: number of deliveries returned for exceeding the limit, for diagnostics
     _waiting: deque[ConsumerCredit] = field(default_factory=deque)
 
     @property
@@ -88,7 +89,7 @@ class ChannelWindow:
         return len(self.credits) == 1 and self.limit < READ_AHEAD_MESSAGES
 
     def join(self) -> ConsumerCredit:
-        """Add a consumer and return its credit, which has the window to subscribe with."""
+        """Add a consumer and return its initial share of the prefetch limit."""
         self.ahead.ending = False
         credit = ConsumerCredit(window=max(1, self.limit - self.unsettled))
         self.credits.append(credit)
@@ -103,7 +104,7 @@ class ChannelWindow:
             self.dirty = True
 
     def admit_delivery(self, credit: ConsumerCredit) -> bool:
-        """Account for a new delivery. Return False if it exceeds the limit and must bounce."""
+        """Count a new delivery. Return False if it exceeds the limit and must be released."""
         if self.unsettled >= self.limit:
             self._bounce(credit)
             return False
@@ -134,7 +135,7 @@ class ChannelWindow:
         self.dirty = True
 
     def resize(self, prefetch: int) -> list[ConsumerCredit]:
-        """Set the limit (0 for none) and return the credits whose windows changed."""
+        """Set the prefetch limit (0 for none) and return the consumer shares that changed."""
         self.limit = prefetch if 0 < prefetch < UNLIMITED else UNLIMITED
         self.dirty = True
         changed = []
@@ -150,7 +151,7 @@ class ChannelWindow:
         return changed
 
     def rebalance(self) -> list[ConsumerCredit]:
-        """Rebalance the windows and return the changed credits, in the order to send them."""
+        """Redistribute the prefetch limit and return the changed shares, in sending order."""
         self.dirty = False
         if (
             len(self.credits) == 1

@@ -32,7 +32,7 @@ class ReadAhead(Generic[ConsumerT, DeliveryT]):
 
     allowed: bool = False  #: enabled by the application
     ending: bool = False  #: stopping, but the shard may still send beyond the limit
-    consumer: ConsumerT | None = None  #: the consumer being read ahead for, if any
+    consumer: ConsumerT | None = None  #: the consumer for which messages are being buffered, if any
     kept: deque[DeliveryT] = field(default_factory=deque)
     _settled: int = 0
     _settled_ms: int = 0  #: time of the last settlement
@@ -46,12 +46,15 @@ class ReadAhead(Generic[ConsumerT, DeliveryT]):
         return 0 if self.consumer is None else READ_AHEAD_MESSAGES
 
     def begin(self, now_ms: int) -> None:
-        """Start a busy period, unless one is already in progress."""
+        """Start timing the consumer's work, unless it is already being timed."""
         if self._begun_ms is None:
             self._begun_ms = self._settled_ms = now_ms
 
     def restart_measurement(self, number: int) -> None:
-        """Restart the measurement at message `number`, after a message that cannot be buffered."""
+        """Restart the speed measurement once `number` messages have been settled in total.
+
+        This is called when a message arrives that cannot be buffered.
+        """
         self._since, self._spent_ms = number, 0
 
     def is_fast(self, settled: int, now_ms: int, *, has_more: bool) -> bool:

@@ -1,6 +1,7 @@
 """Bulk actions on the messages that match a filter, applied one page at a time.
 
-    Selection --pages--> messages --action, in batches--> ActionResult
+`apply_action` fetches the messages that match a `Selection`, passes each page to an action and
+totals the outcomes in an `ActionResult`.
 
 Pages use a cursor into the queue's order, so acting on one page does not shift the next. Messages
 that enter the queue after the cursor in the meantime are selected too. To guarantee termination,
@@ -23,7 +24,7 @@ from broker.wire.queues import LIMIT_MAX, MessageView
 
 Cursor: TypeAlias = "tuple[int, ...] | None"
 Target: TypeAlias = "tuple[str, str | None]"
-"""A destination as (exchange, routing key). A key of None keeps each message's own."""
+"""Destination of a move, as (exchange, routing key). None keeps the original routing keys."""
 Action: TypeAlias = "Callable[[list[MessageView]], ActionResult]"
 
 STEP_S = 0.1
@@ -92,7 +93,7 @@ def pages(
 
 
 def filter_by_state(page: Page, state: str) -> Page:
-    """Filter a page by state, which a lookup by id does not do."""
+    """Keep only a page's messages that are in `state`, since a lookup by id ignores the state."""
     return page._replace(messages=[each for each in page.messages if each.state == state])
 
 
@@ -249,7 +250,10 @@ def preview_revoke(client: Messages, task_ids: Iterable[str]) -> Revoked:
 
 
 def origin_of(message: MessageView) -> str:
-    """Return the last other queue that a message was dead-lettered from, or "" if none."""
+    """Return the queue that a message was most recently dead-lettered from, or "" if none.
+
+    The message's current queue is ignored.
+    """
     for death in message.deaths:
         origin = death.get("queue")
         if isinstance(origin, str) and origin != message.queue:

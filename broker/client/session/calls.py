@@ -1,7 +1,7 @@
 """`Call`, a lock-free future that holds an operation's result or error.
 
-    Call()  --resolve(value)-->  done, value
-            --fail(error)----->  done, error          (the first outcome wins)
+`resolve` completes a call with a value, and `fail` completes it with an error. Only the first
+outcome counts.
 
 Only one thread completes calls, but any thread may read them. The completing thread writes the
 result, sets `done` and then wakes the waiters. A waiting thread registers itself as a waiter and
@@ -100,7 +100,10 @@ class Barrier:
 
 
 class NoSignal(WakeSignal):
-    """No-op replacement for a signal that is no longer polled, so its descriptor can be closed."""
+    """A `WakeSignal` that does nothing.
+
+    It replaces the signal of a stopped I/O thread, so that the real file descriptor can be closed.
+    """
 
     __slots__ = ()
 

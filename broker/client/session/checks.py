@@ -120,7 +120,10 @@ def checked_seconds(field: str, value: float, low: float) -> float:
 
 
 def ttl_in_ms(ttl: float) -> int:
-    """Convert a time to live to milliseconds. Only 0, meaning no expiry, converts to 0."""
+    """Convert a time to live from seconds to milliseconds.
+
+    A positive value becomes at least 1 ms, because 0 means no expiry.
+    """
     seconds = checked_seconds("ttl", ttl, 0.0)
     return max(1, round(seconds * 1000)) if seconds else 0
 
@@ -155,7 +158,10 @@ def truncate_with_hash(text: str, most: int) -> str:
 
 
 _FIELD = re.compile(r"(?: - at| of|, at)? ?(?:`key` in )?`\$\[1\]\[0\]\[(\d+)\].*`")
-"""Extracts the field index from a decoding error for a one-operation frame. Index 0 is the tag."""
+"""Pattern that finds the index of the invalid field in a msgspec decoding error.
+
+It applies to a frame with a single operation, in which index 0 is the operation's type tag.
+"""
 
 PRIORITY_MAX = 9
 
@@ -181,7 +187,10 @@ def encode_payload(content: Content) -> bytes:
 
 
 def check_message(mandatory: bool, priority: Any, options: dict[str, Any] | None) -> None:
-    """Validate the `mandatory`, `priority` and `options` arguments of a publish. (Hot path.)"""
+    """Validate the `mandatory`, `priority` and `options` arguments of a publish.
+
+    This runs for every message, so it must be fast.
+    """
     if not isinstance(priority, int) or isinstance(priority, bool):
         raise InvalidArgument(f"priority must be an integer, not {priority!r}")
     if not 0 <= priority <= PRIORITY_MAX:

@@ -1,14 +1,12 @@
-"""The sans-I/O state machine of a client session.
+"""The state machine of a client session, which performs no I/O itself.
 
-`SessionCore` opens the session and resumes it on each new link. Each service (queues, locks,
-caches, results) plugs in a `SessionComponent`, which sends operations and handles their responses.
+`SessionCore` opens the session and resumes it on each new link (a connection to a node). It sends
+`Hello`, and the session is in service from the node's `Welcome` until the link is lost. A fatal
+`Denied` response ends the session.
 
-    link up ----> hello() --Welcome--> in service --link_lost()--> waiting for the next link
-                     \\--Denied (fatal)--> error                     (hello() resumes)
-
-    application calls --------> Part --Sender--> take() --> on the wire
-                                  ^                            |
-                                  +-------- receive() <--------+   finish_turn() ends an iteration
+Each service (queues, locks, caches, results) plugs in a `SessionComponent`, which queues operations
+in the `Sender` and handles their responses. In each loop iteration, the caller passes incoming
+frames to `receive`, calls `finish_turn` and then sends the operations that `take` returns.
 
 All methods are called from a single thread, or by a simulation. Times are in milliseconds on any
 monotonic clock.
@@ -42,7 +40,7 @@ from broker.wire.keys import HoldKey, ListKeys, SetKey
 from broker.wire.tasks import RecordRun, TaskOperation
 
 _LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FRAME)
-"""`Denied` codes that affect only the current link. The session can resume on another node."""
+"""Rejection codes that end only the current connection. The session can resume on another node."""
 
 _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys(get_args(TaskOperation), Feature.TASK_RECORDS),
@@ -68,11 +66,14 @@ class SessionComponent:
         return {}
 
     def calls(self) -> Iterable[Call]:
-        """Return the pending calls to fail if the session ends, except those in `Sender`."""
+        """Return this component's pending calls, which must fail if the session ends.
+
+        Calls that the `Sender` already tracks are not included.
+        """
         return ()
 
     def is_bound(self) -> bool:
-        """Return whether this component has state that a new session could not take over."""
+        """Return whether this component has state that would be lost in a new session."""
         return False
 
     def before_request(self) -> None:
@@ -139,7 +140,10 @@ class SessionCore:
         self.body_bytes_max: int | None = None
         self.header_bytes_max: int | None = None
         self.feature: int | None = None
-        """The node's highest `Feature` level. A newer operation would end the session."""
+        """The highest `Feature` level that the node supports.
+
+        Sending the node an operation from a higher level would end the session.
+        """
         self.in_service = False  #: the node has accepted the session on this link
         #: set if the node rejected this link, in which case another node should be tried
         self.denied: Denied | None = None
@@ -181,7 +185,7 @@ class SessionCore:
 
     @property
     def is_bound(self) -> bool:
-        """Whether the session has state, such as consumers, that a new one could not take over."""
+        """Whether the session has state, such as consumers, that would be lost in a new session."""
         return any(part.is_bound() for part in self.parts)
 
     def part(self, kind: type[SomeComponent]) -> SomeComponent:
@@ -208,7 +212,7 @@ class SessionCore:
         self.denied = None
 
     def goodbye(self) -> Goodbye:
-        """Return the operation that closes the session, with or without operations pending."""
+        """Return the operation that closes the session, even if other operations are pending."""
         return Goodbye()
 
     # --- application calls ----------------------------------------------------------------
@@ -240,7 +244,7 @@ class SessionCore:
 
     @property
     def floor(self) -> int:
-        """The lowest seq that still awaits a response."""
+        """The lowest sequence number among the operations that await a response."""
         return self.sender.floor
 
     @property
@@ -295,7 +299,7 @@ class SessionCore:
     # --- responses ------------------------------------------------------------------------
 
     def receive(self, answers: list[AnyAnswer]) -> None:
-        """Dispatch the responses in one frame."""
+        """Pass each response in a received frame to its handler."""
         takers = self._handlers
         for answer in answers:
             takers[type(answer)](answer)

@@ -26,7 +26,8 @@ class Dialer:
     """
 
     nodes: list[str]  #: host:port, starting with the nodes in the URL
-    failures: dict[str, int] = field(default_factory=dict)  #: per node, since its last success
+    #: number of failed attempts for each node since its last success
+    failures: dict[str, int] = field(default_factory=dict)
     _left: list[str] = field(default_factory=list)  #: not yet tried in this round
     _rounds: int = 0
     _url: tuple[str, ...] = ()  #: the nodes in the URL
@@ -39,10 +40,11 @@ class Dialer:
         return cls(list(dict.fromkeys((*url, *_discovered_nodes.get(url, ())))), _url=url)
 
     def update_nodes(self, nodes: list[str]) -> None:
-        """Merge in the cluster members that a node reports. Nodes in the URL are always kept.
+        """Update the known nodes with the cluster members that a node has reported.
 
-        A node that is absent from the report is dropped only if it has also failed, because a node
-        that has just started may report an incomplete list.
+        Nodes in the URL are always kept. Any other node that is absent from the report is dropped
+        only if connecting to it has also failed, because a node that has just started may report an
+        incomplete list.
         """
         if nodes is self._named:
             return
@@ -59,7 +61,7 @@ class Dialer:
 
     @property
     def has_untried(self) -> bool:
-        """Whether any node is still to be tried in this round."""
+        """Whether any node has not been tried yet in this round of connection attempts."""
         return bool(self._left)
 
     @property

@@ -23,7 +23,7 @@ _THOUSANDS: Final = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
 Fractional milliseconds and bytes are never intended, so these units reject such a number.
 """
 _NUMBER_MAX: Final = 1e30
-"""Upper bound that keeps the result finite when a caller converts it to a smaller unit."""
+"""Largest accepted number, chosen so that converting it to a smaller unit cannot overflow."""
 
 
 def parse_duration(text: str, unit_s: float = 1.0) -> float:

@@ -1,8 +1,8 @@
 """A session's I/O thread, which has exclusive use of its sockets and its `SessionCore`.
 
-    callers --commands--> [ run commands, connect or receive, finish, send ] --events--> callers
-                               ^                    |
-                               +----- sleep <-------+      woken by the node or by a caller
+In each loop iteration, the thread runs the commands that callers have submitted, connects to a node
+or receives from it, sends pending operations and wakes the callers that have new events. It then
+sleeps until the node, a caller or a timer wakes it.
 
 Callers share no lock with the I/O thread. A caller appends a command to a deque and wakes the
 thread if it is asleep. Calls are therefore safe from any thread, from a signal handler, or from a
@@ -45,7 +45,10 @@ from broker.protocol import ProtocolError, decode_answers, encode_operations
 from broker.system.host_names import RESOLVER, Resolver
 
 CONNECT_MS = 500
-"""Handshake timeout for one node. `Dialer.timeout_factor` extends it in later rounds."""
+"""Time allowed for connecting to a node before the next node is tried.
+
+`Dialer.timeout_factor` extends it after all nodes have failed.
+"""
 WELCOME_MS = 2_000
 """Time allowed for a node to open or resume the session."""
 REFUSED_MS = 1_000
@@ -53,15 +56,24 @@ REFUSED_MS = 1_000
 SILENCE_MS = 3_500
 """A link that is silent for this long (3.5 heartbeat intervals) is considered lost."""
 MOVE_AGAIN_MS = 10_000
-"""Minimum interval between moves to a nearer node, since leadership may change again."""
+"""Minimum interval between moves of the session to the node that leads most of its shards.
+
+Moving more often would not pay off, because leadership may change again.
+"""
 UNREACHABLE_MS = 60_000
-"""Time for which moves are suspended after a nearer node turns out to be unreachable."""
+"""Time for which the session stays on its node after failing to reach a better one."""
 NEARER_POLL_MS = 20
-"""Polling interval for secondary links that are still connecting: to a nearer or a skipped node."""
+"""Interval for polling connections that are being established in the background.
+
+These lead to the node that the session is moving to, or to a node that was skipped for being slow.
+"""
 NOT_SERVING_MS = 2_000
 """The client fails over to another node if its node reports being unavailable for this long."""
 SLEEP_MS = 1_200
-"""Maximum sleep. It just exceeds the heartbeat interval, so an idle client wakes once per beat."""
+"""Maximum time for which the I/O thread sleeps.
+
+It is slightly longer than the heartbeat interval, so an idle client wakes only once per heartbeat.
+"""
 FRAMES_PER_ITERATION = 64
 
 T = TypeVar("T")
@@ -125,10 +137,12 @@ class IoThread:
         self._new_link = new_link
         self._login = login
         self._link: Link | None = None
-        self._skipped_links: list[Link] = []  #: links to skipped silent nodes that may yet respond
-        self._nearer: Link | None = None  #: link to a nearer node, while it is connecting
+        #: links to nodes that were skipped for being slow, but may still respond
+        self._skipped_links: list[Link] = []
+        #: link to the node that the session will move to, while connecting
+        self._nearer: Link | None = None
         self._nearer_ends = 0
-        self._move_at = 0  #: earliest time of the next move
+        self._move_at = 0  #: earliest time at which the session may move to another node
         self._moving = False  #: the session is moving to the nearer node
         self._hello_sent = False
         self._hello_sent_at = 0
@@ -201,7 +215,7 @@ class IoThread:
 
     @property
     def unavailable_reason(self) -> str:
-        """The reason that calls get no response, or "" if none is known."""
+        """The reason that the cluster is not responding to calls, or "" if none is known."""
         return self.core.why or ("" if self.core.in_service else self._last_failure)
 
     def check(self) -> None:
@@ -361,7 +375,7 @@ class IoThread:
         self._wake.clear()
 
     def _next_wakeup_ms(self, now: int) -> int:
-        """Return the time of the next timer, at which the thread must wake without any input."""
+        """Return the time at which the thread must wake up to run its next timer."""
         ends = now + SLEEP_MS
         if self._link is None:
             ends = min(ends, self._dial_at)
@@ -505,16 +519,20 @@ class IoThread:
             self._drop_link(now, self._timeout_reason(link, now), keeps_open=may_answer)
 
     def _delay_deadline(self, link: Link) -> int:
-        """Return the deadline for a delayed link.
+        """Return the deadline for a link that is still resolving its host or negotiating TLS.
 
-        A silent node gets only half of the remaining time if other nodes are still untried.
+        A node that has not responded gets only half of the remaining time if other nodes have not
+        been tried yet.
         """
         if link.is_unanswered and self._dialer.has_untried:
             return self._halfway
         return self._give_up_at
 
     def _check_skipped_links(self, now: int) -> None:
-        """Switch back to a skipped node that has responded, unless a later link is already up."""
+        """Switch to a node that was skipped for being slow, if it has now responded.
+
+        The skipped links are closed instead if another link is already up.
+        """
         for link in tuple(self._skipped_links):
             present = self._link
             if present is None or not present.up:
@@ -626,7 +644,7 @@ class IoThread:
 
 
 class Mailbox(Generic[T]):
-    """Queue from a session to the application, safe for any number of threads or greenlets."""
+    """Thread-safe queue that passes items from the I/O thread to the application."""
 
     def __init__(self) -> None:
         self._waiters: deque[Waiter] = deque()

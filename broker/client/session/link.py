@@ -78,7 +78,7 @@ class Link:
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the link is in a phase exempt from the connect timeout, here name resolution."""
+        """Whether the link is resolving its host, which is exempt from the connect timeout."""
         return self._lookup is not None
 
     @property
@@ -91,7 +91,7 @@ class Link:
 
     @property
     def is_private(self) -> bool:
-        """Whether the traffic is safe from eavesdropping, through loopback or TLS."""
+        """Whether the connection is safe from eavesdropping because it uses loopback or TLS."""
         return self._address == "::1" or self._address.startswith("127.")
 
     def wait(self, timeout_ms: int) -> None:

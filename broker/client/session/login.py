@@ -49,7 +49,7 @@ class LoginData(NamedTuple):
     credentials: dict[str, bytes]
 
     def __repr__(self) -> str:
-        """Omit the password, because error trackers capture local variables."""
+        """Return a representation without the password, which error trackers would capture."""
         return f"<login of {self.user}>"
 
 

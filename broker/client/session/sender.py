@@ -1,9 +1,8 @@
 """Sends a session's operations and resends each one until the broker responds.
 
-    send, publish --> pending, unsent --take()--> on the wire --answered, refused--> removed
-                                  ^                     |
-                                  +---------------------+
-          resent in order after `repeat_ms` without a response, or by `resend_all`
+`send` and `publish` queue an operation, and `take` returns it for the next frame. The operation
+stays pending until the broker applies or rejects it. Pending operations are resent in order after
+`repeat_ms` without a response, or when `resend_all` is called.
 
 The broker deduplicates operations, so each is applied once however often it is sent. `floor` lets
 the broker discard the responses that it no longer needs for deduplication. This module is used only
@@ -22,9 +21,15 @@ from broker.protocol import AddChordPart, AnyOperation, Publish, PutCached, PutR
 
 REPEAT_MS = 2_000
 LARGE_BYTES_PER_MS = 2 << 10
-"""Assumed transfer rate that delays resending a large operation, which a node may throttle."""
+"""Transfer rate that is assumed when deciding how long to wait before resending a large operation.
+
+A large operation needs extra time because a node may throttle it.
+"""
 LARGE_DELAY_MS_MAX = 4_000
-"""Cap on that extra delay, which leaves time for one resend within the default timeout."""
+"""Maximum extra time to wait before resending a large operation.
+
+The limit leaves time for one resend within the default timeout.
+"""
 FRAME_OPERATIONS_MAX = 4_096
 FRAME_BYTES_MAX = 1 << 20
 """Maximum total payload size of a frame. A larger payload is sent in a frame of its own."""
@@ -64,7 +69,7 @@ class Sender:
 
     @property
     def floor(self) -> int:
-        """The lowest seq that still awaits a response."""
+        """The lowest sequence number among the operations that await a response."""
         for seq in self._unanswered:
             return seq
         return self.seq
@@ -106,7 +111,7 @@ class Sender:
         options: dict[str, Any] | None,
         payload: bytes,
     ) -> None:
-        """Queue a `Publish` operation. (Hot path.)"""
+        """Queue a `Publish` operation. This is a faster version of `send` for messages."""
         group = call.group
         if group is not None:
             group.unconfirmed += 1
@@ -204,7 +209,7 @@ class Sender:
     # --- responses ------------------------------------------------------------------------
 
     def resolve(self, seq: int, value: Any = None) -> None:
-        """Complete an operation that the broker has applied. (Hot path.)"""
+        """Complete an operation that the broker has applied, and deliver `value` to its caller."""
         entry = self._unanswered.pop(seq, None)
         if entry is None:
             return

@@ -1,11 +1,11 @@
 """`Session`, a client's session with the cluster, shared by all of its threads and services.
 
-    Session --open()--> open, survives reconnects --close()--> closed in the cluster too
-       |                     \\--session lost--> failed: every call raises the cause
-       +- fork: the child's copy opens its own session on first use
+A session survives reconnects and lasts until `close`, which also ends it in the cluster. If the
+session is lost, later calls raise the error that ended it, unless `reopens` is set.
 
-A forked child can keep using a client that only publishes or declares. A client that has consumed
-messages is closed in the child, because its deliveries belong to the parent.
+A forked child can keep using a client that only publishes or declares, and opens its own session on
+first use. A client that has consumed messages is closed in the child, because its deliveries belong
+to the parent.
 """
 
 from __future__ import annotations
@@ -83,12 +83,15 @@ class Session:
         """
         self.address: Address = parse_url(url)
         self.in_clear = ""
-        """For a client embedded in a node, that node's host:port, which is reached without TLS."""
+        """The host:port of a node to connect to without TLS, or "".
+
+        A client that runs inside a node sets this to that node's address.
+        """
         self.leaves_at_once = False
         """Whether frames bypass libzmq and go straight to the kernel. See `PlaintextLink`."""
         link_factory(self.address)  # fail early if a TLS file is unusable
         self.login: Callable[[], LoginData] = Login(self.address)
-        """Returns the credentials for each login. Clients embedded in a node replace it."""
+        """Function that returns the credentials for a login. A client inside a node replaces it."""
         check_positive(timeout=settings.timeout, connect_timeout=settings.connect_timeout)
         for setting, value in (("grace", settings.grace), ("reconnect", settings.reconnect)):
             if value < 0:

@@ -44,12 +44,15 @@ sequentially.
 """
 RECEIVE_BYTES = 64 << 10
 READS_PER_POLL_MAX = 16
-"""Maximum consecutive reads before the client processes what it received and sends its output."""
+"""Maximum number of socket reads in a row, after which the client handles the data it has."""
 WAITING_MAX = 1000
 """The link stops reading while more than this number of received messages are unprocessed."""
 MESSAGE_BYTES_MAX = 1 << 31
 JOINED_BYTES_MAX = 64 << 10
-"""Largest message that is copied into one buffer with its header. Larger ones avoid the copy."""
+"""Maximum size of a message that is concatenated with its header before encryption.
+
+Larger messages are passed separately to avoid copying them.
+"""
 
 _TYPES = frozenset({b"ROUTER"})
 _READABLE, _POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
@@ -80,7 +83,10 @@ class TlsLink(Link):
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the link is resolving the host or in a TLS handshake, which may be queued."""
+        """Whether the link is resolving its host or waiting for the node's TLS handshake.
+
+        The connect timeout does not apply to these phases, because a node may queue handshakes.
+        """
         if self._tls is not None and not self.up:
             return time.monotonic() < self._handshake_ends
         return super().is_delayed
@@ -318,7 +324,10 @@ class NullEncryption:
         return b""
 
     def pending_output(self) -> bytes:
-        """Return the data queued before the first call, which `Tls` sends after its handshake."""
+        """Return the data that was queued before the first call, and b"" on later calls.
+
+        This mimics `Tls`, which holds back early data until its handshake is complete.
+        """
         early, self._early, self._opened = self._early, b"", True
         return early
 

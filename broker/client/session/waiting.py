@@ -1,8 +1,8 @@
 """Primitives that let threads and gevent or eventlet greenlets wait for the I/O thread.
 
 A client's I/O thread is always a native thread. A caller is either a native thread or a greenlet,
-which must not block the other greenlets in its thread. The client detects which when it is created:
-callers are greenlets if gevent or eventlet has monkey-patched `threading`.
+which must not block the other greenlets in its thread. A new client assumes that its callers are
+greenlets if gevent or eventlet has monkey-patched `threading`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from broker.client.session.wake_signal import WakeSignal
 from broker.system.native_threads import green_library, reentrant_lock, start_thread
 
 HUB_S = 3600.0
-"""Timer interval for greenlets that wait indefinitely.
+"""Interval, in seconds, of the timer that keeps gevent's hub alive during an indefinite wait.
 
 A hub with no timers exits its loop, because it cannot detect that another thread will wake a
 greenlet.

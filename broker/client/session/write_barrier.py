@@ -23,9 +23,9 @@ TIMEOUT_MS: Final = 1000
 
 
 class WriteBarrier:
-    """Flush barrier for a ZeroMQ context, for use by a single thread.
+    """Lets one thread wait until a ZeroMQ context has written its queued frames to the kernel.
 
-    If setup fails, it logs a warning and `wait` does nothing.
+    If the barrier cannot be set up, it logs a warning and `wait` does nothing.
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:

@@ -1,7 +1,12 @@
 """Retries failed tasks from the task history, at most once per failed run.
 
-    choose   check the history, queues and results for the runs that still need a retry
-    send     claim a target queue --> publish --> record a `Note` --> remove dead letters
+`select_retries` checks the history, the queues and the stored results to find the runs that still
+need a retry. For each of those runs, `send_retries` then:
+
+1. claims a target queue, so that concurrent callers all publish to the same one;
+2. publishes the new message;
+3. stores a `Note` to record the retry;
+4. removes the task's dead letters.
 
 The new task id is derived from the failed run and doubles as the message's deduplication id.
 Concurrent callers therefore produce a single message, as does a caller that crashes before
@@ -37,15 +42,18 @@ if TYPE_CHECKING:
     from broker.client.client import Client
 
 RUNS_MAX: Final = 200_000
-"""Maximum number of failed runs in one selection."""
+"""Maximum number of failed runs that one bulk retry can cover."""
 BATCH: Final = 200
 SEARCH_US: Final = 4000
 PASS_US: Final = 0.007
 READ_US: Final = 15
-"""Approximate costs of a history search: starting it, skipping a run and reading a run."""
+"""Approximate times, in microseconds, to start a history search, skip a run and read a run."""
 CLAIM_KEY: Final = "raftmq-again-queue-"
 SENT_KEY: Final = "raftmq-again-sent-"
-"""Result store key prefixes, followed by `FailedRun.new_id`, for the queue claim and the `Note`."""
+"""Prefixes of the result store keys for a retry's target queue and for its `Note`.
+
+Each prefix is followed by the id of the new task.
+"""
 
 _FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *FAILED)
 """The final states of a task."""
@@ -96,7 +104,7 @@ class FailedRun(NamedTuple):
 
 @dataclass(slots=True)
 class Selection:
-    """A set of failed runs with the verdict for each."""
+    """The failed runs selected for a bulk retry, each with the decision on whether to retry it."""
 
     wanted: TaskFilter  #: bounded so that it excludes later failures
     verdicts: dict[FailedRun, Verdict] = field(default_factory=dict)  #: newest first
@@ -155,7 +163,7 @@ def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> d
 def select_retries(
     client: Client, wanted: TaskFilter, say: ProgressReporter = _ignore_progress
 ) -> Selection:
-    """Return the failed runs that match a filter and their verdicts, without sending anything.
+    """Find the failed runs that match a filter and decide which to retry, without sending any.
 
     `say` is called with a progress message after each step.
     """
@@ -184,7 +192,7 @@ def assign_verdicts(
     say: ProgressReporter = _ignore_progress,
     queue: str = "",
 ) -> Selection:
-    """Assign a verdict to each run, store the verdicts in `chosen` and return it.
+    """Decide whether each failed run should be retried, record this in `chosen` and return it.
 
     `queue` is the target for all runs, or "" to use each run's original queue.
     """
@@ -224,7 +232,10 @@ class _StoredState(msgspec.Struct):
 
 
 def _succeeded_ids(client: Client, task_ids: Iterable[str]) -> set[str]:
-    """Return the ids whose stored result is a success, skipping ids too long to be a key."""
+    """Return the task ids whose stored result is a success.
+
+    Ids that are too long for a result store key are skipped.
+    """
     ids = [id for id in task_ids if len((RESULT_KEY + id).encode()) <= KEY_BYTES_MAX]
     results = client.results.get_many(RESULT_KEY + id for id in ids)
     return {id for id, result in zip(ids, results, strict=True) if _is_success(result)}
@@ -286,7 +297,10 @@ def has_queue(client: Client, queue: str) -> bool:
 def _latest_final_runs(
     client: Client, runs: Sequence[FailedRun], say: ProgressReporter
 ) -> tuple[dict[str, int], dict[str, int]]:
-    """Return the latest finish time and latest success time of these runs' old and new ids."""
+    """Look up when the given failed tasks and their retries last finished and last succeeded.
+
+    Return two dicts that map task ids to timestamps, one for any final state and one for success.
+    """
     last: dict[str, int] = {}
     succeeded: dict[str, int] = {}
     ids = {id for run in runs for id in (run.task_id, run.new_id)}
@@ -302,7 +316,7 @@ def _latest_final_runs(
 def _history_filters(
     client: Client, runs: Sequence[FailedRun], say: ProgressReporter
 ) -> Iterator[TaskFilter]:
-    """Yield history filters that find all later final runs of these tasks.
+    """Yield history filters that find any later run in which these tasks reached a final state.
 
     For each task name, choose the cheaper strategy: one search per id, which skips nearly all
     blocks, or a single search that reads every run with that name.
@@ -416,7 +430,10 @@ def send_retry_batch(
 def _runs_with_moved_dead_letters(
     client: Client, chosen: Selection, runs: Sequence[FailedRun]
 ) -> set[FailedRun]:
-    """Return the runs whose dead letters have moved since selection, and so may run anyway."""
+    """Return the runs whose dead letters were moved after the runs were selected.
+
+    These tasks may run again without a retry, for example because they were redriven.
+    """
     before = {
         run: set(chosen.letters[run.task_id]) for run in runs if run.task_id in chosen.letters
     }
@@ -425,9 +442,10 @@ def _runs_with_moved_dead_letters(
 
 
 def _claim_queues(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
-    """Claim a target queue for each new id, and return the winning claims.
+    """Reserve a target queue for each retry, and return the queue to use for each new task id.
 
-    The first claim wins, because deduplication works only within a single queue.
+    If another caller has already reserved a queue for an id, that queue is used, because
+    deduplication works only within a single queue.
     """
     results, queues = client.results, dict(wishes)
     claims = {
@@ -449,7 +467,7 @@ def _remove_dead_letters(client: Client, letters: Collection[Found]) -> None:
 
 
 def _note_ttl(client: Client) -> float:
-    """Return a TTL in seconds that makes a note outlive its run in the history."""
+    """Return the TTL in seconds for a retry record, which must outlast the run in the history."""
     return (client.tasks.size().keep_ms + DAY_MS) / 1000
 
 

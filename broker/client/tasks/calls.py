@@ -35,7 +35,7 @@ class Tasks:
     """
 
     def __init__(self, call: Callable[[Build, float | None], Any]) -> None:
-        """Use `call` to send a request and return its response."""
+        """Store `call`, the function that sends a request and returns the response."""
         self._send = call
 
     def _call(self, build: Build, timeout: float | None) -> Any:
@@ -81,11 +81,14 @@ class Tasks:
         progress: OnProgress | None = None,
         timeout: float | None = None,
     ) -> Iterator[TaskRun]:
-        """Iterate over all matching runs, newest first, excluding any that finish meanwhile."""
+        """Iterate over all matching runs, newest first.
+
+        Runs that finish during the iteration are not included.
+        """
         return map(to_task_run, self._rows(wanted, tracebacks, False, progress, timeout))
 
     def record(self, queue: str, end: TaskEnd, *, timeout: float | None = None) -> None:
-        """Record a run that has no message to settle, such as the body of a failed chord.
+        """Add a run to the history for a task that was never sent, such as a failed chord's body.
 
         Raises:
             PreconditionFailed: A node's version does not support this operation.

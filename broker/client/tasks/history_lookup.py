@@ -76,7 +76,7 @@ def read_task_history(
 def find_lost_worker(
     client: Client, places: Collection[tuple[str, int]] = (), task_id: str | None = None
 ) -> GoneWorker | None:
-    """Return the worker whose loss in the last day interrupted a task, or None.
+    """Return the worker that was lost while running a task within the last day, or None.
 
     The task is matched by `places`, the (queue, id) pairs of its messages, or by `task_id`, which
     is recorded once another worker has finalized the task.

@@ -1,4 +1,4 @@
-"""Gathers the cluster's evidence about a task, from which `status` derives its status."""
+"""Collects a task's messages, result and history in order to determine its status."""
 
 from __future__ import annotations
 
@@ -19,14 +19,17 @@ if TYPE_CHECKING:
     from broker.client.client import Client
 
 MESSAGES_MAX: Final = 20
-"""Maximum number of a task's messages to read. For the rest, only the location is used."""
+"""Maximum number of a task's messages to read in full.
+
+For any others, only the queue and state are used.
+"""
 _PLACE_ORDER: Final = ("checked_out", "ready", "departing", "scheduled", "parked")
 
 Report = Mapping[str, Any]
 
 
 class TaskLookup:
-    """A task's status and the supporting evidence that the user is permitted to see."""
+    """A task's status, with the messages, result and history that the user may see."""
 
     def __init__(
         self,
@@ -50,7 +53,7 @@ class TaskLookup:
         self._report_of = report_of or partial(_report_of, client)
         traced = client.trace_task(task_id)
         self.removed = next((each for each in traced if isinstance(each, Removed)), None)
-        """The task's removed message, if it is still pending finalization."""
+        """The message that was removed from its queue, if the task has no final state yet."""
         self.places = [each for each in traced if isinstance(each, Found)]
         self.places.sort(key=lambda place: _PLACE_ORDER.index(place.state))
         self._messages: dict[Evidence, tuple[MessageView, str]] = {}
@@ -88,7 +91,7 @@ class TaskLookup:
 
     @property
     def needs_history(self) -> bool:
-        """Whether the history is worth searching. False for a task on its first attempt."""
+        """Whether the history could add information, which it cannot during a first attempt."""
         message = self.message
         if message is None or len(self._evidence) > 1 + (self.status is Status.RUNNING):
             return True
@@ -97,9 +100,9 @@ class TaskLookup:
         return message.deliveries > (message.holder is not None)
 
     def read_history(self, progress: Callable[[int], object] = lambda left: None) -> TaskLookup:
-        """Add evidence from the task history and return self.
+        """Read the task's past runs from the history, update the status and return self.
 
-        See `read_task_history` for `progress`.
+        `progress` is called with the number of runs still to be scanned.
         """
         if not self.needs_history:
             return self

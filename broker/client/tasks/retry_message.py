@@ -28,7 +28,10 @@ from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
 _RETRY_ID_NAMESPACE: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
 """UUID namespace for retry ids. Changing it would let retried tasks be retried a second time."""
 REPAIRS_PART: Final = "raftmq_repairs_part"
-"""Header with the chord's group id and the failed part's id. In a chain, the last task has it."""
+"""Header that names the chord part that a retry replaces, as (group id, failed task id).
+
+If the part is a chain, the header is set on its last task.
+"""
 _DROPPED_HEADER_PREFIXES: Final = (DEATHS, "x-deduplication-", "x-first-death-", "x-last-death-")
 """Prefixes of the headers that apply only to the original message."""
 _CHORD_OPTIONS: Final = ("chord", "group_id", "group_index")
@@ -81,7 +84,7 @@ def build_retry_message(old: Content, new_id: str) -> Content:
 
 
 def _without_chord(body: bytes) -> bytes:
-    """Return the body with the task, and the last task of its chain, detached from any chord."""
+    """Return a message body in which neither the task nor its chain belongs to a chord."""
     try:
         args, kwargs, links = _decode_body(body)
         chain = _decode_chain(links.get("chain", _NULL))
@@ -121,7 +124,10 @@ def _decoded_without_chord(body: bytes) -> bytes:
 
 
 def _detach(signature: Any) -> None:
-    """Rewrite a signature and its final tasks to repair their chord instead of joining it."""
+    """Remove a signature and its nested tasks from their chord.
+
+    Each task that would have joined the chord gets the `REPAIRS_PART` header instead.
+    """
     match signature:
         case {"subtask_type": "chord", "kwargs": {"body": body}}:
             inner = [body]

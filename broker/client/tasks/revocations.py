@@ -9,7 +9,7 @@ from broker.wire.tasks import TasksRevoked
 
 
 class Revocations(SessionComponent):
-    """Passes revoked task keys to a callback immediately, even if the application is busy."""
+    """Reports revoked tasks to a callback immediately, even if the application is busy."""
 
     def __init__(self) -> None:
         self.on_revoked: Callable[[tuple[int, ...]], None] = lambda keys: None

@@ -1,4 +1,4 @@
-"""Aggregates the time slices from all shards into statistics by task name and interval."""
+"""Combines the task counters from all shards into statistics by task name and time interval."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from broker.wire.task_ends import STATE_NAMES
 from broker.wire.tasks import matches_task_name
 
 TASK_STEPS_MAX: Final = 200_000
-"""Maximum total `steps` entries across all task names. The busiest names take priority."""
+"""Maximum number of per-interval data points for all task names combined.
+
+The task names with the most runs get their data points first.
+"""
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,7 +76,10 @@ class TaskNumbers(msgspec.Struct, frozen=True, kw_only=True):
 def aggregate_stats(
     pages: Iterable[bytes], *, since_ms: int, until_ms: int, now_ms: int, step_ms: int, task: str
 ) -> TaskNumbers:
-    """Aggregate pages of time slices. `task` filters by name, as in `TaskFilter`."""
+    """Combine the task counters that the shards returned into statistics.
+
+    `task` filters by task name, as in `TaskFilter`.
+    """
     names: dict[str, TaskCounts] = {}
     steps: dict[int, TaskCounts] = {}
     lines: dict[str, dict[int, tuple[int, int]]] = {}

@@ -30,7 +30,7 @@ class Status(Enum):
     QUEUED = "waiting"
     SCHEDULED = "scheduled"
     DEAD = "dead"  #: a dead letter
-    RETRYING = "retry"  #: the last run requested a retry, whose message was not found
+    RETRYING = "retry"  #: the last run requested a retry, but no message for it was found
     CRASHED = "crashed"  #: like RETRYING, but because the last run's process crashed
     SUCCEEDED = "success"
     FAILED = "failure"
@@ -54,7 +54,7 @@ class Evidence(NamedTuple):
 
     source: Source
     status: Status
-    sent_ms: int = 0  #: publish time of the related message; for a result, an upper bound
+    sent_ms: int = 0  #: when the related message was published; an upper bound for a result
     at_ms: int = 0  #: when the message was observed, or when the run finished
     message_id: int = 0  #: id of the related message, or 0 if unknown
     is_unsent: bool = False  #: a run that had no message
@@ -64,7 +64,7 @@ NO_EVIDENCE: Final = Evidence(Source.MESSAGE, Status.UNKNOWN)
 RUN_FIELD: Final = "raftmq_run"
 """Field in RaftMQ backend results with the message's publish time, id and retry count."""
 UNSENT_FIELD: Final = "raftmq_unsent"
-"""Result field that is true if the task was never sent and inherited an earlier task's state."""
+"""Result field that marks a task that was never sent, but took on an earlier task's state."""
 
 SLACK_MS: Final = 2000
 """Tolerance for comparing times. Publish times have about 1 s resolution, and clocks drift."""
@@ -75,9 +75,9 @@ _NEVER: Final = 1 << 62
 
 
 def decide(evidence: Iterable[Evidence]) -> Evidence:
-    """Return the piece of evidence that determines the task's status.
+    """Return the observation (message, result or run) that determines the task's status.
 
-    The caller must read the messages first and the history last.
+    The caller must have read the task's messages first and its history last.
     """
     found: dict[Source, list[Evidence]] = {source: [] for source in Source}
     for each in evidence:
@@ -118,7 +118,7 @@ def _is_repaired(run: Evidence, runs: list[Evidence]) -> bool:
 
 
 def _precedes(result: Evidence, run: Evidence) -> bool:
-    """Return whether a result is left over from an earlier call than the one that made `run`."""
+    """Return whether a stored result is left over from an earlier use of the run's task id."""
     return result.sent_ms + (0 if result.message_id else SLACK_MS) < run.sent_ms
 
 
@@ -139,7 +139,7 @@ def _is_finished(message: Evidence, result: Evidence | None, runs: list[Evidence
     if message.status is Status.DEAD:
         return False
     own = [run for run in runs if _is_final(run) and abs(run.sent_ms - message.sent_ms) < SLACK_MS]
-    if own:  # a run that finished earlier means that the task was sent again
+    if own:  # if the run finished before the message was seen, the task was sent again
         return max(run.at_ms for run in own) >= message.at_ms
     return is_stored
 
@@ -176,7 +176,7 @@ _BY_RESULT_STATE: Final = {
 def message_evidence(
     message: MessageView, *, is_reported: bool = False, has_consumers: bool = True
 ) -> Evidence:
-    """Return the evidence provided by a message.
+    """Return the task status implied by one of the task's messages.
 
     Args:
         message: The message.
@@ -208,20 +208,20 @@ def message_evidence(
 
 
 def location_evidence(queue: str, state: str) -> Evidence:
-    """Return the evidence for a message of which only the queue and state are known."""
+    """Return the task status implied by a message when only its queue and state are known."""
     if queue == FAILED_TASKS:
         return Evidence(Source.COPY, Status.DEAD)
     return Evidence(Source.MESSAGE, _BY_MESSAGE_STATE[state])
 
 
 def removal_evidence(ending: int) -> Evidence:
-    """Return the evidence for a removed message whose task is pending finalization."""
+    """Return the task status implied by a message that was removed from its queue."""
     status = Status.MERGED if ending == Ending.MERGED else Status.REVOKED
     return Evidence(Source.MESSAGE, status)
 
 
 def result_evidence(meta: Mapping[str, Any]) -> Evidence:
-    """Return the evidence provided by a Celery result.
+    """Return the task status implied by a stored Celery result.
 
     A custom state such as PROGRESS means that the task is running, unless the task's caller could
     have stored it.
@@ -239,7 +239,10 @@ def is_custom(stored_state: str | None) -> bool:
 
 
 def run_evidence(state: str, sent_ms: int | None, ended_ms: int) -> Evidence:
-    """Return the evidence provided by a run. `sent_ms` is None for a failed chord's body."""
+    """Return the task status implied by a run in the history.
+
+    `sent_ms` is None for the body of a failed chord, which was never sent.
+    """
     return Evidence(Source.RUN, Status(state), sent_ms or ended_ms, ended_ms, is_unsent=not sent_ms)
 
 
@@ -287,7 +290,7 @@ _STORED_AS: Final = {
     Status.DEAD: ("FAILURE", "REVOKED"),
     Status.MERGED: ("SUCCESS", "FAILURE", "REVOKED"),
 }
-"""For each status that Celery lacks, the states that its result may be stored with."""
+"""Maps each status that Celery does not have to the Celery states that can represent it."""
 
 
 def celery_state_name(status: Status, stored_state: str | None) -> str:
