@@ -32,7 +32,8 @@ def running_worker(app: Any, **options: Any) -> Iterator[Any]:
 
     `options`, such as `queues` and `concurrency`, are passed to Celery's `start_worker`.
     """
-    # By default all workers in a process share a name, so a second would wait for the first.
+    # Give each worker a unique name. With the default name, a second worker would wait for the
+    # first.
     name = anon_nodename(prefix=f"test{next(_numbers)}-")
     given = {"perform_ping_check": False, "hostname": name, **options}
     with start_worker(app, **given) as worker:

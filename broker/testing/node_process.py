@@ -1,7 +1,8 @@
 """Starts a test node in a subprocess and waits until it accepts clients.
 
-starting --"ready"--> serving --SIGTERM, or this process exits--> stopped
-    '--another process took a port--> restarted, up to `TRIES` attempts
+The node runs until it receives SIGTERM or this process exits. If it fails to start, for example
+because another process took one of its ports, it is started again on new ports, up to `TRIES`
+attempts in total.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ READY = "ready"
 READY_POLL_S = 0.005
 PARENT_POLL_S = 0.25
 QUEUES_MAX = 1_000_000
-"""Raised limit, because every test creates queues and they are never deleted."""
+"""Queue limit of the test node. It is high because the tests' queues are never deleted."""
 
 
 class NodeForTests(Node):
