@@ -51,7 +51,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     settings: QueueSettings = QueueSettings()
     settings_index: int = 0
     attributes: AttributesState | None = None
-    active: tuple[int, int] | None = None  #: (session, consumer)
+    active: tuple[int, int] | None = None  #: (session, consumer id) of the single active consumer
     touched_ms: int = 0
     told: bool = False
     vhost: str = ""
@@ -69,7 +69,7 @@ _COPIED_FIELDS: Final = (
 
 
 def queue_state(queue: Queue) -> QueueState:
-    """Return a queue's checkpoint state, which does not depend on the queue's history."""
+    """Return a queue's checkpoint state. Equivalent queues always produce the same state."""
     counts = sorted(queue.counts.items())
     active = queue.rotation.active
     return convert_struct(

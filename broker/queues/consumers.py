@@ -1,10 +1,12 @@
 """Selects the consumer that receives a queue's next message.
 
-ranks     consumer priority -> consumers with free prefetch capacity, served round-robin;
-          a consumer that regains capacity joins at the end
-first     the highest-priority rank that is not empty; no other rank is served
-active    with a single active consumer, the only consumer served: the oldest consumer of
-          the highest priority, until it is canceled
+A queue's `Rotation` contains the consumers that have free prefetch capacity:
+
+- `ranks` groups them by consumer priority. Each group, or rank, is served round-robin, and a
+  consumer that regains capacity joins at the end.
+- `first` is the highest-priority rank that is not empty. No other rank is served.
+- `active` is the only consumer served if the queue uses a single active consumer. The oldest
+  consumer of the highest priority is chosen, and it stays active until it is canceled.
 
 If all consumers have the same priority, there is only one rank.
 """
@@ -26,10 +28,10 @@ COUNT_SHIFT = 4
 COUNT_MAX = (1 << 20) - 1  #: delivery counts are capped at this value
 
 Held: TypeAlias = dict[int, int]
-"""In-flight messages: message id -> since << SINCE_SHIFT | count << COUNT_SHIFT | priority.
+"""Maps the id of each in-flight message to its delivery state, packed into one integer.
 
-`since` is the index of the entry that delivered the message (below 2^40), and `count` is the number
-of deliveries.
+The value is `since << SINCE_SHIFT | count << COUNT_SHIFT | priority`, where `since` is the index of
+the log entry that delivered the message (below 2^40) and `count` is the number of deliveries.
 """
 
 
@@ -40,11 +42,12 @@ def delivery_count_of(held: int) -> int:
 
 @dataclass(slots=True, eq=False)  # compared by identity when searching a rotation
 class Subscription:
-    """A session's subscription to a queue, either active or a former consumer.
+    """A session's subscription to a queue, which may be active or canceled.
 
-    A former consumer has a window of 0, so it receives no more messages, and it is removed once its
-    in-flight messages are settled. Messages that a session fetches individually also belong to a
-    former consumer, although it never subscribed.
+    A canceled subscription is called a former consumer. It has a prefetch window of 0, so it
+    receives no more messages, and it is removed once its in-flight messages are settled. Messages
+    that a session fetches individually also belong to a former consumer, although the session never
+    subscribed.
     """
 
     session: int
@@ -125,7 +128,7 @@ class Rotation:
             self.select_next_rank()
 
     def select_next_rank(self) -> None:
-        """Select the highest non-empty rank after the current rank has become empty."""
+        """Select the highest consumer priority that still has a consumer with capacity."""
         if len(self.ranks) < 2:
             return
         for priority in sorted(self.ranks, reverse=True):
@@ -151,7 +154,7 @@ class Rotation:
             self.join(active)
 
     def remove_consumer(self, consumer: Subscription) -> None:
-        """Remove a canceled consumer, which also stops being the active consumer."""
+        """Remove a canceled consumer, even if it is the single active consumer."""
         if consumer.waiting:
             self.leave(consumer)
         if self.active is consumer:

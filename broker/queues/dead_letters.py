@@ -51,12 +51,12 @@ class _DeathTable(msgspec.Struct):
 
 
 def as_moved(message: Enqueue) -> Enqueue:
-    """Return a moved message, without its deduplication and cycle-detection options."""
+    """Return a copy of a message to move, without the deduplication and cycle-detection options."""
     return replace(message, options=_without_options(message.options, _OPTIONS_DROPPED_ON_MOVE))
 
 
 def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
-    """Return the message as a dead letter, with this event added to its `x-death` list."""
+    """Return a copy of the message as a dead letter, with `death` added to its `x-death` list."""
     options = message.options
     kept, content = (
         _without_options(options, _OPTIONS_DROPPED_ON_DEAD_LETTER),

@@ -13,9 +13,9 @@ from broker.structures.due_times import NEVER, DueTimes, restore_due_times
 from broker.structures.sorted_ids import SortedPairs
 
 _EXPIRED_PER_STEP_MAX = 1_000
-"""Maximum number of expired deduplication ids removed in one step.
+"""Maximum number of expired deduplication ids that are removed per duplicate check.
 
-This is more than a step adds, so the cleanup always catches up.
+Each check adds at most one id, so the cleanup always catches up.
 """
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _LOW_BITS = (1 << 64) - 1
@@ -30,15 +30,20 @@ class FirstCall(NamedTuple):
 
 @dataclass(slots=True)
 class FirstCalls:
-    """The first task for each deduplication hash. An entry with a UUID task id takes 48 bytes."""
+    """Maps the hash of each deduplication id to the first task that was published with that id.
+
+    An entry takes 48 bytes if the task id is a UUID.
+    """
 
     messages: SortedPairs = field(default_factory=SortedPairs)
     highs: SortedPairs = field(default_factory=SortedPairs)  #: the two halves of a UUID
     lows: SortedPairs = field(default_factory=SortedPairs)
     others: dict[int, str] = field(default_factory=dict)  #: task ids that are not UUIDs
     merged: DueTimes = field(default_factory=DueTimes)
-    """Merged calls, kept until their window ends so that a repeated publish is not counted
-    twice.
+    """The calls that were merged into an earlier call with the same deduplication id.
+
+    Each is kept until the deduplication window ends, so that publishing it again does not count as
+    another call.
     """
 
     def add(self, hash: int, first: FirstCall) -> None:
@@ -97,7 +102,10 @@ class DeduplicationIndex:
             self.firsts.add(hash, first)
 
     def merge(self, hash: int, task_id: str, key: int, most: int) -> FirstCall | None:
-        """Return the call that a duplicate is merged into, or None if it is not a new call.
+        """Record a duplicate as merged, and return the first call with its deduplication id.
+
+        Return None if the first call is unknown, or if the duplicate only repeats a call that is
+        already known.
 
         Args:
             hash: The hash of the deduplication id.

@@ -17,7 +17,7 @@ class ScheduledMessages:
     """The scheduled messages of one queue."""
 
     scheduled: list[DueTimes | None] = field(default_factory=_due_times)
-    """Due times by message id, for each priority. Each item is created on first use."""
+    """For each priority, the due times by message id, or None if that priority was never used."""
 
     def schedule(self, id: int, priority: int, due: int) -> None:
         times = self.scheduled[priority]
@@ -44,7 +44,10 @@ class ScheduledMessages:
         return found
 
     def pop_due(self, now: int, limit: int) -> list[tuple[int, int, int]]:
-        """Remove up to `limit` due messages. Return (priority, id, due) in delivery order."""
+        """Remove up to `limit` messages that are due, and return them in delivery order.
+
+        Each item of the result is (priority, message id, due time).
+        """
         found: list[tuple[int, int, int]] = []
         for priority in range(PRIORITY_MAX, -1, -1):
             times = self.scheduled[priority]

@@ -58,10 +58,13 @@ from broker.wire.settings import (
 from broker.wire.task_ends import NAME_MAX
 
 DUE_MAX = 4_000
-"""Maximum number of due messages processed per log entry."""
+"""Maximum number of scheduled or expired messages that are processed per log entry."""
 
 USE_RECORD_INTERVAL_MS = 60_000
-"""Minimum interval at which counting a queue is recorded in the log as a use."""
+"""Minimum interval between the log entries that record a message count as a use of a queue.
+
+Counting a queue's messages restarts its idle expiry; see `QueueMachine.count`.
+"""
 
 _OUTCOMES = tuple(int(outcome) for outcome in c.Outcome)
 _ACK, _BEGUN, _ENDED = int(c.Outcome.ACK), int(c.Outcome.BEGUN), int(c.Outcome.ENDED)
@@ -141,7 +144,7 @@ class QueueMachine(Machine):
         return sum(queue.dedup_id_count for queue in self._state.queues.values())
 
     def settings(self, queue: int) -> tuple[QueueSettings, int]:
-        """Return an existing queue's settings and the metadata shard index they come from."""
+        """Return a queue's settings, and the metadata shard index from which they were derived."""
         found = self._state.queues[queue]
         return found.settings, found.settings_index
 
@@ -155,9 +158,10 @@ class QueueMachine(Machine):
     def count(self, queue: int, now_ms: int) -> tuple[int, int] | None:
         """Return a queue's (ready, consumers) counts, or None if a `Count` command is needed.
 
-        A command is needed if the queue is unknown, retired or subject to idle expiry, because
-        counting is a use and only a command can record it. A queue without consumers also needs an
-        occasional record, because a policy may give it an expiry later.
+        Counting restarts a queue's idle expiry, and only a command can record that. A command is
+        therefore needed if the queue can expire, as well as if it is unknown or retired. A queue
+        without consumers also needs an occasional command, because a policy may give it an expiry
+        later.
         """
         found = self._state.queues.get(queue)
         if found is None or found.retired or found.expires_at() is not None:
@@ -192,7 +196,10 @@ class QueueMachine(Machine):
         return self._state.ends.by_name
 
     def find_removed(self, key: int, vhost: str) -> list[tuple[str, int, int, str]]:
-        """Return (queue name, id, `Ending`, detail) of each removed message with this task key."""
+        """Find the removed messages with this task key that are pending finalization.
+
+        Each item of the result is (queue name, message id, `Ending`, detail).
+        """
         here = [
             (name, each)
             for (host, name), each in self.pending_finalizations.items()
@@ -234,7 +241,10 @@ class QueueMachine(Machine):
         return None if found is None else describe_message(found, id)
 
     def find(self, key: int) -> list[tuple[int, int, MessageState]]:
-        """Return (queue, id, state) of each message with this task key, by id and then queue."""
+        """Find the messages with this task key, sorted by message id and then by queue.
+
+        Each item of the result is (queue id, message id, state).
+        """
         queues = self._state.queues
         return [
             (queue, id, found.state)
@@ -259,7 +269,7 @@ class QueueMachine(Machine):
 
     @property
     def transfer_numbers(self) -> range:
-        """The range from the lowest pending transfer number to the next number, exclusive."""
+        """The transfer numbers from the lowest pending one up to the most recently assigned one."""
         return range(self._state.transfers.floor, self._state.transfers.next)
 
     def is_unused(self, queue: int) -> bool:
@@ -273,12 +283,12 @@ class QueueMachine(Machine):
         return [queue.id for queue in queues if queue.is_unused or queue.retired]
 
     def is_retired(self, queue: int) -> bool:
-        """Return whether the queue is retired, which clients observe as deleted."""
+        """Return whether the queue appears deleted to clients but has not been removed yet."""
         found = self._state.queues.get(queue)
         return found is not None and found.retired
 
     def holds(self, queue: int, id: int) -> bool:
-        """Return whether a message is in the queue, in any state including departing."""
+        """Return whether a message is in the queue, or is still being transferred out of it."""
         state = self._state
         found = state.queues.get(queue)
         if found is not None and found.holds(id):
@@ -306,7 +316,10 @@ class QueueMachine(Machine):
         return array("Q", sorted(set(chain.from_iterable(parts))))
 
     def count_between(self, low: int, high: int) -> int:
-        """Count the messages in [low, high], once per queue. Cheaper than `ids_between`."""
+        """Count the messages with ids in [low, high], more cheaply than `ids_between`.
+
+        A message that is in several queues is counted once for each queue.
+        """
         state = self._state
         queued = sum(queue.count_between(low, high) for queue in state.queues.values())
         queued += sum(
@@ -437,7 +450,7 @@ class QueueMachine(Machine):
             queue.deliver()
 
     def _retire(self, command: c.Retire) -> None:
-        """Retire a queue, unless it is in use."""
+        """Make an unused queue unavailable, as the first step in deleting it."""
         queue = self._state.queues.get(command.queue)
         if queue is not None and queue.is_unused and not queue.retired:
             queue.retire()
@@ -467,7 +480,8 @@ class QueueMachine(Machine):
     def _enable_finalization(self, command: c.EndsBegin) -> None:
         self._state.ends.is_on = True
         for queue in self._state.queues.values():
-            for consumer in queue.consumers.values():  # it may have subscribed before the upgrade
+            # The consumer may have subscribed before the upgrade.
+            for consumer in queue.consumers.values():
                 queue.detect_worker(consumer)
 
     def _update_finalizations(self, command: c.EndsSort | c.EndsWake | c.EndsForget) -> None:
@@ -493,7 +507,10 @@ class QueueMachine(Machine):
                 queue.deliver()
 
     def _classify_removed(self, command: c.EndsSort, unended: PendingFinalizations) -> None:
-        """Classify removed tasks and record them in the history, skipping any already handled."""
+        """Record removed tasks in the history, and keep those that a worker must finalize.
+
+        Tasks that an earlier command has already handled are skipped.
+        """
         self._context.freed_bytes += command.message_bytes
         awaited, room = frozenset(command.awaited), WAITING_MAX - len(unended.waiting)
         for id, end in zip(command.ids, command.ends, strict=False):
@@ -629,7 +646,10 @@ class QueueMachine(Machine):
         return None
 
     def _record_runs(self, command: c.Settle, queue: Queue) -> None:
-        """Record one run in the ledger for each message that is still in flight to the session."""
+        """Add the run records of a `Settle` to the task history.
+
+        Records are ignored for messages that are no longer in flight to the session.
+        """
         ended, checked_out = self._context.ledger.record_run_end, queue.checked_out
         is_final = command.outcome == _DROP and self._context.features >= Feature.FAIR_SHARES
         for id, end in dict(zip(command.ids, command.ends, strict=False)).items():
@@ -639,7 +659,8 @@ class QueueMachine(Machine):
             if queue.ending_of(id) < REMOVED:  # removed tasks have already been recorded
                 ended(queue.vhost, queue.name, id, end)
                 if is_final and queue.attributes is not None and id in queue.attributes.revoked:
-                    queue.settle(command.session, _ACK, (id,))  # too late to count as revoked
+                    # The task has already failed, so it must not also count as revoked.
+                    queue.settle(command.session, _ACK, (id,))
 
     def _mark_started(self, command: c.Settle, queue: Queue) -> None:
         session = self._state.session(command.session)
@@ -755,7 +776,8 @@ class QueueMachine(Machine):
             self._context.effects.append(
                 fx.Deliver(session.id, holder.id, holder.queue, id, count, since, *ending)
             )
-        self._context.effects += [  # their queues were deleted while the client was disconnected
+        # These consumers' queues were deleted while the client was disconnected.
+        self._context.effects += [
             fx.ConsumerEnded(session.id, consumer)
             for consumer in command.consumers
             if consumer not in session.consumers
@@ -875,7 +897,7 @@ class QueueMachine(Machine):
                 self._context.effects.append(fx.QueueUnused(uid))
 
     def _record_in_flight(self, session: int, holders: tuple[Subscription, ...]) -> None:
-        """Record in the ledger which of a closing session's messages are requeued or lost."""
+        """Record which of a closing session's messages are requeued and which are lost."""
         returned: list[InFlightMessage] = []
         lost: list[InFlightMessage] = []
         for each in holders:

@@ -1,17 +1,17 @@
 """Optional per-message attributes in a queue, such as expiry times, sizes and revocations.
 
-Most messages have none of them.
+Most messages have none of these attributes. `MessageAttributes` has the following fields:
 
-scheduled   due times; see `delays.py`
-expiries    id -> expiry time, for ready and scheduled messages
-out         id -> expiry time, for in-flight messages; it applies again after a requeue
-sizes       id -> bytes, for ready, scheduled and in-flight messages; tracked only while the
-            queue has a byte limit
-parked      dead letters that have no destination
-revoked     in-flight messages that are dropped if they are requeued
-voided      id -> `Ending`, for messages in any state that are delivered only for finalization;
-            in a queue with Celery workers, these wait in `finalize/` instead
-seen        deduplication ids; see `deduplication.py`
+    scheduled   due times; see `delays.py`
+    expiries    id -> expiry time, for ready and scheduled messages
+    out         id -> expiry time, for in-flight messages; it applies again after a requeue
+    sizes       id -> bytes, for ready, scheduled and in-flight messages; tracked only while the
+                queue has a byte limit
+    parked      dead letters that have no destination
+    revoked     in-flight messages that are dropped if they are requeued
+    voided      id -> `Ending`, for messages in any state that are delivered only for finalization;
+                in a queue with Celery workers, these wait in `finalize/` instead
+    seen        deduplication ids; see `deduplication.py`
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _REVOKED = int(Ending.REVOKED)
 
 
 class ParkedMessage(NamedTuple):
-    """The state of a parked message."""
+    """The state of a dead letter that is kept in its queue because it has no destination."""
 
     priority: int
     deliveries: int

@@ -26,9 +26,15 @@ SelectionOperation: TypeAlias = p.RemoveMessages | p.WakeMessages | p.MoveMessag
 MessageOperation: TypeAlias = SelectionOperation | p.Browse | p.FindTasks | p.RevokeTasks
 
 KEYS_PER_QUESTION: Final = 4
-"""Task keys per query. It is low because one lookup in a million messages takes milliseconds."""
+"""Maximum number of task keys in one query to a shard.
+
+The limit is low because looking up one key among a million messages takes milliseconds.
+"""
 TASK_ID_MAX: Final = KEPT_BYTES_MAX
-"""Maximum length of a task id in a search. It must cover any message that the history keeps."""
+"""Maximum length of a task id in a search.
+
+It must be large enough for the id of any message that the task history keeps.
+"""
 
 
 class MessagePlanner:
@@ -70,7 +76,10 @@ class MessagePlanner:
         fresh: bool,
         by: str,
     ) -> plans.Plan:
-        """Plan a remove, wake or move. If no ids are given, only validate the operation."""
+        """Plan the removal, waking or moving of the messages that an operation lists.
+
+        If it lists no messages, the operation is only validated.
+        """
         if isinstance(operation, p.MoveMessages):
             missing = self._missing_destination_error(
                 caller.vhost, operation.exchange, operation.routing_key
@@ -86,7 +95,7 @@ class MessagePlanner:
         )
 
     def find(self, caller: plans.Caller, operation: p.FindTasks) -> plans.Gather:
-        """Return the queries for every queue shard, each with a few task keys."""
+        """Plan a search for tasks by id, as small queries to every shard that has queues."""
         names: dict[int, list[str]] = {}
         for id in operation.task_ids:
             names.setdefault(task_key(id), []).append(id)

@@ -1,4 +1,4 @@
-"""Prometheus metrics for queues: node-wide counters, and gauges for the deepest queues."""
+"""Prometheus metrics for queues: node-wide counters, and gauges for the largest queues."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from broker.wire.queues import Reason
 from broker.wire.status import QueueStatus
 
 QUEUES_MAX = 1000
-"""Maximum number of queues with their own series. The deepest are chosen, and the rest are
-counted.
+"""Maximum number of queues that get their own Prometheus time series.
+
+The queues with the most messages are chosen. Only the number of the remaining queues is reported.
 """
 
 _HELP_TEXTS: Final = {
@@ -38,7 +39,11 @@ _HELP_TEXTS: Final = {
 
 
 def _zero_dead_letter_counts() -> dict[str, int]:
-    """Return a zero count per reason, because `rate()` misses a new series' first event."""
+    """Return a count of zero for each dead-letter reason.
+
+    Each series must exist from the start, because Prometheus's `rate()` misses the first event of a
+    new series.
+    """
     return {reason.value: 0 for reason in Reason if reason is not Reason.MOVED}
 
 
@@ -169,7 +174,10 @@ def _is_temporary(queue: QueueStatus) -> bool:
 
 
 def _deepest_queues(queues: list[QueueStatus]) -> list[QueueStatus]:
-    """Return the `QUEUES_MAX` deepest queues, because each series costs Prometheus memory."""
+    """Return at most `QUEUES_MAX` queues, preferring those with the most messages.
+
+    The number is limited because each time series uses memory in Prometheus.
+    """
     if len(queues) <= QUEUES_MAX:
         return queues
     return sorted(queues, key=_depth, reverse=True)[:QUEUES_MAX]

@@ -1,9 +1,9 @@
-"""Limits the number of delivery bytes that a leader buffers at a time.
+"""Paces deliveries so that a shard leader does not buffer too many message bodies at once.
 
-A prefetch window counts messages, so a single entry can assign a gigabyte to one worker. Deliveries
-are queued here, per session and without their bodies, while the tick's budget is exhausted or while
-too much data is unsent on the session's connection or in total. Each session still gets
-`SESSION_BYTES` per tick, until it reaches a message that exceeds this allowance.
+A prefetch window counts messages, so a single log entry can assign a gigabyte to one worker.
+Deliveries are therefore queued here, per session and without their bodies, while the tick's byte
+budget is exhausted or while too much data is unsent on the session's connection or in total. Each
+session still gets `SESSION_BYTES` per tick, until it reaches a message that exceeds this allowance.
 
 A resent delivery cannot be queued, because the client recognizes it only until its `AttachSession`
 is confirmed. It is skipped instead, and the client is asked to attach again.
@@ -23,11 +23,17 @@ from broker.shard.applied_entry import AppliedEntry
 from broker.wire.effects import Deliver
 
 TICK_BYTES_MAX: Final = 32 << 20
-"""Delivery budget per tick. It is also capped at a quarter of the node's buffer budget."""
+"""Maximum number of message bytes that a node delivers per tick.
+
+The limit is lower if this exceeds a quarter of the node's buffer budget.
+"""
 SESSION_BYTES: Final = 256 << 10
 """Bytes that each session may still receive per tick after the budget is exhausted."""
 RESYNC_MS: Final = 150
-"""Minimum interval between resyncs, because a node ignores more frequent `AttachSession`s."""
+"""Minimum interval between the `Resync` notifications that ask clients to attach again.
+
+A node ignores `AttachSession` operations that arrive more frequently.
+"""
 
 Send = Callable[[AppliedEntry, Deliver, float], int | None]
 """Sends a delivery and returns its size, or returns None if it exceeds the given size limit."""
@@ -37,7 +43,8 @@ class DeliveryPacer:
     def __init__(self, cluster: Cluster, relay: SessionNotifier, send: Send) -> None:
         self._cluster, self._relay, self._send = cluster, relay, send
         self._left = TICK_BYTES_MAX
-        self._congested: set[bytes | str] = set()  #: see `Cluster.unsent_bytes`
+        #: connections with too much unsent data; see `Cluster.unsent_bytes`
+        self._congested: set[bytes | str] = set()
         self._has_unsent = False
         self._beyond: dict[int, int] = {}  #: bytes sent over budget in this tick, by session
         self._waiting: dict[tuple[int, int], dict[tuple[int, int], Deliver]] = {}
@@ -45,7 +52,9 @@ class DeliveryPacer:
         self._behind: dict[tuple[int, int], int] = {}
         """Maps (shard, session) to the entry in which the session's first delivery was skipped."""
         self._to_resync: set[tuple[int, int]] = set()
-        self._too_large: dict[int, Deliver] = {}  #: by session; avoids rereading it every tick
+        #: By session, the delivery that did not fit. It is remembered so that its body is not read
+        #: again on every tick.
+        self._too_large: dict[int, Deliver] = {}
         self._resync_ms = 0
         self._budget = TICK_BYTES_MAX
 
@@ -105,7 +114,7 @@ class DeliveryPacer:
             self._send_queued(target)
 
     def _send_queued(self, target: tuple[int, int]) -> None:
-        """Send a session's queued deliveries, and move it to the back if some remain."""
+        """Send a session's queued deliveries. If some remain, serve the other sessions first."""
         waiting, shard = self._waiting[target], self._cluster.shards[target[0]]
         if not shard.in_service:
             return
@@ -124,7 +133,10 @@ class DeliveryPacer:
             self._waiting[target] = waiting
 
     def follow(self, number: int) -> None:
-        """Drop the state of a shard after losing leadership. The next leader resends."""
+        """Drop a shard's queued deliveries after losing leadership.
+
+        The next leader resends them.
+        """
         self._waiting = {key: each for key, each in self._waiting.items() if key[0] != number}
         self._behind = {key: index for key, index in self._behind.items() if key[0] != number}
         self._to_resync &= self._behind.keys()

@@ -1,10 +1,8 @@
 """Tracks a shard's pending transfers: messages that are moving to other queues.
 
-    added --------> pending -------- transferred ----> gone
-    number: next    floor .. next
-
-Transfers are numbered consecutively. A message is retained until it has arrived, even if its queue
-is deleted first, because its body is still read from this shard's log.
+Transfers are numbered consecutively, so every pending transfer has a number from `floor` up to but
+excluding `next`. A message is retained until it has arrived, even if its queue is deleted first,
+because its body is still read from this shard's log.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ from broker.wire.queues import Transfer
 
 @dataclass(slots=True)
 class PendingTransfers:
-    """The transfers from one shard that have not arrived yet."""
+    """The dead letters and moved messages of one shard that have not reached their new queues."""
 
     next: int = 1  #: number of the next transfer
     floor: int = 1  #: lowest pending number; `next` if none are pending

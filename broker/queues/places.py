@@ -1,4 +1,4 @@
-"""Locates a queue: on its shard, or on its owner's node if it is a memory queue."""
+"""Finds where a queue is stored: on a shard, or in the memory of its owning session's node."""
 
 from __future__ import annotations
 

@@ -1,20 +1,22 @@
 """A single queue: its waiting messages, its in-flight messages and its consumers.
 
-    enter --> SCHEDULED --due, wake--> READY --deliver, fetch--> CHECKED OUT --ack--> (nothing)
-      |                                ^ ^ ^                         |    |           ^
-      +-------- immediately -----------+ | +-- requeue, release, ----+    +--begin--> BEGUN --end--+
-                                         |     session closed             |
-                                         |   to finalize, see `voided` <--+-- session closed
-                        PARKED --wake----+
+A message normally passes through these states:
 
-    expired, rejected, over a limit, moved:
-      with a destination exchange    DEPARTING (in `transfers`) --arrived--> (nothing)
-                                                                --no queue--> PARKED
-      without                        PARKED if over the delivery limit, else (nothing)
+1. *Scheduled*, if it has a due time in the future. It becomes ready at that time, or earlier if an
+   operator wakes it.
+2. *Ready*, until it is delivered or fetched.
+3. *In flight* (`checked_out`), until it is acknowledged. It becomes ready again if it is requeued
+   or released, or if its session closes.
+4. *Started*, if the worker reports that the task must not be rerun. If the session closes before
+   the task finishes, the task is lost and is delivered again only for finalization.
 
-    tasks that leave without running, or only need finalization: see `finalize/`
+A message that expires, is rejected, exceeds a limit or is moved becomes *departing* (see
+`transfers`) if it has a destination exchange. A dead letter that the exchange cannot route is
+*parked*: it stays in this queue, undelivered, until it is woken. Without a destination exchange, a
+message is parked if it exceeded the delivery limit, and is discarded otherwise.
 
-    checked_out   in-flight message id -> its consumer, which stores the delivery count
+Tasks that leave the queue without running, or that only need a final state, are handled in
+`finalize/`.
 
 Invariant between commands: either no message is ready or no consumer has free capacity. The
 exception is when more messages have expired than one step may remove, in which case delivery is
@@ -61,7 +63,7 @@ _REVOKED, _LOST = int(Ending.REVOKED), int(Ending.LOST)
 _UNDELIVERABLE = int(Ending.UNDELIVERABLE)
 _LATEST = NEVER - 1
 ENDING_BY_REASON = {Reason.EXPIRED: Ending.EXPIRED, Reason.MAXLEN: Ending.DROPPED}
-"""The `Ending` for each dead-letter reason that occurs without a worker to finalize the task."""
+"""Maps the dead-letter reasons that involve no worker to the `Ending` that the task gets."""
 REMOVALS_PER_STEP_MAX = 4_000
 """Maximum number of expired or overflowing messages removed in one step.
 
@@ -169,9 +171,9 @@ class Queue(WaitingMessages):
             self.ensure_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
 
     def merge(self, hash: int, task_id: str, key: int) -> bool:
-        """Track the incoming duplicate as a merged call, if it is a distinct call.
+        """Record that a duplicate task is merged into the first task with its deduplication id.
 
-        Return whether it was tracked.
+        Return False if nothing was recorded, for example because the same task was published twice.
         """
         context, unended = self.context, self.pending_finalizations
         if unended is not None and len(unended.merged) >= MERGED_MAX:
@@ -328,7 +330,10 @@ class Queue(WaitingMessages):
         return packed
 
     def _dead_letter_if_expired(self, id: int, priority: int) -> bool:
-        """Dead-letter a just-dequeued message if it has expired, and return whether it had."""
+        """Dead-letter a message that was about to be delivered if it has expired.
+
+        Return whether the message had expired.
+        """
         attributes = self.attributes
         expires = None if attributes is None else self.untrack_ready(attributes, id)
         if attributes is None or expires is None:
@@ -393,14 +398,15 @@ class Queue(WaitingMessages):
 
     @property
     def _reserves_voided_for_workers(self) -> bool:
-        """Whether voided messages are reserved for Celery workers.
+        """Whether messages that only need finalization are delivered to Celery workers only.
 
-        In a queue without workers, ordinary consumers receive them with their mark.
+        In a queue without workers, ordinary consumers receive these messages, along with their
+        `Ending`.
         """
         return self.ends.is_on and self.ends_tasks
 
     def _requeue(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
-        """Make a message ready again, or set it aside for a worker if it is voided."""
+        """Make a message ready again, or set it aside if it only needs finalization."""
         if not (self.ending_of(id) and self._reserves_voided_for_workers):
             self._make_ready(id, priority, deliveries, expires)
             return
@@ -436,7 +442,7 @@ class Queue(WaitingMessages):
     # --- outgoing messages ----------------------------------------------------------------
 
     def _removals_left(self) -> int:
-        """Return how many messages may expire or be dropped now."""
+        """Return how many more expired or overflowing messages may be removed in this step."""
         if self.settings.dead_exchange is None:
             return REMOVALS_PER_STEP_MAX
         return min(REMOVALS_PER_STEP_MAX, max(0, TRANSFERS_MAX - len(self.transfers)))
@@ -447,7 +453,7 @@ class Queue(WaitingMessages):
         return expires is not None and expires <= self.context.now_ms
 
     def _is_behind(self) -> bool:
-        """Return whether delivery is suspended because more was due than one step can handle."""
+        """Return whether delivery is suspended until a backlog of expired messages is removed."""
         return self._has_expired()
 
     def _remove_dead(self, id: int, reason: Reason) -> None:
@@ -466,7 +472,8 @@ class Queue(WaitingMessages):
             ending = self.attributes.voided.pop(id, None)
             if ending == _UNDELIVERABLE:
                 reason = Reason.DELIVERY_LIMIT
-            elif ending is not None:  # a voided task must not run in any queue
+            # A task that only needs finalization must not run in another queue.
+            elif ending is not None:
                 if reason in ENDING_BY_REASON:
                     self._schedule_finalization(id, ENDING_BY_REASON[reason])
                 return
@@ -548,9 +555,10 @@ class Queue(WaitingMessages):
         return len(woken)
 
     def move(self, ids: Iterable[int], exchange: str, key: str | None) -> int:
-        """Transfer the listed waiting messages to an exchange, and return the count.
+        """Transfer the listed waiting messages to an exchange, and return the number transferred.
 
-        Voided messages are skipped, because they would lose their mark.
+        Messages that only need finalization are skipped, because they would run as ordinary tasks
+        in the destination queue.
         """
         before = self.transfers.next
         for id in ids:
@@ -562,7 +570,7 @@ class Queue(WaitingMessages):
 
     @property
     def is_surely_empty(self) -> bool:
-        """A fast emptiness check: true only if the queue is certain to contain no messages."""
+        """Whether the queue is certainly empty. This check is fast, but can miss an empty queue."""
         return not self.filled and not self.checked_out and self.attributes is None
 
     def mark_revoked(self, ids: Iterable[int]) -> tuple[int, int]:
@@ -611,13 +619,14 @@ class Queue(WaitingMessages):
             self._make_ready(id, gone.priority, gone.deliveries, None)
 
     def ending_of(self, id: int) -> int:
-        """Return a message's `Ending`, or 0 if its task should run normally."""
+        """Return why a message must be finalized instead of run (an `Ending`), or 0 to run it."""
         return 0 if self.attributes is None else self.attributes.voided.get(id, 0)
 
     def revoke(self, ids: Iterable[int], by: str = "") -> tuple[int, int]:
-        """Remove waiting messages and mark in-flight messages. Return (removed, marked).
+        """Revoke the listed messages, and return the counts (removed, marked).
 
-        Messages that are present only for finalization are kept.
+        Waiting messages are removed. In-flight messages are marked, so that they are dropped if
+        they are requeued. Messages that are present only for finalization are kept.
         """
         removed = marked = 0
         for id in ids:
@@ -634,7 +643,10 @@ class Queue(WaitingMessages):
         return removed, marked
 
     def restore_unroutable(self, transfer: Transfer) -> None:
-        """Take back an unroutable message: restore a moved message, or park a dead letter."""
+        """Take back a message whose transfer matched no queue.
+
+        A moved message returns to its previous state, and a dead letter is parked.
+        """
         id, priority, count = transfer.id, transfer.priority, transfer.count
         if transfer.reason is not Reason.MOVED:
             self.park(id, priority, count, transfer.reason)
@@ -653,7 +665,10 @@ class Queue(WaitingMessages):
     # --- time and limits ------------------------------------------------------------------
 
     def next_due(self) -> int | None:
-        """Return when the next timed event is due, which is in the past if work remains."""
+        """Return when the queue next needs `process_due`, or None if it has no timers.
+
+        The time is in the past if work is left over from an earlier step.
+        """
         if self._is_beyond_limits():
             return 0
         due = None if self.attributes is None else self.attributes.next_due()
@@ -689,7 +704,7 @@ class Queue(WaitingMessages):
         return done
 
     def touch(self) -> None:
-        """Record a use of the queue, which restarts its idle expiry."""
+        """Record a use of the queue, which restarts the idle time after which the queue expires."""
         self.touched_ms, self.told = self.context.now_ms, False
         self.due_queues.schedule(self.id, self.expires_at())
 
@@ -731,7 +746,7 @@ class Queue(WaitingMessages):
         )
 
     def expires_at(self) -> int | None:
-        """Return when the queue expires if it stays idle, or None if it cannot expire now."""
+        """Return when the queue expires if it stays idle, or None if no expiry is pending."""
         if self.settings.expires_ms is None or self.consumers or self.retired:
             return None
         return min(self.touched_ms + self.settings.expires_ms, _LATEST)

@@ -1,7 +1,7 @@
 """Per-queue statistics: messages published, delivered and acknowledged per second.
 
-current slice   {queue: [published, delivered, acked]}
-past slices     the same counts for each of the last few seconds, with its exact duration
+Messages are counted in time slices of about a second. The rates are computed from the last few
+completed slices and their exact durations.
 
 The shard leader keeps these counts outside the replicated state, so they restart from zero after a
 leader change.
@@ -17,11 +17,14 @@ SLICE_MS: Final = 1000
 SLICES: Final = 5
 
 Row: TypeAlias = list[int]
-"""[published, delivered, acked], as a mutable list because every message increments a count."""
+"""A queue's counts of published, delivered and acknowledged messages in one time slice.
+
+This is a mutable list because every message increments one of the counts.
+"""
 
 
 class Rate(NamedTuple):
-    """Messages per second."""
+    """A queue's publish, delivery and acknowledgement rates, in messages per second."""
 
     published: float = 0.0
     delivered: float = 0.0
@@ -54,13 +57,13 @@ class Rates:
         return row
 
     def tick(self, now_ms: int) -> None:
-        """Start a new slice if the current slice is at least `SLICE_MS` old."""
+        """Start a new time slice if the current slice is at least `SLICE_MS` old."""
         if now_ms - self.since_ms >= SLICE_MS:
             self._past.append(_Slice(now_ms - self.since_ms, self._now))
             self._now, self.since_ms = {}, now_ms
 
     def rate_of_queue(self, queue: int) -> Rate:
-        """Return a queue's rates over the completed slices."""
+        """Return a queue's message rates over the last few seconds."""
         rows = [row for slice in self._past if (row := slice.rows.get(queue)) is not None]
         if not rows:
             return IDLE_RATE  # the common case

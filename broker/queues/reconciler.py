@@ -7,11 +7,11 @@ failover, the node also compares its state machines with the topology once per s
 entry that last changed a policy, so a leader with a stale replica of the metadata shard cannot
 overwrite newer settings.
 
-**Unused queues** are removed in two steps:
+**Unused queues** are auto-delete queues that have lost their last consumer, and queues that have
+been idle for too long. They are removed in two steps:
 
-    an auto-delete queue loses its last consumer, or a queue is idle for too long
-        --Retire, if it is still unused--> retired: it can no longer be used
-            --QueueRemove--> gone
+1. `Retire` makes the queue unusable, provided that it is still unused.
+2. `QueueRemove` removes the queue from the topology.
 
 The queue's own shard makes the decision, because it tracks the queue's use. A declaration, consumer
 or message that arrives before `Retire` keeps the queue alive. After `Retire`, the queue appears not

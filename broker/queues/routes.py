@@ -61,7 +61,8 @@ class QueueRoutes:
             plans.reject_if(self._messages.validation_error(operation))
         match operation:
             case p.AttachSession(shard=shard) if self._is_attach_throttled(caller.session, shard):
-                return []  # throttled because each can resend a full window; the client retries
+                # The client retries. Attaching is throttled because it can resend a full window.
+                return []
             case p.CreditConsumer() | p.Cancel() | p.AttachSession():
                 command = command_for(operation, caller)
                 return self._send_to_shard(caller, operation, command)
@@ -129,7 +130,7 @@ class QueueRoutes:
                 return p.Replied(seq, 0)
             raise _queue_not_found(caller.vhost, name)
         if isinstance(operation, p.Browse):
-            # read-only, so allowed for any owner
+            # Browsing is read-only, so it is also allowed on another session's exclusive queue.
             return self._messages.browse(operation, record, place)
         if isinstance(operation, p.SetKey | p.HoldKey | p.ListKeys):
             return self._keys.plan_key_operation(caller, operation, record.id, place)
@@ -198,7 +199,10 @@ class QueueRoutes:
         return logged or None
 
     def _valid_run_records(self, operation: p.SettleMessages) -> tuple[bytes, ...]:
-        """Return the run records to log. Invalid records are blanked so that settling proceeds."""
+        """Return the run records of a settlement that should be written to the log.
+
+        An invalid record is replaced by b"", so that its message is still settled.
+        """
         if operation.shard == MEMORY_SHARD or not self._cluster.use_feature(Feature.TASK_RECORDS):
             return ()
         ends = operation.ends[: len(operation.ids)]
@@ -215,7 +219,10 @@ class QueueRoutes:
     def _with_canonical_rates(
         self, caller: plans.Caller, operation: p.DeclareQueue | p.SetKey
     ) -> p.DeclareQueue | p.SetKey | None:
-        """Return the operation with rates that all replicas parse, or None if nothing changes."""
+        """Return the operation with its rates rewritten in a form that every replica can parse.
+
+        Return None if no rate needs rewriting.
+        """
         if isinstance(operation, p.SetKey):
             rate = canonical_rate(operation.rate)
             return None if rate == operation.rate else msgspec.structs.replace(operation, rate=rate)
@@ -223,7 +230,8 @@ class QueueRoutes:
         arguments = with_canonical_rates(given, "x-")
         if arguments == given:
             return None
-        # Releases without limits stored any value, and a redeclaration must still match it.
+        # Releases that had no rate limits stored any value as given, and a redeclaration must still
+        # match that value.
         existing = self._topology.queue_named(caller.vhost, operation.name)
         if existing is not None and existing.arguments == given:
             return None
@@ -258,10 +266,11 @@ class QueueRoutes:
             declare = msgspec.structs.replace(declare, gone=record.id)
 
     def _is_new(self, record: QueueRecord, index: int) -> bool:
-        """Return whether entry `index` created the queue, so that its counts must be zero.
+        """Return whether log entry `index` created the queue, so that it is known to be empty.
 
-        Until its shard has created the queue, views show it as empty. That is inaccurate only for a
-        queue with limits, whose key view must list them.
+        The declaration can then be confirmed before the queue's shard has created the queue,
+        because views show it as empty in the meantime. A queue with limits is an exception, because
+        the view of its fairness keys must list those limits.
         """
         return (
             index_of(record.id) == index

@@ -41,7 +41,7 @@ _NOT_URGENT = (*_DONE, int(c.Outcome.BEGUN))
 
 
 class QueueService(Service):
-    """Stores messages until consumers acknowledge them."""
+    """The node service for queues, which store messages until consumers acknowledge them."""
 
     machine = QueueMachine
     operations = (*get_args(QueueOperation | KeyOperation), p.DeclareQueue, p.DeleteQueue)
@@ -95,7 +95,7 @@ class QueueService(Service):
             settle = decode(command)
             assert isinstance(settle, c.Settle)
             if settle.outcome in _NOT_URGENT:
-                # A started task has already freed its prefetch slot, so no message waits for this.
+                # A started task has already freed its prefetch slot, so no message waits for it.
                 queue = 0 if settle.outcome == _ENDED else settle.queue
                 shard.inbox.add(session, command, topology, low_priority_queue=queue)
                 self._cluster.low_priority = True

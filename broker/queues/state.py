@@ -69,8 +69,9 @@ class ShardQueues:
     def session(self, id: int) -> SessionConsumers:
         """Return a session's consumers, without adding the session to `sessions`.
 
-        A session is added only with its first consumer or fetched message. The metadata shard has
-        neither, and it does not notify this state when a session closes.
+        A session is added only with its first consumer or fetched message. On the metadata shard,
+        which has neither, an added session would never be removed, because that shard does not
+        notify this state when a session closes.
         """
         return self.sessions.get(id) or SessionConsumers(id)
 
@@ -88,7 +89,7 @@ class ShardQueues:
         self.keyed.clear()
 
     def process_due(self, limit: int) -> None:
-        """Process about `limit` messages that are due. Any others remain due."""
+        """Process about `limit` scheduled or expired messages, leaving the rest for later."""
         due_queues, now = self.due_queues, self.context.now_ms
         due: list[tuple[int, int]] = []
         for uid in due_queues.take(now):

@@ -1,4 +1,4 @@
-"""An append-only index of (message id, task key) pairs for finding messages by task key."""
+"""An append-only index for finding messages by task key, which is a hash of the task id."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class TaskKeyLog:
     def __init__(self) -> None:
         self._ids = array("Q")
         self._keys = bytearray()
-        self._going = False  #: a compaction is in progress; otherwise there is no gap
+        self._going = False  #: a compaction is in progress, which leaves a gap in the arrays
         self._kept = 0  #: number of entries before the gap
         self._read = 0  #: first entry after the gap
         self._room = _COMPACTION_MIN  #: length at which the next compaction starts
@@ -31,7 +31,7 @@ class TaskKeyLog:
 
     @property
     def needs_compaction(self) -> bool:
-        """Whether `compact` should be called, for example once per entry of the Raft log."""
+        """Whether the index has grown enough to need `compact`, or a compaction is unfinished."""
         return self._going or len(self._ids) >= self._room
 
     def append(self, id: int, key: int) -> None:
@@ -40,7 +40,7 @@ class TaskKeyLog:
         self._keys += key.to_bytes(8, "little")
 
     def has_between(self, low: int, high: int) -> bool:
-        """Return whether any id in [low, high] has a key. Its message may no longer exist."""
+        """Return whether the index has an id in [low, high], even if its message is gone."""
         ids = self._ids
         for first, end in ((0, self._kept), (self._read, len(ids))):
             at = bisect_left(ids, low, first, end)
@@ -49,14 +49,20 @@ class TaskKeyLog:
         return False
 
     def find(self, key: int) -> list[int]:
-        """Return the ids with this key, ascending. Some messages may no longer exist."""
+        """Return the message ids with this task key, ascending.
+
+        The result may include messages that no longer exist.
+        """
         sought = key.to_bytes(8, "little")
         found = self._search(sought, 0, self._kept)
         found += self._search(sought, self._read, len(self._ids))
         return found
 
     def find_any(self, keys: Collection[int]) -> list[int]:
-        """Return the ids with any of these keys, ascending. Some messages may no longer exist."""
+        """Return the message ids with any of these task keys, ascending.
+
+        The result may include messages that no longer exist.
+        """
         wanted = set(keys)
         if len(wanted) <= _SEPARATE_SEARCH_MAX:
             return sorted(id for key in wanted for id in self.find(key))

@@ -1,11 +1,13 @@
 """Transfers messages between queues by republishing dead letters and moved messages.
 
-    TransferBegun --> routed --> sent to each destination shard ---------> arrived --> Transferred
-    (number)             |         ^      |                                 at all      (entry: the
-                         |         |      +-- timeout, a new leader there,              message is
-                         |         +----------+   a lost frame                          gone here)
-                         +--> no matching queue in the latest topology --> unroutable (it is parked)
-                         +--> cycling without reaching a consumer -------> unroutable
+1. The state machine numbers the transfer and emits `TransferStarted`.
+2. The shard leader routes the message and sends it to each destination shard. It sends the message
+   again after a timeout, a lost frame or a leader change at the destination.
+3. Once every destination has confirmed, the leader proposes `Transferred`, which removes the
+   message from the source shard.
+
+A transfer is unroutable if no queue matches in the latest topology, or if the message is cycling
+between queues without reaching a consumer. An unroutable dead letter is parked.
 
 The shard leader sends a transfer as an `Enqueue` from session -(shard + 1), with the transfer
 number as its seq and the lowest pending number as its floor. Each destination shard therefore
@@ -84,7 +86,7 @@ BATCH_MAX = 1000
 
 
 class MemoryTransfers:
-    """Sends the messages that leave memory queues."""
+    """Republishes the dead letters and moved messages of this node's in-memory queues."""
 
     def __init__(self, cluster: Cluster, routes: TransferRoutes) -> None:
         self._cluster, self._routes = cluster, routes
@@ -105,7 +107,7 @@ class MemoryTransfers:
         self._cluster.memory.submit(Transferred(tuple(done), tuple(back)))
 
     def _send(self, transfer: Transfer) -> bool:
-        """Send a transfer and return whether any queue matched, which counts as arrival."""
+        """Send a transfer without awaiting confirmation, and return whether any queue matched."""
         cluster = self._cluster
         message = cluster.memory.message(transfer.id)
         sends = self._routes.commands_for(transfer, message, session=0, seq=0, floor=0) or {}
@@ -124,10 +126,14 @@ class MemoryTransfers:
 WINDOW: Final = 1024
 """Maximum number of transfers in progress per shard."""
 WINDOW_BYTES: Final = 4 << 20
-"""Maximum total size of the transfers in progress per shard. A single transfer always fits."""
+"""Maximum total size of the transfers in progress per shard.
+
+A single transfer is sent even if it exceeds this size.
+"""
 SPAN_MAX: Final = 100_000
-"""Maximum distance from the lowest pending transfer number to any number that is sent. This bounds
-the deduplication state on destination shards.
+"""Maximum difference between a transfer number that is sent and the lowest pending number.
+
+This bounds the state that destination shards keep to detect duplicate transfers.
 """
 RETRY_CHECK_MS: Final = 300
 RESEND_TIMEOUT_MS: Final = 1000
@@ -162,7 +168,7 @@ class _Progress:
 
 
 class TransferSender:
-    """Sends the messages that leave the queues of the shards that this node leads."""
+    """Republishes the dead letters and moved messages of the shards that this node leads."""
 
     def __init__(self, cluster: Cluster, routes: TransferRoutes, reads: TopologyReads) -> None:
         self._cluster, self._routes, self._reads = cluster, routes, reads
@@ -221,7 +227,7 @@ class TransferSender:
         self._cluster.defer(self._run)
 
     def _run(self) -> None:
-        """Start as many transfers as the window allows, and propose those that are complete."""
+        """Start as many transfers as the window allows, and log completed ones as `Transferred`."""
         changed, self._changed = self._changed, set()
         for number in sorted(changed):
             progress = self._by_shard.get(number)
@@ -305,7 +311,7 @@ class TransferSender:
     def _finish(
         self, source: int, progress: _Progress, number: int, outgoing: _ActiveTransfer
     ) -> None:
-        """Complete a transfer and free its slot, if no destination is still outstanding."""
+        """Mark a transfer as complete if all of its destinations have confirmed it."""
         if outgoing.sends:
             return
         del progress.under_way[number]

@@ -1,7 +1,8 @@
 """Answers queries about queues and their messages on the shard leader.
 
-A page ends at its limit, or once enough messages have been scanned, read or rendered. An empty page
-can therefore have a next page, which starts after the last message scanned.
+A page ends when it has the requested number of messages, or once the limit on messages scanned,
+bytes read or characters rendered is reached. An empty page can therefore have a next page, which
+starts after the last message scanned.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from broker.wire.keys import KEYS, KeysQuestion, KeysView
 from broker.wire.queues import DEATHS
 
 BATCH: Final = 50
-"""Number of messages requested from the state machine at a time, for states that it keeps
-sorted.
+"""Number of messages requested from the state machine at a time when building a page.
+
+This applies to ready, scheduled and departing messages, which are stored in sorted order.
 """
 
 _ORDERED: Final = (
@@ -44,7 +46,10 @@ SHOWN_MAX: Final = 256 << 10
 
 HEADER_BUDGET: Final = 8 << 10
 HEADER_BUDGET_BY_ID: Final = 64 << 10
-"""Maximum characters of headers and properties per message: in a listing, and in a lookup by id."""
+"""Maximum number of characters of headers and properties that are shown for one message.
+
+The first limit applies in a listing, and the second when messages are requested by id.
+"""
 
 DEPTH_MAX: Final = 8
 ELLIPSIS: Final = "…"
@@ -70,7 +75,7 @@ class QueueViews:
         state, cursor = wire.MessageState(question.state), question.after
         page = _PageBuilder(view, question.limit)
         while True:
-            # In-flight and parked messages need a full scan, so one large batch costs no more.
+            # Any batch of in-flight or parked messages needs a full scan, so use one large batch.
             batch_max = BATCH if state in _ORDERED else wire.SCANNED_MAX
             count = min(batch_max, wire.SCANNED_MAX - page.looked)
             batch, following = view.machine[QueueMachine].browse(

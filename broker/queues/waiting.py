@@ -21,10 +21,13 @@ from broker.wire.queues import Reason
 from broker.wire.settings import PRIORITY_MAX
 
 FETCHER_ID = -1
-"""Pseudo-consumer id for the messages that a session fetched. Client-chosen ids are >= 0."""
+"""Consumer id under which individually fetched messages are tracked.
+
+It cannot collide with the ids that clients choose, which are at least 0.
+"""
 
 WORKER_ID = -2
-"""Pseudo-consumer id for the messages whose tasks a session has started."""
+"""Consumer id under which messages are tracked once their tasks have started."""
 
 PRIORITY_MASK = 0xF
 
@@ -125,7 +128,10 @@ class WaitingMessages:
         return id, priority
 
     def untrack_ready(self, attributes: MessageAttributes, id: int) -> int | None:
-        """Update the accounting for a message that is no longer ready. Return its expiry time."""
+        """Stop tracking the size and expiry of a message that is no longer ready.
+
+        Return the message's expiry time, or None if it has none.
+        """
         attributes.ready_bytes -= attributes.size_of(id)
         if not len(attributes.expiries):
             return None
@@ -158,7 +164,10 @@ class WaitingMessages:
         return None
 
     def clear(self, out: Collection[int]) -> int:
-        """Remove all ready and scheduled messages and return the count. `out` is in flight."""
+        """Remove all ready and scheduled messages, and return the number removed.
+
+        `out` contains the ids of the in-flight messages, whose attributes are kept.
+        """
         count = self.ready + self.scheduled
         self.by_priority, self.filled = _empty_priorities(), 0
         self.counts.clear()

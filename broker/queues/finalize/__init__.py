@@ -1,1 +1,1 @@
-"""Tracks tasks that will not run, such as expired or lost tasks, until they are finalized."""
+"""Gives a final state to tasks that will not run, such as expired, purged or lost tasks."""

@@ -1,8 +1,8 @@
-"""Delivers pending finalizations to workers and handles their settlement; see `pending.py`.
+"""Delivers tasks that will not run to workers, so that the workers store their final state.
 
-Only consumers that have declared support for finalization receive these messages. They need free
-prefetch capacity but bypass the rotation, so neither a pause nor a single active consumer delays
-finalization.
+Only consumers that have declared support for finalization receive these messages. Such a consumer
+needs free prefetch capacity, but it is chosen independently of the queue's round-robin order, so
+neither a pause nor a single active consumer delays finalization. See `pending.py` for the states.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class FinalizingQueue(Protocol):
 
 
 def deliver_marked(queue: FinalizingQueue, unended: PendingFinalizations) -> None:
-    """Deliver marked messages for as long as a worker has free capacity."""
+    """Deliver lost, revoked and undeliverable tasks to free workers for finalization."""
     workers = (
         _workers_with_capacity(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if unended.marked else []
     )
@@ -54,7 +54,7 @@ def deliver_marked(queue: FinalizingQueue, unended: PendingFinalizations) -> Non
 
 
 def deliver_removed(queue: FinalizingQueue, unended: PendingFinalizations, most: int) -> int:
-    """Deliver up to `most` removed messages to workers with capacity. Return the count."""
+    """Deliver up to `most` removed tasks for finalization, and return the number delivered."""
     most = min(most, IN_FLIGHT_MAX - len(unended.out))
     workers = _workers_with_capacity(queue, ENDS_REMOVED) if unended.waiting and most > 0 else []
     done = 0
@@ -73,17 +73,21 @@ def deliver_removed(queue: FinalizingQueue, unended: PendingFinalizations, most:
 
 
 def _should_pick_oldest(queue: FinalizingQueue, done: int) -> bool:
-    """Return true for about every second delivery, without state that needs checkpointing.
+    """Return whether to take the next removed task from the oldest group or from the smallest.
 
-    The parity of the log index would not work, because deliveries may happen only in every second
-    entry. The parity of its bit count varies for any such period.
+    The result is true for about every second delivery. It is derived from the log index, so no
+    state has to be checkpointed. The parity of the index would not work, because deliveries may
+    happen only in every second entry. The parity of its bit count varies for any such period.
     """
     context = queue.context
     return context.features >= Feature.FAIR_SHARES and (context.index.bit_count() + done) % 2 == 0
 
 
 def settle_removed(queue: FinalizingQueue, id: int, count: int, outcome: int) -> None:
-    """Settle a removed message that was in flight. `count` is its number of deliveries."""
+    """Handle a worker's acknowledgement or rejection of a removed task that it was to finalize.
+
+    `count` is the number of times that the message has been delivered.
+    """
     unended = queue.pending_finalizations
     assert unended is not None
     cause, parked = unended.out.pop(id)
@@ -116,7 +120,10 @@ def _least_loaded_worker(workers: list[Subscription]) -> Subscription:
 
 
 def _next_worker_after(workers: list[Subscription], session: int) -> Subscription:
-    """Return the next worker in session order, to eventually reach the task's current worker."""
+    """Return the worker whose session id follows `session`, wrapping around at the end.
+
+    Trying the workers in this order eventually reaches the worker that currently has the task.
+    """
     return min(workers, key=lambda each: (each.session <= session, each.session, each.id))
 
 

@@ -1,11 +1,13 @@
-"""The shard leader's part in finalizing removed tasks; see `pending.py`.
+"""Proposes the commands with which a shard leader drives the finalization of removed tasks.
 
-    unclassified messages                    EndsSort: history records, and which are awaited
-    merged calls whose first call has left   EndsWake
-    no worker for a day                      EndsForget
+- `EndsSort` adds newly removed tasks to the history, and keeps those whose result may be awaited.
+- `EndsWake` delivers merged calls to workers once the call that they were merged into has left the
+  queue.
+- `EndsForget` discards tasks that no worker has finalized for a day.
 
 Each shard has at most one of these commands pending, and a node proposes at most one per tick.
-Purging a million tasks therefore takes a small share of the node's time for several minutes.
+Purging a million tasks therefore takes a small share of the node's time for several minutes. See
+`pending.py` for the states.
 """
 
 from __future__ import annotations
@@ -28,18 +30,21 @@ from broker.wire.task_ends import MESSAGE_MAX, EndState, build_run_record, encod
 BATCH_MAX: Final = 250
 """Maximum number of messages in one `EndsSort` or `EndsWake`."""
 READ_MAX: Final = 4 << 20
-"""Approximate maximum number of bytes read for one `EndsSort`."""
+"""Approximate maximum number of message bytes that are read to build one `EndsSort` command."""
 EXAMINED_MAX: Final = 1000
-"""Maximum number of merged calls examined per shard and tick."""
+"""Maximum number of deduplicated (merged) calls that the leader checks per shard in one tick."""
 RETENTION_MS: Final = 24 * HOUR_MS
-"""How long a removed task waits for a worker. This matches Celery's default result expiry."""
+"""How long a removed task waits for a worker to finalize it before it is discarded.
+
+This matches Celery's default result expiry.
+"""
 _NO_CALLBACKS: Final = b'{"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
 """Suffix of a task's JSON body if the task has no callbacks, chain or chord."""
 
 
 @dataclass(slots=True)
 class _LeaderState:
-    """Local state for a shard that this node leads."""
+    """The progress of finalization on a shard that this node leads. It is not replicated."""
 
     shard: Shard
     is_busy: bool = False  #: a proposed command has not been applied yet
@@ -99,7 +104,10 @@ class FinalizationProposer:
     def _command_for(
         self, led: _LeaderState, name: tuple[str, str], unended: PendingFinalizations
     ) -> c.AnyCommand | None:
-        """Alternate between `EndsSort` and the other commands, so that neither starves."""
+        """Return the next finalization command for a queue, or None if there is nothing to do.
+
+        `EndsSort` alternates with the other commands, so that neither kind starves.
+        """
         if unended.unsorted and name in led.sort_next:
             led.sort_next.remove(name)
             return self._classify_command(led.shard, name, unended)
@@ -178,10 +186,14 @@ class FinalizationProposer:
         message: c.Enqueue,
         task: Content,
     ) -> bool:
-        """Return whether a removed task is not finalized yet and will not be elsewhere."""
+        """Return whether a removed task still needs a final state from this queue.
+
+        It does not if it already has one, or if it will reach a worker through another queue.
+        """
         queues, headers = shard.machine[QueueMachine], task.headers
         if cause.ending == Ending.MERGED:
-            return BEAT_DUE not in headers  # otherwise two schedulers sent the same call
+            # A duplicate periodic task is the same call, sent by two schedulers.
+            return BEAT_DUE not in headers
         has_workers = record is not None and queues.has_workers(record.id)
         if DEATHS in headers and not has_workers:
             return False  # the task was finalized when it was dead-lettered
@@ -209,7 +221,9 @@ class FinalizationProposer:
         finalization by a worker counts.
         """
         shard = self._cluster.shards.get(target.shard)
-        if shard is None:  # unknown here, and a task that will run must not be marked revoked
+        # This node has no replica to check. Assume that the task runs unless it has expired,
+        # because a task that will run must not be marked as revoked.
+        if shard is None:
             return not is_over
         queues = shard.machine[QueueMachine]
         if queues.has_workers(target.id):
@@ -230,10 +244,10 @@ def _decode_task(payload: bytes) -> Content | None:
 
 
 def _may_be_awaited(task: Content) -> bool:
-    """Return whether a task may have a result, callbacks or a group.
+    """Return whether anything may depend on the task: a result, a callback or a group.
 
-    A body that is not in the usual JSON form counts as awaited, because only a worker can decode
-    it.
+    The result is also true if the body is not in the usual JSON form, because only a worker can
+    decode such a body.
     """
     headers = task.headers
     is_alone = headers.get("ignore_result") is True and headers.get("group") is None

@@ -1,18 +1,18 @@
-"""State of the tasks that will not run but must still be finalized.
+"""Tracks the tasks that will not run but still need a final state.
 
-Their messages are kept outside the queue's delivery order.
+Their messages are kept outside the queue's delivery order. A *removed* task is one that expired or
+was dropped, purged, deleted, revoked, or merged into another call by deduplication. It passes
+through these fields of `PendingFinalizations`:
 
-    expired, dropped, purged, deleted, revoked, merged
-        --> UNSORTED --EndsSort: recorded----> not awaited: (nothing)
-                         |        |
-                         |        +-- merged --> FOLLOWING <-- requeue: no result yet --+
-                         v                           | EndsWake                         |
-                      WAITING <----------------------+                                  |
-                         +--> OUT, at a worker --ack--> (nothing)       OUT ------------+
-                         +--> EndsForget: (nothing)
+1. `unsorted`: The task has not been classified yet. `EndsSort` records it in the history, and
+   discards it unless its result may be awaited.
+2. `following`: A merged call waits here until `EndsWake`. Other tasks skip this step.
+3. `waiting`: The task waits for a worker. `EndsForget` discards it if it waits too long.
+4. `out`: The task is in flight to a worker, whose acknowledgement removes it. A merged call that
+   has no result yet is requeued and returns to `following`.
 
-    lost, over the delivery limit, revoked in a group
-        --> MARKED --> in flight to a worker, which sends the history record
+A *marked* task is one that was lost, exceeded the delivery limit, or was revoked as a member of a
+group. It waits in `marked` and is then delivered to a worker, which sends the history record.
 
 The state machine has no access to message bodies, so the shard leader reads and classifies them;
 see `leader.py`. The state is keyed by queue name, so that a redeclared queue finalizes the tasks of
@@ -36,49 +36,59 @@ from broker.queues.task_keys import TaskKeyLog
 from broker.wire.queues import DEAD_LETTER, Ending
 
 UNSORTED_MAX: Final = 5_000_000
-"""Maximum number of unclassified messages per queue. Further tasks are neither finalized nor
-recorded in the history.
+"""Maximum number of removed messages per queue that the leader has not classified yet.
+
+Further tasks are neither finalized nor recorded in the history.
 """
 WAITING_MAX: Final = 1_000_000
 """Maximum number of removed tasks per queue that wait for a worker. Further tasks are only recorded
 in the history.
 """
 MERGED_MAX: Final = 100_000
-"""Maximum number of unfinalized merged calls per queue. Further calls are neither finalized nor
-recorded in the history.
+"""Maximum number of deduplicated (merged) calls per queue that are waiting for a final state.
+
+Further calls are neither finalized nor recorded in the history.
 """
 IN_FLIGHT_MAX: Final = 100
-"""Maximum number of removed tasks in flight per queue, which bounds the delay for a new task."""
+"""Maximum number of removed tasks per queue that workers are finalizing at the same time.
+
+This bounds how long finalization can delay a newly published task.
+"""
 OVERTAKING_MAX: Final = 50
-"""Maximum number of removed tasks that may overtake ready messages. The allowance is renewed at
-most once per `OVERTAKING_MS`, and only when a ready message can be delivered.
+"""Maximum number of removed tasks that may be delivered ahead of ready messages.
+
+The allowance is renewed at most once per `OVERTAKING_MS`, and only when a ready message can be
+delivered.
 """
 OVERTAKING_MS: Final = 1000
 GROUPS_MAX: Final = 64
-"""Maximum number of distinct causes. Beyond it, the user name is dropped."""
+"""Maximum number of distinct removal causes in an `IdsByCause`.
+
+Beyond this limit, new causes do not record which user removed the tasks.
+"""
 PRUNED_PER_ENTRY_MAX: Final = 16
-"""Maximum number of queues that each log entry checks for empty state to discard."""
+"""Maximum number of queues that are checked per log entry for empty finalization state."""
 HOUR_MS: Final = 3_600_000
 BACKOFF_MS: Final = (250, 500, 1000, 2000, 4000, 8000)
-"""Backoff delays for a merged call after a worker has found no result for it."""
+"""Successive delays before a worker checks again for the result of a merged call."""
 
 
 class RemovalCause(NamedTuple):
-    """Why messages were removed."""
+    """Why, by whom and roughly when messages were removed from a queue."""
 
     ending: int
-    by: str = ""  #: who removed them, or `DEAD_LETTER`
-    until_ms: int = 0  #: end of the hour in which they were removed
+    by: str = ""  #: the user who removed the messages, or `DEAD_LETTER`
+    until_ms: int = 0  #: end of the hour in which the messages were removed
 
 
 class MarkedMessage(NamedTuple):
-    """A message that waits for a worker to finalize it, with its delivery state."""
+    """A lost, undeliverable or revoked task that is waiting for a worker to finalize it."""
 
     ending: int
     priority: int
     deliveries: int
     at_ms: int
-    released_by: int = 0  #: session that could not finalize the task, so the next worker is tried
+    released_by: int = 0  #: session that last failed to finalize the task; the next worker is tried
 
 
 class InFlightRemoval(NamedTuple):
@@ -127,9 +137,10 @@ class IdsByCause:
         return None
 
     def smallest(self) -> tuple[RemovalCause, ReadyIds]:
-        """Return the smallest group, so that one expired task does not wait for a large purge.
+        """Return the smallest group, so that one expired task does not wait behind a large purge.
 
-        Callers alternate with `oldest`, because a steady trickle of tasks is always the smallest.
+        Callers alternate this with `oldest`. Otherwise a steady trickle of removed tasks, which
+        always forms the smallest group, would starve the other groups.
         """
         return min(self.groups, key=lambda group: len(group[1]))
 
@@ -138,7 +149,7 @@ class IdsByCause:
         return min(self.groups, key=lambda group: group[1].first)
 
     def next_batch(self, size: int) -> list[tuple[int, RemovalCause]]:
-        """Return up to `size` ids with their causes, alternating the oldest and smallest group.
+        """Return up to `size` (id, cause) pairs, taken in turn from the oldest and smallest groups.
 
         The oldest message comes first, so every message is reached eventually.
         """
@@ -154,7 +165,8 @@ class PendingFinalizations:
 
     unsorted: IdsByCause = field(default_factory=IdsByCause)
     waiting: IdsByCause = field(default_factory=IdsByCause)
-    following: dict[int, int] = field(default_factory=dict)  #: message id -> earliest next check
+    #: message id of a merged call -> earliest time to check for its result
+    following: dict[int, int] = field(default_factory=dict)
     out: dict[int, InFlightRemoval] = field(default_factory=dict)
     marked: dict[int, MarkedMessage] = field(default_factory=dict)  #: in delivery order
     merged: dict[int, FirstCall] = field(default_factory=dict)  #: merged calls in any state
@@ -171,7 +183,10 @@ class PendingFinalizations:
         return bool(self.unsorted or self.waiting or self.following or self.out or self.marked)
 
     def classify(self, id: int, *, is_awaited: bool, has_room: bool) -> bool:
-        """Keep an unclassified message for a worker or discard it. Return False if absent."""
+        """Keep a newly removed task for finalization by a worker, or discard it.
+
+        Return False if the message is not waiting to be classified.
+        """
         cause = self.unsorted.remove(id)
         if cause is None:
             return False
@@ -184,7 +199,7 @@ class PendingFinalizations:
         return True
 
     def record_release(self, id: int, session: int) -> None:
-        """Record which session released a message, if the message is marked."""
+        """Record that a session returned a marked task unfinalized, so another worker is tried."""
         if (marked := self.marked.get(id)) is not None:
             self.marked[id] = marked._replace(released_by=session)
 
@@ -217,14 +232,17 @@ class PendingFinalizations:
             self.marked = {id: each for id, each in self.marked.items() if each.at_ms > before_ms}
 
     def oldest_ms(self, *, has_queue: bool) -> int | None:
-        """Return the earliest cutoff at which `discard_before` would discard a task, or None."""
+        """Return the earliest `before_ms` for which `discard_before` would discard a task.
+
+        Return None if no task can be discarded.
+        """
         times = [cause.until_ms for cause, _ in self.waiting.groups]
         if self.marked and not has_queue:
             times.append(next(iter(self.marked.values())).at_ms)
         return min(times, default=None)
 
     def ending_of(self, id: int) -> tuple[int, str] | None:
-        """Return a removed message's `Ending` and detail, or None if it is not pending."""
+        """Return why a message was removed, as (`Ending`, detail), or None if it is not pending."""
         if (first := self.merged.get(id)) is not None:
             return int(Ending.MERGED), first.task_id
         out = self.out.get(id)
@@ -273,7 +291,7 @@ class ShardFinalizations:
     keys: TaskKeyLog = field(
         default_factory=TaskKeyLog
     )  #: only a message with a task key can be a task
-    is_on: bool = False  #: see `EndsBegin`
+    is_on: bool = False  #: whether the shard has enabled finalization with `EndsBegin`
     by_name: dict[tuple[str, str], PendingFinalizations] = field(default_factory=dict)
     """Keyed by (virtual host, queue name). Empty values are discarded within a few log entries."""
 
@@ -298,7 +316,10 @@ class ShardFinalizations:
                 unsorted.groups.append((cause, ids))
 
     def prune_empty(self) -> None:
-        """Check the first few queues, discarding empty state and moving the rest to the end."""
+        """Discard the state of queues that have nothing left to finalize.
+
+        Each call checks only a few queues, and the next call continues with the following queues.
+        """
         for name in list(islice(self.by_name, PRUNED_PER_ENTRY_MAX)):
             if unended := self.by_name.pop(name):
                 self.by_name[name] = unended

@@ -17,9 +17,10 @@ _NUMBERS = 9
 
 
 class FairSchedulerState(msgspec.Struct, frozen=True, array_like=True):
-    """The checkpoint state of `FairScheduler`, stored in columns because there may be 100,000 keys.
+    """The checkpoint state of `FairScheduler`.
 
-    The first key is the `EXEMPT_KEY_NUMBER` pseudo-key.
+    It is stored in columns because there may be 100,000 fairness keys. The first key is the
+    pseudo-key for messages that are exempt from limits (`EXEMPT_KEY_NUMBER`).
     """
 
     clock: int

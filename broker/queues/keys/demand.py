@@ -10,16 +10,20 @@ from broker.queues.queue import Queue
 from broker.wire.key_limits import RUNNING_MAX
 
 EXACT_KEYS_MAX: Final = 100
-"""Number of largest keys that are counted exactly. The rest are bounded, to keep the status
-cheap.
+"""Number of fairness keys, largest backlog first, whose demand is computed exactly.
+
+An upper bound is used for the remaining keys, so that the status stays cheap to compute.
 """
 LOOKAHEAD_MS: Final = 60_000
-"""A queue keeps one worker if a rate or hold releases a task within this time. Otherwise a
-throttled queue would look idle between two starts, and be scaled to zero."""
+"""How far ahead to check for tasks that a rate limit or a hold currently blocks.
+
+If a task becomes deliverable within this time, the queue reports demand for one worker. Otherwise a
+throttled queue would look idle between two task starts, and be scaled to zero.
+"""
 
 
 def demand_of(queue: Queue, now_ms: int) -> int:
-    """Return how many idle worker slots would get work now."""
+    """Return how many additional worker slots the queue could keep busy right now."""
     ready = 0 if queue.settings.paused else _deliverable_count(queue, now_ms)
     if queue.settings.single_active:
         ready = 0 if queue.checked_out else min(ready, 1)

@@ -1,9 +1,10 @@
 """A queue with fair scheduling across fairness keys, and with concurrency and rate limits.
 
-    Queue --a message with a key, a limit, a hold--> KeyedQueue --no key, no limit, empty--> Queue
+A plain `Queue` is converted to a `KeyedQueue` when it gets a message with a fairness key, a limit
+or a hold. It is converted back once it is empty and has no keys or limits, so other queues pay no
+overhead.
 
-A queue is converted only while it needs these features, so other queues pay no overhead. A
-`KeyedQueue` stores its messages like any queue. It also reports ready and running messages to its
+A `KeyedQueue` stores its messages like any queue. It also reports ready and running messages to its
 `FairScheduler`, which selects the next message.
 
 Invariant between commands: either no consumer has free capacity, or every key with ready messages
@@ -70,9 +71,10 @@ class KeyedQueue(Queue):
             turns.reindex(turns.track_in_flight(self._key(id), id).key, now)
 
     def end_entry(self) -> Queue:
-        """Release the keys of departed messages, and return the queue to use from now on.
+        """Clean up after a log entry, and return the queue object to use from now on.
 
-        The result is a plain `Queue` if keys and limits are no longer needed.
+        Messages that have left the queue are detached from their fairness keys. The result is a
+        plain `Queue` if keys and limits are no longer needed.
         """
         turns, now = self.turns, self.context.now_ms
         marked = self._marked
@@ -89,7 +91,7 @@ class KeyedQueue(Queue):
         return Queue(**{name: getattr(self, name) for name in _FIELDS})
 
     def record_possible_departure(self, id: int) -> None:
-        """Record that a message may have left the queue by the end of this entry."""
+        """Record that a message may have left the queue, so that `end_entry` checks it."""
         self._left.append(id)
         self._changed[self.id] = None
 
@@ -108,7 +110,7 @@ class KeyedQueue(Queue):
         return (*self.messages(), *self._marked, *self.transfers.ids(self.id))
 
     def _key(self, id: int) -> FairnessKey:
-        """Return the key under which a message is scheduled."""
+        """Return the fairness key under which a message is scheduled."""
         self._changed[self.id] = None
         return self.turns.endings if self.ending_of(id) else self.turns.key_for(id)
 
@@ -164,7 +166,11 @@ class KeyedQueue(Queue):
         self.record_possible_departure(id)
 
     def _first_to_drop(self) -> int:
-        """Choose the victim from the key with the most ready messages, which filled the queue."""
+        """Return the id of the message to drop when the queue is over its length limit.
+
+        It is taken from the fairness key with the most ready messages, because that key contributed
+        most to filling the queue.
+        """
         key = next(self.turns.largest(1), None)
         if key is None or not key.filled:
             return super()._first_to_drop()
@@ -204,7 +210,7 @@ class KeyedQueue(Queue):
             self.turns.start(id, self.context.now_ms)
 
     def hold(self, id: int, hold_ms: int) -> None:
-        """Put the key of a started message on hold. An existing longer hold is kept."""
+        """Put a message's fairness key on hold, unless it already has a longer hold."""
         now, running = self.context.now_ms, self.turns.running.get(id)
         if running is not None and running.key.number != EXEMPT_KEY_NUMBER:
             self.turns.start(id, now)
@@ -236,7 +242,10 @@ class KeyedQueue(Queue):
     # --- settings and time ----------------------------------------------------------------
 
     def change(self, name: str, settings: KeySettings | None, hold_ms: int | None) -> None:
-        """Change a key's settings or hold, where None means unchanged. Call `deliver` afterward."""
+        """Change a fairness key's settings or hold. Call `deliver` afterward.
+
+        An argument that is None leaves the current value unchanged.
+        """
         turns, now = self.turns, self.context.now_ms
         if settings is not None:
             turns.set_key_settings(turns.get_or_create_key(name), settings, now)

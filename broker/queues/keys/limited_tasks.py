@@ -21,7 +21,10 @@ from broker.wire.keys import EXEMPT, KEY_LOGGED
 MAINTENANCE_TASKS: Final = frozenset(
     {"celery.chord_unlock", "celery.accumulate", "celery.backend_cleanup"}
 )
-"""Celery's built-in tasks that run no application code. A chord may poll with one every second."""
+"""Celery's built-in tasks that run no application code and are therefore exempt from limits.
+
+A chord may send `celery.chord_unlock` every second while it polls for its results.
+"""
 
 
 class _TaskHeaders(msgspec.Struct):
@@ -46,7 +49,10 @@ class LimitedTaskAdjuster:
     def adjust(
         self, options: dict[str, Any] | None, payload: bytes, targets: Iterable[Target]
     ) -> dict[str, Any] | None:
-        """Return the options to log for a message. The argument is not modified."""
+        """Return the message options to write to the log, adjusted for the target queues' limits.
+
+        `options` is not modified.
+        """
         if options is None:
             return None
         # Hot path: without limits and fairness keys, the headers are not decoded. A fairness key
@@ -97,13 +103,19 @@ def _hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
 
 
 def _expire_in_queue(options: dict[str, Any]) -> None:
-    """Make the broker expire the task, because a worker would use a rate slot to discard it."""
+    """Make the broker, rather than a worker, discard the task when it expires.
+
+    Delivering an expired task to a worker would use up part of the rate limit.
+    """
     if (ttl_ms := options.pop("dead_ttl_ms", None)) is not None:
         options["ttl_ms"] = min(ttl_ms, options.get("ttl_ms", ttl_ms))
 
 
 def _unix_ms(eta: object) -> int | None:
-    """Parse an ETA to Unix ms. Return None for invalid or naive times, which the worker handles."""
+    """Convert an ETA header to Unix time in ms.
+
+    Return None if the ETA is invalid or has no time zone. The worker handles those cases.
+    """
     if not isinstance(eta, str):
         return None
     try:

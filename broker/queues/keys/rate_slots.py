@@ -1,12 +1,16 @@
 """Sliding-window accounting for one rate limit, of a fairness key or of a whole queue.
 
-    delivered             starts          ends, or the margin elapses
-        |------- open -------|---------------------|--------- the window ---------| free again
+A rate of N starts per window has N slots. Each task uses one slot as follows:
 
-A task occupies one of the rate's slots when it is delivered, but it may start much later, because
-the worker prefetched it or the delivery was lost in a failover. The slot's window therefore begins
-only once the shard knows that the task has performed its rate-limited action. The next task in the
-same slot then starts at least a full window later, regardless of how long either delivery took.
+1. The task occupies the slot when it is delivered. The slot is now *open*.
+2. The slot's window begins when the task finishes, or when the rate margin has elapsed since the
+   task started, whichever comes first.
+3. The slot is free again when its window ends.
+
+The window cannot begin on delivery, because a task may start much later if the worker prefetched it
+or the delivery was lost in a failover. It begins only once the task is known to have performed its
+rate-limited action. The next task in the same slot then starts at least a full window later,
+regardless of how long either delivery took.
 """
 
 from __future__ import annotations
@@ -21,7 +25,11 @@ from broker.wire.key_limits import Rate
 
 OPEN: Final = -1
 UNCOUNTED: Final = 0
-"""States of a running task's rate slot. Any other value is the start time of the slot's window."""
+"""Special values for the state of a running task's rate limit slot.
+
+`OPEN` means that the task is not known to have started, and `UNCOUNTED` that it occupies no slot.
+Any other value is the start time of the slot's window.
+"""
 
 
 def _empty_times() -> array[int]:
@@ -37,23 +45,29 @@ class RateSlots:
     """Window start times of the other slots, ascending. The earliest windows may have ended."""
 
     def free_at(self, rate: Rate) -> int:
-        """Return when another task may be delivered, or `NEVER` if all slots are still open."""
+        """Return when the rate limit allows another delivery.
+
+        The result is `NEVER` if every slot belongs to a task that has not started yet.
+        """
         left = rate.starts - self.open
         if left <= 0:
             return NEVER
         return 0 if len(self.times) < left else self.times[-left] + rate.window_ms
 
     def available(self, rate: Rate, at_ms: int) -> int:
-        """Return how many tasks may be delivered at `at_ms`. Negative if the rate was lowered."""
+        """Return how many deliveries the rate limit allows at `at_ms`.
+
+        The result can be negative if the rate was lowered.
+        """
         counting = len(self.times) - bisect_right(self.times, at_ms - rate.window_ms)
         return rate.starts - self.open - counting
 
     def last_window_end(self, rate: Rate | None) -> int:
-        """Return when the last window ends."""
+        """Return when the most recently started rate limit window ends, or 0 if there is none."""
         return self.times[-1] + _window_ms(rate) if self.times else 0
 
     def start_window(self, at_ms: int, now_ms: int, rate: Rate | None) -> None:
-        """Start the window of an open slot at `at_ms`."""
+        """Start the rate limit window of a delivered task at `at_ms`."""
         self.open -= 1
         times = self.times
         # Trim only once half of the windows have ended, because trimming moves all the rest.

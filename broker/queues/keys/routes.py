@@ -1,4 +1,7 @@
-"""Validates fairness key operations, and logs them only once all nodes support the feature."""
+"""Validates operations on fairness keys and turns them into commands and queries.
+
+Nothing about fairness keys is written to the log until all nodes support the feature.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ class KeyPlanner:
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
 
     def logged_options(self, operation: p.Publish) -> dict[str, Any] | None:
-        """Return the options to log for a message, including its fairness key if it has a key.
+        """Return the message options to write to the log, with the fairness key added if present.
 
         While any node runs an earlier version, the message is logged without its key.
         """
@@ -71,14 +74,15 @@ class KeyPlanner:
         return {**(operation.options or {}), wire.KEY_LOGGED: str(key)}
 
     def has_limits(self, caller: plans.Caller, operation: p.DeclareQueue) -> bool:
-        """Return whether a declaration sets limits that take effect.
+        """Return whether a queue declaration sets concurrency or rate limits that take effect.
 
         Raise `OperationRefused` if a new queue's limits are invalid or not supported yet.
         """
         if operation.passive or not extract_limits(operation.arguments, "x-"):
             return False
         fault = limits_error(operation.arguments, "x-") or self._unsupported_reason()
-        # If the queue exists despite the error, an earlier release declared it.
+        # An earlier release may have declared the queue with these arguments, so redeclaring an
+        # existing queue must not fail.
         if fault and self._topology.queue_named(caller.vhost, operation.name) is None:
             text = f"queue '{operation.name}': {fault}"
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, text)

@@ -4,9 +4,10 @@ Among the ready messages of the highest priority, the scheduler picks the key wi
 running tasks relative to its weight. Ties go to the key that has waited longest, measured from when
 one of its tasks was last delivered or finished, or from when the key became active.
 
-    (unknown) --a message--> IDLE --one is ready--> ELIGIBLE <--time, a task ends--> AT A LIMIT
-        ^                     |  ^                       |                           or on hold
-        +--no state is left --+  +---- none is ready ----+
+A key is created with its first message. It is eligible for a delivery while it has ready messages
+and is neither at a limit nor on hold. It is discarded once it has no state left.
+
+`FairScheduler` maintains these indexes:
 
     key_of    message -> key number, while the message is in the queue; omitted for the key ""
     lanes     (key number and priority, message) for each ready message
@@ -39,11 +40,15 @@ from broker.wire.settings import PRIORITY_MAX
 _BITS: Final = 56
 _NUMBER: Final = (1 << _BITS) - 1
 _LOAD_BITS: Final = 20
-"""Fixed-point precision of running / weight. It distinguishes all values up to `WEIGHT_MAX`."""
+"""Number of fractional bits in a key's load, which is its running tasks divided by its weight.
+
+This is precise enough to distinguish all weights up to `WEIGHT_MAX`.
+"""
 _LANE_BITS: Final = 4
 EXEMPT_KEY_NUMBER: Final = 0
-"""Number of the pseudo-key for messages that are exempt from limits because they are not real
-work.
+"""Number of the pseudo-key for messages that are exempt from limits.
+
+These are Celery's maintenance tasks and messages that are delivered only for finalization.
 """
 
 
@@ -59,8 +64,8 @@ class FairnessKey:
     filled: int = 0  #: bit p is set when messages of priority p are ready
     running: int = 0
     held_ms: int = 0  #: the key is on hold until this time
-    due_ms: int = 0  #: its time in `FairScheduler.timers`; 0: not present
-    rank: int = 0  #: its value in `FairScheduler.round`; 0: not present
+    due_ms: int = 0  #: due time of the key's entry in `FairScheduler.timers`; 0: no entry
+    rank: int = 0  #: the key's sort value in `FairScheduler.round`; 0: not eligible
     settings: KeySettings = DEFAULT_KEY_SETTINGS
     starts: RateSlots | None = None  #: created on first use
 
@@ -104,7 +109,10 @@ class FairScheduler:
         return not name or len(self.by_name) < KEYS_PER_QUEUE_MAX or name in self.by_name
 
     def get_or_create_key(self, name: str) -> FairnessKey:
-        """Return a key, creating it if needed. Then call `reindex` or assign it a message."""
+        """Return the fairness key with this name, creating it if needed.
+
+        The caller must then call `reindex` or assign a message to the key.
+        """
         key = self.by_name.get(name)
         if key is None:
             self.clock += 1
@@ -134,7 +142,7 @@ class FairScheduler:
         return self.get_or_create_key("") if number is None else self._key_by_number(number)
 
     def release_message(self, id: int, now: int) -> None:
-        """Release the key of a message that has permanently left the queue."""
+        """Detach a message that has permanently left the queue from its fairness key."""
         number = self.key_of.second_of(id)
         if number is not None:
             self.key_of.discard(id, number)
@@ -150,7 +158,7 @@ class FairScheduler:
     # --- ready messages -------------------------------------------------------------------
 
     def start_waiting(self, key: FairnessKey) -> None:
-        """Start an idle key's waiting time, because one of its messages is becoming ready."""
+        """Put an idle key at the back of the scheduling order, because it is getting a message."""
         if not key.filled and not key.running:
             key.turn = self._next_turn()
 
@@ -164,7 +172,10 @@ class FairScheduler:
             self.reindex(key, now)
 
     def import_ready(self, ready: Iterable[tuple[int, bytes]], now: int) -> None:
-        """Import the ready messages of a queue that had no keys, as (priority, packed ids)."""
+        """Assign the ready messages of a queue that had no fairness keys to the default key.
+
+        `ready` contains a (priority, packed message ids) pair for each priority.
+        """
         assert not len(self.lanes)
         key, lanes, ids = self.get_or_create_key(""), [], []
         for priority, packed in sorted(ready):
@@ -213,7 +224,7 @@ class FairScheduler:
         return (self.by_number[size & _NUMBER] for size in islice(self.sizes, most))
 
     def keep_only(self, ids: Iterable[int], now: int) -> None:
-        """Drop all ready messages, and all key assignments except those of `ids`."""
+        """Forget all ready messages after a purge. Only the messages in `ids` keep their keys."""
         numbers = [(id, self.key_of.second_of(id)) for id in sorted(ids)]
         self.key_of.clear()
         self.lanes.clear()
@@ -331,7 +342,10 @@ class FairScheduler:
             self.reindex(key, now)
 
     def end(self, id: int, now: int) -> None:
-        """Record that a message is no longer in flight. Its task may have started just now."""
+        """Record that a message is no longer in flight.
+
+        If its task never reported a start, the rate limits count it as having started now.
+        """
         running = self.running.pop(id)
         running.key.turn = self._next_turn()
         self._stop(running, now)
@@ -376,7 +390,10 @@ class FairScheduler:
         self.reindex(key, now)
 
     def configure(self, limits: KeyLimits, now: int) -> None:
-        """Change the limits. Starts that are still within the old rate's window keep counting."""
+        """Change the queue's limits.
+
+        Tasks that started within the old rate's window also count against the new rate.
+        """
         old = self.limits
         self.starts.trim(now, old.rate)
         if (old.running_per_key, old.rate_per_key) == (limits.running_per_key, limits.rate_per_key):
@@ -403,7 +420,7 @@ class FairScheduler:
     # --- index maintenance ----------------------------------------------------------------
 
     def reindex(self, key: FairnessKey, now: int) -> None:
-        """Update a changed key's position in `round` and `timers`, or discard it if unused."""
+        """Update `round` and `timers` after a key has changed, or discard the key if unused."""
         if key.number == EXEMPT_KEY_NUMBER:
             return
         rank, due_ms = self._position_of(key, now)
@@ -444,7 +461,7 @@ class FairScheduler:
         self.rebuild_indexes()
 
     def rebuild_indexes(self) -> None:
-        """Rebuild the sorted sets. Any nonzero `FairnessKey.rank` is recomputed."""
+        """Rebuild `round`, `timers` and `sizes` from the keys, recomputing eligible keys' ranks."""
         keys = self.by_number.values()
         for key in keys:
             key.rank = key.rank and _rank(key)
