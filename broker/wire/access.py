@@ -24,7 +24,10 @@ NODE: Final = ":node"
 """Pseudo-user for nodes and other holders of the cluster secret. It is not a valid user name."""
 
 PASSWORD_BYTES: Final = 1024
-"""Maximum password length. A longer value is a mistake, such as reading the wrong file."""
+"""Maximum password length in bytes.
+
+A longer value indicates a mistake, such as reading the password from the wrong file.
+"""
 
 
 class Role(IntEnum):
@@ -55,14 +58,20 @@ class ScryptCost(msgspec.Struct, frozen=True, array_like=True):
 
 
 LEGACY_COST: Final = ScryptCost(1 << 14, 8, 1)
-"""The cost of every hash that was stored without one. It must never change."""
+"""The scrypt parameters of every hash that was stored without them. They must never change."""
 
 PASSWORD_COST: Final = LEGACY_COST
-"""The cost of new hashes. A release that raises it must keep using `LEGACY_COST` while a node lacks
-`Feature.PASSWORD_COSTS`, because such a node drops the parameters."""
+"""The scrypt parameters for new password hashes.
+
+A release that raises them must keep using `LEGACY_COST` while any node lacks
+`Feature.PASSWORD_COSTS`, because such a node drops the parameters.
+"""
 
 _WORK_MAX: Final = 16 * LEGACY_COST.n * LEGACY_COST.r
-"""Maximum of n * r * p (about 256 MiB), because every login attempt makes a node compute a hash."""
+"""Upper limit on scrypt's n * r * p, which corresponds to about 256 MiB of memory.
+
+The cost must be limited because every login attempt makes a node compute a hash.
+"""
 
 
 def cost_error(cost: ScryptCost) -> str:
@@ -195,8 +204,9 @@ class AuditRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 AUDIT_ACTIONS_KEPT: Final = 1000
 AUDIT_REJECTIONS_KEPT: Final = 200
-"""Number of recent audit records available for viewing. Rejections are limited separately, so that
-they cannot evict completed actions.
+"""Number of recent audit records that are available for viewing.
+
+Rejected attempts have a separate limit, so that they cannot evict the records of completed actions.
 """
 
 
@@ -240,4 +250,4 @@ ACCESS_CHANGES: Final[Mapping[type[ClientOperation], type[Command]]] = {
     SetSecurity: SecuritySet,
     EndSession: SessionEnd,
 }
-"""Maps each operation to its command; see `base.converted`."""
+"""Maps each user or security operation to its command; see `base.convert_struct`."""

@@ -41,8 +41,8 @@ HELD_MAX: Final = 1 << 20
 KEYS_MAX: Final = 4_096
 """Maximum number of ids, in-flight deliveries and keys, respectively, in one operation.
 
-A replica applies an operation in a single step. Its node processes no peer traffic meanwhile, so
-the step must be short enough that the node is not presumed dead.
+A replica applies an operation in a single step, during which its node processes no traffic from its
+peers. The step must be short enough that the peers do not consider the node dead.
 """
 Ids: TypeAlias = Annotated[tuple[int, ...], msgspec.Meta(max_length=IDS_MAX)]
 Pairs: TypeAlias = Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=HELD_MAX)]
@@ -70,10 +70,10 @@ SomeStruct = TypeVar("SomeStruct", bound=msgspec.Struct)
 def convert_struct(
     kind: type[SomeStruct], source: Any, caller: Any = None, **others: Any
 ) -> SomeStruct:
-    """Build the command or query for an operation, or the record for a command.
+    """Build a struct by copying fields with matching names from other objects.
 
-    Each field is copied from the attribute of the same name on `source`, or failing that on
-    `caller`.
+    This is used, for example, to turn an operation into its command or query. Each field is copied
+    from `source`, or from `caller` if `source` has no such attribute.
 
     Args:
         kind: The struct type to build.
@@ -91,7 +91,7 @@ def convert_struct(
 def _field_sources(
     kind: type[msgspec.Struct], source: type, caller: type
 ) -> tuple[tuple[str, bool], ...]:
-    """Return the fields that `convert_struct` copies, each with whether it comes from `source`."""
+    """Return (name, whether it comes from `source`) for each field that `convert_struct` copies."""
     return tuple(
         (name, hasattr(source, name))
         for name in kind.__struct_fields__
@@ -166,10 +166,10 @@ class SessionDown(Command, frozen=True, tag=31):
     session: int
     topology: int = 0
     moved: bool = False
-    """Whether the session only moved to another node, and so left this node's memory queues.
+    """Whether the session is still open and has only moved to another node.
 
-    The session may resend its publishes through the new node. Operations that completed here remain
-    completed.
+    In that case it leaves only this node's memory queues. The session may resend its publishes
+    through the new node. Operations that completed here remain completed.
     """
     reason: str = ""  #: why the session was closed, as in `SessionClose`; "": unknown
 
@@ -190,7 +190,7 @@ class SetLimits(Command, frozen=True, tag=34):
     """
 
     changes: dict[str, int]  #: new values by name; other limits are unchanged
-    founding: bool = False  #: ignore the command if limits were set before
+    founding: bool = False  #: initial limits: ignore the command if limits are already set
     topology: int = 0
 
 
@@ -208,9 +208,9 @@ UpkeepCommand: TypeAlias = SessionDown | Tick | Audit | SetLimits | FeaturesReac
 
 # --- Comparison of application-supplied arguments and headers, following AMQP ---
 #
-#              1 and 1.0    1 and true    "a" and bytes    order of a table's keys
-# alike        differ       differ        differ           ignored
-# equivalent   equal        differ        differ           ignored
+#                   1 and 1.0    1 and true    "a" and bytes    order of a table's keys
+# strictly_equal    differ       differ        differ           ignored
+# equivalent        equal        differ        differ           ignored
 
 
 NESTING_SHOWN = 4
@@ -225,7 +225,7 @@ def strictly_equal(one: object, other: object) -> bool:
 
 
 def equivalent(one: object, other: object) -> bool:
-    """Return whether two values are equal for a redeclaration, where 1 equals 1.0."""
+    """Return whether two argument values count as equal in a redeclaration, where 1 equals 1.0."""
     return _same(one, other, _type_or_number)
 
 

@@ -6,12 +6,12 @@ copies and `KEY_STEPS` is the table for directories. Each side looks up its next
 there, and a (state, event) pair that is missing cannot occur. A test explores every event order
 that the tables allow, and the diagrams in the manual are generated from them.
 
-    copy                                           directory
-    READ --ReadCache------------------------------> ANSWER (the session now has a copy)
-    WRITE --PutCached, ...------------------------> INVALIDATE others --all acked--> PROPOSE
-    DROP <--Invalidated---------------------------/        (or their leases expired)
-    OWN --OwnCached--> may CHANGE locally            RECALL <-- another session needs the key
-    GIVE BACK --ReturnCached----------------------> PROPOSE --> continue
+- To read a key, a session sends `ReadCache`. It may keep the response as a copy.
+- To write a key, it sends `PutCached` or a similar operation. The directory sends `Invalidated` to
+  the other sessions with copies, and proposes the write once they have all acknowledged or their
+  leases have expired.
+- To change a key locally, it requests ownership with `OwnCached`. When another session needs the
+  key, the directory recalls it, and the owner writes it back with `ReturnCached`.
 
 In MESI terms, INVALID, SHARED, EXCLUSIVE and MODIFIED are I, S, E and M. ReadCache is GetS,
 OwnCached is GetX, ReturnCached is PutM, and Invalidated is Inv and Recall.
@@ -66,7 +66,7 @@ class CopyEvent(IntEnum):
     CLAIM = 2  #: the application wants to change the key locally
     CHANGE = 3  #: the application changes the key locally
     KEPT = 4  #: the last pending response arrived, and its value may be cached
-    PASSED = 5  #: as KEPT, but not cacheable: it was overtaken, or it is a rejection
+    PASSED = 5  #: the last pending response arrived, but is outdated or a rejection
     OWNED = 6  #: the session was granted ownership
     INVALIDATE = 7  #: another session is about to change the key
     RECALL = 8  #: the directory recalls ownership
@@ -93,7 +93,7 @@ class CopyAction(IntEnum):
 
 
 class Step(NamedTuple):
-    """A transition of a copy: its next state and the session's action."""
+    """A transition of a cached copy: its next state and the action that the session takes."""
 
     to: Copy
     act: CopyAction = CopyAction.NOTHING
@@ -160,7 +160,7 @@ READABLE: Final = tuple(copy for copy in Copy if STEPS[copy, CopyEvent.READ].act
 
 
 class KeyState(IntEnum):
-    """The state of a key in the directory."""
+    """The state of a cache key on its shard leader, which coordinates the cached copies."""
 
     QUIET = 0  #: idle: reads are served immediately
     CLEARING = 1  #: a write is waiting for all copies to be invalidated
@@ -169,7 +169,7 @@ class KeyState(IntEnum):
 
 
 class KeyEvent(IntEnum):
-    """An event that affects a key in the directory."""
+    """An event that affects a cache key on its shard leader."""
 
     READ = 0  #: a read while no other session owns the key
     READ_OWNED = 1  #: a read while another session owns the key
@@ -182,7 +182,7 @@ class KeyEvent(IntEnum):
 
 
 class KeyAction(IntEnum):
-    """The action that the directory takes in response to an event."""
+    """The action that a cache key's shard leader takes in response to an event."""
 
     WAIT = 0  #: queue the request, in arrival order, until the key is idle
     ANSWER = 1
@@ -193,7 +193,7 @@ class KeyAction(IntEnum):
 
 
 class KeyStep(NamedTuple):
-    """A transition of a key in the directory: its next state and the leader's action."""
+    """A transition of a cache key on its shard leader: the next state and the action to take."""
 
     to: KeyState
     action: KeyAction
@@ -240,7 +240,10 @@ class CacheLease(IntEnum):
 
 
 class Renewed(NamedTuple):
-    """The response to `RenewCache`. The lease is valid only once the listed copies are dropped."""
+    """The response to `RenewCache`.
+
+    The client must drop the listed cached copies before it treats the lease as valid.
+    """
 
     lease: int  #: a `CacheLease`
     term: int
@@ -253,7 +256,7 @@ class Renewed(NamedTuple):
 
 
 class Read(NamedTuple):
-    """The value of a key on its shard's leader."""
+    """The result of reading a cache key from its shard leader."""
 
     shard: int
     term: int  #: term of the responding leader
@@ -302,7 +305,7 @@ class JoinCache(OnCache, frozen=True, tag=70):
     """Join a shard in order to cache its keys. Reply: (epoch, ttl_ms)."""
 
     shard: int
-    ttl_ms: int  #: requested lease TTL; the first request wins
+    ttl_ms: int  #: requested lease TTL; ignored if the session has already joined
 
 
 class CacheJoin(ToCache, ClientCommand, frozen=True, tag=90):
@@ -487,7 +490,7 @@ class CacheOwn(ToKey, frozen=True, tag=96):
 
 
 class ReturnCached(OnKey, frozen=True, tag=81):
-    """Write the local changes to an owned key back to the directory. Reply: a `Written`."""
+    """Write the local changes to an owned key back to the shard leader. Reply: a `Written`."""
 
     epoch: int
     change: int  #: an `OwnedChange`
@@ -510,7 +513,7 @@ class CacheReturn(ToKey, frozen=True, tag=97):
 
 
 class ShowCached(OnKey, frozen=True, tag=82):
-    """Inspect a key's state in the directory. Reply: a `CachedView`, or None."""
+    """Inspect a cache key's state on its shard leader. Reply: a `CachedView`, or None."""
 
 
 class CountCaches(OnCache, frozen=True, tag=83):
@@ -529,11 +532,11 @@ class TellCopies(ClientOperation, frozen=True, tag=84):
     counts: dict[str, int]
 
 
-# Views are plain data produced by the shard leaders:
+# The views below are plain data produced by the shard leaders:
 #
-#     CountCaches -> CountQuestion -> all shards       -> a `CacheView` for each cache
-#     ShowCached  -> ShowQuestion  -> the key's shard  -> `CachedView` or nothing
-#     Inspect     -> all nodes                         -> a `DirectoryView` for each node
+# - `CountCaches` queries all shards and returns a `CacheView` for each cache.
+# - `ShowCached` queries the key's shard and returns a `CachedView` or None.
+# - `Inspect` queries all nodes and returns a `DirectoryView` for each node.
 
 
 def drop_counter_name(event: CopyEvent) -> str:
@@ -586,7 +589,7 @@ class CacheWaiter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CachedView(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a cache key in the directory."""
+    """The state of a cache key on its shard leader, as shown to operators."""
 
     cache: str
     key: str

@@ -28,7 +28,7 @@ class Deliver(NamedTuple):
     #: can reject a consumer whose message has since been redelivered
     token: int = 0
     ending: int = 0  #: an `Ending` if the task must be finalized instead of run
-    detail: str = ""  #: detail of the ending; see `why_ended`
+    detail: str = ""  #: additional detail for `ending`; see `removal_reason`
 
 
 class MessageFetched(NamedTuple):

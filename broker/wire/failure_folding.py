@@ -1,10 +1,14 @@
-"""Bounds a list of failure causes by folding the rare ones into sums.
+"""Limits the length of a list of failure causes by combining ("folding") the rare causes.
 
-    the most frequent causes   KeyError: 'currency'        one entry each
-    the rest                   KeyError (other messages)   one entry per task and exception class
-    the rest of those          (other errors)              one entry
+The result has three kinds of entries:
 
-Shards and clients both fold, and a folded list can be merged and folded again. No run is dropped.
+- The most frequent causes have one entry each, such as "KeyError: 'currency'".
+- Less frequent causes have one entry per task and exception class, such as "KeyError (other
+  messages)".
+- All remaining causes share the entry "(other errors)".
+
+Both shards and clients fold their lists, and a folded list can be merged and folded again. Every
+failed run is still counted.
 """
 
 from __future__ import annotations
@@ -21,8 +25,10 @@ CAUSES_MAX: Final = 200
 GROUPS_MAX: Final = 200
 """Maximum number of entries for the remaining causes, grouped by task and exception class."""
 EXACT_CAUSES_MAX: Final = 2000
-"""Maximum number of distinct causes that a search tracks. Up to this limit the search folds only
-once, at the end, so the count of every listed cause is exact.
+"""Maximum number of distinct failure causes that a search tracks individually.
+
+Up to this limit, rare causes are combined only once, at the end of the search, so the count of
+every listed cause is exact.
 """
 
 OTHER_MESSAGES: Final = " (other messages)"
@@ -30,8 +36,9 @@ OTHER_ERRORS: Final = "(other errors)"
 
 
 def fold_causes(causes: Iterable[FailureCause], keep: int = CAUSES_MAX) -> list[FailureCause]:
-    """Return at most `keep + GROUPS_MAX + 1` entries with the same total, most frequent first.
+    """Combine the rare failure causes, and return all entries, most frequent first.
 
+    The result has at most `keep + GROUPS_MAX + 1` entries, and the same total count as `causes`.
     Each (task, cause) pair must occur only once in `causes`. The inputs are not modified.
     """
     listed: list[FailureCause] = []
@@ -57,7 +64,10 @@ def fold_causes(causes: Iterable[FailureCause], keep: int = CAUSES_MAX) -> list[
 
 
 def is_fold_label(cause: str) -> bool:
-    """Return whether `cause` labels a folded entry. A real cause has a colon before its text."""
+    """Return whether `cause` is the label of a combined entry, such as "(other errors)".
+
+    A real cause can end in the same words, but it has a colon before its message.
+    """
     return cause == OTHER_ERRORS or (cause.endswith(OTHER_MESSAGES) and ": " not in cause)
 
 

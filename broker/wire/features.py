@@ -23,11 +23,11 @@ class Feature(IntEnum):
     TASK_RECORDS = 10  #: `Settle.ends`, `WORKER_LOGGED` and the commands of `tasks.py`
     ALL_ENDS = 11  #: final states for tasks that are purged, dropped, expired or merged
     KEYS = 12  #: fairness keys and their limits
-    LATE_CREATES = 13  #: a policy also reaches a queue whose `QueueCreate` is still pending
-    FAIR_SHARES = 14  #: task limits per virtual host; finalization is fair, and happens once
+    LATE_CREATES = 13  #: policies also apply to a queue whose `QueueCreate` is still pending
+    FAIR_SHARES = 14  #: task limits per virtual host; fair and exactly-once finalization
     EXEMPT_TASKS = 15  #: `keys.EXEMPT`: messages that no limit or hold applies to
     PASSWORD_COSTS = 16  #: `PasswordHash.cost`
-    RECORDED_RUNS = 17  #: `RunRecord`: history rows without a settlement
+    RECORDED_RUNS = 17  #: `RunRecord`: history rows for runs that no acknowledgement reports
     RESULT_EVICTION = 18  #: a full result store evicts its oldest results instead of rejecting
     PRESSURE = 19  #: `ResultsEvict`
     RESULT_ARCHIVE = 20  #: `ResultsSeal`, `ResultRecall`, and checkpoint format 2
@@ -35,6 +35,8 @@ class Feature(IntEnum):
 
 NEWEST = max(Feature)
 NEVER_HELD = Feature.EVEN_START
-"""Highest feature that is allowed even while an upgrade is held. Versions that old do not record
-which features they use, and these features reach the log only at an operator's request.
+"""Highest feature that may be used even while an operator holds back an upgrade.
+
+Versions up to this level do not record which features they use, and these features reach the log
+only at an operator's request.
 """

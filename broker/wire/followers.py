@@ -14,7 +14,7 @@ from typing import Any, Final
 from broker.wire.task_ends import FOLLOWERS_MAX, Follower, sanitize_group_index, sanitize_name
 
 EDGE_SIGNATURES: Final = 3
-"""Number of signatures examined at each end of a long list."""
+"""Number of Celery signatures that are examined at each end of a long chain or group."""
 DEPTH_MAX: Final = 8
 FOUND_MAX: Final = 64
 

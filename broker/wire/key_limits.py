@@ -26,7 +26,10 @@ STARTS_MAX: Final = 1_000_000
 WINDOW_MS_MAX: Final = 31 * 86_400_000
 MARGIN_MS: Final = 100
 MARGINS_PER_WINDOW: Final = 50
-"""The default rate margin is the window divided by this number, but at least `MARGIN_MS`."""
+"""Divisor that gives the default rate margin from the rate's window.
+
+The default margin is never less than `MARGIN_MS`. See `KeyLimits.margin_ms` for its purpose.
+"""
 
 _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _UNIT_NAMES: Final = {
@@ -63,7 +66,11 @@ class KeyLimits(msgspec.Struct, frozen=True, array_like=True):
     rate_margin: int | None = None  #: in ms; None: see `MARGINS_PER_WINDOW`
 
     def margin_ms(self, rate: Rate | None) -> int:
-        """Return the time allowed between a task's start and its rate-limited action."""
+        """Return how long after its start a task may still perform the action that is rate limited.
+
+        The rate limit's window for the task begins only after this margin, or when the task
+        finishes.
+        """
         if rate is None:
             return 0
         if self.rate_margin is not None:
@@ -74,7 +81,7 @@ class KeyLimits(msgspec.Struct, frozen=True, array_like=True):
 NO_LIMITS: Final = KeyLimits()
 
 KEY_SETTINGS: Final = tuple(name.replace("_", "-") for name in KeyLimits.__struct_fields__)
-"""Setting names as used in policies. Queue arguments have the prefix `x-`."""
+"""Names of the limit settings in policies. As queue arguments, they have the prefix `x-`."""
 
 KEY_NUMBERS: Final = {
     "running": (1, RUNNING_MAX),
@@ -113,7 +120,10 @@ def _parse_limit(name: str, value: object) -> int | Rate | str:
 
 
 def extract_limits(table: Mapping[str, object] | None, prefix: str = "") -> dict[str, object]:
-    """Extract the limit settings from a policy, or with the prefix `x-` from queue arguments."""
+    """Return the concurrency and rate limit settings from a policy or from queue arguments.
+
+    Pass the prefix `x-` for queue arguments. The names in the result have no prefix.
+    """
     table = table or {}
     return {name: table[prefix + name] for name in KEY_SETTINGS if prefix + name in table}
 

@@ -1,10 +1,10 @@
 """Protocol for fairness keys, which determine the order and rate of delivery within a queue.
 
-    header `x-key` --the client's node--> option `KEY_LOGGED` of `Enqueue` --> the queue's `Turns`
+A fairness key is a string that identifies a tenant, such as "customer-17". A publisher sets it in
+the `x-key` header. The publisher's node copies it to the `KEY_LOGGED` option of `Enqueue`, from
+which the queue's `FairScheduler` gets it. Messages without a key share the key "".
 
-A fairness key is a string that identifies a tenant, such as "customer-17". Messages without a key
-share the key "". The limits are defined in `key_limits.py`. The message option `key` is unrelated;
-see `task_key`.
+The limits are defined in `key_limits.py`. The message option `key` is unrelated; see `task_key`.
 """
 
 from __future__ import annotations
@@ -25,12 +25,18 @@ support fairness keys.
 """
 
 EXEMPT: Final = False
-"""The value of `KEY_LOGGED` for a message that no limit or hold applies to. It shares that option
-because older nodes already reject it from clients, so it cannot enter a log through them."""
+"""The value of the `KEY_LOGGED` option for a message that no limit or hold applies to.
+
+That option is reused because older nodes already reject it from clients, so a client cannot get an
+exemption into the log through an older node.
+"""
 
 KEY_BYTES_MAX: Final = 255
 KEYS_PER_QUEUE_MAX: Final = 200_000
-"""Maximum number of fairness keys per queue. A checkpoint serializes them all in one step."""
+"""Maximum number of fairness keys per queue.
+
+The number is limited because a checkpoint serializes all keys in one step.
+"""
 WEIGHT_MAX: Final = 1000
 HOLD_MS_MAX: Final = 31 * 86_400_000
 TOP_KEYS: Final = 20
@@ -39,7 +45,7 @@ KEYS_LISTED_MAX: Final = 1000
 """Maximum number of fairness keys in one response."""
 
 KEYS: Final = "keys"
-"""Query kind of `KeysQuestion`."""
+"""The name under which a `KeysQuestion` query is sent to a shard."""
 
 
 def key_error(value: object) -> str:
@@ -79,7 +85,7 @@ class Start(ClientCommand, frozen=True, tag=24):
 
 
 class HoldMessage(ClientOperation, frozen=True, tag=111):
-    """Release a message whose task has started, and put its fairness key on hold. Confirmed."""
+    """Requeue a message whose task has started, and put its fairness key on hold. Confirmed."""
 
     shard: int
     queue: int
@@ -89,7 +95,7 @@ class HoldMessage(ClientOperation, frozen=True, tag=111):
 
 
 class Hold(ClientCommand, frozen=True, tag=25):
-    """Release an in-flight message, and put its fairness key on hold for `hold_ms`."""
+    """Requeue an in-flight message, and put its fairness key on hold for `hold_ms`."""
 
     queue: int
     id: int

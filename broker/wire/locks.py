@@ -20,7 +20,7 @@ import msgspec
 from broker.wire.base import Answer, ClientCommand, ClientOperation, Command, Ids
 
 REQUESTS_MAX: Final = 1_024
-"""Maximum number of leases in a `RenewLeases` and of requests in an `AskLocks`."""
+"""Maximum number of leases in one `RenewLeases`, and of lock requests in one `AskLocks`."""
 
 
 class Mode(IntEnum):
@@ -57,7 +57,9 @@ class CycleMember(NamedTuple):
     domain: str
     name: str
     mode: int  #: requested mode
-    token: int  #: token of its lock that blocks the previous member; 0: only queued ahead of it
+    #: token of this member's lock that blocks the previous member; 0: this member is only ahead of
+    #: the previous member in the wait queue
+    token: int
 
 
 Cycle: TypeAlias = tuple[CycleMember, ...]
@@ -219,7 +221,10 @@ class LockRelease(ToLocks, ClientCommand, frozen=True, tag=75):
 
 
 class CancelLock(OnDomain, frozen=True, tag=56):
-    """Cancel a wait. Reply: [outcome, token, count, cycle]; GRANTED if it was too late."""
+    """Stop waiting for a lock.
+
+    Reply: [outcome, token, count, cycle]; GRANTED if the lock had already been granted.
+    """
 
     request: int
 
@@ -292,15 +297,15 @@ class ListWaits(OnLocks, frozen=True, tag=61):
 # Views are plain data, produced by a shard leader, sent to the client as msgpack and shown as JSON.
 # Timestamps are Unix time in ms, from the clocks of the leaders that wrote the entries.
 #
-#     ListLocks -> LocksQuestion -> each relevant shard -> LockPage, merged in sorted order
-#     ShowLock  -> LockQuestion  -> the domain's shard  -> LockView or nothing
-#     ListWaits -> WaitsQuestion -> each relevant shard -> Waits, merged
+# - `ListLocks` queries each relevant shard and merges the results into a sorted `LockPage`.
+# - `ShowLock` queries the domain's shard and returns a `LockView` or None.
+# - `ListWaits` queries each relevant shard and merges the results into one `Waits`.
 
 
 LIST: Final = "locks.list"
 SHOW: Final = "locks.show"
 WAITS: Final = "locks.waits"
-"""Query kinds of `LocksQuestion`, `LockQuestion` and `WaitsQuestion`."""
+"""The names under which `LocksQuestion`, `LockQuestion` and `WaitsQuestion` queries are sent."""
 
 LOCKS_MAX: Final = 1000
 """Maximum number of locks on a page."""
@@ -361,7 +366,7 @@ class LockWaiter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LockView(msgspec.Struct, frozen=True, kw_only=True):
-    """A lock that has holders or waiters, or that is temporarily unavailable after a loss."""
+    """A lock that has holders or waiters, or is briefly unavailable after its holder lost it."""
 
     vhost: str
     domain: str
@@ -373,7 +378,7 @@ class LockView(msgspec.Struct, frozen=True, kw_only=True):
     waiting: int  #: total number of waiters
     holders: list[LockHolder]  #: the first few holders
     waiters: list[LockWaiter]  #: the first few waiters
-    free_at_ms: int | None = None  #: when the lock becomes available again after a loss
+    free_at_ms: int | None = None  #: when a lock that its holder lost becomes available again
 
 
 class LockPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -417,7 +422,9 @@ class CycleStep(msgspec.Struct, frozen=True, kw_only=True):
     domain: str
     name: str  #: the lock that `by` waits for
     mode: str
-    token: int  #: token of its lock that blocks the previous step; 0: only queued ahead of it
+    #: token of the lock with which `by` blocks the previous step; 0: `by` is only ahead of the
+    #: previous step in the wait queue
+    token: int
 
 
 class DeadlockView(msgspec.Struct, frozen=True, kw_only=True):
@@ -481,4 +488,4 @@ LOCK_CHANGES: Final[Mapping[type[ClientOperation], type[LockOperation]]] = {
     ReleaseLock: LockRelease,
     BreakLock: LockBreak,
 }
-"""Maps each lock or lease operation to its command; see `base.converted`."""
+"""Maps each lock or lease operation to its command; see `base.convert_struct`."""

@@ -68,7 +68,11 @@ class Denied(Answer, frozen=True, tag=2):
 
 
 class SessionOpen(Command, frozen=True, tag=40):
-    """Open a session served by `node`. The proposer generates all random values and names."""
+    """Open a session served by `node`.
+
+    The proposing node generates all random values and names, so that every replica gets the same
+    ones.
+    """
 
     node: str
     boot: int  #: the node's boot id, because a node loses its connections on restart
@@ -269,7 +273,8 @@ class QueueDeclare(ClientCommand, frozen=True, tag=52):
     passive: bool
     arguments: Arguments | None
     gone: int = 0
-    has_limits: bool = False  #: it sets limits from `key_limits.py`, which all nodes support
+    #: the arguments set limits from `key_limits.py`, and all nodes support them
+    has_limits: bool = False
 
 
 class DeleteQueue(ClientOperation, frozen=True, tag=13):
@@ -343,7 +348,8 @@ class PolicySet(ClientCommand, frozen=True, tag=56):
     apply_to: str  #: queues, exchanges, all
     priority: int  #: the matching policy with the highest priority applies
     settings: dict[str, Any]  #: keyed by argument name without `x-`
-    has_limits: bool = False  #: it sets limits from `key_limits.py`, which all nodes support
+    #: the policy sets limits from `key_limits.py`, and all nodes support them
+    has_limits: bool = False
 
 
 class DeletePolicy(ClientOperation, frozen=True, tag=25):
@@ -359,7 +365,7 @@ class PolicyDelete(ClientCommand, frozen=True, tag=57):
 
 
 class PauseQueue(ClientOperation, frozen=True, tag=29):
-    """Pause or resume delivery from a queue. Confirmed; the queue's shard follows shortly after."""
+    """Pause or resume delivery from a queue. Confirmed shortly before it takes effect."""
 
     name: str
     paused: bool = True
@@ -427,7 +433,7 @@ class ClusterSettle(Command, frozen=True, tag=65):
 
 
 class NodeDrain(Command, frozen=True, tag=66):
-    """Drain a node so that it leads no shards, or let it lead its share again."""
+    """Drain a node so that it leads no shards, or undo the drain."""
 
     name: str
     drained: bool
@@ -448,10 +454,10 @@ class ZonesSet(Command, frozen=True, tag=68):
 
 
 class CopiesSpread(Command, frozen=True, tag=69):
-    """Enable even distribution of replicas across nodes. This is a membership change.
+    """Enable even distribution of replicas across nodes.
 
-    It does not have to wait for the initial membership to settle, because a new cluster has no data
-    to move.
+    This is a membership change, but it does not have to wait for the initial membership to settle,
+    because a new cluster has no data to move.
     """
 
     version: int
@@ -483,4 +489,4 @@ METADATA_CHANGES: Final[Mapping[type[ClientOperation], type[TopologyCommand]]] =
     DeletePolicy: PolicyDelete,
     PauseQueue: QueuePause,
 }
-"""Maps each metadata operation to its command; see `base.converted`."""
+"""Maps each metadata operation to its command; see `base.convert_struct`."""

@@ -12,7 +12,7 @@ from typing import Final
 
 LEVELS_MAX: Final = 900
 IS_UNLIMITED: Final = sys.version_info >= (3, 14)
-"""Whether this Python version accepts excessive nesting unless it is checked explicitly."""
+"""Whether this Python version's decoders accept deep nesting, so it must be checked explicitly."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"', re.DOTALL)
 _BRACKET: Final = re.compile(rb"[\[\]{}]")
 

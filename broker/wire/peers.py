@@ -1,6 +1,8 @@
-"""Protocol between nodes: one frame per peer for each phase of a loop iteration.
+"""Protocol between nodes.
 
-    node -> node   0x01, msgpack [cluster, sender, boot, number, topology, address, [record, ...]]
+A node sends at most one frame to each peer in each phase of a loop iteration. A frame consists of
+the byte 0x01 and a msgpack array: [cluster, sender, boot, number, topology, address, [record,
+...]].
 
 Frames from one node to another are numbered consecutively, so a gap shows that records were lost.
 The receiver then makes its own clients resend the operations whose responses may have been lost. It
@@ -99,7 +101,7 @@ class Relay(Record, frozen=True, tag=7):
 
 
 class Leads(Record, frozen=True, tag=8):
-    """The shards that the sender leads and serves, with its terms."""
+    """Announces the shards that the sender leads and serves, with their Raft terms."""
 
     shards: list[tuple[int, int]]  #: (shard, term)
     leaving: bool = False  #: the sender is shutting down, so do not transfer leadership to it
@@ -134,7 +136,7 @@ class PeerResponse(Record, frozen=True, tag=11):
 
 
 class GroupRecord(Record, frozen=True):
-    """Base class of the records about the state of a Raft group after an entry."""
+    """Base class of the records that refer to a Raft group's state as of a given log entry."""
 
     group: int
     incarnation: int
@@ -275,7 +277,10 @@ class TransferAnswers(Record, frozen=True, tag=25):
 
 
 class Detour(Record, frozen=True, tag=26):
-    """A frame for an unreachable node, which the receiver forwards unless it is the target."""
+    """A frame that is relayed through another node because its target is not directly reachable.
+
+    The receiver forwards the frame, unless the receiver is the target.
+    """
 
     target: str
     frame: bytes
@@ -315,7 +320,8 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
     features: int = 1  #: the sender's feature level; see `broker.wire.features`
     page: str = ""  #: host:port of the sender's dashboard
     zone: str = ""  #: the sender's failure domain
-    #: no node may use a feature that the metadata shard has not recorded
+    #: Whether the sender is holding back an upgrade. If so, no node may use a feature that the
+    #: metadata shard has not recorded.
     holds_upgrade: bool = False
 
 

@@ -50,7 +50,8 @@ def replicas_of(shard: int, nodes: Sequence[str], factor: int) -> tuple[str, ...
     if shard == 0 or len(ordered) <= factor:
         turn = shard % len(ordered)
         return ordered[turn:] + ordered[:turn]
-    # A placement is a prefix of every larger placement, so caching powers of two is enough.
+    # Adding shards does not move the existing ones, so it is enough to cache the placements for
+    # shard counts that are powers of two.
     return _placement(ordered, factor, 1 << shard.bit_length())[shard]
 
 
@@ -72,7 +73,10 @@ def succession(shard: int, nodes: Sequence[str]) -> tuple[str, ...]:
 
 @lru_cache(maxsize=64)
 def _placement(nodes: tuple[str, ...], factor: int, shards: int) -> list[tuple[str, ...]]:
-    """Return the nodes of each shard. `nodes` must be sorted and longer than `factor`."""
+    """Return the nodes that host each shard.
+
+    `nodes` must be sorted and must contain more than `factor` nodes.
+    """
     kept = dict.fromkeys(nodes, 0)
     led = dict.fromkeys(nodes, 0)
     led[nodes[0]] = 1  # shard 0
@@ -92,9 +96,9 @@ def _placement(nodes: tuple[str, ...], factor: int, shards: int) -> list[tuple[s
 
 # --- Placement with zones: machines, racks or data centers that can fail as a unit ---
 #
-#     rendezvous hashing   choose the highest-weighted nodes in distinct zones for each shard
-#     rebalancing          move replicas from the fullest to the emptiest nodes, if zones allow
-#     leaders              shift leadership along shards until it is evenly distributed
+# 1. For each shard, rendezvous hashing chooses the highest-weighted nodes in distinct zones.
+# 2. Replicas are moved from the fullest to the emptiest nodes, as far as the zones allow.
+# 3. Leadership is moved between the replicas of each shard until it is evenly distributed.
 
 
 @lru_cache(maxsize=8)
@@ -129,7 +133,7 @@ def zoned_placement(
 def _even_out(
     placed: list[list[str]], zones: Mapping[str, str], weights: Sequence[Mapping[str, int]]
 ) -> None:
-    """Move replicas between nodes until their counts are within 15% or one replica."""
+    """Move replicas until the nodes' replica counts differ by at most 15% or by one replica."""
     enough = max(1, sum(map(len, placed[1:])) // (7 * len(zones)))
     kept: dict[str, set[int]] = {name: set() for name in zones}
     for shard, copies in enumerate(placed[1:], 1):

@@ -27,7 +27,10 @@ def plain(value: Any) -> Any:
 
 
 def encode_subclass(value: object) -> Any:
-    """Convert a subclass of a built-in scalar type, which msgspec rejects, as its `enc_hook`."""
+    """Convert an instance of a subclass of str, bytes, int or float to the built-in type.
+
+    This is used as msgspec's `enc_hook`, because msgspec rejects such subclasses.
+    """
     if (converted := plain(value)) is value:
         raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
     return converted

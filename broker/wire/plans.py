@@ -1,7 +1,8 @@
-"""Plans, which describe how a node executes an operation: by commands, queries or a response.
+"""Plans, which describe how a node executes a client's operation.
 
-Commands and queries are addressed to a *place*, which is either a shard number or the name of the
-node that hosts a memory queue.
+A plan consists of commands to write to a log, read-only queries, or an immediate response. Commands
+and queries are addressed to a *place*, which is either a shard number or the name of the node that
+hosts a memory queue.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ TOPOLOGY: Final = 0
 
 
 def place_of(shard: int, node: str) -> Place:
-    """Return the place for a shard number as seen from `node`, whose memory shard is local."""
+    """Return where to send a shard's commands: its number, or `node` for the memory shard."""
     return node if shard == MEMORY_SHARD else shard
 
 
@@ -35,7 +36,7 @@ class Send(NamedTuple):
 
 
 class Query(NamedTuple):
-    """A read-only query and its destination; see `queries.py`."""
+    """A read-only query and its destination; see `broker.sessions.queries`."""
 
     place: Place
     kind: str
@@ -115,7 +116,7 @@ def reject_if(fault: str) -> None:
 
 
 class Attempt(NamedTuple):
-    """A query with a fallback saga to run if the query is rejected."""
+    """A query, and a multi-step fallback plan to run if the query is rejected."""
 
     query: Query
     otherwise: Callable[[], Saga]
@@ -161,7 +162,7 @@ client.
 
 
 def reused_seq_error(seq: int) -> OperationRefused:
-    """Return the error for a seq that a shard has already recorded for a different operation."""
+    """Return the error for a client that reused a sequence number for a different operation."""
     return OperationRefused(Code.NOT_ALLOWED, f"seq {seq} was used for another operation")
 
 

@@ -1,4 +1,4 @@
-"""Reports of a node's free disk space and memory, and of their largest consumers.
+"""Reports of a node's free disk space and memory, and of what uses the most of each.
 
 Nodes exchange these reports, and they appear in the status. Enumerations are sent as plain values
 so that a later version can add members.
@@ -24,7 +24,10 @@ REMOVED: Final = "removed tasks"
 
 
 class Level(IntEnum):
-    """The pressure on a resource. See `broker.sessions.admission` for what each level rejects."""
+    """How close a resource, such as disk space or memory, is to running out.
+
+    See `broker.sessions.admission` for the operations that are rejected at each level.
+    """
 
     NORMAL = 0
     LOW = 1
@@ -62,14 +65,14 @@ class PressureReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 def bytes_text(count: int) -> str:
-    """Return a size such as "1.5 GiB"."""
+    """Format a number of bytes for display, such as "1.5 GiB"."""
     units = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 0))
     unit, size = next((each for each in units if count >= each[1]), units[-1])
     return f"{count / (size or 1):.1f}".removesuffix(".0") + f" {unit}"
 
 
 def owner_text(usage: Usage) -> str:
-    """Return a noun phrase such as "queue 'celery'"."""
+    """Describe what is using the space, for use in a message, such as "queue 'celery'"."""
     if usage.kind != QUEUE:
         return _OWNERS.get(usage.kind, usage.kind)
     if not usage.name:

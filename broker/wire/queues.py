@@ -2,9 +2,10 @@
 
 A message is represented by a different type at each stage:
 
-    Publish            Enqueue               Deliver              MessageDelivery
-    client -> node     node -> shard's log   machine -> leader    node -> client
-                       (stays there)         (an effect: the id)  (`Delivery` in the client)
+1. The client sends a `Publish` to its node.
+2. The node sends an `Enqueue` to the queue's shard, which keeps it in its log.
+3. The shard's state machine emits a `Deliver` effect, which contains the message id but no body.
+4. The consumer receives a `MessageDelivery`, which the Python client exposes as a `Delivery`.
 
 The payload is opaque at this level. Python clients store a `Content` in it.
 
@@ -226,7 +227,7 @@ class Ending(IntEnum):
 
 
 REMOVED: Final = int(Ending.EXPIRED)
-"""The lowest `Ending` that refers to a removed message."""
+"""The lowest `Ending` that means that the message has already been removed from its queue."""
 
 DEAD_LETTER: Final = "dead letter"
 """The `Ending` detail for a message that was dead-lettered to other queues."""
@@ -278,8 +279,9 @@ WORKER: Final = "x-worker"
 """Consumer argument with the name of the worker, such as w1@web1."""
 
 WORKER_LOGGED: Final = "worker-host-pid"
-"""Logged form of `WORKER` that adds the host and pid. It is written only if all nodes support
-it.
+"""The name of `WORKER` in the log, where its value also includes the worker's host and pid.
+
+It is written only if all nodes support it.
 """
 
 
@@ -482,7 +484,7 @@ class Count(ClientCommand, frozen=True, tag=19):
 
 
 class Retire(Command, frozen=True, tag=37):
-    """Retire a queue unless it is in use. The metadata shard then removes it."""
+    """Make an unused queue unavailable, so that the metadata shard can then remove it."""
 
     queue: int
 
@@ -497,7 +499,7 @@ class QueueDrop(ClientCommand, frozen=True, tag=18):
 
 
 class Transferred(Command, frozen=True, tag=35):
-    """Complete transfers: `done` reached all their queues, and `unroutable` reached none."""
+    """Record that dead letters or moved messages reached their queues or were unroutable."""
 
     done: tuple[int, ...]  #: transfer numbers
     unroutable: tuple[int, ...] = ()
@@ -518,11 +520,11 @@ class EndsSort(Command, frozen=True, tag=39):
     ids: tuple[int, ...]
     ends: tuple[bytes, ...]  #: an encoded `TaskEnd` or b"" for each id
     awaited: tuple[int, ...]  #: ids of the tasks whose result may be awaited
-    message_bytes: int = 0  #: total message size; replicas sweep when enough can be freed
+    message_bytes: int = 0  #: total size of the messages, used to decide when to reclaim space
 
 
 class EndsWake(Command, frozen=True, tag=28):
-    """Deliver merged calls to workers, which check whether their results are available."""
+    """Deliver deduplicated calls to workers, which check whether the shared result is available."""
 
     vhost: str
     name: str
@@ -535,7 +537,8 @@ class EndsForget(Command, frozen=True, tag=29):
     vhost: str
     name: str
     before_ms: int
-    has_queue: bool = True  #: if false, marked messages are discarded too
+    #: if false, lost and revoked tasks that await a worker are discarded too
+    has_queue: bool = True
 
 
 # --- transfers between queues ---------------------------------------------------------------
@@ -599,7 +602,7 @@ class MessageState(str, Enum):
 
 STATES: Final = tuple(state.value for state in MessageState)
 STATE_TEXTS: Final = {"checked_out": "in flight", "parked": "dead"}
-"""Display names of the states whose name differs from their value."""
+"""Names shown to users for the message states whose internal name is different."""
 
 
 class QueueTally(msgspec.Struct, frozen=True, array_like=True):
@@ -650,14 +653,14 @@ class Seen(msgspec.Struct, frozen=True, array_like=True):
 # JSON. Timestamps are Unix time in ms. Past timestamps come from log entries and are accurate to
 # about a second.
 #
-#     Browse    -> BrowseQuestion -> the queue's shard -> PageView of MessageViews
-#     FindTasks -> FindQuestion   -> every queue shard -> (key, queue, id, state) of each message
+# - `Browse` queries the queue's shard and returns a `PageView`.
+# - `FindTasks` queries every queue shard for the (task key, queue, id, state) of each message.
 
 
 BROWSE: Final = "browse"
 FIND: Final = "find"
 COUNT: Final = "count"
-"""Query kinds of `BrowseQuestion`, `FindQuestion` and `CountQuestion`."""
+"""The names under which `BrowseQuestion`, `FindQuestion` and `CountQuestion` queries are sent."""
 
 LIMIT_MAX: Final = 1000
 """Maximum number of messages on a page."""

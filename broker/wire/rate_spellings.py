@@ -21,7 +21,7 @@ RATE_SETTINGS: Final = ("rate", "rate-per-key")
 _NUMBER: Final = r"[0-9]{1,12}(?:\.[0-9]{1,20})?|\.[0-9]{1,20}"
 _RATE: Final = re.compile(rf"({_NUMBER})(?: *(?:/| per ) *({_NUMBER})? *([A-Za-z]+))?", re.ASCII)
 _THOUSANDS: Final = re.compile(r"[1-9][0-9]{0,2}\.000")
-"""In many locales, 1.000 means one thousand."""
+"""Matches ambiguous numbers such as 1.000, which means one thousand in many locales."""
 
 
 def parse_rate(text: str) -> tuple[Fraction, Fraction] | None:
@@ -53,7 +53,10 @@ def canonical_rate(value: Any) -> Any:
 
 
 def with_canonical_rates(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Apply `canonical_rate` to a policy's settings, or with the prefix `x-` to queue arguments."""
+    """Return a policy's settings or a queue's arguments with `canonical_rate` applied to each rate.
+
+    Pass the prefix `x-` for queue arguments.
+    """
     names = [prefix + name for name in RATE_SETTINGS]
     return {
         name: canonical_rate(value) if name in names else value for name, value in settings.items()

@@ -10,12 +10,18 @@ MASK: Final = "***"
 _RETRY_ARGUMENTS: Final = re.compile(
     r"(Can\\?'t retry [^\n]{1,1024}?\]) args:.*?(?=\n\n|\n?\Z)", re.DOTALL
 )
-"""Celery's `MaxRetriesExceededError` prints the real arguments, even with `argsrepr`. They may span
-lines, and in a traceback an empty line precedes the next exception."""
+"""Matches the task arguments in the message of Celery's `MaxRetriesExceededError`.
+
+That message contains the real arguments, even if `argsrepr` is set. They may span several lines, so
+the match ends at the empty line that precedes the next exception in a traceback.
+"""
 
 _URL_PASSWORD: Final = re.compile(r"(://[^\s:/?#\[]{0,256}:)(?!\d{1,5}[/?,'\"])(?:(?!://)\S)+(?=@)")
-"""A password ends at the last `@`, because people often leave `@` and `/` in it unescaped. Digits
-before a path are a port, as in `https://example.org:8443/@name`."""
+"""Matches the password in a URL.
+
+The password extends to the last `@`, because people often leave `@` and `/` in it unescaped. Digits
+before a path are a port rather than a password, as in `https://example.org:8443/@name`.
+"""
 
 _QUERY_PASSWORD: Final = re.compile(
     r"([?&;][\w-]{0,32}(?:password|passwd|pwd|secret|token|api[_-]?key)=)[^\s&#'\"]+", re.IGNORECASE

@@ -226,20 +226,20 @@ class ResultsEvict(ToResults, frozen=True, tag=140):
 class ResultsSeal(ToResults, frozen=True, tag=141):
     """Move results from memory into an archive block, whose data is stored in this command.
 
-    A slot stays vacant if its record has changed since the leader read it. See
-    `broker.results.archive`.
+    Each result has a slot in the block. If a result has changed since the leader read it, its slot
+    stays vacant. See `broker.results.archive`.
     """
 
     keys: bytes  #: the concatenated digests of all slots
     records: bytes
     value: bytes  #: the values, in compressed pages
-    stale: tuple[int, ...]  #: slots that stay vacant in any case
+    stale: tuple[int, ...]  #: slots that stay vacant even if their result is unchanged
     skipped: bytes  #: digests of results that stay in memory permanently
     fingerprints: bytes  #: key fingerprints for the index
 
 
 class ResultRecall(ToResults, frozen=True, tag=142):
-    """Move a result from a block back into memory, unless its slot is vacant."""
+    """Move an archived result back into memory, unless its slot in the archive block is vacant."""
 
     block: int
     slot: int

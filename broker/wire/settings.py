@@ -51,13 +51,17 @@ from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
 PRIORITY_MAX = 9
 DEDUP_MS = 300_000
 NUMBER_MAX = (1 << 53) - 1
-"""Maximum value of any numeric setting. JSON represents it exactly, and in milliseconds it is
-285,000 years.
+"""Maximum value of any numeric setting.
+
+JSON represents this value exactly. As a number of milliseconds, it is about 285,000 years.
 """
 
 
 NAME_SHOWN = 64
-"""Maximum length of an unknown name quoted in a rejection, because rejections are stored."""
+"""Maximum length of an unknown setting name that is quoted in an error message.
+
+The length is limited because these messages are stored in the replicated state.
+"""
 
 
 class Overflow(IntEnum):
@@ -108,7 +112,8 @@ class _Rule(NamedTuple):
     values: type[str] | type[bool] | tuple[str, ...] | _Number
     in_policies: bool = True
     in_arguments: bool = True
-    smaller: bool = False  #: the smaller of argument and policy wins; otherwise the argument
+    #: if both are set, the smaller value applies; otherwise the argument does
+    smaller: bool = False
 
 
 _COUNT = _Number(0, NUMBER_MAX)

@@ -18,7 +18,7 @@ from broker.wire.pressure import Gauge, Usage
 from broker.wire.tasks import Deploy, GoneWorker
 
 RECENT_MS: Final = 300_000
-"""Length of the "recent" window in `TaskStatus`, accurate to a minute."""
+"""The period that `TaskStatus` treats as recent. It is measured to the nearest minute."""
 FAILING_SHARE: Final = 10
 """A task counts as failing if at least one in this many runs fails."""
 GONE_MS: Final = 3_600_000
@@ -32,7 +32,10 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_heard_ms: int | None = None  #: time since its last frame; None: no frame received
     client_address: str = ""  #: host:port for clients; "" until known
     clock_ahead_ms: int | None = None
-    """The peer's wall clock minus this node's, less the transit time of the peer's report."""
+    """How far the peer's wall clock is ahead of this node's.
+
+    The value is too low by the time that the peer's report spent in transit.
+    """
 
 
 class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -149,7 +152,10 @@ class BindingStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WholeArguments(msgspec.Struct, frozen=True, kw_only=True):
-    """The exact encoding of arguments that the other listings truncate or cannot represent."""
+    """The complete, encoded arguments of an exchange, queue or binding.
+
+    These are provided for arguments that the other listings truncate or cannot represent.
+    """
 
     vhost: str
     kind: str  #: exchange, queue or binding
@@ -195,7 +201,7 @@ class ShardMove(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster membership and the progress of the Raft groups toward it."""
+    """The cluster membership, and which shards are still being reconfigured to match it."""
 
     version: int
     settled: bool  #: every shard has reached this membership version
@@ -223,9 +229,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
 
     commit_ms: float = 0.0  #: mean time to persist a loop iteration, over the last 5 minutes
     elections: int = 0
-    """Number of times in the last 5 minutes that the node became a shard leader without a
-    handover.
-    """
+    """Number of elections that the node won in the last 5 minutes, excluding planned handovers."""
     cache_lapses: int = 0  #: leases that delayed cache writes in the last 5 minutes
     snapshots_failed: int = 0  #: in the last hour
     lock_waiters_more: int = 0  #: increase in lock waiters on the shards it leads, over 5 minutes
@@ -251,20 +255,24 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     resources: list[Gauge] = []
     usage: list[Usage] = []  #: the largest queues and all other owners, largest first
     full_in_s: float | None = None
-    """When the disk or the data file will reach its reserve, at the rate of the last hour."""
+    """Seconds until the disk or the data file is full, at the growth rate of the last hour.
+
+    A resource counts as full when only its reserve is left.
+    """
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):
-    """Message counts for the last hour on the shards that a node led, in 10 s rows, oldest first.
+    """Message counts for the last hour on the shards that a node led.
 
-    Messages in memory queues, such as events and replies, are excluded.
+    Each list has one value per 10-second interval, oldest first. Messages in memory queues, such as
+    events and replies, are excluded.
     """
 
-    newest: int = 0  #: Unix time at the end of the newest row, in units of 10 s
+    newest: int = 0  #: Unix time at the end of the newest interval, in units of 10 s
     published: list[int] = []
     delivered: list[int] = []
     acked: list[int] = []
-    ready: list[int] = []  #: at the end of each row
+    ready: list[int] = []  #: number of ready messages at the end of each interval
     boot: int = 0  #: boot id of the process that counted; 0: an older version
 
 
@@ -319,7 +327,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0  #: process id; 0: an older version that does not report it
     tls: bool = False  #: all of the node's ports also accept TLS
     open_to_everybody: str = ""
-    """A warning, with a remedy, if anyone who can reach the node can use it. Otherwise ""."""
+    """A warning and its remedy if the node accepts clients without authentication, otherwise ""."""
     signs: Signs = Signs()
     limits: dict[str, int] = {}  #: cluster limits; {}: an older version that does not report them
     tasks: dict[int, ShardTasks] = {}  #: for each shard that this node hosts
@@ -383,7 +391,7 @@ def age_text(seconds: float | None) -> str:
 
 
 def timestamp_text(unix_ms: int) -> str:
-    """Format a Unix time in UTC, or as a number if it is outside the calendar's range."""
+    """Format a Unix time in ms as a UTC date and time, or as a number if it is out of range."""
     try:
         time = datetime.fromtimestamp(unix_ms / 1000, timezone.utc)
     except (ValueError, OverflowError, OSError):

@@ -1,9 +1,10 @@
-"""Per-task statistics for a time slice, and the encoding of slices into pages.
+"""Per-task statistics for a short period (a time slice), and their encoding for storage.
 
 Durations are recorded in a histogram with four buckets per power of two. Histograms from different
 slices and shards can therefore be added, and a median is accurate to within 12.5%.
 
-    page = zlib of msgpack [[start of a slice, {task name: TaskCounts}], ...]
+Slices are stored in pages. A page is a zlib-compressed msgpack list of [start time of the slice,
+{task name: `TaskCounts`}] pairs.
 """
 
 from __future__ import annotations

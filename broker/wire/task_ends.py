@@ -126,9 +126,11 @@ encode_end: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(TaskEnd).decode
 END_BYTES_MAX: Final = 128 << 10
 UNKNOWN_FIELDS_BYTES_MAX: Final = 512
-"""Maximum size of the fields that only a later version understands. This bounds their nesting
-depth: the depth at which a decoder fails depends on the Python version and the call stack, and all
-replicas must reach the same result.
+"""Maximum size of the fields in a run record that only a later version understands.
+
+Limiting their size also limits their nesting depth. This matters because the depth at which a
+decoder fails depends on the Python version and the call stack, and all replicas must reach the same
+result.
 """
 
 
@@ -164,7 +166,7 @@ def build_run_record(
     if shadow and name == DJANGO_RUNNER:
         name = sanitize_name(shadow)
     elif shadow and shadow != name:
-        # A shadow often differs for each call, so it cannot be the name that statistics group by.
+        # Celery's `shadow` name often differs for each call, so statistics cannot group by it.
         label = f" [{sanitize_name(shadow)}]"
         arguments = (truncate_text(arguments, ARGUMENTS_MAX - len(label)) + label).lstrip()
     return TaskEnd(

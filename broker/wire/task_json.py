@@ -33,6 +33,6 @@ def decode_task_json(data: bytes | str, kind: Any, *, exact: bool = False) -> An
 
 
 def encode_task_json(value: object) -> bytes:
-    """Encode a value so that a worker decodes exactly that value."""
+    """Encode a value as JSON that a Celery worker decodes back to exactly the same value."""
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     return text.encode(errors="backslashreplace")  # for a surrogate, this is also JSON's escape

@@ -1,9 +1,11 @@
 """Protocol for the task history, task statistics, departed workers and deploy markers.
 
-    Settle(ends) --> the queue's shard: rows and slices --its leader--> HistorySeal, NumbersSeal
-    SearchHistory, ListFailures, CountTasks --> every shard, one step each --> response with `next`
+Workers report runs in `Settle.ends`. The queue's shard keeps them in memory as history rows and as
+statistics per time slice, until its leader compresses them into the log with `HistorySeal` and
+`NumbersSeal`.
 
-A long search takes several operations. The cursors `after` and `next` contain one number per shard:
+`SearchHistory`, `ListFailures` and `CountTasks` do a bounded amount of work on every shard, so a
+long search takes several operations. The cursors `after` and `next` contain one number per shard:
 the position at which to continue, or 0 if the shard has no more results.
 """
 
@@ -32,7 +34,7 @@ RECORDS_MAX: Final = 1000
 FINE_MS: Final = 10_000
 COARSE_MS: Final = 300_000
 SPANS_MS: Final = {FINE_MS: 3_600_000, COARSE_MS: 7 * DAY_MS}
-"""Retention time of the statistics for each slice length."""
+"""Maps each length of time slice to how long statistics at that resolution are kept."""
 OTHER_TASKS: Final = "(other tasks)"
 """Name under which tasks are counted once a shard has too many distinct task names."""
 
@@ -134,7 +136,7 @@ class ListFailures(ClientOperation, frozen=True, tag=101):
 
     filter: TaskFilter
     after: _Cursor = ()
-    fold: bool = False  #: the client has too many causes, so shards may fold rare causes
+    fold: bool = False  #: allow shards to combine rare causes, because there are too many
 
 
 class FoundCauses(msgspec.Struct, frozen=True, array_like=True):
@@ -163,8 +165,9 @@ class HistoryTrim(Command, frozen=True, tag=131):
     before: int
     is_off: bool = False  #: delete all rows and stop recording
     limits_index: int = 0
-    """Metadata shard entry that set the limits. The command is ignored if they have changed
-    since.
+    """Index of the metadata shard entry that set the history limits.
+
+    The command is ignored if the limits have changed since that entry.
     """
 
 
@@ -204,7 +207,7 @@ class AnnounceAgain(ClientOperation, frozen=True, tag=108):
 
 
 class RecordRun(ClientOperation, frozen=True, tag=109):
-    """Add a run that no settlement can report to the task history. Confirmed.
+    """Add a run to the task history that cannot be reported by settling a message. Confirmed.
 
     This applies to the body of a failed chord, which has no message, and to a run whose worker was
     lost.
@@ -234,7 +237,10 @@ class CountTasks(ClientOperation, frozen=True, tag=104):
 
 
 class FoundSlices(msgspec.Struct, frozen=True, array_like=True):
-    """Time slices as the shards store them. The client aggregates them; see `task_counts.py`."""
+    """Task statistics by time slice, in the form in which the shards store them.
+
+    The client aggregates them; see `task_counts.py`.
+    """
 
     pages: list[bytes]
     next: tuple[int, ...] | None

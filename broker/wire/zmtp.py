@@ -1,14 +1,15 @@
 """Sans-I/O encoder and decoder for one ZeroMQ connection.
 
 The protocol is ZMTP 3.1 with the NULL mechanism: https://rfc.zeromq.org/spec/37/. Each side sends
-its greeting and READY without waiting for the other.
+its 64-byte greeting and its READY command without waiting for the other. After that, it may send
+messages and the commands PING, PONG, PROOF and ERROR. Invalid data at any stage raises `ZmtpError`,
+and the connection must then be closed.
 
-    greeting, 64 bytes --> READY, a command --> messages, PING and PONG, PROOF, ERROR
-            \\------------------\\------------------\\--> ZmtpError: close the connection
+A frame has this layout:
 
-    frame    flags u8: 1 more parts follow, 2 long, 4 a command
-             size u8, or u64 big-endian when long
-             body
+    flags    u8: 1 more parts follow, 2 long, 4 a command
+    size     u8, or u64 big-endian when long
+    body
 
 Nodes use two extensions that other implementations ignore: the `Proof` property of READY, which
 authenticates a peer, and the PROOF command, which replaces that proof. ERROR gives the reason for
@@ -36,8 +37,9 @@ UNKNOWN_SENDER_BYTES_MAX: Final = 64 << 10
 request.
 """
 FRAGMENTS_MAX: Final = 64
-"""Number of fragments at which a short message's fragments are joined, because the memory overhead
-of a tiny fragment exceeds its size.
+"""Number of buffered fragments of a short message at which they are joined into one.
+
+Joining saves memory, because the overhead of a tiny fragment exceeds its size.
 """
 PREFIX_BYTES: Final = 32
 """Number of bytes read from an oversized message to identify its sender."""
@@ -52,7 +54,10 @@ _PROOF: Final = b"\x05PROOF"
 _ERROR: Final = b"\x05ERROR"
 
 PING: Final = bytes((COMMAND, 7)) + _PING + bytes(2)
-"""An encoded PING. Its time to live is 0 (none), because each side monitors its own connections."""
+"""An encoded PING command.
+
+Its time to live is 0 (no timeout), because each side monitors its own connections.
+"""
 
 assert len(_GREETING) == GREETING_BYTES
 
@@ -86,7 +91,7 @@ def encode_handshake(socket_type: bytes, identity: bytes = b"", proof: bytes = b
 
 
 def encode_proof(proof: bytes) -> bytes:
-    """Return the PROOF command, which replaces the proof on an established connection."""
+    """Return the PROOF command, which renews a node's authentication on an open connection."""
     return _as_command(_PROOF + proof)
 
 
@@ -231,7 +236,10 @@ class ZmtpDecoder:
         return messages
 
     def _coalesce_fragments(self, pieces: list[bytes]) -> None:
-        """Join excess fragments of a message that is small enough to be from an unknown sender."""
+        """Join the buffered fragments of a small message once there are too many of them.
+
+        This bounds the memory that an unknown sender can occupy with tiny fragments.
+        """
         if len(pieces) >= FRAGMENTS_MAX and self._wanted <= UNKNOWN_SENDER_BYTES_MAX:
             pieces[:] = [b"".join(pieces)]
 
@@ -260,7 +268,8 @@ class ZmtpDecoder:
 
     @staticmethod
     def _check_signature(data: bytes) -> None:
-        # Old versions use the eight bytes in between as a length.
+        # Check only the first and the tenth byte, because old ZMTP versions use the eight bytes in
+        # between as a length.
         if data[:1] != b"\xff"[: len(data)] or data[9:10] not in (b"", b"\x7f"):
             raise ZmtpError("not ZeroMQ: invalid greeting signature")
 
