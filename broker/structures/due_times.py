@@ -94,7 +94,10 @@ class DueTimes:
         return self._by_due.page(after, limit)
 
     def packed(self) -> bytes:
-        """Serialize both orders as little-endian u64s: ids, dues, sorted dues, their ids."""
+        """Serialize the mapping as four columns of little-endian 64-bit integers.
+
+        The columns are the sorted ids, their due times, the sorted due times and their ids.
+        """
         return b"".join((*self._by_id.packed(), *self._by_due.packed()))
 
     def check(self) -> None:
@@ -118,11 +121,11 @@ def restore_due_times(packed: bytes) -> DueTimes:
 
 
 NEVER = (1 << 63) - 1
-"""Sentinel that is later than any real time."""
+"""A timestamp that is later than any real time, used to mean "never"."""
 
 
 class QueueTimers:
-    """A timer heap that finds the queues in which an event may be due."""
+    """A heap of timers, used to find the queues that have scheduled or expiring messages due."""
 
     __slots__ = ("_heap", "_planned", "next")
 
@@ -132,7 +135,10 @@ class QueueTimers:
         self.next = NEVER  #: nothing is due before this time
 
     def schedule(self, queue: int, due: int | None) -> None:
-        """Schedule a queue for `due`, unless it has an earlier timer. None is ignored."""
+        """Set a queue's timer to fire at `due`.
+
+        Do nothing if `due` is None or if the queue's timer already fires earlier.
+        """
         if due is None:
             return
         known = self._planned.get(queue)
@@ -157,9 +163,10 @@ class QueueTimers:
         return found
 
     def earliest(self, due_of: Callable[[int], int | None]) -> int | None:
-        """Return the earliest actual due time, correcting outdated timers along the way.
+        """Return the earliest time at which any queue is due, or None if no queue has a timer.
 
-        `due_of` must return a queue's next due time, or None.
+        Outdated timers are corrected along the way. `due_of` must return a queue's actual next due
+        time, or None.
         """
         heap, planned = self._heap, self._planned
         while heap:

@@ -9,12 +9,12 @@ from broker.structures.sorted_ids import pack_numbers, unpack_numbers
 
 SAMPLES_MAX = 8192
 RESOLUTION_MS = 1000
-_THINNED_MAX = SAMPLES_MAX * 3 // 4  #: maximum left after thinning, to amortize its cost
+_THINNED_MAX = SAMPLES_MAX * 3 // 4  #: samples left after thinning, so that it runs rarely
 _AGES = 500  #: thinning aims for gaps of at most 1/500 of a sample's age
 
 
 class EntryTimes:
-    """Converts log indexes to Unix time in ms."""
+    """Estimates the Unix time in ms at which a log entry was written, from its index."""
 
     __slots__ = ("_indexes", "_times")
 
@@ -28,7 +28,7 @@ class EntryTimes:
         return len(self._times)
 
     def packed(self) -> bytes:
-        """Return the indexes and their times, 8 bytes each, little-endian."""
+        """Serialize the sampled indexes and their times as little-endian 64-bit integers."""
         return pack_numbers([self._indexes, self._times])
 
     def record(self, index: int, now_ms: int) -> None:

@@ -1,4 +1,6 @@
-"""A compact sorted map from keys to versions, numbers and expiry times, for a million entries.
+"""A compact sorted map for up to about a million keys, each with a version, number and expiry.
+
+The entries are stored in chunks, with one array per field:
 
     chunk     keys      [ a  c  d ]     sorted, at most `CHUNK_MAX`
               versions  [ 7  9* 3 ]     8 bytes each; * highest bit set: the entry has a number
@@ -7,7 +9,7 @@
     firsts    [ a       e     k    ]    the first key of each chunk, for binary search
     soonest   [ 5       -     -    ]    a lower bound on the expiry times in each chunk
 
-An entry takes 32 bytes in addition to its key, and no Python object. A dict with a record per
+An entry takes 32 bytes in addition to its key, and needs no Python object. A dict with a record per
 entry, a sorted index and expiry buckets would take 140 bytes per entry.
 
 Expired entries are found by scanning the chunks that may contain any. This avoids maintaining a
@@ -30,7 +32,10 @@ _NUMBER: Final = 1 << 63
 _NEVER: Final = (1 << 64) - 1
 
 Packed: TypeAlias = tuple[list[bytes], bytes, bytes, bytes]
-"""(keys, versions, numbers, expiry times), the last three 8 bytes each, little-endian."""
+"""A serialized `KeyTable`: its keys, versions, numbers and expiry times.
+
+The last three are arrays of little-endian 64-bit integers.
+"""
 
 
 class KeyEntry(NamedTuple):

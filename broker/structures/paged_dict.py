@@ -1,6 +1,7 @@
-"""An ordered mapping from digests to bytes in which no operation touches all items.
+"""An ordered mapping from digests to bytes that can grow and be copied without long pauses.
 
-A plain dict of 250,000 items stalls for tens of milliseconds when it grows or is copied.
+A plain dict of 250,000 items stalls for tens of milliseconds when it grows or is copied. This
+mapping stores its items in small pages, so no operation touches all of them.
 """
 
 from __future__ import annotations

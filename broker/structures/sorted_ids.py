@@ -20,7 +20,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Any, Generic, TypeVar
 
-CHUNK = 1024  #: maximum entries per chunk; below a quarter of this, a chunk may be merged
+CHUNK = 1024  #: maximum entries per chunk; a chunk less than a quarter full may be merged
 _SPARSE = CHUNK // 4
 _JOINT_MAX = CHUNK // 2
 
@@ -57,7 +57,7 @@ class SortedKeys(Generic[Key]):
         self._fill(sorted(keys))
 
     def _fill(self, keys: Any) -> None:
-        """Build the chunks from a sorted list or array. The chunks have the same type."""
+        """Split a sorted list or array into chunks of the same type."""
         self._length = len(keys)
         self._chunks = [keys[at : at + CHUNK] for at in range(0, len(keys), CHUNK)]
         self._lasts = keys[:0]
@@ -183,7 +183,7 @@ class SortedIds(SortedKeys[int]):
         return found
 
     def count_between(self, low: int, high: int) -> int:
-        """Return the number of ids in [low, high], in time proportional to the chunk count."""
+        """Return the number of ids in [low, high], without iterating over the ids."""
         return self._count_below(high + 1) - self._count_below(low) if low <= high else 0
 
     def _count_below(self, bound: int) -> int:
@@ -310,7 +310,10 @@ class SortedPairs:
         return True
 
     def pop_below(self, first_max: int, limit: int) -> Columns:
-        """Remove and return up to `limit` lowest pairs whose first element is <= `first_max`."""
+        """Remove and return the lowest pairs whose first element is at most `first_max`.
+
+        At most `limit` pairs are removed.
+        """
         ones, others = array("Q"), array("Q")
         whole = 0  #: number of chunks that are consumed entirely
         for firsts, seconds in self._chunks:
@@ -359,7 +362,7 @@ class SortedPairs:
         return found
 
     def count_between(self, low: int, high: int) -> int:
-        """Return the length of `firsts_between`, in time proportional to the chunk count."""
+        """Return the number of pairs whose first element is in [low, high]."""
         return self._count_below(high + 1) - self._count_below(low) if low <= high else 0
 
     def clear(self) -> None:
