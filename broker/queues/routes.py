@@ -293,7 +293,9 @@ class QueueRoutes:
         if shard == MEMORY_SHARD:
             return [plans.Send(caller.node, encode(command))]
         if not 0 <= shard < self._limits.shards:
-            plans.reject_if(f"shard {shard} does not exist; there are {self._limits.shards}")
+            plans.reject_if(
+                f"shard {shard} does not exist; the cluster has {self._limits.shards} shards"
+            )
         return [plans.Send(shard, encode(command))]
 
 
