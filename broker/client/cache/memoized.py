@@ -71,7 +71,9 @@ def name_of_call(
     if callable(key):
         name: object = key(*args, **kwargs)
         if not isinstance(name, str) or not name:
-            raise InvalidArgument(f"{option}: the function returned {name!r}; it must be a string")
+            raise InvalidArgument(
+                f"{option}: the function returned {name!r}; it must return a non-empty string"
+            )
         return name
     given, rest = _arguments(run, args, kwargs)
     if key is None:

@@ -80,9 +80,9 @@ def not_holder_error(key: Key) -> NotHolder:
     """Return the error for a caller that does not hold the lock."""
     domain, name, agent = key
     return NotHolder(
-        f"{describe_lock(domain, name)} is not held by this thread or task (owner {agent}) "
-        "through this object. Release it in the thread or task that acquired it, or pass the same "
-        "owner= in all of them",
+        f"{describe_lock(domain, name)} is not held by this thread or task (owner {agent}). "
+        "Use the same lock object, in the same thread or task, that acquired the lock. To share a "
+        "lock between threads or tasks, create it with owner=",
         name=name,
         domain=domain,
     )

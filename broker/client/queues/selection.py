@@ -201,7 +201,7 @@ def move(
             except NotFound:
                 leads[key] = False
         if not leads.get(key, True):
-            return "no queue there takes its routing key (say another with --routing-key)"
+            return "the routing key matches no queue (use --routing-key to choose another)"
         return _skip_if_unmovable(message)
 
     def publish(ids: list[int]) -> int:
@@ -224,7 +224,7 @@ def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
             origins.setdefault(origin, []).append(message)
         for origin, died in origins.items():
             if not origin:
-                why = "it did not die in another queue (say with --to where it is to go)"
+                why = "the original queue is unknown (use --to to choose a destination)"
                 outcome.add(ActionResult(len(died), skipped={why: len(died)}))
                 continue
             if origin == queue:
@@ -234,7 +234,7 @@ def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
             try:
                 outcome.add(send(died))
             except NotFound:
-                why = f"its queue '{origin}' is gone (say with --to where it is to go)"
+                why = f"queue '{origin}' no longer exists (use --to to choose a destination)"
                 outcome.add(ActionResult(len(died), skipped={why: len(died)}))
         return outcome
 
@@ -280,7 +280,7 @@ def _make_action(
         outcome.done = do([] if dry_run else ids)
         late = 0 if dry_run else len(ids) - outcome.done
         if late:
-            outcome.skipped["it was not waiting any more"] = late
+            outcome.skipped["the message was delivered or removed in the meantime"] = late
         return outcome
 
     return action
@@ -291,20 +291,24 @@ def _skip_if_busy(message: MessageView) -> str:
 
 
 def _skip_if_ready(message: MessageView) -> str:
-    return "it is ready already" if message.state == "ready" else _skip_if_busy(message)
+    return (
+        "the message is already ready for delivery"
+        if message.state == "ready"
+        else _skip_if_busy(message)
+    )
 
 
 def _skip_if_unmovable(message: MessageView) -> str:
     if message.revoked:
-        return "its task is revoked, as a worker is to say"
+        return "the task was revoked, and a worker must still record its final state"
     return (
-        "its task has lost its worker, as another one is to say"
+        "the task's worker was lost, and another worker must still record its final state"
         if message.lost
         else _skip_if_busy(message)
     )
 
 
 _BUSY_REASONS = {
-    "checked_out": "a consumer has it",
-    "departing": "it is on its way to another queue",
+    "checked_out": "the message is in flight to a consumer",
+    "departing": "the message is being moved to another queue",
 }

@@ -69,4 +69,4 @@ def size(text: str) -> int:
 
 
 def _ambiguous(unit: str, examples: str) -> ValueError:
-    return ValueError(f"ambiguous: {unit} take no decimal or thousands separator; use {examples}")
+    return ValueError(f"ambiguous number: write {unit} without a '.', as in {examples}")

@@ -331,7 +331,7 @@ def _history_filters(
         )
         later = client.tasks.history(whole, limit=1, within=0).left
         if len(named) * (SEARCH_US + later * PASS_US) > later * READ_US:
-            say(f"searching {later:,} runs for later runs of {name}")
+            say(f"searching {later:,} history entries for later runs of {name}")
             yield whole
             done += len(named)
             continue
