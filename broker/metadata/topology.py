@@ -94,7 +94,7 @@ class Topology:
         found = self._vhosts.get(vhost)
         return [] if found is None else list(found.policies)
 
-    def effective_settings(self, record: QueueRecord) -> routing.Governed:
+    def effective_settings(self, record: QueueRecord) -> routing.EffectiveSettings:
         """Return an existing queue's effective settings, from its arguments and its policy."""
         return self._vhosts[record.vhost].effective_settings(record, has_limits=self.has_limits)
 

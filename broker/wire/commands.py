@@ -55,7 +55,7 @@ COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
 
 def command_for(operation: ClientOperation, caller: Any, **others: Any) -> Command:
     """Build the command for an operation. See `convert_struct` for the arguments."""
-    return converted(COMMANDS[type(operation)], operation, caller, **others)
+    return convert_struct(COMMANDS[type(operation)], operation, caller, **others)
 
 
 _encoder = msgspec.msgpack.Encoder()
