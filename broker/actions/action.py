@@ -1,8 +1,8 @@
 """Base classes for actions: operations defined once for both the CLI and the HTTP API.
 
-    a subclass of Action --cli/action_commands.py----> raftmq queue pause celery
-                         --http/action_endpoints.py--> POST /queues/%2F/celery/pause, with its role,
-                                                       OpenAPI operation and audit log record
+For each subclass of `Action`, `cli/action_commands.py` generates a command, such as `raftmq queue
+pause celery`. `http/action_endpoints.py` generates the matching endpoint, such as `POST
+/queues/%2F/celery/pause`, with its required role, OpenAPI operation and audit log record.
 
 The fields of the class are the action's parameters. On the command line, fields without a default
 become arguments and the others become options; `fields.py` provides overrides. Over HTTP they are
@@ -61,7 +61,8 @@ class Plan(NamedTuple):
 
     text: str  #: for prompts and --dry-run, such as "pause queue 'celery'"
     shown: Mapping[str, Any] = {}  #: output for `--dry-run --json`
-    report: Report | None = None  #: overrides `Action.report` when only the plan has the details
+    #: printed instead of the result of `Action.report`, if only the plan has the details
+    report: Report | None = None
     is_harmless: bool = False  #: no data is lost, so the command skips the prompt
     is_noop: bool = False  #: there is nothing to do; `text` gives the reason
 
@@ -76,11 +77,14 @@ class ActionDefinition(msgspec.Struct, kw_only=True):
     method: ClassVar[str]
     path: ClassVar[str]  #: `{vhost}` is the client's virtual host; other placeholders are fields
     role: ClassVar[Role]  #: minimum role required
-    operation_name: ClassVar[str] = ""  #: OpenAPI operation ID; "" derives one, like `pauseQueue`
-    record: ClassVar[str] = ""  #: name in the audit log; "" derives one, like "pause queue"
+    #: OpenAPI operation ID; if empty, it is derived from the command, as in `pauseQueue`
+    operation_name: ClassVar[str] = ""
+    #: name in the audit log; if empty, it is derived from the command, as in "pause queue"
+    record: ClassVar[str] = ""
     recorded: ClassVar[Mapping[str, Any]] = {}  #: extra values for the audit record
     counted: ClassVar[tuple[str, ...]] = ()  #: result fields that the audit log sums
-    is_routine: ClassVar[bool] = False  #: routine for applications, so not audited
+    #: applications do this routinely, so it is left out of the audit log
+    is_routine: ClassVar[bool] = False
 
     @classmethod
     def help(cls) -> str:
@@ -137,8 +141,9 @@ class ReadAction(Action):
     ends_if_missing: ClassVar[bool] = False
     """Whether a missing object is a command error, instead of `null` in JSON output."""
     shared_s: ClassVar[float] = 0.0
-    """Seconds for which identical HTTP requests share one response, which therefore must not depend
-    on the user.
+    """Number of seconds for which identical HTTP requests share one response.
+
+    If this is set, the response must not depend on the user.
     """
 
     def act_for_cli(self, client: Client) -> Any:

@@ -137,7 +137,8 @@ class DeleteKey(Action):
 
     def plan(self, client: Client) -> Plan:
         seen = client.caches.show(self.key, self.cache)
-        if seen is None or not (seen.version or seen.owner):  # an owner holds the value in memory
+        # A key without a version may still have a value in its owner's memory.
+        if seen is None or not (seen.version or seen.owner):
             raise NotFound(f"{self._text()} has no value; `raftmq cache stats` lists the caches")
         return Plan(f"delete {self._text()}", {"done": 0})
 

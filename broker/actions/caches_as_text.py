@@ -9,7 +9,8 @@ from broker.tables import Cell, Columns, fields, format_item_table, format_listi
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter
 from broker.wire.status import age_text, process_text
 
-# A session without a lease must renew it before reading, so it cannot delay a write.
+# A session whose lease is shown as "none" must renew the lease before it reads its cached copy, so
+# that session cannot delay a write.
 _COPIES: Final[Columns] = {
     "COPY": lambda copier: _session_text(copier.by),
     "LEASE": lambda copier: _span(copier.lives_ms) if copier.lives_ms else "none",

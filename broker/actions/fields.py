@@ -1,7 +1,7 @@
 """Shared field types for actions, and annotations that control their command-line form.
 
-name: Annotated[str, InCommand(name="queue")]                  raftmq message show QUEUE
-durable: Annotated[bool, Meta(description="..."), ONLY_HTTP]   no option
+For example, `Annotated[str, InCommand(name="queue")]` makes a field appear as the argument QUEUE,
+and `Annotated[bool, ONLY_HTTP]` leaves a field out of the command.
 """
 
 from __future__ import annotations

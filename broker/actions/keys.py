@@ -161,7 +161,8 @@ class HoldKey(Action):
     ]
 
     def _seconds(self) -> float:
-        from broker.client.session.durations import parse_duration  # late, to keep startup fast
+        # Imported late to keep startup fast.
+        from broker.client.session.durations import parse_duration
 
         try:
             return parse_duration(str(self.time))

@@ -27,7 +27,7 @@ MESSAGES: Final[Columns] = {
     "PRI": lambda message: message.priority,
     "BYTES": lambda message: message.bytes,
 }
-"""NOTE comes early so that the consumer of a message is visible in a narrow terminal."""
+"""The columns of a message table. NOTE comes early so that it is visible in a narrow terminal."""
 PEEKED: Final[Columns] = {**MESSAGES, "BODY": lambda message: _short(message.body)}
 
 

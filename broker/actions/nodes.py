@@ -1,9 +1,8 @@
 """Actions that change cluster membership and shard leadership.
 
-    raftmq cluster drain n1 --POST /cluster/drain--> any node --> the leader of shard 0
-
-These actions need no client session. The command posts the request to any node, which responds once
-the change has taken effect.
+These actions need no client session. A command such as `raftmq cluster drain n1` posts its request
+to any node. That node passes the request to the leader of the metadata shard, and responds once the
+change has taken effect.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from broker.wire.access import Role
 from broker.wire.status import ClusterStatus, MemberStatus, ShardMove, decode_cluster
 
 MEMBERS_SAFE: Final = 3
-"""The minimum number of members that tolerates the failure of one."""
+"""Minimum number of members that a cluster needs to survive the failure of one node."""
 
 HttpGet: TypeAlias = Callable[[str], bytes]
 """A function that sends a GET request for a path and returns the response body."""
@@ -49,7 +48,7 @@ class NodePlan(NamedTuple):
     """A preview of a membership or leadership change."""
 
     text: str
-    question: str = "Continue?"  #: "" skips the prompt
+    question: str = "Continue?"  #: the confirmation prompt; if empty, the command does not ask
     confirms_without_terminal: bool = True  #: if false, --yes is not required without a terminal
     table: str = ""  #: printed above `text`
 

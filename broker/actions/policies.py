@@ -118,7 +118,8 @@ class SetPolicy(Action):
         return Plan(text, shown, is_harmless=not losing)
 
     def act(self, client: Client) -> PolicySetView:
-        # Predicted first, so that a failed query cannot make a stored policy look rejected.
+        # Predict the effects first. If that query failed after the policy was stored, the error
+        # would wrongly suggest that the policy had been rejected.
         effects = self._effects(client)
         client.set_policy(self.name, self.pattern, self.settings, self.apply_to, self.priority)
         return _result(effects)

@@ -47,7 +47,7 @@ def predict_effects(
     Args:
         declared: Queues and exchanges that are created together with the policies.
     """
-    # The cluster rejects an invalid policy with a precise error when it is set.
+    # Skip invalid policies here, because the cluster reports a precise error when they are set.
     changed = {(each.vhost, each.name): each for each in policies if _is_valid(each)}
     if not changed and not declared:
         return PolicyEffects([], [], [])

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 PAGES_MAX: Final = 20
-"""Maximum number of pages read per queue, and for locks. Items beyond it are not counted."""
+"""Maximum number of pages read from each queue and from the lock list. The rest is not counted."""
 
 
 class SeenSession(msgspec.Struct, frozen=True, kw_only=True):

@@ -61,6 +61,6 @@ def _escape(character: str) -> str:
         return _ESCAPES[character]
     if _is_displayable(character):
         return character
-    # Bytes rather than `\u`, whose meaning depends on the locale and the version of the shell.
+    # Use byte escapes, because the meaning of `\u` depends on the locale and the shell version.
     errors = "surrogateescape" if "\udc80" <= character <= "\udcff" else "surrogatepass"
     return "".join(f"\\x{byte:02x}" for byte in character.encode("utf-8", errors))

@@ -118,7 +118,8 @@ def parse_time_ms(field: str, text: str, now_ms: int) -> int:
         found = UNIX_MS_MAX
     if found >= UNIX_MS_MAX:
         raise ConfigError(f"{field} '{excerpt(text)}' is not a valid time: {FORMS}")
-    return found if found > 0 else int(text.strip() != "0")  # 0 means no limit
+    # A result of 0 means "no limit", so other times up to the epoch are returned as 1.
+    return found if found > 0 else int(text.strip() != "0")
 
 
 def _parse(text: str, now_ms: int) -> int:

@@ -63,7 +63,7 @@ class _Search(RunFilters, ReadAction, kw_only=True):
 
 
 def _similar_task(client: Client, name: str) -> str:
-    """Return the task from the last hour that a misspelled name most resembles, or ""."""
+    """Return the recently run task name closest to a misspelled name, or "" if there is none."""
     if not name or "*" in name:
         return ""
     parts = name.count(".") + 1
@@ -160,7 +160,8 @@ class ListFailures(_Search, kw_only=True):
         return [cause for cause in causes if self.selects_task(cause.task)]
 
     def act_for_cli(self, client: Client) -> list[FailureCause]:
-        # The suggested commands are typically run after a fix, when `deploy` means a later time.
+        # Replace `deploy` with the marker's name. The suggested commands are typically run after a
+        # fix has been deployed, when `deploy` would refer to that newer deploy.
         self.since = pin_deploy_name(client, self.since)
         self.until = pin_deploy_name(client, self.until)
         return self.act(client)
@@ -356,7 +357,8 @@ def _duration_ms(field: str, text: str) -> int:
 def _keep_ms(text: str) -> int:
     if text.lower() in (OFF, "0"):
         return 0
-    if text.replace(".", "").isdigit():  # 30 may mean days, but would be read as seconds
+    # A user who types 30 may mean days, but the number would be read as seconds.
+    if text.replace(".", "").isdigit():
         raise ConfigError(f"keep '{excerpt(text)}' has no unit: use 12h, 30d or {OFF}")
     keep_ms = _duration_ms("keep", text)
     if keep_ms > wire.HISTORY_MS_MAX:

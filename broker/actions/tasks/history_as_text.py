@@ -114,7 +114,7 @@ ORDERS: Final[Mapping[str, Callable[[TaskFigures], Any]]] = {
 
 
 def _failure_rate(figures: Figures) -> str | None:
-    """Format the failure rate, without ever rounding to 0% or 100%."""
+    """Format the failure rate, using "<1%" and ">99%" instead of rounding to 0% or 100%."""
     if not figures.failed:
         return None
     percent = 100 * figures.failed / figures.runs
@@ -140,7 +140,10 @@ STATS_COLUMNS: Final[Columns] = {
 
 
 def stats_text(numbers: TaskNumbers, until: str) -> str:
-    """Format the totals and a row per task name. `until` is the option as the user typed it."""
+    """Format task statistics as a line of totals and a table with one row per task name.
+
+    `until` is the value of --until, as the user typed it.
+    """
     span = (
         f"since {timestamp_text(numbers.since_ms)}{printable(f', until {until}') if until else ''}"
     )

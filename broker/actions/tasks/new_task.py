@@ -22,8 +22,9 @@ from broker.wire.task_json import encode_task_json
 
 QUEUE: Final = "celery"
 ETA_LEAD_MS: Final = 5000
-"""How long before its ETA a task is delivered to a worker, which waits out the remainder. Tasks
-published through Celery use the same lead time.
+"""How long before its ETA a task is delivered to a worker, which then waits until the ETA.
+
+Tasks published through Celery use the same lead time.
 """
 REPR_CHARS_MAX: Final = 1024
 """Maximum length of the arguments shown in worker logs, in characters."""
@@ -125,11 +126,11 @@ def queue_for(
     *,
     has_queue: bool,
 ) -> str:
-    """Return the only queue to which a task with this routing key can have been routed.
+    """Infer a task's original queue from its routing key and the current bindings.
 
     Args:
         kinds: The type of each exchange, by name.
-        has_queue: Whether a queue named like the routing key exists.
+        has_queue: Whether there is a queue whose name equals the routing key.
 
     Raises:
         Refused: If no queue or several queues match, because a guess could misroute the task.

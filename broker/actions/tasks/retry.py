@@ -1,7 +1,8 @@
 """Retrying a single task by ID, for `raftmq task retry ID` and the HTTP API.
 
-a failed run is in the history --> retried at most once, as if a filter had selected the run
-otherwise, or with `force`     --> a new task on every call, built from the result or message
+If the task history has a failed run of the task, that run is retried at most once, as in a bulk
+retry. Otherwise, or with `force`, every call sends a new task, which is built from the stored
+result or message.
 """
 
 from __future__ import annotations
@@ -54,11 +55,11 @@ class RetryOutcome(NamedTuple):
 
     task_id: str
     queue: str  #: the queue or routing key
-    already: bool = False  #: an earlier retry had already sent it
+    already: bool = False  #: true if nothing was sent, because the task had already been retried
 
 
 def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome:
-    """Retry a finished task under a new ID. `origin` is the sender that workers display."""
+    """Retry a finished task under a new ID. Workers display `origin` as the sender's name."""
     past = read_task_history(client, id, report_search_progress)
     if past.end is not None and is_failed_body(past.end.sent_ms, past.end.error):
         raise PreconditionFailed(
@@ -124,9 +125,9 @@ def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int
 
 
 def _displayed_arguments(result: TaskResult | None, run: TaskRun | None) -> dict[str, str]:
-    """Return the headers that display a rerun's arguments as those of the original task.
+    """Return the `argsrepr` and `kwargsrepr` headers for a retry, copied from the original task.
 
-    They are never derived from the real arguments, which the sender may have hidden.
+    The headers are never derived from the real arguments, which the sender may have hidden.
     """
     if result is None or result.argsrepr is None:
         args, kwargs = NOT_SHOWN if run is None else run.arguments, "{}"
@@ -167,9 +168,11 @@ def _from_result(
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
     new_id, content, options = build_task_message(task, origin)
     content.headers |= _displayed_arguments(result, past.last)
-    # A cluster that is being upgraded from a version without task history cannot audit this.
+    # Skip the audit record while the cluster is being upgraded from a version without task history.
     with suppress(PreconditionFailed):
-        client.tasks.size()  # raises before an old node receives an operation that it cannot decode
+        # On such a cluster this call raises, so old nodes never get the audit operation, which they
+        # cannot decode.
+        client.tasks.size()
         again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
     return RetryOutcome(new_id, target.routing_key)

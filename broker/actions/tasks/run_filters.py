@@ -123,10 +123,10 @@ class RunFilters(Action, kw_only=True):
         )
 
     def selects_task(self, name: str) -> bool:
-        """Return whether a task name from the cluster also matches `exact_task`.
+        """Return whether a task name in the search results satisfies the `exact_task` filter.
 
-        Nodes match names as patterns, which selects a superset. Narrowing the result here works
-        with nodes of every version.
+        Nodes treat the name as a pattern, so they may also return other tasks. Filtering those out
+        in the client works with nodes of every version.
         """
         return self.exact_task in ("", name)
 
@@ -149,7 +149,10 @@ FILTER_NAMES: Final = tuple(field.encode_name for field in _FIELDS)
 
 
 def parse_period(client: Client, since: str, until: str) -> tuple[int | None, int]:
-    """Parse `since` and `until` into Unix ms. If empty, they become None and 0 respectively."""
+    """Parse `since` and `until` into Unix milliseconds.
+
+    An empty `since` is returned as None, and an empty `until` as 0.
+    """
     since_ms, until_ms = (
         resolve_time_ms(client, "since", since),
         resolve_time_ms(client, "until", until),

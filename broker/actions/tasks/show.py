@@ -105,7 +105,7 @@ def view_of(found: TaskLookup) -> TaskView:
     state = found.state
     is_in_flight = found.status in (Status.RUNNING, Status.RESERVED)
     if result is not None and is_in_flight and is_custom(result.status):
-        state = result.status  # set by the task, such as PROGRESS
+        state = result.status  # a custom state that the task has set, such as PROGRESS
     lost = None
     if gone is not None and found.status is not Status.SUCCEEDED:
         lost = TaskLoss(gone.worker, gone.at_ms)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 LISTED_MAX: Final = 10
 """Maximum number of lost or requeued tasks shown per worker in text output."""
 NAMED_MAX: Final = 100
-"""Maximum number of tasks not yet finalized whose names are read from their messages."""
+"""Maximum number of lost or requeued tasks whose names are looked up in their messages."""
 
 _PLACE: Final[Columns] = {
     "TASK ID": lambda each: each.task_id or None,
@@ -73,7 +73,7 @@ class ListGoneWorkers(ReadAction):
 
 
 def _name_tasks(client: Client, unended: list[LostTask]) -> None:
-    """Fill in task names and IDs from their messages, if the user may read those."""
+    """Fill in the names and IDs of tasks from their messages, if the user may read messages."""
     by_queue: dict[str, dict[int, list[LostTask]]] = {}
     for task in unended[:NAMED_MAX]:
         by_queue.setdefault(task.queue, {}).setdefault(task.message, []).append(task)

@@ -1,4 +1,4 @@
-"""Reading of the schedulers' stored entries and of the latest task of each entry."""
+"""Reads the periodic tasks that beat schedulers have stored, and the latest run of each."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from broker.wire.tasks import TaskFilter
 TIME_BUDGET_S: Final = 3.0
 """Time budget for looking up the latest tasks of all entries."""
 LATE_MS: Final = 5000
-"""How long after its due time an entry counts as overdue, if a scheduler is active."""
+"""Delay after its due time at which a periodic task is overdue, if a scheduler is active."""
 CLOCK_SKEW_MS: Final = 300_000
 """How far a scheduler's clock may be ahead of the cluster's."""
 APPLICATIONS_MAX: Final = 100
@@ -106,7 +106,7 @@ class ScheduleReader:
             return [entry for entry, _ in read]
         past = HistoryReader(self._client, self._limits)
         traces = current_traces(self._now.find(list(sent)))
-        # Start with the most recent tasks, whose searches are the shortest.
+        # Start with the most recently sent tasks, because they need the shortest history searches.
         for id in sorted(sent.keys() - traces.keys(), key=sent.__getitem__, reverse=True):
             if self._limits.is_exhausted():
                 self._limits.note_gap("The search for each entry's latest task timed out.")

@@ -1,11 +1,12 @@
-"""Construction of a timeline from an ID, which may identify one of three things.
+"""Builds the timeline for an ID, which may identify one of three things.
 
-    it has a message, a run or a result        a task
-    other tasks have it as their group ID      a group, or the header of a chord
-    other tasks list it as a follower          a task that has not been sent yet
+- A task that was sent, if the ID has a message, a run or a result.
+- A group or the header of a chord, if other tasks have the ID as their group ID.
+- A task that has not been sent yet, if other tasks list the ID as a follower. A follower is a task
+  that Celery sends after another one finishes, as in a chain or chord.
 
-Messages are read before the history, so that a task that finishes in between is found in at least
-one of them.
+Messages are read before the history, so that a task that finishes between the two reads is still
+found.
 """
 
 from __future__ import annotations
@@ -204,7 +205,9 @@ class TimelineBuilder:
     # --- a task that was not sent ---------------------------------------------------------
 
     def _leads_in_queues(self) -> list[Trace]:
-        """Find the first queued message that has the ID as its group or as a follower."""
+        """Find the first queued task that is in the requested group or precedes the requested
+        task.
+        """
         unread: list[PartialScan] = []
         large: set[str] = set()
         is_some_cut = False
@@ -228,11 +231,12 @@ class TimelineBuilder:
         return []
 
     def _lead(self, trace: Trace, body: str) -> Trace | None:
-        """Return the trace of a message if the ID is its group or one of its followers."""
+        """Return `trace` if its task is in the requested group or precedes the requested task."""
         if trace.line.group_id == self._id or any(self._id in f.ids for f in trace.followers):
             return trace
         if len(self._id) >= 32 and self._id in body and not body.startswith("["):
-            # Nodes never unpickle messages, but an ID this long cannot appear by coincidence.
+            # The body may be a pickle, which nodes never load. A substring match is enough, because
+            # an ID this long cannot appear by coincidence.
             self._limits.note_gap("The messages are not JSON, so the ID may also be an argument.")
             return trace._replace(followers=(Follower(self._id, "", trace.line.group_id),))
         return None
@@ -266,7 +270,7 @@ class TimelineBuilder:
         return self._timeline(sentence, task=task, before=before, header=header, parents=parents)
 
     def _predecessors(self, leads: list[Trace]) -> list[TaskLine]:
-        """Return the preceding tasks that have not succeeded, or else the most recent one."""
+        """Return the preceding tasks that have not succeeded, or the latest one if all have."""
         if not leads:
             return []
         newest = leads[0]

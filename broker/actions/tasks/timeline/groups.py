@@ -51,7 +51,7 @@ UNSUCCESSFUL_MAX: Final = 1000
 SAVED_BYTES_MAX: Final = 1 << 20
 """Maximum size of a saved list of parts. Larger lists are not decoded."""
 PUBLISH_MS: Final = 20
-"""Upper bound on the time to publish one part, used to estimate when the first was sent."""
+"""Upper bound on the time to publish one group member, for estimating when publishing began."""
 _UNSUCCESSFUL: Final = tuple(
     EndState[name.upper()] for name in (*views.UNSUCCESSFUL, views.IGNORED)
 )
@@ -65,10 +65,12 @@ class GroupCollector:
     ) -> None:
         self._client, self._past, self._now, self._limits, self._id = client, past, now, limits, id
         self._traces: list[Trace] = []
-        self._ids: list[str] = []  #: IDs of all parts, if a list of them was found
+        self._ids: list[str] = []  #: IDs of all group members, if a saved list was found
         self._body: Follower | None = None
         self._later: set[str] = set()
-        """IDs of the tasks after the group. Celery may give the chord body the group's ID too."""
+        """IDs of the tasks that run after the group. They are not members, even though Celery may
+        give a chord's body the group's ID.
+        """
         self._unread: list[PartialScan] = []
         self._has_all_runs = True
 
@@ -86,7 +88,8 @@ class GroupCollector:
         is_over = body.state != views.NOT_SENT if body else False
         if not is_over and not (progress and progress.ended):
             self._read_queues()
-            # A part that finished between the two reads was in neither the history nor a queue.
+            # Read the history again, because a member that finished between the two reads above was
+            # missed by both.
             wanted = TaskFilter(leads_to=self._id, since_ms=since_ms)
             self._add(self._past.runs(wanted, UNSUCCESSFUL_MAX).traces)
             self._fetch_missing()
@@ -195,7 +198,7 @@ class GroupCollector:
         self._add(self._assign_to_group(self._now.find(list(ids))))
 
     def _assign_to_group(self, traces: list[Trace]) -> list[Trace]:
-        """Assign the traces of listed parts to this group, regardless of their message headers."""
+        """Set this group's ID on the traces of known members, regardless of their headers."""
         ids = set(self._ids)
         return [
             each._replace(line=replace(each.line, group_id=self._id))
@@ -221,10 +224,11 @@ class GroupCollector:
         return current_line(traces, self._past.results([id]))
 
     def _body_members(self) -> list[Trace]:
-        """Return the tasks of a chord body that is a group, which share the header's group ID.
+        """Return the tasks of the chord's body, if that body is itself a group.
 
-        Unlike a part, such a task does not have the body as a follower. Because a message preview
-        may omit the followers, the task must also have run or have been sent by a part.
+        These tasks have the same group ID as the members of the chord's header, but do not list the
+        body as a task that follows them. A truncated message may lack that list, so a task is
+        included only if it has also run or was sent by a member of the header.
         """
         if self._body is None or self._body.task != GROUP:
             return []
@@ -244,7 +248,7 @@ class GroupCollector:
     # --- counting -------------------------------------------------------------------------
 
     def _part_of_step(self, trace: Trace) -> Follower | None:
-        """Return the part of this group that a task is a step of, if any."""
+        """Return the group member that ends the chain to which a task belongs, or None."""
         for each in trace.followers:
             if each.header_id == self._id or each.task_id in self._later:
                 return None
@@ -253,7 +257,7 @@ class GroupCollector:
         return None
 
     def _parts(self) -> list[TaskLine]:
-        """Return the current state of each part."""
+        """Return the current state of each member of the group."""
         own = current_traces(each for each in self._traces if each.line.group_id == self._id)
         members = {each.line.task_id for each in self._body_members()}
         later = self._later | members
@@ -262,11 +266,13 @@ class GroupCollector:
         for trace in current_traces(
             t for t in self._traces if t.line.group_id != self._id
         ).values():
-            # Once the body has been sent, such a step can only belong to a chain in the body.
+            # Once the chord's body has been sent, such a task must belong to a chain in the body,
+            # not to the header.
             if (part := self._part_of_step(trace)) is not None and not members:
                 steps.setdefault(part, []).append(trace)
         for part, traces in steps.items():
-            # A task that replaced itself finishes as ignored, and the last step inherits its ID.
+            # A task that called `replace` finishes as ignored, and the last task of its replacement
+            # inherits its ID.
             if part.task_id not in parts or parts[part.task_id].state == "ignored":
                 parts[part.task_id] = _line_for_unsent_part(part, traces)
         missing = [id for id in self._ids if id not in parts]
@@ -285,7 +291,8 @@ class GroupCollector:
         seen = [line for line in parts if line.state != views.UNKNOWN]
         ended = sum(line.state in views.FINAL_STATES for line in seen)
         others = len(seen) - ended
-        # The chord's count may include parts missing from the history, but never ignored ones.
+        # The result backend's count may include members that are missing from the history, but it
+        # never includes ignored tasks.
         uncounted = sum(line.state == views.IGNORED for line in seen)
         ended = max(ended, min(counted + uncounted, size - others))
         is_sending = progress is not None and not progress.size
@@ -303,11 +310,11 @@ class GroupCollector:
 
 
 _OPEN: Final = (*views.RETRYING, "ignored", views.NOT_SENT, views.UNKNOWN)
-"""States in which a part may have a message that the searches did not find."""
+"""States in which a group member may have a message that the queue scans did not find."""
 
 
 def _line_for_unsent_part(part: Follower, steps: list[Trace]) -> TaskLine:
-    """Represent an unsent part by the step that it is waiting for, or that has failed."""
+    """Describe an unsent group member by the pending or failed task that precedes it."""
     going = [each.line for each in steps if each.line.state in (*views.IN_QUEUES, *views.RETRYING)]
     broken = [each.line for each in steps if each.line.state in views.UNSUCCESSFUL]
     if not going and not broken:

@@ -18,7 +18,7 @@ from broker.wire.tasks import FoundTasks, GoneWorker, SearchHistory, TaskFilter
 SEARCH_S: Final = 1.5
 """Time limit for one search."""
 TIME_BUDGET_S: Final = 8.0
-"""Time limit for the request. After it, each further search performs only its first step."""
+"""Time limit for the whole request. Searches that start later read only one batch of runs."""
 STEP_ROWS: Final = 500
 RESULTS_MAX: Final = 1000
 RESULTS_PER_REQUEST: Final = 20
@@ -94,7 +94,9 @@ class HistoryReader:
         return msgspec.convert(value, FoundTasks)
 
     def gone_workers(self) -> list[GoneWorker]:
-        """Return the workers that disconnected in the last day, or [] if the nodes are too old."""
+        """Return the workers that disconnected in the last day, or [] if the nodes do not support
+        this.
+        """
         try:
             return self._client.tasks.gone_workers()
         except Refused:

@@ -12,7 +12,7 @@ from broker.wire.queues import MessageView
 from broker.wire.status import age_text
 
 LOOKUPS_MAX: Final = 50
-"""Maximum number of keys fetched individually because they are not among a queue's largest."""
+"""Maximum number of extra requests for fairness keys that a queue's key listing omits."""
 
 
 class KeyWaits:

@@ -28,8 +28,10 @@ from broker.wire.queues import PREVIEW_MAX, MessageView
 from broker.wire.status import QueueStatus
 
 SCANNED_MAX: Final = {"scheduled": 2000, "ready": 5000, "checked_out": 2000, "parked": 1000}
-"""Maximum number of messages that one search scans across all queues, by state. The states are in
-lifecycle order, so that a message that advances during the scan is still found.
+"""Maximum number of messages in each state that one search scans, across all queues.
+
+The states are scanned in lifecycle order, so that a message that moves to a later state during the
+scan is still found.
 """
 PAGE: Final = 100
 PREVIEW: Final = 4096
@@ -94,7 +96,7 @@ class QueueReader:
         return trace
 
     def with_full_body(self, message: MessageView) -> MessageView:
-        """Return a message with as much of its body as the cluster will return."""
+        """Fetch a message again with the longest available body, if its preview was truncated."""
         if len(message.body) < PREVIEW:
             return message
         return self._message(message.queue, message.id) or message
@@ -189,7 +191,10 @@ def _count(queue: QueueStatus, state: str) -> int:
 
 
 def find_largest(first: int, first_behind: Callable[[int], int | None]) -> int:
-    """Find the largest number in a set, using about two lookups per bit.
+    """Find the largest number in a set that can only be queried for the next larger number.
+
+    The search takes growing steps and then bisects, so the number of queries is logarithmic in the
+    distance from `first` to the result.
 
     Args:
         first: Any number in the set.

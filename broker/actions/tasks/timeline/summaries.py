@@ -45,8 +45,10 @@ class GroupProgress(NamedTuple):
     is_size_exact: bool
     ended: int
     is_ended_exact: bool
-    counted: int | None  #: parts counted by RaftMQ's result backend
-    is_sending: bool  #: the backend has parts of the chord, but not yet its size
+    #: number of members that RaftMQ's result backend has counted toward the chord
+    counted: int | None
+    #: the result backend has counted some members, but does not have the chord's size yet
+    is_sending: bool
     deep: Sequence[str]  #: queues whose ready messages were not scanned completely
 
     @property
@@ -88,7 +90,7 @@ def _due(due_ms: int | None, now_ms: int) -> str:
 
 
 def state_text(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
-    """Describe a task's state as a phrase that follows its name."""
+    """Describe a task's state as a phrase to follow its name, such as "has not been sent"."""
     note = f": {line.note}" if line.note else ""
     match line.state:
         case views.RUNNING:
@@ -224,7 +226,7 @@ def _queue_clauses(
 
 
 def _waiting_reasons(parts: Sequence[TaskLine]) -> str:
-    """Summarize the notes of the parts waiting in one queue, most frequent first."""
+    """Summarize why the group members in one queue are waiting, most frequent reason first."""
     notes = Counter(part.note for part in parts if part.note).most_common()
     if not notes:
         return ""
@@ -275,10 +277,14 @@ def _missing_clauses(
 def _chord_outlook(
     tally: GroupProgress, body: TaskLine | None, obstacle: StallReason, now_ms: int
 ) -> str:
-    """Describe the outlook for a chord's body; return "" if there is none or it is just waiting."""
+    """Describe whether a chord's body has run or can still run.
+
+    Return "" if the group is not a chord, or if the body is simply waiting for the header to
+    finish.
+    """
     if body is not None and body.state != views.NOT_SENT:
         text = f"The chord body {body.task} {state_text(body, obstacle, now_ms)}".rstrip(".") + "."
-        # A chord with a failed part sends its body only after that part was retried.
+        # If a member failed but the body was sent, that member must have been retried successfully.
         is_repaired = body.sent_ms and any(part.state in views.UNSUCCESSFUL for part in tally.parts)
         return f"Retries of the failed parts succeeded. {text}" if is_repaired else text
     if body is None and tally.counted is None:

@@ -70,7 +70,7 @@ def trace_of_row(row: EndedTask) -> Trace:
 def trace_of_message(
     message: MessageView, worker: WorkerReport | None, *, has_consumers: bool = True
 ) -> Trace:
-    """Return the trace of a queued message, given its consumer's report if there is one."""
+    """Return the trace of a task's message. `worker` describes the worker that has it, if any."""
     end = build_run_record(message.headers, EndState.SUCCESS, message.published_ms)
     due_ms, holder = status.eta_ms(message), message.holder
     name, begun_ms = "", worker.begun_ms.get(end.task_id) if worker else None
@@ -103,7 +103,7 @@ def _line(end: TaskEnd, **more: Any) -> TaskLine:
         arguments=end.arguments,
         sent_ms=end.sent_ms or None,
         retries=end.retries,
-        # Celery makes a task that has no parent the parent of its own retry.
+        # When a task without a parent is retried, Celery records the task as its own parent.
         parent_id="" if end.parent_id == end.task_id else end.parent_id,
         root_id=end.root_id or end.task_id,
         group_id=end.group_id,
@@ -163,7 +163,7 @@ def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
 
 
 def unsent_line(follower: Follower) -> TaskLine:
-    """Return the `TaskLine` for a follower that has not been sent yet."""
+    """Return the `TaskLine` for a later task in a chain or chord that has not been sent yet."""
     return TaskLine(
         task_id=follower.task_id,
         task=follower.task,
@@ -189,9 +189,10 @@ def was_sent(traces: Iterable[Trace]) -> bool:
 
 
 def is_settled(message: Trace, runs: list[Trace]) -> bool:
-    """Return whether a message was settled between reading it and reading the task's runs.
+    """Return whether a message is out of date, because the history shows that its run has ended.
 
-    After a retry, the message represents its successor until that has a run of its own.
+    This happens if the task finishes after its message was read. If the run ended in a retry, the
+    message stands in for that retry until the retry has its own run in the history.
     """
     line, seen_ms = message.line, message.evidence.at_ms
     has_later_run = any(run.line.retries > line.retries for run in runs)
@@ -216,7 +217,8 @@ def current_line(traces: list[Trace], stored: list[Trace]) -> TaskLine:
     """Return a task's current state, given its traces and its stored result, if any."""
     (line,) = (each.line for each in current_traces(traces).values())
     if line.state in (views.RUNNING, views.HELD):
-        return line  # the run record follows the result within milliseconds and is more detailed
+        # Ignore the stored result: the history gets a more detailed record within milliseconds.
+        return line
     state = current_traces([*traces, *stored]).get(line.task_id, Trace(line)).line.state
     return (
         line if state == line.state else replace(line, state=state, note="from its stored result")

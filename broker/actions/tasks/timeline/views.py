@@ -14,7 +14,7 @@ WAITING: Final = "waiting"
 SCHEDULED: Final = "scheduled"
 DEAD: Final = "dead"
 UNKNOWN: Final = "unknown"
-"""Together with the outcomes of runs, these are the values of `Status`."""
+"""These states and the outcomes of finished runs make up the values of `Status`."""
 NOT_SENT: Final = "not_sent"
 
 RETRYING: Final = ("retry", CRASHED)
