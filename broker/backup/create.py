@@ -1,12 +1,12 @@
-"""Creation of a backup file from the parts that a source provides for each shard.
+"""Creation of a backup file from the data that a source provides for each shard.
 
-    bodies of each shard       the slowest phase
-    --> repeated rounds        the state of all shards, and the log entries added since
-    --> the last three rounds  settled | least | until (see `fetch_parts`)
-    --> verification           only then is the file renamed to its final name
+1. Fetch the message bodies and stored values of each shard. This is the slowest phase.
+2. Fetch the state of all shards and any new log entries, in repeated rounds. The last three rounds
+   determine the point in time that the backup represents (see `fetch_parts`).
+3. Verify the file, and only then give it its final name.
 
-The source is a running cluster (`broker/cli/commands/backup_source.py`) or the surviving disks of
-one (`surviving_disks.py`).
+The source is either a running cluster (`broker/cli/commands/backup_source.py`) or the surviving
+disks of a failed cluster (`surviving_disks.py`).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class PartSource(Protocol):
     info: BackupTicket
 
     def part(self, shard: int, request: BackupRequest) -> BackupAnswer:
-        """Return the next part of a shard."""
+        """Return the next piece of a shard's backup data."""
 
 
 class BackupSummary(NamedTuple):
@@ -100,8 +100,8 @@ def verify_backup(file: Path, say: Callable[[str], None]) -> BackupSummary:
     """Verify a backup by rebuilding the state of every shard, as `raftmq restore` does.
 
     Raises:
-        BackupBroken: If the file is damaged or incomplete.
-        FormatTooNew: If reading it requires a later version.
+        CorruptBackup: If the file is damaged or incomplete.
+        FormatTooNew: If reading the file requires a later version.
         OSError: If the file cannot be read.
     """
     with Backup(file) as opened:
@@ -118,14 +118,17 @@ def verify_backup(file: Path, say: Callable[[str], None]) -> BackupSummary:
 def fetch_parts(
     source: PartSource, add: Callable[[Any], None], say: Callable[[str], None]
 ) -> BackupEnd:
-    """Fetch all parts of a backup, and return its `BackupEnd`.
+    """Fetch all data for a backup, and return the record that says where each shard ends.
 
     Each round catches up with the leaders of all shards, so anything that happened before a round
-    is present in every shard after it. The last three rounds therefore define a consistent cut:
+    is present in every shard after that round. The last three rounds therefore define a consistent
+    state:
 
-        settled   transfers completed after this are kept, because their arrival may be missing
-        least     entries up to this are always included, even if the leaders' clocks differ
-        until     the time between the last two rounds; each shard is restored as of this time
+    - `settled` is the log position after the first of these rounds. Transfers between shards that
+      completed later are sent again on restore, because the backup may not include their arrival.
+    - `least` is the log position after the second round. Entries up to it are always restored, even
+      if the leaders' clocks differ.
+    - `until_ms` is the time between the last two rounds. Each shard is restored as of this time.
     """
     taking = PartFetcher(source, add)
     taking.fetch_bodies(say)
@@ -137,7 +140,8 @@ def fetch_parts(
         rounds = [*rounds[-2:], dict(taking.progress)]
         if len(rounds) == 3 and all(map(taking.has_checkpoints_of, rounds)):
             settled, least, last = rounds
-            least[TOPOLOGY] = last[TOPOLOGY]  # other shards may refer to its newest entries
+            # Keep all of the metadata shard, because other shards may refer to its newest entries.
+            least[TOPOLOGY] = last[TOPOLOGY]
             ends = [
                 ShardEnd(n, last[n].checkpoint, settled[n].entry, least[n].entry)
                 for n in range(source.info.shards)
@@ -156,11 +160,15 @@ class PartFetcher:
         """Prepare to fetch from `source`, passing each part to `add`."""
         self._source, self._add = source, add
         self.progress = dict.fromkeys((*range(1, source.info.shards), TOPOLOGY), BackupProgress())
-        """Shard 0 is fetched last, so that it includes everything the others refer to."""
+        """Progress by shard. The metadata shard comes last, so that it includes everything that the
+        other shards refer to.
+        """
         self.now_ms = 0  #: cluster time in the most recent response
 
     def fetch_bodies(self, say: Callable[[str], None]) -> None:
-        """Fetch all bodies up to the checkpoints. These make up most of a backup."""
+        """Fetch the message bodies and values up to each shard's checkpoint: the bulk of a
+        backup.
+        """
         found = 0
         for shard in self.progress:
             while True:
@@ -171,10 +179,11 @@ class PartFetcher:
                 say(f"shard {shard}: fetched {found:,} messages and values, {answer.left:,} left")
 
     def fetch_newest(self) -> None:
-        """Fetch everything that each leader had applied when this round first reached it.
+        """Run one round: fetch from each shard until the backup has caught up with its leader.
 
-        Shards are polled round-robin, because a leader retains its log only while requests keep
-        arriving.
+        The target is the last entry that the leader had applied at its first response in this
+        round. Shards are polled round-robin, because a leader retains its log only while requests
+        keep arriving.
         """
         reach: dict[int, int] = {}
         while not reach or any(

@@ -34,7 +34,7 @@ FORMAT: Final = 1
 _HEAD: Final = Struct("<II")
 DIGEST_BYTES: Final = 16
 MODE: Final = 0o600
-"""The file contains password hashes and the messages of all users."""
+"""Only the owner may read a backup, because it contains password hashes and all messages."""
 
 T = TypeVar("T")
 Part = TypeVar("Part", CheckpointPart, BodiesPart, EntriesPart)
@@ -61,10 +61,11 @@ class ShardEnd(msgspec.Struct, frozen=True, array_like=True):
     shard: int
     checkpoint: int  #: log index of the checkpoint; 0 if the log is complete from its first entry
     settled: int
-    """Transfers completed after this entry are resent, because the file may not include their
-    arrival.
+    """Log index after which completed transfers to other shards are sent again on restore, because
+    the backup may not include their arrival.
     """
-    least: int  #: entries up to this index are always restored; later ones depend on their time
+    #: entries up to this index are always restored; later ones only if they precede `until_ms`
+    least: int
 
 
 class BackupEnd(msgspec.Struct, frozen=True, array_like=True, tag=9):
@@ -139,7 +140,7 @@ class BackupWriter:
 
 
 def _remove_abandoned(path: Path) -> None:
-    """Delete temporary files left behind by killed attempts to write this backup."""
+    """Delete the temporary files that killed processes left while writing a backup to `path`."""
     for partial in path.parent.glob(f".{escape(path.name)}.*.part"):
         with suppress(OSError):
             file = os.open(partial, os.O_RDWR)
@@ -169,7 +170,7 @@ def _has_magic(path: Path) -> bool:
 
 
 class _PartHead(msgspec.Struct, frozen=True, array_like=True):
-    """The leading fields of a part, which are all that the first pass decodes."""
+    """The leading fields of a data record, which are enough to index it when the file is opened."""
 
     tag: int
     shard: int

@@ -36,7 +36,7 @@ from raftlog.write import CHUNK_BYTES_MAX, GroupWrite, Mark
 
 STAGING_DIRECTORY: Final = "restoring"
 WRITE_BYTES: Final = 4 << 20
-"""Number of body bytes written per batch."""
+"""Number of bytes of message bodies and values that are written per batch."""
 
 
 def restore_data_directory(
@@ -110,7 +110,11 @@ def _install(
     membership: Membership,
     say: Callable[[str], None],
 ) -> None:
-    """Install a shard the same way as a leader's snapshot: bodies, then state, then the mark."""
+    """Write a shard to the store in the same way as a snapshot received from a leader.
+
+    The message bodies come first, then the state, and finally the mark that makes the snapshot
+    valid.
+    """
     number, index, state = shard.number, shard.index, shard.state
     waiting: list[tuple[int, bytes]] = []
     size = done = 0

@@ -1,7 +1,7 @@
-"""Reconstruction of a new cluster's state from the parts of a backup.
+"""Reconstruction of a new cluster's state from the contents of a backup.
 
-    checkpoint --replay entries--> point-in-time state --> close sessions --> snapshot
-                                                           drop old members
+For each shard, this module loads the checkpoint and replays the log entries that follow it. It then
+closes all sessions and takes a snapshot that omits the old cluster's members.
 
 Every shard is restored to the same wall-clock time, `BackupEnd.until_ms`. The leaders' clocks may
 differ slightly, and a message may be in transit between two shards. The sending shard therefore
@@ -121,7 +121,8 @@ def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
         for entry in entries.entries:
             at = entry.index
             if at <= replay.index:
-                continue  # already in the checkpoint; stored only for its bodies
+                # The checkpoint includes this entry; the backup has it only for its message bodies.
+                continue
             if at != replay.index + 1:
                 raise CorruptBackup(f"entry {replay.index + 1} of shard {number} is missing")
             batch = Batch(entry.data) if has_commands(entry) else None
@@ -175,7 +176,10 @@ def _snapshot_for_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> b
 
 
 def _reconcile_session(session: SessionState, outstanding: range) -> SessionState:
-    """Adjust deduplication state so that resent transfers and reused numbers are accepted."""
+    """Roll back a session's deduplication state to match the restored sending shard.
+
+    Otherwise, resent transfers and reused sequence numbers would be rejected.
+    """
     return replace(
         session,
         floor=min(session.floor, outstanding.start),
@@ -185,7 +189,10 @@ def _reconcile_session(session: SessionState, outstanding: range) -> SessionStat
 
 
 def bodies_of(backup: Backup, shard: RestoredShard) -> Iterator[list[tuple[int, bytes]]]:
-    """Yield each body that a shard needs exactly once. Raise `CorruptBackup` if one is missing."""
+    """Yield the message bodies and values that a restored shard needs, each exactly once.
+
+    Raise `CorruptBackup` if one is missing from the backup.
+    """
     needed, found = shard.needed, bytearray(len(shard.needed))
 
     def new(bodies: Sequence[tuple[int, Any]]) -> list[tuple[int, bytes]]:

@@ -1,6 +1,6 @@
-"""Selection of the best replica of each shard from surviving disks, as a backup source.
+"""A backup source that reads the most up-to-date replica of each shard from surviving disks.
 
-The best replica is the one that would win an election. Its entire log is used, because even an
+The best replica is the one that would win a Raft election. Its entire log is used, because even an
 entry not marked as committed may have been confirmed to a client.
 """
 
@@ -109,7 +109,7 @@ class DiskSource:
         self._shards: dict[int, Shard] = {}
 
     def part(self, shard: int, request: BackupRequest) -> BackupAnswer:
-        """Return the next part of a shard."""
+        """Return the next piece of a shard's backup data."""
         if shard not in self._copies:
             return BackupAnswer(BackupProgress(checkpoint=0, is_whole=True), 0, self._now_ms, 0)
         if shard not in self._shards:
