@@ -1,8 +1,7 @@
 """Generation of commands from actions, whose fields become arguments and options.
 
---dry-run                             print the action's plan and change nothing
-confirmation or --yes --> the action --> print its report as text or JSON
-
+A command asks for confirmation if its action requires it and --yes was not given. It then performs
+the action and prints the report as text or JSON. With --dry-run, it only prints the action's plan.
 Read-only actions never prompt, and support --watch.
 """
 
@@ -44,7 +43,7 @@ COMPLETIONS: Final = {
 def add_actions(group: click.Group) -> None:
     """Add a command for each action that belongs to the group.
 
-    An existing command of the same name is kept, because it extends its action.
+    If the group already has a handwritten command of the same name, that command is kept.
     """
     for action in actions_of(group.name or ""):
         verb = action.command.split()[1]

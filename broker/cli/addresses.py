@@ -252,7 +252,7 @@ def with_nodes(url: str, nodes: str) -> str:
 
 
 def http_ports(nodes: Iterable[str]) -> list[str]:
-    """Return the host:port addresses that respond to HTTP."""
+    """Return those of the given host:port addresses that respond to HTTP requests."""
     return [node for node in nodes if _speaks_http(f"http://{node}")]
 
 
@@ -320,9 +320,9 @@ def _probe_client_port(
 
 
 def _probe_client_port_tls(node: str, trust: TlsFiles, told_s: float) -> tuple[str, int] | None:
-    """Like `_probe_client_port`, but over TLS.
+    """Query a TLS client port for the node's HTTP address and boot ID.
 
-    Raise `NotReachable` if the certificate is invalid.
+    Return None if it is not a client port. Raise `NotReachable` if the certificate is invalid.
     """
     # Imported late, because most commands do not need it.
     from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT
@@ -352,7 +352,7 @@ def _probe_client_port_tls(node: str, trust: TlsFiles, told_s: float) -> tuple[s
 
 
 def _probe_frame() -> bytes:
-    """Return a handshake frame that a node rejects, revealing its HTTP address in the response."""
+    """Return an invalid handshake frame. A node's rejection of it includes its HTTP address."""
     from broker.protocol import Hello, encode_operations
 
     return encode_operations(0, [Hello(0, 0, b"", "/", "", {}, 0, {})])

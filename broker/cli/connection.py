@@ -143,7 +143,7 @@ def per_second(text: str | None) -> float | None:
     """Parse a rate such as 50, 0.5/s or 600/min into events per second."""
     if text is None:
         return None
-    from broker.wire.rate_spellings import parse_rate  # late, to keep startup fast
+    from broker.wire.rate_spellings import parse_rate  # Imported late to keep startup fast.
 
     try:
         value = float(text.removesuffix("/s"))

@@ -1,6 +1,7 @@
 """Contexts, which are saved names for clusters, and resolution of each command's address.
 
-    --url  >  --context  >  RAFTMQ_CONTEXT  >  RAFTMQ_URL  >  `raftmq context use`  >  localhost
+A command uses the first of these that is set: --url, --context, RAFTMQ_CONTEXT, RAFTMQ_URL, and the
+context selected with `raftmq context use`. The default is localhost.
 
 Contexts are stored in a file that only its owner can read, because a URL may contain a password.
 Users may edit the file:
@@ -93,9 +94,7 @@ class _DuplicateKey(ValueError):
 
 
 def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Build a JSON object, rejecting duplicate keys, of which `json` would silently keep the
-    last.
-    """
+    """Build a JSON object and reject duplicate keys, which `json` would silently overwrite."""
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found:
@@ -126,7 +125,7 @@ def _validate(path: Path, text: str, said: object) -> Contexts:
 
 
 def write(contexts: Contexts) -> None:
-    """Replace the contexts file atomically with one that only its owner can read."""
+    """Write the contexts file atomically, and make it readable only by its owner."""
     path = file_path()
     if str(path).startswith("~"):
         raise ConfigError("there is no home directory: set XDG_CONFIG_HOME")

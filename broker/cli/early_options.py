@@ -1,8 +1,8 @@
 """Support for common options before the command name, by moving them after it.
 
-    raftmq --context prod queue list celery  --move-->  raftmq queue list --context prod celery
-
-The command itself parses the options, and reports the usual error for one that it does not have.
+For example, `raftmq --context prod queue show celery` is rewritten to `raftmq queue show --context
+prod celery`. The command itself then parses the options, and reports the usual error for an option
+that it does not support.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ OPTIONS: Final[Sequence[click.Option]] = (
     ),
     click.Option(["--yes"], is_flag=True, help="Do not ask for confirmation."),
 )
-"""The common options, declared here for help and completion only. Each command has its own."""
+"""The common options, declared here for help and completion only. Each command parses its own."""
 _KNOWN: Final = {name: option for option in OPTIONS for name in option.opts}
 
 

@@ -1,8 +1,7 @@
 """Loading of settings from the environment and the `.env` file before a command runs.
 
-    os.environ, .env --load_settings--> os.environ with the valid settings, warnings for the rest
-
-Only commands that read settings trigger this, so `--help` and `--version` always work.
+`load_settings` leaves the valid settings in `os.environ` and prints a warning for each of the
+others. This happens only for commands that read settings, so `--help` and `--version` always work.
 """
 
 from __future__ import annotations
@@ -49,18 +48,22 @@ _ODD_END = re.compile(r"""[\s"']\Z""")
 
 @dataclass(slots=True)
 class LoadedSettings:
-    """The origin of each loaded setting, and the names that only resemble settings."""
+    """The origin of each loaded setting, and the variables that were ignored."""
 
     places: dict[str, str] = field(default_factory=dict)  #: file and line, by variable
-    #: each with the probably intended name, or ""
+    #: ignored settings, each paired with the name that was probably intended, or with ""
     misread: list[tuple[IgnoredSetting, str]] = field(default_factory=list)
-    of_services: list[str] = field(default_factory=list)  #: injected by Kubernetes or Docker
+    #: variables that Kubernetes or Docker injected for a service
+    of_services: list[str] = field(default_factory=list)
 
     def check_permanent_settings(self, given: Mapping[str, object], data_dir: Path) -> None:
-        """Raise `ConfigError` if a typo would leave a new node with a default permanently.
+        """Raise `ConfigError` if a misspelled variable was meant for a permanent setting of a new
+        node.
+
+        The node would otherwise start with the default, which could never be changed.
 
         Args:
-            given: The `Config` fields that are set, which a misspelled name cannot be meant for.
+            given: The `Config` fields that are already set. These are not checked.
         """
         if (data_dir / DATA_FILE).exists():
             return
@@ -75,7 +78,7 @@ class LoadedSettings:
 
 
 def warning_text(misread: IgnoredSetting, meant: str) -> str:
-    """Format the warning for an ineffective setting, without revealing its value."""
+    """Format the warning for an ignored setting, without revealing its value."""
     advice = f": did you mean {meant}?" if meant and meant != misread.name else "."
     subject = f"{misread.where}: {misread.name}" if misread.name else misread.where
     return f"{subject} {misread.why}{advice}"
@@ -100,7 +103,8 @@ def load_settings(root: click.Group, words: Sequence[str]) -> LoadedSettings:
     settled = LoadedSettings(found.places, of_services=of_services)
     for one in found.misread + _unknown(names_of(root) | NON_OPTION_VARIABLES, found):
         meant = nearest(one.name, names_of(root))
-        # Other unknown names matter only when starting a node, which reads all settings.
+        # Warn about likely misspellings of this command's settings. Other unknown names matter only
+        # when starting a node, which reads all settings.
         if meant in reads or (not meant and (not one.name or _NODE_ONLY_VARIABLE in reads)):
             settled.misread.append((one, meant))
             _warn(warning_text(one, meant))

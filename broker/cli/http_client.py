@@ -36,7 +36,10 @@ _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class NoTls(OSError):
-    """The TLS handshake failed, for example on the certificate. The message suggests a remedy."""
+    """The TLS handshake failed, for example because of an invalid certificate.
+
+    The message suggests a remedy.
+    """
 
 
 class NoHttp(OSError):
@@ -73,7 +76,8 @@ def fetch(
         ValueError: If the URL is invalid.
     """
     if not is_http_url(url):
-        raise ValueError("this is not an http:// URL")  # the URL may contain a password
+        # Leave the URL out of the message, because it may contain a password.
+        raise ValueError("this is not an http:// URL")
     if "@" in url:
         raise ValueError("an http:// URL must not contain a user name or password")
     try:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from broker.wire.queues import MessageView
 
 COUNT_MAX = 10_000
-"""Maximum number of messages counted for a prompt, which says "at least" beyond it."""
+"""Maximum number of messages to count for a confirmation prompt, which then shows "at least"."""
 NAMES_SHOWN_MAX = 5
 """Maximum number of task names in a hint."""
 STATE_ALIASES: Final = {
@@ -150,7 +150,7 @@ def change_messages(
 
 
 def suggest_task_names(client: Client, chosen: list[Selection]) -> None:
-    """Print the full task names that contain --task, in case only part of a name was given."""
+    """Print the queue's task names that contain the --task value, in case it was a partial name."""
     word = (chosen[0].task or "").lower()
     if not word:
         return
@@ -166,7 +166,7 @@ def suggest_task_names(client: Client, chosen: list[Selection]) -> None:
 def _target(
     verb: str, to: str | None, exchange: str | None, routing_key: str | None
 ) -> Target | None:
-    """Return the destination given by the options, or None if the change implies its own."""
+    """Return the destination given by the options, or None if the operation does not need one."""
     if verb != "move":
         return None if to is None else ("", to)
     if (to is None) == (exchange is None):

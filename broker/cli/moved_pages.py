@@ -54,8 +54,10 @@ MOVED: Final = {
     "tasks.md": "guides/reliable-tasks.md",
     "workflows.md": "guides/debugging-failures.md",
 }
-"""Locations relative to `docs`. A section that moved with its page and kept its heading is
-omitted."""
+"""The new location of each old page or section, relative to `docs`.
+
+Sections that moved with their page and kept their heading are not listed.
+"""
 
 
 def current_location(name: str, anchor: str) -> tuple[str, str]:

@@ -77,7 +77,7 @@ def arguments_from(words: tuple[str, ...]) -> dict[str, Any] | None:
         name, sign, text = word.partition("=")
         if not name or not sign:
             raise click.BadParameter(f"{word!r} is not name=value", param_hint="--argument")
-        # accepts units and synonyms
+        # Parse these like policy settings, which accept units and the usual spellings of booleans.
         if name.removeprefix("x-") in (*POLICY_NUMBERS, *POLICY_FLAGS):
             found[name] = settings_from((word.removeprefix("x-"),))[name.removeprefix("x-")]
             continue

@@ -1,7 +1,7 @@
 """Generation of commands from node actions, which are posted to any node over HTTP.
 
---dry-run                             print the action's plan and change nothing
-confirmation or --yes --> the action --> print the node's response
+A command asks for confirmation if its action requires it and --yes was not given. It then posts the
+request and prints the node's response. With --dry-run, it only prints the action's plan.
 """
 
 from __future__ import annotations

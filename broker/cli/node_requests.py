@@ -13,7 +13,7 @@ from broker.cli.progress import ProgressLine
 
 DEFAULT_URL = ",".join(DEFAULT_URLS)
 RESPONSE_TIMEOUT_S = 15.0
-"""Response timeout. It exceeds the node's own timeout."""
+"""Response timeout. It exceeds the node's own timeout, so that the node's error arrives first."""
 
 url_option = address_option(DEFAULT_URL, ("RAFTMQ_HTTP_URL", "RAFTMQ_URL"), ADDRESSES_HELP)
 

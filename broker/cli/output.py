@@ -60,7 +60,7 @@ def _is_json(context: click.Context, _: click.Parameter, wanted: bool) -> bool:
 
 
 def json_option(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the -o and --json options. The command receives the result as `as_json`."""
+    """Add the -o and --json options. The command's `as_json` argument is true for JSON formats."""
     flag = click.option(
         "--json", "as_json", is_flag=True, callback=_is_json, help="Same as -o json."
     )
@@ -154,7 +154,9 @@ class Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve the command, and reject empty or repeated values that it would silently drop."""
+        """Resolve a subcommand, and reject empty or repeated values that would be silently
+        ignored.
+        """
         is_unknown = args[0] not in self.commands and not args[0].startswith("-")
         if is_unknown and not ctx.resilient_parsing:
             # click's own suggestions would include hidden commands.
@@ -212,9 +214,7 @@ class RepeatableCommand(click.Command):
         super().__init__(name, params=[*(params or []), watch], **how)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments, treating the word after `--watch` as its value only if it is a
-        time.
-        """
+        """Parse the arguments. The word after `--watch` is its value only if it is a duration."""
         return super().parse_args(ctx, _with_watch_value(args))
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -261,7 +261,8 @@ class _Interval(click.FloatRange):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str) and value[-1:].isalpha():
-            from broker.client.session.durations import parse_duration  # late, to keep startup fast
+            # Imported late to keep startup fast.
+            from broker.client.session.durations import parse_duration
 
             with suppress(ValueError):
                 value = parse_duration(value)

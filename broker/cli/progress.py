@@ -27,7 +27,7 @@ DELAY_S: Final = 2.0
 EVERY_S: Final = 0.5
 ERASE_LINE: Final = "\r\x1b[K"
 _TERMINAL: Final = threading.Lock()
-"""Held while the line is being drawn and while a prompt is waiting for input."""
+"""Lock that is held while the progress line is being drawn or a prompt is waiting for input."""
 
 
 @contextmanager

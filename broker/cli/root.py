@@ -175,7 +175,8 @@ for _commands in SECTIONS.values():
 def main() -> None:
     """Run the `raftmq` command, and print any error as one line. Usage errors exit with 2."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
-        sys.stdout.reconfigure(errors="backslashreplace")  # names may not fit the locale's encoding
+        # Queue and task names may contain characters that the locale cannot encode.
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         if COMPLETE in os.environ:
             load_env_file(Path(ENV_FILE))  # may contain the cluster's address

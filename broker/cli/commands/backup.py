@@ -18,8 +18,10 @@ from broker.cli.progress import ProgressLine
 from broker.errors import ConfigError, RaftMQError
 
 NICE: Final = 10
-"""Niceness during verification, which is CPU-heavy and should yield to nodes on the same machine.
-Fetching is cheap and runs at normal priority, or it would stall on a busy machine.
+"""Nice value for verifying a backup, which is CPU-heavy and must not slow down local nodes.
+
+Fetching needs little CPU and runs at normal priority, because it would otherwise stall on a busy
+machine.
 """
 
 
@@ -61,6 +63,6 @@ def backup(file: Path, verify: bool, url: str) -> None:
 
 
 def _lower_priority() -> None:
-    """Lower this process's scheduling priority for the rest of its life."""
+    """Permanently lower this process's scheduling priority."""
     if hasattr(os, "nice"):  # not available on Windows
         os.nice(NICE)

@@ -36,7 +36,7 @@ class NodeSource:
         self.info = self._with_failover(self._begin, 0.0)
 
     def part(self, shard: int, request: BackupRequest) -> BackupAnswer:
-        """Return the next part of a shard."""
+        """Return the next piece of a shard's backup data."""
 
         def ask(side: HttpEndpoint) -> BackupAnswer:
             if side not in self._tickets:

@@ -30,8 +30,10 @@ from broker.tables import ranges_text
 from broker.wire.status import ClusterStatus, NodeStatus
 
 LAG_MAX: Final = 1000
-"""Number of entries by which a follower may lag. It is not 0, because the nodes are queried
-sequentially and receive new entries in the meantime.
+"""Number of log entries by which a follower may lag and still count as caught up.
+
+Some tolerance is needed, because the nodes are queried one by one and receive new entries in the
+meantime.
 """
 POLL_INTERVAL_S: Final = 1.0
 """Interval between checks with --wait."""

@@ -46,9 +46,10 @@ _SPECIAL: Final = re.compile(r"""[\s"'`\\$&|;<>()*?!#~{}\[\]^]""")
 
 
 class _Bash(BashComplete):
-    """bash completion that parses the whole command line.
+    """Completion for bash that parses the whole command line.
 
-    A shell that is still open may use click's own script, which passes words, so both forms work.
+    A shell that was opened before an upgrade may still use click's own script, which passes
+    separate words, so that form is supported too.
     """
 
     source_template = f"""\
@@ -77,7 +78,9 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
         return (words[:-1], words[-1]) if is_begun else (words, "")
 
     def format_completion(self, item: CompletionItem) -> str:
-        """Format a candidate without the prefix that bash does not replace."""
+        """Format a candidate, omitting the part up to the last `:` or `=`, which bash leaves in
+        place.
+        """
         _, begun = self.get_completion_args()
         breaks = os.environ.get(_BREAKS, "")
         kept = max((begun.rfind(each) + 1 for each in breaks), default=0)
@@ -88,7 +91,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 
 
 class _Fish(FishComplete):
-    """fish completion that supports names with commas, which click's script would truncate."""
+    """Completion for fish that supports names with commas, which click's script would truncate."""
 
     source_template = FishComplete.source_template.replace(
         'string split ","', 'string split --max 1 ","'

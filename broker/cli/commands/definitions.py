@@ -198,7 +198,7 @@ def plan_changes(
 
 
 def _as_stored(entry: Any) -> Any:
-    """Return an entry with its rates spelled as a node stores them."""
+    """Return an entry with its rate limits in the canonical form that nodes store."""
     match entry:
         case files.QueueDefinition(arguments=arguments):
             return msgspec.structs.replace(entry, arguments=with_canonical_rates(arguments, "x-"))
@@ -224,7 +224,7 @@ def _entries(seen: files.Definitions) -> Iterator[tuple[str, Any]]:
 
 
 def _policy_effects(client: Client, changes: list[EntryChange]) -> PolicyEffects:
-    """Predict how the policies apply after these changes."""
+    """Predict the conflicts and message loss that policies would cause after these changes."""
     policies = [
         convert_struct(PolicyStatus, entry, settings=entry.definition)
         for _, kind, entry in changes
@@ -395,7 +395,10 @@ def _ends(seen: BindingStatus) -> tuple[str, ...]:
 
 
 def without_auto_delete(seen: files.Definitions) -> files.Definitions:
-    """Drop auto-delete queues, exchanges and their bindings, which applications redeclare."""
+    """Return the definitions without auto-delete queues and exchanges, or their bindings.
+
+    Applications declare those again when they start.
+    """
     exchanges = [each for each in seen.exchanges if not each.auto_delete]
     queues = [each for each in seen.queues if not each.auto_delete]
     ends = {("exchange", each.vhost, each.name) for each in exchanges}

@@ -102,8 +102,9 @@ def doctor(url: str, as_json: bool) -> None:
 
 
 def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[NodePair]:
-    """Yield the round-trip time and clock skew for each pair of nodes that reported both
-    offsets.
+    """Yield the round-trip time and clock skew for each pair of nodes.
+
+    A pair is skipped unless each node has reported the other's clock offset.
     """
     ahead = {
         (name, peer.node): peer.clock_ahead_ms
@@ -141,7 +142,7 @@ def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict]]:
 
 
 def _write_ms(client: Client) -> float | None:
-    """Return the median latency of a small write that a majority confirms, in milliseconds."""
+    """Return the median time for the cluster to confirm a small write, in milliseconds."""
     times = []
     for _ in range(WRITES):
         begin = time.perf_counter()
@@ -154,9 +155,9 @@ def _write_ms(client: Client) -> float | None:
 
 
 def fetch_node_statuses(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
-    """Return (status of each node, names of running nodes that do not respond over HTTP).
+    """Return the status of each node, and the names of running nodes that do not respond over HTTP.
 
-    `url` must be a `raftmq://` URL. The first status is that of the node that responds at it.
+    `url` must be a `raftmq://` URL. The node that responds at that URL comes first in the result.
     """
     first = _status_at(url)
     nodes = {first.node: first}
@@ -253,7 +254,7 @@ def _level_text(gauge: Gauge) -> str:
 
 
 def _sync_ms(status: NodeStatus) -> float:
-    """Return the current fsync latency. Earlier versions report only a 5-minute mean."""
+    """Return a node's current fsync latency, or a 5-minute mean if it runs an earlier version."""
     return status.signs.write_ms or status.signs.commit_ms
 
 

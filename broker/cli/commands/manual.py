@@ -87,7 +87,7 @@ def _find(name: str) -> Path:
     matches = matches or [each for each in known if Path(each).stem == name]
     if not matches:
         raise click.ClickException(f"no page {name!r}; run `raftmq manual` to list the pages")
-    # Where names are ambiguous, the shortest path is the guide or the top-level file.
+    # If several files match, prefer the shortest path, which is the guide or the top-level file.
     return known[min(matches, key=len)]
 
 

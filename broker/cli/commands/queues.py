@@ -63,7 +63,10 @@ QUEUES: Final[Columns] = {
     "POLICY": lambda q: q.policy,
 }
 KEPT: Final = 5
-"""Number of leading columns kept in a narrow terminal. They show why a queue is stalled."""
+"""Number of leading columns that are shown even in a narrow terminal.
+
+These columns are enough to see why a queue is stalled.
+"""
 
 queue_argument = click.argument("name", shell_complete=queue_names)
 confirmation_options = options(dry_run_option, yes_option, url_option, json_option)

@@ -1,8 +1,8 @@
 """The `raftmq restore` command, which creates one node's data directory from a backup.
 
-    first node         generates and prints a new cluster ID
-    other nodes        get that ID through --cluster-id, which ties them to the new cluster
-    start all nodes    they form the cluster from identical state
+1. On the first node, the command generates and prints a new cluster ID.
+2. On the other nodes, the operator passes that ID as --cluster-id.
+3. When the nodes are started, they form the new cluster from identical state.
 
 `broker/backup/restore.py` writes the directory.
 """

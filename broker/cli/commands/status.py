@@ -66,7 +66,10 @@ def _decoded(code: int, answer: bytes) -> NodeStatus | None:
 
 
 def _fetch_signs(node: HttpEndpoint | None) -> dict[str, Signs]:
-    """Fetch all nodes' health data through one node. Return {} if it is too old or too slow."""
+    """Fetch the health data of all nodes through one node.
+
+    Return {} if that node runs an earlier version or does not respond in time.
+    """
     assert node is not None
     try:
         return msgspec.json.decode(node.request("/cluster/nodes")[1], type=_Nodes).nodes

@@ -31,7 +31,9 @@ RUNS: Final[Columns] = {
 
 
 def task_text(seen: TaskView) -> str:
-    """Format a task's state and latest run, a table of runs if it has several, and its
+    """Format the details of a task for a terminal.
+
+    The output has the task's state, its latest run, a table of runs if there are several, and any
     traceback.
     """
     from broker.client.tasks.history_lookup import TaskHistory

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 NOTES_MAX: Final = 20
-"""Maximum number of messages whose consumer is shown, because each one needs a request."""
+"""Maximum number of messages for which `find` shows the consumer. Each takes one request."""
 SEARCHED_MAX: Final = 100
 """Maximum number of tasks that `find` looks up in the history, because each needs a search."""
 
@@ -104,9 +104,10 @@ def _note(client: Client, view: MessageView) -> str:
 
 
 def _final_states(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
-    """Return (state, description) by ID for the tasks whose result or run the user may read.
+    """Return how each task finished, as a (state, description) pair by task ID.
 
-    The state is "" for a task that has been retried.
+    Tasks without a readable result or run are omitted. The state is "" for a task that has been
+    retried.
     """
     from broker.actions.tasks.show import result_of, show_task
 
@@ -177,7 +178,7 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
                     search = command_line("task list", id)
                     note = f"no task has this ID; to search for it as a word, run `{search}`"
             except RaftMQError as error:
-                # Unless it was requested, a missing timeline must not change the exit code.
+                # A timeline error changes the exit code only if the user passed --timeline.
                 if timeline:
                     raise
                 note = f"the timeline is not available: {error}"

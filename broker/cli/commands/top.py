@@ -192,7 +192,8 @@ def describe(seen: TopView, order: str, height: int) -> str:
     ]
     if seen.nodes:
         lines += [*format_item_table(seen.nodes, NODES).splitlines(), ""]
-    # Reserve 6 lines for the time, the table header, the count of omitted queues and the keys.
+    # Reserve six lines for the clock, the table header, the count of omitted queues and the
+    # keyboard shortcuts.
     room = max(QUEUES_MIN, height - len(lines) - 6) if is_live else QUEUES_PIPED
     if seen.queues:
         lines.append(format_item_table(seen.queues[:room], QUEUES, kept=4))

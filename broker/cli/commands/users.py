@@ -127,7 +127,10 @@ def _vhosts_or_default(role: str, vhosts: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _print_password(done: str, generated: str) -> None:
-    """Print the result, with only a generated password on stdout so that scripts can capture it."""
+    """Print a command's outcome and the generated password, if there is one.
+
+    The password is the only text on stdout in that case, so that scripts can capture it.
+    """
     if not generated:
         echo(done)
         return

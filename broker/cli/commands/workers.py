@@ -119,7 +119,7 @@ def connected_workers(client: Client) -> list[ConnectedWorker]:
 
 
 def _count(reported: object) -> int | None:
-    # Any client can describe its session, so the values are not validated.
+    # Check the type, because clients report these values and the cluster does not validate them.
     return reported if type(reported) is int else None
 
 

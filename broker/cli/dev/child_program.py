@@ -1,9 +1,8 @@
-"""A launcher for child processes that exit with their parent, even if it is killed.
-
-parent --a pipe that the OS closes when it exits--> a thread in the child --SIGTERM--> child
+"""A launcher for child processes that exit with their parent, even if the parent is killed.
 
 Invoked with MODULE ARGS, this module runs `python -m MODULE ARGS` along with a thread that watches
-the pipe.
+a pipe from the parent. The operating system closes the pipe when the parent exits, and the thread
+then sends SIGTERM to its own process.
 """
 
 from __future__ import annotations

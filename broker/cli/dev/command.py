@@ -110,7 +110,9 @@ def _nodes_of(folder: Path, wanted: int | None) -> int | None:
 
 
 def _check_names(settled: LoadedSettings | None, folder: Path) -> None:
-    """Raise `ConfigError` if a variable for a permanent setting of a new cluster is misspelled."""
+    """Raise `ConfigError` if a misspelled variable was meant for a setting that cannot change
+    later.
+    """
     if settled is None:
         return
     own = {"node_id", "cluster_nodes", "cluster_name", "join", "data_dir"}

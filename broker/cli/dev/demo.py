@@ -1,9 +1,9 @@
 """The `raftmq demo` command, which kills a leader under load and counts lost tasks.
 
-    three nodes, and a worker with two processes
-      send the first third of the tasks -> kill -9 the leader of the queue's shard
-      send the second third             -> restart the killed node
-      send the rest                     -> check that each task ran once and the node caught up
+1. Start three nodes and a worker with two processes.
+2. Send a third of the tasks, and kill the leader of the queue's shard with SIGKILL.
+3. Send another third, and restart the killed node.
+4. Send the rest, and check that each task ran once and that the node has caught up.
 
 Every task execution appends a line to a file. The demo counts those lines, so the result does not
 depend on what the broker or Celery reports.
@@ -105,8 +105,9 @@ class _Demo:
         self.began = time.monotonic()
 
     def run(self) -> bool:
-        """Run the demo. Return whether every task ran exactly once and the killed node caught
-        up.
+        """Run the demo.
+
+        Return whether every task ran exactly once and the killed node caught up.
         """
         self.log(f"starting {NODES} nodes, data in {self.folder}")
         self.cluster.start()

@@ -69,7 +69,9 @@ class LocalCluster:
         cluster_name: str = "dev",
         on_line: OnLine,
     ) -> None:
-        """Configure the nodes, with `port` and `http_port` for the first and counting up."""
+        """Configure the nodes. The first uses `port` and `http_port`, and the rest the next
+        ports.
+        """
         http = port + HTTP_PORT_OFFSET if http_port is None else http_port
         self.cluster_name = cluster_name
         self.nodes = [
@@ -102,7 +104,7 @@ class LocalCluster:
 
     @property
     def why_not_ready(self) -> str:
-        """The reason why each node that is not ready is not serving clients."""
+        """A description of which nodes are not serving clients yet, and why."""
         statuses = {node.id: status for node, status in self.statuses()}
         reasons = []
         for node in self.nodes:
@@ -174,7 +176,10 @@ class LocalCluster:
         }
 
     def statuses(self) -> list[tuple[LocalNode, NodeStatus]]:
-        """Return the status of each running node, ignoring other processes on its port."""
+        """Return the status of each running node.
+
+        A response is ignored if it comes from another process that is using the node's port.
+        """
         asked = [(node, status_of(node.http_url)) for node in self.running]
         return [
             (node, status)

@@ -138,7 +138,7 @@ def _fault_of_port(config: Config, name: str) -> str:
 
 
 def _certificate(config: Config) -> str:
-    """Describe the certificate's remaining validity. Raise the same errors as startup would."""
+    """Describe how long the TLS certificate remains valid, or raise if it would prevent startup."""
     # Imported late to keep startup fast.
     import ssl
 
@@ -161,7 +161,7 @@ def _certificate(config: Config) -> str:
 
 
 def _exposure(config: Config) -> str:
-    """Describe who can access the node. Raise the same errors as startup would."""
+    """Describe who can access the node, or raise if its security settings would prevent startup."""
     # Imported late to keep startup fast.
     from broker.server.exposure import check_exposure
 
@@ -169,7 +169,7 @@ def _exposure(config: Config) -> str:
 
 
 def _directory(config: Config) -> str:
-    """Describe the data directory. Raise the same errors as startup would."""
+    """Describe the data directory, or raise if the node could not start with it."""
     # Imported late to keep startup fast.
     from broker.cluster.members.identity import founding_identity
     from broker.server.joining import stored_owner

@@ -45,7 +45,11 @@ data_dir_option = click.option(
 
 @contextmanager
 def directory_errors() -> Iterator[None]:
-    """Convert store errors to exit code 2 if the directory is currently unusable, or else 1."""
+    """Convert storage errors in this block into command errors.
+
+    The exit code is 2 if the data directory is locked, unusable or from a later version, and 1 for
+    any other storage error.
+    """
     try:
         yield
     except (StoreLocked, StoreUnusable, StoreTooNew) as error:

@@ -1,7 +1,8 @@
-"""The `raftmq node recover` command, which salvages data after a majority of disks is lost.
+"""The `raftmq node recover` command, for a cluster that has lost a majority of its disks.
 
-    directories of stopped nodes --best replica of each shard--> report of possible data loss
-        --the operator types the cluster name--> FILE, a backup --> `raftmq restore`
+1. The command selects the best replica of each shard from the directories of the stopped nodes.
+2. It reports which data may be lost, and the operator confirms by typing the cluster's name.
+3. It writes a backup file, from which `raftmq restore` can create a new cluster.
 
 The recovered nodes are prevented from starting again. Otherwise, if a lost disk reappeared, the old
 cluster could run alongside the new one.
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from broker.backup.surviving_disks import Disk, ShardReplica
 
 MAP_BYTES: Final = 1 << 40
-"""A map size larger than any data file. Only a few small records are written."""
+"""An LMDB map size that exceeds any data file. The command writes only a few small records."""
 CACHE_BYTES: Final = 1 << 20
 
 

@@ -1,8 +1,8 @@
 """The `raftmq node repair` command, which replaces damaged records with copies from peers.
 
-    verify -> damaged records -> request a copy from each peer in turn
-           -> accept it only if the intact local data proves it correct (raftlog/store/repair.py)
-           -> verify again
+The command verifies the data directory and requests a copy of each damaged record from one peer
+after another. It accepts a copy only if the intact local data proves that the copy is correct (see
+raftlog/store/repair.py). Finally, it verifies the directory again.
 
 Exit codes: 0 if no damage remains, 1 if some does, 2 if a setting is invalid or the directory is
 currently unusable. No data is ever discarded.

@@ -30,7 +30,9 @@ from broker.wire.peers import (
 )
 
 RETRY_INTERVAL_S = 1.0
-"""Retry interval. A response is lost if the peer has not yet connected back."""
+"""Interval for repeating a request. A peer's response is lost until it has connected to this
+node.
+"""
 TIMEOUT_S = 8.0
 """Timeout after which a peer is considered unreachable."""
 

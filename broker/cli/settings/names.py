@@ -58,7 +58,7 @@ def is_injected_service_variable(name: str, value: str) -> bool:
 
 
 def variables_of(command: click.Command) -> dict[str, click.Option]:
-    """Return a command's options by environment variable, excluding its subcommands."""
+    """Return a command's own options, keyed by the environment variables that set them."""
     return {
         name: param
         for param in command.params
@@ -85,7 +85,7 @@ def nearest(name: str, known: Iterable[str]) -> str:
 
 
 def _words(name: str) -> list[str]:
-    """Split a name into words after its prefix, which may itself be misspelled."""
+    """Split a variable name into words, dropping the RAFTMQ_ prefix even if it is misspelled."""
     text = re.sub(r"^RAFT_?MQ_*", "", name.upper().replace("-", "_"))
     return [word for word in text.split("_") if word]
 

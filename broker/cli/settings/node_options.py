@@ -34,7 +34,7 @@ from broker.system.text_files import expand_home
 
 HOSTS = ("host", "peer_host", "http_host")
 UNSTRIPPED = ("cluster_name", "data_dir", *SECRETS)
-"""Settings that are not stripped, because existing names and paths may end in whitespace."""
+"""Settings whose values keep surrounding whitespace, because existing names may end in it."""
 
 
 class _Integer(click.types.IntParamType):
@@ -149,7 +149,8 @@ def make_config(given: dict[str, Any]) -> Config:
     if "cluster_nodes" in given:
         nodes = parse_cluster_nodes(given["cluster_nodes"])
         given = {**given, "cluster_nodes": nodes}
-    hosts = {name: given[name].strip("[]") for name in HOSTS if name in given}  # IPv6 brackets
+    # Remove the brackets around IPv6 addresses.
+    hosts = {name: given[name].strip("[]") for name in HOSTS if name in given}
     given = {**given, **hosts}
     config = Config(**_with_stored_settings(given))
     check_secrets(config)
