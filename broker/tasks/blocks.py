@@ -28,9 +28,9 @@ from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, add_causes
 
 BLOCK_ROWS: Final = 512
 BLOCK_BYTES: Final = 96 << 10
-"""A block is full at this many rows or bytes. Packing one takes the leader a few milliseconds."""
+"""Row count and size at which a block is full. The leader packs a block in a few milliseconds."""
 FOLDED_BLOCK_CAUSES: Final = 5
-"""Number of causes per kind that a block still lists when a search folds the rare ones."""
+"""Number of failure causes per `Kind` that stay separate when a block's rare causes are merged."""
 
 Kind: TypeAlias = tuple[str, str, str, int, str]
 
@@ -41,7 +41,8 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kinds: tuple[Kind, ...]
     prints: bytes
     causes: bytes
-    masks_ids: bool = False  #: false in blocks from earlier releases, whose causes are not masked
+    #: whether random IDs in the causes are masked; false in blocks from earlier releases
+    masks_ids: bool = False
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -64,7 +65,7 @@ def searchable_text(end: TaskEnd) -> str:
 
 
 def fingerprint(item: bytes) -> bytes:
-    """Return the fingerprint that represents an item in `Summary.prints`."""
+    """Return the 3-byte hash that represents a word, ID or name in a block's summary."""
     return _fingerprints((item,))
 
 
@@ -80,7 +81,7 @@ def kind_of(row: EndedTask) -> Kind:
 
 
 def block_length(rows: list[Row], start: int) -> int:
-    """Return how many rows from `start` fill a block, or 0 if there are not enough."""
+    """Return how many rows, beginning at `start`, fill a block, or 0 if there are too few."""
     size = 0
     for count, row in enumerate(rows[start : start + BLOCK_ROWS], start=1):
         size += len(row[3]) + ROW_BYTES
@@ -146,7 +147,7 @@ def with_masked_ids(packed: bytes) -> bytes:
 
 
 def with_rare_causes_folded(packed: bytes) -> bytes:
-    """Fold a block's rare causes, keeping only the most frequent ones of each kind."""
+    """Merge a block's rare failure causes, so that only the most frequent ones stay separate."""
     causes: dict[Kind, list[FailureCause]] = {}
     for kind, failure in decode_causes(packed):
         causes.setdefault(kind, []).append(failure)

@@ -22,7 +22,7 @@ _VARYING: Final = re.compile(
 """Matches UUIDs, hex IDs, email addresses and numbers. Status and error codes are preserved."""
 
 _MIXED_TOKEN: Final = re.compile(r"(?<![A-Za-z#])(?=[A-Za-z#]{6})[A-Za-z#][a-z]*[A-Z#][A-Za-z#]*")
-"""Matches six or more letters and masked numbers that do not form a single word."""
+"""Matches a possible random ID: six or more letters and `#` signs, with a later capital or `#`."""
 _PIECE: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|#")
 _PREFIX: Final = re.compile(r"(?<=[a-z]_)")
 _VOWELS: Final = frozenset("aeiouyAEIOUY")
@@ -51,9 +51,10 @@ def mask_random_ids(cause: str) -> str:
 
 
 def _masked(match: re.Match[str]) -> str:
-    """Return `#` for a random token, and keep identifiers such as `HTTPSConnectionPool`.
+    """Return `#` if the matched token looks like a random ID, and otherwise the token itself.
 
-    A random token splits into short pieces at changes of case, and few of them look like words.
+    When a random ID is split at changes of case, its pieces are short and few of them look like
+    words. This distinguishes it from identifiers such as `HTTPSConnectionPool`.
     """
     token = match[0]
     pieces = _PIECE.findall(token)

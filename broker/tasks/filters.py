@@ -21,11 +21,12 @@ def _matches_kind(searched_vhost: str, wanted: TaskFilter, kind: Kind) -> bool:
 
 
 class RowFilter:
-    """A `TaskFilter` compiled for one search step in one virtual host."""
+    """A `TaskFilter` prepared for matching the history rows and blocks of one virtual host."""
 
     def __init__(self, vhost: str, wanted: TaskFilter, oldest_ms: int) -> None:
-        """Compile a filter that also excludes runs before `oldest_ms`, which blocks may still
-        hold.
+        """Prepare the filter.
+
+        Runs before `oldest_ms` never match. They have expired, but blocks may still contain them.
         """
         self._wanted = wanted
         self.since_ms = max(wanted.since_ms, oldest_ms)
@@ -36,7 +37,9 @@ class RowFilter:
         names = (wanted.worker, wanted.key, *ids)
         has_plain_cause = mask_random_ids(wanted.cause) != wanted.cause
         self.needs_rows = any(names) or bool(self._text) or has_plain_cause
-        """Whether the filter needs the rows, because a block's summary cannot decide it."""
+        """Whether rows must be decoded, because a block's summary is not enough to apply the
+        filter.
+        """
         self._prints = [fingerprint(name.encode()) for name in names if name]
         self._cause_print = fingerprint(wanted.cause.encode())
         self._id_print = fingerprint(self._text.encode())

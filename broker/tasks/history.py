@@ -19,13 +19,15 @@ import msgspec
 from broker.structures.sorted_ids import pack_numbers, unpack_numbers
 
 Row: TypeAlias = tuple[int, str, str, bytes]
-"""An `EndedTask` whose `TaskEnd` is still encoded."""
+"""One finished run in the history: an `EndedTask` whose `TaskEnd` is still encoded."""
 
 ROW_BYTES: Final = 32
 """Bytes of overhead counted per row, in addition to its record."""
 OPEN_BYTES_MAX: Final = 64 << 20
-"""Limit on unsealed rows in memory. Beyond it, runs are counted but not added to the history. A
-leader normally seals rows long before this.
+"""Maximum size of the in-memory rows that have not been packed into a block yet.
+
+Beyond it, runs are counted in the statistics but not added to the history. A leader normally packs
+rows long before this limit is reached.
 """
 
 
@@ -57,8 +59,9 @@ class ShardHistory:
     newest_ms: array[int] = field(default_factory=_column)
     ends: array[int] = field(default_factory=_column)  #: cumulative size up to each block
     bytes_before: int = 0  #: total size of the deleted blocks
-    is_off: bool = False  #: whether recording is disabled
-    limits_index: int = 0  #: index of the shard 0 entry whose limits the last trim applied
+    is_off: bool = False  #: whether the task history is disabled
+    #: log index, in the metadata shard, of the retention limits that were last applied
+    limits_index: int = 0
 
     @property
     def next(self) -> int:
@@ -85,7 +88,11 @@ class ShardHistory:
         return self.ends[-1] - (self.ends[at - 1] if at else self.bytes_before)
 
     def first_since(self, at_ms: int) -> int:
-        """Return the first row number of the blocks from `at_ms` on, or of the in-memory rows."""
+        """Return the number of the first row in the oldest block that has rows from `at_ms` or
+        later.
+
+        If there is no such block, return the number of the first in-memory row.
+        """
         at = bisect_left(self.newest_ms, at_ms)
         return self.firsts[at] if at < len(self.firsts) else self.first
 
@@ -95,7 +102,10 @@ class ShardHistory:
             self.open_bytes += len(row[3]) + ROW_BYTES
 
     def seal(self, id: int, first: int, count: int, size: int) -> None:
-        """Replace the oldest in-memory rows with a block, unless it was built from other rows."""
+        """Replace the oldest in-memory rows with the block that was packed from them.
+
+        Do nothing if those rows are no longer the oldest in memory.
+        """
         if first != self.first or not 0 < count <= len(self.rows):
             return
         self.ends.append((self.ends[-1] if self.ends else self.bytes_before) + size)

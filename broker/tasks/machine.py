@@ -35,10 +35,13 @@ from broker.wire.task_ends import EndState, decode_end, encode_end
 DEPLOYS_MAX: Final = 2000
 """Maximum number of deploy markers per virtual host."""
 CLUSTER_DEPLOYS_MAX: Final = 10_000
-"""Maximum number of deploy markers overall. Eviction starts in the largest virtual host."""
+"""Maximum number of deploy markers in the cluster.
+
+Beyond it, the virtual host with the most markers loses its oldest one.
+"""
 SAME_DEPLOY_MS: Final = 600_000
-"""Period within which repeating the latest marker's name refers to the same deploy."""
-NO_MESSAGE: Final = 0  #: never the ID of a real message
+"""Period within which a marker with the same name as the previous one is ignored."""
+NO_MESSAGE: Final = 0  #: message ID for runs that are recorded without a message
 
 
 class HistoryLimits(msgspec.Struct, frozen=True, array_like=True):
@@ -63,8 +66,9 @@ _decoder = msgspec.msgpack.Decoder(TasksState)
 
 
 class TaskMachine(Machine, TaskLedger):
-    """A shard's task statistics, history and workers. Loading a checkpoint replaces these
-    objects.
+    """The replicated task statistics, task history and workers of one shard.
+
+    Loading a checkpoint replaces the objects that hold them, so callers must not keep references.
     """
 
     def __init__(self, context: Context) -> None:
@@ -177,7 +181,9 @@ class TaskMachine(Machine, TaskLedger):
         return at_ms
 
     def _evict_deploy(self) -> None:
-        """Drop the oldest deploy of the largest virtual host, if a limit is exceeded."""
+        """Drop the oldest marker of the virtual host with the most markers, if a limit is
+        exceeded.
+        """
         deploys = self.deploys
         if not self._limits_per_vhost:
             del deploys[:-DEPLOYS_MAX]

@@ -1,7 +1,9 @@
-"""History maintenance on a shard's leader: packing rows and slices, and enforcing limits.
+"""Maintenance of the task history and statistics, which runs on each shard's leader.
 
-    enough rows or closed slices in memory    HistorySeal, NumbersSeal: one per loop iteration
-    too old, or too large on this node        HistoryTrim: the oldest blocks of all shards first
+When enough history rows or time slices of statistics have accumulated in memory, the leader packs
+them and proposes a `HistorySeal` or `NumbersSeal`, one per loop iteration. When the history is too
+old, or too large on this node, the leader proposes a `HistoryTrim`. The oldest blocks across all
+shards are deleted first.
 
 Only the leader compresses, so the replicated state does not depend on a node's zlib version.
 """
@@ -23,13 +25,16 @@ from broker.wire.task_counts import pack_page
 from broker.wire.tasks import HistoryTrim, NumbersSeal
 
 PAGE_BYTES: Final = 64 << 10
-"""Size of closed slices at which they are packed into a page."""
+"""Total size at which completed time slices of statistics are packed into a page in the log."""
 LATE_MS: Final = 3_600_000
-"""Delay before expired rows and pages are trimmed, so that rare tasks do not cost an entry each."""
+"""Delay before expired history rows and statistics pages are deleted.
+
+Without it, each run of an infrequent task would need its own log entry to delete it.
+"""
 
 
 class Sealer:
-    """Packs one shard's rows and slices during a single leadership term."""
+    """Packs one shard's history rows and statistics into log records while this node leads it."""
 
     def __init__(self, shard: Shard) -> None:
         self._shard, self._machine = shard, shard.machine[TaskMachine]
@@ -52,11 +57,13 @@ class Sealer:
         return count > 0
 
     def on_trim(self) -> None:
-        """Restart from the oldest row, because a trim may have invalidated proposed blocks."""
+        """Restart packing at the oldest row, because a trim may have invalidated proposed
+        blocks.
+        """
         self._sealed = 0
 
     def seal_slices(self) -> None:
-        """Propose a page if there are enough closed slices to fill one."""
+        """Propose a page of statistics if there are enough completed time slices to fill one."""
         numbers = self._machine.numbers
         for slices in (numbers.fine, numbers.coarse):
             closed = _page_of(slices)

@@ -17,7 +17,7 @@ from broker.wire.plans import TOPOLOGY
 from broker.wire.status import NodeStatus
 
 ALWAYS: Final = ("success", "failure", "retry", "lost")
-"""States exported even at zero, because `rate()` would otherwise miss their first run."""
+"""States that are exported even with a count of zero, so that `rate()` sees the first increase."""
 _OF_TASK: Final = ("vhost", "task", "shard")
 
 

@@ -16,7 +16,7 @@ MINUTE_MS: Final = 60_000
 
 
 class Retries(NamedTuple):
-    retried: int = 0  #: excluding crashes
+    retried: int = 0  #: number of retries that were not caused by a crash
     crashed: int = 0
 
 

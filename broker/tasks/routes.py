@@ -31,7 +31,7 @@ SIZE: Final = "task.size"
 AHEAD_MS_MAX: Final = 60_000
 """How far a deploy marker may be ahead of the cluster's clock."""
 STATES_MAX: Final = 64
-"""Maximum number of states in a filter, including duplicates. Searches scan them per row kind."""
+"""Maximum number of states in a filter, including duplicates. This bounds the cost of a search."""
 ID_FILTERS: Final = ("task_id", "root_id", "group_id", "parent_id", "leads_to")
 BOUNDS: Final = (
     ("limit", 1, wire.RECORDS_MAX),
@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 
 class TaskRoutes:
-    """Plans the task operations of this node's clients."""
+    """Turns task operations from this node's clients into commands and queries for the shards."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -93,7 +93,11 @@ class TaskRoutes:
         return [plans.Send(plans.TOPOLOGY, encode(command))]
 
     def _record(self, caller: plans.Caller, operation: wire.RecordRun) -> plans.Plan:
-        """Record a run, preferably in its queue's shard, so that one clock orders a task's runs."""
+        """Plan the command that adds a run to the history.
+
+        The run goes to its queue's shard if possible, so that all runs of a task are ordered by the
+        same clock.
+        """
         cluster = self._cluster
         if decode_end(operation.end) is None:
             plans.reject_if("end is not a valid run record, or exceeds a limit")
@@ -122,7 +126,8 @@ class TaskRoutes:
 
     def _search(self, caller: plans.Caller, operation: wire.SearchHistory) -> plans.Gather:
         def join(steps: dict[int, Step]) -> wire.FoundTasks:
-            # An unfinished shard may still have rows newer than those returned by other shards.
+            # A shard that has not finished its search may still have rows that are newer than those
+            # returned by other shards.
             unfinished = [(step.reached_ms, shard) for shard, step in steps.items() if step.before]
             reached = max(unfinished, default=(0, 0))
             found = sorted(
@@ -194,7 +199,7 @@ def _gather(
 
 
 def _with_recorded_ids(wanted: wire.TaskFilter) -> wire.TaskFilter:
-    """Return the filter with long ids shortened, as the history records them."""
+    """Return the filter with long IDs shortened in the same way as in the history."""
     return replace(wanted, **{name: sanitize_name(getattr(wanted, name)) for name in ID_FILTERS})
 
 

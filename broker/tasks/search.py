@@ -1,7 +1,7 @@
 """A single step of a history search, which scans one shard backward for a few milliseconds.
 
-The core never reads a clock, so a step is bounded by counting units of work. One unit corresponds
-to about a microsecond.
+Deterministic code must not read a clock, so a step is limited by counting units of work instead.
+One unit corresponds to about a microsecond.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class _LeaderState(NamedTuple):
 
 
 class TaskService(Service):
-    """Tracks the outcomes of tasks and the fate of workers, based on message settlements."""
+    """Tracks task outcomes and disconnected workers as messages are acknowledged or rejected."""
 
     machine = TaskMachine
     operations = get_args(wire.TaskOperation)
@@ -93,7 +93,10 @@ class TaskService(Service):
             led.summaries.evict_trimmed(led.shard)
 
     def _notify_workers(self, shard: Shard, entry: AppliedEntry, command: Revoke) -> None:
-        """Notify workers of a revocation, so that running tasks see it even in a blocked worker."""
+        """Notify workers that tasks were revoked.
+
+        This lets a running task detect its revocation even while its worker is blocked.
+        """
         replies = (each for each in entry.effects if type(each) is Reply)
         own = (each.value for each in replies if each[:2] == (command.session, command.seq))
         _, held = next(own, (0, 0))
@@ -112,7 +115,7 @@ class TaskService(Service):
                 led.summaries.add(id, block)
 
     def _seal(self) -> None:
-        """Propose one block, and schedule the next loop iteration to propose any further one."""
+        """Propose one history block, and check for more in the next loop iteration."""
         for led in self._serving():
             if led.sealing.is_due() and led.sealing.seal_rows():
                 self._cluster.defer(self._seal)
@@ -130,7 +133,10 @@ class TaskService(Service):
         return lambda: {"tasks": {number: look() for number, look in looks.items()}}
 
     def build_report(self, what: str) -> dict[str, Any]:
-        """Return the status of the shards led by this node, unless every node has every shard."""
+        """Return the task status of the shards that this node leads, for other nodes to include.
+
+        The report is empty if every node has a replica of every shard, and so has the data already.
+        """
         cluster = self._cluster
         if what != "status" or len(cluster.listed_nodes()) <= cluster.config.replication_factor:
             return {}

@@ -20,7 +20,7 @@ from broker.wire.tasks import SPANS_MS, Deploy
 
 DEPLOYS_SHOWN: Final = 50
 VHOST_DEPLOYS_SHOWN: Final = 3
-"""A status includes the cluster's newest deploys, and at least this many per virtual host."""
+"""Number of deploy markers per virtual host that a status includes even beyond `DEPLOYS_SHOWN`."""
 
 
 def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
@@ -32,7 +32,8 @@ def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
         numbers.fine.start_ms,
         encode_counts_by_vhost(numbers.fine.open),
     )
-    # A leaderless shard misses the reason why a session ended, which may be a clean shutdown.
+    # Skip workers that have no disconnect reason and lost no tasks. A shard that had no leader at
+    # the time does not learn the reason, which may have been a clean shutdown.
     seen = ShardTasks(
         now_ms=now_ms,
         workers=[

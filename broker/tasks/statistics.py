@@ -1,11 +1,12 @@
 """Per-task statistics of one shard, in time slices of 10 seconds and 5 minutes.
 
-    a run finishes --> open 10 s slice --interval elapses--> closed --NumbersSeal--> a page
-                          '--> open 5 min slice --> likewise, and the trends
+A finished run is counted in the open 10-second slice. When that slice is closed, its counts are
+added to the open 5-minute slice and to the trends. A slice is closed by the first run that finishes
+after its interval, so an idle shard does no work.
 
-A slice is closed by the first run that finishes after its interval, so an idle shard does no work.
-Pages stay in the log and the state holds only their positions, so that it does not grow with the
-number of names and slices.
+A `NumbersSeal` command packs closed slices of either length into a page. Pages stay in the log and
+the state holds only their positions, so that the state does not grow with the number of task names
+and slices.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ NAMES_MAX: Final = 1000
 `OTHER_TASKS` until an existing one has not run for a week.
 """
 SHARD_NAMES_MAX: Final = 5000
-"""Maximum number of task names across all virtual hosts, whose number is unlimited."""
+"""Maximum number of task names in a shard, across all virtual hosts."""
 
 ByName: TypeAlias = dict[str, TaskCounts]
 Trends: TypeAlias = dict[tuple[str, str], Trend]
@@ -45,7 +46,7 @@ class SealedPage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Slices(msgspec.Struct, array_like=True):
-    """The slices of one resolution, oldest first."""
+    """The time slices of statistics at one resolution (10 seconds or 5 minutes), oldest first."""
 
     step_ms: int
     start_ms: int = 0  #: start of the open slice
@@ -76,7 +77,10 @@ class Slices(msgspec.Struct, array_like=True):
             del self.closed[0]
 
     def seal(self, id: int, first_ms: int, count: int) -> None:
-        """Replace the oldest closed slices with a page, unless it was built from other slices."""
+        """Replace the oldest closed slices with the page that was packed from them.
+
+        Do nothing if those slices are no longer the oldest in memory.
+        """
         if 0 < count <= len(self.closed) and self.closed[0][0] == first_ms:
             self.pages.append(SealedPage(first_ms, self.closed[count - 1][0], id))
             del self.closed[:count]
@@ -101,7 +105,7 @@ class ShardNumbers(msgspec.Struct, array_like=True, dict=True):
 
     fine: Slices = msgspec.field(default_factory=lambda: Slices(FINE_MS))
     coarse: Slices = msgspec.field(default_factory=lambda: Slices(COARSE_MS))
-    """The open coarse slice does not yet include the open slice of `fine`."""
+    """The 5-minute slices. The open one does not yet include the open slice of `fine`."""
     trends: Trends = {}  #: keyed by (virtual host, task); excludes the open slice of `fine`
 
     def of_step(self, step_ms: int) -> Slices:

@@ -19,7 +19,7 @@ from broker.wire.tasks import HistorySeal
 READ_AHEAD: Final = 25
 """Number of blocks that a new leader reads per tick until it has cached all summaries."""
 CAUSES_BYTES_MAX: Final = 2048
-"""Maximum size of a cached list of causes. Longer lists are read from disk when needed."""
+"""Maximum size of a block's cached failure causes. Larger lists are read from disk."""
 ON_DISK: Final = b"on disk"
 KINDS_MAX: Final = 10_000
 
@@ -38,7 +38,7 @@ class SummaryCache:
         self.known: dict[int, Summary] = {}
         self._kinds: dict[Kind, Kind] = {}  #: interned, because most blocks share the same kinds
         self._derived: dict[bool, dict[int, bytes]] = {False: {}, True: {}}
-        """The cached results of `causes`, by `fold` and block."""
+        """The cached results of `causes`, keyed by its `fold` argument and then by block ID."""
         self._unread = 1 << 63  #: blocks with lower IDs may not be cached yet
 
     def add(self, id: int, block: HistorySeal) -> Summary:

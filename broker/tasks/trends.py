@@ -1,7 +1,8 @@
 """The recent and usual behavior of each task name, for health checks and metrics.
 
-    healthy --a slice in which at least 10% of the runs fail--> failing since that slice
-            <--50 runs without a failure, or few failures in the last minutes--
+A task counts as failing from the first 10-second slice in which at least 10% of its runs fail. It
+is healthy again after 50 runs without a failure, or once few of its runs in the last few minutes
+have failed.
 
 Everything is derived from the 10-second slices using only integer arithmetic.
 """
@@ -25,7 +26,10 @@ RECOVERY_RUNS: Final = 50
 
 
 class Runs(NamedTuple):
-    """Run totals for a period. Retries and tasks that never ran contribute only to durations."""
+    """Totals of a task's runs in a period.
+
+    `ended` and `failed` exclude runs that ended in a retry and tasks that never ran.
+    """
 
     at_ms: int = 0  #: start of the period
     ended: int = 0  #: runs that succeeded or failed permanently
@@ -40,17 +44,18 @@ class Runs(NamedTuple):
 
 
 class Trend(msgspec.Struct, frozen=True, array_like=True):
-    """Cumulative statistics of one task name over all closed slices, including discarded ones."""
+    """Cumulative statistics of one task name, which outlive the time slices they came from."""
 
     states: tuple[int, ...] = (0,) * len(EndState)
     ran_us: int = 0
     last_ms: int = 0  #: start of the most recent slice with a run
-    minutes: tuple[Runs, ...] = ()  #: the most recent minutes that had runs
-    usual: Runs = Runs()  #: runs before those minutes, with their weight halved each day
+    minutes: tuple[Runs, ...] = ()  #: per-minute totals for the last few minutes that had runs
+    #: the baseline: runs older than `minutes`, with their weight halved each day
+    usual: Runs = Runs()
     failing: Runs | None = None  #: runs since the task started failing; None if it is healthy
     in_a_row: int = 0  #: failures since the last slice with a success
     well: int = 0  #: runs since the last slice with a failure
-    failed_ms: int = 0  #: time of the last failure, which the next two fields describe
+    failed_ms: int = 0  #: time of the last failure, which `error` and `message` describe
     error: str = ""
     message: str = ""
 

@@ -1,7 +1,8 @@
 """The workers that consume from a shard, and those that disconnected in the last 24 hours.
 
-    subscribes --> present --session ends--> gone, with its in-flight tasks --24 h--> discarded
-                                               '--a lost task is finalized: its ID is recorded
+A worker is added to `present` when it subscribes to a queue. When its session ends, it moves to
+`gone` for 24 hours, with a list of the tasks that it had in flight. The ID of a lost task is filled
+in once that task is finalized.
 
 A worker that consumes from several shards appears in each, with the tasks that it had there.
 """
@@ -21,8 +22,10 @@ from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import DAY_MS, GoneWorker, LostTask
 
 GONE_MAX: Final = 1000
-"""Maximum number of disconnected workers per shard. Beyond it, one is evicted from the largest
-virtual host, preferably one that shut down cleanly.
+"""Maximum number of disconnected workers per shard.
+
+Beyond it, a worker is evicted from the virtual host that has the most, preferably a worker that
+shut down cleanly.
 """
 LISTED_MAX: Final = 1000
 """Maximum number of lost tasks listed per worker."""
@@ -31,7 +34,10 @@ ALL_LISTED_MAX: Final = 10_000
 REQUEUED_MAX: Final = 20
 """Maximum number of requeued tasks listed per worker."""
 NAMELESS: Final = "(no name)"
-"""Placeholder task name. With an empty name, a task would be pending again after a checkpoint."""
+"""Placeholder for a task that has no name.
+
+An empty name would make the task count as pending finalization again when a checkpoint is loaded.
+"""
 
 
 class WorkersState(msgspec.Struct, frozen=True, array_like=True):
@@ -48,10 +54,11 @@ class ShardWorkers:
         self.present = {each.session: each for each in present}
         self.gone = list(gone)  #: oldest first
         self.pending_finalization: dict[tuple[str, int], tuple[GoneWorker, LostTask]] = {}
-        """Listed lost tasks that are pending finalization, keyed by (queue, message ID)."""
+        """The lost tasks that are pending finalization, keyed by (queue, message ID)."""
         self.unnamed: dict[tuple[str, int], list[LostTask]] = {}
-        """Listed requeued tasks whose names are not yet known. A poison task is in several
-        lists.
+        """The requeued tasks whose names are not yet known, keyed by (queue, message ID).
+
+        A poison task has one item for each worker that it crashed.
         """
         for each in self.gone:
             self._list(each)
@@ -67,7 +74,8 @@ class ShardWorkers:
     ) -> None:
         """Record the messages that a session had in flight when it ended."""
         for id, queue in lost:
-            # The worker was only disconnected, kept running the task, and has now been lost again.
+            # If the task is already listed as lost, its worker was only disconnected then and kept
+            # running it. Remove the earlier record, so that the task is counted once.
             if (earlier := self.pending_finalization.pop((queue, id), None)) is not None:
                 _was_not_lost(*earlier)
         if (worker := self.present.get(session)) is not None:
@@ -155,6 +163,6 @@ def _oldest(held: list[InFlightMessage], most: int) -> list[LostTask]:
 
 
 def _was_not_lost(worker: GoneWorker, task: LostTask) -> None:
-    """Unlist a task that finished in time, or kept running on a merely disconnected worker."""
+    """Remove a task from a worker's lost tasks, because it finished or kept running after all."""
     worker.tasks.remove(task)
     worker.lost -= 1
