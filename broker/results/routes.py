@@ -212,10 +212,10 @@ def _lookup(
 
 
 def fit_to_budget(value: bytes | int | None, left: int) -> tuple[bytes | int | None, int]:
-    """Return the value, or `DEFERRED_VALUE` if the size budget is used up, and the remaining budget.
+    """Charge a value against the `left` bytes of a response, and return (value, bytes left).
 
-    The value that exceeds the budget is still returned and exhausts it, so values of any size can
-    be sent.
+    If the budget is already used up, the value is replaced by `DEFERRED_VALUE`. The value that
+    first exceeds the budget is still returned, so values of any size can be sent.
     """
     if not isinstance(value, bytes):
         return value, left
