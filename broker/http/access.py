@@ -1,16 +1,15 @@
 """Authentication and role checks for HTTP requests.
 
-    public route                                   --> served
-    security is off                                --> served, with admin rights
-    plain HTTP from another machine                --> 403: use https://
-    HTTP Basic credentials or a login cookie
-      --> invalid or missing                       --> 401
-      --> the user's role permits the route        --> served
-      --> the role is insufficient                 --> 403
+Public routes need no login, and while security is off every request has admin rights. Any other
+request must pass these checks, in order:
+
+1. If it comes from another machine, it must use HTTPS. Otherwise the response is 403.
+2. It must have valid HTTP Basic credentials or a login cookie. Otherwise the response is 401.
+3. The user's role must permit the route. Otherwise the response is 403.
 
 Logging in to the dashboard sets a cookie that contains the user name and an expiry time. It is
-signed with a key derived from the cluster secret, so every node accepts it. A cookie becomes
-invalid when the password that was used to log in does.
+signed with a key derived from the cluster secret, so every node accepts it. The cookie is valid
+only as long as the password that was used to log in.
 """
 
 from __future__ import annotations
@@ -115,7 +114,7 @@ class HttpAuthenticator:
         """Authenticate a request and return its user.
 
         Raises:
-            LoginNeeded: The credentials are missing, invalid or expired.
+            LoginRequired: The credentials are missing, invalid or expired.
             AccessRefused: The request is unencrypted or is a cross-site write.
             Unavailable: The credentials cannot be verified right now.
         """
@@ -163,7 +162,7 @@ class HttpAuthenticator:
     async def handle_audited(
         self, request: web.Request, asker: RequestUser, handler: _Handler
     ) -> web.StreamResponse:
-        """Handle an authenticated request, and write an audit record if it is a change."""
+        """Handle an authenticated request, and add it to the audit log if it changes anything."""
         users = self._users
         if users is None:
             return await handler(request)
@@ -337,9 +336,9 @@ def _unauthorized_response(request: web.Request, text: str) -> web.Response:
 
 
 def _is_browser_script(headers: Mapping[str, str]) -> bool:
-    """Return whether a browser script sent the request, as opposed to a navigation.
+    """Return whether the request was sent by JavaScript in a browser.
 
-    Requests from clients other than browsers also return False.
+    Return False for page navigations and for clients other than browsers.
     """
     is_of_browser = headers.get("User-Agent", "").startswith("Mozilla/") or "Origin" in headers
     return headers.get("Sec-Fetch-Mode", "" if is_of_browser else "navigate") != "navigate"

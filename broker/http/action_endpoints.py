@@ -1,4 +1,7 @@
-"""Generates HTTP routes from actions, mapping their fields to the path, query and body."""
+"""Generates HTTP routes from actions, the operations that the CLI and the HTTP API share.
+
+Each field of an action becomes a path parameter, a query parameter or a field of the request body.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ from broker.http.shared_responses import SharedResponses
 
 _IN_QUERY: Final[dict[Any, Field]] = {str: TEXT, bool: BOOLEAN, tuple[int, ...]: IDS}
 _MAY_BE_EMPTY: Final = {"domain": TEXT_OR_EMPTY, "after": CURSOR}
-"""Query parameters that may be empty, meaning the default lock domain or the first page."""
+"""Query parameters that may be empty, which selects the default lock domain or the first page."""
 _DEFERRED_TYPES: Final = {"Client": UserClient, "RunPage": RunPage, "TaskNumbers": TaskNumbers}
 """Types that actions reference without importing them, to keep CLI startup fast."""
 _NUMBER: Final = number(ID_MAX)
@@ -129,7 +132,7 @@ def node_endpoint(action: type[NodeAction], node: NodeHandlers) -> Endpoint:
 
 
 def _response_type(action: type[Action]) -> Any:
-    """Return the response type of an action, without None, which becomes a 404."""
+    """Return the response type of an action. None is excluded because it results in a 404."""
     view = get_type_hints(action.act, localns=_DEFERRED_TYPES)["return"]
     return next((kind for kind in get_args(view) if NoneType in get_args(view)), view)
 

@@ -1,10 +1,8 @@
 """The HTTP server of a node, which serves the API and the dashboard.
 
-    GET / from a browser --> index.html        GET / from other clients --> list of routes
-    GET /page/...        --> dashboard assets
-
-Dashboard assets require no login, because they contain no cluster data. The headers of index.html
-include the addresses of the other nodes only after a login.
+`GET /` returns the dashboard's index.html to browsers and the list of routes to other clients. The
+dashboard's assets are served under `/page/` and require no login, because they contain no cluster
+data. The headers of index.html include the addresses of the other nodes only after a login.
 
 `routes.py` defines the routes, and `access.py` authenticates and authorizes requests. Request
 bodies must be JSON with the matching content type, and are limited to `BODY_BYTES_MAX` bytes by

@@ -103,12 +103,12 @@ RECORDS: Final[Mapping[tuple[str, str], AuditSpec]] = {
 
 READS: Final = ("GET", "HEAD", "OPTIONS")
 _COUNTED: Final = ("ids", "task_ids")
-"""List fields that are recorded by their length only."""
+"""Request fields that contain lists, of which the audit log records only the length."""
 _PAGING: Final = ("after", "limit", "dry_run")
-"""Pagination and dry-run fields, which are omitted from records."""
+"""Pagination and dry-run fields, which are omitted from audit records."""
 
 Write: TypeAlias = Callable[[str, Mapping[str, Any], str], None]
-"""Callback that writes a record, given the operation name, request fields and outcome."""
+"""Callback that writes an audit record, given the operation name, request fields and outcome."""
 
 
 async def handle_with_audit(

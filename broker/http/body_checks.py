@@ -12,7 +12,7 @@ from broker.wire.status import excerpt
 
 _EMPTY_VALUES: Final = ("", ())
 _LATER_FIELDS: Final = frozenset({"exact_task"})
-"""Fields added to a body after its release, which older generated clients omit."""
+"""Request fields that were added in a later release, so older generated clients omit them."""
 
 
 class _FieldName:

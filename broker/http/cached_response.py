@@ -13,22 +13,25 @@ from typing import Final, Generic, TypeVar
 Seen = TypeVar("Seen")
 
 SNAPSHOT_CACHE_THRESHOLD_S: Final = 0.005
-"""CPU time in seconds above which a cluster snapshot is cached."""
+"""A cluster status snapshot is cached if it took more than this many CPU seconds to build."""
 RESPONSE_CACHE_THRESHOLD_S: Final = 0.05
-"""CPU time in seconds above which a response about this node is cached."""
+"""A response about this node is cached if it took more than this many CPU seconds to build."""
 CACHE_TIME_MAX_S: Final = 1.0
 """Maximum time in seconds that a response stays cached."""
 SHARE: Final = 0.05
-"""Target share of one CPU for recomputing a response, which determines the cache time."""
+"""Fraction of one CPU to spend on rebuilding a response. Costlier responses are cached longer."""
 
 
 def cache_time_s(cost_s: float, from_s: float) -> float:
-    """Return the cache time for a result that cost `cost_s` of CPU time (0: no caching)."""
+    """Return how many seconds to cache a result that took `cost_s` of CPU time to compute.
+
+    Return 0 unless the cost exceeds the threshold `from_s`.
+    """
     return min(CACHE_TIME_MAX_S, cost_s / SHARE) if cost_s > from_s else 0.0
 
 
 PAUSE_FACTOR = 4
-"""Pause between two computations, as a multiple of the CPU time that the first one took."""
+"""Pause before a response is computed again, as a multiple of the CPU time it last took."""
 
 
 class CachedResponse(Generic[Seen]):
@@ -43,11 +46,13 @@ class CachedResponse(Generic[Seen]):
         """
         self._take_snapshot, self._make = look, make
         self._making = asyncio.Lock()
-        self._next: asyncio.Task[bytes] | None = None  #: queued; has not taken its snapshot
-        self._now: asyncio.Task[bytes] | None = None  #: the loop holds only a weak reference
+        self._next: asyncio.Task[bytes] | None = None  #: the next computation, not yet started
+        #: The latest computation. It is stored because the event loop keeps only weak references to
+        #: tasks.
+        self._now: asyncio.Task[bytes] | None = None
         self._rests_until = 0.0
         self._snapshot_at = 0.0  #: time at which `_now` took its snapshot
-        self._kept_s = 0.0  #: cache time of `_now`
+        self._kept_s = 0.0  #: how long the result of `_now` stays cached
 
     async def get(self) -> bytes:
         """Return the response body, fresh or cached for at most `CACHE_TIME_MAX_S` seconds."""

@@ -42,7 +42,7 @@ class RequestUser(NamedTuple):
     user: str
     grants: Mapping[str, int]  #: `Role` by virtual host, or `*` for all
     reader: str = ""
-    """The account that the session reads as, if the user may see only a summary of the data."""
+    """The account to read data as, if the user may see only a summary of it. Usually empty."""
 
     def role(self, vhost: str) -> Role:
         """Return the user's role in `vhost`, or across all virtual hosts if it is `*`."""
@@ -103,7 +103,7 @@ class ClientPool:
     async def run_in_thread(
         self, vhost: str, look: Callable[[UserClient], object], asker: RequestUser = ANONYMOUS_ADMIN
     ) -> web.Response:
-        """Run `look` in a thread and convert its result with `response`."""
+        """Call `look` with a cluster client in a thread, and return its result as a response."""
         if self._pending >= CONCURRENT_MAX + WAITING_MAX:
             return error(503, f"too many pending requests ({self._pending}); try again later")
         self._pending += 1
@@ -120,7 +120,7 @@ class ClientPool:
         look: Callable[[UserClient], Awaitable[object]],
         asker: RequestUser = ANONYMOUS_ADMIN,
     ) -> web.Response:
-        """Await `look` on the node's event loop and convert its result with `response`.
+        """Await `look` with a cluster client on the event loop and return the response.
 
         `look` may wait for a long time, but must not use much CPU.
         """
@@ -129,7 +129,7 @@ class ClientPool:
 
     @contextmanager
     def _borrow(self, vhost: str, asker: RequestUser) -> Iterator[UserClient]:
-        """Lend a client to a request, protecting it from eviction meanwhile."""
+        """Yield a client for one request, and keep it from being evicted until the request ends."""
         client = self.client(vhost, asker)
         client.holding += 1
         try:
@@ -146,7 +146,7 @@ class ClientPool:
         self._clients.clear()
 
     def client(self, vhost: str, asker: RequestUser = ANONYMOUS_ADMIN) -> UserClient:
-        """Return the client for a user and virtual host. Event loop only.
+        """Return the client for a user and virtual host. Must be called on the event loop.
 
         A role change does not replace the client, because its session may hold messages and locks
         for HTTP clients. If the user loses access to the virtual host, the node closes the session.

@@ -1,6 +1,7 @@
 """Signed login cookies for browsers and for CLI commands run on a node's machine.
 
-    32-byte signature | Ticket in MessagePack        encoded as URL-safe base64
+A cookie consists of a 32-byte signature followed by a `Ticket` in MessagePack, encoded as URL-safe
+base64.
 
 The signing key is derived from the cluster secret, so every node accepts every other node's
 cookies. A command that can read the secret gets a cookie from `node_cookie` and may read node
@@ -22,7 +23,7 @@ from broker.wire.access import NODE
 
 COOKIE: Final = "raftmq"
 NODE_S: Final = 300
-"""Lifetime in seconds of a `node_cookie` cookie. A new one is created for each request."""
+"""Lifetime in seconds of the cookies that `node_cookie` creates, one for each request."""
 _KEY_TEXT: Final = b"raftmq cookie 1"
 
 
@@ -32,10 +33,12 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     user: str
     ends_s: int  #: expiry time in Unix seconds
     changed: int = 0  #: version of the user record
-    mark: bytes = b""  #: fingerprint of all the user's passwords, for nodes that predate `password`
+    mark: bytes = b""  #: fingerprint of all the user's passwords, checked by older nodes
     password: bytes = b""
-    """Fingerprint of the password used to log in, because another cluster may have the same user
-    and secret. Empty if the cookie was issued by a node that supports only `mark`.
+    """Fingerprint of the password that was used to log in.
+
+    It keeps the cookie from working in another cluster with the same user name and secret. It is
+    empty if the cookie was issued by an older node that supports only `mark`.
     """
 
 

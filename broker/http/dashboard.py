@@ -27,8 +27,9 @@ POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src 'self' data:; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
 )
-"""Content Security Policy that allows only this node's files, so that a script injected through a
-name or task argument cannot run.
+"""The dashboard's Content Security Policy.
+
+It allows only this node's files, so a script injected through a name or task argument cannot run.
 """
 
 _COMMENTS_AND_INDENTATION: Final = re.compile(

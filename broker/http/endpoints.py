@@ -1,6 +1,7 @@
 """Defines `Endpoint`, an HTTP route with its required role, fields and handler.
 
-    request --> role check --> typed query and body --> handler --> JSON, gzip and ETag
+An endpoint checks the user's role, parses the query and body into typed values, and calls the
+handler. The result is encoded as JSON. GET responses also get an ETag and may be compressed.
 
 `GET /openapi.json` is generated from the same types, so the specification cannot drift from the
 validation. Large compressed responses are cached by content hash, so a response that many clients
@@ -40,7 +41,7 @@ from broker.wire.status import excerpt
 COMPRESS_BYTES_MIN: Final = 1400
 """Minimum response size for compression. Smaller responses fit in one packet."""
 LARGE_BYTES: Final = 16 << 10
-"""Response size from which compression runs in a thread, off the event loop."""
+"""Responses of at least this size are compressed in a thread, to avoid blocking the event loop."""
 GZIP_CACHE_ENTRIES: Final = 8
 GZIP_CACHE_BYTES_MAX: Final = 1 << 20
 LEVEL: Final = 1
@@ -104,7 +105,7 @@ class Field(NamedTuple):
     read: Callable[[str, str], Any]  #: parses (name, raw value); a None result omits the parameter
     read_all: Callable[[str, list[str]], Any] | None = None
     """Replaces `read` for list parameters, which may be repeated once per item."""
-    may_be_empty: bool = False  #: an empty value is meaningful, such as the first page
+    may_be_empty: bool = False  #: whether an empty value is valid, as it is for a page cursor
 
     def value_of(self, name: str, texts: list[str]) -> Any:
         """Parse the parameter from `texts`, the raw values of all its occurrences."""
@@ -119,11 +120,11 @@ class Field(NamedTuple):
 
 BODY_BYTES_MAX: Final = 64 << 10
 LARGE_BODY_BYTES_MAX: Final = 8 << 20
-"""Body size limit for messages, tasks and cached values."""
+"""Maximum size of a request body that contains a message, a task or a cached value."""
 DISCONNECT_POLL_S: Final = 1.0
 """Interval in seconds at which a pending request checks whether its client disconnected."""
 DECODED_BYTES_MAX: Final = 64 << 10
-"""Body size above which decoding runs in a thread, off the event loop."""
+"""Request bodies larger than this are decoded in a thread, to avoid blocking the event loop."""
 
 
 class Body(NamedTuple):
@@ -205,7 +206,7 @@ class Endpoint(NamedTuple):
 
     @property
     def names_vhost(self) -> bool:
-        """Whether requests specify a virtual host, as opposed to covering all visible ones."""
+        """Whether a request selects one virtual host instead of covering all visible ones."""
         body = self.body.type if self.body is not None else None
         return "{vhost}" in self.path or "vhost" in (self.query or ()) or hasattr(body, "vhost")
 
@@ -380,7 +381,7 @@ def word(*words: str) -> Field:
 
 
 def text(pattern: str, meant: str) -> Field:
-    """Return a string parameter that must match `pattern`, with `meant` as the error hint."""
+    """Define a string query parameter that must match `pattern`. `meant` is the error message."""
 
     def read(name: str, given: str) -> str:
         if not re.search(pattern, given):

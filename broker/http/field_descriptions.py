@@ -1,8 +1,6 @@
 """Extracts OpenAPI field descriptions from the source comments of structs.
 
-    ttl: float = 10.0  #: lock lifetime in seconds  -->  {"ttl": "lock lifetime in seconds"}
-
-A docstring below the field works too.
+A field's description is the `#:` comment at the end of its line, or the docstring below it.
 """
 
 from __future__ import annotations

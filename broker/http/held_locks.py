@@ -30,9 +30,12 @@ from broker.http.taken_messages import WAIT_S_MAX
 TTL_S: Final = 10.0
 TTL_S_MAX: Final = 1200.0
 LEASE: Final = 1.6
-"""Minimum duration of the node's lease, as a multiple of the client's `ttl`."""
+"""Minimum duration of the lease that the node takes for an HTTP client, as a multiple of `ttl`."""
 DRIFT: Final = 1.02
-"""Multiple of `ttl` after which an unrenewed lock is released, allowing for clock drift."""
+"""Multiple of `ttl` after which a lock that was not renewed is released.
+
+The margin allows for clock drift.
+"""
 HOLDS_MAX: Final = 10_000
 
 Ttl = Annotated[float, Meta(ge=1, le=TTL_S_MAX)]
@@ -82,7 +85,7 @@ class _HoldKey(NamedTuple):
 
 
 class LockHandlers:
-    """Tracks the locks that HTTP clients hold through this node. Event loop only."""
+    """Tracks the locks that HTTP clients hold through this node. Use only on the event loop."""
 
     def __init__(self, node: Callable[[], str]) -> None:
         """Start with no locks held. `node` returns this node's name."""
@@ -160,9 +163,13 @@ class LockHandlers:
             hold.lock.abandon()
 
     def _find(self, place: _HoldKey, asker: RequestUser) -> _HeldLock:
-        """Return a held lock after checking its owner, since lock listings expose tokens."""
+        """Return a lock that the requesting user holds, or raise `Refused`.
+
+        The token alone does not prove ownership, because lock listings show it to other users.
+        """
         hold = self._holds.get(place)
-        # User names are empty while security is off, and it may be toggled while a lock is held.
+        # User names are empty while security is off, and security may be turned on or off while a
+        # lock is held.
         if hold is None or (asker.user and hold.user and asker.user != hold.user):
             raise self._lost_error(place)
         return hold

@@ -17,8 +17,9 @@ from broker.wire.status import Hour
 
 ROW_S: Final = 10
 LOST_ROWS: Final = 2
-"""Number of rows treated as unknown after a stopped node's last reported row, because the node may
-have counted messages that it never reported.
+"""Number of intervals that are treated as unknown after the last report of a stopped node.
+
+The node may have counted messages in them that it never reported.
 """
 
 
@@ -44,7 +45,7 @@ def last_hour(hours: Mapping[str, Hour], ended: Mapping[int, Hour]) -> LastHour 
     told = [hour for hour in hours.values() if hour.newest]
     if not told:
         return None
-    # Omit a row that some nodes have not finished, because its sum would be too low.
+    # Omit an interval that some nodes have not finished, because its sum would be too low.
     newest = max(hour.newest for hour in told)
     ends = min(hour.newest for hour in told if hour.newest >= newest - 1)
     told += [hour for boot, hour in ended.items() if boot not in boots]

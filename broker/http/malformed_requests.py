@@ -13,7 +13,7 @@ EVERY_S = 1.0
 
 
 class _MalformedFilter(logging.Filter):
-    """Shortens aiohttp's malformed-request records and limits them to one per `EVERY_S`."""
+    """Shortens aiohttp's log records for malformed requests and allows one every `EVERY_S`."""
 
     def __init__(self) -> None:
         super().__init__()

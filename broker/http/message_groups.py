@@ -1,4 +1,4 @@
-"""HTTP handlers that count messages by group and list dead and scheduled messages."""
+"""HTTP handlers that count messages by group, count dead letters and list scheduled messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from broker.wire.status import BindingStatus, QueueStatus
 
 SCANNED_MAX: Final = 10_000
 PAGE_COST_MIN: Final = 100
-"""Minimum number of messages that one page counts for against `SCANNED_MAX`."""
+"""Minimum number of messages charged against `SCANNED_MAX` for each page that is read."""
 QUEUES_MAX: Final = 200
 """Maximum number of queues that one request scans for scheduled messages."""
 BY: Final = ("task", "reason", "origin", "routing_key")
@@ -189,7 +189,7 @@ def _count_groups(
     *,
     dead: bool,
 ) -> GroupsView:
-    """Count the messages in each (queue, state) pair; only dead letters if `dead` is set."""
+    """Count the messages in each (queue, state) pair. With `dead`, count only dead letters."""
     begin, cursor = _decode_cursor(after) if after else (("", ""), None)
     counts: dict[tuple[Any, ...], list[int]] = {}
     looked = spent = 0

@@ -27,13 +27,13 @@ MESSAGE_CHANGES: Final[Mapping[str, str]] = {
     "requeue": "If state is omitted, dead letters are requeued.",
     "redrive": "Without to or exchange, messages return to the queue that dead-lettered them.",
 }
-"""The bulk operations, each with the description of its field constraints."""
+"""The bulk operations on messages, each with the rule that its request fields must follow."""
 
 FILTERS: Final = ("ids", "task", "task_id")
 """Fields of `MessageChoice` that would match all messages if empty."""
 
 RATE_S: Final = 5.0
-"""Maximum duration in seconds of a rate-limited request."""
+"""Approximate time in seconds that a bulk operation with a `rate` may take per request."""
 
 
 MessageId = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]

@@ -37,7 +37,7 @@ from broker.tasks.metrics import task_families
 from broker.wire.status import NodeStatus, ShardStatus, Signs
 
 SAMPLES_AT_ONCE = 50
-"""Number of samples written between pauses, which takes about 0.5 ms."""
+"""Number of metric samples to render before pausing for other threads (about 0.5 ms of work)."""
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -114,7 +114,10 @@ class Measurement(NamedTuple):
 
 
 def measure(counters: Counters, status: Callable[[], NodeStatus]) -> Measurement:
-    """Snapshot the counters. `status` lazily computes the matching status, in any thread."""
+    """Copy the counters so that metrics can be rendered in another thread.
+
+    `status` is a thread-safe function that builds the node's status as of the same moment.
+    """
     return Measurement(deepcopy(counters), status)
 
 

@@ -47,11 +47,11 @@ MEMBERS_S = 10.0
 """Timeout in seconds for a membership change."""
 MEMBERS_POLL_S = 0.1
 BACKUPS_MAX = 64
-"""Maximum number of backup tickets kept. A backup whose ticket is evicted must restart."""
+"""Maximum number of backups whose tickets stay valid. An older backup must be started again."""
 BACKUP_S = 5.0
 """Timeout in seconds for a shard's leader to return a backup part."""
 METRICS_PAUSE_S = 0.0002
-"""Duration in seconds of each pause in which the metrics thread yields to the event loop."""
+"""Seconds for which the thread that renders metrics pauses to let the event loop run."""
 
 
 class LazyOpenApiDocument:
@@ -92,7 +92,7 @@ class EngineView(Protocol):
         ...
 
     def capture_status(self) -> Callable[[], NodeStatus]:
-        """Snapshot the node and return a function that computes its status in any thread."""
+        """Capture the node's state and return a thread-safe function that builds its status."""
         ...
 
     def readiness(self) -> tuple[bool, str]:

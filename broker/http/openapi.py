@@ -1,9 +1,8 @@
 """Generates the OpenAPI document from the route table.
 
-    request and response types --msgspec--> JSON Schema --`simplify_schema`--> simplified schemas
-
-Some client generators support only a subset of JSON Schema, so every integer declares its size,
-every array its item type, and every operation an ID.
+msgspec converts the request and response types to JSON Schema. Some client generators support only
+a subset of JSON Schema, so the schemas are then simplified: every integer declares its size and
+every array its item type. Every operation also has an ID.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from broker.wire.access import Role
 REFERENCE: Final = "#/components/schemas/{name}"
 _PARAMETER: Final = re.compile(r"{(\w+)(?::([^{}]+))?}")
 NUMBER: Final = r"\d+"
-"""The only pattern that a path parameter may have."""
+"""The only regular expression that a route may use to restrict a path parameter."""
 ABOUT: Final = (
     "Every node serves this API on behalf of the whole cluster. In paths, encode the virtual "
     "host / as %2F. Timestamps (_ms) are Unix time in milliseconds. Unknown fields "

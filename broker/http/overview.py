@@ -1,7 +1,7 @@
 """HTTP handlers for cluster-wide views: overview, queues, sessions and nodes.
 
-    request, in a thread --> cached snapshot is fresh --> respond from the snapshot
-                         `-> otherwise query all nodes once for all waiting requests
+The handlers run in threads and respond from a snapshot of the cluster's status. If the snapshot is
+stale, all nodes are queried once on behalf of all waiting requests.
 
 A snapshot costs each node about 40 µs of CPU time per queue. While snapshots are cheap, every
 request gets a fresh one. Expensive snapshots are cached for up to one second.
@@ -114,7 +114,10 @@ class StatusGatherer(Protocol):
     """The engine interface for querying all nodes."""
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
-        """Query all nodes and call `then` with the combined responses. Event loop only."""
+        """Query all nodes and call `then` with the combined responses.
+
+        Must be called on the event loop.
+        """
         ...
 
 
@@ -240,7 +243,7 @@ class ClusterHandlers:
 
 
 def is_visible(sees: frozenset[str], vhost: str) -> bool:
-    """Return whether `vhost` is in the visible set `sees`, where `*` matches all."""
+    """Return whether `vhost` is one of the virtual hosts in `sees`, where `*` matches all."""
     return ALL_VHOSTS in sees or vhost in sees
 
 

@@ -139,7 +139,10 @@ CACHED: Final = CACHE + "/values/{key}"
 
 
 def routes(node: node_handlers.NodeHandlers, cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
-    """Return all routes. The manual merges adjacent routes that share a summary."""
+    """Return all HTTP routes.
+
+    The order matters because the manual merges adjacent routes that have the same summary.
+    """
     return (
         *_node_routes(node),
         *_cluster_routes(cluster),

@@ -1,4 +1,7 @@
-"""HTTP handlers that publish, fetch and acknowledge messages, using receipts."""
+"""HTTP handlers that publish, fetch and acknowledge messages.
+
+Each fetched message comes with a receipt, which the client sends back to acknowledge or return it.
+"""
 
 from __future__ import annotations
 
@@ -136,7 +139,7 @@ async def fetch_message(client: UserClient, queue: str) -> Delivery | None:
 async def settle_deliveries(
     client: UserClient, deliveries: Iterable[Delivery], outcome: Outcome
 ) -> list[Delivery]:
-    """Settle deliveries and wait for the broker's confirmation.
+    """Acknowledge, requeue or dead-letter deliveries, and wait for the broker's confirmation.
 
     Return the deliveries that were settled, excluding any that had already been requeued.
     """
@@ -168,7 +171,10 @@ class _InFlightMessage:
 
 
 class MessageHandlers:
-    """Publishes messages and tracks those in flight to HTTP clients. Event loop only."""
+    """Publishes messages and tracks those that HTTP clients have not yet acknowledged.
+
+    Use only on the event loop.
+    """
 
     def __init__(self, node: Callable[[], str]) -> None:
         """Start with no messages in flight. `node` returns this node's name."""
@@ -313,7 +319,7 @@ def _invalid_receipt(queue: str) -> NotFound:
 
 
 async def _wait_for_messages(client: UserClient, queue: str, ends: float, pause: float) -> float:
-    """Poll until the queue has messages or the deadline passes. Return the next interval."""
+    """Poll until the queue has messages or time runs out. Return the next polling interval."""
     loop = asyncio.get_running_loop()
     while (left := ends - loop.time()) > 0:
         await asyncio.sleep(min(pause, left))

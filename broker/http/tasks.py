@@ -1,8 +1,7 @@
-"""HTTP handlers that send Celery tasks by name and report their state, for any language.
+"""HTTP handlers that let applications in any language send Celery tasks and check their state.
 
-POST /tasks --> message is queued --> a worker runs it --> result is stored, if the app
-                                                           uses the raftmq:// backend
-GET /tasks/{id}  the task's messages, its result, and its runs from the task history
+`POST /tasks` enqueues a task by name. `GET /tasks/{id}` returns the task's messages, its runs from
+the task history and, if the Celery app uses the raftmq:// result backend, its result.
 """
 
 from __future__ import annotations
