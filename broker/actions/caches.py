@@ -81,7 +81,7 @@ class ShowKey(ReadAction):
         return f"there is no key '{printable(self.key)}' in {where}"
 
     def hint(self) -> str:
-        return "`raftmq cache stats` lists the caches, and the path of --url sets the virtual host"
+        return "run `raftmq cache stats` to list the caches, or check the virtual host in --url"
 
 
 class FlushCache(Action):
@@ -139,7 +139,9 @@ class DeleteKey(Action):
         seen = client.caches.show(self.key, self.cache)
         # A key without a version may still have a value in its owner's memory.
         if seen is None or not (seen.version or seen.owner):
-            raise NotFound(f"{self._text()} has no value; `raftmq cache stats` lists the caches")
+            raise NotFound(
+                f"{self._text()} has no value; run `raftmq cache stats` to list the caches"
+            )
         return Plan(f"delete {self._text()}", {"done": 0})
 
     def act(self, client: Client) -> DoneView:

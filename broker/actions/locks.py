@@ -37,7 +37,7 @@ class ShowLock(ReadAction):
 
     def text(self, answer: LockView) -> str:
         graph = command_line("lock graph", domain=self.domain)
-        hint = f"\n\n`{graph}` shows which clients are waiting for each other."
+        hint = f"\n\nRun `{graph}` to see which clients are waiting for each other."
         return format_lock(answer) + (hint if answer.waiting else "")
 
     def missing(self, client: Client) -> str:
@@ -45,9 +45,7 @@ class ShowLock(ReadAction):
         return f"{what} has no holders or waiters"
 
     def hint(self) -> str:
-        return (
-            "`raftmq lock list` lists the locks in use, and the path of --url sets the virtual host"
-        )
+        return "run `raftmq lock list` to list the locks in use, or check the virtual host in --url"
 
 
 ACTIONS: Final = (ShowLock,)

@@ -42,7 +42,7 @@ class ShowMessage(ReadAction):
         )
 
     def hint(self) -> str:
-        return f"`{command_line('queue browse', self.name)}` lists the messages"
+        return f"run `{command_line('queue browse', self.name)}` to list the messages"
 
 
 ACTIONS: Final = (ShowMessage,)

@@ -58,24 +58,24 @@ def _hints(seen: QueueStatus) -> list[str]:
     if seen.checked_out:
         hints.append(
             f"{messages_text(seen.checked_out)} in flight: "
-            f"{command('browse', state='in-flight')} shows which consumers have them."
+            f"run {command('browse', state='in-flight')} to see which consumers have them."
         )
     if seen.scheduled and not seen.ready:
         hints.append(
             f"{messages_text(seen.scheduled)} scheduled for later: "
-            f"{command('browse', state='scheduled')} shows when they are due."
+            f"run {command('browse', state='scheduled')} to see when they are due."
         )
     has_messages = seen.ready or seen.scheduled or seen.checked_out or seen.parked
     if not (has_messages or seen.publish_rate or is_awaiting_worker):
         hints.append(
-            f"This queue is not receiving messages. {command('bindings')} shows which exchanges "
-            "route to it, and `raftmq queue list --all` shows which queues have messages."
+            f"This queue is not receiving messages. Run {command('bindings')} to see which "
+            "exchanges route to it, or `raftmq queue list --all` to see which queues have messages."
         )
     if seen.parked:
         hints.append(
             f"{messages_text(seen.parked)} dead-lettered and kept here, because no dead-letter "
-            f"exchange routed them elsewhere: {command('browse', state='dead')} shows why, and "
-            f"{command('requeue')} requeues them."
+            f"exchange routed them elsewhere. Run {command('browse', state='dead')} to see why, "
+            f"or {command('requeue')} to requeue them."
         )
     if seen.is_paused:
         hints.append(f"To resume delivery, run {command('resume')}.")
@@ -85,11 +85,11 @@ def _hints(seen: QueueStatus) -> list[str]:
         hints.append("Removed or lost tasks need a worker to finalize them: start one.")
     elif seen.ready and seen.keys is not None and not seen.is_paused:
         hints.append(
-            f"{command('keys')} shows which fairness keys are blocked, and by which limit."
+            f"Run {command('keys')} to see which fairness keys are blocked, and by which limit."
         )
     elif seen.ready and not seen.deliver_rate and not seen.is_paused:
         hints.append(
             "The consumers are not taking messages: they have reached their prefetch limit or are "
-            "stalled. `raftmq session list` lists them."
+            "stalled. Run `raftmq session list` to list them."
         )
     return hints

@@ -35,7 +35,7 @@ class EndSession(Action):
         found = next((each for each in list_session_usage(client) if each.id == self.id), None)
         if found is None:
             raise NotFound(
-                f"there is no session {self.id}; `raftmq session list` lists the sessions"
+                f"there is no session {self.id}; run `raftmq session list` to list the sessions"
             )
         what = f"session {self.id} of {found.program}{process_text(found.pid, found.host)}"
         locks = "1 lock" if found.locks == 1 else f"{found.locks or 0:,} locks"

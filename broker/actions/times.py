@@ -87,7 +87,7 @@ def resolve_time_ms(client: Client, field: str, text: str) -> int | None:
             return deploy.at_ms
     if name:
         which = f"there is no deploy marker '{excerpt(name)}'"
-        raise NotFound(f"{field}: {which}; `raftmq deploy list` lists the markers")
+        raise NotFound(f"{field}: {which}; run `raftmq deploy list` to list the markers")
     raise NotFound(
         f"{field}: there are no deploy markers; create one with `raftmq deploy mark NAME`"
     )

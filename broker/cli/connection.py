@@ -106,7 +106,7 @@ def _advice(error: RaftMQError) -> str:
                 "RAFTMQ_URL"
             )
         case DeadlineExceeded():
-            return "; `raftmq status` shows whether its shard has a leader"
+            return "; run `raftmq status` to check whether the shard has a leader"
         case AccessRefused() if "may not use virtual host" in str(error):
             return "; or specify another virtual host in the path of --url"
         case _:
@@ -116,12 +116,12 @@ def _advice(error: RaftMQError) -> str:
 def _listing_hint(text: str) -> str:
     """Return a hint on how to list the kind of object that an error message mentions."""
     if "to no queue" in text:
-        return "; `raftmq exchange bindings` lists the bindings"
+        return "; run `raftmq exchange bindings` to list the bindings"
     found = re.search(r"\b(queue|exchange|policy) '", text)
     if found is None:
         return ""
     plural = {"queue": "queues", "exchange": "exchanges", "policy": "policies"}[found[1]]
-    return f"; `raftmq {found[1]} list` lists the {plural}"
+    return f"; run `raftmq {found[1]} list` to list the {plural}"
 
 
 def seconds(text: str | None, option: str = "--older-than") -> float | None:

@@ -161,7 +161,7 @@ def task_from_result(id: str, result: TaskResult | None) -> NewTask:
     if result.raftmq_unsent:  # its arguments lack the result of the preceding task
         text = (
             f"task '{id}' was never sent, because an earlier task did not succeed. Retry that task "
-            f"instead: `{command_line('task show', id)}` shows it"
+            f"instead; run `{command_line('task show', id)}` to find it"
         )
         raise Refused(text, Code.PRECONDITION_FAILED)
     if not result.name or not isinstance(result.args, list) or not isinstance(result.kwargs, dict):

@@ -101,7 +101,7 @@ class RunAgain(RunFilters, kw_only=True):
             text = f"nothing to retry: {others or 'no failed tasks match'}"
             if not others and self.since.strip().lower() == DEPLOY:
                 text += (
-                    "; --since deploy means the latest deploy, and `raftmq deploy list` shows "
+                    "; --since deploy means the latest deploy, so run `raftmq deploy list` to find "
                     "earlier ones"
                 )
             return Plan(text, shown, is_noop=True)
@@ -129,7 +129,7 @@ class RunAgain(RunFilters, kw_only=True):
         text += f"; skipped: {others}" if others else ""
         if answer.sent:
             name = next(iter(answer.names)) if len(answer.names) == 1 else ""
-            text += f"\n`{command_line('task list', exact_task=name)}` shows their outcomes"
+            text += f"\nrun `{command_line('task list', exact_task=name)}` to see their outcomes"
         return Report(text, msgspec.structs.asdict(answer))
 
 

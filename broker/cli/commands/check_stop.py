@@ -128,7 +128,9 @@ def evaluate_stop(
         for why, shards in stops.items()
     ]
     if not members.settled:
-        reasons.append("data is moving between nodes: `raftmq cluster members` shows the progress")
+        reasons.append(
+            "data is moving between nodes; run `raftmq cluster members` to see the progress"
+        )
     status = next(iter(nodes.values()))
     return StopCheck(
         node=name,

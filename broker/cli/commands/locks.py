@@ -125,7 +125,7 @@ def break_lock(
         if token is not None and not holders:
             show = command_line("lock show", name, domain=domain)
             raise click.ClickException(
-                f"{what} is not held with token {token}; `{show}` shows its holders"
+                f"{what} is not held with token {token}; run `{show}` to see its holders"
             )
         action = _action_text(what, holders, seen.held if token is None else 1)
         if dry_run:

@@ -116,7 +116,7 @@ def get(queue: str, count: int, url: str, as_json: bool) -> None:
         channel.close()
     if not taken:
         raise click.ClickException(
-            f"queue '{queue}' has no message to deliver; `raftmq queue show` explains why"
+            f"queue '{queue}' has no message to deliver; run `raftmq queue show` to see why"
         )
 
 

@@ -61,8 +61,8 @@ def on(force: bool, url: str) -> None:
         faults = describe_locked_out(others)
         if faults and not force:
             raise click.ClickException(
-                f"{faults} would be disconnected, so nothing was changed: `raftmq security status` "
-                "lists them, and --force disconnects them"
+                f"{faults} would be disconnected, so nothing was changed: run `raftmq security "
+                "status` to list them, or add --force to disconnect them"
             )
         client.set_security(True)
     lost = f"; disconnected: {faults}" if faults else ""

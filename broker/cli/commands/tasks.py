@@ -234,8 +234,8 @@ def again(
     if new.already and not as_json:
         echo(
             "this run has already been retried, so nothing was sent: "
-            f"`{command_line('task show', new.task_id)}` shows the new task, and --force sends "
-            "another",
+            f"run `{command_line('task show', new.task_id)}` to see the new task, or add --force "
+            "to send another",
             err=True,
         )
 

@@ -89,7 +89,7 @@ def list_workers(lost: bool, since: str, died: bool, url: str, as_json: bool) ->
         workers, vhost = connected_workers(client), client.address.vhost
     empty = (
         f"No workers are connected to virtual host '{printable(vhost)}'. "
-        f"`{command_line('worker list --lost')}` lists those that have disconnected."
+        f"Run `{command_line('worker list --lost')}` to list those that have disconnected."
     )
     print_result(
         workers, as_json, lambda: format_item_table(workers, WORKERS) if workers else empty

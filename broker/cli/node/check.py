@@ -190,7 +190,7 @@ def _directory(config: Config) -> str:
         charter.check(config)
         return f"{path} contains the data of node {owner.node} of cluster {charter.name!r}"
     if (path / DATA_FILE).exists():
-        return f"{path} contains data that cannot be read: `raftmq node verify` shows why"
+        return f"{path} contains data that cannot be read: run `raftmq node verify` to see why"
     if config.join:
         return f"{path} is new: the node will ask {config.join} to join the cluster"
     return f"{path} is new: the node will create cluster {config.cluster_name!r}"

@@ -83,13 +83,13 @@ class ScheduleReader:
         if holder is not None and not is_current and holder.held_ms > LATE_MS:
             shown = "those of the previous scheduler" if description else "not shown"
             self._limits.note_gap(
-                f"The active scheduler of {name} has not published its entries, so they are "
+                f"The active scheduler for {name} has not published its entries, so they are "
                 f"{shown}. It may be running an earlier version."
             )
         if description is None:
             return []
         if description.ignores_database:
-            self._limits.note_gap(f"The RaftMQ scheduler of {name} {DATABASE_IGNORED}")
+            self._limits.note_gap(f"The RaftMQ scheduler for {name} {DATABASE_IGNORED}")
         if description.left_out:
             self._limits.note_gap(f"{description.left_out:,} entries of {name} are omitted.")
         values = results.get_many(record_key(name, each.name) for each in description.entries)
@@ -173,13 +173,13 @@ def _scheduler(name: str, lock: LockView | None, entries: list[EntryView]) -> Sc
     late = "1 entry is overdue." if overdue == 1 else f"{overdue:,} entries are overdue."
     if holder is None:
         text = (
-            f"No RaftMQ scheduler of {name} is active. Runs sent by other schedulers, such as "
+            f"No RaftMQ scheduler is active for {name}. Runs sent by other schedulers, such as "
             "django-celery-beat, are not shown here."
         )
         late = f"Unless one of them has taken over, {late}"
     else:
         others = f"{standby:,} more {'is' if standby == 1 else 'are'}" if standby else "no other is"
-        text = f"The scheduler of {name} on {holder.note} is active, and {others} on standby."
+        text = f"The scheduler for {name} on {holder.note} is active, and {others} on standby."
     if overdue:
         text += f" {late}"
     return SchedulerView(
