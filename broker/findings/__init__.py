@@ -1,11 +1,12 @@
 """Cluster health checks, each with advice for operators and usually a Prometheus alert.
 
-    NodeStatus, per-node `Signs`, measurements  --`run_health_checks`-->  [Finding, ...]
+`run_health_checks` examines the cluster status and each node's health indicators (`Signs`), and
+returns a `Finding` for each problem. The dashboard, `raftmq status` and `raftmq doctor` display the
+results.
 
-The dashboard, `raftmq status` and `raftmq doctor` display the results. `make docs` generates the
-Prometheus alerts (deploy/alerts.yml), the Grafana dashboard and the manual's alert table from the
-same rules. An alert can require a problem to persist, whereas a health check sees only the current
-state. Only Prometheus can detect that no node responds at all.
+`make docs` generates the Prometheus alerts (deploy/alerts.yml), the Grafana dashboard and the
+manual's alert table from the same rules. An alert can require a problem to persist, whereas a
+health check sees only the current state. Only Prometheus can detect that no node responds at all.
 
 Do not change alert names or expressions, because users' configurations depend on them.
 """
@@ -46,7 +47,7 @@ ALERTS: Final = [
     for alert in REGISTERED
     if alert.check.__module__ == subject.__name__
 ]
-"""All rules, in the order in which the documentation lists them."""
+"""All health checks and their alerts, in the order in which the documentation lists them."""
 
 
 def run_health_checks(

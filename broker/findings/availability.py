@@ -7,7 +7,10 @@ from typing import Final
 from broker.findings.rules import CRITICAL, CheckInput, CheckResults, rule
 
 _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"
-"""`up` exists for every scrape target, so match only those that have exported RaftMQ metrics."""
+"""PromQL that selects the nodes that Prometheus cannot scrape.
+
+`up` exists for every scrape target, so only targets that have exported RaftMQ metrics are matched.
+"""
 
 
 @rule(
@@ -28,7 +31,8 @@ _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])
     severity=CRITICAL,
 )
 def _check_scrape_only(seen: CheckInput) -> CheckResults:
-    yield from ()  # alert only: a node that runs this check is evidently up
+    # Only Prometheus can detect this problem, so the health check never reports anything.
+    yield from ()
 
 
 @rule(
@@ -51,7 +55,8 @@ def _check_readiness(seen: CheckInput) -> CheckResults:
     "operations/runbook.md#a-disk-is-full",
     "Workers can still drain the backlog, and publishing resumes automatically.",
     "RaftMQNoRoom",
-    "max_over_time(raftmq_no_room[2m])",  # at the limit, a node flaps between two pressure levels
+    # A nearly full node alternates between accepting and rejecting, so use a 2-minute window.
+    "max_over_time(raftmq_no_room[2m])",
     "== 1",
     "{{ $labels.instance }} is full and rejecting messages; run `raftmq status` for the cause.",
     severity=CRITICAL,

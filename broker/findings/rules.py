@@ -31,15 +31,20 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     help: str  #: manual page and section with the remedy, relative to docs/
     name: str = ""  #: name of the corresponding Prometheus alert, if any
     advice: str = ""  #: the recommended first step
-    about: dict[str, str] = {}  #: for task problems, history filters that select the runs
+    #: for task problems, the task history filters that select the affected runs
+    about: dict[str, str] = {}
 
 
 COMMIT_MS: Final = 20.0
 WRITE_MS: Final = 50.0
-"""A disk is slow if recent writes exceed this, or its 5-minute average exceeds `COMMIT_MS`."""
+"""Write latency above which a disk is reported as slow.
+
+`WRITE_MS` applies to the most recent writes, and `COMMIT_MS` to the 5-minute average.
+"""
 ONE_MACHINE_MS: Final = 100.0
-"""Replaces both disk thresholds when all nodes run on one machine. That is often a laptop, where a
-healthy disk can take tens of milliseconds per fsync.
+"""Write latency above which a disk is reported as slow if all nodes run on one machine.
+
+That machine is often a laptop, where a healthy disk can take tens of milliseconds per fsync.
 """
 ELECTIONS: Final = 3
 LAPSES: Final = 10
@@ -58,16 +63,22 @@ FILES_SPARE: Final = 200
 LIMIT_WARNING_RATIO: Final = 0.9
 """Fraction of a cluster limit at which a warning is reported."""
 UNCONSUMED_S: Final = 30.0
-"""Seconds that messages may wait without a consumer, to allow for worker restarts."""
+"""Seconds that messages may wait without a consumer before a warning is reported.
+
+The delay avoids warnings while workers restart.
+"""
 WAITS_S: Final = 3600
 FLOOD: Final = 1000
 FLOOD_SHARE: Final = 0.8
-"""A fairness key floods a queue if it has at least `FLOOD` ready messages and this share."""
+"""Fraction of a queue's ready messages at which one fairness key is reported as flooding it.
+
+The key must also have at least `FLOOD` ready messages.
+"""
 CLOCK_SKEW_MS: Final = 500
 ROUND_TRIP_MS: Final = 50
 MEMBERS_LEAST: Final = 3
 NAMES_MAX: Final = 3
-"""Maximum number of names listed in a message. The rest are summarized as a count."""
+"""Maximum number of names listed in a warning. The rest are summarized as a count."""
 
 CRITICAL, WARNING = Severity.CRITICAL, Severity.WARNING
 
@@ -99,13 +110,13 @@ class CheckInput(NamedTuple):
 
     @property
     def tasks(self) -> dict[int, ShardTasks]:
-        """Task statistics by shard, merged because one node may not host every shard."""
+        """Task statistics by shard, from all nodes because one node may not host every shard."""
         every = (*self.measured.nodes.values(), self.status)
         return {number: shard for each in every for number, shard in each.tasks.items()}
 
     @property
     def is_outdated(self) -> bool:
-        """Whether `status` is stale: a node with a stalled disk misses cluster updates."""
+        """Whether `status` may be out of date because the reporting node's disk has stalled."""
         return bool(self.status.signs.stalled_s)
 
     @property

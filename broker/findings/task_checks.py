@@ -22,19 +22,28 @@ from broker.wire.tasks import DAY_MS, FINE_MS, Deploy, GoneWorker, merged_worker
 
 FAILED_LEAST: Final = 5
 IN_A_ROW: Final = 3
-"""Number of consecutive failures that marks an infrequent task as failing, for one day."""
+"""Number of consecutive failures after which a rarely run task is reported as failing.
+
+The report ends one day after the last failure.
+"""
 TIMED_LEAST: Final = 20
 SLOWER: Final = 3.0
 SLOWER_S: Final = 1.0
-"""A task is slow if it takes `SLOWER` times as long as usual and this many seconds longer."""
+"""Minimum increase in a task's average run time, in seconds, for it to be reported as slow.
+
+The task must also take at least `SLOWER` times as long as usual.
+"""
 CRASHES_LEAST: Final = 5
 RETRIES_LEAST: Final = 100
 RETRIES_PER_END: Final = 3
-"""A retry storm needs `RETRIES_LEAST` recent retries and this many per finished run."""
+"""Minimum number of retries per finished run for a task to be reported as a retry storm.
+
+The task must also have at least `RETRIES_LEAST` recent retries.
+"""
 AFTER_DEPLOY_MS: Final = 15 * 60_000
 """A problem that starts within this time after a deploy is attributed to that deploy."""
 SHOWN_MAX: Final = 5
-"""Maximum number of tasks reported per check. The last message counts the remainder."""
+"""Maximum number of tasks reported per check. The last warning says how many were omitted."""
 
 
 class TaskWarning(NamedTuple):
@@ -45,7 +54,7 @@ class TaskWarning(NamedTuple):
 
 
 def failing_share(task: TaskStatus, now_ms: int) -> float:
-    """Return the fraction of a task's runs that fail, or 0 if below the threshold."""
+    """Return the fraction of a task's runs that fail, or 0 if too few fail to warrant a warning."""
     if task.failing_since_ms is None:
         return 0.0
     if task.failed >= FAILED_LEAST and task.failed * FAILING_SHARE >= task.ended:
@@ -55,7 +64,7 @@ def failing_share(task: TaskStatus, now_ms: int) -> float:
 
 
 def slowdown(task: TaskStatus) -> float:
-    """Return a task's recent run time relative to normal, or 0 if below the threshold."""
+    """Return how many times slower than usual a task runs, or 0 if it warrants no warning."""
     if min(task.timed, task.usual_timed) < TIMED_LEAST:
         return 0.0
     mean_s, usual_s = task.ran_s / task.timed, max(task.usual_ran_s / task.usual_timed, 1e-6)
@@ -63,12 +72,12 @@ def slowdown(task: TaskStatus) -> float:
 
 
 def crash_loop_size(task: TaskStatus) -> int:
-    """Return the number of a task's recent crashes, or 0 if below the threshold."""
+    """Return the number of a task's recent crashes, or 0 if too few to warrant a warning."""
     return task.crashed if task.crashed >= CRASHES_LEAST else 0
 
 
 def retry_storm_size(task: TaskStatus) -> int:
-    """Return the number of a task's recent retries, or 0 if below the threshold."""
+    """Return the number of a task's recent retries, or 0 if too few to warrant a warning."""
     return task.retried if task.retried >= max(RETRIES_LEAST, RETRIES_PER_END * task.ended) else 0
 
 
