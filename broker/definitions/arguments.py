@@ -1,8 +1,9 @@
 """Lossless export and import of queue, exchange and binding arguments.
 
-cluster listings           truncate long, nested and binary arguments
-`Inspect` of "arguments"   returns them in full, as MessagePack
-definitions file (JSON)    {"arguments": readable form, "packed_arguments": full form, base64}
+Cluster listings truncate long, nested and binary arguments, so an export also requests the full
+values with an `Inspect` operation. If JSON cannot represent a value, the definitions file contains
+a readable form in "arguments" and the exact form, as base64-encoded MessagePack, in
+"packed_arguments".
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ def _key(vhost: str, kind: str, names: tuple[str, ...], seen: Mapping[str, Any])
 
 
 def pack_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the argument fields of a file entry, packed only if JSON would lose data."""
+    """Return the fields that represent `arguments` in a definitions file.
+
+    The packed form is included only if JSON alone would lose data.
+    """
     text = msgspec.json.encode(arguments, enc_hook=str)
     if msgspec.json.decode(text) == arguments:
         return {"arguments": arguments}
@@ -54,7 +58,10 @@ def pack_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def unpack_arguments(entry: dict[str, Any]) -> dict[str, Any]:
-    """Return a file entry with its arguments unpacked. Raise `ValueError` if invalid."""
+    """Return a definitions file entry with its packed arguments decoded.
+
+    Raise `ValueError` if they cannot be decoded.
+    """
     packed = entry.get(PACKED)
     if not packed:
         return entry

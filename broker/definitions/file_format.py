@@ -1,7 +1,7 @@
-"""Reads definitions files from RaftMQ and RabbitMQ 3.6 to 4.x, and writes RaftMQ's.
+"""Reads definitions files from RaftMQ and RabbitMQ 3.6 to 4.x, and writes them in RaftMQ's format.
 
 Both formats use the same top-level lists. Entries that RaftMQ does not support are reported in
-`FileContents.untranslatable`.
+`FileContents.left_out`.
 """
 
 from __future__ import annotations
@@ -134,10 +134,10 @@ def _entry(definition: Any) -> dict[str, Any]:
 
 
 def read(text: str, vhost: str) -> FileContents:
-    """Parse a definitions file, using `vhost` for entries that do not specify one.
+    """Parse a definitions file, using `vhost` for entries that do not specify a virtual host.
 
     Raises:
-        FileFault: The file is invalid.
+        InvalidDefinitions: The file is invalid.
     """
     for number, line in enumerate(text.splitlines(), 1):
         if any("\udc80" <= character <= "\udcff" for character in line):
@@ -217,7 +217,7 @@ class _Reader:
             yield f"{key}, entry {number}", entry
 
     def _convert(self, kind: type[_T], place: str, entry: dict[str, Any]) -> _T:
-        """Convert an entry to a struct, allowing for RabbitMQ writing empty tables as `[]`."""
+        """Convert an entry to a struct. RabbitMQ writes empty tables as `[]`, which is accepted."""
         entry = {
             key: {} if value == [] else value for key, value in entry.items() if value is not None
         }

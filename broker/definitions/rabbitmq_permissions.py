@@ -1,10 +1,8 @@
 """Translates RabbitMQ user permissions to RaftMQ roles.
 
-configure, write, read      in RaftMQ
-match all names             a role
-match no names              no role
-match some names or topics  no role, because any role would grant more access; the
-                            command to grant one is reported instead
+A user gets a role in a virtual host only if the configure, write and read patterns match all names.
+If they match only some names or topics, any role would grant more access than the user had. The
+import then grants none and reports the command that an operator can run to grant a role.
 """
 
 from __future__ import annotations
