@@ -11,7 +11,7 @@ import ctypes
 import functools
 
 LARGE_BYTES = 16 << 20
-"""The mmap threshold. `hashlib.scrypt` needs slightly more; see `broker.security.credentials`."""
+"""Allocation size from which glibc uses `mmap`. A password check with scrypt just exceeds it."""
 
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3

@@ -1,8 +1,8 @@
 """A node's audit log: writes records to the log and keeps the recent ones for operators.
 
-    record --> first of its kind    --> logged immediately and kept for display
-           --> repeated soon after  --> merged into the kept record, which is logged periodically
-    start  --> recent records are loaded from `audit.log` in the data directory
+The first record of its kind is logged immediately. Repetitions that follow soon after are merged
+into it, and the merged record is logged periodically. On startup, recent records are loaded from
+`audit.log` in the data directory.
 
 Merging turns a slow move of 1,000 messages, or a client that keeps logging in with an old password,
 into a single record. Later log lines for a record carry its original time (`at`) and supersede the
@@ -29,10 +29,10 @@ from raftlog.store.environment import FILE_MODE
 
 FILE: Final = "audit.log"
 FILE_RECORDS_MAX: Final = 4 * AUDIT_ACTIONS_KEPT
-"""Maximum number of lines in the file. Beyond it, the file is rewritten with the kept records."""
+"""Maximum number of lines in `audit.log`. Beyond it, the file is rewritten with recent records."""
 
 MERGE_WINDOW_S: Final = 60.0
-"""Window in which repeated records are merged, and the interval for logging the merged record."""
+"""Seconds within which repeated records are merged. A merged record is logged at this interval."""
 NAMES_BYTES_MAX: Final = 1000
 """Maximum size of the names listed in one record. Further names start a new record."""
 
@@ -45,7 +45,10 @@ TOO_LONG: Final = "(too long to show)"
 _ADDED: Final = ("ids", "keys", "task_ids")
 """Fields that hold a number of items and are summed when records are merged."""
 _LISTED: Final = {"delete queue": "name"}
-"""By action, the field that merged records list. Some clients delete a queue every second."""
+"""For each action, the field whose values are collected in a list when records are merged.
+
+Some clients delete a queue every second, which would otherwise flood the audit log.
+"""
 _COUNT: Final = re.compile(r"done: (\d+)")
 _TIMES: Final = " ({} times, the last at {})"
 _REPEATED: Final = re.compile(r" \(\d+ times, the last at [0-9:]*\)$")
@@ -127,7 +130,7 @@ class AuditWriter:
         self._read()
 
     def records(self) -> list[AuditRecord]:
-        """Return the kept records, oldest first."""
+        """Return this node's recent audit records, oldest first."""
         both = (*self._done.values(), *self._refused.values())
         return sorted(both, key=lambda record: record.at)
 
@@ -252,7 +255,7 @@ def _kind(record: AuditRecord) -> _RecordKind:
 def _is_mergeable(record: AuditRecord) -> bool:
     """Return whether the record may be merged with others of its kind.
 
-    It may not if the order matters, as when a queue is paused and then resumed.
+    Records are not merged if their order matters, as when a queue is paused and then resumed.
     """
     return not record.outcome.startswith("done") or _COUNT.fullmatch(record.outcome) is not None
 

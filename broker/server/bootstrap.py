@@ -1,6 +1,7 @@
-"""Bootstraps a new cluster: a founding node contacts the other founders before storing anything.
+"""Bootstraps a new cluster from its founders, the nodes listed in `--cluster-nodes`.
 
-`FounderAgreement` decides what to do based on their responses.
+Each founder contacts the others before it stores anything. `FounderAgreement` uses their responses
+to decide whether to create the cluster, join an existing one or wait.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ from broker.wire.zmtp import UNKNOWN_SENDER_BYTES_MAX
 
 REQUEST_INTERVAL_S = 0.25
 ABSENT_S = 5.0
-"""How long a founding node waits for absent founders. It could do nothing alone anyway."""
+"""Seconds that a node creating a new cluster waits for the other initial nodes to respond.
+
+The wait costs nothing, because the node could not serve clients alone.
+"""
 ANSWERS_MAX = 100
 """Maximum number of unsent responses per connection. Beyond it, the connection is closed."""
 log = logging.getLogger("raftmq.node")
@@ -147,7 +151,7 @@ class _FounderExchange:
             return
         for identity, frame in self._port.take():
             if frame[:1] != JOIN_BYTE:
-                continue  # from a node that is already running and will resend it
+                continue  # the sender is already running and will resend the frame
             try:
                 ask = decode_join_request(frame)
             except msgspec.DecodeError:

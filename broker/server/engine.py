@@ -1,19 +1,15 @@
 """The core of a node: everything except its sockets, disk and clock.
 
-The engine receives frames and ticks, and returns frames to send and data to write:
+The engine receives input through `peer_frame`, `client_frame` and `tick`, and returns frames to
+send and data to write. The caller runs each loop iteration in these steps:
 
-    peer_frame, client_frame, tick          feed input to the engine
-      begin()      propose, collect every group's Ready      -> writes
-      peer_frames(), part_frames()                           -> may be sent before the write
-      apply_durable()  when there is something to write
-      peer_frames(), client_frames()                         -> need not wait for the write
-      (the shell writes everything in one transaction; if it uses a background thread:
-        wait_for_disk()
-        peer_frame, client_frame, tick, meanwhile()          -> frames that need no write are sent)
-      promise()    messages that acknowledge durability
-      peer_frames()                                          -> sent immediately: peers are waiting
-      end()        apply, effects
-      peer_frames(), part_frames(), client_frames()          -> sent last
+1. Call `begin`, which proposes pending commands and returns the data to write. Send
+   `peer_frames` and `part_frames`, which need not wait for the write.
+2. If there is data to write, call `apply_durable` and send `peer_frames` and `client_frames`.
+3. Write all the data in one transaction. If a background thread does this, call `wait_for_disk`,
+   then keep passing input and calling `run_during_write`, and send the resulting frames.
+4. Call `acknowledge_writes` and send `peer_frames` immediately, because peers are waiting for them.
+5. Call `end`, which applies the committed entries, and send all remaining frames.
 
 If `is_short` is true after `begin`, there is nothing to send before `acknowledge_writes` or after
 `end`.
@@ -81,7 +77,7 @@ IDLE_TICKS_MAX = 4
 STOPPED_CHARACTERS_MAX = 300
 LARGE_BYTES = 1 << 20
 LARGE_BYTES_PER_MS = 8 << 10
-"""Lower bound on the speed of processing a large frame, even with a quarter of a core."""
+"""Lowest expected speed of processing a large frame, which holds even on a quarter of a core."""
 
 
 class Engine:
@@ -126,7 +122,7 @@ class Engine:
         self._open_to_everybody, self._wake = open_to_everybody, wake
         self._config, self._store, self._random = config, store, random
         if TOPOLOGY not in store.storages:
-            # a joining node receives the data from the leader
+            # A joining node starts with an empty metadata shard, which the leader then fills.
             store.add_group(TOPOLOGY, Membership())
         self.shards = open_shards(config, MACHINES, store.storages, random)
         homes, memory = LocalSessions(), new_machine(config, MACHINES, MEMORY_SHARD)
@@ -147,7 +143,7 @@ class Engine:
         self.counters = cluster.counters
         self.disk = cluster.disk_speed
         self.record_write = self.disk.record_write
-        """Call after each write with its duration in microseconds."""
+        """Records the duration of a disk write in microseconds. Call it after each write."""
         self._clients = clients = Clients(cluster, homes, (*SERVICES, *OBSERVERS), auth)
         self.backups = BackupQueries(clients.questions, config.shards, wake)
         self._peers = peers = PeerDispatcher(cluster, clients, self._open_group)
@@ -200,7 +196,10 @@ class Engine:
         self._clients.handle_frame(identity, frame)
 
     def password_checks(self) -> list[Check]:
-        """Return the password checks to run outside the engine. Report results with `checked`."""
+        """Return the password checks that the caller must run outside the engine.
+
+        Report each result with `finish_password_check`.
+        """
         return self.logins.take_checks()
 
     def finish_password_check(self, number: int, right: PasswordHash | None) -> None:
@@ -317,8 +316,8 @@ class Engine:
     def _pass_ticks(self, ticks: int) -> bool:
         """Advance the tick count. Return whether leaders of idle shards may skip heartbeats.
 
-        In between, `Leads` records show peers that the leaders are alive. All idle shards send
-        their heartbeats in the same tick.
+        While heartbeats are skipped, `Leads` records show peers that the leaders are alive. All
+        idle shards send their heartbeats in the same tick.
         """
         cluster = self._cluster
         cluster.ticks, cluster.passed = cluster.ticks + ticks, ticks
@@ -371,12 +370,12 @@ class Engine:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the last loop iteration was short and left no work pending."""
+        """Whether the node had no work left after its last loop iteration."""
         return self._cluster.idle
 
     @property
     def is_short(self) -> bool:
-        """See `IterationRunner.is_short`."""
+        """Whether the current loop iteration only appends log entries as a follower."""
         return self._turns.is_short
 
     def peer_frames(self) -> list[tuple[str, bytes]]:
@@ -404,7 +403,7 @@ class Engine:
         return frames
 
     def shutdown_frames(self, why: str) -> list[tuple[str, bytes]]:
-        """Return the frames that notify peers why this node is stopping permanently."""
+        """Return the frames that tell peers that this node is stopping permanently, and why."""
         cluster = self._cluster
         said = Leads([], leaving=True, passes_on=True, stopped=why[:STOPPED_CHARACTERS_MAX])
         topology = cluster.shard_zero.applied
@@ -421,7 +420,7 @@ class Engine:
 
     @property
     def dismissed(self) -> tuple[int, str] | None:
-        """(exit code, reason) if the cluster has dismissed this node, which must then stop."""
+        """The exit code and reason if the cluster has told this node to stop, otherwise None."""
         return self._cluster.dismissed
 
     @property

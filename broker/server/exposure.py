@@ -24,7 +24,7 @@ SECURED: Final = "secured"
 """Store key that records the last known security state, on or off."""
 ON, OFF = b"1", b"0"
 CONFIRM_OFF_S: Final = 10.0
-"""How long an up-to-date node must see security turned off before it stores that state."""
+"""Seconds for which security must stay off before an up-to-date node stores that state on disk."""
 
 OPEN: Final = "anyone who can reach this node has full access without logging in"
 
@@ -131,7 +131,7 @@ class Exposure:
         return self._stored_on
 
     def persist_state(self) -> None:
-        """Persist the security state, which the next start needs before it reaches any peer."""
+        """Store whether security is on, because a restarted node needs that immediately."""
         now = self._secured()
         if now == self._stored_on or not (now or self._is_ready()):
             self._off_since = None

@@ -1,7 +1,7 @@
 """A fast path for loop iterations in which the node only appends entries as a follower.
 
-a full iteration leaves no work --> entries arrive: short iteration --> entries arrive: short again
-                                --> any other input, or a tick: full iteration
+Once a full iteration has left no work pending, new log entries are handled in short iterations. A
+tick or any other input causes a full iteration again.
 
 Most of a follower's iterations qualify, because the other steps would have nothing to do. Committed
 entries have low priority (see `Shard.flush`) and are applied by the next full iteration.
@@ -17,9 +17,12 @@ from broker.wire.plans import TOPOLOGY
 from raftlog.ready import Ready
 
 APPLY_LATER_BYTES = 32 << 10
-"""Size of appended entries that forces a full iteration, so that applying them stays fast."""
+"""Maximum size of the entries appended on the fast path before a full iteration applies them.
+
+The limit keeps that iteration from taking long.
+"""
 ENTRY_BYTES = 200
-"""Size charged for each entry in addition to its data."""
+"""Bytes that each log entry counts toward `APPLY_LATER_BYTES` in addition to its data."""
 
 
 class FollowerFastPath:

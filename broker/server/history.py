@@ -1,6 +1,7 @@
-"""Records a node's statistics for the last hour, one row every 10 s, for status displays.
+"""Records a node's statistics for the last hour, for status displays.
 
-    cumulative counters --every 10 s, minus the previous values--> row --after an hour--> dropped
+Every 10 s, the node adds a row with the increase of each counter and the value of each gauge. Rows
+are dropped after an hour.
 
 Each node counts only the work it does as a leader, so the sum over all nodes is the cluster total.
 A restarted node starts empty, and its peers report its earlier rows (`peer_statistics.py`). Use
@@ -30,7 +31,7 @@ from broker.wire.status import Hour, Signs
 from raftlog.ready import Status
 
 RECENT_ROWS: Final = 30
-"""Number of rows that `Signs` treats as recent (5 minutes)."""
+"""Number of 10-second rows that health checks treat as recent (5 minutes)."""
 MINUTE: Final = 60_000 // ROW_MS
 
 SUMS: Final = (
@@ -45,17 +46,20 @@ SUMS: Final = (
     "tasks_lost",
     "throttled_ms",
 )
-"""Counter columns, which hold the increase during a row."""
+"""The statistics that are counters. Each row stores their increase during its 10 seconds."""
 DAY_MS: Final = 24 * 60 * 60 * 1000
 LEVELS: Final = ("ready", "lock_waiters")
-"""Gauge columns, which hold the value at the end of a row."""
+"""The statistics that are gauges. Each row stores their value at the end of its 10 seconds."""
 SHOWN: Final = ("published", "delivered", "acked", "ready")
-"""Columns that are displayed to operators."""
+"""The statistics that are displayed to operators."""
 
 
 @dataclass(slots=True)
 class History:
-    """The rows of the last hour. If the node was paused, counts are spread over the missed rows."""
+    """A node's statistics for the last hour, with one row per 10 seconds.
+
+    If the process was suspended, the counts are spread over the rows that it missed.
+    """
 
     newest: int = 0  #: end of the newest row as Unix time in units of `ROW_MS`; 0 if none
     _columns: dict[str, array[int]] = field(
@@ -64,11 +68,14 @@ class History:
     _before: dict[str, int] = field(default_factory=dict)
 
     def is_due(self, unix_ms: int) -> bool:
-        """Return whether a row has ended or the clock was set back."""
+        """Return whether a 10-second interval has ended or the clock was set back."""
         return unix_ms // ROW_MS != self.newest
 
     def complete_row(self, unix_ms: int, totals: dict[str, int]) -> None:
-        """Complete a row. `totals` has every column; those in `SUMS` are cumulative."""
+        """Add a row for the interval that has just ended.
+
+        `totals` has the current value of every statistic. Those in `SUMS` are cumulative.
+        """
         now = unix_ms // ROW_MS
         steps = now - self.newest
         if not self._before or not 0 < steps <= ROWS:
@@ -85,12 +92,12 @@ class History:
         self.newest, self._before = now, totals
 
     def hour(self, boot: int = 0) -> Hour:
-        """Return the displayed columns, labeled with this process's boot ID."""
+        """Return the last hour of the `SHOWN` statistics, labeled with the given boot ID."""
         published, delivered, acked, ready = (self._columns[name].tolist() for name in SHOWN)
         return Hour(self.newest, published, delivered, acked, ready, boot)
 
     def recent_sum(self, name: str, rows: int = RECENT_ROWS) -> int:
-        """Return the sum of a column over the most recent rows."""
+        """Return the sum of the named statistic over the most recent rows."""
         return sum(self._columns[name][-rows:])
 
     def growth(self, name: str) -> int:
@@ -207,7 +214,9 @@ def open_file_usage(folder: str = "/proc/self/fd") -> tuple[int, int]:
 
     A value is 0 if it is unknown or unlimited. `folder` has one entry per descriptor.
     """
-    import resource  # imported late: Windows lacks it but loads this module to verify backups
+    # Imported here because Windows has no `resource` module, but imports this file to verify
+    # backups.
+    import resource
 
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     most = 0 if limit == resource.RLIM_INFINITY else limit

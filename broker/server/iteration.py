@@ -22,7 +22,7 @@ from raftlog.storage import GroupStore
 from raftlog.write import GroupWrite, Mark
 
 AHEAD_ENTRIES = 32
-"""Number of unwritten entries at which a leader stops proposing during a background write."""
+"""Maximum number of log entries that a leader proposes ahead of its own background disk write."""
 
 
 class IterationRunner:
@@ -145,7 +145,7 @@ class IterationRunner:
             self._queue_message(shard.number, message.target, encode_message(message))
 
     def _append_write(self, shard: Shard, ready: Ready) -> GroupWrite | None:
-        """Return a shard's write for a short iteration, or None if no fsync is needed."""
+        """Return a shard's write for a fast path iteration, or None if no fsync is needed."""
         self._queue_early_messages(shard, ready)
         if not ready.must_sync:
             return None
@@ -173,9 +173,8 @@ class IterationRunner:
     def wait_for_disk(self) -> None:
         """Record that a background write has started.
 
-        Call `run_during_write` until `acknowledge_writes`.
-
-        The write may also be one that the store started itself, without `start_reads`.
+        Call `run_during_write` until the write finishes, and then `acknowledge_writes`. The write
+        may also be one that the store started itself, without a call to `begin`.
         """
         assert not self._disk.is_writing, "a write is already in progress"
         self._disk.is_writing = True
@@ -186,8 +185,8 @@ class IterationRunner:
     def run_during_write(self, unix_ms: int) -> bool:
         """Run an iteration during a background write. Return whether more work is pending.
 
-        Only work that promises no durability and needs no unwritten entry is done. Leaders propose
-        and replicate the entries for the next write.
+        This does only work that does not depend on the write being on disk. Leaders propose and
+        replicate the entries for the next write.
         """
         cluster = self._cluster
         if cluster.idle and cluster.appended:
@@ -225,7 +224,7 @@ class IterationRunner:
         )
 
     def acknowledge_writes(self) -> bool:
-        """Acknowledge the writes from `start_reads()` now that they are on disk.
+        """Queue the Raft messages that acknowledge the writes from `begin`, which are now on disk.
 
         Return whether there is anything to send. This is separate from `end` because leaders wait
         for the acknowledgement, but not for a follower to apply the entries.
@@ -290,9 +289,7 @@ class IterationRunner:
             self._clients.operations.read_topology()
 
     def _run_after_write(self) -> None:
-        """Run the work that was deferred during the last write because it depends on stored
-        data.
-        """
+        """Run the work that had to wait for the last disk write to finish."""
         cluster = self._cluster
         cluster.idle = False
         waited, cluster.after_write = cluster.after_write, []
@@ -353,7 +350,7 @@ class IterationRunner:
             self._clients.effects.execute(memory.apply_next(cluster.unix_ms, cluster.boot))
 
     def _install(self, shard: Shard, snapshot: Snapshot, write: GroupWrite) -> GroupWrite:
-        """Return a write that replaces a group's data with a snapshot from its leader.
+        """Return a write that replaces a replica's data with a snapshot from the shard's leader.
 
         The snapshot's chunks and bodies are already on disk. A snapshot at index 0 carries only the
         initial membership and has no state to restore.

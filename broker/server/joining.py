@@ -36,9 +36,9 @@ from raftlog.store.peek import peek
 ASK_S = 1.0
 LOOK_S = 0.05
 SILENT_MAX = 5
-"""Number of requests without a sign of life after which the link is reconnected."""
+"""Number of join requests after which a link that has received nothing is reconnected."""
 LOG_EVERY = 15
-"""Number of identical responses after which the response is logged again."""
+"""Number of identical responses to join requests after which the response is logged again."""
 log = logging.getLogger("raftmq.node")
 
 
@@ -54,9 +54,9 @@ class Owner(NamedTuple):
 
 
 def stored_owner(path: Path) -> Owner | None:
-    """Return the owner of a data directory.
+    """Return the node and cluster that a data directory belongs to.
 
-    Return None if the directory is new or `open` will reject it.
+    Return None if the directory is new or the store would refuse to open it.
     """
     found = peek(path, NAME)
     if found is None:
@@ -81,8 +81,9 @@ async def join(
 
 @contextmanager
 def startup_context() -> Iterator[tuple[SocketWatcher, asyncio.Event]]:
-    """Yield a socket watcher and an event set by SIGTERM or SIGINT, for use before the node
-    runs.
+    """Yield a socket watcher and a stop event for use before the node is running.
+
+    The event is set on SIGTERM or SIGINT.
     """
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -187,9 +188,10 @@ async def _request_join(
 
 
 def _parse_response(frame: bytes) -> ClusterIdentity | str:
-    """Decode a join response into the cluster identity, or the reason to wait ("" if malformed).
+    """Decode the response to a join request.
 
-    Raise `ConfigError` if the rejection is final.
+    Return the cluster identity if the node was admitted, the reason if it must wait, or "" if the
+    response is malformed. Raise `ConfigError` if the rejection is final.
     """
     try:
         answer = decode_join_response(frame)

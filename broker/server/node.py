@@ -1,12 +1,11 @@
 """The node process: drives the engine with real sockets, disk and clock.
 
-    readable -> drain -> begin -> send -> write (one transaction) -> promise -> send -> end -> send
+Each loop iteration passes the received frames to the engine, writes the resulting data in one
+transaction and sends the resulting frames. `engine.py` describes the steps.
 
 While the disk is fast, writes block the event loop. New frames wait in the kernel, and the next
 loop iteration handles them as a larger batch. When the disk is slow, writes move to a background
-thread and the loop continues:
-
-    ... send -> hand over -> (readable -> drain -> meanwhile -> send)* -> written -> promise ...
+thread, and the loop continues to receive and send frames until the write finishes.
 """
 
 from __future__ import annotations
@@ -79,11 +78,11 @@ CLIENTS_PER_TURN_S = 0.01
 
 ROUNDS_PER_TURN = 8
 TURN_S = 0.01
-"""Time after which a loop iteration starts no further round, so that new frames are read."""
+"""Seconds after which a loop iteration stops running the engine, so that new frames are read."""
 ABSORB_TICKS = 20
 """Number of ticks without a write after which the store merges its journal into LMDB."""
 RESIDENCE_TICKS = 2
-"""Interval, in ticks, between checks of the store's resident mapped pages."""
+"""Interval, in ticks, between checks of how much of the data file is resident in memory."""
 LAST_WRITE_S = 5.0
 """How long a stopping node waits for a write in progress.
 
@@ -119,7 +118,7 @@ class Node:
             self._exposure = Exposure(
                 config,
                 self._store,
-                # not reliable in directories of older versions
+                # The flag is not reliable in data directories created by older versions.
                 secured=charter.secured and self._is_new,
                 is_secured=lambda: self.engine.secured,
                 is_ready=lambda: self.engine.readiness()[0],
@@ -331,7 +330,8 @@ class Node:
         with self._guard:
             self.engine.tick(_boot_ms(), _unix_ms(), passed)
             if (due_ms := self.engine.due_in_ms()) is not None:
-                self._loop.call_later((due_ms + 1) / 1000, self._pass_time)  # timers are rounded
+                # Add 1 ms because the event loop rounds timers.
+                self._loop.call_later((due_ms + 1) / 1000, self._pass_time)
             self._resources.check(now)
             self._transport.clients.limit_large_messages(
                 self.engine.pressure.buffer_bytes / 2,
@@ -360,8 +360,7 @@ class Node:
             self._wake()
 
     def _maintain_store(self) -> None:
-        """Collect the store's garbage or merge its journal if nothing was written since the last
-        tick.
+        """Collect the store's garbage or merge its journal while the node is not writing.
 
         A busy store doesn't need this, because every write also collects garbage.
         """
@@ -416,7 +415,8 @@ class Node:
             self._loop.call_soon(self._run_scheduled)
 
     def _run_scheduled(self) -> None:
-        # Clear the flag only here. If ticks cleared it, each would add a callback to a busy loop.
+        # Only this callback clears the flag. If ticks cleared it too, each tick would schedule an
+        # extra callback while the node is busy.
         self._scheduled = False
         self._run_iteration()
 
@@ -517,8 +517,10 @@ class Node:
             self._send_to_peers()
 
     def _run_round(self) -> bool:
-        """Run one round of the engine, or start its background write. Return whether work
-        remains.
+        """Run the engine's steps once, and return whether work remains.
+
+        If the disk is slow, the write is only started, and the remaining steps run when it
+        finishes.
         """
         engine = self.engine
         writes = engine.begin(_unix_ms())
@@ -570,7 +572,8 @@ class Node:
             if self._is_of_turn:
                 self.engine.counters.thread_commits += 1
                 self._count_write(taken_s)
-            self._exposure.persist_state()  # under load, every tick may find a write in progress
+            # Ticks skip this during a write, so under load they may never get to it.
+            self._exposure.persist_state()
         self._run_iteration()
 
     def _send_to_clients(self) -> None:

@@ -31,7 +31,10 @@ from broker.server.net.socket_watcher import SocketWatcher
 
 ASK_S = 0.5
 ASKS = 20
-"""Maximum number of queries after startup. Querying ends early once all nodes have a cluster."""
+"""Maximum number of times that the listed nodes are asked for their cluster after startup.
+
+Querying ends early once all of them belong to a cluster.
+"""
 
 
 class OtherCluster(NamedTuple):
@@ -84,7 +87,7 @@ def _record_response(answers: dict[str, JoinAnswer], node: str, frame: bytes) ->
 
 
 def _is_decided(answer: JoinAnswer) -> bool:
-    """Return whether the responding node has a cluster, which is assumed for older versions."""
+    """Return whether the responding node belongs to a cluster. Older versions are assumed to."""
     return answer.founds is None or answer.exists
 
 

@@ -16,7 +16,7 @@ class PasswordChecks:
     """Runs the password checks that the engine requests."""
 
     def __init__(self, engine: Engine, wake: Callable[[], None]) -> None:
-        """`wake` schedules a loop iteration after a check has finished."""
+        """Set up the checks. `wake` is called to schedule a loop iteration after each one."""
         self._engine, self._wake = engine, wake
 
     def run(self, loop: asyncio.AbstractEventLoop) -> None:

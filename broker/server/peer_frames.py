@@ -52,7 +52,10 @@ TOPOLOGY_ONLY: Final = frozenset(
 LEADER_MESSAGES: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest)
 """Messages that only a leader sends."""
 RAFT_REQUESTS: Final = (*LEADER_MESSAGES, PreVoteRequest, VoteRequest)
-"""Raft requests. Untrusted peers may send these, because only responses promise durability."""
+"""The Raft messages that are accepted even from a peer that is not trusted.
+
+Requests are safe because only responses claim that data has been stored on disk.
+"""
 
 
 class PeerDispatcher:
@@ -64,7 +67,10 @@ class PeerDispatcher:
     def __init__(
         self, cluster: Cluster, clients: Clients, open_group: Callable[[int], Shard]
     ) -> None:
-        """`open_group` creates a replica of a shard that has been assigned to this node."""
+        """Create the components that communicate with peers.
+
+        `open_group` creates a replica of a shard that has been assigned to this node.
+        """
         self._cluster, self._open_group = cluster, open_group
         self._sessions, self._operations = clients.sessions, clients.operations
         self._answers, self._inspector = clients.answers, clients.inspector
@@ -109,13 +115,13 @@ class PeerDispatcher:
         if record.target != self._cluster.node:
             self.detours.relay_frame(frame, record)
         elif not self._unpacking:
-            # A frame is relayed at most once, so nested detours are ignored.
+            # A frame is relayed at most once, so relayed frames inside it are ignored.
             self._unpacking = True
             self.take(record.frame, detoured=True)
             self._unpacking = False
 
     def _dispatch_frame(self, peer: RemoteNode, frame: wire.PeerFrame, *, detoured: bool) -> None:
-        """Process a frame, unless it is out of order and was therefore already treated as lost."""
+        """Process a frame's records, unless it arrived out of order and already counts as lost."""
         if not detoured:
             peer.linked_ms = self._cluster.now_ms
         if not self._track_sequence(peer, frame):
@@ -220,7 +226,7 @@ class PeerDispatcher:
     ) -> None:
         cluster = self._cluster
         if cluster.disk_speed.is_stalled:
-            return  # appear dead, because leaders retain their logs for followers that respond
+            return  # Don't respond, because leaders retain their logs for every follower that does.
         try:
             opened = decode_message(message)
         except MessageInvalid as error:

@@ -1,8 +1,8 @@
 """Keeps copies of other nodes' last hour of statistics, in case those nodes stop or restart.
 
-    a row ends --a few seconds--> all nodes are queried --> copies of their rows
-                                              | the node responds: it reports its own rows
-                                              ' it stopped or restarted: the copy is reported
+Statistics are recorded in rows of 10 seconds. Shortly after each row ends, this node queries all
+nodes and copies their rows. A copy is reported only if the process that recorded it is no longer
+reachable.
 
 A restarted node has lost its rows and recovers them from its peers in the same way. The statistics
 are lost if all nodes restart at the same time.
@@ -20,14 +20,20 @@ if TYPE_CHECKING:
     from broker.sessions.combined_status import NodeReport
 
 HOURS: Final = "hours"
-"""Name of the query that returns only the rows. Older versions don't respond to it."""
+"""Name of the peer query for the last hour of statistics. Older versions don't respond to it."""
 
 ROW_MS: Final = 10_000
 ROWS: Final = 360
 ASKED_AFTER_MS: Final = 3000
-"""Delay after the end of a row, so that nodes whose clocks lag have completed it too."""
+"""Delay between the end of a 10-second interval and the query for its statistics.
+
+The delay lets nodes whose clocks lag finish the interval too.
+"""
 KEPT_MAX: Final = 100
-"""Maximum number of copies; the newest are kept. A node in a crash loop adds one per restart."""
+"""Maximum number of processes whose statistics are kept, preferring the newest.
+
+A node in a crash loop adds one per restart.
+"""
 
 
 class PeerStatistics:
@@ -41,20 +47,20 @@ class PeerStatistics:
         self._asked = 0  #: the last row for which the nodes were queried
 
     def poll_nodes(self) -> None:
-        """Query all nodes once per completed row. Called every second."""
+        """Request the statistics of all nodes if a new row is complete. Called every second."""
         row = (self._cluster.unix_ms - ASKED_AFTER_MS) // ROW_MS
         if row != self._asked:
             self._asked = row
             self._ask_nodes(HOURS, self._store_copies)
 
     def unreachable_copies(self) -> dict[int, Hour]:
-        """Return the copies, keyed by boot ID, of processes that are no longer reachable."""
+        """Return the copied statistics of processes that are no longer reachable, by boot ID."""
         cluster = self._cluster
         telling = {peer.boot for peer in cluster.peers.values() if cluster.is_reachable(peer)}
         return {boot: hour for boot, hour in self._copies.items() if boot not in telling}
 
     def copies(self) -> dict[int, Hour]:
-        """Return all copies, keyed by boot ID."""
+        """Return all copied statistics, keyed by the boot ID of the process that recorded them."""
         return dict(self._copies)
 
     def _store_copies(self, known: NodeReport) -> None:

@@ -1,4 +1,7 @@
-"""Derives a node's pressure level from resource measurements and reacts to it."""
+"""Determines how close a node is to running out of disk space or memory, and reacts to that.
+
+The reserve of a resource is the amount that the node tries to keep free.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,9 @@ from broker.shard.maintenance import Maintenance, Urgency
 from broker.wire.pressure import MEMORY, Gauge, Level
 
 LOGS_SHARE: Final = 0.75
-"""Free share of a small disk or data file above which checkpoints follow the normal schedule."""
+"""Fraction of a small disk or data file that must be free to avoid early checkpoints."""
 URGENT_RESERVES: Final = 2
-"""Multiple of the reserve below which freeing space is urgent."""
+"""Freeing space becomes urgent when less than this multiple of the reserve is free."""
 EXPEDITE_RESERVES: Final = 0.75
 ANNOUNCE_SHARE: Final = 8
 """Peers are notified immediately if free space changes by 1/`ANNOUNCE_SHARE` of the reserve."""
@@ -28,7 +31,7 @@ class PressureUpdater:
         self._announced: tuple[Gauge, ...] = ()
 
     def update(self, measured: Sequence[Gauge]) -> None:
-        """Process one tick's measurements. The gauges in `measured` have no levels yet."""
+        """Update the node's pressure levels from this tick's measurements of free resources."""
         cluster, pressure = self._cluster, self._cluster.pressure
         nodes = cluster.live_nodes()
         reports = (pressure.known.get(node) for node in nodes if node != cluster.node)

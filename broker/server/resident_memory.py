@@ -14,7 +14,7 @@ from pathlib import Path
 
 _STATM = "/proc/self/statm"
 _DONT_NEED = 4
-"""MADV_DONTNEED, which never modifies the file behind a shared mapping."""
+"""The value of MADV_DONTNEED, which releases mapped pages without modifying the file."""
 
 
 class ResidentMemory:
@@ -35,7 +35,7 @@ class ResidentMemory:
 
     def resident_bytes(self) -> int:
         """Return the size of the file-backed pages in this process's resident set."""
-        # Avoid a file object, which would account for 5% of an idle node's CPU time.
+        # Use `os.open`, because a Python file object would cost 5% of an idle node's CPU time.
         statm = os.open(_STATM, os.O_RDONLY)
         try:
             return int(os.read(statm, 256).split()[2]) * self._page_bytes

@@ -28,9 +28,9 @@ from raftlog.store.capacity import FileUsage
 from raftlog.store.store import LmdbStore
 
 DISK_SHARE: Final = 10
-"""The reserve is at most 1/`DISK_SHARE` of the disk or the data file."""
+"""The space that a node keeps free is at most 1/`DISK_SHARE` of the disk or the data file."""
 MEMORY_SHARE: Final = 4
-"""The memory reserve is 1/`MEMORY_SHARE` of the memory limit."""
+"""A node tries to keep 1/`MEMORY_SHARE` of its memory limit free."""
 SLOW_CHECK_S: Final = 1.0
 LIMIT_CHECK_S: Final = 30.0
 """Interval for rereading the memory limit, because a container can be resized."""
@@ -39,7 +39,7 @@ REUSE_COMMITS: Final = 3
 """Number of commits after which LMDB can reuse a freed page."""
 BALLAST_FILE: Final = "ballast"
 BALLAST_SHARE: Final = 8
-"""The ballast file is 1/`BALLAST_SHARE` of the reserve."""
+"""The ballast file takes 1/`BALLAST_SHARE` of the disk space that the node keeps free."""
 
 log = logging.getLogger("raftmq.node")
 
@@ -49,7 +49,10 @@ def map_bytes(config: Config) -> int:
 
 
 def balance_ballast(config: Config) -> None:
-    """Delete the ballast file if the disk is nearly full. Create it if there is enough space."""
+    """Create the ballast file if there is enough space, or delete it if the disk is nearly full.
+
+    The file holds no data. It only sets aside disk space for an emergency.
+    """
     path = Path(config.data_dir) / BALLAST_FILE
     try:
         disk = os.statvfs(config.data_dir)
@@ -81,7 +84,10 @@ class FreePages:
         self._fragmented = 0
 
     def usable(self, file: FileUsage, *, is_at_end: bool) -> int:
-        """Return the usable free bytes. `is_at_end` means that the file can barely grow."""
+        """Return the number of free bytes in the data file that can be reused.
+
+        `is_at_end` is true if the file has almost no room left to grow.
+        """
         recent = self._recent
         if not recent or file.commits != recent[-1].commits:
             if is_at_end and len(recent) == recent.maxlen and file.size > recent[-1].size:
@@ -137,8 +143,9 @@ class ResourceMonitor:
         return seconds
 
     def _measure_storage(self) -> list[Gauge]:
-        """Return the disk and data file gauges, or [] if `statvfs` fails; open files may still
-        work.
+        """Measure the free space on the disk and in the data file.
+
+        Return [] if `statvfs` fails, because files that are already open may still work.
         """
         config, counters = self._config, self._engine.counters
         try:

@@ -24,7 +24,7 @@ Never change the order, because replicas that run different versions must behave
 """
 
 OBSERVERS: Final = (HistoryService, SpaceService)
-"""Services that keep no replicated state."""
+"""Services that only observe the node and have no replicated state."""
 
 MACHINES: Final[tuple[type[Machine], ...]] = (
     *(service.machine for service in SERVICES),

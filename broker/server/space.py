@@ -1,6 +1,7 @@
-"""Tracks what is using a node's space and sheds expendable data before the space runs out.
+"""Tracks what is using a node's space and deletes expendable data before the space runs out.
 
-    estimate usage incrementally --> is a resource near its reserve? --> shed data --> pause
+The node periodically estimates its usage, a little in each tick. If the free amount of a resource
+approaches its reserve (the amount to keep free), the node sheds, or deletes, expendable data.
 
 Old results and old task history are expendable. As a last resort, so are removed tasks that are
 pending finalization. Messages and cached values are never shed. Unless the pressure level is
@@ -28,32 +29,33 @@ from broker.wire.features import Feature
 from broker.wire.pressure import HISTORY, MEMORY, QUEUE, REMOVED, RESULTS, Gauge, Level, Usage
 
 COST_PER_TICK: Final = 1000
-"""Work budget per tick, about one millisecond; see `estimate_usage`."""
+"""Work that `estimate_usage` may do per tick, in its cost units. This takes about a millisecond."""
 PAUSE_MS: Final = 30_000
 SHORT_PAUSE_MS: Final = 2000
-"""Interval between estimates under pressure, which gives the sweeper time to free shed data."""
+"""Interval between usage estimates while space is low, which allows deletions to take effect."""
 QUEUES_MAX: Final = 10
-"""Maximum number of queues that are listed by name."""
+"""Maximum number of queues whose space usage is reported individually."""
 SHED_UNTIL: Final = 1.75
-"""Free space at which shedding stops, as a multiple of the reserve.
+"""Free space at which the node stops deleting expendable data, as a multiple of the reserve.
 
-Shedding starts at `HYSTERESIS` times the reserve, before publishes are rejected.
+Deletion starts at `HYSTERESIS` times the reserve, before publishes are rejected.
 """
 KEPT_SHARE: Final = 1 / 16
-"""Share of the reserve up to which the newest data of each kind is kept."""
+"""Size of the newest data of each kind that is never deleted, as a fraction of the reserve."""
 BACKLOG_RATIO: Final = 3
-"""A kind of data is not shed if the queues hold more than this multiple of its size."""
+"""Expendable data is not deleted if the queue backlog is more than this many times its size."""
 RESULTS_MEMORY_SHARE: Final = 0.25
 MEMORY_STEP: Final = 0.02
-"""Share of results evicted per round while memory is full and they exceed
-`RESULTS_MEMORY_SHARE`.
+"""Fraction of the task results that is evicted after each usage estimate while memory is full.
+
+Results are evicted only if they use more than `RESULTS_MEMORY_SHARE` of the memory limit.
 """
 HISTORY_SHARE: Final = 0.1
-"""Maximum share of the capacity that task history may use at pressure level `LOW` or higher."""
+"""Maximum fraction of the disk or data file that task history may use while space is low."""
 
 
 def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
-    """Return the fraction to delete for each kind of data."""
+    """Return the fraction of each kind of expendable data to delete to free the given resource."""
     if gauge.resource == MEMORY:
         return _shares_for_memory(gauge, usage)
     sizes = dict.fromkeys((QUEUE, RESULTS, HISTORY, REMOVED), 0)
@@ -81,8 +83,9 @@ def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
 
 
 def _shares_for_memory(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
-    """Return the fraction of results to evict. Each is small, so this helps only if there are
-    many.
+    """Return the fraction of task results to evict to free memory.
+
+    Each result uses little memory, so eviction helps only if there are very many.
     """
     size = sum(each.memory for each in usage if each.kind == RESULTS)
     is_large = size > RESULTS_MEMORY_SHARE * gauge.capacity
@@ -90,7 +93,7 @@ def _shares_for_memory(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]
 
 
 class SpaceService(Service):
-    """Estimates the space used by this node's replicas and sheds data in the shards it leads."""
+    """Estimates this node's space usage and deletes expendable data in the shards that it leads."""
 
     def __init__(self, host: Host) -> None:
         self._cluster = host.cluster
@@ -161,7 +164,8 @@ class SpaceService(Service):
         shares = shares_to_shed(gauge, cluster.pressure.usage)
         if REMOVED in shares and cluster.now_ms > self._spared_ms + PAUSE_MS:
             self._spared_ms = cluster.now_ms
-            del shares[REMOVED]  # trimming their bodies may free enough by the next estimate
+            # Postpone this, because trimming their message bodies may free enough space.
+            del shares[REMOVED]
         led = [
             shard
             for shard in cluster.shards.values()
@@ -193,7 +197,10 @@ class SpaceService(Service):
 
 
 def _apportioned(share: float, counts: dict[int, int]) -> Iterator[tuple[int, int]]:
-    """Yield (shard, results to evict). Only the total is rounded up, in the largest shard."""
+    """Yield each shard with the number of results to evict from it, to evict `share` overall.
+
+    Only the total is rounded up, and the largest shard takes the extra eviction.
+    """
     owed = 0.0
     for number in sorted(counts, key=counts.__getitem__, reverse=True):
         owed += share * counts[number]
@@ -210,7 +217,7 @@ def _forget_removed(shard: Shard) -> None:
 
 
 def _merged(parts: list[Usage]) -> list[Usage]:
-    """Sum each owner's usage across shards, and return the owners sorted by size, largest first."""
+    """Sum the usage of each queue or kind of data across shards, and sort it largest first."""
     owners: dict[tuple[str, str, str], Usage] = {}
     for part in parts:
         key = part.kind, part.vhost, part.name

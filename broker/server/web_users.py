@@ -20,7 +20,7 @@ AUTH_TIMEOUT_S: Final = 45.0
 """Maximum time that an HTTP request waits for authentication if the cluster doesn't respond."""
 
 _Refusal = tuple[type[Exception], str]
-"""An exception class and message.
+"""The exception class and message with which a login is rejected.
 
 An exception stored in a future would form a cycle with its traceback, which would keep the password
 in memory until the next garbage collection.
@@ -38,21 +38,26 @@ class WebUsers:
         own_key: bytes,
         wake: Callable[[], None],
     ) -> None:
-        """For `own_key`, see `ClientAuth`. `wake` schedules a loop iteration."""
+        """Connect the HTTP server to the engine.
+
+        `own_key` lets the node's internal clients log in as any user. `wake` schedules a loop
+        iteration.
+        """
         self.get, self.note = engine.user, engine.audit.record_action
         self._engine, self._exposure, self._secret = engine, exposure, secret
         self.own_key, self._wake = own_key, wake
 
     def security(self) -> bool | None:
-        """Return whether users must log in, or None if the node has not caught up enough to
-        know.
-        """
+        """Return whether users must log in, or None if the node must first catch up to find out."""
         if self._engine.secured:
             return True
         return None if self._exposure.is_on() and not self._engine.readiness()[0] else False
 
     def secrets(self) -> Sequence[bytes]:
-        """Return the cluster secrets, or a per-process key whose logins don't survive a restart."""
+        """Return the secrets for signing login cookies.
+
+        Without a cluster secret, a per-process key is used, so logins don't survive a restart.
+        """
         return self._secret.lines or (self.own_key,)
 
     async def records(self) -> list[AuditRecord]:

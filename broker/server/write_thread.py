@@ -1,10 +1,8 @@
 """A background thread for writes, so that a slow disk doesn't block the event loop.
 
-    loop      hand_over ..waits..| frames, ticks, HTTP                     done(seconds)
-    thread              fill LMDB| write and fsync -----------------------^
-
-The loop waits while the thread fills the transaction, so the store needs no lock and the thread
-doesn't contend for the GIL on every record.
+After `hand_over`, the event loop waits while the thread fills the LMDB transaction, so the store
+needs no lock and the thread doesn't contend for the GIL on every record. The loop then continues to
+handle frames, ticks and HTTP requests while the thread writes and fsyncs the data.
 """
 
 from __future__ import annotations
@@ -27,7 +25,11 @@ class WriteThread:
         done: Callable[[float], None],
         failed: Callable[[Exception], None],
     ) -> None:
-        """After each write, `loop` calls `done` with its duration in seconds, or `failed`."""
+        """Set up the callbacks, which run on `loop`.
+
+        `done` receives the duration of each successful write in seconds, and `failed` receives the
+        exception of a failed write.
+        """
         self._loop, self._done, self._failed = loop, done, failed
         self._writes: SimpleQueue[PendingWrite | None] = SimpleQueue()
         self._filled: SimpleQueue[None] = SimpleQueue()
@@ -79,7 +81,7 @@ class WriteThread:
 
         try:
             write.sync(filled)
-        except Exception as error:  # noqa: BLE001  the loop decides what follows from it
+        except Exception as error:  # noqa: BLE001  re-raised in the event loop
             self._error = error
         filled()
 
@@ -91,7 +93,7 @@ class WriteThread:
             if self._error is not None:
                 raise self._error
             write.end()
-        except Exception as error:  # noqa: BLE001  the node ends on it
+        except Exception as error:  # noqa: BLE001  the node stops on any write error
             self._failed(error)
         else:
             self._done(taken_s)

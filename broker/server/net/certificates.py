@@ -1,9 +1,8 @@
 """Loads and reloads a node's TLS certificate, and logs TLS and peer authentication failures.
 
-    files --at start--> validated --> contexts for all new connections
-      ^                   \\--invalid--> `ConfigError`: the node does not start
-      \\--every 10 s, SIGHUP: changed? --> validated --> new contexts
-                                            \\--invalid--> error logged; the old contexts stay
+If the files are invalid at startup, the node does not start. Afterward, it checks them for changes
+every 10 s and on SIGHUP. Valid new files are used for all new connections. If they are invalid, the
+node logs an error and keeps the previous certificate.
 
 The node validates the certificate with in-memory handshakes against itself, once as a client and
 once as a peer.

@@ -7,11 +7,9 @@
 iteration starts its disk write. Data that the kernel doesn't accept is buffered here. After a send
 error the connection is still read, because it may hold data that the other side has already sent.
 
-The accepting side sends nothing until the first byte arrives, which distinguishes TLS from
-plaintext:
-
-    accepted --0xFF--> plaintext
-             --0x16--> `on_hello`, which calls `shake` when there is time for a handshake
+The accepting side sends nothing until the first byte arrives, which distinguishes plaintext (0xFF)
+from TLS (0x16). For TLS, it calls `on_hello`, and the port calls `shake` when it has time for a
+handshake.
 """
 
 from __future__ import annotations
@@ -42,7 +40,10 @@ RECEIVE_BYTES = 256 << 10
 STRANGER_RECEIVE_BYTES = 16 << 10
 """Maximum size of one read from a connection that is not trusted yet."""
 LARGE_BYTES = 2 << 20
-"""Size above which a message needs admission. Batches of small operations stay below it."""
+"""Messages larger than this are read only when `LargeMessages` allows it.
+
+Batches of small operations stay below this size.
+"""
 READS_PER_EVENT_MAX = 16
 """Maximum number of consecutive reads from one connection before others are served."""
 BUFFERS_PER_SEND_MAX = 64
@@ -56,7 +57,7 @@ Either the other side isn't reading, or the pending frames already show that thi
 """
 
 STALLED_BEATS = 30
-"""Heartbeats that a TLS client may miss as long as its machine still sends TCP ACKs.
+"""Number of heartbeats that a TLS client may miss as long as its machine still sends TCP ACKs.
 
 The client thread that answers heartbeats is blocked while the application holds the GIL for a long
 computation. Plaintext clients are not affected because libzmq answers from a native thread.
@@ -287,13 +288,13 @@ class Connection:
             self._update_events()
 
     def resume(self) -> None:
-        """Resume reading, unless the connection is on hold."""
+        """Resume reading, unless `hold` has suspended it."""
         if not self._reading and not self._is_held:
             self._reading = True
             self._update_events()
 
     def hold(self, is_held: bool) -> None:
-        """Put reading on hold, which overrides `resume`, or release the hold."""
+        """Suspend reading in a way that `resume` cannot undo, or end that suspension."""
         self._is_held = is_held
         if is_held:
             self.pause()
@@ -329,7 +330,7 @@ class Connection:
             self._writable()
 
     def _readable(self) -> None:
-        """Read a bounded amount of data, because one loop iteration writes all of it to disk."""
+        """Read a limited amount of data, because one loop iteration writes all of it to disk."""
         for _ in range(READS_PER_EVENT_MAX):
             wanted = self.receive_bytes
             if not self._reading or self.closed or self._receive() < wanted:

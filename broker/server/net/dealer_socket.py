@@ -1,7 +1,7 @@
 r"""An outgoing link to one peer that acts as a ZeroMQ DEALER socket and reconnects automatically.
 
-resolve, connect --READY--> up --reset, timeout--> wait 50 ms, 100 ms, ... 500 ms --> retry
-           \--refused, too slow--------------------------^
+When an attempt to connect fails or a connection is lost, the link tries again after a delay that
+doubles from 50 ms to at most 500 ms.
 
 Frames are dropped while the peer is disconnected, unless `keeps` is set, in which case the last few
 are buffered.

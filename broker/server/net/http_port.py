@@ -40,7 +40,10 @@ from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.net.unknown_connections import UnknownConnections, share_of_files
 
 FIRST_BYTE_S: Final = 60.0
-"""Generous because browsers open connections in advance and may leave them unused for a while."""
+"""Seconds to wait for the first byte on a new connection.
+
+The timeout is long because browsers open connections in advance and may leave them unused.
+"""
 HANDSHAKE_S: Final = 10.0
 SHUTDOWN_S: Final = 2.0
 """Time allowed for the other side to shut down TLS or to read a 408 response."""
@@ -60,7 +63,7 @@ log = logging.getLogger("raftmq.port")
 
 
 class HttpConnection(asyncio.Protocol):
-    """An HTTP connection: tracks timeouts between the transport and the server's protocol.
+    """An HTTP connection, which sits between the transport and the HTTP server to track timeouts.
 
     The server calls `begin_answer`, `end_request` and `end_answer`.
     """
@@ -99,7 +102,7 @@ class HttpConnection(asyncio.Protocol):
         """
         self._bytes = 0  #: size of the current request so far
         self._unread: tuple[float, int] | None = None
-        """(time of the last progress, buffered bytes) while the other side is not reading."""
+        """The time of the client's last read and the unsent bytes, while writing is paused."""
         self.is_coming = False  #: a request is partly received
         self.is_answered = False  #: the server is handling a request
         self.is_refused = False  #: a 408 response has been sent
@@ -165,7 +168,7 @@ class HttpConnection(asyncio.Protocol):
     # --- called by the transport ----------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Create the server's protocol. This and the next methods implement `asyncio.Protocol`."""
+        """Create the HTTP server's protocol object and attach it to the transport."""
         self.transport, self._since = cast("asyncio.Transport", transport), self._loop.time()
         self._server = cast("asyncio.Protocol", self._serve())
         self._server.connection_made(transport)

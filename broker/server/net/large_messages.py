@@ -1,6 +1,7 @@
 """Admission control for large messages: limits their concurrency and their rate.
 
-    a large message starts --> its connection is paused --> admitted --> complete --> consumed
+When a large message starts to arrive, the node stops reading from its connection until the message
+is admitted. The message then counts toward the limit until it has been consumed.
 
 Without a limit, partly received messages from many clients could exhaust memory. A large message
 also blocks the node's event loop for a long time, so large messages are admitted at a limited rate
@@ -18,14 +19,21 @@ from broker.server.net.connection import Connection
 ACTIVE_MESSAGES: Final = 10
 """Rate of small messages or log entries per second at which other clients count as active.
 
-Log entries reveal the clients of other nodes, which depend on the same replicas.
+Log entries are counted because they reveal the activity of clients on other nodes, which depend on
+the same replicas.
 """
 OWN_MESSAGES: Final = 3
-"""Approximate number of messages that a large one causes: publish, delivery, acknowledgement."""
+"""Approximate number of small messages that result from publishing and consuming a large one.
+
+They are not counted as activity of other clients.
+"""
 PACED_S_MAX: Final = 1.0
-"""Maximum delay imposed by the rate limit, because clients resend after two seconds."""
+"""Maximum seconds that the rate limit delays a message, because clients resend after two."""
 SLOW_S: Final = 2.0
-"""Time after which an incomplete message stops counting, so that a slow link can't block others."""
+"""Seconds after which a partly received message no longer counts toward the size limit.
+
+This keeps a slow connection from blocking the others.
+"""
 
 
 class LargeMessages:

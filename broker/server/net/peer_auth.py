@@ -1,7 +1,8 @@
 r"""Peer authentication with a shared cluster secret.
 
-peer link --TLS, certificate verified--> READY with a proof --> in use
-                                                   \--missing or invalid--> ERROR, closed
+After verifying a peer's TLS certificate, the connecting node sends a proof of membership in its
+ZMTP READY command. If the proof is missing or invalid, the peer responds with ERROR and closes the
+connection.
 
 The proof is an HMAC keyed with the secret, so the secret itself is never sent. When the secret
 changes, a node sends its new proof over its existing links, so rotating the secret causes no
@@ -23,7 +24,7 @@ _TEXT: Final = b"raftmq peer 1"
 BELIEVED_S: Final = 30.0
 """How long a removed secret stays valid, because peers may reload their file later."""
 UNKNOWN_S: Final = 1.0
-"""Minimum interval between reloads of the secret file that are triggered by unknown proofs."""
+"""Minimum seconds between reloads of the secret file after a peer sends an unrecognized proof."""
 
 
 def proof_of(secret: bytes) -> bytes:

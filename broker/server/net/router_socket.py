@@ -8,8 +8,8 @@ may reconnect when a node fails, so the port performs a few handshakes at a time
 the event loop. Handshakes are also scheduled round-robin by address, so a flood from one address
 cannot delay the others.
 
-    accepted --> untrusted: small messages only, may be evicted --> trusted: identified by its
-                                                                    session, cluster ID or proof
+A new connection is untrusted: it may send only small messages and may be evicted. It becomes
+trusted once it has a session, or has sent the cluster ID or a proof of membership.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ When a node fails, a third of all clients may reconnect simultaneously.
 """
 
 HANDSHAKES_AT_ONCE = 8
-"""Number of handshakes before yielding to the event loop, if loop iterations are fast."""
+"""Minimum size of a batch of TLS handshakes that runs before yielding to the event loop."""
 HANDSHAKES_S_MAX = 0.02
-"""Maximum duration of a batch of handshakes.
+"""Maximum duration of a batch of TLS handshakes, in seconds.
 
 Up to this limit, a batch runs for as long as the last loop iteration took. Otherwise new clients
 would be admitted more slowly as the connected ones make the node busier.
@@ -82,14 +82,17 @@ _OPENING = encode_handshake(b"ROUTER")
 log = logging.getLogger("raftmq.port")
 
 TrustCheck: TypeAlias = Callable[[bytes, bytes], bool]
-"""Takes (identity, message prefix) and returns whether the sender may send large messages."""
+"""Callback that decides whether a sender may send large messages.
+
+It receives the connection's identity and the first bytes of the message.
+"""
 
 
 Find: TypeAlias = "Callable[..., list[tuple[Any, ...]]]"
 """The type of `socket.getaddrinfo`."""
 
 PER_SOURCE_MAX = 2
-"""Maximum number of handshakes per source address in one batch."""
+"""Maximum number of TLS handshakes per source address in one batch."""
 
 
 class RoundRobinQueue(Generic[T]):
@@ -171,7 +174,7 @@ class ListeningSockets:
                     log.error("cannot accept connections: %s", error)
                     watch.forget(listening)
                     watch.loop.call_later(ACCEPT_AGAIN_S, self._begin, watch, listening)
-                return  # the evicted descriptor is available in the next loop iteration
+                return  # the evicted connection frees its descriptor by the next loop iteration
             else:
                 self._on_accept(accepted, str(place[0]))
 
@@ -245,7 +248,11 @@ class Port:
         self._listener.listen(watch, partial(self._accept, watch), self._evict_untrusted)
 
     def limit_large_messages(self, bytes_max: float, entries: int) -> None:
-        """Update the large message limit. `entries` is the total applied in all shards."""
+        """Set the maximum total size of the large messages that are received at the same time.
+
+        `entries` is the number of log entries applied in all shards, which indicates how busy other
+        clients are.
+        """
         if self._large is not None:
             self._large.bytes_max, self._large.entries = bytes_max, entries
 

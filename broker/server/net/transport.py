@@ -1,17 +1,16 @@
 """A node's ZeroMQ connections: a client port, a peer port and an outgoing link to each peer.
 
-    clients  Port                    identity, frame    the port assigns the identities
-    peers    Port                    identity, frame    receives only, except for join requests
-             Outgoing x n            frame              sends only
-             Outgoing, on demand     frame              sends only snapshot parts
+- The client port receives requests and sends responses.
+- The peer port only receives frames, except that it responds to join requests.
+- One `PeerLink` per peer sends frames. A second is opened on demand to send snapshot parts.
 
 All connections implement ZeroMQ's wire protocol (`zmtp.py`) in the node's event loop. libzmq is not
 used because its I/O thread would have to be woken for every frame, at both ends. Both ends of a
 link send heartbeats and close the link after `link_lost_ms` of silence.
 
 If the node has a certificate, peer links use TLS and carry the node's proof of membership
-(`certificates.py`). Unless security is on, they fall back to plaintext for peers without TLS, such
-as older versions.
+(`peer_auth.py`). Unless security is on, they fall back to plaintext for peers without TLS, such as
+older versions.
 """
 
 from __future__ import annotations
@@ -51,7 +50,11 @@ PEER_STRANGERS_MAX = 200
 """Maximum number of peer port connections that have not yet shown cluster membership."""
 
 PEER_BYTES_MAX = 1 << 31
-"""Maximum peer frame size. One frame batches all of an entry's deliveries for a node's clients."""
+"""Maximum size of a frame from a peer.
+
+It is large because one frame carries all the deliveries that a log entry causes for a node's
+clients.
+"""
 
 
 class Transport:
@@ -151,7 +154,7 @@ class Transport:
             link.send(frame)
 
     def send_join_response(self, identity: bytes, frame: bytes) -> None:
-        """Respond over the peer port connection that a request arrived on, if it is still open."""
+        """Send the response to a join request, if the requesting connection is still open."""
         self.peers.send(identity, frame, frames_max=UNREAD_FRAMES_MAX)
 
     def send_part(self, node: str, frame: bytes) -> None:

@@ -15,10 +15,10 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 FILES_SHARE = 5
-"""Each of the three ports may use 1/`FILES_SHARE` of the descriptors for untrusted connections."""
+"""Each port may use 1/`FILES_SHARE` of the process's file descriptors for untrusted connections."""
 
 NETWORK_BYTES = 8
-"""Length of the IPv6 prefix that identifies a source, since one host may control a whole /64."""
+"""Bytes of an IPv6 address that identify its source, because one host may control a whole /64."""
 
 
 def source_of(address: str) -> str:
