@@ -34,7 +34,7 @@ _CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE")
 
 
 class PemFault(Exception):
-    """A certificate or key file is unusable. The message is meant to follow the file's name."""
+    """A certificate or key file is unusable. The caller prefixes the message with its path."""
 
 
 class PemBlocks(NamedTuple):
@@ -91,8 +91,9 @@ def load_chain(context: ssl.SSLContext, certificates: list[str], key: str) -> bo
 
 @contextmanager
 def _temporary_file(text: str) -> Iterator[str]:
-    """Yield the path of a private temporary file, in memory on Linux; `ssl` only loads from
-    files.
+    """Write `text` to a private temporary file and yield its path.
+
+    The `ssl` module loads certificate chains only from files. On Linux, the file stays in memory.
     """
     path = ""
     if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
@@ -112,7 +113,7 @@ def _temporary_file(text: str) -> Iterator[str]:
 
 
 def check_file(path: str, data: bytes, wanted: str) -> None:
-    """Raise `PemFault` unless the file contains the `wanted` item, `CERTIFICATE` or `KEY`."""
+    """Raise `PemFault` unless the file contains a certificate or a key, as `wanted` specifies."""
     if not data.strip():
         raise PemFault("is empty")
     text, found = _text(data), blocks_in(data)
@@ -150,7 +151,7 @@ _COMMANDS: Final = {
     (CERTIFICATE, "PKCS7"): "openssl pkcs7 -in {path} -print_certs -out NEW-FILE",
     (KEY, "OPENSSH PRIVATE KEY"): "ssh-keygen -p -N '' -m PEM -f {path}",
 }
-"""Conversion commands, keyed by (wanted item, format found)."""
+"""Shell commands that convert a file to PEM, keyed by (expected content, actual format)."""
 
 
 def _text(data: bytes) -> str:
@@ -160,7 +161,7 @@ def _text(data: bytes) -> str:
 
 
 def _der_kind(data: bytes) -> str:
-    """Identify a DER file from the start of its outermost sequence. Return "" if it is not DER."""
+    """Return the kind of data in a DER file, such as `KEY`, or "" if the file is not DER."""
     if data[:1] != b"\x30" or len(data) < 20:
         return ""
     inner = data[2 + (data[1] & 0x7F if data[1] & 0x80 else 0) :]

@@ -136,7 +136,10 @@ def _read(path: str, place: str) -> str:
 
 
 def _secrets_in(text: str, place: str, least: int = 1, most: int = 1) -> tuple[bytes, ...]:
-    """Return the nonblank lines, requiring at most `most` lines of at least `least` characters."""
+    """Return the passwords or secrets in `text`, one per nonblank line.
+
+    Raise `ConfigError` unless there are 1 to `most` lines, each of at least `least` characters.
+    """
     wanted, one, size = "the password", "the password", ""
     if least > 1:
         wanted = f"a secret of at least {least} characters"
@@ -175,7 +178,8 @@ class Secret:
         self._name, self._value = name, getattr(config, name)
         self._path: str = getattr(config, f"{name}_file")
         self._files = WatchedFiles(self._path)
-        self.lines = self._read()  #: the first is sent and all are accepted; empty if unset
+        #: The secrets, or empty if unset. The node sends the first and accepts any of them.
+        self.lines = self._read()
 
     def reload_if_changed(self) -> bool:
         """Reload the file if it has been replaced. Return whether the secrets changed."""
@@ -196,7 +200,7 @@ class Secret:
             return ()
         if self._name != "cluster_secret":
             return _secrets_in(strip_trailing_blanks(text), place, MIN_LENGTHS[self._name])
-        # surrounding whitespace is never intended
+        # Whitespace around a cluster secret is never intended.
         text = "\n".join(map(str.strip, text.splitlines()))
         return _secrets_in(text, place, MIN_LENGTHS[self._name], LINES_MAX)
 

@@ -1,7 +1,8 @@
 """Sans-I/O TLS for clients and nodes.
 
-    received bytes  --`decrypt`-->  plaintext; `pending_output` returns any bytes to send back
-    plaintext       --`encrypt`-->  bytes to send; buffered until the handshake completes
+`Tls.decrypt` turns received bytes into plaintext, after which `pending_output` returns any
+handshake bytes to send back. `Tls.encrypt` turns plaintext into bytes to send, and buffers it until
+the handshake completes.
 
 A failed handshake raises `TlsFault`. Clients and nodes each have their own message for each
 `Fault`.
@@ -32,16 +33,19 @@ HANDSHAKE: Final = 0x16
 """First byte of a TLS connection. ZeroMQ starts with 0xFF, and HTTP with a letter."""
 ALERT: Final = 0x15
 CURVE: Final = "prime256v1"
-"""Universally supported and FIPS approved. OpenSSL's default groups make handshakes 6x slower."""
+"""The elliptic curve for key exchange, which is universally supported and FIPS approved.
+
+With OpenSSL's default groups, handshakes are six times slower.
+"""
 OPENED_BYTES: Final = 256 << 10
 PIECE_BYTES: Final = 64 << 10
-"""Maximum input per OpenSSL call, because its buffers never shrink during a connection."""
+"""Maximum bytes passed to OpenSSL in one call, because a connection's buffers never shrink."""
 CA_VARIABLE: Final = "RAFTMQ_CA"
 FILE_BYTES_MAX: Final = 4 << 20
 """Maximum size read from a certificate file. A system CA bundle is about 0.2 MB."""
 
 _opened = memoryview(bytearray(OPENED_BYTES))
-"""Shared buffer for `read`, which is four times slower without one.
+"""Shared buffer for decrypted data. Reading without a preallocated buffer is four times slower.
 
 It is not thread-safe, so only a node's event loop uses it. Clients pass their own buffer.
 """
@@ -64,7 +68,7 @@ class TlsFault(Exception):
     """A TLS handshake failed, or the received data is not valid TLS."""
 
     def __init__(self, fault: Fault, text: str, *, told: bool = False) -> None:
-        """`told` is true if the other side detected the problem and reported it in an alert."""
+        """Create the error. `told` is true if the other side reported it in a TLS alert."""
         super().__init__(text)
         self.fault, self.told = fault, told
 
@@ -75,7 +79,7 @@ _VERIFY_FAULTS: Final = {
     9: Fault.NOT_YET_VALID,
     10: Fault.EXPIRED,
 }
-"""OpenSSL's X509_V_ERR_* codes for certificates that this side rejected."""
+"""Maps OpenSSL's X509_V_ERR_* codes to the reasons why this side rejected a certificate."""
 
 _ALERT_FAULTS: Final = {
     "UNKNOWN_CA": Fault.UNKNOWN_CA,
@@ -83,10 +87,10 @@ _ALERT_FAULTS: Final = {
     "CERTIFICATE_EXPIRED": Fault.EXPIRED,
     "CERTIFICATE_REQUIRED": Fault.WANTS_CERTIFICATE,
 }
-"""Suffixes of the names of TLS alerts."""
+"""Maps the name of a TLS alert from the other side, without its prefix, to a `Fault`."""
 
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
-"""The errors that different OpenSSL versions report for a plaintext response."""
+"""The errors that different OpenSSL versions report if the other side responds without TLS."""
 
 
 def fault_of(error: ssl.SSLError) -> TlsFault:
@@ -114,7 +118,10 @@ class Tls:
     def __init__(
         self, context: ssl.SSLContext, host: str | None = None, buffer: memoryview = _opened
     ) -> None:
-        """`host` is the name that the server's certificate must match; None on the server side."""
+        """Start a TLS connection.
+
+        A client passes the `host` that the server's certificate must match. A server passes None.
+        """
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._object = context.wrap_bio(
             self._incoming, self._outgoing, server_side=host is None, server_hostname=host
@@ -399,7 +406,7 @@ def expected_name(host: str) -> str:
 
 
 def fault_message(texts: Mapping[Fault, str], fault: TlsFault, *, told: bool, **names: str) -> str:
-    """Return the message in `texts` for a fault, falling back to the one for `OTHER`.
+    """Return the error message for a TLS failure from `texts`, using `Fault.OTHER` as the default.
 
     `told` is true if `texts` describes faults that the other side detected, and false if it
     describes faults detected locally.
