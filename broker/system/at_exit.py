@@ -14,7 +14,10 @@ from contextlib import ExitStack
 
 _functions = ExitStack()
 at_exit = _functions.callback
-"""Register an exit function. They run in reverse order, and a failure doesn't skip the others."""
+"""Register a function to call at exit.
+
+The functions run in reverse order of registration, and all of them run even if one fails.
+"""
 
 run_exit_functions = _functions.close
 

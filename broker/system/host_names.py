@@ -1,7 +1,7 @@
 r"""Resolves host names in background threads, so that a slow DNS server blocks no caller.
 
-    look_up --one thread per name--> success: cached until the next successful lookup
-               \--error, or no response yet--> the previously cached addresses are used
+Addresses are cached until the next successful lookup, so the previous ones remain in use while a
+lookup fails or has not finished.
 
 Each name has at most one lookup in progress, and lookups of different names are independent. A
 name's addresses are used in rotation, moving on to the next after a failure.
@@ -61,7 +61,7 @@ class Resolver:
         *,
         patience_s: float = LOOKUP_WAIT_S,
     ) -> None:
-        """`find` resolves a name to its addresses or raises OSError. It may block."""
+        """Create an empty cache. `find` does a blocking lookup and raises OSError on failure."""
         self._find = find or find_addresses
         self._patience_s = patience_s
         self._known: dict[str, list[str]] = {}

@@ -26,7 +26,8 @@ def memory_limit(root: Path = Path("/")) -> int:
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for folder in cgroup_folders("memory", root):
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-            with suppress(OSError, ValueError):  # file of the other cgroup version, or "max"
+            # The file may belong to the other cgroup version, or contain "max".
+            with suppress(OSError, ValueError):
                 limits.append(int((folder / name).read_text()))
     return min(limits)
 

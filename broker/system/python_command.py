@@ -16,8 +16,8 @@ _BOOTSTRAP = (
 def python_command(module: str, *arguments: str) -> list[str]:
     """Return the equivalent of `python -m MODULE ARGUMENTS` that ignores the working directory.
 
-    With `-m`, an application's own `broker` in that directory would hide this package. Python 3.10
-    has no `-P` to prevent that.
+    With `-m`, a module named `broker` in the working directory would shadow this package. Python
+    3.10 has no `-P` option to prevent that.
     """
     root = str(Path(__file__).parents[2])
     # runpy warns if a package has already imported the module, which is harmless here.
