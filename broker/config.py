@@ -24,7 +24,7 @@ NODE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 HOST_NAME = re.compile(r"[A-Za-z0-9._-]{1,253}|[0-9A-Fa-f:.]{2,45}(%[A-Za-z0-9._-]{1,15})?")
 """Matches a host name or an IPv4 or IPv6 address. Anything else cannot be connected to."""
 FRAME_OVERHEAD_BYTES = 64 << 10
-"""Allowance for the fields of a frame other than a message's body and headers."""
+"""Bytes reserved in a frame for everything other than the message's body and headers."""
 MAY_BE_ZERO = (
     "grace_ms",
     "grace_pause_ms_max",
@@ -53,14 +53,17 @@ def common_setting(default: T, help: str) -> T:
 
 
 def founding_limit(default: int, what: str, more: str = "") -> int:
-    """Define a replicated limit. The setting supplies only a new cluster's initial value."""
+    """Define a cluster-wide limit. The setting is used only when the cluster is created."""
     return setting(
         default, f"Initial limit on {what}. Change it later with `raftmq cluster limits`.{more}"
     )
 
 
 def secret_setting(help: str) -> str:
-    """Define a setting that is never displayed. It needs a companion `NAME_file` setting."""
+    """Define a setting whose value is never displayed.
+
+    `Config` must also have a `NAME_file` setting, which reads the value from a file.
+    """
     metadata = {"help": help, "is_common": False, "is_secret": True}
     return field(default="", repr=False, metadata=metadata)
 
@@ -209,8 +212,8 @@ class Config:
     )
 
     # --- limits on client requests ---------------------------------------------------------
-    # Exceeding one rejects the request but keeps the connection. The `founding_limit` limits affect
-    # the outcome of `apply`, so they are stored in the replicated log.
+    # A request that exceeds a limit is rejected, but the connection stays open. Limits defined with
+    # `founding_limit` affect the outcome of `apply`, so they are stored in the replicated log.
 
     frame_bytes_max: int = setting(
         64 << 20, "Maximum frame size. A connection that sends a larger frame is closed."
@@ -419,7 +422,7 @@ class Config:
             _check_name(f"--cluster-nodes: {id!r}", id)
         for peer in self.cluster_nodes:
             if peer.host in WILDCARDS or not HOST_NAME.fullmatch(peer.host):
-                # This includes the node's own address, which its peers connect to.
+                # The node's own entry is checked too, because its peers connect to that address.
                 raise ConfigError(
                     f"--cluster-nodes: {peer.host!r} of {peer.id} is not an address that other "
                     "nodes can connect to: use the node's host name or IP address (--peer-host "
@@ -452,7 +455,7 @@ class Config:
         self._check_own_ports()
 
     def _check_join(self) -> None:
-        """Validate a joining node's settings. It receives the member list from the cluster."""
+        """Validate the settings of a node started with `--join`, which needs no member list."""
         parse_addresses(self.join)
         _check_name(f"--node-id {self.node_id!r}", self.node_id)
         self._check_own_ports()
@@ -471,7 +474,7 @@ class Config:
                 )
 
     def _check_related_settings(self) -> None:
-        """Check pairs of related settings, where the first sets a lower bound on the second."""
+        """Check that related settings are consistent, such as a minimum and its maximum."""
         # A frame must hold the largest body plus its headers and routing fields.
         message_bytes = self.body_bytes_max + self.header_bytes_max + FRAME_OVERHEAD_BYTES
         bounds = "the maximum cannot be below the minimum"
@@ -512,7 +515,7 @@ class Config:
 
     @property
     def missing_security(self) -> tuple[str, ...]:
-        """The unset options that a new cluster needs in order to start with security enabled."""
+        """The options that must still be set for a new cluster to start with security enabled."""
         secrets = (f"{option(name)}-file" for name in SECRETS if not self.has_secret(name))
         return (*([] if self.tls_cert else ["--tls-cert"]), *secrets)
 

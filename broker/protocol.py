@@ -47,7 +47,8 @@ Held = AttachSession
 OPERATIONS_MAX: Final = 16_384
 """Maximum number of operations in a frame.
 
-Decoding a frame blocks the node's event loop, and must finish before the node is presumed dead.
+Decoding a frame blocks the node's event loop, so it must finish before other nodes and clients
+conclude that the node has failed.
 """
 
 _UNDECODABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)

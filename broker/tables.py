@@ -53,7 +53,7 @@ def table(
 
 
 def format_item_table(seen: Iterable[Any], columns: Columns, kept: int = KEPT_COLUMNS) -> str:
-    """Format a table with one row per item. See `table` for `kept`."""
+    """Format a table with one row per item. The first `kept` columns are never dropped."""
     rows = [[cell(each) for cell in columns.values()] for each in seen]
     return table(tuple(columns), rows, kept=kept)
 
@@ -61,7 +61,11 @@ def format_item_table(seen: Iterable[Any], columns: Columns, kept: int = KEPT_CO
 def format_listing(
     seen: Sequence[Any], columns: Columns, total: int, *, numbered: bool = False
 ) -> list[str]:
-    """Return a blank line, a table and a count of omitted items, or [] if `seen` is empty."""
+    """Return the output lines for a table of items, or [] if there are no items.
+
+    The table is preceded by a blank line. If `total` exceeds the number of items, it is followed by
+    the number omitted.
+    """
     if not seen:
         return []
     if numbered:
@@ -153,6 +157,6 @@ def ranges_text(numbers: list[int]) -> str:
 
 
 def kind_text(seen: Any, *flags: str) -> str:
-    """List the given flags that are set on a queue or exchange, or return "transient" if none."""
+    """Return which of `flags` are set on a queue or exchange as text, or "transient" if none is."""
     words = [flag.replace("_", "-") for flag in flags if getattr(seen, flag)]
     return ", ".join(words) or "transient"
