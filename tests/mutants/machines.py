@@ -157,8 +157,8 @@ def expiries_of_checked_out_messages_not_in_the_checkpoint(patch: pytest.MonkeyP
 
 
 def _without_expiries(
-    state: message_attributes.AttributesState | None,
-) -> message_attributes.Attributes | None:
+    state: message_attributes.MessageAttributesState | None,
+) -> message_attributes.MessageAttributes | None:
     found = message_attributes.restore_attributes(state)
     if found is not None:
         found.out.clear()

@@ -55,7 +55,7 @@ class RepairPeers:
         self.parts: list[EntryPart] = []
         self.forge: set[str] = set()  #: nodes that return altered data
 
-    def ask(
+    def fetch(
         self, node: str, group: int, incarnation: int, *, entries: list[int], bodies: list[int]
     ) -> EntryPart | None:
         self.number += 1

@@ -63,7 +63,7 @@ def parse(
             return c.LockBreak(*head, *lock, number.get("token", 0))
 
 
-def show(effect: e.LockTold) -> str:
+def show(effect: e.LockNotification) -> str:
     told = f"told {effect.session}.{effect.request}: {LockOutcome(effect.outcome).name}"
     return f"{told} token {effect.token}{_cycle(effect.cycle)}"
 
