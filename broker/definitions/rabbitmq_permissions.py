@@ -59,7 +59,7 @@ class Permissions:
             grant = f"raftmq user grant {quote(user)} --vhost {quote(vhost)}"
             yield (
                 what,
-                f"roles cover a whole virtual host, so none was granted; to grant one: {grant}",
+                f"roles cover a whole virtual host, so none was granted; to grant one, run {grant}",
             )
 
 

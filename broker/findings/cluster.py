@@ -48,7 +48,7 @@ def _check_finalized(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/cluster.md#ports",
-    "Make sure its HTTP port is reachable from this machine, then check the node's disk and load.",
+    "Make sure that this machine can reach the node's HTTP port, then check its disk and load.",
 )
 def _check_http_reachable(seen: CheckInput) -> CheckResults:
     for node in seen.measured.silent:
@@ -57,7 +57,8 @@ def _check_http_reachable(seen: CheckInput) -> CheckResults:
 
 
 @rule(
-    "operations/cluster.md#add-a-node", "Add a node, or remove one if that leaves at least three."
+    "operations/cluster.md#add-a-node",
+    "Add or remove a node so that the cluster has an odd number of members, at least three.",
 )
 def _check_member_count(seen: CheckInput) -> CheckResults:
     count = len(seen.measured.members)
@@ -86,7 +87,7 @@ def _check_file_limit(seen: CheckInput) -> CheckResults:
 
 @rule(
     "guides/queues.md#policies",
-    "Give the more specific policy the higher priority, and copy the other's settings into it.",
+    "Raise the priority of the more specific policy, and add the general policy's settings to it.",
 )
 def _check_shadowed_policies(seen: CheckInput) -> CheckResults:
     for text in seen.measured.shadowed_policies:

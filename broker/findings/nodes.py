@@ -85,7 +85,7 @@ def _check_disk_latency(seen: CheckInput) -> CheckResults:
             else:
                 yield WARNING, f"{text}, so other nodes have taken over its shards.", "/status"
         elif signs.slow_write_ms:
-            text = f"Node {node} had a slow disk and will lead shards again if it stays fast."
+            text = f"Node {node} had a slow disk and will lead shards again if the disk stays fast."
             yield WARNING, text, "/status"
         elif signs.write_ms > (mean_ms if signs.commit_ms > mean_ms else last_ms):
             text = f"Disk writes on node {node} take {signs.write_ms:.0f} ms."

@@ -41,7 +41,7 @@ def locks(
             place = (domain, last)
         case _:
             raise BadRequest(
-                "after: send both parts of `next`, or a lock name together with after_domain"
+                "after: send both values from the last `next`, or a lock name with after_domain"
             )
     return client.locks.list(after=place, **chosen)
 

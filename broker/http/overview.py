@@ -162,7 +162,7 @@ class ClusterHandlers:
         return changing
 
     def _gather_status(self) -> GatheredStatus:
-        assert self._loop is not None, "begin() must be called first"
+        assert self._loop is not None, "bind_loop() must be called first"
         answer: Future[GatheredStatus] = Future()
         self._loop.call_soon_threadsafe(self._nodes.gather, "status", answer.set_result)
         try:

@@ -64,7 +64,7 @@ def balance_ballast(config: Config) -> None:
             with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
                 os.posix_fallocate(file.fileno(), 0, max(1, reserve // BALLAST_SHARE))
     except OSError as error:
-        log.debug("cannot manage %s: %s", path, error)
+        log.debug("cannot create or delete the ballast file %s: %s", path, error)
 
 
 def _reserve(config: Config, capacity: int) -> int:

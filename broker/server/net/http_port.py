@@ -275,7 +275,7 @@ class HttpPort:
             self._full_at = self._loop.time()
             log.warning(
                 "the HTTP port has reached its limit of %d connections, %d of which are from %s: "
-                "closing one of those for each new connection",
+                "each new connection now closes one from that address",
                 len(self._visits),
                 len(same),
                 visit.address,
