@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias, TypeVar, cast, get_args
 from msgspec.structs import replace
 
 from broker.client.session.calls import Barrier, Call, PublishGroup
+from broker.client.session.rejections import reword
 from broker.client.session.sender import Build, Sender
 from broker.errors import Code, RaftMQError, SessionExpired, refusal
 from broker.protocol import (
@@ -313,7 +314,7 @@ class SessionCore:
         self.sender.resolve(answer.seq, answer.value)
 
     def _on_rejected(self, answer: RefusedAnswer) -> None:
-        error = refusal(answer.code, answer.text)
+        error = refusal(answer.code, reword(answer.text))
         if answer.code == Code.SESSION_EXPIRED:
             self.fail(SessionExpired(answer.text))
         elif answer.seq == 0:

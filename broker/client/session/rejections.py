@@ -48,7 +48,7 @@ WORDING: Final = {
     ),
     # Locks
     "{} is {} as long as anybody holds it or waits for it: use it as such": (
-        "{} is already in use as {}, and cannot change its type until it has no holders or waiters"
+        "{} has a different type: it is {}, and stays so while it has holders or waiters"
     ),
     "is what you wait for already: wait for that, or cancel it": (
         "has already been requested by this owner: wait for that request or cancel it"
