@@ -99,7 +99,7 @@ def test_schedule_shows_results_and_overdue_entries(look: Open, shop: Shop) -> N
     scheduler = RaftMQScheduler(app=shop.app)
     eventually(lambda: scheduler.tick() and scheduler.schedule[MARKUP].total_run_count, 20, "a run")
     scheduler.close()
-    page.get_by_text("No RaftMQ scheduler of shop is active").wait_for()
+    page.get_by_text("No RaftMQ scheduler is active for shop").wait_for()
     entry = page.get_by_role("row").filter(has_text=MARKUP)
     entry.get_by_text("overdue by").wait_for()
     entry.get_by_text("KeyError: 'currency'").wait_for()

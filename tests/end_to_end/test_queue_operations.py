@@ -324,7 +324,7 @@ def test_dry_run_reports_same_outcome_as_real_run(
     for word in ("--dry-run", "--yes"):
         said = raftmq(calm_cluster, "message", "delete", queue, number, word)
         assert (said["matched"], said["done"]) == (1, 0)
-        assert said["skipped"] == {"a consumer has it": 1}
+        assert said["skipped"] == {"the message is in flight to a consumer": 1}
     origin, dead = dead_letters(client, 2)
     client.delete_queue(origin)
     for word in ("--dry-run", "--yes"):
@@ -400,7 +400,7 @@ def test_cli_explains_unroutable_dead_letters_and_skipped_messages(
     assert "1 message dead-lettered and kept here, because no dead-letter exchange routed" in shown
     ready = client.browse(name).messages[0].id
     said = raftmq(calm_cluster, "message", "requeue", name, ready, "--yes")
-    assert said["skipped"] == {"it is ready already": 1}
+    assert said["skipped"] == {"the message is already ready for delivery": 1}
     move = ("queue", "move", name, "--exchange", "nix", "--yes")
     assert "`raftmq exchange list`" in raftmq(calm_cluster, *move, code=1, text=True)
 

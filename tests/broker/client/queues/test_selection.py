@@ -196,7 +196,7 @@ def test_concurrently_removed_message_is_reported_as_skipped() -> None:
 
     outcome = selection.apply_action(fake.client, CHOSEN, late)
     assert (outcome.matched, outcome.done) == (5, 4)
-    assert outcome.skipped == {"it was not waiting any more": 1}
+    assert outcome.skipped == {"the message was delivered or removed in the meantime": 1}
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ def test_redrive_returns_dead_letters_and_skips_other_messages() -> None:
     assert fake.moved == [("", "a", [1, 3]), ("", "b", [2])]
     assert fake.woken == [6]
     assert sorted(fake.messages) == [4, 5, 6]
-    assert ["gone" in why for why in outcome.skipped] == [False, True]
+    assert ["no longer exists" in why for why in outcome.skipped] == [False, True]
     assert dry.skipped == outcome.skipped
 
 
