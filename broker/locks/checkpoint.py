@@ -31,7 +31,7 @@ from broker.structures.sorted_ids import SortedKeys
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 EndedState: TypeAlias = tuple[int, int, int, Cycle | None]
-"""(request, outcome, token, cycle)"""
+"""The checkpoint form of a finished lock request: (request, outcome, token, deadlock cycle)."""
 
 
 class TenantState(msgspec.Struct, frozen=True, array_like=True):

@@ -28,11 +28,11 @@ WaitsOf: TypeAlias = Mapping[Owner, Mapping[int, Wait]]
 
 
 REPORTED_STEPS_MAX = 64
-"""Maximum number of steps reported and stored for a cycle, which could include every owner."""
+"""Maximum number of steps reported for a deadlock cycle, which could otherwise list every owner."""
 
 
 class CycleLink(NamedTuple):
-    """A wait in a cycle, and how its owner blocks the previous wait."""
+    """One step of a deadlock cycle: a wait, and how its owner blocks the previous step's wait."""
 
     wait: Wait
     token: int  #: token of the blocking hold, or 0 if the owner is just ahead in the queue
@@ -62,7 +62,7 @@ def cycle_report(circle: list[CycleLink]) -> Cycle:
 
 
 def member_of(by: LockHold | Wait, mode: Mode, token: int) -> CycleMember:
-    """Return the cycle step for an owner that waits for a lock in the given mode."""
+    """Return the step of a deadlock report that shows an owner waiting for a lock in `mode`."""
     lock = by.lock
     return CycleMember(by.lease.session, by.agent, lock.domain.name, lock.name, int(mode), token)
 
@@ -89,22 +89,23 @@ class _SearchedLock:
     writer: int = 0  #: position of the first uncleared exclusive wait
     asked: bool = False  #: the cycle search has visited the holders
     told: list[int] = field(default_factory=lambda: [0, 0])
-    """Number of waits that the cycle search has visited, indexed by whether the waiter is a
-    reader.
+    """Number of queued waits that the cycle search has visited, counted separately for non-shared
+    requests (index 0) and shared requests (index 1).
     """
 
 
 class CycleSearch:
-    """Finds the owners that are reachable from a new wait and determines which are stuck."""
+    """A deadlock search that follows a new wait to its blockers and finds which are stuck."""
 
     def __init__(self, owner: Owner, waits: WaitsOf) -> None:
         self.owner = owner
-        self.returns = False  #: a reachable owner may be waiting for `owner`
-        self.cleared: set[Owner] = set()  # for lookups, never iterated
+        self.returns = False  #: whether the chain of blockers may lead back to `owner`
+        self.cleared: set[Owner] = set()  # owners known not to be stuck; never iterated
         self._waits = waits
         self._locks: dict[LockEntry, _SearchedLock] = {}
         self._places: dict[Wait, int] = {}  #: position in the lock's queue
-        self._owners: dict[Owner, int] = {}  #: reachable owner -> waits not yet known to finish
+        #: for each reachable owner, the number of its waits that are not yet known to finish
+        self._owners: dict[Owner, int] = {}
         self._positions: dict[
             Owner, list[tuple[_SearchedLock, int]]
         ] = {}  #: position -1 is a holder
@@ -151,7 +152,7 @@ class CycleSearch:
     # --- clearing the owners that are not stuck -------------------------------------------
 
     def reduce(self) -> None:
-        """Add all owners that are not stuck to `cleared`."""
+        """Add every owner that is not deadlocked to the `cleared` set."""
         todo = [owner for owner, waits in self._owners.items() if not waits]
         for scene in self._locks.values():
             self._advance(scene, todo)
@@ -166,7 +167,7 @@ class CycleSearch:
                 self._advance(scene, todo)
 
     def _advance(self, scene: _SearchedLock, todo: list[Owner]) -> None:
-        """Mark the lock's waits that can finish, given the owners cleared so far."""
+        """Mark the lock's waits that are not blocked by any owner that may still be stuck."""
         queue, cleared = scene.queue, self.cleared
         if scene.lock.limit:
             while scene.passed < len(queue) and scene.held + scene.before < scene.lock.limit:
@@ -195,7 +196,7 @@ class CycleSearch:
                     self._mark_finishable(wait, todo)
 
     def _mark_finishable(self, wait: Wait, todo: list[Owner]) -> None:
-        """Mark a wait as able to finish, and clear its owner once all its waits are marked."""
+        """Record that a wait can finish. An owner whose waits can all finish is added to `todo`."""
         if wait in self._ends:
             return
         self._ends.add(wait)
@@ -207,7 +208,7 @@ class CycleSearch:
     # --- extracting the cycle -------------------------------------------------------------
 
     def shortest_cycle(self) -> list[CycleLink]:
-        """Return a shortest cycle through the owner, which must be stuck."""
+        """Return a shortest deadlock cycle through `self.owner`, which must be stuck."""
         came: dict[
             Owner, CycleLink
         ] = {}  #: owner -> the wait that it blocks, and the blocking token

@@ -29,9 +29,9 @@ from broker.wire.effects import LockNotification
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 ENDED_MAX = 64
-"""Maximum number of finished requests remembered per session."""
+"""Maximum number of finished lock requests whose outcome is remembered for each session."""
 DEADLOCKS_MAX = 100
-"""Maximum number of deadlocks remembered."""
+"""Maximum number of recent deadlocks that a shard keeps for inspection."""
 VICTIMS_MAX = 16
 """Maximum number of other owners' waits that one new wait may abort.
 
@@ -60,7 +60,8 @@ class LockGrants:
         self.last_token = 0
         self.deadlocks: list[DeadlockRecord] = []
         self.tally = LockCounts()
-        #: the wait being requested, whose outcome goes in the response
+        #: The wait that the current command is creating. Its outcome is returned in the response
+        #: instead of a notification.
         self._asked: Wait | None = None
 
     def load(
@@ -99,7 +100,7 @@ class LockGrants:
         self.registry.reindex_hold(hold, request)
 
     def advance(self, lock: LockEntry) -> None:
-        """Grant a lock to as many waiters at the head of its queue as it now admits."""
+        """Grant a lock to the waiters at the front of its queue, until one has to keep waiting."""
         while (wait := lock.next) is not None and self.is_free(lock, wait):
             self._grant(wait)
         self.registry.forget(lock)
@@ -156,7 +157,10 @@ class LockGrants:
         return ended or (LockOutcome.UNKNOWN, 0, None)
 
     def _resolve_deadlocks(self, owner: Owner) -> None:
-        """Abort waits until `owner` is not deadlocked, which implies that no other owner is."""
+        """Abort waits until `owner` is no longer deadlocked.
+
+        Any new deadlock involves the owner of the newest wait, so no other owner needs checking.
+        """
         waits = self.registry.waits
         victims = 0
         while owner in waits and (circle := find_cycle(owner, waits)):
@@ -175,7 +179,7 @@ class LockGrants:
         self.advance(lock)
 
     def record_upgrade_deadlock(self, hold: LockHold, other: LockHold, request: int) -> Cycle:
-        """Record the deadlock of two shared holders that both want to upgrade. Return its cycle."""
+        """Record and return the deadlock cycle of two shared holders that both want to upgrade."""
         lock = hold.lock
         cycle = tuple(member_of(each, Mode.EXCLUSIVE, each.token) for each in (hold, other))
         self.record_deadlock(lock, request, cycle)

@@ -1,7 +1,7 @@
 """Renders the wait-for graph of locks as text or in Graphviz DOT format.
 
-    edge     waiter --> blocker, which holds the lock (solid) or is queued ahead (dashed)
-    cycle    a path of edges that returns to its starting owner
+Each edge leads from a waiting owner to an owner that blocks it. The edge is solid if the blocker
+holds the lock, and dashed if the blocker is ahead in the lock's queue.
 
 Each shard detects and resolves the deadlocks among its own locks, so a cycle in this graph has one
 of these causes:
@@ -23,7 +23,7 @@ Place: TypeAlias = tuple[int, int]  #: (session, agent)
 
 
 def party_text(party: Party) -> str:
-    """Describe an owner by its session and agent, and by its process if known."""
+    """Format a lock owner for display: its session, its agent and, if known, its process."""
     return f"session {party.session}, agent {party.agent}{process_text(party.pid, party.host)}"
 
 

@@ -22,9 +22,10 @@ TURNS_MAX: Final = 1_000
 
 
 def register_requests(questions: QueryDispatcher) -> None:
-    """Register the queries for the status of lock requests.
+    """Register the queries with which clients check the status of their lock requests.
 
-    They must read the latest state, because a stale one may lack a request that has been confirmed.
+    These queries must read the latest state, because an older state may be missing a request that
+    has already been confirmed.
     """
     questions.register(routes.ASK, routes.RequestsQuestion, _request_statuses)
     questions.register(bulk_kind(routes.ASK), routes.RequestsQuestion, _request_statuses, 32)
@@ -45,21 +46,25 @@ def _request_statuses(
 
 
 EXPIRED_PER_TICK: Final = 256
-"""Maximum number of expiries proposed per shard and tick. Each may release many locks."""
+"""Maximum number of lease expiries that a shard's leader proposes in one tick.
+
+The number is limited because each expiry may release many locks.
+"""
 
 TAKEN_IN_PER_TICK: Final = 1_000
-"""Maximum number of leases that a new leader starts timing per tick, at microseconds each."""
+"""Maximum number of lease timers that a new leader starts per tick. Each takes microseconds."""
 
 CHECKED_PER_TICK: Final = 2_000
-"""Maximum number of leases checked for expiry per shard and tick. The rest expire slightly
-later.
+"""Maximum number of a shard's leases that are checked for expiry in one tick.
+
+Any other overdue leases expire in a later tick.
 """
 
 SPARE: Final = 64
-"""Number of stale heap entries tolerated in addition to one per lease."""
+"""Number of stale entries, beyond one per lease, at which the timer heap is rebuilt."""
 
 Key: TypeAlias = tuple[int, int]
-"""(session, lease)."""
+"""The identifier of a lease: (session id, lease id)."""
 
 
 @dataclass(slots=True)
@@ -68,7 +73,8 @@ class _LeaseTimes:
 
     renewals: int
     expires_ms: int = 0
-    listed_ms: int = 0  #: its time in the `due` heap, at most `expires_ms`; 0 if absent
+    #: time of the lease's entry in the `due` heap, at most `expires_ms`; 0 if it has no entry
+    listed_ms: int = 0
     expiring: bool = False  #: the leader has proposed its expiry in this term
 
 
@@ -80,8 +86,8 @@ class _ShardLeases:
     waiting: list[Key]  #: leases whose timer has not started yet
     known: dict[Key, _LeaseTimes] = field(default_factory=dict)
     fresh: dict[Key, bool] = field(default_factory=dict)
-    """Leases affected since the last tick. The value is True for a renewal, False for a log
-    entry.
+    """Leases that may have changed since the last tick. The value is True if the client renewed the
+    lease, and False if a log entry affected it.
     """
     due: list[tuple[int, int, int]] = field(default_factory=list)
     """A heap of (time, session, lease). An entry is stale if the lease's `listed_ms` differs."""
@@ -98,8 +104,10 @@ class LeaseRenewals:
         self._led: dict[int, _ShardLeases] = {}
 
     def register(self, questions: QueryDispatcher) -> None:
-        """Register the renewal queries. They confirm leadership so that a deposed leader can't
-        renew.
+        """Register the queries with which clients renew their leases.
+
+        Each query first confirms this node's leadership, so that a deposed leader cannot renew a
+        lease.
         """
         questions.register(routes.RENEW, routes.LeasesQuestion, self._renew)
         questions.register(bulk_kind(routes.RENEW), routes.LeasesQuestion, self._renew, 32)
@@ -123,7 +131,7 @@ class LeaseRenewals:
                     self._expire(shard, led)
 
     def _leases_of(self, shard: Shard) -> _ShardLeases:
-        """Return the lease timers of a shard in service, starting over in each new Raft term."""
+        """Return the lease timers of a shard that this node leads. Each Raft term resets them."""
         assert shard.in_service, shard.number
         led = self._led.get(shard.number)
         if led is None or led.term != shard.raft.term:

@@ -1,10 +1,10 @@
 """The data model of locks: locks, their holds and waits, and the leases that own them.
 
-    Session --- Lease --- Hold (owner, token) --- Lock --- Domain
-                      \\- Wait (owner, mode) --/
+A session has leases. A lease has holds (granted requests) and waits (queued requests), each of
+which refers to one lock. Every lock belongs to a domain.
 
 All holders of a lock use the same mode. Most locks have one holder and no waiters; to save memory,
-those allocate no containers.
+such locks allocate no containers.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from broker.structures.sorted_ids import SortedKeys
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 Owner: TypeAlias = tuple[int, int]
-"""(session, agent): the owner of a hold or a wait."""
+"""The owner of a hold or a wait: (session, agent). The agent identifies a caller in the session."""
 
 Ended: TypeAlias = tuple[LockOutcome, int, "Cycle | None"]
-"""The result of a request: (outcome, token, cycle)."""
+"""The result of a lock request: (outcome, fencing token, deadlock cycle)."""
 
 
 class DeadlockRecord(NamedTuple):
@@ -54,7 +54,8 @@ class SessionLease:
     session: int
     id: int
     ttl_ms: int
-    renewals: int = 0  #: incremented whenever the client opens the lease or acquires under it
+    #: incremented whenever the client opens the lease or uses it to acquire a lock
+    renewals: int = 0
     holds: dict[int, LockHold] = field(default_factory=dict)  #: keyed by request
     waits: dict[int, Wait] = field(default_factory=dict)  #: keyed by request
 
@@ -67,7 +68,7 @@ class LockSession:
     over: bool = False  #: the session has ended; its holds last until their leases expire
     leases: dict[int, SessionLease] = field(default_factory=dict)
     ended: dict[int, Ended] = field(default_factory=dict)
-    """Outcomes of recently finished requests. The only grants included are upgrades."""
+    """Outcomes of recently finished requests. Granted requests are omitted, except upgrades."""
 
 
 @dataclass(slots=True, eq=False)
@@ -89,7 +90,7 @@ class LockHold:
 
     @property
     def since_ms(self) -> int:
-        """The log timestamp of the grant, which is encoded in the token; see `grants`."""
+        """The time of the grant in milliseconds, which is encoded in the fencing token."""
         return self.token >> TOKEN_SHIFT
 
 
@@ -141,8 +142,11 @@ class LockEntry:
     name: str
     mode: Mode  #: the mode of the current or most recent holds
     limit: int  #: number of permits of a semaphore; 0 for an ordinary lock
-    free_at_ms: int = 0  #: end of the lock delay after a lease expired; 0 if none
-    queue: OrderedDict[Owner, Wait] | None = None  #: never empty; an upgrade comes first
+    #: time until which the lock cannot be granted because a holder's lease expired; 0 for no such
+    #: delay
+    free_at_ms: int = 0
+    #: the waits in grant order, with any upgrade first; None if there are no waits
+    queue: OrderedDict[Owner, Wait] | None = None
     _held: LockHold | dict[Owner, LockHold] | None = None
 
     @property
@@ -182,7 +186,10 @@ class LockEntry:
         return OwnerState.FREE if self.hold_of(owner) is None else _HOLDS[self.mode]
 
     def admits(self, mode: Mode, now_ms: int) -> bool:
-        """Return whether another hold in this mode is possible now, ignoring the queue."""
+        """Return whether the current holders and any lock delay allow a new hold in `mode`.
+
+        The queue of waiters is not considered.
+        """
         if self.free_at_ms > now_ms:
             return False
         if self._held is None:
@@ -202,7 +209,7 @@ class LockEntry:
 
     @property
     def upgrading(self) -> Wait | None:
-        """The wait of the holder that is upgrading, if any."""
+        """The request of a shared holder that is waiting to upgrade to exclusive mode, if any."""
         first = self.next
         return None if first is None or first.hold is None else first
 

@@ -41,7 +41,7 @@ from broker.wire import commands as c
 from broker.wire.base import Command
 
 DUE_MAX = 10_000
-"""Maximum number of waits and lock delays that one log entry times out."""
+"""Maximum number of expired waits and lock delays that are processed per log entry."""
 
 _decoder = msgspec.msgpack.Decoder(LocksState)
 
@@ -82,8 +82,9 @@ class LockMachine(Machine):
         return self._grants.registry
 
     def leases(self) -> Iterator[SessionLease]:
-        """Yield all leases in the order they were opened. Consume before the next entry is
-        applied.
+        """Yield all leases in the order in which they were opened.
+
+        The caller must finish iterating before the next log entry is applied.
         """
         for tenant in self._grants.registry.tenants.values():
             yield from tenant.leases.values()
@@ -120,7 +121,7 @@ class LockMachine(Machine):
     # --- time and sessions ----------------------------------------------------------------
 
     def process_timers(self) -> None:
-        """Time out up to `DUE_MAX` waits and delays. Called at the start of each log entry."""
+        """End up to `DUE_MAX` expired waits and lock delays, before a log entry is applied."""
         grants, now_ms, left = self._grants, self._context.now_ms, DUE_MAX
         while left > 0 and (due := grants.times.next_ms) is not None and due <= now_ms:
             ended = grants.times.take()
@@ -134,8 +135,9 @@ class LockMachine(Machine):
             left -= 1
 
     def end_session(self, session: int) -> None:
-        """Cancel the waits of a session that has ended. Its holds last until their leases
-        expire.
+        """Cancel the waiting lock requests of a session that has ended.
+
+        The locks that the session holds are released only when their leases expire.
         """
         tenant = self._grants.registry.tenants.get(session)
         if tenant is None:
@@ -167,7 +169,8 @@ class LockMachine(Machine):
         """
         tenant = self._grants.registry.tenants.get(command.session)
         if tenant is not None and tenant.over:
-            return Refusal(Code.SESSION_EXPIRED, "the session is over")  # a late command
+            # the command arrived after its session ended
+            return Refusal(Code.SESSION_EXPIRED, "the session is over")
         return self._operations[type(command)](command)
 
     def _close(self, command: c.LeaseClose) -> None:
@@ -224,7 +227,7 @@ class LockMachine(Machine):
     # --- checkpoints ----------------------------------------------------------------------
 
     def state(self) -> LocksState:
-        """Return the checkpoint state, which is identical for machines that behave identically."""
+        """Return the state to save in a checkpoint. Equivalent machines return equal states."""
         grants = self._grants
         return LocksState(
             grants.last_token,

@@ -41,7 +41,7 @@ _SIZES: Final = {
 class LockCounts:
     """Counters of lock events. They are not part of the replicated state."""
 
-    grants: int = 0  #: including upgrades
+    grants: int = 0  #: locks granted, including upgrades
     deadlocks: int = 0
     expirations: int = 0  #: expired leases
     lost: int = 0  #: holds and waits lost to lease expiry

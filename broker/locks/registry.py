@@ -24,7 +24,10 @@ from broker.structures.sorted_ids import SortedKeys
 from broker.wire.locks import Mode
 
 INDEXED_HOLDERS_MAX = 64
-"""Maximum number of holders that are indexed individually. A lock with more is *crowded*."""
+"""Maximum number of a lock's holders that are tracked individually for deadlock detection.
+
+A lock with more holders is called *crowded* and is checked as a whole.
+"""
 
 
 class LockRegistry:
@@ -71,7 +74,7 @@ class LockRegistry:
         return lock
 
     def forget(self, lock: LockEntry) -> None:
-        """Remove a lock if it has no holds, no waits and no delay."""
+        """Remove a lock from the registry if it is not held, waited for or delayed."""
         if lock.held or lock.queue is not None or lock.free_at_ms:
             return
         domain = lock.domain
@@ -105,7 +108,7 @@ class LockRegistry:
             self._count(hold.owner, -1)
 
     def reindex_hold(self, hold: LockHold, request: int) -> None:
-        """Reindex a hold under the request that gave it its current token."""
+        """File a hold under a new request number, after that request has upgraded the hold."""
         holds = hold.lease.holds
         del holds[hold.request]
         hold.request = request

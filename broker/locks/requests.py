@@ -22,7 +22,7 @@ _ACQUIRE = (OwnerEvent.ACQUIRE_SHARED, OwnerEvent.ACQUIRE_EXCLUSIVE, OwnerEvent.
 _AWAIT = (OwnerEvent.AWAIT_SHARED, OwnerEvent.AWAIT_EXCLUSIVE, OwnerEvent.AWAIT_PERMIT)
 """The events for an acquire request, indexed by mode."""
 DURATION_MS_MAX = 1 << 52
-"""Maximum wait or delay. Longer values are clamped so that timestamps fit in 64 bits."""
+"""Maximum wait timeout or lock delay in ms. Longer values are clamped to avoid 64-bit overflow."""
 _MODES = {int(mode): mode for mode in Mode}
 
 Answer: TypeAlias = "tuple[int, int, int, Cycle | None]"

@@ -28,7 +28,7 @@ from broker.wire.base import convert_struct
 from broker.wire.placement import shard_of
 
 SHARE_MIN: Final = 8
-"""Minimum number of locks requested from each shard."""
+"""Minimum number of locks that are requested from each shard for one page of a listing."""
 
 _page = msgspec.msgpack.Decoder(wire.LockPage)
 _waits = msgspec.msgpack.Decoder(wire.Waits)
@@ -58,9 +58,10 @@ def _list_plan(caller: plans.Caller, operation: p.ListLocks, config: Config) -> 
 
 
 def _merge_pages(pages: list[wire.LockPage], limit: int) -> wire.LockPage:
-    """Merge the shards' pages, stopping at the first point where a shard was truncated.
+    """Merge the shards' pages of locks into one sorted page.
 
-    Beyond that point, the next lock in order is unknown.
+    The merged page ends at the earliest point where a shard's page was truncated, because that
+    shard may have more locks after it.
     """
     ends = min((page.next for page in pages if page.next is not None), default=None)
     locks = sorted(
@@ -110,9 +111,9 @@ WAIT_MS_MAX: Final = 1 << 40
 """Maximum wait timeout, about 35 years."""
 
 RENEW: Final = "lease.renew"
-"""The query type of `LeasesQuestion`."""
+"""Name of the query that renews leases (`LeasesQuestion`)."""
 ASK: Final = "lock.ask"
-"""The query type of `RequestsQuestion`."""
+"""Name of the query that returns the status of lock requests (`RequestsQuestion`)."""
 
 
 class LeasesQuestion(msgspec.Struct, frozen=True, array_like=True):

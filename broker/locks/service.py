@@ -53,7 +53,8 @@ class LockService(Service):
         self.leases.mark_changed(entry.shard, command.session, command.lease)
 
     def lead(self, shard: Shard) -> None:
-        shard.machine[LockMachine].take_counts()  # discard: earlier leaders counted these
+        # discard the counts, which earlier leaders have already reported
+        shard.machine[LockMachine].take_counts()
 
     def follow(self, number: int) -> None:
         shard = self._cluster.shards.get(number)

@@ -28,7 +28,7 @@ class LockTimers:
         self._number = 0  #: tie-breaker, since two delays of a lock may end at the same time
 
     def watch(self, wait: Wait) -> None:
-        """Add the deadline of a new wait, if it has one."""
+        """Start the timeout timer for a new wait, if the wait has a deadline."""
         if wait.deadline_ms:
             self._open += 1
             heappush(self._waits, (wait.deadline_ms, wait.lease.session, wait.request, wait))

@@ -21,11 +21,11 @@ PAGE_CHARACTERS: Final = 256 << 10
 """Approximate limit on the characters of names and notes in one page."""
 
 STEPS_MAX: Final = 1000
-"""Approximate limit on the total deadlock cycle steps in one response."""
+"""Approximate limit on the total number of deadlock cycle steps in one response."""
 
 
 class ViewContext(NamedTuple):
-    """The context needed to build lock views."""
+    """The shard, current time and client lookup that are needed to describe a lock."""
 
     shard: int
     now_ms: int
@@ -108,7 +108,7 @@ class LockViews:
 def lock_view(
     lock: LockEntry, most: int | None = None, look: ViewContext = UNNAMED
 ) -> wire.LockView:
-    """Return a lock's view with at most `most` holders and `most` waiters, or all if None."""
+    """Describe a lock for inspection, listing up to `most` holders and waiters (None for all)."""
     first, waits = lock.next, lock.waits()
     return convert_struct(
         wire.LockView,
