@@ -14,7 +14,7 @@ from broker.shard.pieces import array_header, encode_binary_pieces
 class ResultsState(msgspec.Struct, frozen=True, array_like=True):
     """The state of the result store, without value bodies.
 
-    The order of the digests in a bucket is preserved, because `pass_time` removes them in that
+    The order of the digests in a bucket is preserved, because `process_timers` removes them in that
     order.
     """
 

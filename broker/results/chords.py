@@ -29,7 +29,10 @@ INDEX_MAX = (1 << 8 * _INDEX_BYTES) - 2
 _NO_INDEX = INDEX_MAX + 1
 DECODED_MAX = 256
 SMALL_WEIGHT = 128
-"""Weight above which a chord stays decoded, because decoding it for each part would be too slow."""
+"""Number of parts above which a chord is kept decoded in memory.
+
+Decoding a larger chord again for each arriving part would be too slow.
+"""
 
 
 @dataclass(slots=True)
@@ -41,7 +44,9 @@ class Chord:
     claimed_by: bytes = b""  #: part that made the claim; b"" for a start command
     expires_ms: int = 0  #: in log entry time; 0 for no expiry
     parts: dict[bytes, bytes] = field(default_factory=dict)
-    """Digest of a part's name -> its index and command id, big-endian so that the bytes sort."""
+    """The parts received so far. Maps the digest of a part's name to the part's index and command
+    id, which are stored big-endian so that the values sort in header order.
+    """
     grown: dict[bytes, None] = field(default_factory=dict)
     """Digests of the part names that were added beyond the initial size."""
 
@@ -56,7 +61,7 @@ class Chord:
         return len(self.parts) + len(self.grown)
 
     def ids(self) -> list[int]:
-        """Return the ids of the commands that carried the parts, by index and then by arrival."""
+        """Return the ids of the commands that stored the parts, sorted by index, then arrival."""
         return [
             int.from_bytes(place[_INDEX_BYTES:], "big") for place in sorted(self.parts.values())
         ]
@@ -82,7 +87,7 @@ def part_sort_key(index: int, id: int) -> bytes:
 
 
 class ChordTable:
-    """The open chords, in the order in which they were started.
+    """The unfinished chords of a shard, in the order in which they were started.
 
     Most chords are kept encoded, which takes a third of the memory and lets a checkpoint simply
     concatenate them.
@@ -105,7 +110,7 @@ class ChordTable:
         return iter(self._encoded)
 
     def get(self, group: bytes) -> Chord | None:
-        """Return a chord, or None. It may be modified until the next `get` or `create` call."""
+        """Return a chord, or None. The caller may modify it until the next `get` or `create`."""
         chord = self._decoded.get(group) or self._large.get(group)
         if chord is None and (encoded := self._encoded.get(group)) is not None:
             chord = self._keep_decoded(group, chord_from(_state.decode(encoded)))

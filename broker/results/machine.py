@@ -60,37 +60,39 @@ from broker.wire.features import Feature
 from broker.wire.pressure import CHORDS, RESULTS
 
 Progress: TypeAlias = "tuple[int, int | None, bool, bool]"
-"""A chord's part count, its size, whether the caller holds the claim, and whether it has ended."""
+"""A chord's progress: (parts received, total parts, caller may send the body, chord has ended)."""
 
 EXPIRED_MAX = 10_000
 """Maximum number of expired results that one log entry removes."""
 BLOCK_WEIGHT = 10
-"""Cost of removing one expired block, counted against `EXPIRED_MAX`."""
+"""Number of results that one expired archive block counts as toward `EXPIRED_MAX`."""
 EVICTED_MAX = 1000
-"""Maximum eviction batch size. A full store otherwise evicts 0.1% of its limit at a time.
+"""Maximum number of results evicted in one batch. A batch is normally 0.1% of the store's limit.
 
 Evicting one key at a time would be slow, because finding the first key of a dictionary takes longer
 the more keys were deleted before it.
 """
 KEPT_MAX = 8192
-"""Number of evictable records that are kept even beyond the limit, capped at an eighth of the
-limit. Without this reserve, many open chords would cause new results to evict each other.
+"""Number of evictable results that a full store keeps, up to one eighth of its limit.
+
+Without this reserve, a store filled with open chords would evict each result as soon as the next
+one arrived.
 """
 SEARCHED_MAX = 4 * EVICTED_MAX
 """Maximum number of records that one eviction examines."""
 WIDTH_MAX = 1 << 16
-"""Maximum width of an expiry bucket in milliseconds."""
+"""Maximum time span in milliseconds of a bucket, which groups results that expire together."""
 ENDED_MS = 86_400_000
 """Milliseconds for which an ended chord without a TTL is remembered."""
 NUMBER_MAX = (1 << 63) - 1
 RECORD_MEMORY_BYTES = 300
 CHORD_MEMORY_BYTES = 100
 BLOCK_MEMORY_BYTES = TABLE_BYTES + 400
-"""Approximate memory per item in bytes, used to report usage by owner."""
+"""Approximate bytes of memory per record, chord and block, used in storage usage reports."""
 
 
 class FoundResult(NamedTuple):
-    """A key's value: the id of the command that carried it, or a counter's number."""
+    """A lookup result: the id of the log command that contains the value, or a counter's value."""
 
     id: int
     number: int | None
@@ -112,9 +114,9 @@ class ResultMachine(Machine):
         self._times: list[int] = []  #: heap of bucket times; may include deleted buckets
         self._evictable_ids = SortedIds()
         self._pinned_ids = SortedIds()  #: ids of protected values and chord parts
-        self._parts = 0  #: total across all chords
+        self._parts = 0  #: total number of parts in all chords
         self._claims: dict[int, dict[bytes, None]] = {}  #: session -> its claimed chords
-        self._evicted = 0  #: since this node started; not replicated
+        self._evicted = 0  #: results evicted since this node started; not replicated
 
     def __len__(self) -> int:
         """Return the number of in-memory items, which `results_per_shard_max` limits.
@@ -167,14 +169,14 @@ class ResultMachine(Machine):
         return chord.ids() if chord is not None else []
 
     def progress(self, group: bytes) -> Progress | None:
-        """Return a chord's progress as seen without the claim, or None if it does not exist."""
+        """Return a chord's progress, or None if it does not exist. The claim flag is False."""
         if (ended := self._get(group)) is not None:
             return ended.place, ended.place, False, True
         chord = self._chord(group)
         return None if chord is None else (len(chord.parts), chord.total or None, False, False)
 
     def ids_between(self, low: int, high: int) -> array[int]:
-        """Return the ids in [low, high] whose bodies are still needed, in ascending order."""
+        """Return the sorted ids in [low, high] of the commands whose values are still needed."""
         every = (self._evictable_ids, self._pinned_ids, self.blocks.ids)
         parts = [part for ids in every if (part := ids.between(low, high))]
         return parts[0] if len(parts) == 1 else array("Q", sorted(chain.from_iterable(parts)))
@@ -237,7 +239,7 @@ class ResultMachine(Machine):
             left -= BLOCK_WEIGHT
 
     def end_session(self, session: int) -> None:
-        """Release the chord claims of a session that has ended."""
+        """Release an ended session's claims on chords, so that other workers can finish them."""
         for group in self._claims.pop(session, ()):
             chord = self._chords.get(group)
             assert chord is not None
@@ -495,7 +497,10 @@ class ResultMachine(Machine):
         return self._context.features >= Feature.RESULT_EVICTION
 
     def _evict(self, wanted: int) -> None:
-        """Evict the oldest evictable records, and mark the other records passed as protected."""
+        """Evict up to `wanted` of the oldest evictable records.
+
+        Any other records encountered are marked as protected, so that later evictions skip them.
+        """
         evicted: list[bytes] = []
         skipped: list[bytes] = []
         for key, packed in islice(self._records.items(), SEARCHED_MAX):
@@ -527,8 +532,8 @@ class ResultMachine(Machine):
             if evictable > kept and self._large:
                 self._evict_keys(list(islice(self._large, wanted)))
             elif evictable > kept:
-                # If this only skips records, the limit is exceeded by one. Each record is skipped
-                # only once.
+                # This call may find nothing to evict, in which case the store exceeds its limit by
+                # one. That is bounded, because each record is skipped only once.
                 self._evict(wanted)
             return None
         text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
@@ -572,8 +577,8 @@ class ResultMachine(Machine):
     # --- checkpoints ----------------------------------------------------------------------
 
     def save(self) -> dict[str, Any]:
-        """Return the checkpoint state. Stores that behave identically produce the same state."""
-        # otherwise use the format of earlier releases
+        """Return the state to save in a checkpoint. Equivalent stores return equal states."""
+        # Without archived or large results, use the format that earlier releases can read.
         is_archived = bool(self.blocks or self._large)
         pieces = encode_state(
             [*self._records, *self._protected, *self._large],

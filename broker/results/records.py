@@ -13,21 +13,22 @@ from typing import Final, NamedTuple
 
 KEY_BYTES: Final = 15
 RECORD_BYTES: Final = 15
-"""Sizes of a key digest and a record. Python allocates 48 bytes for 15, but 64 bytes for 16.
+"""Sizes in bytes of a key digest and of a record.
 
-With 10^9 keys, the probability of a digest collision in a cluster is 1 in 10^18.
+Both are 15 because Python allocates 48 bytes for a `bytes` object of that length, but 64 bytes for
+one of length 16. With 10^9 keys, the probability of a digest collision in a cluster is 1 in 10^18.
 """
 
 FLAGS_AT: Final = 8
 FINAL: Final = 1
 COUNTER: Final = 2
 ENDED: Final = 4  #: marks a chord that has ended
-EVICTABLE: Final = 8  #: a task state
-PROTECTED: Final = 16  #: any other value, such as the scheduler's
+EVICTABLE: Final = 8  #: a task's state, which may be evicted when the store is full
+PROTECTED: Final = 16  #: never evicted; for example, a beat scheduler record
 LARGE: Final = 32  #: a value that is too large to archive
 
 IS_NUMBER: Final = COUNTER | ENDED
-"""Flags of records that hold a number and have no body."""
+"""Flags of the records that contain a number instead of referring to a value in the log."""
 IS_EXPENDABLE: Final = EVICTABLE | FINAL | ENDED
 """Flags that make a record evictable, unless it is also `PROTECTED`. A record written before
 `Feature.RESULT_EVICTION` is neither `EVICTABLE` nor `PROTECTED`, and counts as a task state if it

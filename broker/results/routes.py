@@ -37,7 +37,7 @@ GET: Final = "result.get"
 WATCH: Final = "result.watch"
 UNWATCH: Final = "result.unwatch"
 CHORD_VALUES: Final = "chord.values"
-"""Request kinds for the query types below."""
+"""Names of the result queries, whose arguments are defined below."""
 
 TTL_MS_MAX: Final = 1 << 40
 """Maximum TTL in milliseconds, about 35 years."""

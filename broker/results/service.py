@@ -25,11 +25,12 @@ from broker.wire.results import ResultCommand, ResultOperation, ResultsSeal
 
 # --- Result queries, served by the shard's leader ---
 #
-#     get, watch, unwatch --by shard, `KEYS_PER_QUESTION` each--> leaders --> merged --> response
-#     chord values ----------------------------------------------> leader -------------> response
+# The keys of a get, watch or unwatch request are split by shard into queries of at most
+# `KEYS_PER_QUESTION` keys, and the leaders' responses are merged. A request for a chord's values
+# goes to a single leader.
 #
 # A read creates no log entry. The leader confirms its leadership and responds from its current
-# state (see `queries`).
+# state.
 #
 # A watch reads the current values and subscribes atomically, so the response covers all earlier
 # values and notifications cover all later ones. It needs no leadership check, because the client
@@ -148,7 +149,7 @@ class ResultService(Service):
                 return
 
     def _seal(self) -> None:
-        """Perform one step of building a block, and defer the next to the loop's next phase."""
+        """Perform one step of building an archive block, and schedule the next step."""
         due = [each for each in self._current_archivers() if each.can_seal]
         if (
             due

@@ -1,8 +1,8 @@
-"""Result watches, which are kept in the memory of each shard's leader.
+"""Result watches (subscriptions to a key), which each shard's leader keeps in memory.
 
-    watch --> subscribed --a value is stored--> `Stored` is sent to the session's node
-                     |
-                     +-- unwatch, session ends or leader changes: the watch is dropped
+Whenever a value is stored under a watched key, the leader sends a `Stored` notification to the
+session's node. A watch is dropped when the client cancels it, the session ends or the leader
+changes.
 
 A watch lasts only while this node leads the shard in the same term. If a watch or a notification is
 lost, the client receives a `Resync` or a `Welcome`. It then resends all of its watches for that
@@ -26,7 +26,10 @@ from broker.wire.commands import index_of
 
 
 class WatchingSession(NamedTuple):
-    """A watching session and its node at the time. A session that moves renews its watches."""
+    """A session that watches results, and the node that it was connected to when it subscribed.
+
+    A session that moves to another node sends its watches again.
+    """
 
     session: int
     epoch: int
@@ -84,7 +87,7 @@ class Watchers:
         return None
 
     def unwatch(self, shard: int, session: int, seq: int, digests: Iterable[bytes]) -> None:
-        """Remove a session's watches that predate `seq`, keeping any that overtook this request."""
+        """Remove a session's watches on the given keys, except those added after request `seq`."""
         watched = self._watched.get(shard, {})
         for digest in digests:
             each = watched.get(digest)

@@ -1,11 +1,11 @@
 """The result archive, which moves old results to immutable blocks in the shard's log.
 
-    in memory --`ResultsSeal` from the leader--> a slot in a block --expires or is evicted--> gone
-        ^                                              |
-        +--`ResultRecall`, before a command changes it-+
+The leader archives in-memory results with a `ResultsSeal` command, which gives each result a slot
+in a new block. A result stays there until it expires or is evicted. Before a command changes an
+archived result, a `ResultRecall` command moves the result back to memory.
 
-A key is in only one of these places, so `apply` never reads a block, and no tombstones are needed
-in memory. Blocks are stored like any other body, so snapshots, backups and repair copy them.
+A key is never both in memory and in a block, so `apply` never reads a block, and no tombstones are
+needed in memory. Blocks are stored like message bodies, so snapshots, backups and repair copy them.
 
     blocks.py     the replicated list of blocks
     pages.py      the storage format of a block's values

@@ -30,7 +30,7 @@ from broker.wire.results import ResultCommand, ResultRecall, ResultsSeal
 from raftlog.ready import Role
 
 INDEXED_INLINE: Final = 2
-"""Maximum number of new blocks that a command or query indexes inline instead of waiting."""
+"""Maximum number of new archive blocks that a request indexes itself. With more, it waits."""
 
 
 class _Head(msgspec.Struct, array_like=True, gc=False):
@@ -86,7 +86,10 @@ class Archiver:
         return not blocks.by_id or (blocks is self._blocks and self._indexed_id >= blocks.newest_id)
 
     def is_ready(self) -> bool:
-        """Return whether the index is complete, which `find` requires. May index a few blocks."""
+        """Return whether all blocks are indexed, as `find` requires.
+
+        If only a few blocks are missing from the index, they are indexed now.
+        """
         if not self.is_indexed and len(self._unindexed()) <= INDEXED_INLINE:
             self.index_blocks(INDEXED_INLINE)
         return self.is_indexed
@@ -147,7 +150,10 @@ class Archiver:
     # --- commands and queries -------------------------------------------------------------
 
     def submit(self, session: int, command: bytes, topology: int) -> None:
-        """Add a client's command to the inbox once it is safe, recalling its key if needed."""
+        """Queue a client's result command for the log, first restoring its key if it is archived.
+
+        The command waits while its key is being archived or the index is incomplete.
+        """
         if self._waiting or self._proposed or self._machine.blocks.by_id:
             key = _head.decode(command).key
             if self._waiting or key in (self._proposed or ()) or not self.is_ready():
@@ -159,7 +165,7 @@ class Archiver:
         self.shard.inbox.add(session, command, topology)
 
     def wait(self, then: Callable[[], None]) -> None:
-        """Queue `then` to run, in order, once the index is complete and no block is proposed."""
+        """Queue a callback to run once the index is complete and no new block awaits commit."""
         self._waiting.append(then)
 
     def resume(self) -> None:

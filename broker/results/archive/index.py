@@ -1,8 +1,9 @@
-"""An index of the blocks that may contain a key, using about five bytes per archived result.
+"""An index of the archive blocks that may contain a key, using about five bytes per result.
 
-Eleven bits of a key's digest select a cell, and another 23 bits form its fingerprint. A block has
-at most one key per cell and includes its own fingerprint table. The index stores these tables as
-the columns of a matrix, so a restart copies each table in bulk and a lookup scans a single row.
+Each block has a fingerprint table with 2,048 cells and at most one key per cell. Eleven bits of a
+key's digest select its cell, and another 23 bits form its fingerprint. The index stores these
+tables as the columns of a matrix, so a restart copies each table in bulk and a lookup scans a
+single row.
 
 With 12 million results in a shard, one in 1,400 lookups of an unknown key reads a block needlessly.
 """

@@ -1,4 +1,4 @@
-"""The compressed pages of a block, which let one value be read without decompressing them all.
+"""Compression of an archive block's values in pages, so that a read decompresses only one page.
 
     `ResultsSeal.value`   msgpack [(first slot, zlib(msgpack [value, ...])), ...]
 
@@ -49,7 +49,10 @@ class PageWriter:
 
 
 class BlockReader:
-    """A reader for one block. It caches the last page, because a group's results are adjacent."""
+    """A reader for one archive block.
+
+    It caches the most recently read page, because the results of a Celery group are adjacent.
+    """
 
     def __init__(self, id: int, seal: ResultsSeal) -> None:
         self.id, self._seal = id, seal

@@ -15,14 +15,16 @@ from broker.wire.results import ResultsSeal
 
 BLOCK_RESULTS: Final = 2048
 BLOCK_BYTES: Final = 1 << 20
-"""Maximum number of candidate results, and of uncompressed bytes, for one block.
+"""Maximum number of candidate results, and of uncompressed bytes, for one archive block.
 
-About 1,200 candidates fit. The rest collide with an older result's cell and wait for the next
-block.
+Only about 1,200 of the candidates fit. The others hash to an index cell that an older result
+already uses, and are left for the next block.
 """
 LARGE_BYTES: Final = 64 << 10
-"""Largest value that is archived. Above it, the in-memory record is under 0.5% of the value's
-size.
+"""Size in bytes of the largest value that is archived.
+
+Archiving a larger value would save little, because its in-memory record takes less than 0.5% of the
+value's size.
 """
 STEP_RESULTS: Final = 128
 STEP_BYTES: Final = 2 << 20
@@ -76,7 +78,10 @@ class BlockBuilder:
         return False
 
     def finish(self, changing: Container[bytes]) -> ResultsSeal:
-        """Return the block's command. `changing` has the keys of commands that may follow it."""
+        """Return the command that stores the finished block.
+
+        `changing` contains the keys that queued commands may modify. Those results stay in memory.
+        """
         stale = tuple(slot for slot, key in enumerate(self.keys) if key in changing)
         keys, records = b"".join(self.keys), b"".join(self._records)
         skipped, fingerprints = b"".join(self._skipped), table_of(self.keys)
