@@ -32,7 +32,7 @@ app.conf.update(
 
 @app.task(name="tally.mark")
 def mark(number: int) -> None:
-    """Append the number with a single write, so that concurrent writers cannot interleave."""
+    """Append the task's number to the tally file, in one write so that lines cannot interleave."""
     file = os.open(FILE, os.O_APPEND | os.O_CREAT | os.O_WRONLY, 0o644)
     try:
         os.write(file, b"%d\n" % number)

@@ -1,4 +1,4 @@
-"""Send some tasks. Each call returns once a majority of the nodes has the task on disk."""
+"""Send some tasks. Each call returns once a majority of the nodes have the task on disk."""
 
 from __future__ import annotations
 

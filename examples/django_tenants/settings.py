@@ -11,5 +11,6 @@ CELERY_BROKER_URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//"
 )
 CELERY_TASK_DEFAULT_QUEUE = "tenants"
-CELERY_TASK_ACKS_LATE = True  # with the next line, this keeps waiting tasks in the broker
+# These two settings keep waiting tasks in the broker, where they can be scheduled fairly.
+CELERY_TASK_ACKS_LATE = True
 CELERY_WORKER_PREFETCH_MULTIPLIER = 1

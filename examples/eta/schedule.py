@@ -1,4 +1,4 @@
-"""Schedule one task for soon and one for tomorrow, then look up and revoke the second."""
+"""Schedule two tasks, due in seven seconds and tomorrow, then look up and revoke the second."""
 
 from __future__ import annotations
 

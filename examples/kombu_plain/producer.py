@@ -19,7 +19,7 @@ ORDERS = Queue("orders", Exchange("shop", type="topic", durable=True), routing_k
 def main(count: int) -> None:
     with Connection(URL) as connection, connection.Producer(serializer="json") as producer:
         for number in range(count):
-            # Returns once a majority of the nodes has the message on disk, or raises an error.
+            # Returns once a majority of the nodes have the message on disk, or raises an error.
             producer.publish(
                 {"order": number},
                 exchange=ORDERS.exchange,

@@ -23,7 +23,7 @@ THREADS, TURNS = 4, 10
 
 
 class Stock:
-    """A database row that rejects writes with a lower fencing token than it has already seen."""
+    """A database row that rejects a write whose fencing token is older than the last one used."""
 
     def __init__(self) -> None:
         self._rows = sqlite3.connect(":memory:", check_same_thread=False, isolation_level=None)
