@@ -24,5 +24,8 @@ class BlockedTransport(base.Transport):
         raise ImportError(self.error, name="broker")
 
     def as_uri(self, *_: Any, **__: Any) -> NoReturn:
-        """Raise `ImportError`: password masking needs the client, and workers should fail early."""
+        """Raise `ImportError`, so that a worker fails at startup.
+
+        The URL cannot be formatted, because masking its password requires the `broker` package.
+        """
         self.establish_connection()

@@ -1,10 +1,8 @@
-"""The Kombu channel: a prefetch window, its consumers and their unacknowledged messages.
+"""The Kombu channel, which has a prefetch limit, consumers and their unacknowledged messages.
 
-    open --close()--> closed                 `connection` is None once closed
-    open --connection lost or closed--> closed
-
-    message:  delivered --(tag in `_unsettled`)--> settled by ack or reject
-              delivered --(no_ack)--> settled by the client on arrival
+A channel is open until `close()` is called or its connection is closed or lost. Its `connection`
+attribute is then None. A delivered message stays in `_unsettled` until it is acknowledged or
+rejected, except with `no_ack`, where the client acknowledges it on arrival.
 
 A delivery tag is valid only on its channel, and a channel only within its session. Losing the
 session closes the channel, so a late ack cannot settle a message that has since been redelivered to
@@ -87,7 +85,7 @@ class ChannelConnection(Protocol):
         """Wait for all outstanding publisher confirms."""
 
     def on_consumer_cancelled(self) -> None:
-        """Dispatch the events that have already arrived."""
+        """Dispatch the events that arrived before a consumer was canceled."""
 
 
 class Channel(StdChannel):
@@ -189,7 +187,7 @@ class Channel(StdChannel):
             self._revoke(message)
 
     def _current_stream(self) -> PublishPipeline | None:
-        """Return the stream that collects the caller's confirms, or None outside of a batch."""
+        """Return the pipeline of the batch that the caller is publishing, if any."""
         for stream in (self.stream, BLOCK.get()):
             if stream is not None and stream.accepts_caller:
                 return stream
@@ -554,7 +552,7 @@ class Channel(StdChannel):
         self._settle(delivery_tag, multiple, Outcome.ACK)
 
     def begin(self, delivery_tag: int) -> Delivery | None:
-        """Acknowledge a starting task early, while the broker tracks its worker until `end`.
+        """Acknowledge a task that is starting, and have the broker track it until `end` is called.
 
         Returns the delivery to pass to `end`, or None if the message needs a regular acknowledgment
         instead.
@@ -580,7 +578,8 @@ class Channel(StdChannel):
     def start(self, delivery_tag: int) -> None:
         """Report that processing of an unacknowledged message has started, for rate limiting."""
         if (delivery := self._unsettled.get(delivery_tag)) is not None:
-            with contextlib.suppress(RaftMQError):  # the message then counts until the session ends
+            # After an error, the message counts toward the rate limit until the session ends.
+            with contextlib.suppress(RaftMQError):
                 self._channel.start(delivery)
 
     def hold(self, delivery_tag: int, begun: Delivery | None, seconds: float) -> None:

@@ -39,11 +39,11 @@ CLOSE_TIMEOUT_S = 5.0
 """Timeout in seconds for closing a connection, including the wait for confirms."""
 
 IDLE_POLL_S = 0.001
-"""Replacement for timeouts up to `SHORT_TIMEOUT_S` on a connection that has never had a consumer.
+"""Seconds that `drain_events` waits on a connection that has never had a consumer.
 
-No events can arrive on such a connection. Celery's gevent and eventlet workers poll their event
-dispatcher's connection for 0.1 s between messages to keep heartbeats going, which would limit them
-to 10 tasks per second.
+This replaces timeouts up to `SHORT_TIMEOUT_S`, because no events can arrive on such a connection.
+Celery's gevent and eventlet workers poll their event dispatcher's connection for 0.1 s between
+messages to keep heartbeats going, which would limit them to 10 tasks per second.
 """
 
 SHORT_TIMEOUT_S = 0.1
@@ -65,7 +65,10 @@ _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 
 
 class Connection:
-    """The value of `kombu.Connection.connection`. The transport creates it from an open client."""
+    """A connection to RaftMQ, which Kombu exposes as `kombu.Connection.connection`.
+
+    The transport creates it from an open client.
+    """
 
     def __init__(self, broker: Client, options: Options, kombu_connection: Any) -> None:
         self.broker = broker
@@ -84,7 +87,7 @@ class Connection:
         self.is_worker = False
         """Whether this is the connection on which a Celery worker receives its tasks."""
         self.finalizes_tasks = False
-        """Whether the worker can finalize tasks that the broker has marked as not to be run."""
+        """Whether the worker can store a final state for lost and removed tasks."""
         self.is_stopping = False
         """Whether the application is shutting down, so that undispatched messages are requeued."""
         self.in_cold_shutdown = False
@@ -171,7 +174,8 @@ class Connection:
     def on_consumer_cancelled(self) -> None:
         """Dispatch the events that have already arrived, unless the application is stopping."""
         if is_handling_signal():
-            # not for a connection that a task uses in another thread
+            # Only the worker's own connection stops dispatching. A task in another thread may be
+            # using this one.
             self.in_cold_shutdown = self.is_worker
             return
         if self.is_stopping:
@@ -262,7 +266,8 @@ class Connection:
             loop.remove_reader(self._loop_fd)
 
     def _on_readable(self) -> None:
-        # a task may already have run in the worker's first iteration and received the signal
+        # A task may already have run in the worker's first loop iteration and received the shutdown
+        # signal.
         if is_shutting_down():
             return
         # The descriptor stays readable, so the next iteration dispatches any remaining events.

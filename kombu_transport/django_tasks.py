@@ -2,10 +2,10 @@
 
     TASKS = {"default": {"BACKEND": "kombu_transport.django_tasks.RaftMQBackend"}}
 
-    enqueue --> a task record in the result backend
-            \\-> a message for the Celery task `RUN`, which calls the Django task's function
+Enqueuing a task stores a task record in the result backend (see `django_task_records`) and sends
+the Celery task named by `RUN`, which calls the Django task's function. The Celery result determines
+the task's final state.
 
-`django_task_records` stores the record, and the Celery result determines the task's final state.
 Before Django 6, this module requires the `django-tasks` package, which has the same interface.
 """
 
@@ -104,7 +104,7 @@ class RaftMQBackend(BaseTaskBackend):
         return app
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Enqueue a task. On return, a majority of the nodes has written it to disk."""
+        """Enqueue a task, and return once a majority of the nodes have written it to disk."""
         self.validate_task(task)
         record = TaskRecord(
             task=task.module_path,

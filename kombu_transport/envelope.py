@@ -84,7 +84,7 @@ def envelope_options(
 
 
 def _as_received(value: Any) -> Any:
-    """Normalize an id to the form that the worker receives, so that equal ids get equal keys."""
+    """Convert a task or deduplication id to the form in which a worker will receive it."""
     value = plain(value)
     return str(value) if isinstance(value, UUID) else value
 

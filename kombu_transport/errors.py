@@ -39,7 +39,7 @@ class ResourceExhausted(amqp.RecoverableChannelError):
 
 
 class LimitReached(ResourceExhausted):
-    """A limit that is likely to clear quickly, so Kombu retries the operation."""
+    """A temporary broker limit was reached. Kombu retries the operation."""
 
 
 class StorageFull(ResourceExhausted, OperationalError):

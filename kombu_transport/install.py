@@ -46,13 +46,16 @@ class InstallPhase(Enum):
 class Patch(NamedTuple):
     moment: InstallPhase
     target: str
-    """`module:attribute`, or `app:attribute` or `consumer:attribute` for per-worker objects."""
+    """The attribute to replace, written as `module:attribute`. For an object that belongs to one
+    worker, the form is `app:attribute` or `consumer:attribute`.
+    """
     wrapper: str
-    """A function in this package that takes the original and its root object (the module, `app` or
-    `consumer`) and returns the replacement.
+    """Name of the function in this package that builds the replacement. It is called with the
+    original attribute and its root object (the module, `app` or `consumer`).
     """
     reason: str
-    versions: str = "all"  #: any other value means that the target may be missing
+    #: Celery versions that have the target; unless this is "all", the target may be missing
+    versions: str = "all"
     only_if_imported: bool = False
 
 
@@ -190,7 +193,10 @@ _installed: set[str] = set()
 
 
 def install(moment: InstallPhase, **roots: Any) -> None:
-    """Install any pending patches for `moment`. `roots` supplies `app` and `consumer`."""
+    """Install the patches of the given phase that are not installed yet.
+
+    `roots` supplies the `app` and `consumer` objects for patches that target them.
+    """
     for patch in PATCHES:
         if patch.moment is not moment or patch.target in _installed:
             continue

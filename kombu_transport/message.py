@@ -1,8 +1,7 @@
 """Conversion between Kombu messages and broker payloads.
 
-    Kombu: body (str or bytes), properties, headers
-      <-> broker.protocol.Content: properties, headers, body (bytes)
-      <-> payload: the content as MessagePack, opaque to the broker
+A Kombu message's body, properties and headers are collected in a `broker.protocol.Content` object.
+Its MessagePack encoding is the payload, which is opaque to the broker.
 
 A text body is encoded with its `content_encoding` and delivered as `str`, as Kombu's JSON and YAML
 serializers expect. Compressed and binary bodies remain bytes. Base64 is never used.
@@ -46,10 +45,11 @@ _TEXT = frozenset({"utf-8", "UTF-8", "utf8", "us-ascii", "ascii"})
 
 
 class RunId(NamedTuple):
-    """The identity of a run's message. Retries and repeated calls with one task id each differ.
+    """Identifies the message that a run belongs to.
 
-    The fencing token cannot serve this purpose, because a lost task is finalized through a new
-    delivery with a new token.
+    Each retry, and each repeated call with the same task id, has a different `RunId`. The fencing
+    token cannot serve this purpose, because a lost task is finalized through a new delivery with a
+    new token.
     """
 
     shard: int
@@ -64,7 +64,8 @@ class Message(KombuMessage):
 
     ending = 0  #: an `Ending` if the task must be finalized instead of run
     lifecycle: Any = None  #: the `Lifecycle` of the Celery worker that received the message
-    is_counted_as_crash = False  #: see `worker.crash_limit`
+    #: whether this run was provisionally counted as a crash; see `worker.crash_limit`
+    is_counted_as_crash = False
     _begun: Delivery | None = None  #: set once the broker is tracking the task as running
     _has_ended = False
 
@@ -172,7 +173,7 @@ class Message(KombuMessage):
                 self.start()
 
     def begin_before_running(self) -> bool:
-        """Call `begin` and wait until it has been sent, so that a crash cannot rerun the task.
+        """Acknowledge the task early and wait until that is sent, so that a crash cannot rerun it.
 
         Returns False if the session has ended, in which case the message is requeued.
         """
@@ -203,7 +204,7 @@ class Message(KombuMessage):
             self.channel.end(self._begun, outcome)
 
     def finish(self) -> None:
-        """Remove the message from its queue, unless it is already settled or disconnected."""
+        """Remove the message from its queue, unless it is settled or its session has ended."""
         if self._begun is not None:
             self.end()
         elif not self.acknowledged:
@@ -234,7 +235,7 @@ class Message(KombuMessage):
         return self._begun is not None and is_same
 
     def adopt_redelivery(self, again: Message) -> None:
-        """Adopt the redelivery `again`, so that it is settled when this run finishes.
+        """Take over a redelivery of this running task, so that the current run acknowledges it.
 
         Another thread may call `end` concurrently.
         """

@@ -13,7 +13,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 
 _MARKER = "broker.lock_view"
-"""A submodule that only RaftMQ's `broker` package has. It is a public path, so it never moves."""
+"""A submodule that identifies RaftMQ's `broker` package. It is public, so it is never renamed."""
 
 
 def collision_message() -> str | None:

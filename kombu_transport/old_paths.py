@@ -24,7 +24,10 @@ OLD_PATHS: Final = {
 
 
 class _FormerModule(ModuleType):
-    """An alias module. Names resolve lazily because this package loads during Celery's import."""
+    """A stand-in for a module that existed in an earlier release.
+
+    Its names are resolved lazily, because this package is loaded while Celery is being imported.
+    """
 
     def __getattr__(self, name: str) -> Any:
         package, _, module = self.__name__.rpartition(".")

@@ -26,9 +26,10 @@ CONNECT_TIMEOUT_S = 4.0
 """Default connection timeout in seconds."""
 
 BEYOND_GRACE_S = 20.0
-"""Seconds by which a dead client's session can outlive its grace period. If the client's node has
-failed too, the cluster must detect that and elect a leader, and it then pauses the grace period for
-that node's clients.
+"""Seconds by which a dead client's session can outlive its grace period.
+
+If the client's node has failed too, the cluster needs time to detect the failure and elect a
+leader, and then pauses the grace period of that node's clients.
 """
 
 
@@ -36,7 +37,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Transport options for one connection. Durations are in seconds."""
 
     confirm_publish: bool = True
-    """Whether each publish waits until a majority of the nodes has written the message to disk. If
+    """Whether each publish waits until a majority of the nodes have written the message to disk. If
     false, publishing is asynchronous, and a failure is raised by the next publish, flush or close.
     """
 
@@ -56,8 +57,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum total payload size of unconfirmed messages, in bytes."""
 
     eta_lead: float = 5.0
-    """Time before its `eta` at which a Celery task is delivered. The worker waits out the
-    remainder, during which `celery inspect scheduled` lists the task.
+    """How long before its `eta` a Celery task is delivered. The worker holds the task for the
+    remaining time, during which `celery inspect scheduled` lists it.
     """
 
     read_ahead: bool = False
@@ -158,7 +159,10 @@ def _is_off(value: object) -> bool:
 
 
 def parse_struct(options: Mapping[str, Any] | None, kind: type[T]) -> T:
-    """Build `kind` from the options that it defines. Raises `ConfigError` for an invalid value."""
+    """Validate options and return them as a `kind` struct, ignoring names that it doesn't define.
+
+    Raises `ConfigError` for an invalid value.
+    """
     known: dict[str, Any] = {}
     for field in msgspec.structs.fields(kind):
         value = (options or {}).get(field.name)

@@ -234,7 +234,8 @@ def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) ->
         name
         for name in names
         if all(type(q[name]) in (int, type(None)) for q in seen)
-        and any(q[name] is not None for q in seen)  # bytes are tracked only under a limit
+        # byte counts exist only for queues with a size limit
+        and any(q[name] is not None for q in seen)
     ]
     head = ["queue", *(STATE_TEXTS.get(name, name.replace("_", " ")) for name in counts)]
     rows = [[q["name"], *(q[name] for name in counts)] for q in seen]
@@ -422,7 +423,7 @@ def purge(
 
 
 def _queues(client: Client, names: list[str] | None) -> list[dict[str, Any]]:
-    """Return the virtual host's queues by name. Exclusive queues are omitted unless requested."""
+    """Return the named queues, or by default all non-exclusive queues, sorted by name."""
     from broker.errors import NotFound
 
     vhost = client.address.vhost

@@ -39,7 +39,7 @@ def _run_exit_functions() -> None:
         run()
 
 
-# otherwise that module has already registered itself
+# If `broker.system.at_exit` is already loaded, it has registered its own exit handler.
 if "broker.system.at_exit" not in sys.modules:
     atexit.register(_run_exit_functions)
 
@@ -74,7 +74,7 @@ def _transport() -> str | type:
 
 
 def _reject_http_url() -> str:
-    """Raise a helpful error. Kombu calls this for an http:// or https:// broker URL."""
+    """Raise an error that explains the correct scheme for an http:// or https:// broker URL."""
     problem = "http:// is not a broker URL scheme"
     if collision_message() is not None:
         raise ValueError(problem)

@@ -64,7 +64,7 @@ def _within(block: BlockPipeline) -> Iterator[None]:
 
 
 def _finish_failed(block: BlockPipeline, app: Any = None) -> None:
-    """Wait for the block's confirms, logging errors so that they do not mask the caller's."""
+    """Wait for confirms after the block has raised. Errors are logged to preserve the original."""
     try:
         _finish(block, app)
     except Exception:
@@ -106,7 +106,8 @@ def django_middleware(get_response: Callable[[Any], Any]) -> Callable[[Any], Any
     async def respond_async(request: Any) -> Any:
         block = BlockPipeline(WINDOW)
         with _within(block):
-            response = await get_response(request)  # view errors are already responses here
+            # Django has already turned view errors into responses.
+            response = await get_response(request)
         await asyncio.to_thread(_finish, block)
         return response
 

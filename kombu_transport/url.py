@@ -72,10 +72,10 @@ def _with_port(host: str, port: int | None) -> str:
 
 
 def merge_urls(urls: Iterable[str]) -> Address:
-    """Merge URLs that were split at ';' into the first URL's address with the nodes of all.
+    """Merge URLs that Kombu split at ';' into one address that lists all of their nodes.
 
-    Raises `ConfigError` if a URL is invalid, if the ';' was part of a password, or if only some of
-    the URLs use TLS.
+    All other settings come from the first URL. Raises `ConfigError` if a URL is invalid, if the ';'
+    was part of a password, or if only some of the URLs use TLS.
     """
     first, *others = (url for url in urls if url.strip())
     if "@" not in first and any("@" in other and "://" not in other for other in others):

@@ -21,7 +21,7 @@ _links: WeakKeyDictionary[Any, dict[str, SharedClient]] = WeakKeyDictionary()
 
 
 def get_app_link(app: Any, name: str) -> SharedClient:
-    """Return the application's shared link with the given connection name.
+    """Return the application's `SharedClient` for the given connection name.
 
     Each name gets a separate session, which is configured by `broker_transport_options` and appears
     under that name in the management tools. Raises `ConfigError` if the broker is not RaftMQ or an

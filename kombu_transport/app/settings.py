@@ -39,7 +39,8 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
         keep_failed: Keep each permanently failed task in the `celery.failed` queue, and store
             its name and arguments with its result, so that an operator can retry it.
     """
-    from kombu_transport.worker.cancellation import add_is_cancelled_method  # lazy: see `__init__`
+    # Imported lazily, because this package may be loaded while Celery is still being imported.
+    from kombu_transport.worker.cancellation import add_is_cancelled_method
 
     add_is_cancelled_method()  # workers do this too, but tasks can also be called directly
     defaults = {**SAFE_SETTINGS, "result_extended": True} if keep_failed else SAFE_SETTINGS
@@ -63,7 +64,8 @@ def assign_setting(conf: Any, name: str, value: object) -> None:
     Before Celery 5.7, a namespaced name, as used in Django settings, shadows an assignment to the
     plain name.
     """
-    from celery.utils.text import match_case  # lazy: see `__init__`
+    # Imported lazily, because this package may be loaded while Celery is still being imported.
+    from celery.utils.text import match_case
 
     namespaced = match_case(conf.prefix + name, conf.prefix) if conf.prefix else name
     conf[namespaced if namespaced in conf else name] = value

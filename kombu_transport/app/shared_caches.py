@@ -1,6 +1,7 @@
 """A per-process registry of caches, for frameworks that repeatedly create cache objects.
 
-    (cluster, connection options) --> one client --(name, options)--> one `Cache`
+There is one client for each combination of cluster and connection options. Each client has one
+`Cache` for each combination of cache name and options.
 
 Clients and caches can be created before a fork. Each child then gets its own session and cached
 copies. If a session is lost, the next call opens a new one.

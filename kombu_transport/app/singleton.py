@@ -1,11 +1,12 @@
 """Singleton tasks, which use a cluster lock to limit concurrent runs per key.
 
-    task is delivered --lock is free--> runs while the lease is renewed --> lock is released
-          |
-          +--busy-- on_running = "wait"    republished with a countdown
-          |                      "skip"    marked as REVOKED immediately
-          |                      "reject"  rejected, which dead-letters it
-          +--held by a crashed run of the same task: always republished
+If the lock is busy when a task is delivered, the `on_running` option determines what happens:
+
+    "wait"     the task is republished with a countdown
+    "skip"     the task is marked as REVOKED immediately
+    "reject"   the task is rejected, which dead-letters it
+
+A task is always republished if the lock is held by a crashed run of the same task.
 
 The lock is held while the task's function runs, and the task can pass its fencing token to services
 that check tokens (`docs/guides/locks.md`). If the process dies, the lock is released when its lease
@@ -38,7 +39,7 @@ from kombu_transport.envelope import DEDUPLICATION_ID
 
 # --- Lock names ---
 #
-# `broker.client.cache.cache` derives the name from the task's arguments. Long names are truncated
+# `name_of_call` derives the name from the task's arguments. Long names are truncated
 # and suffixed with their SHA-256 hash.
 
 
@@ -49,7 +50,7 @@ LOCK_NAME_BYTES_MAX = 240
 def key_of(
     key: Key, run: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> str:
-    """Return the lock name for one call of `run`. See `name_of_call`."""
+    """Return the lock name for one call of a task, derived from the arguments selected by `key`."""
     return truncate_name(name_of_call("singleton_key", key, run, args, kwargs))
 
 
@@ -60,12 +61,12 @@ def truncate_name(name: str) -> str:
 
 # --- Acquiring the lock and applying `singleton_on_running` ---
 #
-#     acquire --granted--> run
-#        |
-#        +-- busy -- held by an earlier run of this task --> republish
-#        |        \- otherwise ---------------------------> republish (wait), skip or reject
-#        +-- the cluster's lock limit is reached ----------> republish
-#        +-- the cluster is unavailable -------------------> requeue, or raise the error
+# If the lock cannot be acquired, the outcome depends on the cause:
+#
+# - An earlier run of this task holds the lock: the task is republished.
+# - Another task holds the lock: the task is republished, skipped or rejected, as configured.
+# - The cluster has reached its lock limit: the task is republished.
+# - The cluster is unavailable: the task is requeued with `acks_late`, and otherwise fails.
 #
 # A task is republished with the same id and a countdown before its current message is acknowledged.
 # A task must never be skipped because of its own earlier run, or it would be lost whenever its
@@ -78,7 +79,10 @@ TRIES_HEADER: Final = "x-singleton-tries"
 """Header that counts how many times the task has been republished to wait for its lock."""
 
 ACQUIRE_ATTEMPTS: Final = 5
-"""Maximum number of attempts when a busy lock is released before its holder can be read."""
+"""Maximum number of attempts to acquire a task's lock in one run.
+
+Another attempt is needed only if a busy lock is released before its holder can be looked up.
+"""
 
 
 def acquire_or_abort(task: Any, lock: Lock) -> None:
@@ -210,7 +214,7 @@ class SingletonTask(Task):
     """Action to take when the lock is busy: "wait", "skip" or "reject"."""
 
     singleton_wait: float = 0.0
-    """Seconds to queue for the lock, occupying a worker slot, before it is considered busy."""
+    """Seconds to wait for the lock before it counts as busy. Waiting occupies a worker slot."""
 
     singleton_countdown: float = 1.0
     """Seconds until a waiting task is redelivered. The delay doubles after each attempt."""

@@ -36,7 +36,8 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""  #: task name
     queue: str = ""  #: queue that contains the task's message
     due: datetime | None = None  #: when a scheduled message becomes ready for delivery
-    worker: str = ""  #: worker that has or lost the task; host:pid if it sends no reports
+    #: worker that is running the task or was lost with it; host:pid if its name is unknown
+    worker: str = ""
     since: datetime | None = None  #: when the worker received the task, or was lost
     deliveries: int = 0  #: number of deliveries so far
     reason: str = ""  #: why the message was dead-lettered or removed

@@ -1,4 +1,4 @@
-"""Detection of whether an application uses RaftMQ, without importing `broker`."""
+"""A check for whether an application uses RaftMQ that avoids importing the `broker` package."""
 
 from __future__ import annotations
 

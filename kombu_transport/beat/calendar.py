@@ -15,8 +15,9 @@ DAY: Final = timedelta(days=1)
 HOUR: Final = timedelta(hours=1)
 MINUTE: Final = timedelta(minutes=1)
 SEARCH_DAYS: Final = 41 * 366
-"""Days to search. The longest gap in a valid crontab is 40 years (February 29 on a given
-weekday).
+"""Number of days to search for a crontab's next match.
+
+The longest gap in a valid crontab is 40 years (February 29 on a given weekday).
 """
 
 

@@ -105,7 +105,7 @@ def _times_text(minutes: Sequence[int], hours: Sequence[int]) -> str:
 
 
 def _step(numbers: Sequence[int], cycle: int) -> int:
-    """Return the step if `numbers` start at 0 and divide `cycle` evenly, otherwise 0."""
+    """Return n if `numbers` are exactly the multiples of n in `cycle` (cron's `*/n`), else 0."""
     steps = {later - number for number, later in pairwise([*numbers, cycle])}
     return steps.pop() if len(numbers) > 1 and numbers[0] == 0 and len(steps) == 1 else 0
 

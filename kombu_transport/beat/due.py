@@ -1,11 +1,9 @@
 """Due time calculation for schedule entries.
 
-    previous due time --schedule--> next due time --schedule--> ...
-
 A due time depends only on the previous due time and the schedule, never on a clock, so a scheduler
-that takes over computes the same times as its predecessor. After an outage, all due times missed in
-the last `catch_up` seconds are sent. If there are none in that window, only the most recent missed
-time is sent.
+that takes over computes the same times as its predecessor. After an outage, the task is sent for
+each due time missed in the last `catch_up` seconds. If there are none in that window, it is sent
+only for the most recent missed time.
 
 All arithmetic is in UTC, because Python compares and subtracts datetimes of the same zone by wall
 clock, which is wrong across a daylight saving transition.
@@ -25,7 +23,7 @@ from kombu_transport.beat.calendar import DAY, next_crontab_time, next_relative_
 EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 MICROSECOND = timedelta(microseconds=1)
 MIN_STEP = timedelta(seconds=1)
-"""Minimum step when a schedule returns a due time that is not after the previous one."""
+"""Time added to the previous due time if a schedule fails to return a later one."""
 
 
 class FreezableClock:
@@ -92,7 +90,10 @@ def _remaining_at(schedule: Any, last: datetime) -> timedelta:
 
 
 def due_after(schedule: Any, last: datetime, now: datetime, catch_up: timedelta) -> datetime:
-    """Return the first due time after `last` that the catch-up rule does not skip, in UTC."""
+    """Return the next due time after `last`, in UTC, skipping runs that were missed long ago.
+
+    Runs missed more than `catch_up` ago are skipped, unless that would skip the latest missed run.
+    """
     last, now = to_utc(last), to_utc(now)
     first = next_due(schedule, last)
     horizon = now - catch_up

@@ -1,7 +1,7 @@
 """Leader election for beat schedulers. The scheduler that holds the lock is active.
 
-    standby --elected--> active --lease expires or lock is lost--> standby
-                           \\--resigns: another scheduler takes over immediately
+An active scheduler returns to standby if its lease expires or it loses the lock. If it resigns,
+another scheduler takes over immediately.
 
 The lock is in the `celery-beat` domain, and its name comes from the `raftmq_beat` setting. Before
 sending each task, the scheduler checks that it is still active. The check uses only the local clock

@@ -9,7 +9,10 @@ from typing import Any, NamedTuple
 
 
 class Wakeup(NamedTuple):
-    """An entry's next processing time. Valid until the entry or its schedule is replaced."""
+    """The time at which the scheduler must next check an entry.
+
+    It is valid until the entry or its schedule is replaced.
+    """
 
     at: datetime
     entry: Any

@@ -17,7 +17,7 @@ from broker.client.schedules import Record, record_key
 __all__ = ["Record", "Records"]
 
 RECORD_TTL_S = 90 * 86_400.0
-"""Lifetime of a record in seconds. Records of entries that still exist are refreshed earlier."""
+"""Seconds until a last-run record expires. The scheduler renews the records that it still uses."""
 
 
 class Records:

@@ -1,15 +1,13 @@
 """A `celery beat` scheduler that can run on several machines: `celery -A app beat -S raftmq`.
 
-    elected --> load last runs --> wait for the next due time --> publish --> save the run
-       ^                                      ^                                   |
-       |                                      +-----------------------------------+
-       +-- standby <-- lock lost, or resigned
+One scheduler is active and the others are on standby. When a scheduler is elected, it loads the
+last run of each entry from the cluster. It then repeatedly waits for the next due time, publishes
+the task and saves the run, until it loses its lock or resigns.
 
-One scheduler is active and the others are on standby. The active scheduler publishes each due task
-once, with a confirm and a deduplication id. The id combines the entry name and due time
-(`beat_due`), and the broker remembers it for an hour. If the active scheduler crashes or stalls,
-its successor resumes from the last saved due time. If both publish the same task, the broker drops
-the duplicate.
+Each due task is published once, with a confirm and a deduplication id. The id combines the entry
+name and due time (`beat_due`), and the broker remembers it for an hour. If the active scheduler
+crashes or stalls, its successor resumes from the last saved due time. If both publish the same
+task, the broker drops the duplicate.
 
 Due times cannot be computed for an entry that overrides `is_due`. Such an entry is polled, as in
 Celery's own scheduler, and its deduplication id contains the time of the previous run instead.
@@ -50,7 +48,7 @@ WINDOW_MS = 3_600_000
 STANDBY_S = 10.0
 """Maximum duration of one election attempt or one sleep, in seconds."""
 PAUSE_S = 1.0
-"""Seconds to wait after an error. The wait is halved while the lock is in jeopardy."""
+"""Seconds to wait after an error. Half as long is used while a lease renewal is overdue."""
 REFRESH_INTERVAL_S = 86_400.0
 """Interval in seconds at which records are rewritten so that they do not expire."""
 DEDUPLICATION_ID_MAX = 250
@@ -61,7 +59,10 @@ POLL_MAX_S = 100 * 365 * 86_400.0
 
 
 class Firing(NamedTuple):
-    """The outcome of one due time. These are the last three fields of a `Record`."""
+    """The outcome of one scheduled run: the task's id and send time, or why it was not sent.
+
+    These are the last three fields of a `Record`.
+    """
 
     task_id: str = ""
     sent_us: int = 0
@@ -82,7 +83,8 @@ class RaftMQScheduler(Scheduler):
         self.records = Records(self.options.name)
         self._queue = DueQueue(self._wakeup_time)
         self._outcome: Any = None  #: result or exception of the last `apply_async`
-        self._declined: set[str] = set()  #: entries whose `is_due` declined the estimated time
+        #: entries whose custom `is_due` returned false at the estimated due time
+        self._declined: set[str] = set()
         self._firings: dict[str, Firing] = {}  #: latest outcome of each entry
         self._described: set[str] = set()  #: entries in the stored description
         self._records_loaded = (
@@ -243,7 +245,9 @@ class RaftMQScheduler(Scheduler):
             logger.exception("beat: cannot compute when %r is due; check its schedule", entry.name)
             is_due, delay = False, self.max_interval
         if is_due:
-            now = self._now()  # `is_due` read the clock later and must not see this run as early
+            # Read the clock again, so that the recorded run is not earlier than the time at which
+            # `is_due` found the entry due.
+            now = self._now()
             firing = self._publish(entry, now, f"after:{to_us(to_utc(entry.last_run_at))}")
             if firing is None:
                 return

@@ -1,10 +1,8 @@
 """The lock returned by `cache.lock()` in `kombu_transport.django_cache`.
 
-It has the same methods as a django-redis lock, so existing code keeps working:
-
-    free --acquire--> held --release--> free
-                       |---timeout--> free; `check` and `release` raise `LockLost`
-                       `---holder crashes--> free within seconds, regardless of the timeout
+It has the same methods as a django-redis lock, so existing code keeps working. When its timeout
+expires, the lock is released, and `check` and `release` raise `LockLost`. If its holder crashes,
+the lock is released within seconds, regardless of the timeout.
 
 The cluster does not enforce the timeout. The client renews the lease and releases the lock when the
 timeout expires. `check` returns a fencing token, which lets other services reject writes from a
@@ -29,7 +27,7 @@ _owners: Iterator[int] = itertools.count()
 
 
 class LockExpiry:
-    """The timeout of one lock acquisition. It never releases a later acquisition of the lock."""
+    """A timer that releases a lock after its timeout. It never affects a later acquisition."""
 
     def __init__(self, hold: Lock, seconds: float) -> None:
         """Start the timer. `hold` must be a `Lock` object bound to this acquisition only."""
@@ -43,7 +41,7 @@ class LockExpiry:
         return time.monotonic() >= self._ends
 
     def extend(self, seconds: float, *, from_now: bool) -> None:
-        """Move the deadline to `seconds` after the current one or, with `from_now`, after now."""
+        """Add `seconds` to the timeout or, with `from_now`, restart it with that duration."""
         self._timer.cancel()
         self._ends = seconds + (time.monotonic() if from_now else self._ends)
         self._timer = self._start_timer()

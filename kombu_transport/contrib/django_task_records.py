@@ -26,7 +26,10 @@ UNFINISHED_S: Final = 86_400.0
 The record must expire eventually, because a purged or revoked task never runs.
 """
 SHORT_RUN_S: Final = 60.0
-"""Seconds by which a record may expire before its result. This saves short tasks one request."""
+"""Run time in seconds up to which a finished task's record may keep its original expiry time.
+
+The record then expires slightly before the result, but a short task saves one request.
+"""
 
 
 class TaskRecord(msgspec.Struct, kw_only=True):

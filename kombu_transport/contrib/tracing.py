@@ -1,6 +1,8 @@
 """OpenTelemetry spans for publishing and processing messages.
 
-    application span -> publish (until confirmed) --traceparent header--> process (callback)
+The "publish" span is a child of the application's current span and lasts until the message is
+confirmed. The `traceparent` header connects it to the "process" span, which covers the consumer's
+callback.
 
 A message that already has a trace context keeps it, and the publish span links to that context.
 

@@ -1,8 +1,10 @@
-"""Default fairness keys for outgoing messages. The broker reads the key from `x-key`.
+"""Default fairness keys for outgoing messages. The broker reads the key from the `x-key` header.
 
-`x-key` header                  used as is; None or "" means no key
-`MessageGroupId` property       copied to the header, because `retry()` drops properties
-task sent by a running task     inherits the running task's key
+The first of these rules that applies determines the key:
+
+1. An existing `x-key` header is used as is. None or "" means that the message has no key.
+2. A `MessageGroupId` property is copied to the header, because `retry()` drops properties.
+3. A task that is sent by a running task inherits the running task's key.
 """
 
 from __future__ import annotations

@@ -28,10 +28,10 @@ WINDOW = 256
 def publish_in_batch(
     results: Iterator[Any], producer: Any, app: Any, options: dict[str, Any]
 ) -> Iterator[Any]:
-    """Yield from `results` with pipelined publishing, then wait for all confirms.
+    """Publish a group's tasks without waiting for each confirm, then wait for all of them.
 
-    `results` is Celery's generator, which publishes one task per item. `options` are the arguments
-    of the group's `apply_async`.
+    `results` is Celery's generator, which publishes one task per item. Its items are yielded
+    unchanged. `options` are the arguments of the group's `apply_async`.
     """
     if not parse(producer.connection.transport_options).batch_groups:
         yield from results

@@ -1,7 +1,7 @@
 """Recovery when a task's queue has been deleted, for example by an operator or a policy.
 
-    task is published to a queue by name --unroutable--> `QueueMissing`
-      --Kombu retries--> the queue is redeclared and the task is republished
+Publishing a task to a queue that no longer exists raises `QueueMissing`. Kombu then retries, which
+redeclares the queue and republishes the task.
 
 Kombu declares each queue only once per connection, so its declaration cache is cleared first. If
 the second attempt is also unroutable, the application evidently does not declare that queue, and

@@ -1,12 +1,12 @@
 """A patch that disables Celery's delayed delivery for RabbitMQ quorum queues.
 
-    a queue with `x-queue-type: quorum` on a broker with driver type "amqp"
-        --Celery--> ETAs routed through Celery's own exchanges and queues, and a fixed prefetch
+If an AMQP broker has a queue with `x-queue-type: quorum`, Celery routes ETA tasks through its own
+delay exchanges and queues, and uses a fixed prefetch count.
 
 An application that migrated from RabbitMQ may still declare quorum queues. RaftMQ delays ETA tasks
 natively in every queue, so if Celery delayed them too, they would run after about twice their
 delay. Celery detects quorum queues with a single function, which receives the transport's driver
-type. This module makes that function report none for RaftMQ.
+type. This module makes that function report no quorum queues for RaftMQ.
 """
 
 from __future__ import annotations

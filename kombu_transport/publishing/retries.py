@@ -20,15 +20,16 @@ from kombu_transport.errors import ResultsUnavailable, StorageFull
 from kombu_transport.results.retry_policy import SpaceWait, pause_s
 
 IS_FOLLOW_UP: ContextVar[bool] = ContextVar("raftmq_follows", default=False)
-"""Whether the current context is sending a task's follow-up messages."""
+"""Whether a worker is sending a task's follow-up messages, such as a retry or a callback."""
 
 T = TypeVar("T")
 
 
 def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
-    """Return `send()`, retrying under the retry policy if it sends a follow-up message.
+    """Call `send`, retrying transient errors if a worker is sending a retry, callback or similar.
 
-    `send` publishes one message through `producer`, or only connects the producer.
+    `send` publishes one message through `producer`, or only connects the producer. Its result is
+    returned.
     """
     if not IS_FOLLOW_UP.get():
         return send()

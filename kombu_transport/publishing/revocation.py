@@ -26,7 +26,7 @@ _REPLIES = "reply."
 
 
 def mark_revoked_in_worker(task_id: str) -> None:
-    """Add a task to Celery's revoked set, if this process is a worker, before it is handled."""
+    """Add a task to Celery's revoked set so that it does not run, if this process is a worker."""
     state = sys.modules.get("celery.worker.state")
     if state is not None:
         state.revoked.add(task_id)

@@ -1,9 +1,10 @@
 """Pipelined publishing, which sends messages without waiting for each confirm.
 
-    publish --> sent --confirmed--> done
-                   \\--no response, unroutable or limit reached--> lost: the caller republishes
+A message that gets no response, is unroutable or hits a broker limit is considered lost, and is
+returned to the caller for republishing.
 
-If a group's tasks are generated slowly, the first ones can run in the meantime.
+Messages are sent immediately, so if a group's tasks are generated slowly, the first ones can run in
+the meantime.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ class PublishPipeline:
     ) -> None:
         """Send a message, first waiting for the oldest confirm if the window is full.
 
-        Only this message's errors are raised, because any error makes the caller retry this
-        message.
+        Failures of earlier messages are not raised here, because the caller would respond by
+        retrying the wrong message.
         """
         while len(self._unconfirmed) >= self._window:
             self._wait()
@@ -103,7 +104,7 @@ class BlockPipeline(PublishPipeline):
 
     @property
     def accepts_caller(self) -> bool:
-        """Whether the block still accepts messages. `BLOCK` determines which callers can use it."""
+        """Whether the `publish_together` block is still open, regardless of the thread."""
         return self.is_open
 
 

@@ -57,7 +57,10 @@ PREFETCH_STATES_MAX = 2000
 """Maximum number of group member states that are prefetched in one request."""
 
 PREFETCH_TTL_S = 1.0
-"""Seconds for which prefetched member states are reused. Waiting threads get updates sooner."""
+"""Seconds for which the prefetched states of a group's tasks are reused.
+
+Threads that are waiting for those tasks receive updates without this delay.
+"""
 
 T = TypeVar("T")
 
@@ -170,12 +173,11 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     # --- retries during outages -----------------------------------------------------------
 
     def asked(self, act: Callable[[Any], T]) -> T:
-        """Run a read or delete as `act(client.results)`, leaving most retries to the caller.
+        """Run a read or delete operation, `act(client.results)`, and return its result.
 
-        The call is retried once if the session has ended, because a new session may open
-        immediately. Inside a worker task, where no caller would retry, this behaves like `ensured`.
-
-        Raises `ResultsUnavailable` if no node is reachable or `request_timeout` expires.
+        The call is retried only once, and only if the session has ended, because a new session may
+        open immediately. Inside a worker task, where no caller would retry, this behaves like
+        `ensured`. Raises `ResultsUnavailable` if no node is reachable or `request_timeout` expires.
         """
         if get_current_worker_task() is not None:
             return self.ensured(act)
@@ -322,7 +324,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         run = (getattr(request, "properties", None) or {}).get(RUN_PROPERTY)
         if run and request.id == task_id:  # `update_state` can target another task
             meta[RUN_FIELD] = [*run, getattr(request, "retries", None) or 0]
-        # the request was built from a signature, not a message
+        # The request was built from a signature, so this task was never sent.
         if hasattr(request, "subtask_type"):
             meta[UNSENT_FIELD] = True
         if "queue" in meta:  # set by `result_extended`; it actually holds the routing key
@@ -367,7 +369,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         store_result: bool = True,
         state: str = states.SUCCESS,
     ) -> None:
-        """Store a successful result. A chord part is reported in the same round trip.
+        """Store a successful result, and count the task in its chord in the same round trip.
 
         If `goes_ahead` allows it, a worker waits only until the data has been sent, not until the
         cluster confirms it.
@@ -421,7 +423,10 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         return meta
 
     def look_again(self) -> None:
-        """Discard the prefetched member states. A task failure does this implicitly."""
+        """Discard the prefetched states of group members, so that the next read is up to date.
+
+        A task failure invalidates them automatically.
+        """
         self._member_states = {}
 
     def forget(self, task_id: Any) -> None:
@@ -433,10 +438,10 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     # --- waiting --------------------------------------------------------------------------
 
     def on_task_call(self, producer: Any, task_id: Any) -> None:
-        """Validate the id of a task that is being sent, raising `InvalidArgument` if unusable.
+        """Raise `InvalidArgument` if the id of a task that is being sent is invalid.
 
-        The result is not watched yet, because most results are never read and a later watch misses
-        nothing.
+        The backend does not subscribe to the result yet, because most results are never read, and a
+        later subscription still receives the current value.
         """
         self.get_key_for_task(task_id)
 

@@ -1,11 +1,12 @@
-"""Chord repair, which completes a failed chord once an operator has retried its failed parts.
+"""Chord repair, which completes a failed chord once an operator has retried its failed tasks.
 
-    a retry succeeds --> offers its result --the chord has a gap for it--> fills the gap
-    the chord fails  --> uses any offers   --parts are still missing----> starts a repair chord
-                                             with the other parts and a gap for each missing one
+When a retry of a header task succeeds, its result is stored as an *offer*. When a chord fails, each
+failed header task is replaced by its offer, if there is one. If results are still missing, a
+*repair chord* is started with the successful results and a *gap* for each missing one. Later offers
+fill those gaps.
 
-The repair chord is an ordinary chord in the cluster, so only one worker sends the body. Both sides
-write before they read, so at least one of them sees the other's write.
+The repair chord is an ordinary chord in the cluster, so only one worker sends the body. The retry
+and the failing chord both write before they read, so at least one of them sees the other's write.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ from kombu.utils.encoding import str_to_bytes
 from broker.errors import PreconditionFailed
 
 KEEP_S: Final = 86_400.0
-"""Seconds for which a chord stays repairable if results never expire. Otherwise their TTL
-applies.
+"""Seconds for which a failed chord can be repaired if results never expire.
+
+If results do expire, their TTL is used instead.
 """
 
 
@@ -35,10 +37,10 @@ class ChordRepair:
     def prepare(
         self, body: Any, parts: Sequence[bytes], ttl: float
     ) -> tuple[list[bytes], list[str]]:
-        """Substitute offered results for failed parts, and start a repair chord for the rest.
+        """Replace failed header results with successful retries, and prepare for further retries.
 
-        `parts` are the encoded parts in header order. Returns the updated parts and the task ids of
-        those that are still missing.
+        `parts` are the encoded results in header order. Returns the updated parts and the ids of
+        the tasks whose results are still missing.
         """
         gaps: dict[str, list[int]] = {}
         for position, part in enumerate(parts):

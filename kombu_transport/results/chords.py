@@ -1,10 +1,9 @@
 """Chord support: counting finished header tasks and sending the body.
 
-    header task done --chord_part--> counted once per part
-                                       | all parts counted: one session gets the claim
-                                       v
-                        read the parts --> send the body --> chord_end deletes the chord
-                                       \\-> a part failed: call errbacks --> chord_end
+1. Each finished header task reports its result (a *part*) with `chord_part`.
+2. The worker that reports the last part gets the *claim*, the exclusive right to finish the chord.
+3. That worker reads the parts and sends the body, or calls the errbacks if a part failed.
+4. It then deletes the chord with `chord_end`.
 
 The cluster counts a part and grants the claim in a single command, so a redelivered header task
 counts once and only one worker sends the body. If that worker crashes before `chord_end`, the claim
@@ -37,10 +36,10 @@ from kombu_transport.worker.workflows import tasks_in
 logger = logging.getLogger(__name__)
 
 CLAIM_RETRY_S = 0.5
-"""Seconds between attempts to take over a crashed worker's claim."""
+"""Seconds between attempts to take over the completion of a chord from a crashed worker."""
 
 CLAIM_BEYOND_S = BEYOND_GRACE_S
-"""Seconds by which a crashed worker's claim can outlive its grace period."""
+"""Seconds beyond the session grace period for which a crashed worker may still claim a chord."""
 
 T = TypeVar("T")
 
@@ -162,12 +161,13 @@ class ChordMixin:
         self._fill_gaps(group_id, [part_id])
 
     def _fill_gaps(self, group_id: Any, part_ids: list[str]) -> None:
-        """Add offered parts to the repair chord, and send the body once it is complete."""
+        """Add the results of retried tasks to a failed chord, and send its body if complete."""
         repair = ChordRepair(self, group_id)
         for part_id, part in repair.offers(part_ids).items():
             positions, body = repair.gap_of(part_id), repair.body()
             if not positions or body is None:
-                continue  # the chord has not failed yet and will use the offer when it does
+                # The chord has not failed yet. When it does, it will use the stored result.
+                continue
             for task in tasks_in(body):  # any enclosing chord has failed too
                 if (options := task["options"]).get("chord"):
                     ids = [options.get("group_id"), options["task_id"]]
@@ -183,7 +183,7 @@ class ChordMixin:
     def _end_chord(
         self, progress: Any, bring: Callable[[Any], Any], group_id: Any, key: str, body: Any
     ) -> None:
-        """Send the chord body if this session has, or can take over, the claim."""
+        """Send the chord body if this worker is responsible for it or replaces a crashed one."""
         ends = time.monotonic() + self.link.options.session_grace + CLAIM_BEYOND_S
         while not progress.claimed and _is_stuck(progress) and time.monotonic() < ends:
             # All parts had already been counted. Either the claim holder is sending the body now,
@@ -212,7 +212,8 @@ class ChordMixin:
         # If the process is killed before this point, the claim expires with its session.
         self.ensured(lambda results: results.chord_end(key))
         if gaps:
-            self._fill_gaps(group_id, gaps)  # a retry may have finished before its gap was stored
+            # A retry may have finished before the repair chord was stored.
+            self._fill_gaps(group_id, gaps)
 
     def _header_values(self, group_id: Any, key: str, body: Any, gaps: list[str]) -> list[Any]:
         """Return the results of the header tasks in order, or raise `ChordError` if one failed.

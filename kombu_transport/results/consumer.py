@@ -1,8 +1,8 @@
 """The result consumer, which receives results from the cluster and wakes the waiting threads.
 
-    consume_from --> watched --> (key, value) now and on each change --> `_dispatch_state`
-    cancel_for ----> not watched                                           |
-                                         the task's AsyncResults <---------+
+`consume_from` watches (subscribes to) a task's result, and `cancel_for` stops watching it. The
+cluster sends the current value and every later change, and `_dispatch_state` passes each value to
+the task's `AsyncResult` objects.
 
 One of the waiting threads reads on behalf of all. Under gevent and eventlet, Celery's drainer
 greenlet does the reading.
@@ -46,8 +46,8 @@ from kombu_transport.results.states import StateListener, StoredState, to_store_
 
 # --- Pending results by task id ---
 #
-#     AsyncResult --add--> pending --ready state arrives--> notified and removed
-#                               \--remove: fulfilled, forgotten or garbage-collected
+# An `AsyncResult` stays in the registry until its final state arrives, or until it is forgotten or
+# garbage-collected.
 #
 # The registry holds a strong reference only to results with callbacks, because a waiting thread has
 # its own reference. `release_callbacks` marks a result as having no callbacks.
@@ -110,7 +110,7 @@ class PendingResults:
             self._process_removals()
 
     def for_task(self, task_id: Any) -> list[Any]:
-        """Return the results that are waiting for a task."""
+        """Return the `AsyncResult` objects that are waiting for a task."""
         found = list(self.concrete.get(task_id, {}).values())
         weak = self.weak.get(task_id)
         if weak is not None:
@@ -293,7 +293,7 @@ EVENTS_PER_READ = 256
 """Maximum number of values read before the waiting threads check their results."""
 
 STALE_MAX = 100
-"""Number of obsolete watches that are collected before they are cancelled in one request."""
+"""Number of unneeded result subscriptions to collect before canceling them in one request."""
 
 RETRY_DELAY_S = 1.0
 """Seconds that the drainer greenlet waits before it retries after an error."""
@@ -336,7 +336,9 @@ class ResultConsumer(BaseResultConsumer):
         self._arrivals: dict[int, tuple[Container[Any], deque[Any]]] = {}
         self._listeners: list[StateListener] = []
         self._unregistered: dict[int, dict[str, list[Any]]] = {}  #: see `_unregistered_among`
-        self._watched: dict[str, bool] = {}  #: True if a value arrived since the last request
+        #: The watched keys. The value is True if a result has arrived since the key was last
+        #: requested.
+        self._watched: dict[str, bool] = {}
         self._stale: dict[str, None] = {}  #: still watched but no longer needed
         self._watch_requests: deque[tuple[bool, list[Any]]] = deque()
         self._lock = native_lock()  #: protects `_watched`, `_stale` and `_watch_requests`
@@ -358,7 +360,7 @@ class ResultConsumer(BaseResultConsumer):
         self.consume_from(initial_task_id)
 
     def consume_from(self, task_id: Any) -> None:
-        """Watch a task's result. Never blocks, because the waiting thread opens the session."""
+        """Subscribe to a task's result without blocking. The waiting thread opens the session."""
         self.consume_from_all([task_id])
 
     def watch_callbacks(self, result: Any, *, weak: bool) -> None:
@@ -478,7 +480,7 @@ class ResultConsumer(BaseResultConsumer):
             raise TimeoutError("no result") from error
 
     def _live_watcher(self, patience: float | None) -> Any:
-        """Return a watcher that has a live session and is subscribed to all watched keys."""
+        """Return the subscription to all watched results, recreating it if its session was lost."""
         client = self.backend.link.client()
         if self._watcher is not None and self._watcher_client is client:
             return self._watcher
@@ -541,7 +543,7 @@ class ResultConsumer(BaseResultConsumer):
             raise failed
 
     def _waiting_for(self, task_id: Any) -> list[Any]:
-        """Return all registered and unregistered results that are waiting for a task."""
+        """Return all `AsyncResult` objects that are waiting for a task, registered or not."""
         found = self.waiting.for_task(task_id)
         for unregistered in list(self._unregistered.values()):
             found += unregistered.get(task_id, ())
@@ -592,7 +594,7 @@ class ResultConsumer(BaseResultConsumer):
                     self.cancel_for(task_id)
             for member in members:
                 if member._cache is None and not has_callbacks(member):
-                    self.waiting.release_callbacks(member)  # may be garbage-collected
+                    self.waiting.release_callbacks(member)  # allow it to be garbage-collected
 
     def _unregistered_among(self, missing: list[Any]) -> dict[str, list[Any]]:
         """Return the results that are not registered with this consumer, by task id.

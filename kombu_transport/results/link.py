@@ -1,7 +1,7 @@
 """The per-cluster client that all result backends in a process share.
 
-    (url, options) --first use--> one client, shared by all threads
-                   --the client failed, or the process forked--> a new client
+One client is created on first use for each combination of URL and options, and all threads share
+it. It is replaced if it fails or the process forks.
 
 Backends are created before a worker forks, and often once per application or thread, so a session
 and an I/O thread for each would be too expensive. A child process never uses or closes its parent's
@@ -57,7 +57,7 @@ class LinkOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SharedClient:
-    """The owner of the shared client for one cluster. See `get_shared_client`."""
+    """A wrapper that creates a process-wide client on demand and replaces it after a failure."""
 
     def __init__(self, address: Address, options: LinkOptions) -> None:
         self.address = address
@@ -100,7 +100,7 @@ _parents: list[Client] = []  # the parent's clients after a fork; never used or 
 
 
 def get_shared_client(address: Address, options: LinkOptions) -> SharedClient:
-    """Return the shared link for an address and options. Equal arguments share one link."""
+    """Return the `SharedClient` for an address and options. Equal arguments return the same one."""
     return _links.setdefault((address, options), SharedClient(address, options))
 
 

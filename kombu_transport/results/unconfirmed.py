@@ -1,9 +1,10 @@
 """Tracking of result writes that a worker has sent but the cluster has not yet confirmed.
 
-    send --> pending --confirmed-----------------------------------> done
-                |  \\--confirmed, with follow-up work: `go_on`------> done
-                |  \\--rejected: `on_refusal`-----------------------> done
-                \\----session ended, or no free space: resent-------> done, or given up
+A pending write ends in one of these ways:
+
+- It is confirmed, and any follow-up work (`go_on`) runs.
+- It is rejected, and `on_refusal` is called.
+- Its session ends or the cluster is full, and it is resent until the retries are exhausted.
 
 The worker runs its next task in the meantime. Responses are handled by the client's I/O thread, so
 other threads block only when a limit is reached or the worker shuts down.
@@ -48,7 +49,10 @@ EXIT_S = 5.0
 """Seconds to wait for confirms at exit, in a non-worker process or during a cold shutdown."""
 
 DEFERRED_POLL_S = 1.0
-"""Interval in seconds at which a waiting thread picks up work that could not get its own thread."""
+"""Seconds between a waiting thread's checks for deferred work.
+
+Work is deferred when no new thread can be started to run it.
+"""
 
 Act = Callable[[Any], Any]
 OnRefusal = Callable[[BackendStoreError], None]
@@ -262,7 +266,7 @@ class UnconfirmedWrites:
             self._spawn(self._retry_lost)
 
     def _run(self, sent: PendingWrite, work: Callable[[], None]) -> None:
-        sent.key = ""  # the follow-up work may read this key
+        sent.key = ""  # Clear the key, or follow-up work that reads it would wait for itself.
 
         def run() -> None:
             try:
@@ -329,7 +333,7 @@ class UnconfirmedWrites:
 # --- shutdown and fork ---
 
 _marking = native_lock()
-"""Guards the pending-result marks, which are shared by the backends of all pool threads."""
+"""Lock for the shared-memory marks of unconfirmed results, which all pool threads update."""
 _all: weakref.WeakSet[UnconfirmedWrites] = weakref.WeakSet()
 
 

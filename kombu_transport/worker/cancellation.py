@@ -1,10 +1,9 @@
 """Cooperative cancellation, which lets a running task detect its revocation in any pool.
 
-    revoke --control message--> worker's main thread ---shared memory--> `is_cancelled`
-           '--broker----------> session's I/O thread --'
-
-The second path is needed because a solo worker reads no control messages while a task runs, and
-`raftmq task revoke` does not send any.
+Revocations are recorded in shared memory, where `is_cancelled` reads them. They arrive in two ways:
+as Celery control messages in the worker's main thread, and as broker notifications in the client's
+I/O thread. The notifications are needed because a solo worker reads no control messages while a
+task runs, and `raftmq task revoke` does not send any.
 
 Celery on its own can only kill a task's process (`terminate=True`), and only in the prefork pool.
 """
@@ -24,7 +23,10 @@ _SIZE: Final = 8  #: size of a task key in bytes
 REVOKED_TASKS_MAX: Final = REVOKED_BYTES // _SIZE
 """Number of recently revoked tasks that a worker remembers."""
 HELD_MAX: Final = REVOKED_TASKS_MAX // 2
-"""Maximum number of the worker's own tasks whose revocation is protected from being overwritten."""
+"""Maximum number of this worker's reserved tasks whose revocation is never forgotten.
+
+Other entries in the ring buffer of revoked tasks are overwritten when it is full.
+"""
 
 
 _places = itertools.count()
@@ -50,7 +52,10 @@ def mark_revoked(task_id: str) -> None:
 
 
 def mark_keys_revoked(keys: Iterable[int]) -> None:
-    """Mark the tasks with the given keys as revoked for all processes. Callable from any thread."""
+    """Mark tasks as revoked in all processes of this worker. Callable from any thread.
+
+    `keys` are the hashes of the task ids, as computed by `task_key`.
+    """
     if shared_memory.current is None:
         return
     ring, held = shared_memory.current.revoked, _reserved_keys()

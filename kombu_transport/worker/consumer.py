@@ -28,12 +28,12 @@ logger = logging.getLogger(__name__)
 
 
 def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Callable[[], None]:
-    """Wrap `update_strategies`, which Celery calls after connecting and before consuming."""
+    """Wrap `update_strategies` so that task tracking is set up each time the worker connects."""
     lifecycle: Lifecycle = consumer.raftmq
 
     def prepare_and_update() -> None:
         extend_requests(consumer.app)
-        # a bootstep may have replaced some targets
+        # Reinstall the patches, because a bootstep may have replaced a patched method.
         install(InstallPhase.CONSUMER, app=consumer.app, consumer=consumer)
         if not lifecycle.has_connected:
             lifecycle.has_connected = True
@@ -49,7 +49,10 @@ def with_task_consumer(base: type, _: object) -> type:
 
 
 class TaskConsumer(Consumer):
-    """A Kombu consumer with extra behavior only when it is the worker's task consumer."""
+    """A Kombu consumer that passes tasks that must not run to the finalizer.
+
+    Unless it is the worker's task consumer, it behaves like an ordinary consumer.
+    """
 
     on_decode_error: Any
 
@@ -91,7 +94,9 @@ class TaskConsumer(Consumer):
             message.accept = self.accept
         try:
             request = request_to_finalize(message)
-        except Exception:  # from a custom request class; it would crash each worker in turn
+        # A custom request class may raise. Unhandled, the error would crash every worker that
+        # receives this message.
+        except Exception:
             logger.exception("Cannot finalize task %s; discarding it", message.headers["id"])
             return message.finish()
         return lifecycle.finalizer.finalize(request, reason)

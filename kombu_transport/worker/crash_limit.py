@@ -32,11 +32,17 @@ KEEP_S: Final = 7 * 86_400
 TIMEOUT_S: Final = 5.0
 WARN_EVERY: Final = 10  #: number of deliveries between warnings
 UNREPORTED: Final = 1 << 32
-"""Amount added to a counter for each run with no reported outcome. The low bits count crashes."""
+"""Amount added to a crash counter for each run whose outcome has not been reported.
+
+One integer thus holds two counts: crashes in the low 32 bits, and unreported runs above them.
+"""
 
 
 class CrashCounter:
-    """Per-message crash counting. Counting is best effort: a task still runs if it fails."""
+    """A counter of how often each task message has crashed a worker or pool process.
+
+    Counting is best effort: the task still runs if its counter cannot be read or updated.
+    """
 
     def __init__(self, limit: int) -> None:
         """Create a counter. A `limit` of 0 disables counting."""
@@ -86,10 +92,11 @@ class CrashCounter:
                     message.client.results.delete(_key(message), timeout=TIMEOUT_S)
 
     def forget(self, message: Message) -> None:
-        """Delete the counter of a message that will not be redelivered."""
+        """Delete the crash counter of a message that will not be redelivered."""
         if message.is_counted_as_crash:
             message.is_counted_as_crash = False
-            with _logging_errors(message):  # unlike a delete, this does not wait for a commit
+            # Let the counter expire, because a delete would wait for a commit.
+            with _logging_errors(message):
                 message.client.results.put_nowait(_key(message), b"", ttl=0.001)
 
 

@@ -13,7 +13,10 @@ logger = logging.getLogger(__name__)
 
 
 class DelayedCalls:
-    """A background timer. With most pools, Celery's timer would block the task consumer thread."""
+    """A timer that runs calls in a background thread.
+
+    Celery's own timer is unsuitable, because with most pools it would block the task consumer.
+    """
 
     def __init__(self, thread_name: str) -> None:
         self._thread_name = thread_name

@@ -1,6 +1,7 @@
 """Checks for a run's real outcome, made before the finalizer declares a task lost or revoked.
 
-Task ids can be reused, so only evidence about the same message counts. See `RunId`.
+Task ids can be reused, so a stored result counts only if it came from the same message. See
+`RunId`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,11 @@ _SEE_RESULT: Final = "Its worker was lost before it reported the error: see the 
 
 
 def check_removed(job: Finalization) -> Action:
-    """Decide how to finalize a removed task, preserving a success or a redriven dead letter."""
+    """Decide how to finalize a task that was removed from its queue.
+
+    No state is stored if that would overwrite a success, or if the task is a dead letter that has
+    been redriven.
+    """
     request, message = job.request, job.request.message
     if not message.ending:  # discarded by Celery in this worker, not by the broker
         return Action.STORE
@@ -46,7 +51,10 @@ def check_removed(job: Finalization) -> Action:
 
 
 def _can_keep_stored_success(request: Any) -> bool:
-    """Return whether this call has no dependents, or produced the stored result itself."""
+    """Return whether a stored SUCCESS can stand for a removed task.
+
+    It can if the task has no chord, chain or errbacks, or if this message produced the result.
+    """
     context = request._context
     return not (context.chord or context.chain or context.errbacks) or bool(own_result(request))
 
@@ -210,7 +218,7 @@ def _live_messages(client: Client, task_id: str) -> list[Any]:
 
 
 def is_live(place: Any) -> bool:
-    """Return whether a message location is a regular queue entry rather than a dead letter."""
+    """Return whether a message found in the broker can still run, meaning it is no dead letter."""
     return bool(place.state != MessageState.PARKED and place.queue != FAILED_TASKS)
 
 

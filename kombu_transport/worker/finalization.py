@@ -17,10 +17,10 @@ logger = logging.getLogger(__name__)
 
 
 class Action(Enum):
-    """The finalizer's next step for a task, chosen by the evidence check."""
+    """What the finalizer does with a task after checking whether it already has an outcome."""
 
-    STORE = auto()  #: store the final state, run callbacks and settle the message
-    SETTLE = auto()  #: only settle the message, because the task already has a state
+    STORE = auto()  #: store the final state, run callbacks and acknowledge the message
+    SETTLE = auto()  #: only acknowledge the message, because the task already has a state
     REQUEUE = auto()  #: requeue the message, which the broker redelivers after a delay
     PASS_ON = auto()  #: release the message after a delay, so that another worker gets it
     NOTHING = auto()  #: do nothing, because a run in this worker has adopted the message
@@ -36,7 +36,7 @@ class Signal(Enum):
 
 @dataclass(slots=True, eq=False)
 class Finalization:
-    """The final state to store for a task. The evidence check may modify it."""
+    """The final state to store for a task. The checks in `evidence` may modify it."""
 
     request: Any
     state: str
@@ -45,7 +45,8 @@ class Finalization:
     signal: Signal
     discard: Callable[[], object] | None = None  #: called instead of acknowledging the message
     traceback: str | None = None
-    unsent: list[Callable[[], object]] | None = None  #: senders of the remaining follow-up tasks
+    #: functions that send the callbacks and chain steps that are still unsent
+    unsent: list[Callable[[], object]] | None = None
 
 
 def exception_info(error: BaseException) -> Any:

@@ -1,10 +1,14 @@
 """The finalizer, which stores a final state for lost, removed, revoked and unknown tasks.
 
-    check the evidence --> store the state --> call errbacks and signals --> settle the message
-           '------------------'                 (once; errors are logged)
-           retried in the background, without a prefetch slot, while the result backend fails
+Finalizing a task has four steps:
 
-`Reason` defines the rule for each cause.
+1. Check whether the task already has an outcome (see `evidence`).
+2. Store the final state.
+3. Call errbacks and send signals. This happens once, and errors are only logged.
+4. Acknowledge the message.
+
+While the result backend is failing, the first two steps are retried in the background, without
+occupying a prefetch slot. `Reason` defines the rule for each cause.
 """
 
 from __future__ import annotations
@@ -42,8 +46,10 @@ logger = logging.getLogger(__name__)
 RETRY_DELAYS_S: Final = (0.1, 1.0, 5.0)
 """Retry delays in seconds. The last value is used for all further attempts."""
 GIVE_UP_S: Final = 600
-"""Seconds after which finalizing a removed task is abandoned. At most 100 removed tasks per queue
-are in flight, so tasks whose state can never be stored would block the rest.
+"""Seconds after which the worker stops trying to store the final state of a removed task.
+
+At most 100 removed tasks per queue are in flight, so tasks whose state can never be stored would
+block the rest.
 """
 PASS_ON_S: Final = 5.0
 
@@ -63,7 +69,8 @@ class Rule(NamedTuple):
     outcome: EndState | None  #: task history outcome; None if the request has recorded the run
     signal: Signal
     calls_errbacks: bool = True
-    ending: Ending | None = None  #: the broker's marker on the delivery of such a task
+    #: the value with which the broker marks the delivery of such a task
+    ending: Ending | None = None
     check: Callable[[Finalization], Action] | None = None
     dead_letter: DeadLetter = DeadLetter.NEVER
 
@@ -131,7 +138,10 @@ _BY_ENDING: Final = {reason.value.ending: reason for reason in Reason}
 
 
 def reason_for(ending: int) -> Reason:
-    """Map the broker's `Ending` to a reason. Unknown values from newer nodes map to `DELETED`."""
+    """Return the reason that corresponds to the `Ending` with which the broker marked a task.
+
+    Unknown values from newer nodes are treated as `DELETED`.
+    """
     return _BY_ENDING.get(ending, Reason.DELETED)  # type: ignore[call-overload,no-any-return]
 
 
@@ -190,7 +200,9 @@ class Finalizer:
                 action = Action.STORE if rule.check is None else rule.check(job)
                 if action is Action.STORE:
                     _store(job, rule)
-            except Exception:  # from any result backend; it would crash each worker in turn
+            # Any result backend may raise. Unhandled, the error would crash every worker that
+            # receives this message.
+            except Exception:
                 if message.ending < REMOVED or time.monotonic() < deadline:
                     logger.exception("Cannot finalize task %s[%s] yet", request.name, request.id)
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
@@ -257,7 +269,10 @@ def _store(job: Finalization, rule: Rule) -> None:
 
 
 def _announce(job: Finalization, reason: Reason) -> None:
-    """Record the run and call errbacks and signals. Each step runs once, even if one fails."""
+    """Record the run in the task history, call its errbacks and send its signals.
+
+    Each step runs once, even if an earlier step fails.
+    """
     request, rule = job.request, reason.value
     level = logging.ERROR if rule.outcome is EndState.LOST else logging.INFO
     logger.log(

@@ -1,12 +1,12 @@
 """Reliable publishing of follow-up messages during a temporary broker outage.
 
-Follow-up messages are those that a worker publishes as a result of running a task:
+Follow-up messages are those that a worker publishes as a result of running a task.
+`publishing.retries` retries each one. If it still cannot be published, the effect depends on the
+kind of message:
 
-    a retry or a replacement task          --publish fails--> the task is requeued
-    the next task of a chain, a callback,  --publish fails--> the whole chain or chord fails
-    a chord body or an errback
-
-`publishing.retries` retries each message before it counts as failed.
+- For a retry or a replacement task, the running task is requeued if it uses `acks_late`.
+- For the next task of a chain, a callback, a chord body or an errback, the whole chain or chord
+  fails.
 """
 
 from __future__ import annotations
@@ -73,10 +73,9 @@ def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., 
 
 
 def send_follow_up(app: Any, publish: Callable[..., T], *args: Any, **options: Any) -> T:
-    """Return `publish(*args, **options)`, treating the messages that it sends as follow-ups.
+    """Call `publish(*args, **options)`, retrying each message that it sends on transient errors.
 
-    Each message is retried after transient errors. The last error is raised when the retries are
-    exhausted.
+    Returns the result of the call. The last error is raised when the retries are exhausted.
     """
     if not isinstance(app.amqp.send_task_message, _Sender):
         app.amqp.send_task_message = _Sender(app, app.amqp.send_task_message)

@@ -14,8 +14,9 @@ from broker.client.queues.keys import checked_hold_ms
 from kombu_transport.message import MAY_HOLD_PROPERTY
 
 _OVERRIDE: Final = "override_max_retries"
-"""Task attribute in which `retry` saves `max_retries`. `autoretry_for` would reuse it in later
-runs.
+"""Task attribute in which Celery's `retry` saves its `max_retries` argument.
+
+It must be restored afterward, or `autoretry_for` would reuse the value in later runs.
 """
 
 

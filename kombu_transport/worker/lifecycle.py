@@ -1,4 +1,4 @@
-"""Per-worker state for tracking tasks. Each message that the worker receives refers to it."""
+"""The state that a worker uses to track its tasks: its finalizer, crash counter and recent runs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Lifecycle:
         self.runs_in_process = isinstance(pool, solo.TaskPool | thread.TaskPool) or pool.is_green
         """Whether the pool calls `on_accepted` and then runs the task in the same thread."""
         self.recent_runs: deque[tuple[RunId, EndState]] = deque(maxlen=RECENT_RUNS_MAX)
-        """Outcomes of recent early-acknowledged runs. If the worker was disconnected when one
-        finished, the broker considers that run lost.
+        """Outcomes of recent runs that were acknowledged early. They are kept because the broker
+        considers a run lost if the worker was disconnected when it finished.
         """
         self.has_connected = False

@@ -16,15 +16,19 @@ from kombu_transport.worker.finalization import Action, Finalization, Signal
 from kombu_transport.worker.follow_ups import send_follow_up
 
 CHECKS_MIN: Final = 3
-"""Minimum number of times that a merged call checks for the result, which may still be in
-flight.
+"""Minimum number of times that a deduplicated call checks for the first call's result, which may
+not have been stored yet.
 """
 CHECKS_MAX: Final = 10_000
-"""Maximum number of checks before a merged call stops waiting. They take about a day."""
+"""Maximum number of checks, about a day's worth, before a deduplicated call stops waiting."""
 
 
 def check_first_call(job: Finalization) -> Action:
-    """Copy the first call's final state, keep waiting for it, or record why there is none."""
+    """Decide how to finalize a deduplicated call, based on the call that it was merged into.
+
+    If that first call has a final state, it is copied. Otherwise the deduplicated call keeps
+    waiting, or is revoked with an explanation if no result can be expected.
+    """
     request, message = job.request, job.request.message
     first, checks = message.delivery.message.detail, message.delivery.count
     if job.unsent is not None:  # an earlier attempt already found a successful result
@@ -74,7 +78,7 @@ def _needs_value(context: Any) -> bool:
 
 
 def _follow_ups(request: Any, value: Any) -> list[Callable[[], object]]:
-    """Return a sender for each callback and the next chain step, as Celery's tracer would send."""
+    """Return functions that send the task's callbacks and the next step of its chain."""
     app, context = request.app, request._context
     options = {"parent_id": request.id, "root_id": request.root_id or request.id}
     if app.conf.task_inherit_parent_priority:

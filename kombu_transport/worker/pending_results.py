@@ -1,8 +1,8 @@
 """Delays reporting a task as finished until its asynchronously written result is confirmed.
 
-    pool process   sends the result and marks the task --confirmed--> clears the mark
-    main process   learns of the success --mark cleared--> reports the task as finished
-                                         '--marking process died--> checks for the result
+A pool process marks a task when it sends the result, and clears the mark when the result is
+confirmed. The main process reports the task as finished only once the mark is cleared. If the pool
+process dies first, the main process checks whether the result was stored.
 
 If a result is lost with its process, the task is therefore treated as lost and still reaches a
 final state. The marks are in the pool's shared memory: each is a process id in the slot that the
@@ -24,9 +24,15 @@ from kombu_transport.worker.shared_memory import RESULT_SLOTS
 
 POLL_INTERVAL_S: Final = 0.01
 LIVENESS_CHECK_S: Final = 1.0
-"""Seconds to wait before checking a process. By then, any result that it sent has been stored."""
+"""Seconds to wait for a result's confirm before checking whether its process is still alive.
+
+By then, any result that the process sent has been stored.
+"""
 STOP_S: Final = 2.0
-"""Seconds that a stopping worker waits for pending results. Another worker finalizes the rest."""
+"""Seconds that a stopping worker waits for unconfirmed results.
+
+Tasks whose results are still unconfirmed after that are finalized by another worker.
+"""
 
 
 class _PendingTask(NamedTuple):
@@ -39,7 +45,7 @@ class _PendingTask(NamedTuple):
 
 
 class _Marks:
-    """This process's marks and, in the main process, the tasks that await a confirm."""
+    """This process's unconfirmed results and, in the main process, the tasks that wait for them."""
 
     own: Counter[int] = Counter()  # noqa: RUF012  this process's pending writes, by slot
     waiting: deque[_PendingTask] = deque()  # noqa: RUF012
@@ -47,12 +53,18 @@ class _Marks:
 
 
 def result_slot(task_id: object) -> int:
-    """Return a task's slot in shared memory. A rare collision may settle one task early."""
+    """Return the shared-memory slot that tracks a task's unconfirmed result.
+
+    If two tasks share a slot, which is rare, one may be reported as finished too early.
+    """
     return zlib.crc32(str(task_id).encode(errors="replace")) % RESULT_SLOTS
 
 
 def mark(place: int, by: int) -> None:
-    """Adjust a slot's pending count: 1 when sent, -1 when done. The caller must hold a lock."""
+    """Adjust the number of unconfirmed results in a shared-memory slot.
+
+    `by` is 1 when a result is sent and -1 when it is done. The caller must hold a lock.
+    """
     if shared_memory.current is None:
         return
     pids, own = shared_memory.current.result_pids, _Marks.own

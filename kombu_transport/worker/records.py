@@ -94,7 +94,8 @@ def record_run(
             end = _with_error(end, delivery, error, traceback)
             end.error = sanitize_name(error_name) or end.error
         delivery.end = encode_end(end)
-    except Exception:  # from application objects; Celery must still settle the message
+    # An application object may raise here, but Celery must still settle the message.
+    except Exception:
         logger.exception("Cannot build the history record for task %s", request.id)
         end = build_run_record(request.request_dict, state, delivery.message.sent_ms)
         delivery.end = encode_end(end)
@@ -119,7 +120,10 @@ def _build_record(request: Any, sent_ms: int, state: EndState, ran_s: float | No
 def _with_error(
     end: TaskEnd, delivery: Delivery, error: BaseException | str, traceback: str
 ) -> TaskEnd:
-    """Add the error to a record. Failures also get the traceback and the message for a retry."""
+    """Add an error to a task history record.
+
+    For a failure, also add the traceback and a copy of the message, so that it can be retried.
+    """
     if isinstance(error, Retry) and isinstance(error.exc, BaseException):
         error = get_pickled_exception(error.exc)
     elif isinstance(error, Reject) and isinstance(error.reason, BaseException):

@@ -1,8 +1,7 @@
 """Periodic worker status reports to the broker, and the worker's readiness file.
 
-    consumer starts --start--> tick every few seconds --stop--> consumer stops or disconnects
-                                | touches the file                | removes the file
-                                | reports the status
+While the worker is consuming, a timer touches the file and reports the status every few seconds.
+The file is removed when the consumer stops or disconnects.
 
 The file is meant for orchestrator probes. It exists and is less than three intervals old only while
 the worker is consuming and connected to a node. Checking it is far cheaper than `celery inspect

@@ -1,7 +1,7 @@
 """The Celery request class that reports the start and outcome of each run to the broker.
 
-    the pool accepts an early-acknowledged task --begin--> the broker tracks its worker
-    the run finishes ---------------------------record---> the broker adds it to the history
+When the pool accepts a task that is acknowledged early, the broker starts tracking which worker
+runs it. When the run finishes, its outcome is sent to the broker and added to the task history.
 
 If the worker is lost in between, another worker finalizes the task. A late-acknowledged task is
 redelivered instead. In every pool, Celery calls request methods in the worker's main process.
@@ -75,7 +75,7 @@ class TrackedRequest(Request):
             elif not message.begin_before_running():
                 worker_state.task_ready(self)
                 logger.info("Task %s[%s] was requeued after a connection loss", self.name, self.id)
-                # the only way to stop the pool from running the task
+                # Raising an exception is the only way to stop the pool from running the task.
                 raise TaskRevokedError(self.id)
             if lifecycle.runs_in_process and message.delivery.message.count > 1:
                 lifecycle.crashes.count_run(message)
@@ -115,7 +115,10 @@ class TrackedRequest(Request):
     def on_failure(
         self, exc_info: Any, send_failed_event: Any = True, return_ok: Any = False
     ) -> Any:
-        """Handle a failed run. `return_ok` means that the task raised and the tracer stored it."""
+        """Handle a failed run.
+
+        `return_ok` is true if the task itself raised and Celery's tracer has stored the failure.
+        """
         if self.is_finalized:
             return None
         error, handle = unwrap_error(exc_info), super().on_failure
@@ -205,7 +208,10 @@ class TrackedRequest(Request):
         super().acknowledge()
 
     def _record_from_result(self) -> None:
-        """Record a run from its stored result, for custom strategies such as batching."""
+        """Add a run to the task history from its stored result, if it bypassed the worker's pool.
+
+        Custom strategies, such as batching, run tasks that way.
+        """
         try:
             meta = own_result(self)
         except Exception:  # from the result backend; the message must still be acknowledged
@@ -249,8 +255,8 @@ class TrackedRequest(Request):
         except NotImplementedError:
             if self.lifecycle is None or not _is_inside_task(self.id):
                 raise
-            # A cold shutdown interrupted the task in the solo pool. The original error would fail
-            # it.
+            # A cold shutdown interrupted the task in the solo pool. Propagating
+            # `NotImplementedError` would mark the task as failed.
             raise WorkerTerminate from None
         if self.lifecycle is not None:
             self.lifecycle.crashes.uncount_run(self.message)
@@ -353,7 +359,8 @@ def request_to_finalize(message: Any) -> Any:
         decoded=True,
     )
     request.is_readable = body is not _NO_BODY
-    # with `result_extended`, a retry would otherwise run with no arguments
+    # Clear the placeholder arguments. With `result_extended` they would be stored, and a retry
+    # would run without arguments.
     if not request.is_readable:
         request._context.update(args=None, kwargs=None)
     return request

@@ -26,11 +26,11 @@ class WorkerMemory:
     def __init__(self, mapping: mmap.mmap) -> None:
         self.pid = os.getpid()
         self.revoked = mapping
-        """The whole mapping, because `cancellation` needs `mmap.find` on its first
-        `REVOKED_BYTES`.
+        """The ring buffer of revoked tasks, which occupies the first `REVOKED_BYTES`. This refers
+        to the whole mapping, because `cancellation` needs `mmap.find`.
         """
         self.result_pids = memoryview(mapping)[REVOKED_BYTES:-1].cast("I")
-        """Process ids of unconfirmed results by slot, used by `pending_results`."""
+        """For each slot, the id of the process that has an unconfirmed result, or 0."""
         self.stop_flag = memoryview(mapping)[-1:]
         """The shutdown flag, used by `shutdown`."""
 

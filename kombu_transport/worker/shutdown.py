@@ -23,7 +23,7 @@ from kombu_transport.worker import shared_memory
 
 
 def note_stop_signal(**_: object) -> None:
-    """Handle `worker_shutting_down` by setting a flag for pool processes, which get no signal."""
+    """Set the shutdown flag in shared memory, because pool processes do not receive the signal."""
     if shared_memory.current is not None:
         shared_memory.current.stop_flag[0] = 1
 

@@ -38,7 +38,10 @@ logger = logging.getLogger(__name__)
 
 RECORD_TIMEOUT_S: Final = 5.0
 FEW_FOLLOWERS: Final = 50
-"""Maximum number of dependent tasks to fail inline. Each costs a result backend round trip."""
+"""Maximum number of dependent tasks that are marked as failed without using a background thread.
+
+Each one costs a round trip to the result backend.
+"""
 
 
 def tasks_in(signature: Any) -> Iterator[Any]:
@@ -96,7 +99,8 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
         steps = chain if isinstance(chain, list | tuple) else ()
         if not steps or not _applies_to(self):
             return mark_as_failure(*arguments, **options)
-        if store_result:  # Celery would count a whole group as a single chord part
+        # Handle groups and chords here, because Celery would count a group as one chord part.
+        if store_result:
             delegated = [step for step in steps if not step.get("subtask_type")]
             unsent = list(_tasks_of_chain([step for step in steps if step.get("subtask_type")]))
         else:  # Celery would apply this task's `ignore_result` to the later steps
