@@ -149,13 +149,13 @@ PATCHES: Final = (
         InstallPhase.CONSUMER,
         "app:amqp.Consumer",
         "worker.consumer:with_task_consumer",
-        "A message that only needs a final state must not reach a strategy, which would run it.",
+        "Celery must not run a lost or removed task that is delivered only to be finalized.",
     ),
     Patch(
         InstallPhase.CONSUMER,
         "consumer:update_strategies",
         "worker.consumer:preparing_tasks",
-        "Tasks that are registered late need the request class too.",
+        "Tasks that are registered after startup also need RaftMQ's request class.",
     ),
     Patch(
         InstallPhase.CONSUMER,
@@ -168,7 +168,7 @@ PATCHES: Final = (
             InstallPhase.CONSUMER,
             f"consumer:{method}",
             "worker.consumer:finalizing_first",
-            "Celery discards such a task without calling errbacks or failing its chain and chord.",
+            "Celery discards an unknown or invalid task without failing its chain or chord.",
         )
         for method in ("on_unknown_task", "on_invalid_task", "on_decode_error")
     ),

@@ -166,4 +166,4 @@ class Watchers:
 
 
 def _limit_rejection(text: str) -> Refusal:
-    return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: stop waiting for results that are not needed")
+    return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: wait for fewer results at a time")

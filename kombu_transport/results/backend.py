@@ -294,7 +294,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         if len(name) * 4 > KEY_BYTES_MAX:
             size = len(name.encode("utf-8", "surrogatepass"))
             if size > KEY_BYTES_MAX:
-                text = f"task_id is too long: its key has {size} bytes, the limit is"
+                text = f"task_id is too long: its result key is {size} bytes, but the limit is"
                 raise InvalidArgument(f"{text} {KEY_BYTES_MAX}")
         return name
 

@@ -244,7 +244,7 @@ class ChordMixin:
             parts, missing = ChordRepair(self, group_id).prepare(body, parts, self._chord_ttl())
             gaps += missing
         except Exception:  # for example a full store; the chord must still fail with its own error
-            logger.exception("chord %r: cannot prepare for retries of its failed parts", group_id)
+            logger.exception("chord %r: cannot prepare to rerun its failed header tasks", group_id)
         return parts
 
     def _unpacked(self, part: bytes) -> Any:

@@ -272,7 +272,7 @@ class UnconfirmedWrites:
             try:
                 work()
             except Exception:
-                logger.exception("error in the follow-up work for a result")
+                logger.exception("error while handling the response to a result write")
             finally:
                 self._finish(sent)
 

@@ -208,7 +208,7 @@ class Finalizer:
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
                     self._defer(delay, job, reason, failures + 1, deadline)
                     return
-                logger.exception("Giving up on the result of task %s[%s]", request.name, request.id)
+                logger.exception("Giving up on finalizing task %s[%s]", request.name, request.id)
                 action = Action.STORE
             if action is Action.STORE:
                 _announce(job, reason)
