@@ -42,7 +42,7 @@ class SpaceWait:
         """Sleep until the next attempt and return True, or return False if the time is up."""
         if self._deadline is None:
             self._deadline = time.monotonic() + SPACE_WAIT_S
-            logger.error("cannot store %s until the cluster has free space: %s", self._what, error)
+            logger.error("%s is waiting for free space in the cluster: %s", self._what, error)
         elif time.monotonic() >= self._deadline:
             return False
         time.sleep(SPACE_RETRY_S)
