@@ -285,8 +285,8 @@ class Results:
     ) -> ChordProgress:
         """Increase a chord's expected number of parts by one, even if its size is not yet set.
 
-        `part` names this increase and makes it idempotent. The additional part itself may be added
-        under any name.
+        `part` is an idempotency key: repeated calls with the same value increase the number only
+        once. It need not match the name under which the additional part is added.
         """
         check_key("group", group)
         check_key("part", part)

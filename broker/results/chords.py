@@ -168,5 +168,5 @@ def chord_from(state: ChordState) -> Chord:
 
 
 def _digests(joined: bytes) -> list[bytes]:
-    """Split concatenated digests or sort keys, which have the same length."""
+    """Split a concatenation of digests or sort keys into items of `PART_BYTES` bytes each."""
     return [joined[at : at + PART_BYTES] for at in range(0, len(joined), PART_BYTES)]

@@ -342,7 +342,11 @@ class ResultMachine(Machine):
     def _get_or_create_chord(
         self, group: bytes, size: int, ttl_ms: int
     ) -> Chord | Progress | Refusal:
-        """Return the open chord, creating it if necessary, or its progress if it has ended."""
+        """Return the open chord for a group, creating it if necessary.
+
+        If the chord has ended, return its progress instead. Return a rejection if the store is full
+        or `size` conflicts with the chord's size.
+        """
         ended = self._get(group)
         if ended is not None:
             return ended.place, ended.place, False, True

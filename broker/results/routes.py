@@ -212,10 +212,11 @@ def _lookup(
 
 
 def fit_to_budget(value: bytes | int | None, left: int) -> tuple[bytes | int | None, int]:
-    """Charge a value against the `left` bytes of a response, and return (value, bytes left).
+    """Deduct a value's size from a response's byte budget, and return (value, bytes left).
 
-    If the budget is already used up, the value is replaced by `DEFERRED_VALUE`. The value that
-    first exceeds the budget is still returned, so values of any size can be sent.
+    `left` is the remaining budget. If it is already used up, the value is replaced by
+    `DEFERRED_VALUE`. The value that first exceeds the budget is still returned, so values of any
+    size can be sent.
     """
     if not isinstance(value, bytes):
         return value, left

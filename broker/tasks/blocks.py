@@ -81,7 +81,10 @@ def kind_of(row: EndedTask) -> Kind:
 
 
 def block_length(rows: list[Row], start: int) -> int:
-    """Return how many rows, beginning at `start`, fill a block, or 0 if there are too few."""
+    """Return the number of rows to pack into a block that begins at index `start`.
+
+    Return 0 if there are not enough rows to fill a block.
+    """
     size = 0
     for count, row in enumerate(rows[start : start + BLOCK_ROWS], start=1):
         size += len(row[3]) + ROW_BYTES

@@ -88,10 +88,10 @@ class ShardHistory:
         return self.ends[-1] - (self.ends[at - 1] if at else self.bytes_before)
 
     def first_since(self, at_ms: int) -> int:
-        """Return the number of the first row in the oldest block that has rows from `at_ms` or
-        later.
+        """Return the row number at which to cut the history to keep all rows since `at_ms`.
 
-        If there is no such block, return the number of the first in-memory row.
+        This is the first row of the oldest block that has rows from `at_ms` or later. If there is
+        no such block, it is the first in-memory row.
         """
         at = bisect_left(self.newest_ms, at_ms)
         return self.firsts[at] if at < len(self.firsts) else self.first

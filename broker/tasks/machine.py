@@ -181,8 +181,9 @@ class TaskMachine(Machine, TaskLedger):
         return at_ms
 
     def _evict_deploy(self) -> None:
-        """Drop the oldest marker of the virtual host with the most markers, if a limit is
-        exceeded.
+        """Drop a deploy marker if there are too many.
+
+        The oldest marker of the virtual host with the most markers is dropped.
         """
         deploys = self.deploys
         if not self._limits_per_vhost:

@@ -57,9 +57,7 @@ class Sealer:
         return count > 0
 
     def on_trim(self) -> None:
-        """Restart packing at the oldest row, because a trim may have invalidated proposed
-        blocks.
-        """
+        """Restart packing at the oldest row, since a trim can invalidate proposed blocks."""
         self._sealed = 0
 
     def seal_slices(self) -> None:
@@ -98,7 +96,8 @@ def trim(cluster: Cluster, *, share: float = 0) -> None:
     """Propose deleting history that exceeds the limits, in the shards that this node leads.
 
     Args:
-        share: Fraction of the history to delete regardless, because a node is low on space.
+        share: Fraction of the history to delete even if it is within the limits. This is used
+            when a node is low on space.
     """
     limits, now_ms = cluster.shard_zero.machine[TaskMachine].limits, cluster.unix_ms
     shards = [shard for shard in cluster.shards.values() if shard.number != TOPOLOGY]

@@ -133,9 +133,10 @@ class TaskService(Service):
         return lambda: {"tasks": {number: look() for number, look in looks.items()}}
 
     def build_report(self, what: str) -> dict[str, Any]:
-        """Return the task status of the shards that this node leads, for other nodes to include.
+        """Return the task statistics and workers of the shards that this node leads.
 
-        The report is empty if every node has a replica of every shard, and so has the data already.
+        Other nodes include this report in their status. It is empty if every node has a replica of
+        every shard, and so has the data already.
         """
         cluster = self._cluster
         if what != "status" or len(cluster.listed_nodes()) <= cluster.config.replication_factor:

@@ -113,14 +113,18 @@ class ShardNumbers(msgspec.Struct, array_like=True, dict=True):
 
     @cached_property
     def _name_counts(self) -> Counter[str]:
-        """The number of `trends` per virtual host. It is derived, so it is not checkpointed."""
+        """The number of task names in `trends` for each virtual host. Not checkpointed.
+
+        It can be derived from `trends` at any time.
+        """
         return Counter(vhost for vhost, _ in self.trends)
 
     def count(self, vhost: str, end: TaskEnd, now_ms: int, *, per_vhost: bool = True) -> None:
         """Count a run that has just finished.
 
         Args:
-            per_vhost: If false, virtual hosts share `NAMES_MAX`, as before `Feature.FAIR_SHARES`.
+            per_vhost: If false, the limit of `NAMES_MAX` task names applies to all virtual hosts
+                together, as it did before `Feature.FAIR_SHARES`.
         """
         fine = self.fine
         if now_ms >= fine.start_ms + FINE_MS:

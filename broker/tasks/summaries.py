@@ -52,7 +52,9 @@ class SummaryCache:
         return summary
 
     def causes(self, shard: Shard, id: int, *, fold: bool) -> tuple[bytes, int]:
-        """Return the encoded causes of a cached block, and the units of work spent on them.
+        """Return a cached block's encoded failure causes, and the cost of getting them.
+
+        The cost is in units of search work (see `broker.tasks.search`).
 
         Args:
             fold: Whether to merge rare causes. The result is cached, because dashboards repeat
@@ -77,7 +79,10 @@ class SummaryCache:
         return packed, units
 
     def read_ahead(self, shard: Shard) -> bool:
-        """Cache a batch of unread summaries, newest first. Return False if none are left."""
+        """Load the next batch of block summaries into the cache, newest first.
+
+        Return False if there were none left to load.
+        """
         if not self._unread:
             return False
         ids = shard.machine[TaskMachine].history.ids

@@ -45,7 +45,10 @@ class TaskViews:
         self._cluster = cluster
 
     def numbers(self, view: View, question: NumbersQuestion) -> tuple[list[bytes], int]:
-        """Return pages of statistics and the next `before_ms`, which is 0 after the last page."""
+        """Return pages of task statistics, and the `before_ms` cursor for the next query.
+
+        The cursor is 0 if there are no more pages.
+        """
         numbers, vhost = view.machine[TaskMachine].numbers, question.vhost
         slices = numbers.of_step(question.step_ms)
         since_ms = max(question.since_ms, slices.oldest_kept_ms(self._cluster.unix_ms))
@@ -87,8 +90,9 @@ class TaskViews:
         return [each for each in reversed(deploys) if each.vhost == question.vhost]
 
     def size(self, view: View, question: VhostQuestion) -> wire.HistorySize:
-        """Return the size of a shard's history across virtual hosts. Only shard 0 has the
-        limits.
+        """Return the total size of a shard's history for all virtual hosts.
+
+        The retention limits in the result are meaningful only for shard 0, which stores them.
         """
         machine = view.machine[TaskMachine]
         history, limits = machine.history, machine.limits

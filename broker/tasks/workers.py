@@ -86,10 +86,11 @@ class ShardWorkers:
     def record_disconnect(
         self, session: int, reason: str, now_ms: int, *, per_vhost: bool = True
     ) -> None:
-        """Record that a session has ended.
+        """Record that a worker's session has ended.
 
         Args:
-            per_vhost: If false, eviction ignores virtual hosts, as before `Feature.FAIR_SHARES`.
+            per_vhost: If false and too many disconnected workers are listed, one is evicted without
+                regard to its virtual host, as was done before `Feature.FAIR_SHARES`.
         """
         worker = self.present.pop(session, None)
         if worker is None:
@@ -122,7 +123,11 @@ class ShardWorkers:
         return [each for each in self.gone if each.at_ms > at_ms]
 
     def record_final_state(self, queue: str, message: int, end: TaskEnd) -> str:
-        """Record a task's final state. Return the name of the worker that lost it, or ""."""
+        """Record a task's final state.
+
+        Return the name of the worker that had the task in flight when it disconnected, or "" if
+        there is no such worker.
+        """
         found = self.pending_finalization.pop((queue, message), None)
         if found is None:
             return ""

@@ -61,7 +61,10 @@ class Caches:
         return None if value is None else msgspec.convert(value, CachedView)
 
     def homes(self, *, timeout: float | None = None) -> Directories:
-        """Return each node's statistics on the cached copies it tracks, for all virtual hosts."""
+        """Return, for each node, statistics on the cached copies that the node tracks.
+
+        The statistics cover all virtual hosts.
+        """
         return msgspec.convert(self._call(lambda seq: Inspect(seq, "caches"), timeout), Directories)
 
     def flush(self, cache: str, prefix: str = "", *, timeout: float | None = None) -> int:

@@ -122,7 +122,7 @@ class CacheCalls:
         return self._table.edit(*plan.edit)
 
     def bind(self, io: IoThread) -> CopyTable:
-        """Return this cache's table of local copies in the session that `io` runs.
+        """Return this cache's table of local copies for the session of the I/O thread `io`.
 
         The table is looked up again if the session has changed, for example after a fork.
         """

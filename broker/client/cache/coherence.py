@@ -85,7 +85,7 @@ class CacheCoherence(SessionComponent):
     # --- application calls, run on the I/O thread -----------------------------------------
 
     def submit(self, ask: CacheRequest) -> None:
-        """Start processing a cache request. The caller receives the outcome through `ask`."""
+        """Start processing the cache request `ask`, which will be completed with the outcome."""
         if self.error is not None:
             ask.fail(self.error)
         if ask.done:
@@ -245,7 +245,7 @@ class CacheCoherence(SessionComponent):
         return kept is not None and kept.owned_at > as_of
 
     def _invalidate_shard(self, lease: DirectoryLease, as_of: int) -> None:
-        """Drop all copies from a shard, and hand the keys owned there back to the leader.
+        """Drop all copies from a shard, and hand the session's keys on it back to the leader.
 
         The leader's responses show whether this session still owned those keys.
         """

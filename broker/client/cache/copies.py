@@ -258,9 +258,10 @@ class CopyTable:
 
     @contextmanager
     def watch_key(self, key: str) -> Iterator[ChangeWatch]:
-        """Detect changes to a key during the `with` block, from the moment the key is read.
+        """Yield a `ChangeWatch` that detects changes to a key during the `with` block.
 
-        A key has at most one watch, so starting a second watch marks the first as broken.
+        Detection starts when the key is read. A key has at most one watch, so starting a second
+        watch marks the first as broken.
         """
         with self.lock:
             self.break_watch(key)
@@ -279,13 +280,13 @@ class CopyTable:
             watch.is_tracked = True
 
     def break_watch(self, key: str) -> None:
-        """Mark a key's watch as broken, because the key has or may have changed."""
+        """Mark a key's watch as broken, because the key has changed or may have changed."""
         watch = self.watches.pop(key, None)
         if watch is not None:
             watch.broken = True
 
     def break_watches(self, lease: DirectoryLease, prefix: str = "") -> None:
-        """Mark as possibly changed all watched keys under `lease` that start with `prefix`."""
+        """Mark as broken the watches on all keys that `lease` covers and `prefix` matches."""
         for key in list(self.watches):
             if key.startswith(prefix) and self.lease_of(key) is lease:
                 self.break_watch(key)

@@ -292,9 +292,10 @@ class DirectoryLeases:
                 run()
 
     def _on_fenced(self, lease: DirectoryLease, as_of: int, *, known: bool) -> None:
-        """Handle a lease that the leader has ended, after which others may own this session's keys.
+        """Handle a lease that the leader has revoked.
 
-        `known` is true if the leader still has a record of the session.
+        Other sessions may now own the keys that this session owned. `known` is true if the leader
+        still has a record of this session.
         """
         lease.deadline_ms = 0
         lease.joined = False

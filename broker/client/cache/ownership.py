@@ -92,7 +92,7 @@ class Ownership:
             self._request_ownership(ask, ask.watch.key, partial(self.deposit, ask))
 
     def _request_ownership(self, ask: CacheRequest, key: str, again: Callable[[], None]) -> None:
-        """Request ownership of a key, and call `again` once the request can make progress."""
+        """Request ownership of a key for `ask`, and call `again` when `ask` can be retried."""
         table = ask.table
         lease = table.lease_of(key)
         lease.used = True
@@ -181,7 +181,7 @@ class Ownership:
         table.settle(work)
 
     def _deposit(self, table: CopyTable, work: PendingKeyOperations, written: Written) -> None:
-        """Store a computed value by handing the newly acquired key back to the leader with it."""
+        """Hand a newly acquired key back to the leader, along with the computed value to store."""
         work.claim = None
         made, depositor = _UNCHANGED, None
         for ask in [
@@ -300,10 +300,11 @@ class Ownership:
         kept: LocalCopy | None = None,
         depositor: StoreComputedRequest | None = None,
     ) -> None:
-        """Send `ReturnCached` with the change `made`.
+        """Send a `ReturnCached` operation that carries the local change `made`.
 
-        If `kept` is given, this is a write-back and the session keeps owning that copy. If
-        `depositor` is given, it is completed with the outcome.
+        If `kept` is given, this is a write-back: the session keeps that copy and still owns the
+        key. `depositor`, if given, is the request to store a computed value, and is completed with
+        the outcome.
         """
         key, epoch, keep = work.key, work.lease.epoch, kept is not None
         changed = made.change != OwnedChange.NONE

@@ -252,7 +252,11 @@ class CacheWrites:
         ask.fail(error)
 
     def _finish_write(self, table: CopyTable, work: PendingKeyOperations) -> None:
-        """Finish a write. If it was the last one pending, cache its value if still valid."""
+        """Finish a write to a key.
+
+        If no other write to the key is pending, cache the written value, provided that it is still
+        valid.
+        """
         work.writes -= 1
         if work.writes:
             return
@@ -274,7 +278,7 @@ class CacheWrites:
 def _copy_after_write(
     ask: WriteRequest, work: PendingKeyOperations, written: Written
 ) -> LocalCopy | None:
-    """Return the copy produced by a write, or None if the response does not determine it."""
+    """Return a local copy of the written value, or None if the value cannot be determined."""
     operation = ask.operation
     if not written.done or written.crowded:
         return None

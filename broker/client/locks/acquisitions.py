@@ -52,7 +52,10 @@ class Acquisitions:
         return None
 
     def for_owner(self, agent: int, hold: Hold | None = None) -> list[Acquire]:
-        """Return an owner's acquisitions, newest first, optionally only those of `hold`."""
+        """Return an owner's acquisitions, newest first.
+
+        If `hold` is given, return only the acquisitions that belong to that grant.
+        """
         return [
             acquire
             for acquire in reversed(list(self._all))

@@ -48,7 +48,7 @@ HOLDER_LOOKUP_TIMEOUT_S = 1.0
 
 
 class Own:
-    """Sentinel default for `wait`, which selects the value that the lock was created with."""
+    """Sentinel meaning "use the `wait` value that the lock was created with"."""
 
 
 Wait: TypeAlias = Seconds | type[Own]
@@ -237,12 +237,13 @@ class BaseLock:
         return of
 
     def _send_release(self, agent: int) -> tuple[Release, bool]:
-        """Send the release of the owner's latest acquisition, unless the lock was lost.
+        """Send a request to release the owner's latest acquisition, unless the lock was lost.
 
-        Return the release, and whether the lock was guaranteed to be held until then.
+        Return the request, and whether the lock was guaranteed to be held until then.
 
-        Releases are idempotent per acquisition, so an interrupted release can be resent. If two
-        threads of one owner release the same acquisition, the second moves on to the next one.
+        Releasing an acquisition is idempotent, so an interrupted release can be resent. If two
+        threads of one owner try to release the same acquisition, the second thread releases the
+        owner's previous acquisition instead.
         """
         while (acquire := self._acquisitions.last(agent, self._bound_hold)) is not None:
             io, hold = acquire.io, acquire.hold

@@ -31,7 +31,8 @@ class PendingReleases:
     def block_if_needed(self, request: LockRequest) -> bool:
         """Return whether a lock request must wait for one of its owner's pending releases.
 
-        If so, the request's key is recorded, and `done` returns it when a release completes.
+        If so, record the request's key, so that the `done` method can return the key when a release
+        completes.
         """
         for release in self._by_owner.get(request.owner, ()):
             if not (isinstance(request, Acquire) and _is_reacquire(release, request)):

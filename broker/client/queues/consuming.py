@@ -132,7 +132,7 @@ class ConsumerManager(SessionComponent):
         self._send_windows(window.resize(count))
 
     def settle(self, deliveries: Iterable[Delivery], outcome: int) -> None:
-        """Schedule deliveries to be acknowledged, requeued or otherwise settled with `outcome`.
+        """Queue a settlement with the given `outcome` for each of the deliveries.
 
         Deliveries that are no longer in flight are ignored.
         """
@@ -162,7 +162,7 @@ class ConsumerManager(SessionComponent):
                 ids.append(id)
 
     def end(self, delivery: Delivery, outcome: int = _ENDED) -> None:
-        """Schedule the final outcome of a message that was acknowledged early with `BEGUN`."""
+        """Queue the final settlement of a message that was acknowledged early with `BEGUN`."""
         checkouts, id = delivery.checkouts, delivery.message.id
         if not checkouts.lost:
             checkouts.settling[id] = (outcome, delivery.message.count)

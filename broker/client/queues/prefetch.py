@@ -151,7 +151,10 @@ class ChannelWindow:
         return changed
 
     def rebalance(self) -> list[ConsumerCredit]:
-        """Redistribute the prefetch limit and return the changed shares, in sending order."""
+        """Redistribute the prefetch limit and return the consumer shares that changed.
+
+        The caller must send the window updates in the order returned.
+        """
         self.dirty = False
         if (
             len(self.credits) == 1

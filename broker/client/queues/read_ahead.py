@@ -51,9 +51,10 @@ class ReadAhead(Generic[ConsumerT, DeliveryT]):
             self._begun_ms = self._settled_ms = now_ms
 
     def restart_measurement(self, number: int) -> None:
-        """Restart the speed measurement once `number` messages have been settled in total.
+        """Restart the measurement of the consumer's speed.
 
-        This is called when a message arrives that cannot be buffered.
+        The new measurement begins when the total count of settled messages reaches `number`. This
+        is called when a message arrives that cannot be buffered.
         """
         self._since, self._spent_ms = number, 0
 

@@ -44,7 +44,7 @@ class Selection(NamedTuple):
 
     @property
     def is_all(self) -> bool:
-        """Whether the state is the only filter."""
+        """Whether this selects every message in `state`, with no other filters."""
         return not (self.task or self.task_id or self.older_than or self.ids)
 
 
@@ -93,7 +93,10 @@ def pages(
 
 
 def filter_by_state(page: Page, state: str) -> Page:
-    """Keep only a page's messages that are in `state`, since a lookup by id ignores the state."""
+    """Return a copy of `page` that contains only the messages in `state`.
+
+    This is needed because a lookup by id returns messages in any state.
+    """
     return page._replace(messages=[each for each in page.messages if each.state == state])
 
 
@@ -170,7 +173,10 @@ def cursor_after(message: MessageView) -> tuple[int, ...]:
 def action_of(
     client: Messages, queue: str, verb: str, target: Target | None = None, *, dry_run: bool = False
 ) -> Action:
-    """Return the action for a CLI or HTTP verb. If `target` is given, the action is a move."""
+    """Return the action for a verb of the CLI or HTTP API, such as "redrive".
+
+    If `target` is given, the action moves the messages there, regardless of the verb.
+    """
     if target is not None:
         return move(client, queue, *target, dry_run=dry_run)
     return {"requeue": wake, "redrive": redrive}.get(verb, remove)(client, queue, dry_run=dry_run)

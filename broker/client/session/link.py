@@ -179,7 +179,7 @@ class Link:
         self._poller.register(self._monitor, zmq.POLLIN)
 
     def _close_socket(self, *, linger_ms: int = 0) -> None:
-        """Close the socket. Report its address as failed, unless the node accepted the session."""
+        """Close the socket, and mark the address as failed if the session was never accepted."""
         socket, monitor = self._socket, self._monitor
         self._socket = self._monitor = None
         if socket is None:

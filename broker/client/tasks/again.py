@@ -251,10 +251,10 @@ def _is_success(result: bytes | None) -> bool:
 def _dead_letters(
     client: Client, runs: Iterable[FailedRun], places: Mapping[str, list[Found]]
 ) -> set[Found]:
-    """Return the dead letters of failed runs that will not reach a worker on their own.
+    """Return the failed runs' dead letters, except those that a worker will receive anyway.
 
-    These are parked messages, and messages that were dead-lettered to a queue that has no consumers
-    and will not forward them. `places` maps task ids to message locations.
+    The result contains parked messages, and messages that were dead-lettered to a queue that has no
+    consumers and will not forward them. `places` maps task ids to message locations.
     """
     letters: set[Found] = set()
     elsewhere: dict[str, dict[int, Found]] = {}

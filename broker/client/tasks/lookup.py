@@ -81,7 +81,10 @@ class TaskLookup:
 
     @property
     def message(self) -> MessageView | None:
-        """The message that determines the status, otherwise the first message, or None."""
+        """The message that determines the task's status.
+
+        If no message does, this is the task's first message, or None if it has no messages.
+        """
         return self._shown_message()[0]
 
     @property
@@ -91,7 +94,7 @@ class TaskLookup:
 
     @property
     def needs_history(self) -> bool:
-        """Whether the history could add information, which it cannot during a first attempt."""
+        """Whether the task history needs to be read. It adds nothing during a first attempt."""
         message = self.message
         if message is None or len(self._evidence) > 1 + (self.status is Status.RUNNING):
             return True

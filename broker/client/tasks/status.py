@@ -107,10 +107,11 @@ def _is_final(evidence: Evidence) -> bool:
 
 
 def _is_repaired(run: Evidence, runs: list[Evidence]) -> bool:
-    """Return whether `run` is a failed chord's body that has since run after a repair.
+    """Return whether `run` records a chord failure that has since been repaired.
 
-    Publish times are too coarse to show this. Ignored runs do not count, because they may belong to
-    the task that the chord replaced.
+    This is the case if the chord's body was never sent at the time, but has a later run. Publish
+    times are too coarse to show this. Ignored runs do not count, because they may belong to the
+    task that the chord replaced.
     """
     return run.is_unsent and any(
         each.at_ms > run.at_ms and each.status is not Status.IGNORED for each in runs
@@ -132,7 +133,7 @@ def _covers(result: Evidence, message: Evidence) -> bool:
 
 
 def _is_finished(message: Evidence, result: Evidence | None, runs: list[Evidence]) -> bool:
-    """Return whether a task has finished even though its message was still present."""
+    """Return whether a task has finished, even though its message was found in a queue."""
     is_stored = result is not None and _is_final(result) and _covers(result, message)
     if is_stored and result is not None and result.status is Status.SUCCEEDED:
         return True
@@ -223,8 +224,8 @@ def removal_evidence(ending: int) -> Evidence:
 def result_evidence(meta: Mapping[str, Any]) -> Evidence:
     """Return the task status implied by a stored Celery result.
 
-    A custom state such as PROGRESS means that the task is running, unless the task's caller could
-    have stored it.
+    A custom state such as PROGRESS means that the task is running, but only if the result
+    identifies the run that stored it. Otherwise the task's caller could have stored that state.
     """
     match meta.get(RUN_FIELD):
         case [int(sent_ms), int(message_id), *_]:
@@ -296,7 +297,8 @@ _STORED_AS: Final = {
 def celery_state_name(status: Status, stored_state: str | None) -> str:
     """Return the state name used by `task_state`, `raftmq task show` and `GET /tasks/{id}`.
 
-    If the result is readable, a final state matches what the caller's `AsyncResult` shows.
+    If the stored result could be read, the name of a final state is the same one that the caller's
+    `AsyncResult` shows.
     """
     is_last_word = status in (Status.UNKNOWN, Status.IGNORED) and is_custom(stored_state)
     if is_last_word or stored_state in _STORED_AS.get(status, ()):

@@ -165,7 +165,7 @@ class Archiver:
         self.shard.inbox.add(session, command, topology)
 
     def wait(self, then: Callable[[], None]) -> None:
-        """Queue a callback to run once the index is complete and no new block awaits commit."""
+        """Defer a callback until the index is complete and any proposed block is committed."""
         self._waiting.append(then)
 
     def resume(self) -> None:
