@@ -159,7 +159,10 @@ class ReadAction(Action):
         return ""
 
     def rows(self, answer: Any) -> Iterable[object] | None:
-        """Return the rows for `-o jsonl`, or None to use the list items or the whole result."""
+        """Return the rows to print for `-o jsonl`, or None for the default.
+
+        By default, a list is printed as one row per item, and any other result as a single row.
+        """
         return None
 
     def missing(self, client: Client) -> str:

@@ -59,7 +59,7 @@ class ShowCaches(ReadAction):
 class ShowKey(ReadAction):
     """Show a cache key's version, TTL, cached copies and waiting clients.
 
-    Only numeric values are shown. Exits with 1 if the key does not exist.
+    The value is shown only if it is a number. Exits with 1 if the key does not exist.
     """
 
     command = "cache show"

@@ -63,7 +63,9 @@ class NodeAction(ActionDefinition, kw_only=True):
     role = Role.ADMIN
 
     def plan(self, ask: HttpGet) -> NodePlan | None:
-        """Preview the change, or return None if the command has no --dry-run and --yes."""
+        """Preview the change, or return None if the command supports neither --dry-run nor
+        --yes.
+        """
         return None
 
     def request(self) -> NodeChange | LeaderChange:

@@ -30,7 +30,7 @@ class PolicyEffects(NamedTuple):
     drops_from: list[str]  #: queues that lose messages immediately
 
     def warnings(self) -> list[str]:
-        """Return a sentence for each problem, and advice if a conflict looks unintended."""
+        """Return one warning per problem, followed by advice if a conflict looks unintended."""
         unmatched = [
             printable(f"Policy '{each.name}' matches no existing {_NOUNS[each.apply_to]}.")
             for each in self.unmatched

@@ -15,9 +15,9 @@ _cluster_options: ContextVar[Mapping[str, str]] = ContextVar("cluster_options")
 
 @contextmanager
 def targeting(options: Mapping[str, str]) -> Iterator[None]:
-    """Add options such as `--context` to the commands that are formatted in this block.
+    """Add options such as `--context` to every command that is suggested inside this block.
 
-    Without them, a pasted command would act on the default cluster and virtual host.
+    Without these options, a pasted command would act on the default cluster and virtual host.
     """
     token = _cluster_options.set(options)
     try:

@@ -1,12 +1,12 @@
-"""Creation of a backup file from the data that a source provides for each shard.
+"""Creates a backup file from the data of every shard.
 
 1. Fetch the message bodies and stored values of each shard. This is the slowest phase.
 2. Fetch the state of all shards and any new log entries, in repeated rounds. The last three rounds
    determine the point in time that the backup represents (see `fetch_parts`).
 3. Verify the file, and only then give it its final name.
 
-The source is either a running cluster (`broker/cli/commands/backup_source.py`) or the surviving
-disks of a failed cluster (`surviving_disks.py`).
+The data comes either from a running cluster (`broker/cli/commands/backup_source.py`) or from the
+surviving disks of a failed cluster (`surviving_disks.py`).
 """
 
 from __future__ import annotations
@@ -166,8 +166,9 @@ class PartFetcher:
         self.now_ms = 0  #: cluster time in the most recent response
 
     def fetch_bodies(self, say: Callable[[str], None]) -> None:
-        """Fetch the message bodies and values up to each shard's checkpoint: the bulk of a
-        backup.
+        """Fetch the message bodies and stored values up to each shard's checkpoint.
+
+        These make up most of a backup.
         """
         found = 0
         for shard in self.progress:

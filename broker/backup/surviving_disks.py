@@ -63,7 +63,7 @@ class ShardReplica(NamedTuple):
 
 
 class _StateHead(msgspec.Struct, frozen=True, array_like=True):
-    """The leading fields of a `MachineState`, which suffice to read its time."""
+    """The leading fields of a `MachineState`, decoded only to read its timestamp."""
 
     format: int
     shard: int

@@ -252,7 +252,7 @@ def with_nodes(url: str, nodes: str) -> str:
 
 
 def http_ports(nodes: Iterable[str]) -> list[str]:
-    """Return those of the given host:port addresses that respond to HTTP requests."""
+    """Return the host:port addresses in `nodes` that respond to HTTP requests."""
     return [node for node in nodes if _speaks_http(f"http://{node}")]
 
 

@@ -57,10 +57,10 @@ class LoadedSettings:
     of_services: list[str] = field(default_factory=list)
 
     def check_permanent_settings(self, given: Mapping[str, object], data_dir: Path) -> None:
-        """Raise `ConfigError` if a misspelled variable was meant for a permanent setting of a new
-        node.
+        """Raise `ConfigError` if the variable for a permanent setting appears to be misspelled.
 
-        The node would otherwise start with the default, which could never be changed.
+        Only a new node is checked. It would otherwise start with the default value, which could
+        never be changed.
 
         Args:
             given: The `Config` fields that are already set. These are not checked.

@@ -150,7 +150,7 @@ def change_messages(
 
 
 def suggest_task_names(client: Client, chosen: list[Selection]) -> None:
-    """Print the queue's task names that contain the --task value, in case it was a partial name."""
+    """Suggest full task names from the queue, in case the --task value is only part of a name."""
     word = (chosen[0].task or "").lower()
     if not word:
         return

@@ -61,7 +61,9 @@ Sections that moved with their page and kept their heading are not listed.
 
 
 def current_location(name: str, anchor: str) -> tuple[str, str]:
-    """Return the page and anchor that replace an old location, or the arguments if none does.
+    """Return the current page and anchor for a location that may have moved.
+
+    If the page has not moved, `name` and `anchor` are returned unchanged.
 
     Args:
         name: A page name in any form that `raftmq manual` accepts.

@@ -131,7 +131,7 @@ class Group(click.Group):
         self._replacements: dict[str, str] = {}
 
     def rename(self, old: str, new: str) -> None:
-        """Offer a command under a new name, and keep its released name as a hidden alias."""
+        """Rename a command, and keep the old name as a hidden alias for compatibility."""
         command = copy(self.commands[old])
         command.name = new
         self.add_command(command)
@@ -147,15 +147,16 @@ class Group(click.Group):
         self._replacements[name] = replacement
 
     def suggestions(self) -> dict[str, str]:
-        """Map each name that a user may type to the visible command to suggest for it."""
+        """Map each visible or replaced command name to the command that should be suggested."""
         visible = {name: name for name, command in self.commands.items() if not command.hidden}
         return visible | self._replacements
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve a subcommand, and reject empty or repeated values that would be silently
-        ignored.
+        """Resolve a subcommand and validate the values passed to it.
+
+        Empty or repeated values are rejected if the command would otherwise ignore them silently.
         """
         is_unknown = args[0] not in self.commands and not args[0].startswith("-")
         if is_unknown and not ctx.resilient_parsing:
@@ -185,7 +186,7 @@ class Group(click.Group):
 
 
 def _cluster_options(given: Values) -> dict[str, str]:
-    """Return --url and --context if the command line has them, with a password masked."""
+    """Return the --url and --context values from the command line, with any password masked."""
     return {
         option: _PASSWORD.sub(r"\1:***@", values[0])
         for param, values in given.items()

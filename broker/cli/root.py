@@ -104,7 +104,11 @@ _IN_RABBITMQ: Final = {
 
 
 class _Root(Group):
-    """The root group, which translates RabbitMQ command names and accepts leading options."""
+    """The root command group.
+
+    It accepts common options before the command name, and responds to a RabbitMQ command name by
+    suggesting the RaftMQ equivalent.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Move common options after the command name, and then parse as usual."""

@@ -110,7 +110,10 @@ class CheckInput(NamedTuple):
 
     @property
     def tasks(self) -> dict[int, ShardTasks]:
-        """Task statistics by shard, from all nodes because one node may not host every shard."""
+        """Task statistics by shard.
+
+        They are combined from all nodes, because a single node may not host every shard.
+        """
         every = (*self.measured.nodes.values(), self.status)
         return {number: shard for each in every for number, shard in each.tasks.items()}
 

@@ -422,7 +422,7 @@ def _unexpired_passwords(record: UserRecord) -> list[PasswordHash]:
 
 
 def _matching_hash(record: UserRecord, password: bytes) -> PasswordHash:
-    """Return the stored hash that matches a password that has already been verified."""
+    """Return the stored hash that matches `password`, which must already have been verified."""
     newest, *older = _unexpired_passwords(record) or record.passwords
     return next((kept for kept in older if verify_password(password, kept)), newest)
 

@@ -154,10 +154,10 @@ def application(
 
 @web.middleware
 async def _known_hosts(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Reject browser requests to unknown host names, and cross-site writes.
+    """Reject cross-site writes, and browser requests that use an unknown host name.
 
-    With security on, any host name is allowed, because the browser has no login cookie for another
-    site's name.
+    With security on, any host name is allowed, because the browser does not send the login cookie
+    to another site's host name.
     """
     if not request.app[ACCESS].is_security_off():
         return await handler(request)

@@ -150,7 +150,9 @@ async def handle_with_audit(
 
 
 async def _body_fields(request: web.Request) -> Mapping[str, Any]:
-    """Return the accepted fields of the body, or {} if it is incomplete or not JSON."""
+    """Return the body fields that the route accepts, or {} if the body is incomplete or not
+    JSON.
+    """
     try:
         data = as_utf_8((await request.read()).removeprefix(BOM_UTF8))
         sent = msgspec.json.decode(data, type=dict[str, Any])

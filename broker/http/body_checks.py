@@ -28,7 +28,7 @@ _decode_fields = msgspec.json.Decoder(
 
 
 def check_fields(data: bytes, body: Any, non_empty: Collection[str]) -> None:
-    """Raise `BadRequest` if a JSON object has conflicting duplicates or an empty filter.
+    """Raise `BadRequest` if a JSON object has an empty filter or conflicting values for a key.
 
     Args:
         data: The encoded object.

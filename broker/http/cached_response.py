@@ -55,7 +55,7 @@ class CachedResponse(Generic[Seen]):
         self._kept_s = 0.0  #: how long the result of `_now` stays cached
 
     async def get(self) -> bytes:
-        """Return the response body, fresh or cached for at most `CACHE_TIME_MAX_S` seconds."""
+        """Return the response body. A cached copy is at most `CACHE_TIME_MAX_S` seconds old."""
         if self._now is not None and time.monotonic() < self._snapshot_at + self._kept_s:
             return await asyncio.shield(self._now)
         if self._next is None:

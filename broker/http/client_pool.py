@@ -49,7 +49,10 @@ class RequestUser(NamedTuple):
         return role_in(self.grants, vhost)
 
     def vhost_with_role(self, role: Role) -> str:
-        """Return a virtual host in which the user has at least `role`, defaulting to `/`."""
+        """Return a virtual host in which the user has at least `role`.
+
+        `/` is preferred, and is also returned if no virtual host qualifies.
+        """
         if self.role("/") >= role:
             return "/"
         return next((vhost for vhost, has in self.grants.items() if has >= role), "/")

@@ -191,7 +191,10 @@ class LockHandlers:
 
 
 def _lease_s(ttl: float) -> float:
-    """Return the lease duration, rounded up to a power of two so that locks share leases."""
+    """Return the lease duration in seconds for a lock with this TTL.
+
+    The duration is rounded up to a power of two, so that locks with similar TTLs can share a lease.
+    """
     lease_s = 1.0
     while lease_s < LEASE * ttl:
         lease_s *= 2

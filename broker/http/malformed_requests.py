@@ -13,7 +13,10 @@ EVERY_S = 1.0
 
 
 class _MalformedFilter(logging.Filter):
-    """Shortens aiohttp's log records for malformed requests and allows one every `EVERY_S`."""
+    """Shortens and rate-limits aiohttp's log records about malformed requests.
+
+    At most one such record is logged every `EVERY_S` seconds.
+    """
 
     def __init__(self) -> None:
         super().__init__()

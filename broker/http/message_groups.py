@@ -29,7 +29,10 @@ PLACE_PATTERN: Final = rf"^(({'|'.join(STATES)}):([0-9]{{1,19}}(,[0-9]{{1,19}})?
 
 
 class MessageGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """A count of messages that share the `by` fields. Other grouping fields are null."""
+    """The number of messages that have the same values in the fields listed in `by`.
+
+    Grouping fields that are not listed in `by` are null.
+    """
 
     vhost: str
     queue: str

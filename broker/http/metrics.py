@@ -116,7 +116,8 @@ class Measurement(NamedTuple):
 def measure(counters: Counters, status: Callable[[], NodeStatus]) -> Measurement:
     """Copy the counters so that metrics can be rendered in another thread.
 
-    `status` is a thread-safe function that builds the node's status as of the same moment.
+    `status` is a thread-safe function that returns the node's status as it was when the counters
+    were copied.
     """
     return Measurement(deepcopy(counters), status)
 

@@ -201,7 +201,9 @@ class NodeHandlers:
     async def change_leaders(
         self, request: web.Request, body: LeaderChange, *, kind: str
     ) -> object:
-        """Change shard leadership. Only `rebalance` also moves replicas."""
+        """Change which nodes lead the shards. `rebalance` is the only change that moves
+        replicas.
+        """
         if (kind in ("rebalance", "finalize")) == bool(body.node):
             needed = f"`{kind}` takes no node" if body.node else f"`{kind}` requires a node name"
             raise BadRequest(f"node: {needed}")

@@ -30,7 +30,11 @@ class TimedConnection(Protocol):
 async def report_progress(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """Notify the connection as a request and its response start and finish."""
+    """Report each stage of a request to its connection, which enforces the timeouts.
+
+    The connection is notified when the headers have arrived, when the whole body has arrived, and
+    when the handler has finished.
+    """
     transport = request.transport
     connection: object = transport.get_protocol() if transport is not None else None
     if not isinstance(connection, TimedConnection):

@@ -157,7 +157,7 @@ def routes(node: node_handlers.NodeHandlers, cluster: ClusterHandlers) -> tuple[
 def _action_routes(
     cluster: ClusterHandlers, kind: str, answers: Mapping[str, Callable[..., Any]] = {}
 ) -> Iterator[Endpoint]:
-    """Return the routes for all actions of one kind.
+    """Return the routes for all actions in the command group `kind`, such as "queue".
 
     `answers` overrides the handlers of individual actions, by command name. See `endpoint`.
     """

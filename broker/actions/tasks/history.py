@@ -63,7 +63,7 @@ class _Search(RunFilters, ReadAction, kw_only=True):
 
 
 def _similar_task(client: Client, name: str) -> str:
-    """Return the recently run task name closest to a misspelled name, or "" if there is none."""
+    """Return the name of a recently run task that `name` may be a misspelling of, or ""."""
     if not name or "*" in name:
         return ""
     parts = name.count(".") + 1

@@ -34,7 +34,11 @@ class RerunTask(msgspec.Struct, frozen=True):
 
 
 class RerunView(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome of a bulk retry. Each matching run is in one of the first five counts."""
+    """The outcome of a bulk retry.
+
+    Each matching run is counted in exactly one of `sent`, `already`, `succeeded`, `without_message`
+    and `without_queue`.
+    """
 
     sent: int  #: retried; with `dry_run`, would be retried
     already: int  #: skipped: retried before, or the same ID has run again or is queued

@@ -78,8 +78,10 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
         return (words[:-1], words[-1]) if is_begun else (words, "")
 
     def format_completion(self, item: CompletionItem) -> str:
-        """Format a candidate, omitting the part up to the last `:` or `=`, which bash leaves in
-        place.
+        """Format a completion candidate for bash.
+
+        Everything up to the last `:` or `=` is omitted, because bash does not replace that part of
+        the word.
         """
         _, begun = self.get_completion_args()
         breaks = os.environ.get(_BREAKS, "")

@@ -241,7 +241,7 @@ def _policy_effects(client: Client, changes: list[EntryChange]) -> PolicyEffects
 
 
 def _confirm_drops(queues: list[str], *, yes: bool) -> None:
-    """Ask for confirmation because the new policies drop messages from these queues."""
+    """Warn that the new policies will drop messages from `queues`, and ask for confirmation."""
     names = ", ".join(map(printable, queues[:5]))
     question = f"The new policies immediately drop messages from {names}. Continue?"
     confirm(question, yes=yes, alone=True)
@@ -332,7 +332,7 @@ def _read(file: str, vhost: str) -> files.FileContents:
 def _read_cluster(
     client: Client, url: str, *, users: bool = True, limits: bool = True
 ) -> files.Definitions:
-    """Read the cluster's definitions, as far as the user's role allows."""
+    """Read the cluster's definitions, omitting those that the user is not permitted to see."""
     policies, whole = client.policies(), _whole_arguments(client)
     return files.Definitions(
         limits=_read_if_permitted("limits", lambda: _limits(url), {}) if limits else {},

@@ -128,7 +128,8 @@ def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[NodePair]:
 def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict]]:
     """Return the write latency and the policy conflicts.
 
-    The latency is None if the cluster is unavailable or at a limit, which other checks report.
+    The latency is None if the cluster is unavailable or has reached a limit. Other checks report
+    both conditions.
     """
     conflicts: list[PolicyConflict] = []
     try:

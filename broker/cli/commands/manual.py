@@ -99,7 +99,7 @@ def _title(path: Path) -> str:
 
 
 def section(text: str, anchor: str) -> Iterator[str]:
-    """Yield the lines of a section: from the heading with this anchor to the next of its level."""
+    """Yield the lines of the section whose heading has this anchor, including its subsections."""
     level, is_code = 0, False
     for line in text.splitlines(keepends=True):
         is_code ^= line.startswith("```")

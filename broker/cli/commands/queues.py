@@ -115,7 +115,10 @@ def list_queues(all_of_them: bool, url: str, as_json: bool) -> None:
 @click.argument("name", required=False, shell_complete=queue_names)
 @options(all_bindings_option, url_option, json_option)
 def list_bindings(name: str | None, all_of_them: bool, url: str, as_json: bool) -> None:
-    """List the bindings of queue NAME or of all queues, except to the default exchange."""
+    """List the bindings of queue NAME, or of all queues.
+
+    Bindings to the default exchange are not listed.
+    """
     show_bindings(url, as_json, "queue", name, all_of_them=all_of_them)
 
 
@@ -260,7 +263,11 @@ def move(name: str, **how: Any) -> None:
 @filter_options
 @confirmation_options
 def requeue(name: str, **how: Any) -> None:
-    """Requeue a queue's dead letters, or with --state scheduled deliver scheduled messages now."""
+    """Make a queue's dead letters or scheduled messages ready for delivery now.
+
+    Dead letters are selected by default. Use --state scheduled to select scheduled messages
+    instead.
+    """
     change_messages(name, "requeue", **how)
 
 
@@ -275,7 +282,10 @@ def requeue(name: str, **how: Any) -> None:
 @filter_options
 @confirmation_options
 def redrive(name: str, **how: Any) -> None:
-    """Return dead letters to their original queues, including those parked in this queue."""
+    """Return the dead letters in a queue to their original queues.
+
+    This includes dead letters that are parked in the queue.
+    """
     change_messages(name, "redrive", states=("ready", "parked"), **how)
 
 

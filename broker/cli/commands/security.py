@@ -36,7 +36,7 @@ def security() -> None:
 @security.command("status", cls=RepeatableCommand)
 @options(url_option, json_option)
 def status(url: str, as_json: bool) -> None:
-    """Show whether security is on, and which clients and nodes are not ready for it."""
+    """Show whether security is on, and which clients and nodes it would lock out."""
     with connected(url) as client:
         seen = without_session(client.security(), client.session)
     print_result(msgspec.to_builtins(seen), as_json, lambda: describe(seen))
@@ -79,7 +79,7 @@ def off(url: str) -> None:
 
 
 def without_session(seen: SecurityView, session: int) -> SecurityView:
-    """Return the security status without one session, normally the command's own."""
+    """Return the security status with `session` omitted. This is normally the CLI's own session."""
     others = [each for each in seen.sessions if each.id != session]
     return msgspec.structs.replace(seen, sessions=others)
 

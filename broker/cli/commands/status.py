@@ -58,7 +58,7 @@ def _rejects_messages(seen: NodeStatus, signs: Mapping[str, Signs]) -> bool:
 
 
 def _decoded(code: int, answer: bytes) -> NodeStatus | None:
-    """Decode a node's status, or return None if the response is not one."""
+    """Decode a node's status, or return None if the response does not contain a valid status."""
     try:
         return decode_status(answer) if code == 200 else None
     except msgspec.DecodeError:

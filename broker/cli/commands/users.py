@@ -75,9 +75,9 @@ def add(name: str, role: str, vhosts: tuple[str, ...], password_file: str | None
 @click.argument("name")
 @options(role_option, vhosts_option, url_option)
 def grant(name: str, role: str, vhosts: tuple[str, ...], url: str) -> None:
-    """Grant a role to a user, replacing their role in the same virtual host.
+    """Grant a role to a user, replacing any role that they have in that virtual host.
 
-    Connections that are downgraded to the monitor role are closed. All others stay open.
+    An open connection is closed only if the change downgrades it to the monitor role.
     """
     places = _vhosts_or_default(role, vhosts)
     with connected(url) as client:

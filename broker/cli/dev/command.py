@@ -110,8 +110,9 @@ def _nodes_of(folder: Path, wanted: int | None) -> int | None:
 
 
 def _check_names(settled: LoadedSettings | None, folder: Path) -> None:
-    """Raise `ConfigError` if a misspelled variable was meant for a setting that cannot change
-    later.
+    """Raise `ConfigError` if the variable for a permanent setting appears to be misspelled.
+
+    A permanent setting cannot be changed after the cluster has been created.
     """
     if settled is None:
         return

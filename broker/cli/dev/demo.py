@@ -80,7 +80,7 @@ class ConfirmGaps:
     _last: float | None = field(default=None, repr=False)
 
     def begin(self, now_s: float) -> None:
-        """Start measuring. Time before this call does not count as a pause."""
+        """Start measuring. Time before this call does not count as a gap between confirms."""
         self._last = now_s
 
     def confirmed(self, now_s: float) -> None:

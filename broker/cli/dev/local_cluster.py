@@ -69,7 +69,9 @@ class LocalCluster:
         cluster_name: str = "dev",
         on_line: OnLine,
     ) -> None:
-        """Configure the nodes. The first uses `port` and `http_port`, and the rest the next
+        """Configure the nodes without starting them.
+
+        The first node listens on `port` and `http_port`. Each further node uses the next higher
         ports.
         """
         http = port + HTTP_PORT_OFFSET if http_port is None else http_port
@@ -160,7 +162,10 @@ class LocalCluster:
             reader.join(1.0)
 
     def leader_of(self, shard: int) -> LocalNode | None:
-        """Return the node that leads a shard in the highest reported term, if any."""
+        """Return the leader of a shard, or None if there is none.
+
+        If several nodes claim to be the leader, return the one with the highest term.
+        """
         best: tuple[int, LocalNode] | None = None
         for node, status in self.statuses():
             for view in status.shards:

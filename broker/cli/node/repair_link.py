@@ -117,7 +117,10 @@ class RepairLink:
     def fetch(
         self, node: str, group: int, incarnation: int, *, entries: list[int], bodies: list[int]
     ) -> EntryPart | None:
-        """Fetch a peer's copies, which may be a partial set. Return None if it does not respond."""
+        """Fetch a peer's copies of the given entries and bodies.
+
+        The peer may send only some of them. Return None if it does not respond.
+        """
         self._number += 1
         pull = EntryPull(self._number, group, incarnation, entries, bodies)
         return self._loop.run_until_complete(self._ask(node, pull))

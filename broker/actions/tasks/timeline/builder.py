@@ -205,8 +205,10 @@ class TimelineBuilder:
     # --- a task that was not sent ---------------------------------------------------------
 
     def _leads_in_queues(self) -> list[Trace]:
-        """Find the first queued task that is in the requested group or precedes the requested
-        task.
+        """Search the queues for a task that refers to the requested ID.
+
+        A task qualifies if it belongs to the requested group or precedes the requested task. Return
+        a list with the first match, or [] if there is none.
         """
         unread: list[PartialScan] = []
         large: set[str] = set()

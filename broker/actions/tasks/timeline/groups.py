@@ -139,7 +139,9 @@ class GroupCollector:
                     self._ids = list(dict.fromkeys(_ids_in(results)))
 
     def _read_history(self) -> int:
-        """Read the group's finished runs, and return the time from which to read newer ones."""
+        """Read the group's finished runs, and return the time at which the next read should
+        start.
+        """
         runs = self._past.runs(TaskFilter(leads_to=self._id), RUNS_MAX)
         self._add(runs.traces)
         self._has_all_runs = runs.is_complete
@@ -314,7 +316,11 @@ _OPEN: Final = (*views.RETRYING, "ignored", views.NOT_SENT, views.UNKNOWN)
 
 
 def _line_for_unsent_part(part: Follower, steps: list[Trace]) -> TaskLine:
-    """Describe an unsent group member by the pending or failed task that precedes it."""
+    """Return the `TaskLine` for a group member that has not been sent yet.
+
+    If an earlier task in the member's chain is pending or has failed, that task represents the
+    member.
+    """
     going = [each.line for each in steps if each.line.state in (*views.IN_QUEUES, *views.RETRYING)]
     broken = [each.line for each in steps if each.line.state in views.UNSUCCESSFUL]
     if not going and not broken:

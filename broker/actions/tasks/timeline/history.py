@@ -1,4 +1,4 @@
-"""Time-limited reading of finished runs and stored results for a single request."""
+"""Reads finished runs and stored results within the time budget of a single request."""
 
 from __future__ import annotations
 
@@ -94,8 +94,9 @@ class HistoryReader:
         return msgspec.convert(value, FoundTasks)
 
     def gone_workers(self) -> list[GoneWorker]:
-        """Return the workers that disconnected in the last day, or [] if the nodes do not support
-        this.
+        """Return the workers that disconnected in the last day.
+
+        Return [] if the nodes do not support this query.
         """
         try:
             return self._client.tasks.gone_workers()

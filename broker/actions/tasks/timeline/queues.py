@@ -50,7 +50,7 @@ class Window(NamedTuple):
 
 
 class PartialScan(NamedTuple):
-    """A queue and state that a search could not scan completely."""
+    """An incomplete scan of a queue's messages in one state."""
 
     queue: str
     state: str
@@ -96,7 +96,10 @@ class QueueReader:
         return trace
 
     def with_full_body(self, message: MessageView) -> MessageView:
-        """Fetch a message again with the longest available body, if its preview was truncated."""
+        """Return a message with as much of its body as the cluster provides.
+
+        The message is fetched again only if its preview was truncated.
+        """
         if len(message.body) < PREVIEW:
             return message
         return self._message(message.queue, message.id) or message
@@ -108,7 +111,7 @@ class QueueReader:
             return None
 
     def find(self, task_ids: Sequence[str]) -> list[Trace]:
-        """Look up the messages of tasks by ID, up to `FOUND_MAX` and the time limit."""
+        """Look up messages by task ID, stopping at `FOUND_MAX` messages or at the time limit."""
         found: list[Trace] = []
         ends = self._limits.search_deadline()
         places = self._client.find_tasks(task_ids[:FOUND_MAX]).values()

@@ -137,7 +137,7 @@ def task_sentence(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
 
 
 def unsent_sentence(name: str, before: TaskLine, obstacle: StallReason, now_ms: int) -> str:
-    """Explain why a task or group has no message, given the task `before` that it depends on."""
+    """Explain why a task or group has no message. `before` is the task that it depends on."""
     how = state_text(before, obstacle, now_ms).rstrip(".")
     if before.state in views.UNSUCCESSFUL:
         return f"{name} was not sent, because {before.task} {how}."

@@ -70,7 +70,10 @@ def trace_of_row(row: EndedTask) -> Trace:
 def trace_of_message(
     message: MessageView, worker: WorkerReport | None, *, has_consumers: bool = True
 ) -> Trace:
-    """Return the trace of a task's message. `worker` describes the worker that has it, if any."""
+    """Return the trace of a task's message.
+
+    `worker` is the latest report of the worker that holds the message, if there is one.
+    """
     end = build_run_record(message.headers, EndState.SUCCESS, message.published_ms)
     due_ms, holder = status.eta_ms(message), message.holder
     name, begun_ms = "", worker.begun_ms.get(end.task_id) if worker else None

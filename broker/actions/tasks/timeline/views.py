@@ -28,7 +28,10 @@ IGNORED: Final = "ignored"
 
 
 class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
-    """One run or message of a task. Null or "" means not yet happened, or unknown."""
+    """One run or message of a task.
+
+    A field is null or "" if its value is unknown or the event has not happened yet.
+    """
 
     task_id: str
     task: str = ""  #: task name
