@@ -86,8 +86,8 @@ class KeyDirectory:
     ) -> None:
         """Start a directory for the current term.
 
-        `clock` measures time without this node's pauses. `tell` is a callback that sends the result
-        of `take_invalidations` to the sessions.
+        `clock` does not count the time during which this node was paused. `tell` is a callback that
+        sends the result of `take_invalidations` to the sessions.
         """
         self.term = shard.raft.term
         self.copies = Copies()
@@ -240,7 +240,7 @@ class KeyDirectory:
             self._start_flush()
 
     def _start_flush(self) -> None:
-        """Start the first flush if no key with its prefix is busy.
+        """Start the oldest queued flush, unless a key with its prefix is busy.
 
         Operations already in progress on those keys finish first, and later writes wait for the
         flush.
@@ -426,11 +426,12 @@ class KeyDirectory:
             self._stop_waiting(busy, sharer)
 
     def _release_late(self, sharer: Sharer, awake_ms: int) -> None:
-        """Unblock writes that wait for a session that renews its lease but doesn't acknowledge.
+        """Stop waiting for a session that renews its lease but doesn't acknowledge invalidations.
 
         The session may not be receiving invalidations at all. However, every renewal response also
         lists the invalid copies. So once the lease that was current at the time of the invalidation
-        has expired, the session has either dropped the copies or lost its lease.
+        has expired, the session has either dropped the copies or lost its lease, and the writes can
+        proceed.
         """
         for busy in list(sharer.awaited):
             if 0 < busy.awaits[sharer.session] <= awake_ms:
@@ -438,7 +439,10 @@ class KeyDirectory:
                 self._stop_waiting(busy, sharer)
 
     def _stop_waiting(self, busy: BusyKey, sharer: Sharer) -> None:
-        """Stop a write or flush from waiting for a session, and propose it if no others remain."""
+        """Remove a session from those that a write or flush is waiting for.
+
+        If it was the last such session, the write or flush is proposed.
+        """
         del sharer.awaited[busy]
         busy.awaits.pop(sharer.session, None)
         if not busy.awaits and busy.state is KeyState.CLEARING:
@@ -561,9 +565,10 @@ class KeyDirectory:
             self._transition(busy, KeyEvent.RETURNED)
 
     def _finish_write(self, busy: BusyKey, name: Name) -> None:
-        """Record that a write was applied or abandoned, and release the key if none remain.
+        """Record that a write was applied or abandoned.
 
-        Writes that this directory did not propose are ignored.
+        The key is released once every write in the batch has finished. Writes that this directory
+        did not propose are ignored.
         """
         if busy.beside.pop(name, None) is not None and not busy.beside:
             busy.write = None

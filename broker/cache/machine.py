@@ -169,7 +169,7 @@ class CacheMachine(Machine):
                 self._remove(key, entry)
 
     def _fence(self, command: c.CacheFence) -> None:
-        """Revoke all keys that a session owns, unless it is already in a later epoch."""
+        """Revoke all keys that a session owns, unless its epoch is later than the command's."""
         for key in self._rights.fence(command.session, command.epoch):
             self._forget_if_unused(key)
 

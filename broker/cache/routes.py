@@ -60,7 +60,7 @@ _counts = msgspec.msgpack.Decoder(dict[str, int])
 class ReadQuestion(msgspec.Struct, frozen=True, array_like=True):
     """The part of a `ReadCache` operation for one shard.
 
-    The response has a `Read` for each key, or 0 if the value didn't fit.
+    The response has one item per key: a `Read`, or 0 if the value didn't fit in the response.
     """
 
     session: int

@@ -36,8 +36,8 @@ class Copies:
     def record(self, sharer: Sharer, key: bytes, most: int) -> bool:
         """Record that a session now has a copy of the key.
 
-        `most` is the maximum number of copies tracked per session. Return True if it was reached,
-        in which case the session must be notified to drop all its other copies.
+        `most` is the maximum number of copies tracked per session. Return True if the new copy
+        exceeds that limit, in which case the session must be told to drop all its other copies.
         """
         if key in sharer.copies:
             return False
@@ -57,9 +57,10 @@ class Copies:
     def take(self, key: bytes, writer: int) -> list[int]:
         """Forget a key's copies and return the sessions whose copies must be invalidated.
 
-        The writer is excluded and its copy stays recorded, because a late frame may repeat a write
-        that was applied long ago while the writer still reads its copy. The same applies to a claim
-        of ownership: the writer may have abandoned the claim and read the key since.
+        The writer is excluded and its copy stays recorded. The write may be a delayed duplicate of
+        one that was applied long ago, in which case the writer is still reading its copy. The same
+        applies to a request for ownership: the writer may have abandoned the request and read the
+        key since.
         """
         sessions = self._by_key.pop(key, {})
         others = [session for session in sessions if session != writer]

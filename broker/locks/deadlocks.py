@@ -32,7 +32,7 @@ REPORTED_STEPS_MAX = 64
 
 
 class CycleLink(NamedTuple):
-    """One step of a deadlock cycle: a wait, and how its owner blocks the previous step's wait."""
+    """One step of a deadlock cycle: a wait whose owner blocks the wait in the previous step."""
 
     wait: Wait
     token: int  #: token of the blocking hold, or 0 if the owner is just ahead in the queue
@@ -52,7 +52,10 @@ def find_cycle(owner: Owner, waits: WaitsOf) -> list[CycleLink]:
 
 
 def cycle_report(circle: list[CycleLink]) -> Cycle:
-    """Return the report for a cycle. A long cycle is cut to its first steps and its last one."""
+    """Return the report for a deadlock cycle.
+
+    If the cycle is long, the report includes only the first steps and the last step.
+    """
     said = (
         circle
         if len(circle) <= REPORTED_STEPS_MAX
@@ -95,7 +98,7 @@ class _SearchedLock:
 
 
 class CycleSearch:
-    """A deadlock search that follows a new wait to its blockers and finds which are stuck."""
+    """A deadlock search that finds the owners blocking a new wait and checks which are stuck."""
 
     def __init__(self, owner: Owner, waits: WaitsOf) -> None:
         self.owner = owner
@@ -167,7 +170,7 @@ class CycleSearch:
                 self._advance(scene, todo)
 
     def _advance(self, scene: _SearchedLock, todo: list[Owner]) -> None:
-        """Mark the lock's waits that are not blocked by any owner that may still be stuck."""
+        """Mark each of a lock's waits as able to finish if no possibly stuck owner blocks it."""
         queue, cleared = scene.queue, self.cleared
         if scene.lock.limit:
             while scene.passed < len(queue) and scene.held + scene.before < scene.lock.limit:

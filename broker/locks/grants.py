@@ -100,7 +100,7 @@ class LockGrants:
         self.registry.reindex_hold(hold, request)
 
     def advance(self, lock: LockEntry) -> None:
-        """Grant a lock to the waiters at the front of its queue, until one has to keep waiting."""
+        """Grant a lock to its waiters in order, stopping at the first that must keep waiting."""
         while (wait := lock.next) is not None and self.is_free(lock, wait):
             self._grant(wait)
         self.registry.forget(lock)

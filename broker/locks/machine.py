@@ -197,7 +197,7 @@ class LockMachine(Machine):
     def _end_lease(self, lease: SessionLease, event: OwnerEvent) -> None:
         """End a lease together with its waits and holds.
 
-        The waits end first, or they could be granted the locks that the holds release.
+        The waits are ended first, so that they are not granted the locks that this lease releases.
         """
         grants = self._grants
         tenant = grants.registry.tenants[lease.session]

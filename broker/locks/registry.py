@@ -108,7 +108,7 @@ class LockRegistry:
             self._count(hold.owner, -1)
 
     def reindex_hold(self, hold: LockHold, request: int) -> None:
-        """File a hold under a new request number, after that request has upgraded the hold."""
+        """Index a hold by the number of the request that has just upgraded it."""
         holds = hold.lease.holds
         del holds[hold.request]
         hold.request = request

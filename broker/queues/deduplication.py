@@ -22,7 +22,7 @@ _LOW_BITS = (1 << 64) - 1
 
 
 class FirstCall(NamedTuple):
-    """The task that runs on behalf of all calls with the same deduplication id."""
+    """The first task published with a deduplication id, which runs on behalf of its duplicates."""
 
     message: int
     task_id: str
@@ -104,8 +104,8 @@ class DeduplicationIndex:
     def merge(self, hash: int, task_id: str, key: int, most: int) -> FirstCall | None:
         """Record a duplicate as merged, and return the first call with its deduplication id.
 
-        Return None if the first call is unknown, or if the duplicate only repeats a call that is
-        already known.
+        Return None if the first call is unknown, or if the duplicate has the same task id as the
+        first call or as a call that was already merged.
 
         Args:
             hash: The hash of the deduplication id.

@@ -158,10 +158,10 @@ class QueueMachine(Machine):
     def count(self, queue: int, now_ms: int) -> tuple[int, int] | None:
         """Return a queue's (ready, consumers) counts, or None if a `Count` command is needed.
 
-        Counting restarts a queue's idle expiry, and only a command can record that. A command is
-        therefore needed if the queue can expire, as well as if it is unknown or retired. A queue
-        without consumers also needs an occasional command, because a policy may give it an expiry
-        later.
+        Counting a queue's messages resets its idle timer, and only a command can record that. A
+        command is therefore needed if the queue can expire. It is also needed if the queue is
+        unknown or retired. A queue without consumers needs an occasional command too, because a
+        policy may give it an expiry later.
         """
         found = self._state.queues.get(queue)
         if found is None or found.retired or found.expires_at() is not None:
@@ -328,7 +328,7 @@ class QueueMachine(Machine):
         return queued + state.transfers.count_between(low, high)
 
     def removed_between(self, low: int, high: int) -> set[int]:
-        """Return the removed tasks in [low, high] that exist only to be finalized by a worker.
+        """Return the ids in [low, high] of removed tasks that are kept only for finalization.
 
         This excludes messages that are also in another queue, parked or being transferred. It also
         excludes merged calls, because their workflows continue.
@@ -406,9 +406,10 @@ class QueueMachine(Machine):
     # --- commands -------------------------------------------------------------------------
 
     def replay_response(self, command: Any, answer: Remembered) -> Remembered:
-        """Replay a stored response, unless it is a fetched message that is no longer in flight.
+        """Return the stored response to a retried command.
 
-        The message may have been settled or deleted with its queue in the meantime.
+        If the response is a fetched message that is no longer in flight, return an empty reply
+        instead. The message may have been settled, or deleted with its queue, in the meantime.
         """
         if not isinstance(answer, fx.MessageFetched):
             return answer

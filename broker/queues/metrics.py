@@ -166,9 +166,10 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
 
 
 def _is_temporary(queue: QueueStatus) -> bool:
-    """Return whether a queue is deleted with its client, and so usually has a unique name.
+    """Return whether a queue is deleted when its client leaves.
 
-    Celery's event and control queues are exclusive since 5.7, and auto-delete before that.
+    Such a queue usually has a unique name. Celery's event and control queues are exclusive since
+    Celery 5.7, and were auto-delete before that.
     """
     return queue.exclusive or (queue.auto_delete and not queue.durable)
 

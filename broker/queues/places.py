@@ -40,7 +40,7 @@ class QueueLocator:
         return {place: tuple(queues) for place, queues in found.items()}
 
     def led_shard_of(self, record: QueueRecord) -> Shard | MemoryShard | None:
-        """Return a queue's shard if this node leads it or hosts the queue in memory."""
+        """Return a queue's shard, or None unless this node leads it or has the queue in memory."""
         cluster = self._cluster
         if record.shard == MEMORY_SHARD:
             return cluster.memory if self.locate(record) == cluster.node else None

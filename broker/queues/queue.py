@@ -724,7 +724,7 @@ class Queue(WaitingMessages):
         self.retired, self.plain = True, False
 
     def retired_replacement(self) -> Queue:
-        """Return the empty, retired queue that replaces a queue that a client has deleted.
+        """Return an empty, retired queue to replace this queue after a client has deleted it.
 
         The replacement remains until the metadata shard has removed the queue. It must be unusable,
         because any new messages would be deleted with it.

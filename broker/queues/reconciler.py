@@ -44,8 +44,8 @@ class QueueReconciler:
     def create(self, record: QueueRecord) -> None:
         """Create a queue on its shard, ahead of any command that uses it.
 
-        On a replicated shard the creation has low priority, and is batched with the first such
-        command.
+        On a replicated shard, the `QueueCreate` command has low priority and is batched with the
+        first command that uses the queue.
         """
         shard, topology = self._places.led_shard_of(record), self._topology
         if shard is None:

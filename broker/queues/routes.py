@@ -95,7 +95,7 @@ class QueueRoutes:
     def _is_attach_throttled(self, session: int, shard: int) -> bool:
         """Return whether to ignore an `AttachSession` because the previous one was too recent.
 
-        No state is stored for shards that do not exist.
+        Requests for shards that do not exist are neither tracked nor throttled.
         """
         known = shard == MEMORY_SHARD or 0 <= shard < self._limits.shards
         local = self._sessions.by_session[session]
@@ -170,7 +170,7 @@ class QueueRoutes:
                 return [plans.Send(place, encode(command))]
 
     def _caller_label(self, caller: plans.Caller) -> str:
-        """Return the caller's user and host, which are recorded on the tasks that it removes."""
+        """Return the caller's user and host name, to record who removed a task."""
         record = self._cluster.registry.get(caller.session)
         if record is None:
             return ""

@@ -69,9 +69,9 @@ class ShardQueues:
     def session(self, id: int) -> SessionConsumers:
         """Return a session's consumers, without adding the session to `sessions`.
 
-        A session is added only with its first consumer or fetched message. On the metadata shard,
-        which has neither, an added session would never be removed, because that shard does not
-        notify this state when a session closes.
+        A session is added only when it first subscribes or fetches a message. Neither happens on
+        the metadata shard. A session added there would never be removed, because that shard does
+        not notify this object when a session closes.
         """
         return self.sessions.get(id) or SessionConsumers(id)
 

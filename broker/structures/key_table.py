@@ -116,7 +116,7 @@ class KeyTable:
             place = 0
 
     def plain_versions(self) -> array[int]:
-        """Return the nonzero versions of all entries without a number, in no particular order."""
+        """Return the nonzero versions of the entries that have no numeric value, in any order."""
         found = array("Q")
         for chunk in self._chunks:
             versions = chunk.versions

@@ -158,9 +158,9 @@ class Resync(Answer, frozen=True, tag=9):
 class SessionDown(Command, frozen=True, tag=31):
     """Remove a closed session's consumers and requeue its in-flight messages.
 
-    `topology` is a metadata shard index by which the session had been closed. A later leader
-    proposes nothing until it has applied the metadata shard up to that index. Otherwise it could
-    mistake a delayed command from the closed session for a new command.
+    `topology` is an index in the metadata shard's log at which the session was already closed. A
+    later leader proposes nothing until it has applied the metadata shard up to that index.
+    Otherwise it could mistake a delayed command from the closed session for a new command.
     """
 
     session: int

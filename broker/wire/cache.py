@@ -330,7 +330,7 @@ class RenewCache(OnCache, frozen=True, tag=71):
 
 
 class LeaveCache(OnCache, frozen=True, tag=72):
-    """Declare that the session caches none of a shard's keys until it renews. Reply: None."""
+    """Stop caching a shard's keys until the session next renews its lease. Reply: None."""
 
     shard: int
 

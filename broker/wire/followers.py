@@ -66,7 +66,7 @@ def _signature_followers(signature: Any, header_id: str, depth: int) -> Iterator
 
 
 def _header_of(header: Any) -> str:
-    """Return the id of a chord's header, which is a group or a list of its tasks."""
+    """Return the group id of a chord's header, given as a group signature or a list of tasks."""
     if isinstance(header, dict):
         return sanitize_name(_as_dict(header.get("options")).get("task_id"))
     tasks = _first_and_last(header)

@@ -128,7 +128,7 @@ class SetKey(ClientOperation, frozen=True, tag=112):
 
 
 class HoldKey(ClientOperation, frozen=True, tag=113):
-    """Put a fairness key on hold for `hold_ms`, or lift the hold if that is 0. Confirmed."""
+    """Put a fairness key on hold for `hold_ms`. A value of 0 lifts the hold. Confirmed."""
 
     queue: str
     key: str

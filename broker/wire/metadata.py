@@ -264,8 +264,8 @@ class DeclareQueue(ClientOperation, frozen=True, tag=12):
 class QueueDeclare(ClientCommand, frozen=True, tag=52):
     """Declare a queue. Returns the `QueueRecord` of the new queue or an equivalent existing queue.
 
-    `gone` is the id of a queue that an earlier attempt returned but that no longer existed on its
-    shard. Once that queue is removed from the topology too, it is declared again.
+    If an earlier attempt returned a queue that no longer existed on its shard, `gone` is that
+    queue's id. Once that queue is removed from the topology too, it is declared again.
     """
 
     name: str

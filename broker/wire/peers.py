@@ -90,9 +90,9 @@ class MisroutedRecord(Record, frozen=True, tag=6):
 class Relay(Record, frozen=True, tag=7):
     """Encoded responses for a client that is connected to the receiver.
 
-    `epoch` is the sender's view of the session's epoch. Responses from before the session returned
-    to the receiver are stale, because the session may have settled those messages through another
-    node.
+    `epoch` is the session's epoch as known to the sender. If the session has since moved to another
+    node and back to the receiver, the responses are stale, because the session may have settled the
+    messages in them through the other node.
     """
 
     session: int

@@ -63,8 +63,8 @@ def preferred_leader(replicas: Sequence[str]) -> str:
 def succession(shard: int, nodes: Sequence[str]) -> tuple[str, ...]:
     """Return the order in which nodes should take over a shard after its leader fails.
 
-    A hash of the shard number selects the first node. A leader's shard numbers are spread out, so
-    each of two successors takes over about half of its shards.
+    A hash of the shard number selects the first node. This spreads a failed leader's shards over
+    the remaining nodes: if there are two, each takes over about half.
     """
     ordered = tuple(sorted(nodes))
     turn = _weight("succession", str(shard)) % len(ordered) if ordered else 0

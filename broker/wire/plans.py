@@ -69,7 +69,7 @@ def kind_for_count(kind: str, count: int) -> str:
 def group_keys_by_shard(shards: Iterable[int]) -> list[tuple[int, list[int]]]:
     """Group keys into per-shard queries, and return (shard, key indexes) for each query.
 
-    `shards` gives the shard of each key, in key order.
+    `shards[i]` is the shard of the key at index `i`.
     """
     by_shard: dict[int, list[int]] = {}
     for at, shard in enumerate(shards):

@@ -37,10 +37,11 @@ def parse_rate(text: str) -> tuple[Fraction, Fraction] | None:
 
 
 def canonical_rate(value: Any) -> Any:
-    """Return a rate in a spelling that `rate_of` accepts. Other values are returned unchanged.
+    """Rewrite a rate in a form that `rate_of` accepts. Other values are returned unchanged.
 
-    A fractional count is rounded to whole starts in a window that keeps the average: `0.5/s` is
-    `1/2s` and `2.5/s` is `2/800ms`. The window is rounded up, so the rate is never exceeded.
+    A fractional count is replaced by a whole number, and the window is scaled to keep the same
+    average rate: `0.5/s` becomes `1/2s` and `2.5/s` becomes `2/800ms`. The window is rounded up, so
+    the rate is never exceeded.
     """
     if type(value) not in (str, float) or isinstance(rate_of(value), Rate):
         return value

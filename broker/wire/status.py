@@ -120,7 +120,7 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def pause_text(self) -> str:
-        """A phrase that states since when and by whom the queue is paused, if known."""
+        """A " since TIME by USER" suffix for a paused queue, omitting any part that is unknown."""
         since = (
             "" if self.paused_since_ms is None else f" since {timestamp_text(self.paused_since_ms)}"
         )

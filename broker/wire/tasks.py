@@ -207,10 +207,10 @@ class AnnounceAgain(ClientOperation, frozen=True, tag=108):
 
 
 class RecordRun(ClientOperation, frozen=True, tag=109):
-    """Add a run to the task history that cannot be reported by settling a message. Confirmed.
+    """Record a run that cannot be reported by settling a message. Confirmed.
 
-    This applies to the body of a failed chord, which has no message, and to a run whose worker was
-    lost.
+    The run is added to the task history. This applies to the body of a failed chord, which has no
+    message, and to a run whose worker was lost.
     """
 
     queue: str
@@ -321,7 +321,7 @@ def merged_workers(parts: Iterable[GoneWorker]) -> list[GoneWorker]:
 
 
 class TasksRevoked(Answer, frozen=True, tag=20):
-    """Notifies workers that these tasks were revoked while in flight to one of the workers.
+    """Notifies workers that tasks were revoked after they had been delivered to a worker.
 
     Only consumers that have declared a worker name receive this. It is not resent if it is lost.
     """

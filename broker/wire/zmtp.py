@@ -158,7 +158,9 @@ class ZmtpDecoder:
 
     @property
     def incomplete_bytes(self) -> int:
-        """The total size of the partially received frame, or 0 between frames."""
+        """The size that the partially received frame will have when complete, or 0 between
+        frames.
+        """
         return self._wanted if self._body or self._parts else 0
 
     def end(self) -> None:

@@ -73,18 +73,19 @@ def deliver_removed(queue: FinalizingQueue, unended: PendingFinalizations, most:
 
 
 def _should_pick_oldest(queue: FinalizingQueue, done: int) -> bool:
-    """Return whether to take the next removed task from the oldest group or from the smallest.
+    """Return whether to take the next removed task from the oldest group, not the smallest.
 
-    The result is true for about every second delivery. It is derived from the log index, so no
-    state has to be checkpointed. The parity of the index would not work, because deliveries may
-    happen only in every second entry. The parity of its bit count varies for any such period.
+    The result is true for about half of the deliveries. It is derived from the log index, so no
+    state has to be checkpointed. The parity of the index would not work, because deliveries might
+    happen only in every other entry. The parity of the number of 1 bits in the index is used
+    instead, because it varies even when deliveries happen at regular intervals.
     """
     context = queue.context
     return context.features >= Feature.FAIR_SHARES and (context.index.bit_count() + done) % 2 == 0
 
 
 def settle_removed(queue: FinalizingQueue, id: int, count: int, outcome: int) -> None:
-    """Handle a worker's acknowledgement or rejection of a removed task that it was to finalize.
+    """Handle a worker's settlement of a removed task that was delivered for finalization.
 
     `count` is the number of times that the message has been delivered.
     """

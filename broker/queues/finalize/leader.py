@@ -188,7 +188,8 @@ class FinalizationProposer:
     ) -> bool:
         """Return whether a removed task still needs a final state from this queue.
 
-        It does not if it already has one, or if it will reach a worker through another queue.
+        Return False if the task already has a final state or will reach a worker through another
+        queue.
         """
         queues, headers = shard.machine[QueueMachine], task.headers
         if cause.ending == Ending.MERGED:
@@ -217,8 +218,8 @@ class FinalizationProposer:
     def _can_reach_worker(self, target: QueueRecord, *, is_over: bool) -> bool:
         """Return whether a dead letter in `target` can reach a worker without intervention.
 
-        `is_over` means that the task's `expires` has passed. It can then no longer run, so only
-        finalization by a worker counts.
+        `is_over` means that the task's `expires` time has passed. The task can then no longer run,
+        so it must reach a worker that can finalize it.
         """
         shard = self._cluster.shards.get(target.shard)
         # This node has no replica to check. Assume that the task runs unless it has expired,

@@ -149,7 +149,7 @@ class IdsByCause:
         return min(self.groups, key=lambda group: group[1].first)
 
     def next_batch(self, size: int) -> list[tuple[int, RemovalCause]]:
-        """Return up to `size` (id, cause) pairs, taken in turn from the oldest and smallest groups.
+        """Return up to `size` (id, cause) pairs, alternating between the oldest and smallest group.
 
         The oldest message comes first, so every message is reached eventually.
         """
@@ -199,7 +199,10 @@ class PendingFinalizations:
         return True
 
     def record_release(self, id: int, session: int) -> None:
-        """Record that a session returned a marked task unfinalized, so another worker is tried."""
+        """Record that a session returned a marked task without finalizing it.
+
+        The next delivery then tries another worker.
+        """
         if (marked := self.marked.get(id)) is not None:
             self.marked[id] = marked._replace(released_by=session)
 

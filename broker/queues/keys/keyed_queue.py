@@ -43,7 +43,7 @@ class KeyedQueue(Queue):
 
         Args:
             queue: The queue to replace, which must not be used afterward.
-            changed: The shard's set of queue ids for which it must call `end_entry`.
+            changed: The ids of the queues on which the shard must call `end_entry`.
             turns: The scheduler state, when restoring from a checkpoint.
         """
         for name in _FIELDS:

@@ -91,7 +91,7 @@ def _task_headers(payload: bytes) -> _TaskHeaders | None:
 
 
 def _hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
-    """Disable delivery before the ETA, because a task waiting in a worker counts as running."""
+    """Delay delivery until the ETA, because a task waiting in a worker counts as running."""
     due_ms = _unix_ms(eta)
     delay_ms = 0 if due_ms is None else due_ms - max(now_ms, options.get("not_before_ms", 0))
     if delay_ms <= 0:

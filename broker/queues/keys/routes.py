@@ -28,7 +28,7 @@ class _Headers(msgspec.Struct):
 
 
 class _Content(msgspec.Struct, array_like=True):
-    """A `Content` of which only the fairness key header is decoded."""
+    """A partially decoded `Content`, in which only the fairness key header is read."""
 
     properties: msgspec.Raw
     headers: _Headers

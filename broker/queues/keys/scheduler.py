@@ -158,7 +158,9 @@ class FairScheduler:
     # --- ready messages -------------------------------------------------------------------
 
     def start_waiting(self, key: FairnessKey) -> None:
-        """Put an idle key at the back of the scheduling order, because it is getting a message."""
+        """Move a key that is about to get a message to the back of the order, if the key is
+        idle.
+        """
         if not key.filled and not key.running:
             key.turn = self._next_turn()
 
@@ -440,7 +442,7 @@ class FairScheduler:
             self._drop(key)
 
     def _position_of(self, key: FairnessKey, now: int) -> tuple[int, int]:
-        """Return the `rank` and the `due_ms` that a key should have."""
+        """Compute a key's `rank` in the scheduling order and the `due_ms` of its timer."""
         if key.filled:
             free_at = self._key_free_at(key)
             if free_at <= now:
