@@ -58,7 +58,7 @@ def runs() -> Counter[int]:
 
 
 def count(expected: int, *, timeout_s: float) -> bool:
-    """Wait up to `timeout_s` for the expected tasks, and return whether each ran exactly once."""
+    """Wait up to `timeout_s` seconds for the tasks, and return whether each ran exactly once."""
     deadline = time.monotonic() + timeout_s
     while len(runs()) < expected and time.monotonic() < deadline:
         time.sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""The Kombu channel, which has a prefetch limit, consumers and their unacknowledged messages.
+"""The Kombu channel, which tracks consumers, unacknowledged messages and the prefetch limit.
 
 A channel is open until `close()` is called or its connection is closed or lost. Its `connection`
 attribute is then None. A delivered message stays in `_unsettled` until it is acknowledged or
@@ -487,7 +487,7 @@ class Channel(StdChannel):
     def _cancel_callback(
         self, tag: str, on_cancel: Callable[[str], Any] | None
     ) -> Callable[[Consumer], None]:
-        """Return the callback for when the broker cancels a consumer whose queue was deleted."""
+        """Return the callback to run if the broker cancels a consumer whose queue was deleted."""
 
         def cancelled(consumer: Consumer) -> None:
             self._consumers.pop(tag, None)

@@ -1,4 +1,4 @@
-"""The table of all patches that RaftMQ applies to Celery, with their reasons and timing.
+"""The table of RaftMQ's patches to Celery, with why each is needed and when it is installed.
 
 Public extension points (signals, bootsteps, entry points and `Task.Request`) are not listed.
 
@@ -25,8 +25,8 @@ logger = logging.getLogger(__name__)
 class InstallPhase(Enum):
     """The point at which a patch is installed.
 
-    Only the first three also affect applications on other brokers. For those applications, the
-    wrappers delegate to Celery's original method.
+    Only the first three phases also affect applications that use other brokers. For those
+    applications, the wrappers delegate to Celery's original method.
     """
 
     FIRST_APP = auto()

@@ -147,7 +147,9 @@ class Message(KombuMessage):
         return client
 
     def assign_to(self, lifecycle: Any) -> None:
-        """Attach the message to the worker that received it, and add the run properties."""
+        """Attach the message to the worker that received it, and set the properties its run
+        needs.
+        """
         self.lifecycle, envelope = lifecycle, self.delivery.message
         if envelope.sent_ms:
             self.properties[RUN_PROPERTY] = (envelope.sent_ms, envelope.id)
@@ -161,9 +163,9 @@ class Message(KombuMessage):
     def begin(self) -> None:
         """Acknowledge the message early, which frees its prefetch slot.
 
-        The broker keeps the message until `end` is called, and has the task finalized if this
-        worker is lost. Celery also acknowledges the message, but some pools do so only after the
-        task has finished.
+        The broker keeps the message until `end` is called. If this worker is lost before then,
+        another worker finalizes the task. Celery also acknowledges the message, but some pools do
+        so only after the task has finished.
         """
         if self._begun is None:
             self._begun = self.channel.begin(self.delivery_tag)
@@ -173,9 +175,10 @@ class Message(KombuMessage):
                 self.start()
 
     def begin_before_running(self) -> bool:
-        """Acknowledge the task early and wait until that is sent, so that a crash cannot rerun it.
+        """Acknowledge the task early and wait until the acknowledgment has been sent.
 
-        Returns False if the session has ended, in which case the message is requeued.
+        This ensures that the task does not run again after a crash. Returns False if the session
+        has ended, in which case the message is requeued.
         """
         self.begin()
         try:

@@ -1,4 +1,4 @@
-"""Aliases that keep public names importable from their modules in earlier releases.
+"""Aliases that keep public names importable from where earlier releases defined them.
 
 Editors auto-import a name from its defining module, and pickles refer to that module too.
 """

@@ -512,6 +512,6 @@ def _arguments(message: MessageView) -> str:
 
 
 def _dead_letter_age(message: MessageView) -> str:
-    """Return the time since a message was dead-lettered. It is unknown for parked messages."""
+    """Format the time since a message was dead-lettered, or "-" if unknown, as when parked."""
     moments = [one.at_ms for one in message.timeline if one.what == "died"]
     return format_age(moments[-1]) if moments else "-"

@@ -1,7 +1,7 @@
 """An import guard that raises `ImportError` if an application module shadows `broker`.
 
-Every module that a setting, entry point or application can load directly imports this one before
-importing from `broker`. Otherwise the error would be an unhelpful "No module named
+If a module can be loaded directly, by a setting, an entry point or an application, it imports this
+guard before it imports from `broker`. Otherwise the error would be an unhelpful "No module named
 'broker.client'".
 """
 

@@ -64,7 +64,10 @@ def _within(block: BlockPipeline) -> Iterator[None]:
 
 
 def _finish_failed(block: BlockPipeline, app: Any = None) -> None:
-    """Wait for confirms after the block has raised. Errors are logged to preserve the original."""
+    """Wait for confirms after the block has raised an exception.
+
+    Publish errors are only logged, so that they do not mask that exception.
+    """
     try:
         _finish(block, app)
     except Exception:

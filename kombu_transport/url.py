@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 
 def address_of(connection: Any, *, password: str | None = None) -> Address:
-    """Return the address of a `kombu.Connection`, with its current nodes before its alternates.
+    """Return the address of a `kombu.Connection`, listing its current nodes before alternates.
 
     If `password` is given, it replaces the real password, which may be a callable that is expensive
     to evaluate. Raises `ConfigError` if a URL is invalid.
@@ -50,7 +50,10 @@ def address_of(connection: Any, *, password: str | None = None) -> Address:
 
 
 def _public_address(connection: Any) -> tuple[Address, Any]:
-    """Return a connection's address without its password, and the password or its callable."""
+    """Return `(address, password)` for a connection.
+
+    The address does not contain the password. The password may be a string or a callable.
+    """
     host = _with_port((connection.hostname or "").strip() or LOCAL, connection.port)
     url = merge_urls([host, *(connection.alt or ())])
     wish = connection.ssl or (connection.transport_options or {}).get("ssl")

@@ -207,7 +207,7 @@ class Leader:
             self._check_snapshot_timeouts()
 
     def idle_ticks(self) -> int:
-        """Return the number of upcoming ticks in which no timer expires."""
+        """Return the number of ticks that can pass without a timer expiring."""
         config = self._raft.config
         return max(
             0,
@@ -483,7 +483,7 @@ class Leader:
                 self._rank_follower(member, last)
 
     def send(self) -> None:
-        """Create the heartbeats and appends that the events since the last call require."""
+        """Create the heartbeats and appends that have become necessary since the last call."""
         self.send_wanted = False
         reads = self.reads
         if self.heartbeat_wanted or reads.wanted:

@@ -262,9 +262,9 @@ class MemoryStore:
 def _list_page(
     numbers: list[int], low: int, limit: int, bytes_of: Callable[[int], int]
 ) -> list[int]:
-    """Return up to `limit` of `numbers`, starting at the value `low`.
+    """Return up to `limit` values from the sorted list `numbers`, starting at the value `low`.
 
-    Large records shorten the result, exactly as they do in the on-disk store.
+    Fewer values are returned if their records are large, exactly as in the on-disk store.
     """
     found: list[int] = []
     parts = 0

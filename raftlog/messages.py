@@ -55,9 +55,10 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     `commit` is only a hint and may lag.
 
-    (floor_term, floor_index) is the last entry of a log for this group that the node previously
-    dropped. The replica neither votes for nor campaigns with a log that is less up to date, because
-    entries it acknowledged may have been committed, and their safety may still depend on its vote.
+    If the node previously dropped its log for this group, (floor_term, floor_index) is the last
+    entry of that log. The replica does not vote for a candidate whose log is less up to date than
+    that, and does not campaign with such a log itself. Entries that it acknowledged may have been
+    committed, and their safety may still depend on its vote.
     """
 
     term: int = 0

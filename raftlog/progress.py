@@ -77,7 +77,7 @@ class Progress:
     read_round: int = 0  #: last read round that the follower acknowledged
 
     def become_probe(self) -> None:
-        """Switch to the PROBE state, starting after the last matching entry or sent snapshot."""
+        """Switch to PROBE, and resume after the match index or the pending snapshot, if later."""
         after = max(self.match, self.pending_snapshot)
         self._become(ProgressState.PROBE)
         self.next = after + 1

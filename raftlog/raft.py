@@ -127,13 +127,13 @@ class Raft:
             self._on_election_timeout()
 
     def idle_ticks(self) -> int:
-        """Return the number of upcoming ticks in which no timer expires."""
+        """Return the number of ticks that can pass without a timer expiring."""
         if self.leading is not None:
             return self.leading.idle_ticks()
         return max(0, self.election_timeout - self.election_elapsed - 1)
 
     def pass_ticks(self, count: int) -> None:
-        """Advance the timers by `count` ticks in which none of them expires."""
+        """Advance the timers by `count` ticks. No timer may expire during those ticks."""
         assert 0 <= count <= self.idle_ticks(), (count, self.idle_ticks())
         if self.leading is not None:
             self.leading.election_elapsed += count
@@ -293,7 +293,9 @@ class Raft:
                 pass
 
     def on_durable(self, term: int) -> None:
-        """Record that `term`, its vote and the log up to `log.stable` are durable."""
+        """Record that `term`, this node's vote in it, and the log up to `log.stable` are
+        durable.
+        """
         self.durable_term = term
         if self.leading is not None:
             self.leading.on_durable(self.log.stable)
@@ -350,7 +352,7 @@ class Raft:
                 self.become_follower(self.term, NO_NODE)  # until the membership change is applied
 
     def _campaign_if_requester_behind(self, request: PreVoteRequest) -> None:
-        """Start an election if the leader seems dead and a pre-vote came from an outdated log.
+        """Start an election if the leader seems dead and a pre-vote requester's log is behind.
 
         The node that requested the pre-vote is typically a low-priority follower. Its request was
         rejected, so there is no reason to wait for this node's own election timeout.

@@ -89,8 +89,8 @@ class GroupStorage(Storage, Protocol):
     def kept_entries(self, low: int, limit: int) -> list[int]:
         """Return up to `limit` indices of retained entries, in ascending order from `low`.
 
-        Large records shorten the result (see `LISTED_PARTS_MAX`), but it is empty only if no such
-        entry exists.
+        Fewer indices are returned if the records are large (see `LISTED_PARTS_MAX`), but the result
+        is empty only if there is no retained entry at or after `low`.
         """
         ...
 

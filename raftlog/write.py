@@ -1,4 +1,4 @@
-"""`GroupWrite`, a group's durable changes in one loop iteration, and its validation.
+"""Defines and validates `GroupWrite`, a group's durable changes in one loop iteration.
 
     checkpoint                a few `chunks` per write, then `mark` to complete it
     compaction                `compact_to` moves the log's start; records stay until dropped

@@ -1,10 +1,10 @@
-"""Protect a database row with a lock and its fencing token, even from a stale lock holder.
+"""Use a lock and its fencing token to protect a database row, even from a stale holder.
 
     python examples/locks/fenced.py
 
 First, four threads take turns incrementing a counter. Then a holder loses its lock in the middle of
-its work, as it would if its machine stalled. The lock reports the loss, and the row rejects the
-stale token regardless.
+its work, as it would if its machine stalled. The lock reports the loss. Even if the holder ignores
+that and writes anyway, the row rejects its stale token.
 """
 
 from __future__ import annotations

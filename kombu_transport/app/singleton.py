@@ -120,7 +120,8 @@ def acquire_or_abort(task: Any, lock: Lock) -> None:
 def release_lock(lock: Lock, error: BaseException | None) -> None:
     """Release the lock if it is held.
 
-    Raises `LockLost` if the lock was lost while the task ran, unless `error` is set.
+    Raises `LockLost` if the lock was lost while the task ran, unless the task itself raised an
+    exception, which is passed as `error`.
     """
     if lock.token:
         lock.__exit__(type(error) if error is not None else None, error, None)

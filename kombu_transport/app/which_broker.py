@@ -1,4 +1,4 @@
-"""A check for whether an application uses RaftMQ that avoids importing the `broker` package."""
+"""Checks whether an application uses RaftMQ, without importing the `broker` package."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ class BeatState(Enum):
 
 
 class BeatElection:
-    """This process's candidacy in the election. It opens a dedicated session on first use."""
+    """This process's part in the leader election. It opens its own session on first use."""
 
     def __init__(self, app: Any, options: BeatOptions) -> None:
         self._app, self._options = app, options
@@ -48,7 +48,7 @@ class BeatElection:
 
     @property
     def client(self) -> Client:
-        """The client whose session holds the lock. Available only after `state` was called."""
+        """The client whose session holds the lock. Call `state` before you access this property."""
         assert self._client is not None
         return self._client
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 class Wakeup(NamedTuple):
     """The time at which the scheduler must next check an entry.
 
-    It is valid until the entry or its schedule is replaced.
+    The time is valid until the entry or its schedule is replaced.
     """
 
     at: datetime

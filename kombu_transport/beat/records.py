@@ -29,9 +29,10 @@ class Records:
         self._pending_writes: list[tuple[str, Record, Asked[bool]]] = []
 
     def load(self, client: Client, entries: Iterable[str]) -> dict[str, Record]:
-        """Return the stored records by entry name.
+        """Return the stored records, keyed by entry name.
 
-        Unsaved records are discarded, because another scheduler may have been active since.
+        Unsaved records are discarded, because another scheduler may have been active in the
+        meantime.
         """
         self._unsaved, self._pending_writes = {}, []
         names = list(entries)

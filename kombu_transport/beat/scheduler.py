@@ -171,7 +171,7 @@ class RaftMQScheduler(Scheduler):
         self._records_loaded = True
 
     def _save_all_records(self) -> None:
-        """Write the records of all entries, which also refreshes the existing ones."""
+        """Write every entry's record, which renews its TTL, and store the schedule description."""
         self._renewed = self._now()
         for entry in list(self.schedule.values()):
             self._save_record(entry)
@@ -179,7 +179,7 @@ class RaftMQScheduler(Scheduler):
         self._store_description()
 
     def _store_description(self) -> None:
-        """Store the schedule's description in the cluster. A rejection does not stop scheduling."""
+        """Store the schedule's description in the cluster, logging a warning if it is rejected."""
         entries = dict(self.schedule)
         polled = {entry.name for entry in entries.values() if overrides_is_due(self, entry)}
         description = replace(
@@ -275,7 +275,7 @@ class RaftMQScheduler(Scheduler):
             self._record_run(entry, due, firing)
 
     def _record_run(self, entry: Any, at: datetime, firing: Firing) -> Any:
-        """Advance an entry past a run, save its record, and return the updated entry."""
+        """Record `at` as an entry's last run, save its record, and return the updated entry."""
         self._firings[entry.name] = firing
         self._declined.discard(entry.name)
         entry = self._advance(entry, at, entry.total_run_count + 1)

@@ -33,7 +33,7 @@ The record then expires slightly before the result, but a short task saves one r
 
 
 class TaskRecord(msgspec.Struct, kw_only=True):
-    """The description of a Django task that is stored and also sent to the worker."""
+    """The details of a Django task, which are both stored and sent to the worker."""
 
     task: str  #: import path of the Django task, such as `shop.tasks.pay`
     backend: str  #: backend alias in the `TASKS` setting
@@ -63,7 +63,7 @@ def decode_record(data: bytes) -> TaskRecord:
 
 
 def store(app: Any, id: str, record: TaskRecord) -> None:
-    """Store an unfinished task's record with a TTL that covers its wait and its run."""
+    """Store an unfinished task's record, with a TTL long enough for the task to wait and run."""
     data, ttl = _encode(record), _unfinished_ttl(app)
     if ttl and (run_after := to_aware(record.run_after)) is not None:
         ttl += max(0.0, run_after.timestamp() - time.time())

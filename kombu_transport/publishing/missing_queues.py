@@ -33,7 +33,7 @@ def needs_queue(exchange: str, options: dict[str, Any] | None) -> bool:
 
 
 class MissingQueues:
-    """The tasks on one channel whose last publish was unroutable."""
+    """Tracks the tasks that could not be routed when they were last published on a channel."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -43,7 +43,10 @@ class MissingQueues:
         return bool(self._tasks)
 
     def error(self, refusal: NoRoute, task: int) -> Exception:
-        """Return the error for an unroutable task: `QueueMissing` first, then a permanent error."""
+        """Return the error to raise for an unroutable task.
+
+        The first failure returns `QueueMissing`, and the second returns a permanent error.
+        """
         self._connection.clear_declaration_cache()
         if task in self._tasks:
             self._tasks.remove(task)

@@ -26,10 +26,11 @@ T = TypeVar("T")
 
 
 def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
-    """Call `send`, retrying transient errors if a worker is sending a retry, callback or similar.
+    """Call `send` and return its result, retrying transient errors for a follow-up message.
 
-    `send` publishes one message through `producer`, or only connects the producer. Its result is
-    returned.
+    A follow-up message is one that a worker sends as a result of running a task, such as a retry or
+    a callback. `send` either publishes one message through `producer` or only connects the
+    producer.
     """
     if not IS_FOLLOW_UP.get():
         return send()

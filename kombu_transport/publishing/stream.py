@@ -104,7 +104,7 @@ class BlockPipeline(PublishPipeline):
 
     @property
     def accepts_caller(self) -> bool:
-        """Whether the `publish_together` block is still open, regardless of the thread."""
+        """Whether the caller may use this pipeline, as any thread may until the block exits."""
         return self.is_open
 
 

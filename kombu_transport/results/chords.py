@@ -73,7 +73,9 @@ class ChordMixin:
     # --- chord size -----------------------------------------------------------------------
 
     def set_chord_size(self, group_id: Any, chord_size: int) -> None:
-        """Store the number of header tasks, which Celery knows only after creating the last."""
+        """Store the number of header tasks, which Celery knows only once it has created them
+        all.
+        """
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
         self.ensured(lambda results: results.chord_start(key, chord_size, ttl))
 
@@ -110,7 +112,7 @@ class ChordMixin:
     def on_chord_part_return(
         self, request: Any, state: str, result: Any, propagate: Any = None, **kwargs: Any
     ) -> None:
-        """Count a finished header task in any state, and send the body if it was the last."""
+        """Count a finished header task, whatever its state. The last task finishes the chord."""
         task_id, group_id, index = request.id, request.group, request.group_index
         if not task_id or not group_id:
             return
@@ -161,7 +163,7 @@ class ChordMixin:
         self._fill_gaps(group_id, [part_id])
 
     def _fill_gaps(self, group_id: Any, part_ids: list[str]) -> None:
-        """Add the results of retried tasks to a failed chord, and send its body if complete."""
+        """Add retried tasks' results to a failed chord, and send the body if none are missing."""
         repair = ChordRepair(self, group_id)
         for part_id, part in repair.offers(part_ids).items():
             positions, body = repair.gap_of(part_id), repair.body()
@@ -183,7 +185,9 @@ class ChordMixin:
     def _end_chord(
         self, progress: Any, bring: Callable[[Any], Any], group_id: Any, key: str, body: Any
     ) -> None:
-        """Send the chord body if this worker is responsible for it or replaces a crashed one."""
+        """Finish the chord if this worker has the claim or can take it over from a crashed
+        worker.
+        """
         ends = time.monotonic() + self.link.options.session_grace + CLAIM_BEYOND_S
         while not progress.claimed and _is_stuck(progress) and time.monotonic() < ends:
             # All parts had already been counted. Either the claim holder is sending the body now,

@@ -597,10 +597,10 @@ class ResultConsumer(BaseResultConsumer):
                     self.waiting.release_callbacks(member)  # allow it to be garbage-collected
 
     def _unregistered_among(self, missing: list[Any]) -> dict[str, list[Any]]:
-        """Return the results that are not registered with this consumer, by task id.
+        """Return the results that are not registered with this consumer, grouped by task id.
 
-        Such results belong to a backend with other keys or another session, or were added to their
-        set later.
+        Such results either belong to a backend that uses different keys or a different session, or
+        were added to their result set later.
         """
         unregistered: dict[str, list[Any]] = {}
         for member in missing:

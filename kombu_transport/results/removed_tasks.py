@@ -35,7 +35,7 @@ TIMEOUT_S: Final = 1.0
 class RemovedTaskCheck:
     """A periodic check for removed tasks, called about once per second while a caller waits.
 
-    The instance is stored on the result, so that many short waits count as one long wait.
+    The instance is stored on the result, so its timer keeps running across repeated short waits.
     """
 
     def __init__(self) -> None:
@@ -67,7 +67,10 @@ class RemovedTaskCheck:
 
 
 def _unfinished_ids(result: Any) -> Iterator[str]:
-    """Yield the ids of a result's unfinished tasks, including parents, which `get()` checks."""
+    """Yield the ids of a result's unfinished tasks, including its parents.
+
+    Parents are included because `get()` checks them too.
+    """
     left, seen = [result], set()
     while left:
         each = left.pop()
@@ -82,7 +85,7 @@ def _unfinished_ids(result: Any) -> Iterator[str]:
 
 
 def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
-    """Return the ids of the given tasks that will never run, mapped to the reason."""
+    """Find the given tasks that will never run, and return a mapping from task id to reason."""
     traced = client.trace_tasks(task_ids, timeout=TIMEOUT_S)
     waiting: dict[str, list[int]] = {}
     for place in (place for places in traced.values() for place in places):

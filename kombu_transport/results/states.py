@@ -1,7 +1,7 @@
 """Decoding and dispatch of the task states that the cluster sends.
 
-The results that wait for one task may belong to several backends, for example in two applications,
-so each backend decodes the state with its own settings.
+The `AsyncResult` objects for one task may belong to different backends, for example in two
+applications, so each backend decodes the state with its own settings.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tracking of result writes that a worker has sent but the cluster has not yet confirmed.
+"""Tracks result writes that a worker has sent but the cluster has not yet confirmed.
 
 A pending write ends in one of these ways:
 
@@ -64,8 +64,9 @@ def may_skip_confirm(request: Any, state: str) -> bool:
 
     Only the worker that runs the task may continue, and only if the message is already
     acknowledged, because a late acknowledgment must wait until the result is durable. Failures are
-    always stored synchronously, because errbacks follow them. So is a success if the application
-    has handlers that run after it, because they may prompt other processes to read the result.
+    always stored synchronously, because errbacks run after them. A success is also stored
+    synchronously if the application has handlers that run after it, because they may prompt other
+    processes to read the result.
     """
     if request is None or state not in _ASYNC_STATES:
         return False
@@ -260,7 +261,7 @@ class UnconfirmedWrites:
         self._run(sent, lambda: sent.on_refusal(why))
 
     def on_lost(self, sent: PendingWrite) -> None:
-        """Schedule a retry of an operation whose session ended or that found the cluster full."""
+        """Schedule a retry of an operation that failed due to a lost session or a full cluster."""
         self._lost.append(sent)
         if not self._retry_lock.locked():
             self._spawn(self._retry_lost)

@@ -1,4 +1,4 @@
-"""Checks for a run's real outcome, made before the finalizer declares a task lost or revoked.
+"""Checks how a run really ended, before the finalizer declares its task lost or revoked.
 
 Task ids can be reused, so a stored result counts only if it came from the same message. See
 `RunId`.
@@ -51,7 +51,7 @@ def check_removed(job: Finalization) -> Action:
 
 
 def _can_keep_stored_success(request: Any) -> bool:
-    """Return whether a stored SUCCESS can stand for a removed task.
+    """Return whether a stored SUCCESS can serve as the final state of a removed task.
 
     It can if the task has no chord, chain or errbacks, or if this message produced the result.
     """
@@ -189,7 +189,10 @@ def is_result_of(meta: dict[str, Any], message: Message) -> bool:
 
 
 def _later_run(request: Any) -> list[int] | None:
-    """Return the run id of a later message for this task that stored a final state, or None."""
+    """Return the stored run id if a later message with this task id has stored a final state.
+
+    Otherwise, return None.
+    """
     meta = stored_result(request, request.id) if request.store_errors else {}
     run: list[int] | None = meta.get(RUN_FIELD)
     is_later = run is not None and run[0] > request.message.delivery.message.sent_ms
@@ -218,7 +221,7 @@ def _live_messages(client: Client, task_id: str) -> list[Any]:
 
 
 def is_live(place: Any) -> bool:
-    """Return whether a message found in the broker can still run, meaning it is no dead letter."""
+    """Return whether a message in the broker can still run, that is, it is not a dead letter."""
     return bool(place.state != MessageState.PARKED and place.queue != FAILED_TASKS)
 
 

@@ -27,7 +27,7 @@ class Action(Enum):
 
 
 class Signal(Enum):
-    """The Celery signal and event that announce a final state."""
+    """Specifies which Celery signal and event announce a final state."""
 
     FAILURE = auto()
     REVOKED = auto()

@@ -45,7 +45,10 @@ class _PendingTask(NamedTuple):
 
 
 class _Marks:
-    """This process's unconfirmed results and, in the main process, the tasks that wait for them."""
+    """Tracks this process's unconfirmed results.
+
+    In the main process, it also holds the tasks whose results are awaiting confirmation.
+    """
 
     own: Counter[int] = Counter()  # noqa: RUF012  this process's pending writes, by slot
     waiting: deque[_PendingTask] = deque()  # noqa: RUF012

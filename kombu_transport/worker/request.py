@@ -208,9 +208,9 @@ class TrackedRequest(Request):
         super().acknowledge()
 
     def _record_from_result(self) -> None:
-        """Add a run to the task history from its stored result, if it bypassed the worker's pool.
+        """Use the stored result to add a run that bypassed the worker's pool to the task history.
 
-        Custom strategies, such as batching, run tasks that way.
+        Custom strategies, such as batching, run tasks outside the pool.
         """
         try:
             meta = own_result(self)

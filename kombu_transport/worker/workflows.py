@@ -1,4 +1,4 @@
-"""Failure propagation to workflow tasks that will never be sent because an earlier task failed.
+"""Fails the tasks of a workflow that will never be sent because an earlier task failed.
 
 Celery propagates failures to the plain steps of a chain and to a chord's body. Depending on its
 version, it misses groups, nested chains, the steps after a chord, a chord that encloses a failed

@@ -86,9 +86,10 @@ def lock_existing_directory(path: Path) -> int:
 
 
 def check_file_meta_pages(file: Path) -> bool:
-    """Verify both meta pages of an LMDB file before LMDB opens it and uses only the newer one.
+    """Verify both meta pages of an LMDB file before opening it.
 
-    Return True if a failed commit left a meta page that must be overwritten.
+    LMDB itself uses only the newer page. Return True if a failed commit left a meta page that must
+    be overwritten.
     """
     try:
         with file.open("rb") as opened:

@@ -1,4 +1,4 @@
-"""Incremental deletion of unreferenced records, a small batch with each write.
+"""Incremental deletion of unreferenced records. Each write deletes a small batch.
 
 Three kinds of records become unreferenced:
 
@@ -23,7 +23,10 @@ DELETE_BATCH_SIZE = 256
 
 
 def collect(txn: Txn, records: Records, group: int, state: GroupState, portion: int) -> int:
-    """Delete up to `portion` unreferenced records or parts of a group; return the count."""
+    """Delete up to `portion` keys of a group's unreferenced records, and return the count.
+
+    Each part of a multipart record counts as one key.
+    """
     low = group_key(group)
     ranges: list[tuple[lmdb._Database | None, bytes | None]] = [
         (records.log, entry_key(group, state.edition, 0)),
@@ -39,7 +42,10 @@ def collect(txn: Txn, records: Records, group: int, state: GroupState, portion: 
 
 
 def _delete(txn: Txn, db: lmdb._Database, low: bytes, high: bytes | None, limit: int) -> int:
-    """Delete up to `limit` keys in [low, high), or with the prefix `low` if `high` is None."""
+    """Delete up to `limit` keys in [low, high).
+
+    If `high` is None, delete keys that start with `low` instead.
+    """
     count = 0
     with txn.cursor(db=db) as cursor:
         more = cursor.set_range(low)

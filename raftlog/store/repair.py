@@ -151,7 +151,7 @@ class Repair:
         )
 
     def _chains_before(self, txn: Txn, group: int, state: GroupState, index: int) -> list[int]:
-        """Return candidate chain checksums of the entry before `index`, most reliable first."""
+        """Return the possible chain checksums of the entry before `index`, most reliable first."""
         found = []
         if index - 1 == state.before_index:
             found.append(state.before_chain)
@@ -162,7 +162,7 @@ class Repair:
         return found or [names[0] for names in self._stored_chains(txn, group, state, index)]
 
     def _chains_of(self, txn: Txn, group: int, state: GroupState, index: int) -> list[int]:
-        """Return candidate chain checksums of the entry at `index`, most reliable first."""
+        """Return the possible chain checksums of the entry at `index`, most reliable first."""
         if index == state.last_index:
             return [state.last_chain]
         if index == state.before_index:

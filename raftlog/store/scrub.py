@@ -75,7 +75,7 @@ class Scrubber:
         self._reported: set[RecordLocation] = set()
 
     def run(self, now_ms: int) -> list[Damage]:
-        """Verify as many records as the rate limit allows and return newly found corruption."""
+        """Verify as many records as the rate limit allows, and return any newly found damage."""
         if self._now_ms is None:
             self._now_ms = self._begins_ms = now_ms
         allowed = self._bytes_per_s * (now_ms - self._now_ms) / 1000

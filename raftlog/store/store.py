@@ -456,7 +456,7 @@ class LmdbStore:
             self._collect(txn)
 
     def _collect(self, txn: Txn) -> None:
-        """Delete a batch of one group's garbage, taking groups in round-robin order."""
+        """Delete a batch of unreferenced records from the next group, in round-robin order."""
         group, state = next(iter(self._garbage.items()))
         del self._garbage[group]
         if collect(txn, self.records, group, state, DELETE_BATCH_SIZE) == DELETE_BATCH_SIZE:
