@@ -62,7 +62,7 @@ class BackupRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BackupTicket(msgspec.Struct, frozen=True):
-    """A node's response when a backup starts."""
+    """A node's response to a request to start a backup."""
 
     cluster: str  #: the cluster's name
     shards: int

@@ -30,7 +30,7 @@ from broker.wire.commands import Tick
 
 @dataclass(frozen=True, slots=True)
 class _PendingTick:
-    """A pending `Tick`: the leader's term and its last log index when the `Tick` was submitted."""
+    """A pending `Tick`, with the leader's term and last log index at the time of submission."""
 
     term: int
     index: int

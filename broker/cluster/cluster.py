@@ -204,7 +204,7 @@ class Cluster:
         return self.lacks(NEWEST) == NOT_FINALIZED
 
     def outdated_node(self, feature: Feature) -> str:
-        """Return a message about a node that may lack a feature, or "" if all nodes have it."""
+        """Return an error that names a node that may lack a feature, or "" if all nodes have it."""
         for node in self.listed_nodes():
             peer = self.peers.get(node.name)
             if node.name == self.node or (peer is not None and peer.features >= feature):
@@ -344,7 +344,7 @@ class Cluster:
         return shard if shard is not None and shard.raft.role is Role.LEADER else None
 
     def served_shards(self) -> list[Shard | MemoryShard]:
-        """Return the shards that this node serves as leader, plus its in-memory queues' shard."""
+        """Return the shards that this node serves as leader, plus its memory shard."""
         return [*(shard for shard in self.shards.values() if shard.in_service), self.memory]
 
     def submit(self, number: int, command: bytes, session: int = 0) -> None:
@@ -477,7 +477,7 @@ class Cluster:
         return "; ".join([text, *stopped])
 
     def serving(self) -> bool:
-        """Return whether this node can serve clients, which needs contact with shard 0's leader."""
+        """Return whether this node is in contact with shard 0's leader and so can serve clients."""
         zero = self.shard_zero
         known = zero.raft.leader != 0 and TOPOLOGY in self.leaders
         return known and not (zero.receiving or self.unreached or self.disk_speed.is_stalled)

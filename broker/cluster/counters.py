@@ -68,7 +68,7 @@ CHARACTERS_MAX = 300
 
 
 class MalformedFrames:
-    """Counts malformed frames that were dropped, and logs at most `LINES_PER_MINUTE` per minute."""
+    """Counts dropped malformed frames and logs at most `LINES_PER_MINUTE` of them per minute."""
 
     def __init__(self, counters: Counters, log: Callable[[str], None]) -> None:
         self._counters, self._log = counters, log

@@ -37,8 +37,8 @@ class Detours:
     def tick(self) -> bool:
         """Choose a relay for each peer whose direct link is broken.
 
-        Return whether the set of peers from which nothing arrives directly has changed, in which
-        case the caller must announce it.
+        Return whether the set of peers from which this node receives nothing directly has changed.
+        If it has, the caller must announce the new set.
         """
         cluster = self._cluster
         peers = [peer for peer in cluster.peers.values() if not peer.unlisted]
@@ -73,7 +73,7 @@ class Detours:
         return None
 
     def frames(self) -> list[tuple[str, bytes]]:
-        """Queue the frames for peers with a broken direct link on their relay nodes.
+        """Pass the frames for peers whose direct link is broken to the nodes that relay them.
 
         Return the probe frames to send over the broken links.
         """

@@ -48,7 +48,7 @@ class DiskSpeed:
     """Tracks recent write latency and derives whether the disk is slow or stalled."""
 
     def __init__(self, thread_us: int) -> None:
-        """Writes that take `thread_us` microseconds or more move to a background thread.
+        """Set the write latency, `thread_us`, at which writes move to a background thread.
 
         See `Config.write_thread_us`.
         """

@@ -54,7 +54,7 @@ def waits_for_disks(cluster: Cluster, raft: RawNode) -> bool:
 
 
 def timeouts_for_votes(cluster: Cluster, raft: RawNode) -> int:
-    """Return how many full election timeouts a majority needs to write its votes."""
+    """Return how many full election timeouts it takes a majority to write their votes to disk."""
     # A voter finishes its current write before it writes the vote.
     writes_ms = 2 * cluster.majority_write_us(raft) / 1000
     timeout_ms = cluster.config.election_ticks * cluster.config.tick_ms

@@ -39,7 +39,7 @@ class FounderAgreement:
     def __init__(
         self, node: str, own: ClusterIdentity, limits: Mapping[str, int] | None = None
     ) -> None:
-        """`own` and `limits` describe the cluster that this node proposes."""
+        """Start with this node's proposal for the cluster, given by `own` and `limits`."""
         self._own, self._node, self._limits = own, node, limits or {}
         self._other_limits: dict[str, str] = {}  #: limit name -> description of the mismatch
         self._others = [name for name, _, _ in own.nodes if name != node]
@@ -105,7 +105,7 @@ class FounderAgreement:
         )
 
     def _compare(self, node: str, limits: Mapping[str, int]) -> None:
-        """Record mismatched limits. They are not fatal, because limits can be changed later."""
+        """Record the limits that differ on `node`. This is not fatal, as limits can be changed."""
         for name, own in self._limits.items():
             if limits.get(name, own) != own:
                 self._other_limits[name] = (

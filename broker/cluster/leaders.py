@@ -39,13 +39,13 @@ class Leaders:
             self._resync(shard, term)
 
     def resync_led_by(self, node: str) -> None:
-        """Ask clients to resync with all shards that a node leads, after a frame was lost."""
+        """Ask clients to resync with every shard led by a node from which a frame was lost."""
         for shard, (term, leader) in self._terms.items():
             if leader == node:
                 self._resync(shard, term)
 
     def take_resynced(self) -> list[int]:
-        """Return and clear the shards that were resynced since the last call."""
+        """Return the shards that were resynced since the last call, and reset that list."""
         resynced, self.resynced = list(self.resynced), {}
         return resynced
 

@@ -1,4 +1,4 @@
-"""Shard leadership: entering service, announcing it and returning shards to preferred leaders.
+"""Manages shard leadership: starts serving, notifies peers and restores preferred leaders.
 
 - In normal operation, the first voter in `Cluster.target` leads. Any other leader hands the shard
   back once that node is healthy (`ShardLeadership.balance`).
@@ -61,7 +61,7 @@ class ShardLeadership:
         self._send_leads(led, busy_ms)
 
     def excuse_busy_peers(self) -> None:
-        """Report peers to Raft as alive during a long-running step that they have announced."""
+        """Tell Raft that peers are alive while they are in a busy period that they announced."""
         cluster = self._cluster
         for peer in cluster.peers.values():
             if cluster.now_ms < peer.busy_until_ms:
@@ -69,7 +69,7 @@ class ShardLeadership:
                     shard.raft.report_alive(peer.raft_id)
 
     def balance(self) -> None:
-        """Return at most one shard to its preferred leader, if that node is healthy."""
+        """Hand at most one shard back to its preferred leader, if that node is healthy."""
         cluster = self._cluster
         for number, shard in cluster.shards.items():
             if not shard.in_service:

@@ -143,7 +143,7 @@ class RemoteNode:
     def relay(self, session: int, epoch: int, answer: bytes) -> None:
         """Queue an encoded response for the peer to pass on to one of its sessions.
 
-        The peer must have served the session since at least `epoch`.
+        The peer must have been serving the session since `epoch` or earlier.
         """
         answers = self.relays.get((session, epoch))
         if answers is None:

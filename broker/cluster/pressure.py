@@ -77,7 +77,7 @@ def scarcity(gauge: Gauge) -> tuple[int, float]:
 
 
 def size_in(resource: str, usage: Usage) -> int:
-    """Return how many bytes of disk space or memory a queue or other consumer of space uses."""
+    """Return the bytes of `resource` (disk space or memory) that a queue or other object uses."""
     return usage.memory if resource == MEMORY else usage.bytes
 
 
@@ -180,7 +180,10 @@ class Pressure:
         self.unchecked_until = 0.0
 
     def gauges_of(self, nodes: Iterable[str]) -> list[tuple[str, NodePressure, Gauge]]:
-        """Return the given nodes' gauges that have a reserve and can therefore cause rejections."""
+        """Return the given nodes' resource gauges, omitting those that have no reserve.
+
+        Only a resource with a reserve (an amount to keep free) can cause rejections.
+        """
         return [
             (node, known, gauge)
             for node in nodes

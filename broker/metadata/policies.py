@@ -114,7 +114,7 @@ def alternate_fault(value: object) -> str:
 def settings_under(
     arguments: Arguments | None, policy: PolicyRecord | None, *, has_limits: bool
 ) -> QueueSettings:
-    """Combine a queue's arguments and policy, both already validated, into its settings.
+    """Return a queue's settings, given its already validated arguments and policy.
 
     Concurrency and rate limits (`key_limits.py`) take effect only if `has_limits` is true, which
     means that all nodes support them.

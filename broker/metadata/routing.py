@@ -249,7 +249,7 @@ class VirtualHost:
         return tuple(found)
 
     def _queue(self, name: str) -> tuple[Target, ...]:
-        """Return the queue that the default exchange routes a name to, if it exists."""
+        """Return the default exchange's targets for a name: the queue with that name, if any."""
         record = self.queues.get(name)
         return () if record is None else ((record.shard, record.id),)
 
@@ -279,7 +279,7 @@ class VirtualHost:
         return 1
 
     def remove(self, target: Destination) -> int:
-        """Remove an exchange, or a queue's bindings. Return the number of bindings removed.
+        """Remove an exchange and its bindings, or a queue's bindings. Return the binding count.
 
         Auto-delete exchanges that lose their last binding are removed too.
         """

@@ -100,7 +100,7 @@ class Topology:
 
     @property
     def has_paused(self) -> bool:
-        """Whether a queue has ever been paused. If so, every node must support pausing."""
+        """Whether any queue has ever been paused. If so, every node must support pausing."""
         return self._paused is not None
 
     def is_paused(self, record: QueueRecord) -> bool:
@@ -417,7 +417,7 @@ class Topology:
         self._vhost(record.vhost).exchanges[record.name] = routing.Exchange(record)
 
     def _drop_bindings(self, vhost: str, bindings: int) -> None:
-        """Account for removed bindings, and drop the virtual host if it is now empty."""
+        """Subtract removed bindings from the total, and drop the virtual host if it is empty."""
         self._binding_count -= bindings
         self._forget_if_empty(vhost)
 

@@ -165,7 +165,7 @@ def role_in(grants: Mapping[str, int], vhost: str) -> wire.Role:
 
 
 def _capped_role(vhost: str, role: int) -> int:
-    """Cap a role at operator unless it is granted for all virtual hosts."""
+    """Limit a role to `Role.OPERATOR` unless it is granted for all virtual hosts."""
     return min(role, wire.Role.ADMIN if vhost == wire.ALL_VHOSTS else wire.Role.OPERATOR)
 
 

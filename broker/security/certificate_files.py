@@ -68,7 +68,7 @@ def is_clean(data: bytes) -> bool:
 
 
 def load_chain(context: ssl.SSLContext, certificates: list[str], key: str) -> bool:
-    """Load the key, its matching certificate and the other certificates as the chain.
+    """Load a key and its matching certificate, using the other certificates as the chain.
 
     Return whether a certificate matches the key. Raise `ssl.SSLError` if they are unusable.
     """

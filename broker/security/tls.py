@@ -406,7 +406,7 @@ def expected_name(host: str) -> str:
 
 
 def fault_message(texts: Mapping[Fault, str], fault: TlsFault, *, told: bool, **names: str) -> str:
-    """Return the error message for a TLS failure from `texts`, using `Fault.OTHER` as the default.
+    """Return the message in `texts` for a TLS failure, falling back to that of `Fault.OTHER`.
 
     `told` is true if `texts` describes faults that the other side detected, and false if it
     describes faults detected locally.

@@ -308,7 +308,7 @@ class Engine:
         return left_ms if left_ms < self._config.tick_ms else None
 
     def pass_time(self, unix_ms: int) -> None:
-        """Make the next loop iteration run shard timers that expired since the last tick."""
+        """Have the next loop iteration process shard timers that expired since the last tick."""
         self._cluster.idle = False
         self._clock.update(unix_ms)
         self._upkeep.timekeeper.tick()
@@ -316,8 +316,8 @@ class Engine:
     def _pass_ticks(self, ticks: int) -> bool:
         """Advance the tick count. Return whether leaders of idle shards may skip heartbeats.
 
-        While heartbeats are skipped, `Leads` records show peers that the leaders are alive. All
-        idle shards send their heartbeats in the same tick.
+        While heartbeats are skipped, peers can tell from `Leads` records that the leaders are
+        alive. All idle shards send their heartbeats in the same tick.
         """
         cluster = self._cluster
         cluster.ticks, cluster.passed = cluster.ticks + ticks, ticks

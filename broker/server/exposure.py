@@ -1,4 +1,4 @@
-"""Determines whether other machines can use a node without logging in, and how to fix that.
+"""Determines whether other machines can use a node without logging in, and suggests a fix.
 
 node listens on                                   starts        warns
 127.0.0.1 only                                    yes           no
@@ -131,7 +131,7 @@ class Exposure:
         return self._stored_on
 
     def persist_state(self) -> None:
-        """Store whether security is on, because a restarted node needs that immediately."""
+        """Store whether security is on, so that the node knows immediately after a restart."""
         now = self._secured()
         if now == self._stored_on or not (now or self._is_ready()):
             self._off_since = None

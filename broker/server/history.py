@@ -101,7 +101,7 @@ class History:
         return sum(self._columns[name][-rows:])
 
     def growth(self, name: str) -> int:
-        """Return how much a gauge has grown in 5 minutes, or 0 if there are too few rows."""
+        """Return a gauge's growth over the last 5 minutes, or 0 if the history is shorter."""
         column = self._columns[name]
         return max(0, column[-1] - column[-RECENT_ROWS]) if len(column) >= RECENT_ROWS else 0
 

@@ -155,8 +155,9 @@ class IterationRunner:
         """In shards that this node leads, apply committed entries that are already on its disk.
 
         Return whether any were applied. This runs before the write, so that responses to earlier
-        commands don't wait for later ones. Follower shards are skipped because no client is waiting
-        for them, while their leaders are waiting for the write to be acknowledged.
+        commands don't wait for later commands to be written. Follower shards are skipped because no
+        client is waiting for them, while their leaders are waiting for the write to be
+        acknowledged.
         """
         applied = False
         for shard, ready in self._readies:

@@ -360,7 +360,7 @@ class Node:
             self._wake()
 
     def _maintain_store(self) -> None:
-        """Collect the store's garbage or merge its journal while the node is not writing.
+        """Run the store's garbage collection or merge its journal while the node is not writing.
 
         A busy store doesn't need this, because every write also collects garbage.
         """

@@ -197,7 +197,7 @@ class SpaceService(Service):
 
 
 def _apportioned(share: float, counts: dict[int, int]) -> Iterator[tuple[int, int]]:
-    """Yield each shard with the number of results to evict from it, to evict `share` overall.
+    """Yield (shard, number of results to evict) so that the fraction `share` is evicted overall.
 
     Only the total is rounded up, and the largest shard takes the extra eviction.
     """

@@ -4,9 +4,9 @@ A shard's pressure level is the worst level among its live voters. Operations th
 backlog are admitted for longer than those that add to it. Operations that add no data, such as
 acknowledgments, purges and deletions, are always admitted, as are new sessions and consumers.
 
-A backlog of workflows initially grows, because each next step joins the back of the queue. Once
-workers have used a quarter of the reserve, their messages are therefore prioritized so that
-workflows finish.
+A backlog of workflows grows at first, because each step publishes the next one to the back of the
+queue. Once workers have used a quarter of the reserve, their messages are therefore prioritized so
+that workflows finish.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class Admission:
         return ""
 
     def _safe_until(self) -> float:
-        """Return the total that `Pressure.admitted` can reach before a check is needed again."""
+        """Return how high `Pressure.admitted` can rise before space must be checked again."""
         gauges = self._cluster.live_gauges()
         return min((_limit(CACHE_WRITE, *each[1:]) for each in gauges), default=math.inf)
 
@@ -152,7 +152,10 @@ class Admission:
 
 
 def _limit(purpose: AdmissionClass, known: NodePressure, gauge: Gauge) -> float:
-    """Return the total of admitted bytes above which a disk or memory gauge rejects `purpose`."""
+    """Return the value of `Pressure.admitted` above which an operation must be rejected.
+
+    The limit is for operations of the class `purpose` and for one disk or memory gauge.
+    """
     if gauge.level >= purpose.rejected_at:
         return 0
     floor, copies = purpose.floor, 1

@@ -1,4 +1,4 @@
-"""Audit logging of the administrative actions of this node's clients, and their outcomes.
+"""Records the administrative actions of this node's clients and their outcomes.
 
 An administrative operation is recorded with its outcome when the response is sent, or as "not
 answered" if the client disconnects first. HTTP requests are recorded by `broker.http.auditing`.

@@ -1,4 +1,4 @@
-"""Size limit validation for the names, prefetch windows and argument tables in operations."""
+"""Checks the names, prefetch windows and argument tables in operations against size limits."""
 
 from __future__ import annotations
 

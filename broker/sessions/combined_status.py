@@ -53,7 +53,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeReport(msgspec.Struct, array_like=True):
-    """One node's contribution to the cluster-wide status: the data that it is the source of."""
+    """One node's part of the cluster-wide status: the data for which it is authoritative."""
 
     counts: dict[int, Counts] = {}  #: by queue, for the queues that the node leads or hosts
     infos: dict[int, dict[str, Any]] = {}

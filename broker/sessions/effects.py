@@ -1,4 +1,4 @@
-"""Execution of the effects of applied log entries, such as responses to clients.
+"""Executes the effects of applied log entries, such as responses to clients.
 
 A response goes to the node that hosts the session, either locally or in the next frame to that
 peer. A shard can also send commands to another shard, using the negative session ID -(shard + 1).

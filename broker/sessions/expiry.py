@@ -1,4 +1,4 @@
-"""Expiry of sessions whose client stays disconnected for the entire grace period.
+"""Expires sessions whose client stays disconnected for the entire grace period.
 
 Normally the node that hosts a session measures the grace period, starting when the connection is
 lost. A session is *orphaned* if its node is down or has lost its state. The metadata shard's

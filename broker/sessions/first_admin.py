@@ -1,4 +1,4 @@
-"""Creation of a cluster's initial `admin` user, and password reset for that user."""
+"""Creates a cluster's initial `admin` user and resets that user's password."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tracking of the time for which grace periods are paused because clients cannot reconnect.
+"""Tracks how long grace periods have been paused because clients cannot reconnect.
 
 A disconnected client may have to wait behind a thousand others to reconnect, so grace periods are
 paused while any of the following is true:
@@ -34,7 +34,7 @@ STORM_WINDOW_MS: Final = 1000
 
 
 class GraceClock:
-    """Accumulates the time for which grace periods are paused."""
+    """Measures the total time that grace periods have been paused."""
 
     def __init__(self, cluster: Cluster, waiting: Callable[[], int]) -> None:
         """Create the clock. `waiting` returns the number of clients waiting to connect here."""

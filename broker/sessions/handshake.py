@@ -396,7 +396,7 @@ def _wrong_user_message(user: str) -> str:
 
 
 def _truncate_properties(client: dict[str, str]) -> dict[str, str]:
-    """Truncate client properties to `CLIENT_BYTES_MAX` in total, dropping those beyond it."""
+    """Truncate client properties to `CLIENT_BYTES_MAX` in total, dropping any that don't fit."""
     left, short = CLIENT_BYTES_MAX, {}
     for name, value in client.items():
         left -= len(name.encode())

@@ -1,4 +1,4 @@
-"""Handling of cluster-wide `Inspect` requests, which gather statistics from all nodes."""
+"""Handles cluster-wide `Inspect` requests, which gather statistics from all nodes."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Inspector:
             self._complete(number)
 
     def build_reply(self, what: str) -> object:
-        """Return this node's reply to a peer's inspection, or an empty one for unknown kinds."""
+        """Return the reply to a peer's inspection request. It is empty if `what` is unknown."""
         return self._status.build_report(what)
 
     def on_reply(self, number: int, node: str, value: object) -> None:

@@ -1,4 +1,4 @@
-"""Throttling of password guessing that does not lock out misconfigured clients.
+"""Throttles password guessing without locking out misconfigured clients.
 
 A password that has already failed is rejected without hashing and is not counted again. A worker
 that keeps restarting with an outdated password therefore does not block other clients.

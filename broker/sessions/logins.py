@@ -214,7 +214,7 @@ class Authenticator:
         )
 
     def refresh(self, then: Callable[[], None]) -> None:
-        """Call `then` once this node's copy of the users is up to date as of this call."""
+        """Call `then` once this node's user list includes all changes made before this call."""
         self._reads.wait(then)
         self._reads.begin()
 
@@ -248,7 +248,7 @@ class Authenticator:
         self.refresh(partial(self._on_wrong_password, login))
 
     def _on_wrong_password(self, login: _PasswordCheck) -> None:
-        """Handle a failed password check after refreshing the users.
+        """Handle a failed password check once the user list has been refreshed.
 
         If the user has changed in the meantime, the password may be the new one and is checked
         again.
@@ -290,7 +290,7 @@ class Authenticator:
     # --- decisions ------------------------------------------------------------------------
 
     def _evaluate(self, attempt: LoginAttempt, *, fresh: bool) -> None:
-        """Accept, reject or defer a login. `fresh` means that the users were just refreshed."""
+        """Accept, reject or defer a login. `fresh` means that the user list was just refreshed."""
         access, name, password, vhost = self._access, attempt.user, attempt.password, attempt.vhost
         user = access.get(name)
         if not access.on and (user is None or not 0 < len(password) <= PASSWORD_BYTES):
@@ -319,7 +319,7 @@ class Authenticator:
             attempt.let_in(True)
 
     def _refresh_and_retry(self, attempt: LoginAttempt) -> None:
-        """Retry a login after refreshing the users, which another node may have just changed."""
+        """Refresh the user list, which another node may have just changed, and retry a login."""
         if len(self._pending) > PENDING_LOGINS_MAX:
             self._shed_attempt(attempt)
             return

@@ -1,4 +1,4 @@
-"""Logging of consumers that disconnected unexpectedly, and of their in-flight messages.
+"""Logs consumers that disconnected unexpectedly, along with their in-flight message counts.
 
 When a session's grace period expires, its in-flight messages are counted. The loss is logged once
 the metadata shard has closed the session. If the client reconnects first, nothing is logged.

@@ -1,4 +1,4 @@
-"""Handling of the metadata shard's entries, which are applied on every node."""
+"""Reacts to the metadata shard's entries, which are applied on every node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Distribution of the cluster's node addresses to the clients of this node.
+"""Sends the addresses of the cluster's nodes to this node's clients.
 
 To fail over, a client needs the current address of every node, including nodes that joined or moved
 after it connected. `Welcome` lists all nodes known so far, which just after startup may be only

@@ -1,4 +1,4 @@
-"""Reporting of a node's readiness and status, and of its part of the cluster's statistics."""
+"""Reports a node's readiness, its status and its part of the cluster's statistics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Delivery of notifications to sessions on this node or on a peer."""
+"""Delivers notifications to sessions on this node or on a peer."""
 
 from __future__ import annotations
 

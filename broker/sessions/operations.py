@@ -1,4 +1,4 @@
-"""Execution of client operations, from routing to the response.
+"""Executes client operations, from routing them to sending the response.
 
 The node routes each operation, sends it to the target shards or nodes, collects their responses and
 then responds to the client. A multistep operation (a *saga*) repeats the sending and collecting for
@@ -124,7 +124,7 @@ class Operations:
         self._misrouted[session, seq] = place
 
     def retry_requests(self) -> None:
-        """Retry misrouted operations, and queries and reads that have had no response."""
+        """Retry misrouted operations, and resend unanswered queries and topology reads."""
         term = self._cluster.leaders.term_of(TOPOLOGY)
         told: set[int] = set()
         for (session, seq), place in list(self._misrouted.items()):
@@ -322,8 +322,8 @@ class Operations:
     def _track_targets(local: LocalSession, operation: ClientOperation, sends: list[Send]) -> None:
         """Record the targets that must confirm an operation.
 
-        A retry is routed by the current queues and bindings, so other targets may still respond to
-        an earlier copy. Their responses must not count.
+        A retry is routed using the current queues and bindings, so its targets may differ from
+        those of an earlier attempt. Late responses from the old targets must not count.
         """
         seq = operation.seq
         if len(sends) > 1 or (operation.carries and local.may_be_applied(seq)):

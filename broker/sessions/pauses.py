@@ -1,4 +1,4 @@
-"""Lookup of who paused a queue and when, based on the nodes' audit logs.
+"""Looks up who paused a queue and when, using the nodes' audit logs.
 
 The replicated state records only that a queue is paused. The user and time are informational and
 may be missing: nodes keep only recent records, a node may be down, and pausing through a policy
@@ -30,7 +30,7 @@ class PauseDecision(msgspec.Struct, frozen=True, array_like=True):
 
 
 def latest_pause_changes(records: Iterable[AuditRecord]) -> list[PauseDecision]:
-    """Return each queue's latest pause or resume from audit records ordered oldest first."""
+    """Return each queue's latest pause or resume, given audit records sorted oldest first."""
     last: dict[tuple[str, str], PauseDecision] = {}
     for record in records:
         if record.did == PAUSE_ACTION and record.outcome.startswith("done"):

@@ -7,8 +7,8 @@ sent and served any number of times.
 
 By default, queries are linearizable: the leader confirms its leadership with a heartbeat round
 (Raft's ReadIndex) that starts after the query arrives, and all queries in one loop iteration share
-that round. Queries of memory queues skip the round. So do the kinds for which a stale result is
-acceptable because the client is notified of every later change. See `register`.
+that round. Queries of memory queues skip the round. Some other kinds of query also skip it: they
+can tolerate a stale result, because the client is notified of every later change. See `register`.
 """
 
 from __future__ import annotations

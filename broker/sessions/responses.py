@@ -1,4 +1,4 @@
-"""Handling of responses that peers send for this node's sessions.
+"""Handles the responses that peers send for this node's sessions.
 
 A response from the metadata shard is held until this node has applied the corresponding entry, so
 that the client's next operation sees the change.
@@ -30,7 +30,7 @@ class ShardResponses:
             self._confirm_session(place, record, session, seqs)
 
     def on_result(self, node: str, record: ReplyRecord | RefuseRecord) -> None:
-        """Handle a peer's reply to, or rejection of, one operation."""
+        """Handle a peer's result or rejection for one operation."""
         place = place_of(record.shard, node)
         self._dispatch(place, record.session, record.seq, record)
 

@@ -1,4 +1,4 @@
-"""Routing of client operations to shards and nodes, based on this node's copy of the topology.
+"""Routes client operations to shards and nodes, using this node's copy of the topology.
 
 A *place* is a routing target: a shard number, or the name of the node that hosts a memory queue. If
 a name is unknown, another node may have just declared it. The router then returns `STALE`, and the

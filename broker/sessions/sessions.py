@@ -222,7 +222,7 @@ class LocalSessions:
             local.respond_encoded((answer,))
 
     def take_due(self) -> list[LocalSession]:
-        """Return the sessions that have queued responses since the last call."""
+        """Return the sessions for which responses have been queued since the last call."""
         if not self.due:
             return []
         due = [each for each in self.due if self.by_session.get(each.caller.session) is each]

@@ -1,4 +1,4 @@
-"""Scheduling and incremental writing of a shard's checkpoints.
+"""Schedules a shard's checkpoints and writes them incrementally.
 
 Once enough of the log has been applied, the shard's state is captured and written one chunk per
 step. The last chunk is written with a `Mark`, which completes the checkpoint. Until then, the

@@ -15,7 +15,7 @@ fraction of them are gone, so the amortized cost per deleted message is bounded.
 
 That is too slow when a node is low on disk space, because consuming a quarter of a large backlog
 can take hours. In that case the state machines report the entries of consumed messages, and every
-other step examines those entries.
+second sweep step examines those entries.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ class Sweeper:
     def _measure_entry(
         self, index: int, ids: array[int], removed: set[int]
     ) -> tuple[int, int, int]:
-        """Return the sizes of an entry, of its live part and of its large removed tasks."""
+        """Return an entry's total bytes, live bytes and bytes in large removed tasks."""
         storage = self._shard.storage
         head = storage.entry_bytes(index, HEAD_BYTES)
         try:

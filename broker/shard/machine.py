@@ -224,7 +224,7 @@ class ShardMachine:
         return chain.from_iterable(machine.owners() for machine in self._machines)
 
     def take_released(self, *, keep_tracking: bool) -> set[int]:
-        """Return and clear the indices of the log entries that may have become garbage.
+        """Return the indices of the log entries that may have become garbage, and reset the set.
 
         `keep_tracking` selects whether to continue collecting them in `Context.released`.
         """

@@ -120,7 +120,7 @@ class Maintenance:
             due.add(sweeping.shard.number)
 
     def add_to(self, write: GroupWrite) -> GroupWrite | None:
-        """Return `write` with the group's due maintenance added, or None if there is none.
+        """Return `write` with any maintenance that is due added to it, or None if none is added.
 
         A checkpoint captures the current state, so no entry may be applied between this call and
         the write.

@@ -1,4 +1,4 @@
-"""Construction of a node's shards from their storage and the node's `Config`."""
+"""Builds a node's shards from their storage and the node's `Config`."""
 
 from __future__ import annotations
 

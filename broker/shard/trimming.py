@@ -1,4 +1,4 @@
-"""Trimming of the stored messages of removed tasks that are pending finalization.
+"""Trims the stored messages of tasks that were removed but are not finalized yet.
 
 A removed task never runs, so its arguments can be discarded to save disk space. Its callbacks,
 chain and chord are still needed to finalize it.

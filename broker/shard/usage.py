@@ -49,7 +49,7 @@ def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
 
 
 def _find(shard: Shard, owner: SpaceOwner, rank: int, cost: int) -> Generator[int, None, int]:
-    """Find the ID at about position `rank` among an owner's sorted IDs, or 0 if it was deleted."""
+    """Return the ID at roughly position `rank` in an owner's sorted IDs, or 0 if it is gone."""
     low, high = 0, shard.applied
     while low < high:
         middle = (low + high) // 2

@@ -6,7 +6,10 @@ import json
 
 
 def json_fault(error: json.JSONDecodeError) -> str:
-    """Describe a syntax error and the line to fix, which may precede the one the parser reports."""
+    """Describe a JSON syntax error and name the line to fix.
+
+    That line may come before the one that the parser reports.
+    """
     before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :].lstrip()
     line = before.count("\n") + 1
     if not rest:

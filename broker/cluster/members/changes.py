@@ -414,7 +414,7 @@ class MembershipChanges:
         )
 
     def _quorum_error(self, voters: list[str], *, is_even: bool = False) -> str:
-        """Return why a shard would lack a quorum with these members, or "" if none would."""
+        """Return an error if a shard lacks a quorum now or would with `voters`, otherwise ""."""
         cluster = self._cluster
         live = cluster.connected()
         for number in range(cluster.config.shards):

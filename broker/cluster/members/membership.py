@@ -295,8 +295,8 @@ class NodeList:
     def _record_zones(self) -> None:
         """Record the nodes' zones, initially waiting until every member has reported one.
 
-        That way shards move once, instead of after each node's restart. A node that reports no zone
-        keeps its recorded zone.
+        Waiting lets the shards move once, instead of after each node's restart. A node that reports
+        no zone keeps its recorded zone.
         """
         cluster, members = self._cluster, self._cluster.members
         told = {name: peer.zone for name, peer in cluster.peers.items()}

@@ -88,7 +88,7 @@ class Rebalancer:
         )
 
     def _move_one(self, shard: Shard, target: Target, live: set[int]) -> bool:
-        """Take the next step in moving a shard's replicas. Return whether others must wait."""
+        """Take one step in moving a shard's replicas. Return whether other shards must wait."""
         membership = shard.raft.membership
         if _matches_target(membership, target):
             self._log_progress(shard, "")

@@ -194,5 +194,8 @@ class IncomingSnapshot:
 
 
 def empty_progress_chunk() -> tuple[int, int, bytes]:
-    """Return an empty `Progress` chunk to write with the snapshot, resetting the transfer state."""
+    """Return an empty `Progress` chunk, which resets the transfer state when it is written.
+
+    The chunk is written together with the snapshot.
+    """
     return PROGRESS_INDEX, 0, _encode(Progress())

@@ -70,9 +70,9 @@ class LiveBodyReader:
     def _body(self, shard: Shard, id: int) -> bytes | None:
         """Return a body, or None if the message has been removed since the lookup.
 
-        The body may also be missing because the message was removed before this node received its
-        own snapshot, by an entry that it hasn't applied yet. That cannot happen once the shard is
-        in service.
+        If this node was itself restored from a snapshot, the body may also be missing because the
+        message had already been removed by an entry that this node hasn't applied yet. That cannot
+        happen once the shard is in service.
         """
         data = shard.read_encoded_command(id)
         if data is None:

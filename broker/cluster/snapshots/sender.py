@@ -122,10 +122,10 @@ class SnapshotSender:
         peer.parts.append(convert_struct(State, mark, pull, data=data))
 
     def _record_pull(self, peer: RemoteNode, pull: PullBodies | PullState) -> Shard | None:
-        """Record a pull and return its shard, or None if this node cannot serve it.
+        """Record a request for a part. Return the shard, or None if this node cannot serve it.
 
-        The leader doesn't have to be in service yet: if the other replica is down, committing the
-        leader's first entry requires the replica that is pulling.
+        The leader doesn't have to be in service yet. If the remaining replica is down, the leader
+        cannot commit its first entry until the requesting replica has caught up.
         """
         shard = self._cluster.shards.get(pull.group)
         if shard is None or shard.raft.role is not Role.LEADER:

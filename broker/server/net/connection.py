@@ -258,7 +258,7 @@ class Connection:
 
         Args:
             silent_max: Number of missed heartbeats after which the connection is closed.
-            stalled_max: Higher limit for TLS connections whose machine still sends TCP ACKs.
+            stalled_max: Higher limit for TLS connections whose remote host still sends TCP ACKs.
         """
         if (self.heard and self.wire.ready) or not self._reading:
             self.heard, self.silent = False, 0
@@ -272,7 +272,7 @@ class Connection:
             self._send_control(PING)
 
     def _is_host_alive(self) -> bool:
-        """Return whether this is a TLS connection whose machine recently sent a TCP ACK."""
+        """Return whether the connection uses TLS and the remote host recently sent a TCP ACK."""
         if self._tls is None or not self.wire.ready or not hasattr(socket, "TCP_INFO"):
             return False
         try:
@@ -294,7 +294,10 @@ class Connection:
             self._update_events()
 
     def hold(self, is_held: bool) -> None:
-        """Suspend reading in a way that `resume` cannot undo, or end that suspension."""
+        """Suspend reading if `is_held` is true, or lift the suspension if it is false.
+
+        Unlike `pause`, this suspension cannot be ended by `resume`.
+        """
         self._is_held = is_held
         if is_held:
             self.pause()
@@ -330,7 +333,11 @@ class Connection:
             self._writable()
 
     def _readable(self) -> None:
-        """Read a limited amount of data, because one loop iteration writes all of it to disk."""
+        """Read from the socket, up to a limit.
+
+        The amount is limited because everything that is read is written to disk in one loop
+        iteration.
+        """
         for _ in range(READS_PER_EVENT_MAX):
             wanted = self.receive_bytes
             if not self._reading or self.closed or self._receive() < wanted:

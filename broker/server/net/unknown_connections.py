@@ -35,7 +35,7 @@ def source_of(address: str) -> str:
 
 
 def share_of_files(most: int) -> int:
-    """Return `most`, capped so that untrusted connections cannot exhaust the file descriptors."""
+    """Cap the limit `most` so that untrusted connections cannot exhaust the file descriptors."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return most if limit == resource.RLIM_INFINITY else max(1, min(most, limit // FILES_SHARE))
 
@@ -83,7 +83,7 @@ class UnknownConnections(Generic[T]):
         return next(iter(self.largest_group()))
 
     def largest_group(self) -> Collection[T]:
-        """Return the connections of the source that has the most, oldest first."""
+        """Return the connections of the source that has the most connections, oldest first."""
         return self._by_source[next(iter(self._by_count[self._most]))]
 
     def _count(self, source: str, before: int, after: int) -> None:
