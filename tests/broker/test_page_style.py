@@ -14,10 +14,10 @@ _HISTORY = re.compile(r"since then|the version before|used to be|previously|in t
 
 
 @pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", *PAGES])
-def test_page_does_not_describe_history(page: str) -> None:
+def test_docs_page_does_not_describe_project_history(page: str) -> None:
     assert _HISTORY.findall((ROOT / page).read_text()) == []
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_readme_links_to_page(page: str) -> None:
+def test_readme_links_to_docs_page(page: str) -> None:
     assert f"]({page}" in (ROOT / "README.md").read_text()

@@ -73,7 +73,7 @@ def test_floor_survives_later_terms() -> None:
     assert (hard_state.floor_term, hard_state.floor_index) == (5, 9)
 
 
-def test_log_beyond_floor_takes_precedence() -> None:
+def test_replica_with_log_beyond_floor_votes_by_its_log() -> None:
     _, storage = recreated_replica()
     storage.set_membership(Membership(voters=(1, 2, 3)))
     storage.append([Entry(index, 6, 0, b"") for index in range(1, 12)])

@@ -122,7 +122,7 @@ def test_change_issued_before_snapshot_applies_to_old_membership() -> None:
     assert (node.membership, node.applied) == (later, 9)
 
 
-def test_removed_node_rejects_shorter_log_and_reports_commit() -> None:
+def test_removed_node_denies_vote_to_shorter_log_and_reports_commit_index() -> None:
     """Nodes 1 and 2 need the removed node's vote until they learn of the removal.
 
     A leader that is unaware of the removal also counts that node's acknowledgments, so its entries
@@ -151,7 +151,7 @@ def test_commit_in_vote_rejection_needs_matching_local_entry() -> None:
     assert (node.role, node.commit) == (Role.PRE_CANDIDATE, 2)
 
 
-def test_change_learned_from_rejection_blocks_campaign_until_applied() -> None:
+def test_node_does_not_campaign_until_change_learned_from_rejection_is_applied() -> None:
     node, storage = follower(term=1)
     change = encode_change(Change((Step(StepKind.REMOVE, 1),)))
     node.step(AppendRequest(1, 3, 1, 0, 0, 0, (Entry(1, 1, 1, change), Entry(2, 1, 0, b"x"))))
@@ -339,7 +339,7 @@ def test_memory_storage_rejects_unavailable_ranges() -> None:
     assert (storage.last_index(), storage.term(4)) == (4, 2)
 
 
-def test_votes_received_before_advance_count_after_it() -> None:
+def test_votes_received_before_advance_are_counted_once_it_is_called() -> None:
     """The requests were sent after the write, and replies arrive while the driver applies."""
     node, storage = follower(1)
     node.campaign()
@@ -355,7 +355,7 @@ def test_votes_received_before_advance_count_after_it() -> None:
     assert node.role is Role.LEADER
 
 
-def test_pass_ticks_equals_individual_ticks() -> None:
+def test_pass_ticks_has_same_effect_as_repeated_tick_calls() -> None:
     one, _ = follower(1)
     other, _ = follower(1)
     idle = one.idle_ticks()
@@ -370,7 +370,7 @@ def test_pass_ticks_equals_individual_ticks() -> None:
         one.pass_ticks(one.idle_ticks() + 1)
 
 
-def test_follower_campaigns_at_its_place_in_succession() -> None:
+def test_follower_delays_campaign_according_to_its_rank_among_successors() -> None:
     """Otherwise the followers of a failed leader would campaign together and split the vote."""
     node, storage = follower(1)
     node.step(HeartbeatRequest(1, 3, 1, 0, 0))

@@ -36,5 +36,5 @@ def run(state: str, retries: int = 0, ended_ms: int = SEEN_MS + 5) -> Trace:
         ([run("failure", retries=1)], False),  # the retry finished before the original run
     ],
 )
-def test_message_is_settled_only_by_its_own_recent_run(runs, expected):
+def test_message_counts_as_settled_only_if_its_current_run_has_finished(runs, expected):
     assert is_settled(RUNNING, runs) is expected

@@ -136,7 +136,7 @@ def test_waiting_writes_are_batched_and_leave_no_copies() -> None:
     assert bob.put() is None, "a single writer keeps a copy"
 
 
-def test_writes_of_one_session_are_batched_despite_its_copy() -> None:
+def test_writes_of_one_session_are_batched_even_if_it_caches_the_key() -> None:
     cluster, ann, _ = two()
     shard = cluster.leader_replica(SHARD)
     assert ann.put(1) == (True, shard.raft.last_index << 20)
@@ -311,7 +311,7 @@ def test_owned_key_is_recalled_for_read_or_write(wish: str) -> None:
         assert bob.read() == [(True, b"bob's")]
 
 
-def test_late_duplicate_ownership_request_keeps_copy_tracked() -> None:
+def test_copy_is_still_invalidated_after_late_duplicate_ownership_request() -> None:
     """A copy that was read after the original request must still be invalidated."""
     _, ann, bob = two()
     request = p.OwnCached(ann.next(), "c", "k", ann.epoch)
@@ -324,7 +324,7 @@ def test_late_duplicate_ownership_request_keeps_copy_tracked() -> None:
     assert bob.answer(bob.seq)[0] is True
 
 
-def test_late_ownership_request_keeps_copy_tracked() -> None:
+def test_copy_is_still_invalidated_after_late_ownership_request() -> None:
     """The session abandoned the request and then read the key, unaware that it owns it."""
     _, ann, bob = two()
     assert ann.read() == [(True, None)]
@@ -512,7 +512,7 @@ def test_unacknowledged_invalidations_survive_further_reads() -> None:
         assert bob.put(b"x", f"k{number}") is None
 
 
-def test_lost_reply_is_requested_again() -> None:
+def test_read_is_retried_when_its_reply_is_lost() -> None:
     cluster, ann, _ = two()
     node = cluster.leader_of(SHARD)
     if node == "n1":

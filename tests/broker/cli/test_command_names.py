@@ -145,7 +145,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 
 
 @pytest.mark.slow
-def test_list_stats_and_retry_match_their_aliases(shop: Shop) -> None:
+def test_task_list_stats_and_retry_commands_match_their_aliases(shop: Shop) -> None:
     id = shop.failed_task()
     listed = shop.json(f"task list --task-id {id}")
     assert [run["task_id"] for run in listed["runs"]] == [id]
@@ -210,7 +210,9 @@ def test_worker_list_shows_only_workers(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_worker_list_lost_matches_alias(shop: Shop, tmp_path_factory: Any) -> None:
+def test_worker_list_with_lost_option_matches_worker_gone_alias(
+    shop: Shop, tmp_path_factory: Any
+) -> None:
     folder = tmp_path_factory.mktemp("second")
     with Worker(shop.cluster.url, folder, name="w2", queue="second", pool="solo") as worker:
         worker.wait_ready()

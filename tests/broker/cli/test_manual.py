@@ -46,12 +46,12 @@ def test_section_ends_at_next_heading_of_same_level() -> None:
 
 
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
-def test_old_location_shows_new_one(old: str, new: str) -> None:
+def test_old_page_path_shows_page_at_its_new_location(old: str, new: str) -> None:
     short = old.rpartition("/")[2].replace(".md", "")
     assert shown(old) == shown(f"docs/{old}") == shown(short) == shown(f"docs/{new}")
 
 
-def test_old_page_name_keeps_unchanged_anchor() -> None:
+def test_anchor_still_resolves_under_old_page_name() -> None:
     assert shown("runbook.md#a-disk-is-full").startswith("## A disk is full\n")
     assert shown("reference/http").startswith("# HTTP API\n")
 

@@ -56,7 +56,7 @@ def queue(name: str, **fields: Any) -> QueueStatus:
     return QueueStatus(name=name, **usual | flags | fields)
 
 
-def test_queues_that_policy_would_drop_messages_from_are_identified() -> None:
+def test_queues_that_would_lose_messages_under_policy_are_identified() -> None:
     queues = [
         queue("old", ready=1, oldest_age_s=90.0),
         queue("long", ready=9),

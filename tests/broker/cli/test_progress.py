@@ -76,7 +76,7 @@ def test_progress_line_does_not_overwrite_prompt(
     assert "working" not in last
 
 
-def test_only_confirmation_module_prompts() -> None:
+def test_only_confirmation_module_prompts_the_user() -> None:
     files = Path(progress.__file__).parent.glob("*.py")
     asking = [
         file.name for file in files if re.search(r"\bclick\.(confirm|prompt)\b", file.read_text())

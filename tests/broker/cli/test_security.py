@@ -10,7 +10,7 @@ from broker.wire.access import SecurityView
 WHY = "it does not log in: give it a user"
 
 
-def test_clients_are_grouped_by_reason() -> None:
+def test_security_view_groups_clients_by_reason() -> None:
     sessions = [
         {"id": id, "node": "n1", "client": {"pid": str(id)}, "user": "", "vhost": "/", "why": why}
         for id, why in ((1, WHY), (2, "another"), (3, WHY))

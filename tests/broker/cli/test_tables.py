@@ -62,7 +62,7 @@ def test_all_zero_column_is_dropped_first() -> None:
     assert lines[-1] == "(hidden to fit: DEAD)"
 
 
-def test_kept_column_is_not_dropped_when_all_zero() -> None:
+def test_required_column_is_kept_even_if_all_values_are_zero() -> None:
     rows = [("/", "celery", 0, 0, 3, "short")]
     assert table(HEADS, rows, 25).splitlines()[0].split() == ["VHOST", "NAME", "SHARD"]
     assert table(HEADS, rows, 25, kept=3).splitlines()[0].split() == ["VHOST", "NAME", "READY"]

@@ -59,7 +59,7 @@ def test_drained_node_leads_when_no_other_node_can() -> None:
     assert led_by(three_nodes, "n1") | led_by(three_nodes, "n2") == set(range(SHARDS))
 
 
-def test_replicas_can_move_off_only_undrained_node() -> None:
+def test_replicas_can_move_off_node_when_all_other_nodes_are_drained() -> None:
     """The node must first transfer leadership to a drained node, which must keep it."""
     three_nodes = settled(SHARDS)
     choose(three_nodes, "drain", "n2")

@@ -63,7 +63,7 @@ def test_peers_report_hung_disk_as_critical() -> None:
     assert finding.text.startswith("A disk write on node n1 has been stalled for 3 s")
 
 
-def test_hung_node_gives_up_leadership_to_peers_without_disk_latency() -> None:
+def test_hung_node_hands_leadership_to_peers_that_do_not_report_disk_latency() -> None:
     def as_earlier_versions(source: str, target: str, frame: bytes) -> bytes:
         opened = decode_peer_frame(frame)
         records = [replace(r, write_us=0) if type(r) is Leads else r for r in opened.records]

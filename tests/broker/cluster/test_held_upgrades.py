@@ -32,7 +32,7 @@ def test_one_node_holds_upgrade_until_finalized():
     assert reasons(cluster) == {""}
 
 
-def test_features_unrecorded_by_old_versions_stay_available():
+def test_features_that_predate_feature_tracking_stay_available_during_hold():
     cluster = ThreeNodes()
     cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
     cluster.start("n2")

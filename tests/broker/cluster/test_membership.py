@@ -478,7 +478,7 @@ def _leads(three_nodes: ThreeNodes, shard: int) -> bool:
     return any(engine.shards[shard].in_service for engine in three_nodes.engines.values())
 
 
-def test_frame_for_previous_node_at_same_address_dismisses_no_node() -> None:
+def test_frame_meant_for_replaced_node_does_not_dismiss_its_successor() -> None:
     """A peer with a stale member list may send such frames after a node was replaced."""
     three_nodes = settled()
     old: list[bytes] = []
@@ -538,7 +538,7 @@ def test_dismissal_by_one_peer_is_ignored_while_leader_is_reachable() -> None:
     assert three_nodes.engines[at].dismissed is None
 
 
-def test_wiped_node_elects_no_leader_while_its_status_is_undecided() -> None:
+def test_no_leader_is_elected_while_wiped_node_awaits_dismissal() -> None:
     """One peer is down, and the other cannot immediately dismiss the wiped node on its own."""
     three_nodes = settled()
     first = leader(three_nodes)

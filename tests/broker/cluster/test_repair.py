@@ -246,5 +246,5 @@ def test_entry_part_encoding_is_compatible_with_earlier_releases() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(plain), type=EntryPart) == part
 
 
-def test_runs_groups_consecutive_indices() -> None:
+def test_consecutive_indices_are_grouped_into_ranges() -> None:
     assert list(consecutive_ranges([3, 4, 5, 9, 11, 12])) == [[3, 4, 5], [9], [11, 12]]

@@ -62,7 +62,7 @@ def test_recovery_delay_doubles_when_disk_is_slow_again() -> None:
     assert spread(three_nodes) == [2, 2, 2]
 
 
-def test_leaders_stay_on_brief_stall_small_difference_or_all_slow_disks() -> None:
+def test_leaders_stay_if_disk_stalls_briefly_or_is_not_much_slower_than_others() -> None:
     three_nodes = cluster()
     before = elections(three_nodes)
     three_nodes.engines["n1"].record_write(900_000)

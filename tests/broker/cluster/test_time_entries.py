@@ -182,7 +182,7 @@ def test_lost_removal_of_expired_queue_is_retried(dies: bool, renewed: bool) -> 
 
 
 @pytest.mark.parametrize("passive", [False, True])
-def test_declaration_during_queue_removal_is_ordered_with_removal(
+def test_declaration_waits_for_pending_removal_of_expired_queue(
     passive: bool,
 ) -> None:
     """A confirmed declaration survives, however late the removal request arrives."""

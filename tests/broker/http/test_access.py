@@ -348,7 +348,7 @@ def test_cookie_is_valid_on_all_nodes_until_password_changes(party: AuthCluster)
     assert status(Site(party, "n2"), cookie) == 401
 
 
-def test_cookie_is_valid_as_long_as_its_password() -> None:
+def test_cookie_stays_valid_while_password_used_to_log_in_is_valid() -> None:
     """Changing a role or adding a second password does not log the user out."""
     party = secured_cluster()
     party.clocks.update(dict.fromkeys(party.engines, int(time.time() * 1000)))

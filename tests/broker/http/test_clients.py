@@ -43,7 +43,7 @@ def test_requests_beyond_backlog_get_503_and_others_succeed() -> None:
     assert max(most) <= CONCURRENT_MAX
 
 
-def test_client_of_oldest_vhost_is_evicted_when_pool_is_full() -> None:
+def test_client_pool_evicts_oldest_client_when_full() -> None:
     async def many() -> list[str]:
         clients = ClientPool(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
         for number in range(CLIENTS_MAX + 2):

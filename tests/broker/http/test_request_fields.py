@@ -101,12 +101,12 @@ def test_unknown_body_field_is_rejected(party: AuthCluster) -> None:
 
 
 @pytest.mark.parametrize("body", ["prefix=a", "[1]", '"a"', "[" * 5000])
-def test_route_without_body_rejects_other_content(party: AuthCluster, body: str) -> None:
+def test_route_that_takes_no_body_rejects_nonempty_body(party: AuthCluster, body: str) -> None:
     requests = [Request(route, "", body, "must be empty") for route in TABLE if not route.body]
     assert_rejected(party, requests, at_least=60)
 
 
-def test_route_without_body_accepts_an_empty_one(party: AuthCluster) -> None:
+def test_route_that_takes_no_body_accepts_empty_body(party: AuthCluster) -> None:
     routes = [route for route in TABLE if not route.body and route.needs_client]
     requests = [Request(route, "", body) for route in routes for body in ("", "{ }\n", "null")]
     assert {status for _, status, _ in send_all(party, requests)} == {200}
@@ -145,7 +145,7 @@ def test_empty_query_field_is_rejected(party: AuthCluster) -> None:
     assert_rejected(party, requests, at_least=70)
 
 
-def test_empty_body_filter_is_rejected_as_openapi_declares(party: AuthCluster) -> None:
+def test_empty_filter_in_body_is_rejected_by_route_and_openapi_schema(party: AuthCluster) -> None:
     requests = []
     for route in TABLE:
         selects = "dry_run" in (route.body_fields or ())

@@ -186,7 +186,7 @@ def test_permit_wait_deadlocks_only_if_all_holders_are_blocked() -> None:
     assert told[0].cycle is not None and [turn.session for turn in told[0].cycle] == [3, 2]
 
 
-def test_owner_with_two_waits_deadlocks_if_either_does() -> None:
+def test_owner_waiting_for_two_locks_deadlocks_if_either_wait_forms_cycle() -> None:
     locker = Locker()
     locker.lock(1, "a")
     locker.lock(2, "b")
@@ -214,7 +214,7 @@ def test_upgrade_deadlocks_with_reader_queued_behind_lock_delay() -> None:
     ] == [(2, LockOutcome.DEADLOCK)]
 
 
-def test_request_aborts_limited_victims_and_then_itself() -> None:
+def test_request_that_would_abort_too_many_waiters_fails_with_deadlock() -> None:
     """A writer requests a lock whose many readers all wait for a lock that the writer holds."""
     readers = VICTIMS_MAX + 4
     locker = Locker(readers + 1)

@@ -126,7 +126,7 @@ def test_deadlock_text_lists_whole_cycle() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(1, 7), st.integers(1, 7)), max_size=20))
-def test_cycle_search_finds_maximal_disjoint_set(pairs: list[tuple[int, int]]) -> None:
+def test_cycle_search_finds_maximal_set_of_disjoint_cycles(pairs: list[tuple[int, int]]) -> None:
     edges = [edge(waiter, blocker) for waiter, blocker in pairs]
     found = find_cycles(edges)
     taken: list[int] = []

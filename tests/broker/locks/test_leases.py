@@ -317,7 +317,7 @@ def test_expiry_proposed_by_deposed_leader_has_no_effect() -> None:
     assert ann.renew() == [True]
 
 
-def test_leader_deposed_before_answering_is_inconclusive() -> None:
+def test_renewal_is_inconclusive_if_leader_is_deposed_before_answering() -> None:
     cluster, ann, _ = two()
     leader = cluster.leader_of(SHARD)
     other = next(name for name in NODES if name != leader)

@@ -261,7 +261,7 @@ def test_scenarios_use_exactly_the_defined_transitions() -> None:
     assert [key for key in sorted(asked) if key not in MOVES] == []
 
 
-def test_terminating_events_leave_every_waiting_state() -> None:
+def test_terminating_events_end_the_wait_in_every_waiting_state() -> None:
     """Each such transition must also report an outcome."""
     ends = (
         OwnerEvent.CANCEL,

@@ -148,7 +148,9 @@ def test_new_expiry_policy_does_not_expire_recently_redeclared_queue(
     assert cluster.declare("q", passive=True) == ["q", 0, 0]
 
 
-def test_count_falls_back_to_command_if_leader_lacks_query(cluster: DeclaringCluster) -> None:
+def test_passive_declaration_works_if_leader_does_not_support_count_query(
+    cluster: DeclaringCluster,
+) -> None:
     """This happens during an upgrade, when the leader runs an earlier version."""
     for engine in cluster.engines.values():
         del engine._clients.questions._kinds[COUNT]

@@ -154,7 +154,7 @@ PUSHED_OUT = died("retry", Reason.MAXLEN)
         ([RETRY, WORK] * 9, RETRY, False),
     ],
 )
-def test_dead_letter_cycle_is_detected_only_without_consumer(
+def test_dead_letter_cycle_is_detected_only_if_no_consumer_received_message(
     before: list[Transfer], death: Transfer, round_and_round: bool
 ) -> None:
     message = published(payload())

@@ -42,7 +42,9 @@ def machine(ann: LockClient) -> QueueMachine:
     return ann.three_nodes.leader_replica(SHARD).machine[QueueMachine]
 
 
-def test_new_queues_take_one_metadata_entry_each_and_share_shard_entry(ann: LockClient) -> None:
+def test_new_queues_use_one_metadata_entry_each_but_one_data_entry_in_total(
+    ann: LockClient,
+) -> None:
     topology, shard = entries(ann)
     for name in "abc":
         assert declare(ann, name) == (name, 0, 0)

@@ -48,7 +48,9 @@ def test_single_deleted_task_does_not_wait_for_purge() -> None:
     assert "single" in ids and len(ids) < PURGED
 
 
-def test_purged_tasks_are_recorded_while_merged_calls_wake(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backlog_of_merged_calls_does_not_delay_recording_of_purged_tasks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(end_sorting, "BATCH_MAX", 1)
     shop = RemovalCluster()
     shop.send("first", *(f"duplicate-{n}" for n in range(30)), options=SAME)

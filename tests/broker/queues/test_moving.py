@@ -28,7 +28,7 @@ def test_move_to_unroutable_key_is_rejected(exchange: str) -> None:
     shop.run_until(lambda: len(shop.all(queue="other")) == 1)
 
 
-def test_move_to_headers_exchange_is_routed_per_message() -> None:
+def test_message_moved_to_headers_exchange_returns_if_no_binding_matches() -> None:
     shop = BrowsingCluster()
     shop.ask(p.DeclareQueue, "other")
     shop.ask(p.BindQueue, "other", "amq.headers", "", {"colour": "red"})

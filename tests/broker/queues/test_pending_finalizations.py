@@ -200,7 +200,7 @@ def test_released_finalization_is_redelivered() -> None:
     assert shop.bodies() == 0
 
 
-def test_released_lost_task_rotates_through_all_workers() -> None:
+def test_released_finalization_of_lost_task_is_offered_to_each_worker_in_turn() -> None:
     """Any of the workers may still be running the task, regardless of its free capacity."""
     shop = RemovalCluster()
     first = shop.consumer()
@@ -213,7 +213,7 @@ def test_released_lost_task_rotates_through_all_workers() -> None:
     assert shop.bodies() == 1
 
 
-def test_removed_task_without_possible_waiter_is_only_recorded() -> None:
+def test_removed_task_that_nothing_can_await_is_recorded_but_not_finalized() -> None:
     shop = RemovalCluster()
     shop.send("alone", ignore_result=True)
     shop.send("linked", ignore_result=True, body=ALONE.replace(b'"chain": null', b'"chain": [1]'))

@@ -382,7 +382,7 @@ def test_paused_queue_accepts_messages_but_delivers_none(asked: ClusterClient) -
     assert (seen["ready"], seen["checked_out"], seen["settings"]) == (0, 2, {})
 
 
-def test_pause_is_removed_with_queue_and_survives_checkpoint(asked: ClusterClient) -> None:
+def test_pause_survives_checkpoint_but_not_queue_deletion(asked: ClusterClient) -> None:
     for name in ("a", "b"):
         asked.ask(p.DeclareQueue, name)
         assert asked.ask(p.PauseQueue, name) is None

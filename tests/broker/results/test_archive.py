@@ -116,7 +116,7 @@ def test_expired_blocks_free_disk_space():
     assert shard.storage.first_index() > index_of(blocks[-1])
 
 
-def test_result_without_expiry_does_not_keep_others_on_disk():
+def test_result_that_never_expires_does_not_keep_expired_results_on_disk():
     cluster, client = filled(0)
     for number in range(100):
         put(client, number, ttl_ms=HOUR_MS if number % 10 else 0)

@@ -83,7 +83,7 @@ def test_non_task_values_counters_and_open_chords_are_not_evicted():
     assert "results_per_shard_max" in rejection.text and store.present("snt") == "sn"
 
 
-def test_open_chords_do_not_make_new_results_evict_each_other():
+def test_open_chords_leave_room_for_recent_results():
     store = Store(32)
 
     def open_chord(number):

@@ -141,7 +141,7 @@ def test_flooding_session_is_rejected_before_other_sessions() -> None:
     assert shard.ready == 5  # 14, 15 and 16 arrived when the session was over its limit
 
 
-def test_redeliveries_caused_by_held_requests_are_rate_limited() -> None:
+def test_redeliveries_caused_by_reports_of_held_messages_are_rate_limited() -> None:
     node = LoneNode(Config(shards=2))
     node.say(hello(0))
     node.say(p.DeclareQueue(1, "q"))
@@ -153,7 +153,7 @@ def test_redeliveries_caused_by_held_requests_are_rate_limited() -> None:
     assert any(isinstance(a, p.Delivery) for a in node.say(p.Held(200, 1, ())))
 
 
-def test_held_request_for_unknown_shard_is_rejected_and_keeps_no_state() -> None:
+def test_held_message_report_for_unknown_shard_is_rejected_and_leaves_no_state() -> None:
     node = LoneNode(Config(shards=2))
     node.say(hello(0))
     answers = node.say(*(p.Held(10 + n, 2 + n, ()) for n in range(100)))

@@ -97,7 +97,7 @@ def test_results_are_not_evicted_for_large_backlog():
     assert stored_results(client, 30) == [28, 29]
 
 
-def test_open_chords_do_not_make_results_expendable():
+def test_results_are_not_evicted_when_open_chords_fill_disk():
     cluster = SmallDisks()
     client = producer(cluster)
     client.call(result(0))
@@ -188,7 +188,9 @@ def test_purge_of_small_tasks_frees_disk_without_worker():
         (250, Level.CRITICAL, {RESULTS: 2000, QUEUE: 7000}, {RESULTS: 0.75}),
     ],
 )
-def test_eviction_shares_depend_on_pressure_and_usage(free, level, sizes, shares):
+def test_fraction_of_data_to_evict_depends_on_free_space_and_size_of_each_kind(
+    free, level, sizes, shares
+):
     gauge = Gauge(resource=DISK, capacity=10_000, free=free, reserve=1000, level=level)
     usage = [Usage(kind=kind, count=1, bytes=size) for kind, size in sizes.items()]
     assert shares_to_shed(gauge, usage) == pytest.approx(shares)

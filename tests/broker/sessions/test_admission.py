@@ -43,7 +43,7 @@ OPERATIONS = {
         (0.1, Level.CRITICAL, 10),
     ],
 )
-def test_full_follower_causes_rejections_by_operation_purpose(reserves, level, rejected):
+def test_more_kinds_of_operation_are_rejected_as_follower_disk_fills(reserves, level, rejected):
     cluster = SmallDisks()
     full = cluster.followers()[0]
     client = producer(cluster, cluster.followers()[1])
@@ -113,7 +113,7 @@ def test_memory_pressure_rejects_publishes_like_disk_pressure():
     assert not rejection(client, publish(body=b"small", parent_id="t"))
 
 
-def test_repeat_of_stored_publish_is_not_rejected():
+def test_retry_of_stored_publish_is_confirmed_despite_full_disk():
     cluster = SmallDisks()
     client = producer(cluster)
     operation = publish(body=b"")(client.next())
@@ -137,7 +137,7 @@ def test_workflow_steps_are_prioritized_when_reserve_shrinks(reserves, order):
     assert [p.headers_of(each.payload)["number"] for each in client.deliveries()] == order
 
 
-def test_repeat_of_rejected_publish_is_not_stored():
+def test_retry_of_rejected_publish_is_still_rejected_after_space_is_freed():
     cluster = SmallDisks()
     client = producer(cluster)
     cluster.leave_free("n2", 0.9)

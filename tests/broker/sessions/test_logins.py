@@ -181,7 +181,7 @@ def test_last_admin_cannot_be_deleted_or_demoted(party) -> None:
         assert (said.seq, said.code) == (seq, Code.PRECONDITION_FAILED)
 
 
-def test_client_repeating_wrong_password_locks_out_no_others(party) -> None:
+def test_client_repeating_wrong_password_does_not_lock_out_other_clients(party) -> None:
     """A misconfigured worker restarts repeatedly at the address that all others share."""
     for number in range(25):
         said = party.login(b"old %d" % number, "shop", b"the old one", "shop")

@@ -116,7 +116,7 @@ def group() -> Group:
     return group
 
 
-def test_entry_is_kept_while_half_live_and_then_replaced_by_its_bodies(
+def test_log_entry_is_replaced_by_its_live_bodies_once_most_are_consumed(
     group: Group,
 ) -> None:
     full = group.entry(*[group.enqueue() for _ in range(4)])
@@ -176,7 +176,7 @@ def test_body_ahead_of_applied_index_is_kept(group: Group) -> None:
     assert group.bodies() == []
 
 
-def test_snapshot_body_within_log_is_deleted_with_its_message(group: Group) -> None:
+def test_body_from_unfinished_snapshot_is_deleted_with_its_message(group: Group) -> None:
     """The body was received for a snapshot, but the node then caught up from the log."""
     id = command_id(group.shard.applied + 1, 0)
     group.write(GroupWrite(1, bodies=((id, b"received"),)))

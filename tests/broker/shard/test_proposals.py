@@ -20,7 +20,7 @@ def drain(
     return entries
 
 
-def test_quiet_session_waits_for_only_one_share_of_busy_session() -> None:
+def test_busy_session_delays_quiet_session_by_only_one_turn() -> None:
     inbox = Inbox()
     for number in range(100):
         inbox.add(1, number.to_bytes(SHARE_BYTES // 4, "big"), 0)

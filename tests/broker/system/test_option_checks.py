@@ -97,7 +97,7 @@ def test_empty_argument_is_rejected_by_every_command() -> None:
         ("cluster limits", ["--set", "a=1", "--set", "a=2"]),
     ],
 )
-def test_name_with_two_values_is_rejected(path: str, words: list[str]) -> None:
+def test_option_that_sets_same_name_twice_is_rejected(path: str, words: list[str]) -> None:
     assert "sets a twice" in usage_error(path, *words)
 
 
@@ -146,7 +146,9 @@ def test_repeated_node_setting_only_warns(capsys: pytest.CaptureFixture[str]) ->
         (["again", "--error", "shop."], "no class name"),
     ],
 )
-def test_misread_filter_is_rejected_before_connecting(words: list[str], message: str) -> None:
+def test_ambiguous_or_invalid_filter_is_rejected_before_connecting(
+    words: list[str], message: str
+) -> None:
     with pytest.raises(ConfigError) as raised:
         cli.main(["task", *words], standalone_mode=False)
     assert message in str(raised.value)

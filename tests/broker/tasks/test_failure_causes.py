@@ -69,7 +69,9 @@ def test_cause_masks_nearly_all_random_ids(prefix: str, alphabet: str, length: i
     st.lists(st.lists(st.tuples(*3 * [st.sampled_from("abcd")]), max_size=40), max_size=4),
     st.integers(0, 5),
 )
-def test_repeated_folding_keeps_totals_and_stays_within_limit(parts, keep: int) -> None:
+def test_merging_rare_causes_repeatedly_keeps_totals_and_stays_within_limit(
+    parts, keep: int
+) -> None:
     folded, total = [], 0
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(failure_folding, "GROUPS_MAX", 3)
@@ -83,7 +85,7 @@ def test_repeated_folding_keeps_totals_and_stays_within_limit(parts, keep: int) 
             assert all(each.folded == failure_folding.is_fold_label(each.cause) for each in folded)
 
 
-def test_failures_list_frequent_causes_and_fold_rare_ones() -> None:
+def test_failure_summary_lists_frequent_causes_and_merges_rare_ones() -> None:
     worker = TaskCluster().worker()
     noise = [failure(f"no user {word(n)}") for n in range(CAUSES_MAX + 100)]
     worker.run([failure("disk full", "OSError"), *noise, *3 * [failure("timeout")]])
@@ -98,7 +100,7 @@ def test_failures_list_frequent_causes_and_fold_rare_ones() -> None:
         worker.tasks.history(TaskFilter(cause=found[0].cause))
 
 
-def test_failures_fold_task_names_beyond_limit() -> None:
+def test_failure_summary_merges_task_names_beyond_limit() -> None:
     worker = TaskCluster().worker()
     worker.run([failure("timeout", task=word(n)) for n in range(CAUSES_MAX + GROUPS_MAX + 50)])
     found = worker.tasks.failures()

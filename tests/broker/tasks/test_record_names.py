@@ -25,7 +25,7 @@ def test_shadow_name_is_recorded_as_label(task, shadow, name: str, arguments: st
     assert (record.task, record.arguments) == (name, arguments)
 
 
-def test_shadow_survives_long_arguments() -> None:
+def test_shadow_name_is_kept_when_long_arguments_are_truncated() -> None:
     record = build_run_record(
         {"task": "t", "shadow": "label", "argsrepr": "a" * 2000}, EndState.SUCCESS, 1
     )

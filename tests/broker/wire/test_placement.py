@@ -130,7 +130,7 @@ def test_adding_node_moves_few_replicas_between_existing_nodes(shards: int) -> N
     assert copied <= taken * 0.6, (copied, taken)
 
 
-def test_failed_leaders_shards_spread_evenly_over_survivors() -> None:
+def test_shards_of_failed_leader_spread_evenly_over_surviving_nodes() -> None:
     nodes = ("n1", "n2", "n3")
     for dead in nodes:
         left = [node for node in nodes if node != dead]

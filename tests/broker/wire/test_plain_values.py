@@ -27,7 +27,7 @@ def test_plain_keeps_booleans() -> None:
     assert plain(True) is True
 
 
-def test_task_json_escapes_surrogates_unless_exact() -> None:
+def test_task_json_escapes_surrogates_unless_exact_option_is_set() -> None:
     value = {"caf\udce9": ["\ud83d", "\U0001f355", math.inf]}
     data = json.dumps(value)
     assert decode_task_json(data, dict) == {"caf\\udce9": ["\\ud83d", "\U0001f355", math.inf]}
@@ -36,12 +36,12 @@ def test_task_json_escapes_surrogates_unless_exact() -> None:
 
 
 @pytest.mark.parametrize("data", [b"\x80\x04K\x01.", b"{", b"[]", b"[NaN]", b"[" * 100_000])
-def test_task_json_rejects_other_data(data: bytes) -> None:
+def test_task_json_rejects_malformed_data_and_wrong_types(data: bytes) -> None:
     with pytest.raises(UNREADABLE):
         decode_task_json(data, dict)
 
 
-def test_rerun_with_surrogate_leaves_its_chord() -> None:
+def test_rerun_is_detached_from_chord_even_if_body_contains_surrogate() -> None:
     def body(chord: Any, options: dict[str, Any]) -> list[Any]:
         return [["caf\udce9", math.inf], {}, {"chord": chord, "chain": [{"options": options}]}]
 

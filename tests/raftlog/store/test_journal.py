@@ -111,7 +111,9 @@ def test_small_writes_are_journaled_and_absorbed_together(directory: Path) -> No
     ],
     ids=["suffix", "bodies", "chunks", "mark", "install", "large"],
 )
-def test_other_writes_go_directly_to_lmdb_after_journal(directory: Path, write: GroupWrite) -> None:
+def test_write_that_bypasses_journal_is_stored_after_journaled_writes(
+    directory: Path, write: GroupWrite
+) -> None:
     twin = MemoryStore(GROUPS)
     writes = [GroupWrite(7, HardState(1, 2, 0), [Entry(i, 1, 0, b"e") for i in range(1, 3)])]
     writes += [GroupWrite(7, HardState(1, 2, 2), [Entry(i, 1, 0, b"e")]) for i in (3, 4)]

@@ -82,7 +82,9 @@ def test_add_and_compare_and_set_check_version(town: SimulatedCacheClients, vola
     assert not here.compare_and_set("x", 3, seen[1]) and here.compare_and_set("x", 3, 0)
 
 
-def test_local_version_is_invalid_in_other_process(town: SimulatedCacheClients) -> None:
+def test_version_of_locally_changed_key_is_invalid_in_other_process(
+    town: SimulatedCacheClients,
+) -> None:
     """Both processes change the key in memory, and the directory has seen neither change."""
     here, there = pair(town, volatile=True)
     here.put("a", "first")
@@ -521,7 +523,7 @@ def test_get_or_compute_raises_if_result_is_rejected(town: SimulatedCacheClients
     assert there.add("a", 1) and here.stats().lost == 0 == town.locks.held
 
 
-def test_memoize_calls_function_once_per_arguments(town: SimulatedCacheClients) -> None:
+def test_memoize_calls_function_once_per_set_of_arguments(town: SimulatedCacheClients) -> None:
     here, there = pair(town)
     runs: list[Any] = []
 

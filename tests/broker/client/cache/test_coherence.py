@@ -414,7 +414,7 @@ def test_earlier_read_is_not_cached_after_touch(scene: CacheHarness) -> None:
     assert found(again) == scene.hit() == b"new"
 
 
-def test_overwritten_write_is_not_cached(scene: CacheHarness) -> None:
+def test_write_is_not_cached_if_key_is_invalidated_before_reply(scene: CacheHarness) -> None:
     scene.shared()
     _, op = scene.write()
     scene.invalidate(1, 125, keys=[("c", "a")])
@@ -508,7 +508,7 @@ def test_rejected_write_fails_and_leaves_no_copy(scene: CacheHarness) -> None:
     assert scene.state() is Copy.INVALID and scene.table.pending == {}
 
 
-def test_flushing_client_is_invalidated_like_others(scene: CacheHarness) -> None:
+def test_flush_also_invalidates_copies_of_client_that_requested_it(scene: CacheHarness) -> None:
     scene.shared("ab")
     ask = FlushRequest(scene.table, "a")
     scene.part.submit(ask)
@@ -582,7 +582,7 @@ def test_returned_key_is_not_read_until_return_is_confirmed(volatile: CacheHarne
     assert found(ask) == 1
 
 
-def test_read_from_before_ownership_is_not_cached(volatile: CacheHarness) -> None:
+def test_read_started_before_key_was_owned_is_not_cached(volatile: CacheHarness) -> None:
     ask, read = volatile.reading("a")
     volatile.owned("a", as_of=110)
     volatile.invalidate(0, 110, recalled=[("c", "a")])
@@ -667,7 +667,7 @@ def test_ownership_granted_after_lease_expiry_is_not_used(
     assert (back.change, back.keep) == (OwnedChange.NONE, False)
 
 
-def test_read_from_before_fencing_is_not_cached(volatile: CacheHarness) -> None:
+def test_read_started_before_session_was_fenced_is_not_cached(volatile: CacheHarness) -> None:
     """The directory sends no invalidation for a key that it expected the session to return."""
     volatile.owned("b")
     _, read = volatile.reading("a")
@@ -697,7 +697,7 @@ def test_put_replaces_owned_value_without_reading_it(volatile: CacheHarness) -> 
     assert volatile.of(ReturnCached, 1_000).ttl_ms == 0
 
 
-def test_unread_key_is_returned_after_failed_incr(volatile: CacheHarness) -> None:
+def test_ownership_is_given_up_when_incr_fails_before_value_is_read(volatile: CacheHarness) -> None:
     ask = volatile.incr()
     volatile.renewed(volatile.join())
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120))
@@ -717,7 +717,7 @@ def test_touch_reads_value_of_owned_key(volatile: CacheHarness) -> None:
     assert (told.value, told.ttl_ms) == (b"x", 4_000)
 
 
-def test_copy_of_same_version_is_not_read_again(volatile: CacheHarness) -> None:
+def test_new_owner_reuses_cached_copy_if_version_matches(volatile: CacheHarness) -> None:
     volatile.shared("a", 3, version=77)
     ask = volatile.incr()
     volatile.answer(volatile.one(OwnCached), Written(True, 77, 120, 3))
@@ -778,7 +778,7 @@ def test_ownership_rejected_for_stale_epoch_is_retried_after_rejoin(
     assert ask.value == 1
 
 
-def test_ownership_limit_makes_client_return_keys(volatile: CacheHarness) -> None:
+def test_reaching_ownership_limit_makes_client_give_up_keys(volatile: CacheHarness) -> None:
     volatile.owned("a")
     volatile.owned("b")
     ask = volatile.incr("c")
@@ -790,7 +790,7 @@ def test_ownership_limit_makes_client_return_keys(volatile: CacheHarness) -> Non
     assert ask.value == 1
 
 
-def test_ownership_limit_returns_keys_of_other_cache(volatile: CacheHarness) -> None:
+def test_reaching_ownership_limit_gives_up_keys_of_another_cache(volatile: CacheHarness) -> None:
     """The limit applies per session, not per cache."""
     volatile.owned("a")
     options = volatile.table.options._replace(name="d")

@@ -29,7 +29,7 @@ def candidate(town: SimulatedLockClients, **how: object) -> Election:
     return Election(cast(Client, town), LockSpec("", "a", Mode.EXCLUSIVE, 0, 10_000), **how)  # type: ignore[arg-type]
 
 
-def test_resigned_leadership_cannot_check_or_end_next_one(town: SimulatedLockClients) -> None:
+def test_resigned_leadership_cannot_be_used_after_reelection(town: SimulatedLockClients) -> None:
     election = candidate(town)
     first = election.campaign()
     first.resign()

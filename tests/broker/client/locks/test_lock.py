@@ -112,7 +112,7 @@ def test_two_objects_of_one_owner_share_hold(town: SimulatedLockClients) -> None
     assert town.held == 0
 
 
-def test_threads_of_one_owner_each_release_one_acquire(
+def test_threads_sharing_owner_id_each_release_their_own_acquisition(
     town: SimulatedLockClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = make(town, owner=5)
@@ -214,7 +214,7 @@ def test_upgrade_waits_for_pending_downgrade(town: SimulatedLockClients, mode: M
         assert lock.upgrade(wait=1) == token, "a repeated upgrade needs no reply"
 
 
-def test_release_waits_for_reply_only_with_confirm(
+def test_release_waits_for_reply_only_if_confirm_option_is_set(
     town: SimulatedLockClients,
 ) -> None:
     lock = make(town)

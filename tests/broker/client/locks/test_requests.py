@@ -81,7 +81,7 @@ def test_rejected_lease_fails_waiting_acquire(scene: LockHarness) -> None:
     scene.one(OpenLease)  # the next acquire retries
 
 
-def test_notification_grants_wait_and_cluster_timeout_is_longer(
+def test_notification_completes_wait_and_cluster_timeout_exceeds_local_timeout(
     scene: LockHarness,
 ) -> None:
     ask, op = scene.waiting(wait_ms=5_000)
@@ -552,7 +552,7 @@ def test_release_waits_for_pending_upgrade(scene: LockHarness) -> None:
     assert scene.one(ReleaseLock).token == 8
 
 
-def test_release_precedes_unstarted_requests(scene: LockHarness) -> None:
+def test_release_is_sent_before_acquires_that_are_still_queued(scene: LockHarness) -> None:
     outer, _ = scene.held()
     _, op = scene.asked()
     scene.ask()
@@ -778,7 +778,7 @@ def test_grant_past_deadline_completes_after_renewal(scene: LockHarness) -> None
     assert ask.value.token == 9
 
 
-def test_grant_past_deadline_completes_with_renewal_in_same_iteration(
+def test_late_grant_completes_acquire_as_soon_as_renewal_reply_arrives(
     scene: LockHarness,
 ) -> None:
     ask, op = scene.waiting()

@@ -22,7 +22,7 @@ class Interrupted:
         self._signal.clear()
 
 
-def test_event_is_signaled_after_take_races_with_announce() -> None:
+def test_descriptor_signals_next_event_after_earlier_one_is_taken_unannounced() -> None:
     """The application takes an event that the session's thread is about to announce."""
     io = SimpleNamespace(error=None, check=lambda: None)
     events = Events()

@@ -184,14 +184,14 @@ def test_single_consumer_needs_no_window_updates() -> None:
     assert world.window.bounces == 0
 
 
-def test_only_busy_queue_gets_whole_window_with_few_updates() -> None:
+def test_sole_busy_queue_gets_whole_prefetch_window_with_few_updates() -> None:
     world = _run_loaded(8, 4, [1000, 0, 0, 0], 500)
     assert world.shards[0].credit.held == 8
     assert world.commands <= 4
     assert world.window.bounces == 0
 
 
-def test_two_busy_queues_converge_to_equal_shares() -> None:
+def test_two_busy_queues_converge_to_equal_prefetch_shares() -> None:
     world = _run_loaded(8, 2, [1000, 1000], 100)
     assert [shard.credit.held for shard in world.shards] == [4, 4]
     commands, bounces = world.commands, world.window.bounces
@@ -199,7 +199,7 @@ def test_two_busy_queues_converge_to_equal_shares() -> None:
     assert (world.commands, world.window.bounces) == (commands, bounces)
 
 
-def test_newly_busy_queue_gets_share_from_backlogged_queue() -> None:
+def test_newly_busy_queue_gets_prefetch_share_from_backlogged_queue() -> None:
     world = _run_loaded(8, 2, [1000, 0], 50)
     assert world.shards[0].credit.held == 8
     late = world.shards[1]
@@ -219,12 +219,12 @@ def test_prefetch_of_one_rotates_between_queues() -> None:
     assert world.commands <= 60 * 3
 
 
-def test_drained_queue_gives_up_its_share() -> None:
+def test_drained_queue_gives_up_its_prefetch_share() -> None:
     world = _run_loaded(8, 2, [1000, 4], 50)
     assert [shard.credit.held for shard in world.shards] == [8, 0]
 
 
-def test_long_task_in_small_share_does_not_starve_its_queue() -> None:
+def test_long_task_does_not_starve_queue_with_small_prefetch_share() -> None:
     world = World(2, 2)
     for shard in world.shards:
         shard.ready = 10
@@ -265,6 +265,6 @@ def test_zero_prefetch_means_unlimited() -> None:
     assert credit.window == 7
 
 
-def test_full_channel_limits_idle_consumers_to_their_share() -> None:
+def test_idle_consumers_get_only_their_prefetch_share_when_channel_is_full() -> None:
     world = _run_loaded(8, 4, [1000, 0, 0, 0], 1)
     assert [shard.window for shard in world.shards] == [8, 2, 2, 2]

@@ -56,7 +56,7 @@ def test_older_value_after_newer_one_is_ignored(broker: Broker) -> None:
     assert broker.told_of == [("a", b"seven"), ("a", b"nine")]
 
 
-def test_counter_in_overtaken_reply_is_ignored(broker: Broker) -> None:
+def test_counter_value_in_reply_is_ignored_if_newer_one_arrived_first(broker: Broker) -> None:
     op = broker.add("n")
     broker.watches.on_stored(Stored(1, "n", 21, b"2"))
     broker.answer(op, [(1, 1, 20, b"1")])  # the counter's value as of position 20
@@ -84,7 +84,7 @@ def test_resync_during_pending_watch_repeats_request(broker: Broker) -> None:
     assert again.keys == ("a",)
 
 
-def test_resync_rewatches_one_shard_and_reconnect_all(broker: Broker) -> None:
+def test_resync_renews_watches_of_one_shard_and_reconnect_renews_all(broker: Broker) -> None:
     op = broker.add("a", "b")
     broker.answer(op, [(1, 5, 0, None), (2, 3, 0, None)])
     broker.watches.on_resync(2, 3)

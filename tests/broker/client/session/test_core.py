@@ -166,7 +166,7 @@ def test_deliveries_lost_in_reconnect_precede_new_ones(scene: CoreHarness) -> No
     assert scene.got() == [51, 52, 53]
 
 
-def test_second_gap_gets_its_own_query(scene: CoreHarness) -> None:
+def test_second_gap_in_deliveries_triggers_another_query(scene: CoreHarness) -> None:
     scene.consumer()
     assert scene.exchange(Resync(3, 2)) == [Held(2, 3, (), (1,))]
     said = scene.exchange(scene.deliver(52, term=2), Resync(3, 2), Confirmed((2,)))
@@ -192,7 +192,7 @@ def test_delivery_before_consume_reply_reveals_gap(scene: CoreHarness) -> None:
     assert scene.got() == [51, 52]
 
 
-def test_deliveries_behind_gap_are_released_on_cancel(scene: CoreHarness) -> None:
+def test_deliveries_waiting_for_missing_message_are_released_on_cancel(scene: CoreHarness) -> None:
     """The missing message is released too, so the next consumer receives both in order."""
     consumer = scene.consumer()
     scene.exchange(Resync(3, 2))
@@ -375,7 +375,7 @@ def test_denied_session_fails_all_calls(
     assert isinstance(call.error, kind)
 
 
-def test_denied_link_does_not_fail_session(scene: CoreHarness) -> None:
+def test_temporary_denial_of_connection_does_not_fail_session(scene: CoreHarness) -> None:
     scene.exchange(Denied(503, "say Hello first"))
     assert scene.core.error is None
     assert scene.core.denied is not None

@@ -81,7 +81,9 @@ def test_invalid_password_file_is_named_without_its_content(
     assert "secret" not in str(caught.value)
 
 
-def test_password_and_password_file_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setting_both_password_and_password_file_is_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("RAFTMQ_PASSWORD", "one")
     monkeypatch.setenv("RAFTMQ_PASSWORD_FILE", "/another")
     with pytest.raises(ConfigError, match="are both set"):

@@ -16,13 +16,13 @@ def test_every_reworded_text_is_sent_by_broker() -> None:
 
 
 @pytest.mark.parametrize("stored", WORDING)
-def test_values_are_carried_over(stored: str) -> None:
+def test_reworded_rejection_keeps_interpolated_values(stored: str) -> None:
     values = ["{first}", "\\1", "third"][: stored.count("{}")]
     assert WORDING[stored].count("{}") == len(values)
     assert reword(stored.format(*values)) == WORDING[stored].format(*values)
 
 
-def test_prefix_is_kept() -> None:
+def test_reworded_rejection_keeps_its_prefix() -> None:
     stored = "pattern '[b-a]': ']' at position 5 stands after a range that is none"
     assert reword(stored) == "pattern '[b-a]': ']' at position 5 follows an invalid range"
 

@@ -29,7 +29,7 @@ def places(line: ThreadGate, count: int) -> Iterator[list[GateTicket]]:
         yield made
 
 
-def test_small_number_of_threads_never_waits() -> None:
+def test_threads_never_wait_at_gate_when_there_are_few_of_them() -> None:
     line = ThreadGate()
     with places(line, UNGATED_THREADS_MAX) as few:
         for place in few:

@@ -51,7 +51,7 @@ print("fine")
 """
 
 
-def test_only_greenlet_can_wait_without_timeout() -> None:
+def test_sole_greenlet_can_wait_without_timeout() -> None:
     pytest.importorskip("gevent")
     done = subprocess.run(
         [sys.executable, "-c", ALONE],

@@ -160,7 +160,7 @@ def test_unrequested_or_invalid_parts_are_ignored(store: MemoryStore) -> None:
     assert saved_progress(store.storages[GROUP]).to == last_id(5)
 
 
-def test_allowance_limits_bytes_per_second() -> None:
+def test_token_bucket_limits_bytes_per_second() -> None:
     allowance, taken = TokenBucket(1000, 0), 0
     for now_ms in range(0, 10_001, 50):
         allowance.fill(now_ms)

@@ -54,7 +54,7 @@ def test_demand_equals_deliveries_to_unlimited_worker(case: str, already_running
 
 
 @pytest.mark.parametrize(("running_per_key", "expected"), [(None, 9), (1, 4)])
-def test_demand_uses_upper_bound_for_keys_beyond_largest(
+def test_demand_is_exact_for_largest_keys_and_upper_bound_for_the_rest(
     running_per_key: int | None, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(demand_module, "EXACT_KEYS_MAX", 1)

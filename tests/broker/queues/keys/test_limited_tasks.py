@@ -119,7 +119,7 @@ def test_housekeeping_task_ignores_hold_on_its_fairness_key() -> None:
     assert [each["task"] for each in queue.messages("ready")] == ["work"]
 
 
-def test_housekeeping_task_counts_until_all_nodes_are_upgraded(
+def test_housekeeping_task_is_rate_limited_until_all_nodes_are_upgraded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.EXEMPT_TASKS - 1)

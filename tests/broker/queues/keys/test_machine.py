@@ -155,7 +155,7 @@ def test_key_is_forgotten_when_its_rate_window_ends() -> None:
     assert not queue.turns.by_name and queue.shard.due_ms() is None
 
 
-def test_finalization_is_neither_limited_nor_counted() -> None:
+def test_finalization_ignores_limits_and_does_not_count_toward_them() -> None:
     queue = OneQueue(limits=KeyLimits(running=1, rate=Rate(2, 1000), rate_per_key=Rate(2, 1000)))
     queue.subscribe(5)
     queue.publish("a")
