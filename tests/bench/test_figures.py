@@ -31,7 +31,7 @@ def test_sample_reports_cpu_per_message() -> None:
 
 
 @pytest.mark.timing
-def test_meter_external_and_internal_cpu_times_agree() -> None:
+def test_meter_reports_same_cpu_time_from_inside_and_outside_process() -> None:
     with Meter([os.getpid()]) as meter:
         ends = time.process_time() + 0.2
         while time.process_time() < ends:
@@ -54,7 +54,7 @@ def test_each_sample_is_appended_as_json_line(tmp_path: Path) -> None:
     assert [json.loads(line)["rate"] for line in path.read_text().splitlines()] == [5.0, 2.5]
 
 
-def test_confirm_in_transit_does_not_end_failover_pause() -> None:
+def test_failover_pause_is_not_ended_by_confirm_already_in_transit() -> None:
     confirmed = [0.8, 0.9, 1.01, 2.5, 2.6]
     assert longest_pause(confirmed, began=1.0) == pytest.approx(1.49)
     assert longest_pause([0.9, 2.5], began=1.0) == pytest.approx(1.5)

@@ -83,7 +83,7 @@ def test_writing_block_leaves_other_blocks_unchanged(tmp_path: Path) -> None:
     assert page.read_text() == before
 
 
-def test_each_goal_uses_its_own_peer_and_direction() -> None:
+def test_goals_table_compares_each_figure_with_its_own_baseline() -> None:
     rows = {
         "confirmed publish, 1 thread": {OURS: [140.0, 10.0, 300.0], RABBITMQ: [100.0, 10.0, 200.0]},
         "confirmed publish, 8 threads": {OURS: [150.0], REDIS: [1.0]},
@@ -144,7 +144,7 @@ def test_slow_disk_report_shows_worst_queue() -> None:
     assert "at most 1.00 times" in text
 
 
-def test_memory_report_shows_largest_node_and_second_half_growth() -> None:
+def test_memory_report_shows_largest_node_and_growth_in_second_half_of_run() -> None:
     readings = [
         [Reading(50.0 + node * minute, 20.0, 10.0, 0, 1000 + node * minute, 0.0) for node in (0, 1)]
         for minute in range(61)
@@ -162,9 +162,7 @@ def test_memory_report_shows_largest_node_and_second_half_growth() -> None:
         (["--only", "Crowd, slow_disk"], ["slow-disk", "crowd"]),
     ],
 )
-def test_only_and_skip_select_parts_with_blocks_in_manual(
-    words: list[str], parts: list[str]
-) -> None:
+def test_only_and_skip_options_select_benchmark_parts(words: list[str], parts: list[str]) -> None:
     assert arguments(words)[1] == parts
 
 

@@ -17,7 +17,9 @@ from tests.support.cluster import Cluster
 pytestmark = pytest.mark.browser
 
 
-def test_folded_row_links_to_its_exception_class(look: Open, cluster: Cluster, tmp_path: Path):
+def test_row_for_other_messages_links_to_runs_with_its_exception_class(
+    look: Open, cluster: Cluster, tmp_path: Path
+):
     with Shop(cluster.url, tmp_path) as shop, shop.worker():
         shop.run(*((ODD, word(number)) for number in range(CAUSES_MAX + 5)))
     page = look("#/failures")

@@ -114,7 +114,7 @@ def test_search_finds_runs_by_argument(look: Open, shop: Shop) -> None:
     page.get_by_text("paid 4711").first.wait_for()
 
 
-def test_search_leads_to_reason_for_stuck_chord(
+def test_search_leads_to_page_that_explains_why_chord_is_stuck(
     look: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/chord", tmp_path) as shop, shop.worker():

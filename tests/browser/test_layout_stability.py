@@ -89,7 +89,7 @@ def test_selected_tab_is_visible_on_phone(look: Open, client: Client) -> None:
     assert box["x"] + box["width"] <= 390
 
 
-def test_chart_shows_values_and_scale_ignores_short_bursts(look: Open) -> None:
+def test_chart_shows_values_on_hover_and_its_scale_ignores_short_bursts(look: Open) -> None:
     page = look()
     plot = page.get_by_role("group", name="Messages per second")
     plot.locator("path").first.wait_for(state="attached")
@@ -121,7 +121,7 @@ def test_chart_has_gap_for_time_when_tab_was_hidden(look: Open, client: Client) 
     sync_api.expect(line).to_have_attribute("d", re.compile("L.*M"), timeout=WAIT_MS)
 
 
-def test_number_formatting_and_decoding_preserve_meaning(look: Open) -> None:
+def test_numbers_are_formatted_and_decoded_without_misleading_rounding(look: Open) -> None:
     told = look().evaluate("""async () => {
         const { duration, share } = await import("/page/parts.js");
         const { decode } = await import("/page/live.js");

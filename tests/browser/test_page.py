@@ -199,7 +199,9 @@ def confirm(page: Any, button: str, name: str = "") -> None:
     dialog.get_by_role("button", name=button, exact=True).click()
 
 
-def test_queue_page_can_run_scheduled_pause_resume_and_delete(look: Open, client: Client) -> None:
+def test_queue_page_runs_scheduled_messages_and_pauses_resumes_and_deletes_queue(
+    look: Open, client: Client
+) -> None:
     client.declare_queue("later")
     publish(client, "later", 2, not_before_ms=int(time.time() * 1000) + 3_600_000)
     page = look("#/queues/%2F/later")

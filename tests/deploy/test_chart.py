@@ -104,7 +104,7 @@ def settings_of(rendered: Objects) -> dict[str, str | None]:
 
 
 @pytest.mark.parametrize("values", ["", ADDED_LATER], ids=["defaults", "reused values"])
-def test_default_values_render_plain_manifest(helm: Path, values: str) -> None:
+def test_chart_with_default_values_matches_kubernetes_manifest(helm: Path, values: str) -> None:
     manifest = objects((ROOT / "deploy" / "kubernetes.yaml").read_text())
     rendered = render(helm, values)
     for each in (manifest, rendered):
@@ -121,7 +121,7 @@ def test_anti_affinity_can_be_relaxed(helm: Path) -> None:
     }
 
 
-def test_placement_values_reach_pods(helm: Path) -> None:
+def test_placement_values_are_applied_to_pods(helm: Path) -> None:
     rendered, given = render(helm, PLACEMENT + USERS), yaml.safe_load(PLACEMENT)
     job = rendered["Job", "raftmq-users"]["spec"]["template"]["spec"]
     for pod in (pod_of(rendered), job):

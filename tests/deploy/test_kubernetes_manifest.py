@@ -26,7 +26,7 @@ def test_prometheus_example_uses_tls_instead_of_annotations() -> None:
     assert job["tls_config"]["server_name"] in names[1].split(",")
 
 
-def test_ca_is_shared_with_clients_without_secrets() -> None:
+def test_ca_certificate_is_shared_with_clients_through_configmap() -> None:
     assert "create configmap raftmq-ca --from-file=raftmq/ca.crt\n" in TEXT
 
 

@@ -151,7 +151,7 @@ def three_disks(tmp_path: Path) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("three_disks")
-def test_full_cluster_survives_restart_and_worker_drains_it(tmp_path: Path) -> None:
+def test_cluster_with_full_disks_restarts_and_worker_drains_backlog(tmp_path: Path) -> None:
     text, results = "x" * BODY_BYTES, []
     with Cluster(tmp_path, shards=2) as cluster, entry_points_installed(tmp_path / "installed"):
         cluster.wait_ready()
@@ -293,7 +293,9 @@ def test_node_keeps_running_when_free_space_cannot_be_measured(tmp_path: Path, n
 
 
 @pytest.mark.parametrize("limit", ["sessions_max", "results_per_shard_max"])
-def test_doctor_reports_limit_that_rejects_its_own_writes(tmp_path: Path, limit: str) -> None:
+def test_doctor_names_limit_that_causes_its_test_writes_to_be_rejected(
+    tmp_path: Path, limit: str
+) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:

@@ -310,7 +310,7 @@ def test_retry_continues_chain_and_repairs_chord(shop: Shop) -> None:
     assert (shop.times("paid", second), shop.times("shipped", "body")) == (1, 1)
 
 
-def test_dry_run_without_matches_still_returns_time_limit(shop: Shop) -> None:
+def test_retry_dry_run_returns_cutoff_time_even_if_nothing_matches(shop: Shop) -> None:
     assert shop.http("POST", "/history/again", {"key": "nobody", "dry_run": True})["until_ms"] > 0
 
 

@@ -296,7 +296,7 @@ def test_lock_graph_reports_cycle_across_two_domains(
 # --- breaking -----------------------------------------------------------------------------
 
 
-def test_lock_break_confirms_names_holder_and_grants_to_next_waiter(
+def test_lock_break_needs_confirmation_shows_holder_and_passes_lock_to_waiter(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     holder, waiter, _ = clients
@@ -329,7 +329,7 @@ def test_lock_break_confirms_names_holder_and_grants_to_next_waiter(
     assert free.startswith("lock ") and "is not held" in free
 
 
-def test_break_spares_holder_that_acquired_after_inspection(
+def test_breaking_lock_spares_holder_that_acquired_it_after_inspection(
     clients: list[Client], name: str
 ) -> None:
     before, after, looker = clients
@@ -348,7 +348,7 @@ def test_break_spares_holder_that_acquired_after_inspection(
 # --- over HTTP ----------------------------------------------------------------------------
 
 
-def test_http_shows_graphs_and_breaks_locks(
+def test_http_api_shows_locks_and_wait_graph_and_can_break_lock(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     holder, waiter, looker = clients

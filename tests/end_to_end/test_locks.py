@@ -138,7 +138,9 @@ def test_rwlock_allows_many_readers_and_does_not_starve_writer(
         reader.check()
 
 
-def test_upgrade_precedes_waiters_and_downgrade_keeps_token(client: Client, other: Client) -> None:
+def test_lock_upgrade_goes_ahead_of_waiters_and_downgrade_keeps_token(
+    client: Client, other: Client
+) -> None:
     lock, reader = client.lock("turn", "shared"), other.lock("turn", "shared")
     shared = lock.acquire()
     reader.acquire()

@@ -105,7 +105,9 @@ def test_retry_of_successful_task_is_audited(cluster: Cluster) -> None:
     assert record["what"] == {"vhost": "/", "chosen": {"task_id": "succeeded"}, "tasks": 1}
 
 
-def test_rate_spellings_apply_to_policies_queues_and_keys(cluster: Cluster) -> None:
+def test_alternative_rate_formats_are_accepted_for_policies_queues_and_keys(
+    cluster: Cluster,
+) -> None:
     for _ in range(2):
         run(cluster, "queue create rated --argument x-rate=0.5/s")
     run(cluster, "policy set rated ^rated$ rate-per-key=100/H")

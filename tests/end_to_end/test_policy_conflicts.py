@@ -47,11 +47,13 @@ def run(node: Cluster, *words: str) -> str:
 
 
 @pytest.mark.parametrize("options", [(), ("--dry-run",), ("--json",), ("--json", "--dry-run")])
-def test_policy_set_names_shadowed_queues(node: Cluster, options: tuple[str, ...]) -> None:
+def test_policy_set_lists_queues_on_which_new_policy_is_shadowed(
+    node: Cluster, options: tuple[str, ...]
+) -> None:
     assert SHADOWED in run(node, "policy", "set", "shipping", "dhl|ups", "rate=5/s", *options)
 
 
-def test_policy_set_names_displaced_policy(node: Cluster) -> None:
+def test_policy_set_reports_existing_policy_that_new_one_shadows(node: Cluster) -> None:
     output = run(node, "policy", "set", "shipping", "dhl", "rate=5/s", "--priority", "1")
     assert "'returns' is shadowed by policy 'shipping' on queue 'dhl': its delivery-limit" in output
 
@@ -90,7 +92,7 @@ def test_http_put_returns_conflicts(node: Cluster) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("--dry-run",), ("--json",)])
-def test_import_names_shadowed_queues_from_file(
+def test_import_reports_shadowed_policy_on_queues_defined_in_same_file(
     node: Cluster, client: Client, tmp_path: Path, options: tuple[str, ...]
 ) -> None:
     client.delete_queue("ups")

@@ -614,7 +614,9 @@ def test_http_error_names_invalid_field(
     assert named in said["error"]
 
 
-def test_http_rejects_content_type_of_cross_site_forms(calm_cluster: Cluster, queue: str) -> None:
+def test_http_api_rejects_content_type_that_cross_site_forms_can_send(
+    calm_cluster: Cluster, queue: str
+) -> None:
     path = path_of(queue) + "/purge"
     assert http(calm_cluster.nodes[0], path, {}, kind="text/plain")[0] == 415
     assert http(calm_cluster.nodes[0], "/tasks/revoke", {}, kind="text/plain")[0] == 415

@@ -106,7 +106,7 @@ def test_final_results_persist_and_reach_watchers_while_nodes_are_killed(cluster
     assert told == values
 
 
-def test_chord_has_one_claimant_and_is_reclaimed_when_it_crashes(
+def test_chord_is_claimed_by_one_client_and_reclaimed_if_that_client_crashes(
     cluster: Cluster,
 ) -> None:
     parts = 40

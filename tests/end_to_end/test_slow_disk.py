@@ -70,7 +70,9 @@ def test_status_and_metrics_report_slow_and_stalled_disk(tmp_path: Path) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.timing
-def test_doctor_accepts_laptop_disk_latency_but_warns_above_it(tmp_path: Path, nodes: int) -> None:
+def test_doctor_warns_only_if_disk_is_slower_than_typical_laptop_disk(
+    tmp_path: Path, nodes: int
+) -> None:
     with stalling_cluster(tmp_path, nodes) as cluster:
         cluster.wait_ready()
         for sync_ms, is_slow in ((55, False), (130, True)):

@@ -33,7 +33,7 @@ def acquire(seq: int, wait_ms: int = -1) -> AcquireLock:
     return AcquireLock(seq, "d", 1, "l", 1, 0, 0, wait_ms)
 
 
-def test_lease_counts_from_first_send_of_its_renewal() -> None:
+def test_lease_is_measured_from_first_time_its_renewal_was_sent() -> None:
     found = recorder()
     assert found.until[1] == 980
     found.sent(RenewLeases(2, "d", (1,)), 300, 300)

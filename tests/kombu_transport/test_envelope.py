@@ -75,7 +75,7 @@ def test_countdown_is_scheduled_in_any_time_zone() -> None:
         lambda: (datetime.now() + timedelta(days=2)).isoformat(),
     ],
 )
-def test_near_naive_or_invalid_eta_is_left_to_worker(eta: Any) -> None:
+def test_imminent_naive_or_invalid_eta_is_left_to_worker(eta: Any) -> None:
     eta = eta() if callable(eta) else eta
     assert options({**TASK, "eta": eta}) == {"key": task_key("1f0c")}
 

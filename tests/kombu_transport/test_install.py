@@ -22,12 +22,12 @@ print("broker" in sys.modules)
 
 
 @pytest.mark.parametrize("patch", PATCHES, ids=lambda patch: patch.target)
-def test_patch_names_existing_wrapper(patch):
+def test_each_patch_refers_to_existing_wrapper_function(patch):
     module, _, function = patch.wrapper.partition(":")
     assert callable(getattr(import_module(f"kombu_transport.{module}"), function))
 
 
-def test_installed_celery_has_every_needed_name():
+def test_installed_celery_has_every_attribute_that_transport_needs():
     app = Celery(broker="memory://", set_as_current=False)
     consumer = app.WorkController(pool="threads", hostname="w1@test").consumer
     assert missing_names(app=app, consumer=consumer) == []

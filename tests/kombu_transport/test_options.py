@@ -20,7 +20,7 @@ def test_options_of_other_transports_are_ignored() -> None:
     assert parse({**others, "confirm_publish": False}) == Options(confirm_publish=False)
 
 
-def test_misspelled_option_warns_once_and_foreign_options_never(
+def test_warning_is_logged_once_for_misspelled_option_but_not_for_unrelated_ones(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(

@@ -65,7 +65,7 @@ def test_old_setting_names_override_safe_defaults(namespace: str | None) -> None
 
 
 @pytest.mark.parametrize("name", DEFAULTS)
-def test_earlier_assignment_is_replaced_with_warning(
+def test_safe_defaults_overwrites_setting_assigned_earlier_and_warns(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = Celery(set_as_current=False)
@@ -76,7 +76,7 @@ def test_earlier_assignment_is_replaced_with_warning(
     assert ("confirm_publish" if name == "broker_transport_options" else name) in warning
 
 
-def test_using_overrides_and_restores_namespaced_settings() -> None:
+def test_use_test_broker_overrides_and_restores_namespaced_settings() -> None:
     real, test = "raftmq://127.0.0.1:1//", "raftmq://127.0.0.1:2//"
     app = Celery(set_as_current=False)
     source = SimpleNamespace(CELERY_BROKER_URL=real, CELERY_TASK_ALWAYS_EAGER=True)

@@ -198,7 +198,7 @@ def test_timeline_shows_chord_blocked_by_ignored_part(shop: Shop) -> None:
     assert shop.story(body.id, said).header.counted == 1
 
 
-def test_current_chain_step_represents_its_chord_part(shop: Shop, slow: str) -> None:
+def test_chain_in_chord_is_represented_by_its_current_step(shop: Shop, slow: str) -> None:
     stuck = chain(shop.part(), shop.part(slow), shop.part())
     body = shop.chord([chain(shop.part(), shop.part()), stuck])
     story = shop.story(body.id, f"1 of 2 has finished; 1 is waiting in queue {slow}")
@@ -257,7 +257,7 @@ def test_parts_are_found_at_tail_of_deep_queue(
     ]
 
 
-def test_large_chord_is_counted_and_early_failure_is_found(
+def test_timeline_counts_parts_of_large_chord_and_finds_early_failure(
     shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(groups, "RUNS_MAX", 10)

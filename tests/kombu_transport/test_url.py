@@ -33,7 +33,7 @@ def test_url_may_list_several_nodes() -> None:
     assert connection.as_uri() == "raftmq://a:1,b:2//"
 
 
-def test_alternates_are_included_with_current_one_first() -> None:
+def test_node_list_includes_alternate_urls_and_starts_with_current_one() -> None:
     connection = Connection("raftmq://a:1//;raftmq://b:2//;raftmq://c:3//")
     assert nodes(connection) == ("a:1", "b:2", "c:3")
     connection.maybe_switch_next()

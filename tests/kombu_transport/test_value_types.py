@@ -42,7 +42,7 @@ def encoded(headers: dict[str, Any], **properties: Any) -> tuple[int, Any, bytes
 
 @variants
 @pytest.mark.parametrize("name", [*HEADERS, *PROPERTIES])
-def test_variant_is_encoded_like_plain_value(variant: Variant, name: str) -> None:
+def test_enum_or_subclass_value_is_encoded_like_plain_value(variant: Variant, name: str) -> None:
     headers, properties = (
         {key: variant(value) if key == name else value for key, value in table.items()}
         for table in (HEADERS, PROPERTIES)
@@ -92,7 +92,9 @@ def client(single: Cluster) -> Iterator[Client]:
 
 
 @variants
-def test_kombu_accepts_variants(connect: Callable[..., Connection], variant: Variant) -> None:
+def test_kombu_accepts_enum_and_subclass_values(
+    connect: Callable[..., Connection], variant: Variant
+) -> None:
     v, name = variant, uuid.uuid4().hex
     connection = connect(connection_name=v("shop"), publish_window=v(10), request_timeout=v(20.0))
     channel, received = connection.default_channel, []
@@ -109,7 +111,9 @@ def test_kombu_accepts_variants(connect: Callable[..., Connection], variant: Var
 
 
 @variants
-def test_client_queues_accept_variants(client: Client, variant: Variant) -> None:
+def test_client_queue_methods_accept_enum_and_subclass_values(
+    client: Client, variant: Variant
+) -> None:
     v, name = variant, uuid.uuid4().hex
     client.declare_queue(v(name))
     client.set_policy(v(name), v(name), {v("max-length"): v(5)})
@@ -120,7 +124,9 @@ def test_client_queues_accept_variants(client: Client, variant: Variant) -> None
 
 
 @variants
-def test_client_stores_accept_variants(client: Client, variant: Variant) -> None:
+def test_results_caches_and_locks_accept_enum_and_subclass_values(
+    client: Client, variant: Variant
+) -> None:
     v, name = variant, uuid.uuid4().hex
     client.results.put(v(name), v(b"result"), ttl=v(60))
     assert client.results.get(name) == b"result"

@@ -47,7 +47,7 @@ def _users(function: FunctionType) -> list[str]:
 
 
 @pytest.mark.parametrize("name", CHEAP)
-def test_judge_detects_mutant(name: str) -> None:
+def test_simulation_detects_mutant(name: str) -> None:
     sentence = hunt(MUTANTS[name], seeds=100)
     assert sentence.checker, f"mutant survived: {MUTANTS[name].text}"
 

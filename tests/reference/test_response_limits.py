@@ -123,7 +123,9 @@ def test_temporary_queues_add_no_series(flags: dict[str, bool], is_temporary: bo
 
 
 @pytest.mark.parametrize(("limit", "lengths"), [(6, [3, 3]), (5, [3, 0])])
-def test_steps_of_task_names_are_bounded(monkeypatch, limit: int, lengths: list[int]) -> None:
+def test_task_statistics_limit_total_number_of_time_steps(
+    monkeypatch, limit: int, lengths: list[int]
+) -> None:
     monkeypatch.setattr(client_numbers, "TASK_STEPS_MAX", limit)
     counts = {"rare": TaskCounts([1, *7 * [0]]), "busy": TaskCounts([9, *7 * [0]])}
     page = pack_page((at_ms, msgspec.msgpack.encode(counts)) for at_ms in (0, 10, 20))

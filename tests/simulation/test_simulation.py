@@ -97,7 +97,7 @@ def _majority_must_catch(seeds: range) -> None:
     pytest.fail(f"no majority of {seeds} detected the bug")
 
 
-def test_detects_leader_that_stays_without_quorum(
+def test_detects_leader_that_does_not_step_down_after_losing_quorum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The leader receives nothing, but its heartbeats keep the others from electing a new one."""
@@ -105,7 +105,7 @@ def test_detects_leader_that_stays_without_quorum(
     _majority_must_catch(range(19, 60))
 
 
-def test_detects_leader_that_stays_without_session_updates(
+def test_detects_leader_that_keeps_leading_while_cut_off_from_session_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its only path to the metadata leader is a node that, like an old release, does not relay."""

@@ -8,7 +8,7 @@ from tests.simulation.steady_clock import SteadyClock
 from tests.simulation.world import World
 
 
-def test_clock_reading_converts_to_world_time_across_pace_changes() -> None:
+def test_clock_reading_converts_to_simulation_time_across_speed_changes() -> None:
     world = World(1)
     clock = SteadyClock(world)
     world.run_until(100)
@@ -21,7 +21,7 @@ def test_clock_reading_converts_to_world_time_across_pace_changes() -> None:
     assert [clock.world_at(shown) for shown in (50, 120, 200, 250, 300)] == [50, 110, 150, 250, 350]
 
 
-def test_leap_advances_clock_but_not_world_time() -> None:
+def test_clock_jump_does_not_advance_simulation_time() -> None:
     world = World(1)
     clock = SteadyClock(world)
     world.run_until(10)

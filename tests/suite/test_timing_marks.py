@@ -91,7 +91,9 @@ def test_every_timed_test_is_marked() -> None:
         ("assert time.monotonic() < deadline", False),
     ],
 )
-def test_only_short_upper_bounds_need_mark(body: str, is_timed: bool) -> None:
+def test_timing_mark_is_required_only_for_tests_with_short_time_limits(
+    body: str, is_timed: bool
+) -> None:
     test = f"def test_x():\n    {body}\nLIMIT_S = 30\n"
     assert unmarked_tests(test) == (["test_x"] if is_timed else [])
     assert unmarked_tests(f"@pytest.mark.timing\n{test}") == []

@@ -100,7 +100,7 @@ def test_mixed_replicas_agree_and_upgrade_keeps_their_state(tmp_path: Path) -> N
             log_in(cluster, "old", "another-password")
 
 
-def test_held_upgrade_can_be_rolled_back(tmp_path: Path) -> None:
+def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -> None:
     try:
         code = check_out(tmp_path / "earlier", LATEST)
     except NoHistory as why:

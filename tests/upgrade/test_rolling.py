@@ -74,7 +74,7 @@ def replace(cluster: MixedVersionCluster, id: str, *, kill: bool) -> None:
         ),
     ],
 )
-def test_rolling_upgrade_loses_duplicates_and_reorders_nothing(
+def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
     cluster: MixedVersionCluster,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],

@@ -58,7 +58,7 @@ def test_public_names_import_from_their_released_modules(file: Path) -> None:
     assert [old for old, public in paths if imported(old) is not imported(public)] == []
 
 
-def test_old_paths_do_not_replace_real_modules() -> None:
+def test_aliases_for_old_import_paths_do_not_replace_real_modules() -> None:
     for path in OLD_PATHS:
         source = ROOT.joinpath("broker", "client", *path.split("."))
         exists = source.is_dir() or source.with_suffix(".py").exists()

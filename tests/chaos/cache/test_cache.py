@@ -30,7 +30,9 @@ def test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped(
 
 
 @pytest.mark.parametrize(("is_done", "over", "violations"), [(False, "a", 0), (True, "z", 1)])
-def test_volatile_compare_and_set_may_fail_but_not_succeed_spuriously(is_done, over, violations):
+def test_volatile_compare_and_set_may_fail_spuriously_but_never_wrongly_succeed(
+    is_done, over, violations
+):
     calls = [
         Call(CallType.PUT, "volatile/t0", "first", 1, 2, done=True, value="a"),
         Call(CallType.ADD, "volatile/t0", "second", 3, 4, done=False, value="b"),  # the new owner

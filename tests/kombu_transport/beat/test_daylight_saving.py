@@ -45,7 +45,7 @@ def long_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("zone", "change_at", "affected", "minutes"), CHANGES)
-def test_scheduler_keeps_time_across_change(
+def test_scheduler_stays_on_schedule_across_daylight_saving_change(
     single: Cluster, zone: str, change_at: str, affected: tuple[int, int], minutes: int
 ) -> None:
     change, local = datetime.fromisoformat(f"{change_at}+00:00"), ZoneInfo(zone)
@@ -86,7 +86,7 @@ def test_scheduler_keeps_time_across_change(
 
 
 @pytest.mark.parametrize(("zone", "change_at"), [each[:2] for each in CHANGES])
-def test_catch_up_counts_elapsed_time_across_change(
+def test_catch_up_window_uses_elapsed_time_across_daylight_saving_change(
     single: Cluster, zone: str, change_at: str
 ) -> None:
     change = datetime.fromisoformat(f"{change_at}+00:00")

@@ -82,7 +82,7 @@ def test_due_times_do_not_depend_on_current_time(late: int, kind: str) -> None:
     st.integers(0, 5 * 86_400),
     st.integers(0, 3600),
 )
-def test_catch_up_sends_recent_missed_runs_or_else_latest(
+def test_catch_up_sends_missed_runs_within_window_or_else_only_latest_run(
     one: Any, late_s: int, catch_up_s: int
 ) -> None:
     now, catch_up = START + timedelta(seconds=late_s), timedelta(seconds=catch_up_s)
@@ -118,7 +118,7 @@ def test_crontab_matches_celery_without_clock_changes(fields: tuple[str, ...], a
 
 
 @pytest.mark.parametrize("zone", ZONES)
-def test_relative_day_stays_at_local_midnight_after_pause(zone: str) -> None:
+def test_relative_weekly_schedule_stays_at_local_midnight_after_long_pause(zone: str) -> None:
     weekly = schedule(timedelta(days=7), relative=True, app=cron(zone=zone).app)
     monday = datetime(2027, 1, 4, tzinfo=ZoneInfo(zone))
     now = datetime(2027, 7, 8, tzinfo=UTC)

@@ -93,7 +93,7 @@ def test_is_due_is_not_polled_before_returned_delay(
     assert beat.sent["job"] == at(*runs)
 
 
-def test_polled_run_is_queued_once_after_crash(
+def test_run_triggered_by_custom_is_due_is_queued_once_despite_crash(
     single: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with SimulatedBeat(single.url, START, {"job": WithoutEstimate()}) as beat:
@@ -155,7 +155,7 @@ def test_run_is_retried_after_connection_error(single: Cluster) -> None:
         assert [each["beat_due"] for each in beat.queued()] == [t.isoformat() for t in at(10, 20)]
 
 
-def test_entries_due_together_cost_constant_work_each(
+def test_work_per_entry_is_constant_when_many_entries_are_due_at_once(
     single: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[str] = []

@@ -238,7 +238,7 @@ def test_invalid_setting_raises_error_that_names_it() -> None:
         scheduler_of(other).tick()
 
 
-def test_bounded_truncates_long_strings_and_keeps_them_distinct() -> None:
+def test_truncate_with_hash_shortens_long_strings_and_keeps_them_distinct() -> None:
     assert truncate_with_hash("short", 100) == "short"
     one, two = truncate_with_hash("é" * 400 + "1", 200), truncate_with_hash("é" * 400 + "2", 200)
     assert one != two

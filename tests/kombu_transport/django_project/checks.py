@@ -212,7 +212,7 @@ def test_eager_task_is_finished_when_enqueue_returns(
     assert seen == signals
 
 
-def test_record_outlives_result_expires_until_task_finishes(
+def test_task_record_is_kept_beyond_result_expires_while_task_is_unfinished(
     configure: Callable[..., None],
     raftmq_worker: Callable[..., Any],
     monkeypatch: pytest.MonkeyPatch,

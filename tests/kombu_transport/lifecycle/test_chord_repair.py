@@ -114,7 +114,7 @@ def test_repair_of_inner_chord_completes_enclosing_one(app, client, start_worker
     assert shop.bodies == [[1, 2], [3, 3]]
 
 
-def test_dead_letters_complete_chord_once(app, client, start_worker):
+def test_redriving_failed_parts_runs_chord_body_once(app, client, start_worker):
     safe_defaults(app, keep_failed=True)
     shop = Shop(app)
     start_worker()
@@ -180,7 +180,7 @@ def test_timeline_does_not_count_group_body_as_parts(app, client, start_worker):
     assert output_of(app, "story", part.group_id).startswith("2 of 2 have finished. The chord body")
 
 
-def test_rerun_before_nested_chord_completes_enclosing_one(app, client, start_worker):
+def test_rerun_of_step_preceding_nested_chord_completes_outer_chord(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     inner = chord([shop.double.s(), shop.double.s()], shop.total.s())

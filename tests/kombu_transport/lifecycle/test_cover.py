@@ -4,11 +4,11 @@ from tests.kombu_transport.lifecycle.matrix import IMPOSSIBLE, all_cells, pairs_
 from tests.support.cluster import ROOT
 
 
-def test_cover_has_every_possible_pair():
+def test_pairwise_cover_includes_every_possible_pair_of_matrix_values():
     possible = set().union(*map(pairs_in, all_cells()))
     assert set().union(*map(pairs_in, pairwise_cover())) == possible
 
 
-def test_compatibility_page_lists_every_impossible_cell():
+def test_compatibility_page_explains_every_impossible_matrix_cell():
     page = (ROOT / "docs" / "reference" / "compatibility.md").read_text()
     assert [reason for reason in IMPOSSIBLE if reason not in page] == []

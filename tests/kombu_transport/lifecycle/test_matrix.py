@@ -85,7 +85,7 @@ def observe(single, tmp_path_factory):
 
 
 @pytest.mark.parametrize("cell", selected_cells(), ids=str)
-def test_cell_satisfies_invariants(observe, cell):
+def test_matrix_cell_satisfies_task_lifecycle_invariants(observe, cell):
     if python_path_for(cell.celery) is None:
         pytest.skip(f"needs Celery {cell.celery}, which `make venv` installs")
     expected, observed = expected_for(cell), observe(cell)

@@ -31,7 +31,7 @@ def test_errback_of_enclosing_chord_runs_once(app, start_worker):
     assert calls == [result.id]
 
 
-def test_group_after_failure_counts_once_for_each_member(app, client, start_worker):
+def test_each_member_of_group_after_failed_step_counts_as_one_chord_part(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     broken = chain(shop.price.s(2), group(shop.double.s(), shop.double.s()))
@@ -45,7 +45,9 @@ def test_group_after_failure_counts_once_for_each_member(app, client, start_work
 
 
 @pytest.mark.parametrize(("options", "state"), [({}, "FAILURE"), ({"expires": 0.001}, "REVOKED")])
-def test_tasks_after_ignored_result_use_their_own_ignore_result(app, start_worker, options, state):
+def test_each_step_after_failed_task_follows_its_own_ignore_result_setting(
+    app, start_worker, options, state
+):
     shop = Shop(app)
     silent = app.task(shop.double.run, name="lifecycle.silent", ignore_result=True, shared=False)
     first = shop.price.s(2).set(ignore_result=True, **options)

@@ -38,12 +38,12 @@ def sent(command: str, *args: Any, serializer: str = "json", **kwargs: Any) -> l
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_revoke_yields_single_id_or_list(serializer: str) -> None:
+def test_task_ids_are_extracted_from_revoke_command_with_one_id_or_list(serializer: str) -> None:
     assert sent("revoke", "t1", serializer=serializer) == ["t1"]
     assert sent("revoke", ["t1", "t2"], serializer=serializer) == ["t1", "t2"]
 
 
-def test_terminate_yields_task_ids() -> None:
+def test_task_ids_are_extracted_from_terminate_command() -> None:
     assert sent("revoke", "t1", terminate=True, signal="SIGKILL") == ["t1"]
     assert sent("terminate", "t1") == ["t1"]
     assert sent("broadcast", "terminate", arguments={"signal": "TERM", "task_id": ["t1"]}) == ["t1"]

@@ -395,7 +395,7 @@ def test_flat_nested_and_replaced_chords_complete(app: Celery, worker: Worker) -
     assert swapped.get(timeout=SOON_S) == 10
 
 
-def test_resent_chord_reruns_if_part_finishes_before_size_is_set(
+def test_resent_chord_runs_body_again_if_part_finishes_before_size_is_set(
     app: Celery, worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "lines"

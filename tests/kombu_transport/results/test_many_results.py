@@ -75,7 +75,7 @@ print("fine")
         ("eventlet", "import eventlet; eventlet.monkey_patch()"),
     ],
 )
-def test_all_stored_results_arrive_beyond_batch_limits(
+def test_all_results_arrive_when_their_number_exceeds_batch_limits(
     single: Cluster, pool: str, begin: str
 ) -> None:
     if find_spec(pool) is None:

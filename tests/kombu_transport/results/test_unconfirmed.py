@@ -107,7 +107,7 @@ def test_task_finishes_before_result_is_confirmed(app: Celery, node: Loopback) -
 
 
 @pytest.mark.parametrize("name", ["late", "wrong", "followed"])
-def test_late_ack_failure_and_success_handler_wait_for_confirm(
+def test_task_waits_for_confirm_if_it_acks_late_fails_or_has_success_handler(
     app: Celery, node: Loopback, name: str
 ) -> None:
     assert blocks(app, name, node)
@@ -211,7 +211,7 @@ def test_rejected_result_is_stored_as_failure(
 
 
 @pytest.mark.timing
-def test_unstorable_results_are_abandoned_together(
+def test_unconfirmed_results_are_all_abandoned_at_once_if_node_is_unresponsive(
     node: Loopback, caplog: pytest.LogCaptureFixture
 ) -> None:
     policy = {"max_retries": 1, "interval_step": 0}

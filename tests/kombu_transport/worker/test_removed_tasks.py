@@ -115,7 +115,7 @@ def running(single: Cluster, app: Celery, tmp_path_factory: Any) -> Iterator[Wor
 
 @pytest.mark.usefixtures("running")
 class TestWithAWorker:
-    def test_merged_call_waits_for_original_run_and_its_retry(self, tmp_path: Path) -> None:
+    def test_deduplicated_call_waits_for_original_run_and_its_retry(self, tmp_path: Path) -> None:
         path, gate, once, again = (
             tmp_path / "lines",
             tmp_path / "gate",
@@ -132,14 +132,16 @@ class TestWithAWorker:
         assert joined.get(timeout=END_S) == 9
         assert lines_of(path) == [["7"], ["7"]]
 
-    def test_merged_call_fails_with_original_error(self, tmp_path: Path) -> None:
+    def test_deduplicated_call_fails_with_error_of_original_task(self, tmp_path: Path) -> None:
         path, once = tmp_path / "lines", deduplication_options()
         tasks.fail.apply_async(("no money",), **once).get(timeout=END_S, propagate=False)
         merged = tasks.fail.apply_async(("?",), link_error=tasks.note_failure.s(str(path)), **once)
         raised(merged, tasks.OwnError, "no money")
         eventually(lambda: len(lines_of(path)) == 1, 20, "a call of link_error")
 
-    def test_merged_call_is_revoked_if_original_stored_no_result(self, tmp_path: Path) -> None:
+    def test_deduplicated_call_is_revoked_if_original_task_stored_no_result(
+        self, tmp_path: Path
+    ) -> None:
         path, once = tmp_path / "lines", deduplication_options()
         tasks.add.apply_async((1, 1), ignore_result=True, **once)
         linked = tasks.note.si(str(path), "went on")

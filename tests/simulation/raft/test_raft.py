@@ -66,12 +66,14 @@ def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RawNode, "ready", hasty)
 
 
-def test_detects_promise_sent_before_write(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_vote_or_ack_sent_before_disk_write(monkeypatch: pytest.MonkeyPatch) -> None:
     _hasty(monkeypatch)
     assert _caught(range(5)).checker == "promises are durable"
 
 
-def test_detects_early_promise_without_message_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_premature_vote_or_ack_even_without_message_checks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     _hasty(monkeypatch)
     monkeypatch.setattr(Checker, "sends", lambda self, host, message: None)
     _caught(range(5))
@@ -109,7 +111,9 @@ def test_detects_read_without_quorum_confirmation(monkeypatch: pytest.MonkeyPatc
     assert _caught(range(20, 200)).checker == "reads are linearizable"
 
 
-def test_detects_leader_that_stays_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_leader_that_does_not_step_down_after_losing_quorum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Leader, "_check_quorum", lambda self: True)
     assert _caught(range(19, 80)).checker.startswith("liveness")
 
