@@ -482,12 +482,12 @@ class Engine:
         """Query all nodes and call `then` with the combined responses within about a second."""
         open_to = self._open_to_everybody()
 
-        def told(gathered: GatheredStatus) -> None:
+        def on_gathered(gathered: GatheredStatus) -> None:
             make = gathered.build_local_status
             look = lambda: msgspec.structs.replace(make(), open_to_everybody=open_to)  # noqa: E731
             then(gathered._replace(build_local_status=look))
 
-        self._clients.inspector.gather(what, told)
+        self._clients.inspector.gather(what, on_gathered)
         self._wake()
 
     def capture_status(self) -> Callable[[], NodeStatus]:

@@ -40,8 +40,8 @@ TERMINAL = Terminal()
 def install_startup_handler() -> None:
     """Install a SIGHUP handler for startup, when there are no files to reload yet."""
 
-    def hear(_: int, __: FrameType | None) -> None:
+    def on_sighup(_: int, __: FrameType | None) -> None:
         if TERMINAL.has_closed():
             signal.raise_signal(signal.SIGTERM)
 
-    signal.signal(signal.SIGHUP, hear)
+    signal.signal(signal.SIGHUP, on_sighup)

@@ -64,11 +64,11 @@ class WebUsers:
         """Return the recent audit records of all responding nodes, newest first."""
         told: asyncio.Future[GatheredStatus] = asyncio.get_running_loop().create_future()
 
-        def tell(gathered: GatheredStatus) -> None:
+        def on_gathered(gathered: GatheredStatus) -> None:
             if not told.done():
                 told.set_result(gathered)
 
-        self._engine.gather(RECORDS, tell)
+        self._engine.gather(RECORDS, on_gathered)
         self._wake()
         return merge_recent_records((await told).known.records)
 

@@ -59,11 +59,11 @@ class Inspector:
         The callback runs within about a second, or immediately if no peer is reachable.
         """
 
-        def told(known: NodeReport) -> None:
+        def on_report(known: NodeReport) -> None:
             ids = {(r.vhost, r.name): r.id for r in self._cluster.topology.queues()}
             then(GatheredStatus(self._status.capture_status(), known, ids))
 
-        self.query_nodes(what, told)
+        self.query_nodes(what, on_report)
 
     def query_nodes(self, what: str, then: Callable[[NodeReport], None]) -> None:
         """Query all nodes, and call `then` with the `NodeReport` merged from their replies."""

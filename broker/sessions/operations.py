@@ -267,7 +267,7 @@ class Operations:
     ) -> None:
         seq = operation.seq
 
-        def told(answer: msgspec.Raw | Refusal) -> None:
+        def on_response(answer: msgspec.Raw | Refusal) -> None:
             local = self._sessions.by_session.get(session)
             if local is None:
                 return
@@ -278,7 +278,7 @@ class Operations:
             else:
                 local.respond(p.Replied(seq, answer))
 
-        self._questions.send_query(session, seq, query, told)
+        self._questions.send_query(session, seq, query, on_response)
 
     def _gather(self, local: LocalSession, seq: int, plan: Gather) -> None:
         """Send all queries of an operation, and respond to the client once each has a response."""
@@ -291,7 +291,7 @@ class Operations:
             gathered = local.gathered[seq] = PendingGather(plan.queries)
         answers = gathered.answers  # a retry keeps the responses already received
 
-        def told(part: int, answer: msgspec.Raw | Refusal) -> None:
+        def on_response(part: int, answer: msgspec.Raw | Refusal) -> None:
             local = self._sessions.by_session.get(session)
             if local is None or local.gathered.get(seq) is not gathered:
                 return  # another part was rejected
@@ -307,7 +307,7 @@ class Operations:
 
         for part, query in enumerate(plan.queries):
             if part not in answers:
-                self._questions.send_query(session, seq, query, partial(told, part), part)
+                self._questions.send_query(session, seq, query, partial(on_response, part), part)
 
     def _is_full(self, local: LocalSession, sends: list[Send]) -> bool:
         is_full, session = self._cluster.is_full, local.caller.session

@@ -216,7 +216,7 @@ class CachePlans:
         *,
         blind: bool = True,
     ) -> Plan[T]:
-        def answered(answers: Sequence[Any]) -> T:
+        def on_response(answers: Sequence[Any]) -> T:
             for each in answers:
                 if isinstance(each, RaftMQError):
                     raise each
@@ -224,7 +224,7 @@ class CachePlans:
 
         return Plan(
             lambda table: [EditRequest(table, key, edit, blind=blind) for key, edit in edits],
-            answered,
+            on_response,
             edits[0] if len(edits) == 1 else None,
         )
 

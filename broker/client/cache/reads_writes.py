@@ -74,7 +74,7 @@ class CacheReads:
     def read_uncached(self, ask: ReadRequest, keys: Collection[str]) -> None:
         """Read keys from the leaders without using a lease or caching the results."""
 
-        def answered(some: tuple[str, ...], values: Any) -> None:
+        def on_response(some: tuple[str, ...], values: Any) -> None:
             sent_ms = self._sender.lease_clock()
             again = []
             for key, value in zip(some, values, strict=True):
@@ -88,7 +88,7 @@ class CacheReads:
         for part in chunked(keys, KEYS_PER_OPERATION):
             self._sender.send(
                 lambda seq, part=part: p.ReadCache(seq, ask.table.name, part, newest=True),  # type: ignore[misc]
-                partial(answered, part),
+                partial(on_response, part),
                 ask.fail,
             )
 

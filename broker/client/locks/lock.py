@@ -118,10 +118,10 @@ class Lock(BaseLock):
     def _listener(self, io: IoThread, on_lost: Callable[..., object]) -> OnLoss:
         call, lock_of = io.platform.background_runner("raftmq-lock-lost"), self._lost_lock_factory()
 
-        def tell(hold: Hold, reason: str) -> None:
+        def notify(hold: Hold, reason: str) -> None:
             on_lost(lock_of(hold), reason)
 
-        return lambda hold, reason: call(partial(tell, hold, reason))
+        return lambda hold, reason: call(partial(notify, hold, reason))
 
 
 AnyLock = TypeVar("AnyLock")

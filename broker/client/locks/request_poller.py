@@ -85,7 +85,7 @@ class RequestPoller:
     def _send_poll(self, domain: str, requests: tuple[int, ...]) -> None:
         self._under_way[domain] = self._under_way.get(domain, 0) + 1
 
-        def answered(values: Any) -> None:
+        def on_response(values: Any) -> None:
             self._finish_poll(domain)
             for request, (outcome, token, cycle) in zip(requests, values, strict=True):
                 self._on_status(request, outcome, token, cycle)
@@ -93,7 +93,7 @@ class RequestPoller:
         def refused(_: RaftMQError) -> None:
             self._finish_poll(domain)
 
-        self._sender.send(lambda seq: p.AskLocks(seq, domain, requests), answered, refused)
+        self._sender.send(lambda seq: p.AskLocks(seq, domain, requests), on_response, refused)
 
     def _finish_poll(self, domain: str) -> None:
         self._under_way[domain] -= 1

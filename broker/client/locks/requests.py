@@ -527,7 +527,7 @@ class LockRequests(SessionComponent):
     def _cancel(self, request: LockRequest) -> None:
         sent = request.seq
 
-        def ended(value: Any) -> None:
+        def on_response(value: Any) -> None:
             if request.stage is not Stage.WAITING or request.seq != sent:
                 return  # a notification has resolved it in the meantime
             outcome, token, _, cycle = value
@@ -538,7 +538,9 @@ class LockRequests(SessionComponent):
 
         gone = (LockOutcome.UNKNOWN, 0, 0, None)
         domain = request.key[0]
-        self._sender.send(lambda seq: CancelLock(seq, domain, sent), ended, lambda _: ended(gone))
+        self._sender.send(
+            lambda seq: CancelLock(seq, domain, sent), on_response, lambda _: on_response(gone)
+        )
 
     def _roll_back_grant(self, request: LockRequest) -> None:
         """Roll back the grant of an abandoned request, ahead of the owner's next request."""

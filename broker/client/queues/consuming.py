@@ -394,14 +394,14 @@ class ConsumerManager(SessionComponent):
             and not consumer.cancel
         )
 
-        def answered(_: object) -> None:
+        def on_response(_: object) -> None:
             if view.held_seq == seq:
                 view.held_seq = 0
                 if shard not in self._resync and not view.doubtful:
                     self._close_gap(view)
 
         seq = view.held_seq = self._sender.send(
-            lambda seq: p.AttachSession(seq, shard, held, consumers), answered, answered
+            lambda seq: p.AttachSession(seq, shard, held, consumers), on_response, on_response
         )
 
     def _close_gap(self, view: ShardView) -> None:
@@ -492,7 +492,7 @@ class ConsumerManager(SessionComponent):
     ) -> Callable[[object], None]:
         """Return the callback that handles the broker's response to a settlement."""
 
-        def answered(_: object) -> None:
+        def on_response(_: object) -> None:
             if consumer is not None and consumer.credit is not None:
                 consumer.window.settle_confirmed(consumer.credit, len(ids))
             if checkouts.lost:
@@ -508,7 +508,7 @@ class ConsumerManager(SessionComponent):
             if consumer is None or consumer.id not in self.consumers:
                 self._drop_idle(checkouts)
 
-        return answered
+        return on_response
 
     def _drop_idle(self, checkouts: QueueCheckouts) -> None:
         """Discard a queue's state if the session has no consumers or messages left there."""
@@ -568,12 +568,12 @@ class ConsumerManager(SessionComponent):
         assert consumer.checkouts is not None
         shard = consumer.checkouts.shard
 
-        def answered(_: object) -> None:
+        def on_response(_: object) -> None:
             self._forget_consumer(consumer)
             call.resolve()
 
         self._sender.send(
-            lambda seq: p.Cancel(seq, shard, consumer.id), answered, answered, call=call
+            lambda seq: p.Cancel(seq, shard, consumer.id), on_response, on_response, call=call
         )
 
     def _on_cancelled(self, answer: p.Cancelled) -> None:
@@ -625,13 +625,13 @@ class ConsumerManager(SessionComponent):
             self._sender.forget(consumer.window_seq)
         shard, window = checkouts.shard, credit.window + consumer.window.ahead.extra_window
 
-        def answered(_: object) -> None:
+        def on_response(_: object) -> None:
             if consumer.window_seq == seq:
                 consumer.window_seq = 0
                 consumer.window.window_confirmed(credit)
 
         seq = consumer.window_seq = self._sender.send(
-            lambda seq: p.CreditConsumer(seq, shard, consumer.id, window), answered, answered
+            lambda seq: p.CreditConsumer(seq, shard, consumer.id, window), on_response, on_response
         )
 
     # --- read-ahead -----------------------------------------------------------------------

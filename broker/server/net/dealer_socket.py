@@ -160,11 +160,11 @@ class PeerLink:
             if not ended.done():
                 ended.set_result(None)
 
-        def tell() -> None:
+        def on_resolved() -> None:
             with contextlib.suppress(RuntimeError):  # the loop has been closed
                 loop.call_soon_threadsafe(end)
 
-        lookup = self._names.look_up(self._host, tell)
+        lookup = self._names.look_up(self._host, on_resolved)
         if lookup.left_s:
             await asyncio.wait({ended}, timeout=lookup.left_s)
         if not self._names.addresses(self._host, self._port):

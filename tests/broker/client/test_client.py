@@ -305,7 +305,7 @@ def test_port_with_foreign_protocol_is_skipped(
 ) -> None:
     for _ in range(4):  # the nodes are tried in random order
         Client(f"raftmq://127.0.0.1:{stranger},127.0.0.1:{node.port}//").open().close()
-    give_up_after(monkeypatch, "_lose", 1000)
+    give_up_after(monkeypatch, "_drop_link", 1000)
     with pytest.raises(ConnectFailed, match="not a client port"):
         Client(f"raftmq://127.0.0.1:{stranger}//", connect_timeout=SECONDS).open()
 

@@ -10,9 +10,9 @@ from tests.broker.three_nodes import ThreeNodes
 def finalize(cluster, node):
     changes = cluster.engines[node].changes
     number = changes.begin("finalize", "", "", 0)
-    cluster.run_until(lambda: changes.answer(number) is not None)
+    cluster.run_until(lambda: changes.poll(number) is not None)
     cluster.run(10)
-    return changes.answer(number)
+    return changes.poll(number)
 
 
 def reasons(cluster):

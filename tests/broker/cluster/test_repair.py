@@ -187,7 +187,7 @@ def test_replica_with_different_incarnation_sends_no_copies(
     three_nodes: ThreeNodes, path: Path
 ) -> None:
     lent = RepairPeers(three_nodes)
-    assert lent.ask("n1", GROUP, 2, entries=[1], bodies=[]) is None
+    assert lent.fetch("n1", GROUP, 2, entries=[1], bodies=[]) is None
     assert three_nodes.engines["n1"].counters.other_incarnation == 1
 
 
@@ -215,7 +215,7 @@ def test_peer_omits_missing_or_corrupt_records_and_keeps_running(
     engine, lent = three_nodes.engines["n1"], RepairPeers(three_nodes)
     three_nodes.disks["n1"].storages[GROUP].__class__ = DamagedGroup  # type: ignore[assignment]
     last = three_nodes.disks["n1"].storages[GROUP].last_index()
-    part = lent.ask("n1", GROUP, 1, entries=[1, 2, last, last + 1, 1000], bodies=[1 << 40])
+    part = lent.fetch("n1", GROUP, 1, entries=[1, 2, last, last + 1, 1000], bodies=[1 << 40])
     assert part is not None
     assert [entry.index for entry in part.entries] == [1, last]
     assert part.bodies == []
@@ -223,7 +223,7 @@ def test_peer_omits_missing_or_corrupt_records_and_keeps_running(
     assert any("cannot send a copy of entry 2 of shard 1" in line for line in three_nodes.logs)
 
     id = command_id(last, 0)
-    part = lent.ask("n1", GROUP, 1, entries=[], bodies=[id])
+    part = lent.fetch("n1", GROUP, 1, entries=[], bodies=[id])
     assert part is not None
     assert [found for found, _ in part.bodies] == [id], "the body is read from its log entry"
 
@@ -234,7 +234,7 @@ def test_peer_omits_body_ids_that_match_no_command(three_nodes: ThreeNodes) -> N
     last = group.last_index()
     group._entries[last] = Entry(last, 1, EntryKind.CHANGE, b"change")
     ids = [command_id(index, offset) for index in (1, last - 1, last) for offset in (0, 900)]
-    part = RepairPeers(three_nodes).ask("n1", GROUP, 1, entries=[], bodies=ids)
+    part = RepairPeers(three_nodes).fetch("n1", GROUP, 1, entries=[], bodies=ids)
     assert part is not None
     assert [id for id, _ in part.bodies] == [command_id(last - 1, 0)]
 

@@ -119,7 +119,7 @@ class FakeChanges:
         self.wishes.append((kind, *wish))
         return len(self.wishes)
 
-    def answer(self, number: int) -> Verdict | None:
+    def poll(self, number: int) -> Verdict | None:
         self.deaf -= 1
         return self.verdict if self.deaf < 0 else None
 

@@ -180,7 +180,7 @@ def test_policies_survive_restart(asked: ClusterClient) -> None:
         ("p", "", "queues", {"n" * 999: 1}, f"setting '{'n' * 64}' is none"),
         ("p", "", "exchanges", {"n" * 999: 1}, f"setting '{'n' * 64}' is none"),
         ("n" * 256, "", "queues", {"expires": 1}, "name has 256 bytes"),
-        ("p", "", "queues", {"expires": 1, "x": "y" * (1 << 20)}, "settings take"),
+        ("p", "", "queues", {"expires": 1, "x": "y" * (1 << 20)}, "settings are"),
     ],
 )
 def test_invalid_policy_error_names_field(

@@ -44,7 +44,7 @@ def filled(count=100, ttl_ms=0, **settings):
 
 
 def results(cluster) -> ResultMachine:
-    return cluster.led(1).machine[ResultMachine]
+    return cluster.leader_replica(1).machine[ResultMachine]
 
 
 def assert_replicas_agree(cluster):
@@ -82,7 +82,7 @@ def test_put_delete_and_expire_work_on_archived_results():
     assert client.call(lambda seq: p.ExpireResult(seq, key(3), 1000)) is True
     for number in range(100, 140):
         put(client, number)
-    cluster.later(2000)
+    cluster.advance_clock(2000)
     cluster.run(5)
     assert get(client, 0, 1, 2, 3, 4) == [b"value 0", b"forced", None, None, b"value 4"]
     assert_replicas_agree(cluster)
@@ -104,9 +104,9 @@ def test_archived_chord_stays_completed():
 
 def test_expired_blocks_free_disk_space():
     cluster, client = filled(ttl_ms=HOUR_MS, replay_commands_max=10)
-    shard, blocks = cluster.led(1), list(results(cluster).blocks.by_id)
+    shard, blocks = cluster.leader_replica(1), list(results(cluster).blocks.by_id)
     assert blocks and all(map(shard.encoded, blocks))
-    cluster.later(2 * HOUR_MS)
+    cluster.advance_clock(2 * HOUR_MS)
     for number in range(100, 106):
         put(client, number)
     cluster.run(80)
@@ -120,7 +120,7 @@ def test_result_that_never_expires_does_not_keep_expired_results_on_disk():
     cluster, client = filled(0)
     for number in range(100):
         put(client, number, ttl_ms=HOUR_MS if number % 10 else 0)
-    cluster.later(2 * HOUR_MS)
+    cluster.advance_clock(2 * HOUR_MS)
     cluster.run(5)
     assert len(results(cluster)) + results(cluster).blocks.count == 10
 
@@ -134,7 +134,7 @@ def test_large_and_non_task_values_stay_in_memory_and_oldest_are_evicted():
         put(client, number)
     cluster.run(5)
     assert get(client, -1) == [large] and len(results(cluster)) < 2 * RECENT + 2
-    cluster.led(1).submit(ResultsEvict(10))
+    cluster.leader_replica(1).submit(ResultsEvict(10))
     cluster.run(2)
     assert get(client, -1, 0, 13, 14) == [None, None, None, b"value 14"]
     assert client.call(lambda seq: p.GetResults(seq, ("schedule",))) == [b"kept"]
@@ -158,7 +158,7 @@ def test_node_restored_from_snapshot_serves_archived_results():
     client = cluster.worker(other, queues=())
     for number in range(100):
         put(client, number, b"%20000d" % number)
-    cluster.run_until(lambda: cluster.led(1).storage.first_index() > 50)
+    cluster.run_until(lambda: cluster.leader_replica(1).storage.first_index() > 50)
     cluster.start(late)
     cluster.run(100)
     assert any(f"node {late} restored shard 1 from a snapshot" in line for line in cluster.logs)
@@ -175,7 +175,7 @@ def test_backup_includes_archived_results(tmp_path):
 
 def test_only_checkpoints_with_blocks_use_new_format():
     for count, format in ((RECENT, 1), (100, 2)):
-        assert format_of(filled(count)[0].led(1).machine.snapshot()) == format
+        assert format_of(filled(count)[0].leader_replica(1).machine.snapshot()) == format
 
 
 @pytest.mark.parametrize("seed", range(4))

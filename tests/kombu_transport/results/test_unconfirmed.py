@@ -173,7 +173,7 @@ def test_waiter_resends_results_if_thread_cannot_start(
     unconfirmed, attempts = app.backend.unconfirmed, []
     waiting = threading.Thread(target=unconfirmed.settle, daemon=True)
     waiting.start()
-    eventually(lambda: any(sent.waiters for sent in list(unconfirmed._under_way)), 10, "the wait")
+    eventually(lambda: any(sent.waiters for sent in list(unconfirmed._pending)), 10, "the wait")
     with monkeypatch.context() as limited:
         limited.setattr(threading.Thread, "start", start)
         app.backend.client.collect()

@@ -54,8 +54,8 @@ class RulesClient(SimClient):
         self.roles, self.travels, self.keeps = roles, travels, keeps
         self.choir = choir
         self.peace = False
-        self._can_end = arguments[1].chance(f"which consumers of {arguments[0]} end tasks")
-        self._tasks = arguments[1].chance(f"which messages of {arguments[0]} are tasks")
+        self._can_end = arguments[1].random_stream(f"which consumers of {arguments[0]} end tasks")
+        self._tasks = arguments[1].random_stream(f"which messages of {arguments[0]} are tasks")
         super().__init__(*arguments, **named)
         self._world.after(500.0, self._use_results_periodically)
         if keeps:

@@ -23,7 +23,7 @@ class TimedClient(SimClient):
         self._waiting: list[Callable[[], None]] = []  #: actions deferred until the pause ends
         world = arguments[1]
         self.clock = SteadyClock(world)
-        self.clock.set_pace(1 + world.chance(f"{arguments[0]}/clock").uniform(-0.009, 0.009))
+        self.clock.set_pace(1 + world.random_stream(f"{arguments[0]}/clock").uniform(-0.009, 0.009))
         super().__init__(*arguments, **named)
         self._beat()
 

@@ -44,7 +44,7 @@ def test_wrong_port_is_not_reported_as_unreachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An HTTP port, for example, answers the handshake with an error and disconnects."""
-    give_up_after(monkeypatch, "_lose", 500)
+    give_up_after(monkeypatch, "_drop_link", 500)
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def refuse() -> None:
@@ -69,7 +69,7 @@ def test_wrong_port_is_not_reported_as_unreachable(
 def test_closed_connection_suggests_busy_node_or_missing_tls(
     url: str, first: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    give_up_after(monkeypatch, "_lose", 500)
+    give_up_after(monkeypatch, "_drop_link", 500)
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def refuse() -> None:
@@ -99,7 +99,7 @@ class DenyingNode(Loopback):
 def test_timed_out_last_attempt_does_not_mask_earlier_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    give_up_after(monkeypatch, "_lose", 700)
+    give_up_after(monkeypatch, "_drop_link", 700)
     with DenyingNode() as node:
         with pytest.raises(ConnectFailed, match=r"rejected the session: try again in 8 s$"):
             Client(node.url, connect_timeout=WAIT_S).open()

@@ -107,7 +107,7 @@ def test_late_dns_answer_is_used(node: Loopback) -> None:
 
 
 def test_dns_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    give_up_after(monkeypatch, "_lose", 200)
+    give_up_after(monkeypatch, "_drop_link", 200)
     servers = Servers()
     it = io_thread("gone.example:1", Resolver(servers, patience_s=0.01))
     with pytest.raises(
