@@ -103,7 +103,7 @@ class Config:
     zone: str = common_setting(
         "",
         "Name of this node's failure domain, such as its machine, rack or data center. A "
-        "shard's replicas are placed in different zones if there are enough.",
+        "shard's replicas are spread over as many zones as possible.",
     )
     data_dir: str = common_setting("raftmq-data", "Directory for this node's data.")
 

@@ -474,8 +474,8 @@ refused() { # refused URL TEXT: check that a client with this URL fails with an 
   ! docker exec --env "RAFTMQ_URL=$1" "$program" timeout 60 python -m examples.tally send 1 >"$WORK/refused.log" 2>&1 &&
     grep --quiet "$2" "$WORK/refused.log" || { tail -n 5 "$WORK/refused.log"; fail "$1 was not rejected"; }
 }
-refused "raftmq://$nodes//" "TLS alone"
-refused "raftmqs://$nodes//?ca=/ca.crt" "asks for a user"
+refused "raftmq://$nodes//" "requires TLS"
+refused "raftmqs://$nodes//?ca=/ca.crt" "requires a user"
 refused "raftmqs://shop:wrong@$nodes//?ca=/ca.crt" "password is wrong"
 echo "rejected clients: without TLS, without a user, with an incorrect password"
 remove_containers

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker.actions.tasks.history_as_text import count_text
 from broker.cache.totals import CacheTotals
 from broker.tables import Cell, Columns, fields, format_item_table, format_listing
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter
@@ -67,7 +68,7 @@ def totals_lines(total: CacheTotals) -> list[str]:
         [
             ("hits", f"{hits:,} of {hits + misses:,} keys read, as reported by clients"),
             ("lost", f"{clients.get('lost', 0):,} changes that existed only in client memory"),
-            ("copies", f"{total.copies:,} cached by {total.sessions:,} sessions"),
+            ("copies", f"{total.copies:,} cached by {count_text(total.sessions, 'session')}"),
             ("leader reads", total.reads),
             ("written", total.writes),
             ("expired", total.expired),

@@ -79,7 +79,7 @@ def note_of(message: MessageView) -> str:
     """Return the most relevant detail of a message, such as its consumer or due time."""
     if message.holder is not None:
         holder = message.holder
-        verb = "running on" if message.running else "delivered to"
+        verb = "running on" if message.running else "held by"
         return f"{verb} {holder.pid or '?'}@{holder.host or '?'}"
     if message.state == "scheduled" and message.due_ms is not None:
         return f"until {timestamp_text(message.due_ms)}"

@@ -203,6 +203,14 @@ def _apply_to_all(
     return total
 
 
+_PAST_TENSE: Final = {
+    "move": "moved",
+    "redrive": "returned",
+    "remove": "removed",
+    "requeue": "requeued",
+}
+
+
 def _print_outcome(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: bool) -> None:
     if as_json:
         plain: dict[str, Any] = {
@@ -219,6 +227,6 @@ def _print_outcome(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: 
     elif not outcome.matched:
         echo(f"nothing to {verb}: no messages match")
     else:
-        echo(f"{verb}: {messages_text(outcome.done)}")
+        echo(f"{_PAST_TENSE[verb]} {messages_text(outcome.done)}")
     for why, count in outcome.skipped.items():
         echo(f"skipped {messages_text(count)}, because {why}")

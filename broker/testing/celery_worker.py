@@ -84,3 +84,7 @@ def _reset_connection_pools(app: Any) -> None:
     """Discard the application's connection pools so that it reconnects, as after a fork."""
     app._pool = None
     app.amqp._producer_pool = None
+
+
+using = use_test_broker
+"""The name in earlier releases."""

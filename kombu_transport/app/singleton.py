@@ -174,7 +174,7 @@ def _skip(task: Any, why: str) -> NoReturn:
 
 
 def _reject(task: Any, why: str) -> NoReturn:
-    raise Reject(f"this task is running already: {why}", requeue=False)
+    raise Reject(f"this task is already running: {why}", requeue=False)
 
 
 ON_RUNNING: Final[dict[str, Callable[[Any, str], NoReturn]]] = {

@@ -414,7 +414,7 @@ def test_tasks_are_found_and_revoked(calm_cluster: Cluster, client: Client, queu
     delivery = client.channel().get(queue)
     assert delivery is not None
     said = raftmq(calm_cluster, "task", "find", waiting, later, text=True)
-    assert f"delivered to {os.getpid()}@" in said and "until 2" in said
+    assert f"held by {os.getpid()}@" in said and "until 2" in said
     delivery.requeue()
     eventually(lambda: len(client.browse(queue).messages) == 2, LIMIT_S, "the requeued message")
     revoke = ("task", "revoke", waiting, later)
@@ -483,9 +483,9 @@ def test_slow_command_shows_progress(calm_cluster: Cluster, client: Client, queu
     move = ("queue", "move", queue, "--to", f"{queue}-slow", "--rate", "2/s", "--yes")
     words = (sys.executable, "-m", "broker.cli", *move, "--url", calm_cluster.url)
     with Terminal(words, python_environment(TERM="xterm")) as terminal:
-        shown = terminal.type("", "move: 6 messages")
+        shown = terminal.type("", "moved 6 messages")
     assert "messages so far" in shown
-    assert shown.rpartition("\x1b[K")[2].strip() == "move: 6 messages"
+    assert shown.rpartition("\x1b[K")[2].strip() == "moved 6 messages"
 
 
 @pytest.mark.parametrize(

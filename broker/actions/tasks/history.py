@@ -254,7 +254,7 @@ class ShowTaskStats(ReadAction, kw_only=True):
         return replace(numbers, tasks=sorted(numbers.tasks, key=as_text.ORDERS[self.sort]))
 
     def text(self, answer: TaskNumbers) -> str:
-        return as_text.stats_text(answer, until=self.until.strip())
+        return as_text.stats_text(answer, until=self.until.strip(), task=self.task)
 
     def rows(self, answer: TaskNumbers) -> Iterable[object]:
         return answer.tasks

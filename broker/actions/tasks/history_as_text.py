@@ -139,17 +139,18 @@ STATS_COLUMNS: Final[Columns] = {
 }
 
 
-def stats_text(numbers: TaskNumbers, until: str) -> str:
+def stats_text(numbers: TaskNumbers, until: str, task: str = "") -> str:
     """Format task statistics as a line of totals and a table with one row per task name.
 
-    `until` is the value of --until, as the user typed it.
+    `until` and `task` are the values of --until and --task, as the user typed them.
     """
     span = (
         f"since {timestamp_text(numbers.since_ms)}{printable(f', until {until}') if until else ''}"
     )
     total = numbers.total
     if not total.runs:
-        return f"No tasks have finished {span}."
+        matching = f" matching '{printable(task)}'" if task else ""
+        return f"No tasks{matching} have finished {span}."
     failed = f"{total.failed:,} failed ({_failure_rate(total)})" if total.failed else "none failed"
     return (
         f"{count_text(total.runs, 'run')} {span}; {failed}\n\n"

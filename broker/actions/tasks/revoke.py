@@ -8,6 +8,7 @@ import msgspec
 
 from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
+from broker.actions.tasks.history_as_text import count_text
 from broker.errors import NotFound
 from broker.wire.access import Role
 from broker.wire.task_ends import RESULT_KEY
@@ -66,7 +67,7 @@ class RevokeTasks(Action):
     def report(self, client: Client, answer: RevokedView) -> Report:
         held = f"marked {answer.marked} in flight as revoked"
         shown = {"removed": answer.removed, "marked": answer.marked}
-        return Report(f"removed {answer.removed} waiting messages, {held}", shown)
+        return Report(f"removed {count_text(answer.removed, 'waiting message')}, {held}", shown)
 
 
 class ForgetTask(Action):

@@ -132,15 +132,15 @@ def describe_losses(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]
     times = [ms for found in copies.values() if found and (ms := found[0].written_ms())]
     until = f" up to {timestamp_text(max(times, default=0))}"
     text = (
-        f"These disks have changes{until}. Later ones may be lost: messages, results and settings. "
-        "So may earlier ones of a shard whose copy was behind. Messages that were consumed later "
-        "come again."
+        f"These disks contain the changes made{until}. Later messages, results and settings may be "
+        "lost, and so may earlier ones if a shard's replica was lagging. Messages that were "
+        "consumed after that time will be redelivered."
     )
     if gone:
         text += f" No disk has shard {', '.join(gone)}: its queues, results and locks are empty."
     for disk in disks:
         if why := disk.store.read_meta(DIFFERED):
-            text += f" Node {disk.node} had been stopped for good: {why.decode()}"
+            text += f" Node {disk.node} was stopped permanently: {why.decode()}"
     return text
 
 
@@ -174,6 +174,6 @@ def _seal(disks: Sequence[Disk], file: Path) -> None:
     from broker.server.node import DIFFERED
 
     when = timestamp_text(time.time_ns() // 1_000_000)
-    text = f"its cluster was recovered from its disk at {when}; restore {file} to go on"
+    text = f"its cluster was recovered from its disk at {when}; restore {file} to continue"
     for disk in disks:
         disk.store.write_meta(DIFFERED, text.encode())

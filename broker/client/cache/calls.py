@@ -281,5 +281,5 @@ def compute_lock_arguments(cache: str, key: str) -> dict[str, Any]:
         "name": truncate_with_hash(name, LOCK_NAME_BYTES_MAX),
         "domain": f"raftmq.cache.{domain}",
         "ttl": LOCK_TTL,
-        "note": "computes what is to be cached",
+        "note": "computing a cached value",
     }

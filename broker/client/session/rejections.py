@@ -33,6 +33,7 @@ WORDING: Final = {
     "the queue knows {} keys, which is its limit: use fewer keys, or more queues": (
         "the queue has reached its limit of {} fairness keys: use fewer keys or more queues"
     ),
+    "there are {} users, the limit": "the cluster has reached its limit of {} users",
     "there is no limit {}, only {}": "unknown limit {}; valid limits are {}",
     # Patterns of policies. Each follows a character and its position.
     "is not expected here; write '\\' before it to mean itself": (
@@ -59,6 +60,15 @@ WORDING: Final = {
     "mode {} with limit {} is no way to hold a lock": "invalid lock mode {} with limit {}",
     "{}: one serves for many locks": "{}: share one lease between locks",
     # Results and the cache
+    "the chord has {} parts, which is the limit (parts_per_chord_max)": (
+        "the chord has reached the limit of {} header tasks (parts_per_chord_max)"
+    ),
+    " (cache_keys_per_shard_max): give them a ttl, or delete some": (
+        " (cache_keys_per_shard_max): set a TTL on cached values, or delete some"
+    ),
+    " (cache_rights_per_session_max): give some back": (
+        " (cache_rights_per_session_max): release some keys first"
+    ),
     "size = {}, and this chord was begun with a size of {}": (
         "size {} does not match the chord's original size of {}"
     ),

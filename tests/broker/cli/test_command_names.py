@@ -152,6 +152,7 @@ def test_task_list_stats_and_retry_commands_match_their_aliases(shop: Shop) -> N
     assert listed == shop.json(f"task history --task-id {id}")
     assert shop.json("task stats").keys() == shop.json("task numbers").keys()
     assert PAY in shop.text("task stats")
+    assert shop.text("task stats --task nope").startswith("No tasks matching 'nope' have finished")
     hints = shop.text("task failures")
     assert "raftmq task list" in hints and "raftmq task retry" in hints
 

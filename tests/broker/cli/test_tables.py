@@ -96,4 +96,4 @@ def test_message_holder_is_shown_on_narrow_terminal() -> None:
         task_id="d796bca5-add6-464c-8581-6399be2e329d",
     )
     rows = [[cell(message) for cell in MESSAGES.values()]]
-    assert "delivered to 1234567@worker-17.example" in table(tuple(MESSAGES), rows, 90)
+    assert "held by 1234567@worker-17.example" in table(tuple(MESSAGES), rows, 90)

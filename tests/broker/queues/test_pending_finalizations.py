@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -375,7 +376,7 @@ def test_removed_tasks_are_not_finalized_until_all_nodes_are_upgraded(monkeypatc
 def test_task_classified_by_two_leaders_is_recorded_once() -> None:
     shard = new_machine()
     counted: list[int] = []
-    shard._context.ledger = type("Ledger", (), {"ended": lambda *told: counted.append(told[3])})()
+    shard._context.ledger = SimpleNamespace(record_run_end=lambda *run: counted.append(run[2]))
     shard.apply(1, 1, [c.EndsBegin(), c.QueueCreate(1, 0, None, vhost="/", name="q")])
     ids = (c.command_id(2, 0), c.command_id(2, 1))
     sent = [c.Enqueue(7, n, 0, (1,), "", "", 0, {"key": n}, b"") for n in (1, 2)]
