@@ -24,7 +24,7 @@ KEYS: Final = f"{QUEUE}/keys"
 
 QueueName = Annotated[str, InCommand(name="queue")]
 KeyName = Annotated[
-    str, Meta(description='Value of the x-key header; "" stands for messages without it.')
+    str, Meta(description='Value of the x-key header; "" selects messages without the header.')
 ]
 
 COLUMNS: Final[Columns] = {

@@ -33,8 +33,8 @@ PEEKED: Final[Columns] = {**MESSAGES, "BODY": lambda message: _short(message.bod
 
 def message_text(message: MessageView) -> str:
     """Format a message with its timeline, headers and body."""
-    held_by, revoked = None, "yes: the next worker finalizes it without running it"
-    lost = "its worker was lost: the next worker finalizes it without running it"
+    held_by, revoked = None, "yes: a worker will record the task as revoked without running it"
+    lost = "the worker was lost: another worker will record the task as failed without running it"
     if (holder := message.holder) is not None:
         where = f"process {holder.pid or '?'} on {holder.host or '?'}"
         held_by = f"session {holder.session} ({where}, via node {holder.node or '?'})"

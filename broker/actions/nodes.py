@@ -137,7 +137,7 @@ class RemoveNode(NodeAction):
             return NodePlan(f"{self.node} is neither a member nor joining", question="")
         left = sum(state == "member" for node, state in states.items() if node != self.node)
         if not left:
-            raise PreconditionFailed(f"cannot remove {self.node}, because it is the only member")
+            raise PreconditionFailed(f"cannot remove {self.node} because it is the only member")
         is_safe = states[self.node] == "joining" or left >= MEMBERS_SAFE
         question = f"Remove {self.node} permanently?"
         return NodePlan(removal_text(self.node, left, seen.cluster), question, not is_safe)
@@ -161,8 +161,8 @@ class DrainNode(NodeAction):
     def plan(self, ask: HttpGet) -> NodePlan:
         leads = ranges_text(_member(ask, self.node).leads)
         return NodePlan(
-            f"{self.node} leads shards {leads}, which other nodes will take over; its clients "
-            "will move to other nodes, and it will keep its replicas"
+            f"other nodes will take over shards {leads} and the clients of {self.node}; "
+            f"{self.node} will keep its replicas"
         )
 
     def request(self) -> LeaderChange:
@@ -179,7 +179,9 @@ class UndrainNode(NodeAction):
 
     def plan(self, ask: HttpGet) -> NodePlan:
         gets = (
-            "will resume leading" if _member(ask, self.node).drained else "is not drained and leads"
+            "will resume leading"
+            if _member(ask, self.node).drained
+            else "is not drained, so it already leads"
         )
         return NodePlan(f"{self.node} {gets} its share of shards")
 
@@ -202,7 +204,7 @@ class TransferLeaders(NodeAction, kw_only=True):
     node: Annotated[str, InCommand(name="name", metavar="NODE")]
     all: Annotated[
         bool,
-        Meta(description="Transfer every shard of which the node has a replica."),
+        Meta(description="Transfer every shard that has a replica on the node."),
         ONLY_COMMAND,
     ] = False
 

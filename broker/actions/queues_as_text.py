@@ -73,7 +73,7 @@ def _hints(seen: QueueStatus) -> list[str]:
         )
     if seen.parked:
         hints.append(
-            f"{messages_text(seen.parked)} dead-lettered and kept here, because no dead-letter "
+            f"{messages_text(seen.parked)} dead-lettered and kept here because no dead-letter "
             f"exchange routed them elsewhere. Run {command('browse', state='dead')} to see why, "
             f"or {command('requeue')} to requeue them."
         )
@@ -82,7 +82,7 @@ def _hints(seen: QueueStatus) -> list[str]:
     if seen.ready and not seen.consumers:
         hints.append("This queue has no consumers: start a worker for it.")
     elif is_awaiting_worker:
-        hints.append("Removed or lost tasks need a worker to finalize them: start one.")
+        hints.append("Start a worker to record the final state of the removed or lost tasks.")
     elif seen.ready and seen.keys is not None and not seen.is_paused:
         hints.append(
             f"Run {command('keys')} to see which fairness keys are blocked, and by which limit."
@@ -90,6 +90,6 @@ def _hints(seen: QueueStatus) -> list[str]:
     elif seen.ready and not seen.deliver_rate and not seen.is_paused:
         hints.append(
             "The consumers are not taking messages: they have reached their prefetch limit or are "
-            "stalled. Run `raftmq session list` to list them."
+            "stalled. Run `raftmq session list` to see the consumers."
         )
     return hints

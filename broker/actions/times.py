@@ -134,7 +134,7 @@ def _parse(text: str, now_ms: int) -> int:
             raise ValueError("it may be a year, an hour or a number of seconds")
         unix_ms = int(number if number >= UNIX_MS_MIN else number * 1000)
         if abs(unix_ms - now_ms) > _YEAR_MS and _is_compact_date(text):
-            raise ValueError("a date without separators is more likely than this Unix time")
+            raise ValueError("it looks like a date without separators, not a Unix time")
         return unix_ms
     if found := _CALENDAR.fullmatch(text.lower()):
         return _parse_calendar(found, now_ms)

@@ -208,7 +208,7 @@ def http_url_of(
         if (boot := _boot_at(usual)) and boot == _boot_of_session(node):
             return usual
         raise NotReachable(
-            f"the node at {node} does not report its HTTP port, because its version is too old: "
+            f"the node at {node} does not report its HTTP port because its version is too old: "
             f"specify the port explicitly, such as {usual}"
         )
     if http_host in WILDCARDS or (trust is not None and http_host == reached):
@@ -280,7 +280,7 @@ def _client_addresses(url: str) -> tuple[list[str], bool]:
     nodes = client_addresses(status)
     if not nodes:
         raise NotReachable(
-            f"the node at {url} does not report its client port, because its version is too "
+            f"the node at {url} does not report its client port because its version is too "
             "old: specify the port explicitly, such as raftmq://192.0.2.1:7650//"
         )
     return nodes, status.tls and url.lower().startswith("https")

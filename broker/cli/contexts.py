@@ -117,7 +117,9 @@ def _validate(path: Path, text: str, said: object) -> Contexts:
     if not isinstance(current, str):
         raise ConfigError(f"{path}{_line_of(text, 'current')} must be the name of a context")
     if not isinstance(urls, dict):
-        raise ConfigError(f"{path}{_line_of(text, 'contexts')} must be an object of names and URLs")
+        raise ConfigError(
+            f"{path}{_line_of(text, 'contexts')} must be an object that maps names to URLs"
+        )
     for name, url in urls.items():
         if not isinstance(url, str):
             raise ConfigError(f"{path}{_line_of(text, name)} must have a URL in double quotes")

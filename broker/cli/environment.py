@@ -137,7 +137,7 @@ def _drop_empty(reads: Mapping[str, click.Option], found: EnvFile) -> None:
             _warn(f"{where}: {name} ends with {what}, which becomes part of the name")
         if os.environ.get(name) == "" and name in _SECRETS:
             where = found.places.get(name, "environment")
-            raise ConfigError(f"{where}: {name} is empty: give it a value, or remove it")
+            raise ConfigError(f"{where}: {name} is empty: set a value or remove it")
         if os.environ.get(name) == "" and (own.default or name == "RAFTMQ_CLUSTER_NODES"):
             where = found.places.get(name, "environment")
             default = f" {own.default}" if own.default else ""

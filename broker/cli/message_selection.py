@@ -173,7 +173,7 @@ def _target(
         raise click.UsageError("specify a destination with either --to QUEUE or --exchange NAME")
     if to is not None and routing_key is not None:
         raise click.UsageError(
-            "--routing-key can only be used with --exchange, because --to names the queue itself"
+            "--routing-key can only be used with --exchange; --to sends directly to a queue"
         )
     return ("", to) if to is not None else (exchange or "", routing_key)
 

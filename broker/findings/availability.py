@@ -37,7 +37,7 @@ def _check_scrape_only(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#a-node-is-not-ready",
-    "Do not restart the node, because that will not help.",
+    "Restarting the node will not help.",
     "RaftMQNodeNotReady",
     "raftmq_ready",
     "== 0",

@@ -148,7 +148,7 @@ def _check_damaged_records(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#replicas-have-diverged",
-    "Replace the node that stopped itself. If no node stopped, do not restart any.",
+    "Replace the node that stopped itself. If none has stopped, do not restart any node.",
     "RaftMQReplicasDiffer",
     "raftmq_audits_different_total",
     "> 0",
@@ -238,7 +238,7 @@ def _check_cpu_throttling(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#memory-is-full",
-    "Give the node more memory, or run `raftmq doctor` to see what is using it.",
+    "Give the node more memory, or run `raftmq doctor` to see what is using memory.",
     "RaftMQMemoryLow",
     'raftmq_pressure_level{resource="memory"}',
     "== 1",
@@ -250,7 +250,7 @@ def _check_memory(seen: CheckInput) -> CheckResults:
         for gauge in signs.resources:
             if gauge.resource == MEMORY and gauge.level == Level.LOW:
                 free, limit = bytes_text(gauge.free), bytes_text(gauge.capacity)
-                yield WARNING, f"Node {node} has {free} of its {limit} of memory free.", "/status"
+                yield WARNING, f"Node {node} has {free} of memory free, out of {limit}.", "/status"
 
 
 @rule(

@@ -100,7 +100,7 @@ def _check_paused(seen: CheckInput) -> CheckResults:
 
 @rule(
     "guides/fairness-and-rate-limits.md#inspect-keys",
-    "Inspect it with `raftmq queue keys`. Other keys still get their fair share.",
+    "Inspect the key with `raftmq queue keys`. Other keys still get their fair share.",
     "RaftMQKeyFloods",
     'max by (job, vhost, queue, key) (raftmq_key_messages{state="ready", key!=""})',
     f">= {FLOOD} >= on (job, vhost, queue) group_left () "
@@ -120,7 +120,7 @@ def _check_key_floods(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#messages-are-parked",
-    "Find out why they were dead-lettered, then requeue or delete them.",
+    "Find out why the messages were dead-lettered, then requeue or delete them.",
     "RaftMQMessagesParked",
     f'{OF_QUEUE} (raftmq_queue_messages{{state="parked"}})',
     "> 0",

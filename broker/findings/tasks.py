@@ -33,7 +33,7 @@ def _check_failing_tasks(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#a-task-crashes-or-keeps-retrying",
-    "Find its arguments with `raftmq task list --state crashed`, and check the worker's memory.",
+    "Find the arguments with `raftmq task list --state crashed`, and check the worker's memory.",
     "RaftMQTaskCrashLoop",
     f"{OF_TASK} (raftmq_task_recent_crashes)",
     "> 0",
@@ -61,7 +61,7 @@ def _check_retry_storms(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#tasks-are-slow",
-    "See when it started with `raftmq task stats`, and check the task's dependencies.",
+    "Use `raftmq task stats` to see when the slowdown began, and check the task's dependencies.",
     "RaftMQTasksSlower",
     f"{OF_TASK} (raftmq_task_slowdown_ratio)",
     "> 0",

@@ -128,7 +128,7 @@ def _check_limits(seen: CheckInput) -> CheckResults:
         limit, most = status.limits.get(name, 0), used[name]
         if limit and most >= LIMIT_WARNING_RATIO * limit:
             where = " in one shard" if "shard" in name else ""
-            text = f"There are {most:,} {what}{where}, and {name} is {limit:,}."
+            text = f"There are {most:,} {what}{where}; the limit ({name}) is {limit:,}."
             if what == "results" and any(shard.results_evicted for shard in status.shards):
                 text += " The oldest results were evicted before they expired."
             yield WARNING, text, "/cluster/limits"

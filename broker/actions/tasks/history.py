@@ -42,7 +42,7 @@ class _Search(RunFilters, ReadAction, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not all(word.strip() for word in self.words):
-            raise ConfigError("a search word is blank: give a value, or omit it")
+            raise ConfigError("a search word is blank: specify a value or omit it")
         check_not_split("since", self.since, self.words)
         check_not_split("until", self.until, self.words)
         self.containing, self.words = " ".join((self.containing, *self.words)).strip(), ()
@@ -58,7 +58,7 @@ class _Search(RunFilters, ReadAction, kw_only=True):
             return f"did you mean --task {quoted(meant)}?"
         extent = as_text.extent_text(client.tasks.size())
         if len(self.containing.split()) > 1:
-            return f"a run must contain every search word, so try fewer; {extent}"
+            return f"a run must contain every search word, so try fewer words; {extent}"
         return extent
 
 
@@ -223,7 +223,7 @@ class ShowTaskStats(ReadAction, kw_only=True):
         check_time("until", self.until)
         self._step_ms()
         if self.task.isspace():
-            raise ConfigError("task is blank: give a value, or omit it")
+            raise ConfigError("task is blank: specify a value or omit it")
 
     def _step_ms(self) -> int | None:
         if not self.step:
@@ -243,7 +243,7 @@ class ShowTaskStats(ReadAction, kw_only=True):
         is_old = since_ms is not None and since_ms < now_ms() - hour_ms - wire.FINE_MS
         if is_old and step_ms and step_ms % wire.COARSE_MS:
             raise ConfigError(
-                f"step '{excerpt(self.step)}' must be a multiple of 5m beyond the last hour"
+                f"step '{excerpt(self.step)}' must be a multiple of 5m for data older than an hour"
             )
         report_progress("computing statistics")
         task = self.task.strip()

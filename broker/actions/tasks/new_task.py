@@ -147,27 +147,27 @@ def queue_for(
     if len(found) == 1:
         return found.pop()
     which = f"leads to {' or '.join(sorted(found))}" if found else "matches no queue"
-    text = f"queue: specify a queue, because the task's routing key '{key}' {which}"
+    text = f"queue: specify a queue because the task's routing key '{key}' {which}"
     raise Refused(text, Code.PRECONDITION_FAILED)
 
 
 def task_from_result(id: str, result: TaskResult | None) -> NewTask:
     """Rebuild a finished task from its stored result, or raise `Refused` if that is impossible."""
     if result is None:
-        raise Refused(f"there is no readable result of task '{id}'", Code.NOT_FOUND)
+        raise Refused(f"there is no readable result for task '{id}'", Code.NOT_FOUND)
     if result.status not in ENDED:
         text = f"task '{id}' has not finished: its state is {result.status}"
         raise Refused(text, Code.PRECONDITION_FAILED)
     if result.raftmq_unsent:  # its arguments lack the result of the preceding task
         text = (
-            f"task '{id}' was never sent, because an earlier task did not succeed. Retry that task "
+            f"task '{id}' was never sent because an earlier task did not succeed. Retry that task "
             f"instead; run `{command_line('task show', id)}` to find it"
         )
         raise Refused(text, Code.PRECONDITION_FAILED)
     if not result.name or not isinstance(result.args, list) or not isinstance(result.kwargs, dict):
         text = (
-            f"the result of task '{id}' does not include the task's name and arguments. Storing "
-            "them requires result_extended=True and the JSON serializer, and they are never stored "
+            f"the result of task '{id}' does not include the task's name and arguments. These "
+            "are stored only with result_extended=True and the JSON serializer, and never "
             "for a large task that was removed from its queue"
         )
         raise Refused(text, Code.PRECONDITION_FAILED)

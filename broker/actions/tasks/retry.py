@@ -63,7 +63,7 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     past = read_task_history(client, id, report_search_progress)
     if past.end is not None and is_failed_body(past.end.sent_ms, past.end.error):
         raise PreconditionFailed(
-            f"task '{id}' is the body of a failed chord, and was never sent. With RaftMQ's "
+            f"task '{id}' is the body of a failed chord and was never sent. With RaftMQ's "
             "result backend, retrying the failed parts completes the chord, unless it contains "
             "groups or a part was removed or revoked. "
             f"Run `{command_line('task show', id)}` to see the cause"

@@ -114,7 +114,7 @@ class RunAgain(RunFilters, kw_only=True):
         names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
         notes = [", ".join(names[:NAMES_SHOWN]) + (", ..." if names[NAMES_SHOWN:] else "")]
         if seen.lost:
-            notes.append(f"{seen.lost:,} lost with a worker and may have partly run")
+            notes.append(f"{seen.lost:,} lost with a worker, possibly after running partway")
         if others:
             notes.append(f"skipped: {others}")
         return Plan(f"retry {count_text(seen.sent, 'task')} ({'; '.join(notes)})", shown)

@@ -94,10 +94,10 @@ class RunFilters(Action, kw_only=True):
         if self.error.strip().endswith("."):
             raise ConfigError(f"error '{excerpt(self.error)}' has no class name after the dot")
         if self.task and self.exact_task:
-            raise ConfigError("task, exact_task: give only one of them")
+            raise ConfigError("task, exact_task: specify only one of them")
         for field in _FIELDS:
             if getattr(self, field.name).isspace():
-                raise ConfigError(f"{field.encode_name} is blank: give a value, or omit it")
+                raise ConfigError(f"{field.encode_name} is blank: specify a value or omit it")
 
     @property
     def _wants_crashes(self) -> bool:

@@ -104,7 +104,7 @@ def _lines(gone: GoneWorker) -> list[str]:
             format_listing(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]
         ).splitlines()
         again = command_line("task retry", state="lost", worker=gone.worker)
-        below.append(f"Once another worker has finalized them, retry them with: {again}")
+        below.append(f"Once the lost tasks are recorded as failed, retry them with: {again}")
     if gone.went_back:
         below += "\n".join(
             format_listing(gone.went_back[:LISTED_MAX], REQUEUED, gone.returned)[1:]

@@ -68,7 +68,7 @@ class BenchResult(msgspec.Struct, frozen=True, kw_only=True):
     type=click.IntRange(1, CLIENTS_MAX),
     default=4,
     show_default=True,
-    help="Number of publishers; there are as many consumers.",
+    help="Number of publishers, and also of consumers.",
 )
 @click.option(
     "--size",

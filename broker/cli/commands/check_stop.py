@@ -55,7 +55,7 @@ class StopCheck(msgspec.Struct, frozen=True, kw_only=True):
     "--wait",
     "patience",
     metavar="DURATION",
-    help="Wait up to this long for it to become safe, such as 60s or 5m.",
+    help="Wait up to this long until stopping is safe, such as 60s or 5m.",
 )
 @options(url_option, json_option)
 def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None:
@@ -166,10 +166,13 @@ def describe(seen: StopCheck) -> str:
     if not seen.safe:
         return "\n".join([f"no, do not stop {seen.node} now:", *(f"  {r}" for r in seen.reasons)])
     clients = f"{seen.clients:,} client{'' if seen.clients == 1 else 's'}"
+    spare = seen.failures_borne
     borne = (
-        f"{seen.failures_borne} more may fail" if seen.failures_borne else "no other node may fail"
+        f"the cluster can tolerate {spare} more failure{'s' * (spare > 1)}"
+        if spare
+        else "the cluster cannot tolerate another failure"
     )
     return (
         f"yes, {seen.node} can stop: the cluster stays available, and {clients} will fail over to "
-        f"other nodes\nuntil it is back, {borne}"
+        f"other nodes\nuntil {seen.node} is back, {borne}"
     )

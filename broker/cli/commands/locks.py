@@ -165,7 +165,7 @@ def _result_text(what: str, seen: LockView, holders: list[LockHolder], broken: B
         return f"{what} was released before it could be broken"
     text = f"{what} was taken from\n{_holder_lines(broken.holders, broken.freed)}"
     gone = len(holders) - len(broken.holders)
-    return f"{text}\n{gone} of the holders had already released it" if gone else text
+    return f"{text}\n{gone} of the holders had already released the lock" if gone else text
 
 
 def _holder_lines(holders: list[LockHolder], count: int) -> str:

@@ -207,7 +207,7 @@ def browse(
         print_result(whole, as_json, lambda: format_item_table(messages, MESSAGES), messages)
     elif place is None:
         show = command_line("queue show", name)
-        more = "" if looked else f"; `{show}` counts the messages in other states"
+        more = "" if looked else f"; run `{show}` to count the messages in other states"
         echo(
             f"no matching messages; searched {messages_text(looked)} in state "
             f"{state_label(state)}{more}"

@@ -73,7 +73,7 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
     others = [peer.id for peer in config.cluster_nodes if peer.id != config.node_id]
     if others and not cluster_id:
         click.echo(
-            f"Before you start it, run this command on {', '.join(others)} too, with "
+            f"Before you start this node, run this command on {', '.join(others)} too, with "
             f"--cluster-id {id.hex()}"
         )
 

@@ -47,7 +47,7 @@ def task_text(seen: TaskView) -> str:
     if state == "FAILURE" and run is not None and run.state == "revoked":
         state = "FAILURE: it was revoked while running"
     elif result is not None and result.raftmq_unsent and state == result.status:
-        state += ": it was never sent, because an earlier task did not succeed"
+        state += ": it was never sent because an earlier task did not succeed"
     known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", state)]
     known += [
         ("message", f"{place.id} in queue {place.queue} ({state_label(place.state)})")

@@ -77,7 +77,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
         more = ""
         if status in ("FAILURE", "REJECTED", "LOST"):
             rerun, details = command_line("task retry", id), command_line("task show", id)
-            more = f"; `{rerun}` retries it, and `{details}` shows the cause"
+            more = f"; run `{details}` to see the cause, or `{rerun}` to retry it"
         echo(f"no longer queued: {id}, {how}{more}", err=True)
     unknown = [id for id in missing if id not in ended]
     if unknown and not as_json:
@@ -223,7 +223,7 @@ def again(
     how = Again(queue=filters.pop("queue"), force=force)
     if any(filters.values()):
         raise click.UsageError(
-            f"give a TASK_ID or filters, not both: {quoted(id)} was read as a TASK_ID. Quote a "
+            f"specify a TASK_ID or filters, not both: {quoted(id)} was read as a TASK_ID. Quote a "
             "value that contains spaces; --text searches for words"
         )
     if dry_run:

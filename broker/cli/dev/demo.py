@@ -175,7 +175,7 @@ class _Demo:
         leader = wait_for(lambda: self.cluster.leader_of(shard), READY_S, "a leader")
         assert leader is not None
         self.cluster.kill(leader)
-        self.log(f"kill -9 {leader.id}, the leader of shard {shard} with queue {QUEUE!r}")
+        self.log(f"kill -9 {leader.id}, the leader of shard {shard}, which holds queue {QUEUE!r}")
         return leader
 
     def _shard_of_queue(self) -> int:

@@ -59,7 +59,7 @@ def check(given: Mapping[str, Any], log_level: str, settled: LoadedSettings) -> 
     click.echo()
     for text in settled.of_services:
         click.echo(
-            f"{text} is ignored, because Kubernetes or Docker set it for a service of this name. "
+            f"{text} is ignored because Kubernetes or Docker set it for a service with this name. "
             f"To change the port, use {option(_field_of(text.partition('=')[0]))}"
         )
     if config is not None:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 REPLACE = (
     "The remaining damage cannot be repaired. Keep this directory for inspection, remove this "
-    "node from the cluster (raftmq cluster remove) and add one under a new name, with an empty "
+    "node from the cluster (raftmq cluster remove) and add a node under a new name with an empty "
     "directory (raftmq cluster add). The other nodes keep running in the meantime."
 )
 PAGE = 100
@@ -105,7 +105,7 @@ def repair_records(
     for place in places:
         if place.group in lost and place.database != "state":
             say(
-                f"{place}: not repaired: a copy cannot be checked, because the state of the group "
+                f"{place}: not repaired: a copy cannot be checked because the state of the group "
                 "is damaged too"
             )
             continue

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 NEXT_STEPS = (
     "`raftmq node repair` can replace damaged entries and bodies with copies from the other "
-    "nodes. Do not start this node before that, and never start it with an empty directory under "
-    "its old name."
+    "nodes. Do not start this node until it is repaired, and never start it with an empty "
+    "directory under its old name."
 )
 
 

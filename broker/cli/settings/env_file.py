@@ -22,7 +22,7 @@ from broker.system.text_files import decode_text
 PREFIX = "RAFTMQ_"
 _OURS = re.compile(r"(?<![A-Z0-9_])RAFT_?MQ[_-]?[A-Z0-9][A-Z0-9_-]*", re.IGNORECASE)
 _LINE_OF_OURS = re.compile(r"^[^\S\n]*(?:export\s+)?(RAFTMQ_\w+)[^\S\n]*=", re.MULTILINE)
-NO_SETTING = "is not a setting, and is ignored"
+NO_SETTING = "is not a setting and is ignored"
 _NO_EQUALS = "is ignored; write it as NAME=value"
 _IN_SINGLE_QUOTES = re.compile(r"[^=]*(?:PASSWORD|SECRET)[^\S\r\n]*=[^\S\r\n]*'")
 _TYPOGRAPHIC = re.compile("[\u2018-\u201e\xab].*[\u2018-\u201e\xbb]", re.DOTALL)
@@ -124,12 +124,12 @@ def _ignored_settings(binding: Binding, where: str) -> list[IgnoredSetting]:
     # An unclosed quote swallows the following lines into the value.
     swallowed = [
         IgnoredSetting(
-            ours, where, "is ignored, because it is inside a quote that starts on this line"
+            ours, where, "is ignored because it is inside a quote that starts on this line"
         )
         for ours in _LINE_OF_OURS.findall(text)
     ]
     if binding.error and not swallowed:
-        return [IgnoredSetting("", where, "is ignored, because it is not of the form NAME=value")]
+        return [IgnoredSetting("", where, "is ignored because it is not of the form NAME=value")]
     return swallowed
 
 

@@ -81,10 +81,10 @@ class ScheduleReader:
         holder = lock.holders[0] if lock is not None and lock.holders else None
         is_current = holder is None or (description and description.token >= holder.token)
         if holder is not None and not is_current and holder.held_ms > LATE_MS:
-            shown = "those of the previous scheduler" if description else "not shown"
+            shown = "the previous scheduler's entries are" if description else "none are"
             self._limits.note_gap(
-                f"The active scheduler for {name} has not published its entries, so they are "
-                f"{shown}. It may be running an earlier version."
+                f"The active scheduler for {name} has not published its entries, so "
+                f"{shown} shown. The active scheduler may be running an earlier version."
             )
         if description is None:
             return []
@@ -176,9 +176,9 @@ def _scheduler(name: str, lock: LockView | None, entries: list[EntryView]) -> Sc
             f"No RaftMQ scheduler is active for {name}. Runs sent by other schedulers, such as "
             "django-celery-beat, are not shown here."
         )
-        late = f"Unless one of them has taken over, {late}"
+        late = f"Unless another scheduler has taken over, {late}"
     else:
-        others = f"{standby:,} more {'is' if standby == 1 else 'are'}" if standby else "no other is"
+        others = f"{standby:,} more {'is' if standby == 1 else 'are'}" if standby else "none is"
         text = f"The scheduler for {name} on {holder.note} is active, and {others} on standby."
     if overdue:
         text += f" {late}"

@@ -147,7 +147,7 @@ class TimelineBuilder:
                 each.task_id == self._id or (each.queue, each.message) in places for each in held
             ):
                 text = (
-                    f"was requeued, because worker {worker.worker} was lost while it had the task"
+                    f"was requeued because worker {worker.worker} was lost before acknowledging it"
                 )
                 later = (
                     at for at, each in enumerate(merged) if (each.at_ms or 1 << 62) > worker.at_ms
@@ -239,7 +239,9 @@ class TimelineBuilder:
         if len(self._id) >= 32 and self._id in body and not body.startswith("["):
             # The body may be a pickle, which nodes never load. A substring match is enough, because
             # an ID this long cannot appear by coincidence.
-            self._limits.note_gap("The messages are not JSON, so the ID may also be an argument.")
+            self._limits.note_gap(
+                "The messages are not JSON, so the matching ID may be just a task argument."
+            )
             return trace._replace(followers=(Follower(self._id, "", trace.line.group_id),))
         return None
 

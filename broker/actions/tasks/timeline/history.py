@@ -67,7 +67,7 @@ class HistoryReader:
             return
         self.is_kept, self.oldest_ms = size.keep_ms > 0, size.oldest_ms
         if not self.is_kept:
-            limits.note_gap("Finished runs are not shown, because the task history is disabled.")
+            limits.note_gap("Finished runs are not shown because the task history is disabled.")
 
     def runs(self, wanted: TaskFilter, most: int, *, tracebacks: bool = False) -> FoundRuns:
         """Return up to `most` runs that match a filter, newest first."""

@@ -140,7 +140,7 @@ def unsent_sentence(name: str, before: TaskLine, obstacle: StallReason, now_ms: 
     """Explain why a task or group has no message. `before` is the task that it depends on."""
     how = state_text(before, obstacle, now_ms).rstrip(".")
     if before.state in views.UNSUCCESSFUL:
-        return f"{name} was not sent, because {before.task} {how}."
+        return f"{name} was not sent because {before.task} {how}."
     if before.state in views.FINAL_STATES:
         return f"{name} was not found. It follows {before.task}, which {how}."
     return f"{name} has not been sent. It follows {before.task}, which {how}."
@@ -292,7 +292,7 @@ def _chord_outlook(
     name = f"chord body {body.task}" if body is not None else "chord body"
     states = {part.state for part in tally.parts}
     if broken := [part for part in tally.parts if part.state in views.UNSUCCESSFUL]:
-        text = f"The {name} will not run, because a part did not succeed."
+        text = f"The {name} will not run because a part did not succeed."
         # A removed or lost task is finalized by a worker that consumes from its queue.
         queues = {part.queue for part in broken if part.state in ("revoked", "lost")}
         idle = sorted(queue for queue in queues if obstacle(queue) == NO_CONSUMER)
@@ -309,10 +309,10 @@ def _chord_outlook(
         return ""
     if tally.counted is not None:
         return (
-            f"The result backend has counted only {tally.counted:,}. Do all workers use the same "
-            "backend?"
+            f"The result backend has counted only {tally.counted:,} of the parts. Check that all "
+            "workers use the same backend."
         )
     return (
-        f"The {name} was not found. If this persists, a part was never sent, a part does not store "
-        "its result, or the result backend has lost the chord."
+        f"The {name} was not found. If this persists, the possible causes are that a part was "
+        "never sent, a part does not store its result, or the result backend has lost the chord."
     )

@@ -118,7 +118,8 @@ def _line(end: TaskEnd, **more: Any) -> TaskLine:
 def _note_for(message: MessageView, found: Status) -> str:
     if found in (Status.LOST, Status.REVOKED):
         has_expired = found is Status.REVOKED and not message.revoked
-        return f"{'it has expired, and ' if has_expired else ''}the next worker will finalize it"
+        prefix = "expired; " if has_expired else ""
+        return f"{prefix}a worker will record its final state"
     if found is not Status.DEAD:
         return ""
     if message.state == "parked":
