@@ -86,7 +86,7 @@ def single_node_members(node_id: str = "n1", peer_port: int = PEER_PORT) -> tupl
 class Config:
     """The settings of a node. An invalid value raises a `ConfigError` that names the option."""
 
-    node_id: str = common_setting("n1", "Name of this node. It must appear in --cluster-nodes.")
+    node_id: str = common_setting("n1", "Name of this node, which must appear in --cluster-nodes.")
     cluster_nodes: tuple[Peer, ...] = common_setting(
         single_node_members(),
         "All cluster members, as n1:host:peer-port,n2:host:peer-port,... If omitted, this "
@@ -115,7 +115,8 @@ class Config:
     http_port: int = common_setting(HTTP_PORT, "Port to listen on for HTTP.")
     http_names: str = setting(
         "",
-        "Additional host names that browsers may use, such as a reverse proxy's, as name,name,...",
+        "Additional host names that browsers may use to reach this node, such as the name of a "
+        "reverse proxy. Separate the names with commas.",
     )
     advertise_host: str = common_setting(
         "", "Address to advertise to clients, if different from --host."
@@ -130,18 +131,18 @@ class Config:
     )
 
     cluster_secret: str = secret_setting(
-        "Shared secret of at least 16 characters that nodes use to authenticate each other. "
-        "It must be the same on all nodes. Set it as an environment variable, not as an "
-        "option."
+        "Shared secret of at least 16 characters that nodes use to authenticate each other. It "
+        "must be the same on all nodes. Set it in an environment variable rather than on the "
+        "command line."
     )
     cluster_secret_file: str = common_setting(
         "",
-        "File containing the cluster secret. If it has several lines, the node uses the first "
-        "and accepts any of them.",
+        "File containing the cluster secret. If the file lists several secrets, one per line, the "
+        "node authenticates with the first and accepts any of them.",
     )
     admin_password: str = secret_setting(
-        "Initial password of the admin user in a new cluster. Set it as an environment "
-        "variable, not as an option."
+        "Initial password of the admin user in a new cluster. Set it in an environment variable "
+        "rather than on the command line."
     )
     admin_password_file: str = common_setting("", "File containing the admin password.")
     require_security: bool = common_setting(
@@ -151,7 +152,7 @@ class Config:
     )
     hold_upgrades: bool = setting(
         False,
-        "After an upgrade, keep new features disabled until `raftmq cluster finalize`, so "
+        "After an upgrade, keep new features disabled until you run `raftmq cluster finalize`, so "
         "that the nodes can still be rolled back.",
     )
     reset_admin: bool = setting(
@@ -175,8 +176,8 @@ class Config:
     )
     batch_delay_ms: int = setting(
         10,
-        "Maximum delay for batching acknowledgements and replication beyond the majority; 0 "
-        "disables batching.",
+        "Maximum delay for batching acknowledgements and writes to replicas that are not needed "
+        "for a majority; 0 disables batching.",
     )
     beat_ms: int = setting(1000, "Interval between heartbeats to each client.")
     grace_ms: int = setting(
@@ -201,8 +202,8 @@ class Config:
     )
     move_client_uses_min: int = setting(
         20,
-        "Minimum operations per heartbeat interval for a client to be moved to the node that "
-        "leads its queues; 0 disables moves.",
+        "Minimum number of operations per heartbeat interval that a client must perform to be "
+        "moved to the node that leads its queues; 0 disables moves.",
     )
     move_client_uses_max: int = setting(
         2000, "Clients with more operations per heartbeat interval than this are not moved."
@@ -224,15 +225,15 @@ class Config:
     )
     name_bytes_max: int = setting(255, "Maximum length of a name or routing key.")
     key_bytes_max: int = setting(512, "Maximum length of a result, chord or cache key.")
-    window_max: int = setting(65_535, "Maximum unacknowledged messages per consumer.")
+    window_max: int = setting(65_535, "Maximum number of unacknowledged messages per consumer.")
     queues_max: int = founding_limit(10_000, "queues")
     exchanges_max: int = founding_limit(10_000, "exchanges")
     bindings_max: int = founding_limit(100_000, "bindings")
     sessions_max: int = founding_limit(
         10_000,
         "sessions",
-        " With security enabled, a single user can open at most 90% of them, so that is the "
-        "effective limit if all clients share a user.",
+        " With security enabled, a single user can open at most 90% of the sessions, even if all "
+        "clients share that user.",
     )
     consumers_per_session_max: int = founding_limit(1000, "consumers per session")
     results_per_shard_max: int = founding_limit(
@@ -240,10 +241,10 @@ class Config:
     )
     parts_per_chord_max: int = founding_limit(100_000, "parts per chord")
     watched_per_session_max: int = setting(
-        100_000, "Maximum results that one client can wait for on this node."
+        100_000, "Maximum number of results that one client can wait for on this node."
     )
     watched_max: int = setting(
-        1_000_000, "Maximum results that all clients together can wait for on this node."
+        1_000_000, "Maximum number of results that all clients together can wait for on this node."
     )
     lease_ttl_ms_min: int = setting(500, "Minimum TTL of a lock.")
     lease_ttl_ms_max: int = setting(3_600_000, "Maximum TTL of a lock.")
@@ -262,26 +263,28 @@ class Config:
         1 << 20, "Maximum size of a cached value, capped by --body-bytes-max."
     )
     cached_per_session_max: int = setting(
-        100_000, "Maximum keys per shard that one client can cache locally."
+        100_000, "Maximum number of keys per shard that one client can cache locally."
     )
     cached_max: int = setting(
         1_000_000,
-        "Maximum cached copies per shard across all clients. Beyond this limit, clients do "
-        "not cache additional keys.",
+        "Maximum number of cached copies per shard across all clients. Beyond this limit, clients "
+        "do not cache additional keys.",
     )
     volatile_messages_max: int = setting(
-        10_000, "Maximum ready messages in an exclusive queue. Excess messages are dropped."
+        10_000,
+        "Maximum number of ready messages in an exclusive queue. Excess messages are dropped.",
     )
 
     # --- node resource limits -------------------------------------------------------------
 
     unconfirmed_bytes_max: int = setting(
         256 << 20,
-        "Maximum bytes waiting to be appended to one shard's log. Further writes are rejected.",
+        "Maximum number of bytes waiting to be appended to one shard's log. Further writes are "
+        "rejected.",
     )
     session_bytes_max: int = setting(
         128 << 20,
-        "Maximum bytes from one client waiting to be appended to a shard's log. Further "
+        "Maximum number of bytes from one client waiting to be appended to a shard's log. Further "
         "writes are rejected.",
     )
     large_bytes_per_s: int = setting(
@@ -290,35 +293,37 @@ class Config:
     )
     questions_max: int = setting(
         10_000,
-        "Maximum pending queue inspection requests on this node. Further requests are rejected.",
+        "Maximum number of pending queue inspection requests on this node. Further requests are "
+        "rejected.",
     )
     questions_bytes_max: int = setting(
         16 << 20,
         "Maximum total size of pending queue inspection requests. Further requests are rejected.",
     )
     unread_bytes_max: int = setting(
-        256 << 20, "Maximum bytes buffered for a slow client before it is disconnected."
+        256 << 20, "Maximum number of bytes buffered for a slow client before it is disconnected."
     )
     proposed_bytes_max: int = setting(
-        2 << 20, "Maximum bytes per shard that are awaiting replication to a majority."
+        2 << 20, "Maximum number of bytes per shard that are awaiting replication to a majority."
     )
     entry_bytes_max: int = setting(
         1 << 20,
-        "Maximum total size of the commands in a log entry. A single command may exceed it.",
+        "Maximum total size of the commands in a log entry. A single command may exceed this "
+        "limit.",
     )
-    entry_commands_max: int = setting(10_000, "Maximum commands in a log entry.")
+    entry_commands_max: int = setting(10_000, "Maximum number of commands in a log entry.")
     replay_commands_max: int = setting(
         200_000,
-        "Maximum commands, across all shards, to replay on restart. Exceeding it triggers a "
-        "checkpoint.",
+        "Maximum number of commands, across all shards, to replay on restart. Exceeding this "
+        "limit triggers a checkpoint.",
     )
     log_bytes_max: int = setting(
         64 << 20,
-        "Maximum growth of a shard's log since its last checkpoint. Exceeding it triggers a "
-        "checkpoint.",
+        "Maximum growth of a shard's log since its last checkpoint. Exceeding this limit triggers "
+        "a checkpoint.",
     )
     sweep_entries_max: int = setting(
-        512, "Maximum records per shard and tick that are scanned to reclaim space."
+        512, "Maximum number of records that each shard scans per tick to reclaim space."
     )
     store_bytes_max: int = setting(
         64 << 30,
@@ -326,15 +331,14 @@ class Config:
     )
     spare_bytes: int = setting(
         64 << 20,
-        "Space to keep free on the disk and in the data file, capped at 10% of each. Below "
-        "it, the cluster rejects new messages so that workers can use the remaining space to "
-        "drain the backlog. With 0, nothing is rejected and the node stops when a write "
-        "fails.",
+        "Space to keep free on the disk and in the data file, capped at 10% of each. When less is "
+        "free, the cluster rejects new messages so that workers can use the remaining space to "
+        "drain the backlog. With 0, nothing is rejected and the node stops when a write fails.",
     )
     memory_bytes_max: int = setting(
         0,
-        "Memory limit for the node. At 75% of it, the cluster rejects new messages. 0 uses "
-        "the limit of the container or systemd unit, or else the machine's memory.",
+        "Memory limit for the node. At 75% of this limit, the cluster rejects new messages. If 0, "
+        "the node uses the limit of the container or systemd unit, or else the machine's memory.",
     )
     journal_bytes: int = setting(
         1 << 20, "Size of the journal, which speeds up small writes; 0 disables it."
@@ -366,7 +370,7 @@ class Config:
         64 << 20, "Rate limit for transferring a snapshot to a new or lagging node."
     )
     snapshot_part_bytes: int = setting(
-        512 << 10, "Size of one snapshot chunk. A single message may exceed it."
+        512 << 10, "Size of one snapshot chunk. A single message may exceed this size."
     )
 
     def __post_init__(self) -> None:
@@ -479,7 +483,7 @@ class Config:
         message_bytes = self.body_bytes_max + self.header_bytes_max + FRAME_OVERHEAD_BYTES
         bounds = "the maximum cannot be below the minimum"
         ticks = "a follower must receive a heartbeat before it starts an election"
-        slow = "a leader cancels a snapshot after 5 seconds without a request"
+        slow = "a leader cancels a snapshot transfer if it receives no request for 5 seconds"
         part, log = self.snapshot_part_bytes // 4, "the log must accept the largest message"
         for low, high, least, why in (
             ("heartbeat_ticks", "election_ticks", self.heartbeat_ticks + 1, ticks),

@@ -206,7 +206,7 @@ class Channel(StdChannel):
         except RaftMQError as error:
             logger.error(
                 "revoked %s on the workers, but could not remove the queued messages from the "
-                "broker; repeat the revocation: %s",
+                "broker; retry the revocation: %s",
                 f"task {ids[0]}" if len(ids) == 1 else f"{len(ids)} tasks",
                 error,
             )

@@ -91,7 +91,7 @@ PATCHES: Final = (
             InstallPhase.TRANSPORT,
             f"{module}:detect_quorum_queues",
             "publishing.quorum_queues:without_quorum_queues",
-            "Celery would delay an ETA task in a quorum queue a second time.",
+            "Celery would delay an ETA task twice if it were sent to a quorum queue.",
             versions="those with this function",
             only_if_imported=module != _QUORUM_QUEUE_USERS[0],
         )
@@ -131,13 +131,15 @@ PATCHES: Final = (
         InstallPhase.WORKER,
         "celery.backends.base:Backend._call_task_errbacks",
         "worker.follow_ups:calling_errbacks_once",
-        "Celery can call errbacks twice. Before 5.7, one that raises also stops the others.",
+        "Celery can call errbacks twice. Before 5.7, an errback that raises also prevents the "
+        "others from running.",
     ),
     Patch(
         InstallPhase.WORKER,
         "celery.backends.base:Backend.mark_as_failure",
         "worker.workflows:failing_rest_of_chain",
-        "After a failure, groups, chords and tasks after an ignored result would stay pending.",
+        "When a chain fails, later groups, chords and tasks that follow an ignored result would "
+        "stay pending.",
     ),
     Patch(
         InstallPhase.WORKER,
@@ -161,7 +163,7 @@ PATCHES: Final = (
         InstallPhase.CONSUMER,
         "consumer:pool.apply_async",
         "worker.request:observing_runs",
-        "Thread and green pools report a killed task as a success, and some errors not at all.",
+        "Thread and green pools report a killed task as a success, and do not report some errors.",
     ),
     *(
         Patch(

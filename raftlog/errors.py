@@ -30,7 +30,7 @@ class DropReason(str, Enum):
     NO_LEADER = "no leader known"
     TRANSFERRING = "leadership is being transferred"
     UNCOMMITTED_LIMIT = "too many uncommitted bytes"
-    CHANGE_PENDING = "another membership change is not applied yet"
+    CHANGE_PENDING = "another membership change has not been applied yet"
     TOO_MANY_READS = "too many pending reads"
 
 

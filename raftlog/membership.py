@@ -105,9 +105,9 @@ def validate(membership: Membership) -> None:
     if not later <= outgoing or later & voters:
         raise ChangeInvalid("learners_next may contain only outgoing voters that are being removed")
     if membership.auto_leave and not outgoing:
-        raise ChangeInvalid("there is no membership change to end")
+        raise ChangeInvalid("there is no joint membership change to complete")
     if min(voters | outgoing | learners) <= 0:
-        raise ChangeInvalid("the id of a node must be a positive number")
+        raise ChangeInvalid("node IDs must be positive")
 
 
 def _apply_simple(current: Membership, change: Change) -> Membership:
@@ -126,7 +126,7 @@ def _enter_joint(current: Membership, change: Change) -> Membership:
 
 def _leave_joint(current: Membership) -> Membership:
     if not is_joint(current):
-        raise ChangeInvalid("there is no membership change to end")
+        raise ChangeInvalid("there is no joint membership change to complete")
     learners = tuple(sorted({*current.learners, *current.learners_next}))
     after = Membership(voters=current.voters, learners=learners)
     validate(after)

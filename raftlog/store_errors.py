@@ -21,17 +21,17 @@ from raftlog.errors import RaftError
 
 _UNCHANGED_NOTE = "Nothing was changed, and the other nodes are not affected."
 _DOUBLE_VOTE_WARNING = (
-    "Never start this node with an empty directory or an older copy, because it could vote twice "
-    "in one election."
+    "Never start this node with an empty directory or an older copy of its data: the node could "
+    "vote twice in one election."
 )
 CORRUPTION_HINT = (
-    f"{_UNCHANGED_NOTE} `raftmq node verify` lists all damaged records, and "
-    "`raftmq node repair` replaces them with copies from other nodes. If some cannot be replaced, "
-    f"remove this node and add one under a new name. {_DOUBLE_VOTE_WARNING}"
+    f"{_UNCHANGED_NOTE} `raftmq node verify` lists all damaged records, and `raftmq node repair` "
+    "replaces them with copies from other nodes. If any record cannot be replaced, remove this "
+    f"node and add a replacement with a new name. {_DOUBLE_VOTE_WARNING}"
 )
 RESTORE_FILE_HINT = (
-    f"{_UNCHANGED_NOTE} Restore the file exactly as this node last wrote it. If it is lost, "
-    f"remove this node and add one under a new name. {_DOUBLE_VOTE_WARNING}"
+    f"{_UNCHANGED_NOTE} Restore the file exactly as this node last wrote it. If the file is lost, "
+    f"remove this node and add a replacement with a new name. {_DOUBLE_VOTE_WARNING}"
 )
 
 

@@ -137,7 +137,7 @@ class Clock:
             self._is_doubted = False
             cluster.log(
                 "this node is using its own clock again because too few nodes are connected to "
-                f"form a majority, but {doubts} other nodes report that it is "
+                f"form a majority. However, {doubts} other nodes report that this clock is "
                 f"{(unix_ms - most) // 1000} s ahead. Correct the clock"
                 if doubts
                 else "this node's clock agrees with the other nodes again"
@@ -148,6 +148,7 @@ class Clock:
         if not self._is_doubted:
             self._is_doubted = True
             self._cluster.log(
-                f"this node's clock is {ahead_ms // 1000} s ahead of most other nodes and will be "
-                "ignored until they agree. Correct it, and synchronize all nodes with NTP"
+                f"this node's clock is {ahead_ms // 1000} s ahead of most other nodes' clocks and "
+                "will be ignored until it matches them. Correct the clock, and synchronize all "
+                "nodes with NTP"
             )

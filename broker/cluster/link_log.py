@@ -41,8 +41,8 @@ class PeerLog:
         else:
             cluster.log(
                 f"node {cluster.node} cannot reach any other node ({places}); retrying. Check "
-                "that they are running and that --cluster-nodes lists their peer ports. If both "
-                "are true, check their logs to see whether they are rejecting this node"
+                "that the other nodes are running and that --cluster-nodes lists their peer "
+                "ports. If so, check their logs to see whether they are rejecting this node"
             )
 
     def _log_unknown_nodes(self) -> None:

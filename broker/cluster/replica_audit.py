@@ -162,8 +162,8 @@ class Auditor:
             cluster.counters.audits_different += 1
             cluster.log(
                 f"the replicas of shard {shard.number} differ after entry {index} ({seen}). If a "
-                "majority agrees, the diverged node stops automatically. Otherwise all nodes "
-                "continue, and an operator must compare them"
+                "majority of the replicas agree, the diverged node will stop automatically. "
+                "Otherwise, all nodes will keep running, and an operator must compare the replicas"
             )
 
 

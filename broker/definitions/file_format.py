@@ -225,7 +225,7 @@ class _Reader:
             entry = unpack_arguments(entry)
         except (ValueError, msgspec.DecodeError) as error:
             raise InvalidDefinitions(
-                f"{place}: invalid {PACKED}: remove it or export again"
+                f"{place}: invalid {PACKED}: remove this field or export the definitions again"
             ) from error
         try:
             return msgspec.convert({"vhost": self._vhost, **entry}, kind)
@@ -308,7 +308,7 @@ class _Reader:
                 if to != each.apply_to:
                     self._skip(
                         f"{each.apply_to} of {what}",
-                        "there are no queue types, so it applies to all",
+                        "RaftMQ has no queue types, so the policy applies to all matching queues",
                     )
                 pattern = translate_pattern(each.pattern)
                 if pattern != each.pattern:

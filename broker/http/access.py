@@ -284,8 +284,8 @@ def require_role(request: web.Request, role: Role, vhost: str) -> None:
     if asker.user == NODE:
         raise AccessRefused(f"{needed}, but the cluster secret grants only {actual}. {AS_ADMIN}")
     raise AccessRefused(
-        f"{needed}, but user '{asker.user}' has {actual} there: an admin can change this with "
-        "`raftmq user grant`"
+        f"{needed}, but user '{asker.user}' has {actual} there: an admin can grant the required "
+        "role with `raftmq user grant`"
     )
 
 

@@ -42,7 +42,7 @@ _DEFERRED_TYPES: Final = {"Client": UserClient, "RunPage": RunPage, "TaskNumbers
 """Types that actions reference without importing them, to keep CLI startup fast."""
 _NUMBER: Final = number(ID_MAX)
 _NODE: Final = Body(NodeChange, "send a node name")
-_LEADER: Final = Body(LeaderChange, "send node and, for a transfer, shards")
+_LEADER: Final = Body(LeaderChange, "send `node` and, for a transfer, `shards`")
 
 
 def endpoint(

@@ -185,7 +185,7 @@ class LockHandlers:
     def _lost_error(self, place: _HoldKey) -> Refused:
         return Refused(
             f"token: you do not hold lock '{place.name}' with token {place.token} through node "
-            f"{self._node()}: it was lost, released, or acquired through another node",
+            f"{self._node()}: the lock was lost, released, or acquired through another node",
             Code.PRECONDITION_FAILED,
         )
 

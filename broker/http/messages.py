@@ -23,9 +23,9 @@ PAGES_MAX: Final = 50
 MESSAGE_CHANGES: Final[Mapping[str, str]] = {
     "purge": "Without ids, task, task_id or older_than, all ready messages are deleted.",
     "delete": "Send at least one of ids, task, task_id and older_than.",
-    "move": "Send either to, or exchange with an optional routing_key.",
+    "move": "Send either `to`, or `exchange` with an optional `routing_key`.",
     "requeue": "If state is omitted, dead letters are requeued.",
-    "redrive": "Without to or exchange, messages return to the queue that dead-lettered them.",
+    "redrive": "Without `to` or `exchange`, messages return to the queue that dead-lettered them.",
 }
 """The bulk operations on messages, each with the rule that its request fields must follow."""
 

@@ -48,7 +48,7 @@ _HELP = {
     "malformed_frames": "Frames dropped because they violate the protocol.",
     "refused": "Operations rejected.",
     "logins_refused": "Logins rejected for a missing or incorrect password, or a missing role.",
-    "turns": "Iterations of the node's loop that did work.",
+    "turns": "Iterations of the node's main loop, excluding idle ones.",
     "commits": "Commits to disk, either to the journal or directly to the store.",
     "commit_seconds": "Time spent committing to disk, including copying from the journal.",
     "cpu_throttled_seconds": "Time this node was throttled by a CPU limit.",
@@ -58,7 +58,7 @@ _HELP = {
     "sessions_opened": "Sessions opened by clients of this node.",
     "sessions_resumed": "Sessions resumed by clients of this node.",
     "sessions_expired": "Sessions that expired because the client did not reconnect in time.",
-    "elections": "Times that this node became the leader of a shard.",
+    "elections": "Number of times that this node became the leader of a shard.",
     "handovers": "Elections won through a leadership transfer from the previous leader.",
     "other_incarnation": "Records dropped because they belong to an earlier shard incarnation.",
     "audits": "Shard states hashed for replica consistency audits.",
@@ -198,13 +198,13 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     text = "1 while this node's shards reject new messages because it is out of space or memory."
     yield _gauge("no_room", text, bool(signs.no_room))
     yield from _pressure_families(signs)
-    text = "Duration of a stalled disk write that keeps this node out of service, otherwise 0."
+    text = "Duration of the stalled disk write that is keeping this node out of service; 0 if none."
     yield _gauge("disk_stalled_seconds", text, signs.stalled_s)
     text = "Open file descriptors, including connections."
     yield _gauge("open_files", text, signs.files_open or None)
     text = "Maximum number of open file descriptors. Absent if there is no limit."
     yield _gauge("open_files_max", text, signs.files_max or None)
-    text = "1 while anyone who can reach this node can use it, because security is off."
+    text = "1 while security is off and anyone who can reach this node can use it."
     yield _gauge("open_to_everybody", text, bool(status.open_to_everybody))
     text = "Configured cluster-wide limits."
     yield _gauges("limit", text, "limit", sorted(status.limits.items()))

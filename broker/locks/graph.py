@@ -166,9 +166,9 @@ def _cycle_text(circle: list[WaitEdge]) -> str:
     if len(domains) > 1:
         named = ", ".join(f"'{printable(domain)}'" for domain in domains)
         return (
-            f"Deadlock across the domains {named}. They are on different shards, so it cannot be "
-            "resolved automatically. If it persists, run `raftmq lock break` on one of these "
-            "locks:"
+            f"Deadlock across the domains {named}. These domains are on different shards, so the "
+            "deadlock cannot be resolved automatically. If it persists, run `raftmq lock break` "
+            "on one of these locks:"
         )
     return "Wait cycle, which resolves itself when any other holder releases a permit:"
 

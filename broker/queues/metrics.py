@@ -24,7 +24,7 @@ _HELP_TEXTS: Final = {
     "delivered": "Messages delivered to consumers by this node as leader.",
     "delivered_in_memory": "Messages delivered from memory queues.",
     "redelivered": "Deliveries of messages that had been delivered before.",
-    "lost": "Running tasks whose worker was lost, delivered to another worker for finalization.",
+    "lost": "Tasks of lost workers, delivered to another worker to record their final state.",
     "acked": "Messages acknowledged by consumers.",
     "acked_in_memory": "Messages acknowledged in memory queues.",
     "requeued": "Messages requeued by consumers.",

@@ -71,11 +71,11 @@ class Watchers:
         for key, digest in keys:
             if (shard, digest) not in mine:
                 if len(mine) >= limits.watched_per_session_max:
-                    text = f"the session is waiting for {len(mine)} results on this node"
-                    return _limit_rejection(f"{text}, which is the limit (watched_per_session_max)")
+                    text = f"the session has reached the limit of {len(mine)} awaited results"
+                    return _limit_rejection(f"{text} (watched_per_session_max)")
                 if self._count >= limits.watched_max:
-                    text = f"clients are waiting for {self._count} results on this node"
-                    return _limit_rejection(f"{text}, which is the limit (watched_max)")
+                    text = f"this node has reached the limit of {self._count} awaited results"
+                    return _limit_rejection(f"{text} (watched_max)")
                 mine[shard, digest] = None
                 self._count += 1
             each = watched.get(digest)

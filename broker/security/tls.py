@@ -291,7 +291,8 @@ def load_certificate(context: ssl.SSLContext, trust: TlsFiles, names: TlsFiles) 
     except (OSError, ValueError) as error:
         reason = getattr(error, "reason", None) or ""
         why = _WEAK.get(
-            reason, f"the certificate or its key is corrupt: copy both again ({_words(reason)})"
+            reason,
+            f"the certificate or its key is corrupt: copy both files again ({_words(reason)})",
         )
         raise ConfigError(f"{names.cert} {trust.cert}: {why}") from error
     if not is_shown:
@@ -303,7 +304,7 @@ def load_certificate(context: ssl.SSLContext, trust: TlsFiles, names: TlsFiles) 
 _WEAK: Final = {
     "EE_KEY_TOO_SMALL": "its key is too short to be secure: RSA keys need at least 2048 bits",
     "CA_KEY_TOO_SMALL": "its CA's key is too short to be secure: RSA keys need at least 2048 bits",
-    "CA_MD_TOO_WEAK": "it is signed with SHA-1 or MD5, which is insecure: have it reissued",
+    "CA_MD_TOO_WEAK": "its signature (SHA-1 or MD5) is insecure: have the certificate reissued",
 }
 """Messages for certificates that OpenSSL rejects as too weak."""
 
@@ -426,8 +427,8 @@ _FOR_CLIENTS: Final = {
         "in {variable}"
     ),
     Fault.WRONG_NAME: (
-        "its certificate is not valid for {host}: connect with a name that it covers, or have "
-        "{host} added to it"
+        "its certificate is not valid for {host}: connect with a name that the certificate "
+        "covers, or have the certificate reissued for {host}"
     ),
     Fault.EXPIRED: (
         "its certificate has expired: replace the --tls-cert and --tls-key files on that node"

@@ -223,8 +223,9 @@ class Node:
     def _exit_during_write(self) -> NoReturn:
         """Exit without closing the store, which an unfinished write is still using."""
         log.error(
-            "node %s is exiting with a disk write still in progress; it has confirmed nothing "
-            "from that write. Repair the disk and restart the node with the same data directory",
+            "node %s is exiting with a disk write still in progress; none of the data in that "
+            "write has been confirmed. Repair the disk and restart the node with the same data "
+            "directory",
             self.config.node_id,
         )
         os._exit(1)
@@ -311,7 +312,7 @@ class Node:
             self._stop(0)
             return
         log.info(
-            "node %s is stopping after it transfers leadership of its shards", self.config.node_id
+            "node %s will stop after transferring leadership of its shards", self.config.node_id
         )
         self._leave_by = self._loop.time() + self.config.leave_ms / 1000
         self.engine.leave()
@@ -390,8 +391,8 @@ class Node:
             counters.damaged_records += 1
             log.error(
                 "%s in %s. The node continues to run because it does not currently need this "
-                "record. Stop it when convenient, and run `raftmq node verify` and `raftmq node "
-                "repair`",
+                "record. When convenient, stop the node and run `raftmq node verify` and `raftmq "
+                "node repair`",
                 damage,
                 self.config.data_dir,
             )
@@ -467,7 +468,7 @@ class Node:
         else:
             # This is a bug in the broker. Stopping is safer than continuing with incorrect state.
             log.error(
-                "node %s is stopping because of an internal error; the other nodes continue",
+                "node %s is stopping because of an internal error; the other nodes keep running",
                 self.config.node_id,
                 exc_info=error,
             )
@@ -475,7 +476,7 @@ class Node:
 
     def _announce_failure(self, error: Exception) -> None:
         frames = self.engine.shutdown_frames(str(error))
-        others = " (the other nodes continue)" if frames else ""
+        others = " (the other nodes keep running)" if frames else ""
         log.error("node %s is stopping%s: %s", self.config.node_id, others, error)
         for node, frame in frames:
             self._transport.send_peer(node, frame)

@@ -120,7 +120,7 @@ def _advice(node: str, others: list[str], own: ClusterIdentity) -> str:
         f"{' and '.join(others)} created a second cluster that lists {node}, but this data "
         f"directory belongs to the cluster created by {members}. If the second cluster is empty, "
         f"stop its nodes, delete their data directories, and start {node} first so that they can "
-        f"join. Otherwise, remove them from --cluster-nodes on {node}"
+        f"join. Otherwise, remove the second cluster's nodes from --cluster-nodes on {node}"
     )
 
 

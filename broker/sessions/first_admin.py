@@ -22,7 +22,7 @@ Until then, creating the first user can also enable security.
 SECURITY_OFF_WARNING: Final = (
     f"created the first user, '{p.ADMIN_NAME}', but security is off: anyone who can reach a node "
     "has full access. Run `raftmq security status` to see which clients would be locked out, then "
-    "`raftmq security on` to enable it"
+    "`raftmq security on` to enable security"
 )
 
 

@@ -75,8 +75,8 @@ def permission_error_message(operation: p.AnyOperation, user: str, role: Role, v
     needed = MINIMUM_ROLE[type(operation)].name.lower()
     has = role.name.lower() if role else "no role"
     return (
-        f"{type(operation).__name__} needs the role {needed} in virtual host '{vhost}', but user "
-        f"'{user}' has {has}: an admin can grant it with `raftmq user grant`"
+        f"{type(operation).__name__} requires the {needed} role in virtual host '{vhost}', but "
+        f"user '{user}' has {has}: an admin can grant the required role with `raftmq user grant`"
     )
 
 
@@ -144,7 +144,7 @@ class AccessRules:
         )
         if role >= needed:
             return ""
-        return f"'{what}' needs the role {needed.name.lower()} in all virtual hosts (*)"
+        return f"'{what}' requires the {needed.name.lower()} role in all virtual hosts (*)"
 
     def _validate(self, operation: AccessOperation) -> str:
         """Return an error message if a user management operation is invalid, otherwise ""."""

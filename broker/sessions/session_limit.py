@@ -27,5 +27,5 @@ def too_many_sessions(cluster: Cluster, user: str) -> str:
         return ""
     return (
         f"user '{user}' has {own:,} of {most:,} sessions, and the rest are reserved for other "
-        "users: check for an application that leaks sessions, or increase sessions_max"
+        "users: check whether an application is leaking sessions, or increase sessions_max"
     )

@@ -118,7 +118,7 @@ class Resolver:
 
     def _resolve(self, key: tuple[int, str], lookup: Lookup) -> None:
         _, host = key
-        fault = "the name has no address"
+        fault = "the name does not resolve to any address"
         try:
             found = list(self._find(host))
             if found:

@@ -45,7 +45,7 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
         CounterMetricFamily("raftmq_task_run_seconds", text, labels=_OF_TASK),
         ((labels, task.ran_total_s) for labels, task, _ in tasks),
     )
-    text = "Fraction of a task's recent runs that failed; 0 if too few to be significant."
+    text = "Fraction of a task's recent runs that failed; 0 if not significant."
     yield with_samples(
         GaugeMetricFamily("raftmq_task_failing_ratio", text, labels=_OF_TASK),
         ((labels, failing_share(task, now_ms)) for labels, task, now_ms in tasks),
@@ -55,7 +55,7 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
         GaugeMetricFamily("raftmq_task_slowdown_ratio", text, labels=_OF_TASK),
         ((labels, slowdown(task)) for labels, task, _ in tasks),
     )
-    text = "Process crashes of a task in the last few minutes; 0 if too few to be significant."
+    text = "Process crashes of a task in the last few minutes; 0 if not significant."
     yield with_samples(
         GaugeMetricFamily("raftmq_task_recent_crashes", text, labels=_OF_TASK),
         ((labels, crash_loop_size(task)) for labels, task, _ in tasks),

@@ -57,7 +57,10 @@ class TaskRoutes:
         if isinstance(operation, wire.SearchHistory | wire.ListFailures):
             operation = replace(operation, filter=_with_recorded_ids(operation.filter))
             if is_fold_label(operation.filter.cause):
-                plans.reject_if("cause names a group of causes; filter by task and error instead")
+                plans.reject_if(
+                    "this `cause` value combines several failure causes; filter by task and error "
+                    "instead"
+                )
         plans.reject_if(_fault(operation))
         if why := self._cluster.lacks(Feature.TASK_RECORDS):
             text = f"the task history is not available yet: {why}"
@@ -84,7 +87,7 @@ class TaskRoutes:
                 return plans.make_query(plans.TOPOLOGY, DEPLOYS, vhost)
             case wire.MarkDeploy():
                 if not operation.name.strip():
-                    plans.reject_if("the name of the deploy is empty")
+                    plans.reject_if("the deploy name must not be empty")
                 if operation.at_ms > self._cluster.unix_ms + AHEAD_MS_MAX:
                     plans.reject_if("the time of the deploy is in the future")
                 command: Any = convert_struct(wire.DeployMark, operation, caller)
@@ -100,7 +103,7 @@ class TaskRoutes:
         """
         cluster = self._cluster
         if decode_end(operation.end) is None:
-            plans.reject_if("end is not a valid run record, or exceeds a limit")
+            plans.reject_if("`end` is not a valid run record or exceeds a limit")
         if not cluster.use_feature(Feature.RECORDED_RUNS):
             why = cluster.lacks(Feature.RECORDED_RUNS)
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
@@ -112,7 +115,7 @@ class TaskRoutes:
         """Return the position at which a search resumes in each shard that has more rows."""
         if after and len(after) != len(self._shards):
             plans.reject_if(
-                "after must be the `next` value from an earlier response of this cluster"
+                "`after` must be the `next` value from an earlier response of this cluster"
             )
         listed = after or [NEWEST] * len(self._shards)
         return {

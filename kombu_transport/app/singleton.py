@@ -93,7 +93,7 @@ def acquire_or_abort(task: Any, lock: Lock) -> None:
         if task.acks_late:
             # The task has not run yet, so it is safe to have it redelivered once the broker is
             # reachable again.
-            raise Reject(f"cannot get the lock of this task: {error}", requeue=True) from error
+            raise Reject(f"cannot acquire this task's lock: {error}", requeue=True) from error
         raise
     except ResourceExhausted as error:
         _republish(task, str(error))
@@ -105,7 +105,7 @@ def acquire_or_abort(task: Any, lock: Lock) -> None:
         return
     holders = [one.note for one in view.holders]
     who = (
-        f"lock {view.name} of domain {view.domain} is held by "
+        f"lock {view.name} in domain {view.domain} is held by "
         f"{', '.join(holders) or 'another task'}"
     )
     if any(note.partition(" ")[0] == request.id for note in holders):
@@ -140,7 +140,7 @@ def _acquire(task: Any, lock: Lock) -> LockView | None:
         view = get_lock_client(task.app).locks.show(lock.name, lock.domain)
         if view is not None and (view.held or view.waiting):
             return view
-    return _republish(task, f"lock {lock.name} of domain {lock.domain} is not granted yet")
+    return _republish(task, f"lock {lock.name} in domain {lock.domain} has not been granted yet")
 
 
 def _republish(task: Any, why: str) -> NoReturn:
@@ -158,7 +158,7 @@ def _republish(task: Any, why: str) -> NoReturn:
         again.apply_async(add_to_parent=False)
     except OperationalError as error:
         raise Reject(
-            f"this task must wait, but cannot be published again: {error}", requeue=True
+            f"cannot republish this task to run it later: {error}", requeue=True
         ) from error
     logger.info("Task %s[%s] will try again in %g s: %s", task.name, request.id, pause, why)
     raise Ignore(why)
@@ -342,7 +342,8 @@ def _validate_options(kind: type[SingletonTask]) -> None:
     names = isinstance(key, list | tuple) and all(isinstance(one, str) for one in key)
     if not (key is None or isinstance(key, str) or callable(key) or names):
         raise ConfigError(
-            f"singleton_key is {key!r}; it must be argument names, a function or None"
+            f"singleton_key is {key!r}; it must be an argument name, a list of argument names, a "
+            "function or None"
         )
     if kind.singleton_on_running not in ON_RUNNING:
         known = ", ".join(ON_RUNNING)

@@ -139,7 +139,7 @@ class ChordMixin:
             lambda results: results.chord_part_nowait(key, part, data, index=index, ttl=ttl),
             bring,
             on_refusal=lambda error: logger.error(
-                "chord %r: cannot count task %s: %s", group_id, task_id, error
+                "chord %r: cannot record the completion of task %s: %s", group_id, task_id, error
             ),
             go_on=lambda progress: (
                 partial(as_task, go_on, progress)

@@ -54,7 +54,7 @@ class CrashCounter:
         if not message.is_task:
             return False
         if deliveries % WARN_EVERY == 0:
-            text = "Task %s[%s] was delivered %d times. It may be crashing its workers."
+            text = "Task %s[%s] has been delivered %d times and may be crashing workers."
             logger.warning(text, headers["task"], headers["id"], deliveries)
         if not self._limit or deliveries <= self._limit:
             return False

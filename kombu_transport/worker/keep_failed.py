@@ -22,7 +22,7 @@ class KeepFailedTasks(bootsteps.StartStopStep):
         if FAILED_TASKS in parent.app.amqp.queues.consume_from:
             raise ConfigError(
                 f"workers must not consume from {FAILED_TASKS}, which stores failed tasks: to "
-                f"retry them, use `raftmq queue redrive {FAILED_TASKS}`"
+                f"retry those tasks, run `raftmq queue redrive {FAILED_TASKS}`"
             )
         parent.app.raftmq_keeps_failed = True
         extend_requests(parent.app)

@@ -285,7 +285,9 @@ class TrackedRequest(Request):
         try:
             count_in_chord(self, meta)
         except Exception:  # from the result backend; the task must not fail
-            logger.exception("Cannot count task %s[%s] in its chord", self.name, self.id)
+            logger.exception(
+                "Cannot record the completion of task %s[%s] in its chord", self.name, self.id
+            )
         return meta
 
     def _retry_worker_lost(self, error: BaseException, exc_info: Any) -> Any:

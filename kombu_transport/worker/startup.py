@@ -95,8 +95,9 @@ class ExtendWorker(bootsteps.StartStopStep):
         enable_read_ahead(app, consumer.prefetch_multiplier)
         if missing := missing_names(app=app, consumer=consumer):
             logger.warning(
-                "Celery %s lacks %s. Tasks run, but this worker records no history and does not "
-                "finalize lost or removed tasks. Upgrade RaftMQ, or use a supported Celery.",
+                "Celery %s lacks %s. This worker will run tasks, but will not record their "
+                "history or the final state of lost or removed tasks. Upgrade RaftMQ, or use a "
+                "supported version of Celery.",
                 celery.__version__,
                 ", ".join(missing),
             )

@@ -98,7 +98,7 @@ def _verify_intact(path: Path) -> Report:
     report = verify_locked(path)
     if report.damages:
         raise StoreCorrupt(
-            f"{path} was not compacted, because it is damaged: {report.damages[0]}. "
+            f"{path} was not compacted because it is damaged: {report.damages[0]}. "
             f"{CORRUPTION_HINT}"
         )
     return report

@@ -125,14 +125,14 @@ class Repair:
         run = f"entries {first} to {last}" if first < last else f"entry {first}"
         if not 0 < first <= last <= state.last_index:
             raise RepairRefused(
-                f"{run} cannot be replaced, because the log of group {group} ends at entry "
+                f"{run} cannot be replaced because the log of group {group} ends at entry "
                 f"{state.last_index}"
             )
         starts = self._chains_before(txn, group, state, first)
         ends = self._chains_of(txn, group, state, last)
         if not starts or not ends:
             raise RepairRefused(
-                f"{run} of group {group} cannot be replaced, because no local checksum remains to "
+                f"{run} of group {group} cannot be replaced because no local checksum remains to "
                 "verify the replacement"
             )
         for start in starts:
@@ -215,7 +215,7 @@ class Repair:
         except CorruptRecord as error:
             raise RepairRefused(
                 f"the state of group {group} is damaged, so replacements cannot be verified: "
-                "remove this node from the cluster and add one under a new name"
+                "remove this node from the cluster and add a replacement with a new name"
             ) from error
 
     def _commit(self, fill: Callable[[Txn], None]) -> None:
@@ -243,7 +243,7 @@ def open_repair(path: Path) -> Iterator[Repair]:
         with open_stopped(path) as (env, records):
             if records.meta is None:
                 raise StoreCorrupt(
-                    f"{path} has no data yet, because the node's first startup was interrupted"
+                    f"{path} has no data yet because the node's first startup was interrupted"
                 )
             with env.begin() as txn:
                 records.format(txn)

@@ -79,7 +79,7 @@ def verify_locked(path: Path) -> Report:
         records.open_existing(env)
         if records.meta is None:
             raise StoreCorrupt(
-                f"{path} has no data yet, because the node's first startup was interrupted"
+                f"{path} has no data yet because the node's first startup was interrupted"
             )
         puts = read_unmerged_puts(path, env, records)
         if not puts:

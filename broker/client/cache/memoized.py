@@ -168,8 +168,8 @@ def _unique_name(function: Callable[..., Any]) -> str:
     if "<locals>" in name and getattr(function, "__closure__", None):
         around = ", ".join(function.__code__.co_freevars)
         raise InvalidArgument(
-            f"name: {name} is a closure over {around}, so its instances may return different "
-            "results; pass name= to identify this one"
+            f"name: {name} is a closure over {around}, so functions with this name may return "
+            "different results; pass a unique name="
         )
     return name
 

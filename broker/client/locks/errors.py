@@ -72,7 +72,7 @@ def lost(hold: Hold, reason: str | None = None) -> LockError:
         if hold.lost
         else f"{describe_lock(domain, name)} with token {hold.token} may be lost: {reason}"
     )
-    text += ". Stop the work it protects. To continue, release the lock and acquire it again"
+    text += ". Stop the work that the lock protects. To continue, release and reacquire the lock"
     return LockLost(text, name=name, domain=domain, token=hold.token)
 
 
@@ -129,9 +129,9 @@ def lock_timeout_error(request: LockCall, wait: float | None, *, unanswered: boo
     if unanswered:
         text = (
             f"the cluster did not confirm {within} whether {describe_lock(domain, name)} was "
-            f"{_requested_action(request)}. {_describe_remaining_hold(request)}"
-            f"{_describe_late_grant(request)}. Check with `raftmq status` "
-            "that the cluster has a majority, then try again"
+            f"{_requested_action(request)}. "
+            f"{_describe_remaining_hold(request)}{_describe_late_grant(request)}. Run `raftmq "
+            "status` to check that a majority of the nodes is running, then try again"
         )
     else:
         text = (

@@ -306,9 +306,9 @@ def _skip_if_ready(message: MessageView) -> str:
 
 def _skip_if_unmovable(message: MessageView) -> str:
     if message.revoked:
-        return "the task was revoked, and a worker must still record its final state"
+        return "the task was revoked, and a worker has yet to record the task's final state"
     return (
-        "the task's worker was lost, and another worker must still record its final state"
+        "the task's worker was lost, and another worker has yet to record the final state"
         if message.lost
         else _skip_if_busy(message)
     )

@@ -56,7 +56,7 @@ def check_name(field: str, name: str) -> None:
     """Raise `InvalidArgument` unless `name` is a string of at most 255 bytes."""
     size = check_text(field, name)
     if size > NAME_BYTES_MAX:
-        raise InvalidArgument(f"{field} has {size} bytes, the limit is {NAME_BYTES_MAX}")
+        raise InvalidArgument(f"{field} has {size} bytes; the limit is {NAME_BYTES_MAX}")
 
 
 def check_names(**names: str) -> None:
@@ -83,7 +83,7 @@ def check_key(field: str, key: str) -> None:
     if not size:
         raise InvalidArgument(f"{field} is empty")
     if size > KEY_BYTES_MAX:
-        raise InvalidArgument(f"{field} has {size} bytes, the limit is {KEY_BYTES_MAX}")
+        raise InvalidArgument(f"{field} has {size} bytes; the limit is {KEY_BYTES_MAX}")
 
 
 def checked_keys(keys: Iterable[str]) -> list[str]:

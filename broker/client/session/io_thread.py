@@ -237,8 +237,8 @@ class IoThread:
             self.check()
             if not waiter.wait(ends - time.monotonic()):
                 raise DeadlineExceeded(
-                    f"{group.unconfirmed} messages ({group.unconfirmed_bytes} bytes) are still not "
-                    f"confirmed after {timeout:g} s, so this message was not sent"
+                    f"{group.unconfirmed} messages ({group.unconfirmed_bytes} bytes) were still "
+                    f"unconfirmed after {timeout:g} s, so this message was not sent"
                 )
             self.check()
 

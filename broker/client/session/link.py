@@ -33,7 +33,7 @@ NOT_REACHABLE = "not reachable"
 _CHECK_PORT = f"check that this is a node's client port (--port, default {PORT})"
 NOT_A_CLIENT_PORT = f"reachable, but uses a different protocol: {_CHECK_PORT}"
 CLOSED_EARLY = (
-    f"reachable, but closes new connections: it may be busy. If this persists, {_CHECK_PORT}"
+    f"reachable, but closes new connections: the node may be busy. If this persists, {_CHECK_PORT}"
 )
 
 _UP = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)

@@ -117,7 +117,7 @@ def _options(query: str, *, tls: bool) -> dict[str, str]:
             text = "the supported options are ca=FILE, cert=FILE, key=FILE and password_file=FILE"
             raise ConfigError(f"URL query: {text}; {_ESCAPES}")
         if name in TLS_OPTIONS and not tls:
-            raise ConfigError("URL query: ca, cert and key require TLS: use raftmqs://")
+            raise ConfigError("URL query: ca, cert and key require TLS; use raftmqs://")
         found[name] = unquote(value)
     if "key" in found and "cert" not in found:
         raise ConfigError("URL query: key requires cert")

@@ -169,7 +169,7 @@ def select_retries(
     """
     wanted = replace(wanted, states=wanted.states or FAILED)
     if not set(wanted.states) <= set(FAILED):
-        raise InvalidArgument("only tasks in the states failure, rejected and lost can be retried")
+        raise InvalidArgument("only tasks whose state is failure, rejected or lost can be retried")
     began_ms = int(time.time() * 1000)
     kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs left"))
     contents = ((run, decode_kept_message(message)) for run, message in islice(kept, RUNS_MAX + 1))
@@ -373,7 +373,7 @@ def send_retries(
         try:
             send_retry_batch(client, chosen, some)
         except Refused as error:
-            rest = "some tasks may have been sent; repeat with the same filters to send the rest"
+            rest = "some tasks may have been sent; retry with the same filters to send the rest"
             raise type(error)(f"{error}; {rest}", error.code) from error
         say(f"sent {total - len(left):,} of {total:,} tasks")
     # The remaining runs have been dropped from the history since they were selected.

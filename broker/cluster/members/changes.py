@@ -138,7 +138,7 @@ class MembershipChanges:
             case kind if kind in LEADER_CHANGES:
                 return self._change_leaders(change)
             case _:
-                return Verdict(Code.INVALID_ARGUMENT, f"unknown type of change {change.kind!r}")
+                return Verdict(Code.INVALID_ARGUMENT, f"unknown change type {change.kind!r}")
 
     def _finalize(self) -> Verdict | None:
         cluster = self._cluster
@@ -186,7 +186,7 @@ class MembershipChanges:
             return _rejection(self._why_unreachable(name))
         if len(members.present) >= NODES_MAX:
             return _rejection(
-                f"the cluster has reached the limit of {NODES_MAX} nodes: remove one first"
+                f"the cluster has reached the limit of {NODES_MAX} nodes: remove a node first"
             )
         running = self._change_in_progress()
         if running:
@@ -277,8 +277,8 @@ class MembershipChanges:
         if node.state is NodeState.LEAVING:
             return Verdict(
                 OK,
-                f"{name} is leaving: its replicas are moving to other nodes, after which it stops "
-                "automatically; run `raftmq cluster members` to see the progress",
+                f"{name} is leaving: it will stop automatically once its replicas have moved to "
+                "other nodes; run `raftmq cluster members` to see the progress",
             )
         left = [other for other in self._voters() if other != name]
         if not left:
@@ -410,7 +410,7 @@ class MembershipChanges:
         other = "replicas are moving" if members.version > 1 else "the cluster is being created"
         return (
             f"another change is in progress ({'; '.join(what) or other}) and {shards} not "
-            "finished: wait until `raftmq cluster members` shows that it is complete"
+            "finished: wait until `raftmq cluster members` shows that the change is complete"
         )
 
     def _quorum_error(self, voters: list[str], *, is_even: bool = False) -> str:
@@ -425,7 +425,7 @@ class MembershipChanges:
             if len(now) < majority(len(kept.voters)):
                 return (
                     f"shard {number} has no majority because only {len(now)} of its "
-                    f"{len(kept.voters)} nodes are running: start the others first"
+                    f"{len(kept.voters)} nodes are running: start the other nodes first"
                 )
             after = cluster.replicas(number, voters, is_even=is_even)
             silent = sorted(node for node in after if raft_id(node) not in live)

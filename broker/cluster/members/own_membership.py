@@ -63,7 +63,7 @@ class OwnMembership:
             if frame.target_disk in (b"", disk):
                 return True
             self._cluster.report_malformed(
-                f"dropped a frame from {frame.sender[:64]!r} because it is addressed to a "
+                f"dropped a frame from {frame.sender[:64]!r} because the frame is addressed to a "
                 "different data directory"
             )
             return False
@@ -140,7 +140,7 @@ def wrong_directory_message(name: str) -> str:
     """Return the message for a node that has an unexpected data directory."""
     return (
         f"node {name} is not using the data directory that is registered with the cluster, so its "
-        "votes and acknowledgements do not count. Start it with its original directory. If that "
-        f"is lost, run `raftmq cluster remove {name}`, add this machine under a new name, and "
-        "start it with --join and an empty directory"
+        "votes and acknowledgements do not count. Start the node with its original directory. If "
+        f"that directory is lost, run `raftmq cluster remove {name}`, add this machine under a "
+        "new name, and start it with --join and an empty directory"
     )

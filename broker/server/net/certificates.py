@@ -227,7 +227,7 @@ _PEER_LINK_ERRORS: Final = {
         "all nodes, or add every CA to that file"
     ),
     Fault.WRONG_NAME: (
-        "its certificate is not valid for this name: have it reissued for the name in "
+        "its certificate is not valid for this name: have the certificate reissued for the name in "
         "--cluster-nodes"
     ),
     Fault.EXPIRED: (

@@ -275,7 +275,7 @@ class HttpPort:
             self._full_at = self._loop.time()
             log.warning(
                 "the HTTP port has reached its limit of %d connections, %d of which are from %s: "
-                "each new connection now closes one from that address",
+                "a connection from that address will be closed for each new connection",
                 len(self._visits),
                 len(same),
                 visit.address,

@@ -87,14 +87,13 @@ class PeerAuthenticator:
         if not self.asked() or self.is_authenticated(link):
             return ""
         if not self._own_proof:
-            return "the accepting node has no cluster secret: set --cluster-secret-file on it"
+            return "the accepting node has no cluster secret: set its --cluster-secret-file"
         if not link.sealed:
             return (
-                "the connecting node does not use TLS: set --tls-cert and --cluster-secret-file "
-                "on it"
+                "the connecting node does not use TLS: set its --tls-cert and --cluster-secret-file"
             )
         if not link.proof:
-            return "the connecting node has no cluster secret: set --cluster-secret-file on it"
+            return "the connecting node has no cluster secret: set its --cluster-secret-file"
         return "the cluster secrets do not match: use the same --cluster-secret-file on all nodes"
 
     def _is_valid(self, proof: bytes) -> bool:

@@ -209,5 +209,5 @@ def _bind_port(host: str, port: int, option: str, **how: Any) -> Port:
     except OSError as error:
         raise ConfigError(
             f"cannot listen on {join_address(host, port)} ({error.strerror or error}): choose "
-            f"another --{option}, or stop the process that uses it"
+            f"another --{option}, or stop the process that is using the port"
         ) from error
