@@ -151,8 +151,8 @@ def _slow_disk(given: argparse.Namespace, command: str, machine: str) -> str:
 
 
 def _crowd(given: argparse.Namespace, command: str, machine: str) -> str:
-    crowds = [crowd.measure(given.clients, tls) for tls in (False, True)]
-    return crowd_report.block(crowds, command, machine)
+    storms = [crowd.measure(given.clients, tls) for tls in (False, True)]
+    return crowd_report.block(storms, command, machine)
 
 
 def _memory(given: argparse.Namespace, command: str, machine: str) -> str:

@@ -31,7 +31,7 @@ from tests.support.cluster import Cluster, ClusterError, ClusterNode, die_with_p
 
 PROCESSES = 4
 CONNECTING = 25
-"""Concurrent initial connections per process. After the kill, all clients reconnect at once."""
+"""Concurrent initial connections per process. After the kill, all clients reconnect together."""
 QUEUE = "crowd"
 USER = "worker"
 STEP_S = 180.0

@@ -17,14 +17,14 @@ ROWS: dict[str, Callable[[StormResult], str]] = {
 }
 
 
-def block(crowds: Sequence[StormResult], command: str, machine: str) -> str:
+def block(storms: Sequence[StormResult], command: str, machine: str) -> str:
     """Return the method and results as Markdown, with one column per run."""
     lines = [
-        ["Measurement", *("TLS and passwords" if seen.tls else "Plaintext" for seen in crowds)]
+        ["Measurement", *("TLS and passwords" if seen.tls else "Plaintext" for seen in storms)]
     ]
-    lines += [[what, *map(figure, crowds)] for what, figure in ROWS.items()]
+    lines += [[what, *map(figure, storms)] for what, figure in ROWS.items()]
     return (
-        f"{blocks.measured_with(command, machine)} {crowds[0].clients:,} clients connect to the "
+        f"{blocks.measured_with(command, machine)} {storms[0].clients:,} clients connect to the "
         f"leader of shard 0, {PROCESSES * CONNECTING} at a time, and each fetches a message. That "
         "node is then killed, so they all reconnect simultaneously.\n\n"
         f"{blocks.markdown(lines)}"

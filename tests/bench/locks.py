@@ -131,7 +131,7 @@ def _handover(cluster: Cluster, redis_url: str | None, rounds: int, seconds: flo
             counts[who] += len(turns)
             got = sorted(turns)
             gaps = [after[0] - before[1] for before, after in pairwise(got)]
-            assert min(gaps) > 0, "two held it at once"
+            assert min(gaps) > 0, "two clients held the lock concurrently"
             figures[who].seconds += gaps
             shares = statistics.multimode(turn[2] for turn in turns)
             most[who] = max(most[who], max(map([t[2] for t in turns].count, shares)) / len(turns))
@@ -192,7 +192,7 @@ def contender(
 def _many_locks(cluster: Cluster, held: int, waiting: int, rounds: int, calls: int) -> None:
     nodes = cluster.running
     pids = [node.process.pid for node in nodes if node.process is not None]
-    with Client(cluster.url) as client, Client(cluster.url, timeout=WAIT_S) as crowd:
+    with Client(cluster.url) as client, Client(cluster.url, timeout=WAIT_S) as load_client:
         # Machine load varies during the run, so an empty shard is measured as a control.
         pairs = {
             "in the loaded shard": raftmq_pair(client, "beside"),
@@ -200,15 +200,15 @@ def _many_locks(cluster: Cluster, held: int, waiting: int, rounds: int, calls: i
         }
         empty = alternating(pairs, rounds, calls)
         before = memory(nodes).anonymous
-        _all(crowd, [lambda seq: OpenLease(seq, "", LEASE, LEASE_MS)])
-        took_s, cpu_us = _acquired(crowd, pids, held, lambda n: (f"held-{n:07}", 1))
+        _all(load_client, [lambda seq: OpenLease(seq, "", LEASE, LEASE_MS)])
+        took_s, cpu_us = _acquired(load_client, pids, held, lambda n: (f"held-{n:07}", 1))
         after_held = memory(nodes).anonymous
         print(f"\n{held:,} locks: {held / took_s:,.0f}/s, {cpu_us:.0f} us of all nodes each")
         print(f"  memory of a node (RssAnon): {before:.0f} -> {after_held:.0f} MiB, ", end="")
         print(f"{(after_held - before) * 2**20 / held:,.0f} bytes per lock")
         # Queue ten waiters, each with its own agent, on some of the held locks.
         took_s, cpu_us = _acquired(
-            crowd, pids, waiting, lambda n: (f"held-{n // 10:07}", 2 + n), done=False
+            load_client, pids, waiting, lambda n: (f"held-{n // 10:07}", 2 + n), done=False
         )
         after_waits = memory(nodes).anonymous
         print(f"{waiting:,} waits: {waiting / took_s:,.0f}/s, {cpu_us:.0f} us each; ", end="")

@@ -83,22 +83,22 @@ def main() -> None:
     parser.add_argument("--profile", action="store_true", help="print a CPU profile")
     given = parser.parse_args()
     began = time.monotonic()
-    crowd = LargeCluster(given.nodes, given.shards, given.sessions)
-    crowd.run(10 * TICKS_PER_S)
+    cluster = LargeCluster(given.nodes, given.shards, given.sessions)
+    cluster.run(10 * TICKS_PER_S)
     print(
         f"{given.nodes} nodes, {given.shards:,} shards: bootstrapped in "
         f"{time.monotonic() - began:.0f} s, {memory_mib():,.0f} MiB",
         flush=True,
     )
-    _measure(crowd, given.seconds, profile=False)
+    _measure(cluster, given.seconds, profile=False)
     began = time.monotonic()
-    _open_sessions(crowd, given.sessions)
+    _open_sessions(cluster, given.sessions)
     print(
         f"{given.sessions:,} sessions: opened in {time.monotonic() - began:.0f} s, "
         f"{memory_mib():,.0f} MiB",
         flush=True,
     )
-    _measure(crowd, given.seconds, profile=given.profile)
+    _measure(cluster, given.seconds, profile=given.profile)
 
 
 def memory_mib() -> float:
@@ -106,39 +106,39 @@ def memory_mib() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 
-def _open_sessions(crowd: LargeCluster, sessions: int) -> None:
-    names = list(crowd.engines)
+def _open_sessions(cluster: LargeCluster, sessions: int) -> None:
+    names = list(cluster.engines)
     for first in range(0, sessions, AT_ONCE * len(names)):
         for number in range(first, min(first + AT_ONCE * len(names), sessions)):
             token = number.to_bytes(16, "big")
             client = {"hostname": f"host{number % 997}", "pid": str(number), "product": "bench"}
             hello = p.Hello(p.VERSION, 0, token, "/", "guest", {}, 0, client)
-            crowd.say_as(names[number % len(names)], b"client %d" % number, hello)
-        crowd.run(1)
-    opened = sum(1 for _ in crowd.engines["n1"].status().sessions)
+            cluster.send_as(names[number % len(names)], b"client %d" % number, hello)
+        cluster.run(1)
+    opened = sum(1 for _ in cluster.engines["n1"].status().sessions)
     assert opened == sessions, f"only {opened} sessions are open"
 
 
-def _measure(crowd: LargeCluster, seconds: int, *, profile: bool) -> None:
-    crowd.reset_statistics()
+def _measure(cluster: LargeCluster, seconds: int, *, profile: bool) -> None:
+    cluster.reset_statistics()
     gc.collect()
     gc.disable()  # one node would be charged for scanning the memory of all nodes
     profiler = cProfile.Profile()
     if profile:
         profiler.enable()
-    crowd.run(seconds * TICKS_PER_S)
+    cluster.run(seconds * TICKS_PER_S)
     profiler.disable()
     gc.enable()
-    ((busiest, most_s),) = crowd.busy_s.most_common(1)
-    mean = crowd.busy_s.total() / len(crowd.engines) / seconds
-    sent = max(crowd.frame_bytes.values()) / seconds
+    ((busiest, most_s),) = cluster.busy_s.most_common(1)
+    mean = cluster.busy_s.total() / len(cluster.engines) / seconds
+    sent = max(cluster.frame_bytes.values()) / seconds
     print(
         f"  idle: {mean:.1%} of a core, the busiest, {busiest}, {most_s / seconds:.1%}; longest "
-        f"tick {crowd.longest_tick_s * 1000:.0f} ms\n"
+        f"tick {cluster.longest_tick_s * 1000:.0f} ms\n"
         f"  to other nodes: {sent / 1000:,.0f} kB/s, largest frame "
-        f"{crowd.largest_frame / 1000:,.1f} kB"
+        f"{cluster.largest_frame / 1000:,.1f} kB"
     )
-    engine = crowd.engines["n1"]
+    engine = cluster.engines["n1"]
     looks_s = repeat(engine.client_frames, number=1, repeat=LOOKS)
     print(f"  scan for responses, twice per iteration: {median(looks_s) * 1e6:,.0f} µs")
     began = time.thread_time()

@@ -105,9 +105,9 @@ def _punctuality(client: Client, per_second: int, seconds: int, what: str) -> No
 
 def _idle_consumers(cluster: Cluster, client: Client, count: int) -> None:
     before = _throughput(cluster, client)
-    crowd = [Client(cluster.url, timeout=60.0) for _ in range(IDLE_CHANNELS)]
+    idle_clients = [Client(cluster.url, timeout=60.0) for _ in range(IDLE_CHANNELS)]
     for number in range(count):
-        other = crowd[number % len(crowd)]
+        other = idle_clients[number % len(idle_clients)]
         queue = f"idle-{number % 100}"
         if number < 100:
             other.declare_queue(queue)
@@ -115,7 +115,7 @@ def _idle_consumers(cluster: Cluster, client: Client, count: int) -> None:
         channel.set_prefetch(1)
         channel.consume(queue)
     during = _throughput(cluster, client)
-    for other in crowd:
+    for other in idle_clients:
         other.close()
     after = _throughput(cluster, client)
     print(

@@ -65,7 +65,7 @@ class AuthCluster(ThreeNodes):
     def ask(self, identity: bytes, operation, node: str = "n1") -> p.AnyAnswer:
         """Send an operation and return its response, or None after 2 simulated seconds."""
         self.heard[identity] = []
-        self.say_as(node, identity, operation)
+        self.send_as(node, identity, operation)
         for _ in range(40):
             self.run(1)
             if told := [each for each in self.heard[identity] if not isinstance(each, p.Beat)]:

@@ -115,7 +115,7 @@ class LockClient:
         token = self.identity.ljust(16, b"!")
         hello = p.Hello(p.VERSION, self.session, token, "/", "guest", {}, 0, {})
         hello = msgspec.structs.replace(hello, **fields)  # type: ignore[arg-type]
-        self.say(hello)
+        self.send(hello)
         self.three_nodes.run_until(lambda: any(isinstance(a, p.Welcome) for a in self.heard))
 
     def receive(self, node: str, answers: list[p.AnyAnswer]) -> None:
@@ -134,9 +134,9 @@ class LockClient:
                 case _:
                     pass
 
-    def say(self, operation: p.AnyOperation) -> None:
+    def send(self, operation: p.AnyOperation) -> None:
         """Send an operation without waiting for its response."""
-        self.three_nodes.say_as(self.node, self.identity, operation)
+        self.three_nodes.send_as(self.node, self.identity, operation)
 
     def next(self) -> int:
         self.seq += 1
@@ -147,7 +147,7 @@ class LockClient:
 
         Returns None if the response is only a confirmation, or if there is no reply yet.
         """
-        self.say(operation)
+        self.send(operation)
         self.three_nodes.settle()
         answer = self.answers.get(self.seq)
         return answer.value if isinstance(answer, p.Replied) else None

@@ -1,7 +1,7 @@
 """An in-process three-node cluster with virtual time and in-memory disks, for short tests.
 
     three_nodes = ThreeNodes()          starts all nodes and waits until they are ready
-    three_nodes.say(p.Publish(...))     sends as a client of n1 and returns the responses
+    three_nodes.send(p.Publish(...))     sends as a client of n1 and returns the responses
     three_nodes.run(ticks)              advances the clock
 
 Frames are delivered immediately and in order. A node whose engine raises a fatal error is removed,
@@ -127,14 +127,14 @@ class ThreeNodes:
             self.run(1)
         raise AssertionError(f"not within {ticks} ticks: {self.logs[-10:]}")
 
-    def say(self, *operations: p.AnyOperation) -> list[p.AnyAnswer]:
+    def send(self, *operations: p.AnyOperation) -> list[p.AnyAnswer]:
         """Send as the default client, process all work, and return the responses."""
         self.told = []
-        self.say_as("n1", CLIENT, *operations)
+        self.send_as("n1", CLIENT, *operations)
         self._run_until_idle()
         return self.told
 
-    def say_as(self, node: str, identity: bytes, *operations: p.AnyOperation) -> None:
+    def send_as(self, node: str, identity: bytes, *operations: p.AnyOperation) -> None:
         """Pass a client's operations to a node without running the cluster."""
         frame = p.encode_operations(1, list(operations))
         self._do(node, lambda engine: engine.client_frame(identity, frame))

@@ -60,8 +60,8 @@ Open = Callable[..., Any]
 
 
 @pytest.fixture
-def look(chromium: Any, cluster: Cluster) -> Iterator[Open]:
-    """Yield a function that opens the dashboard in a new tab: `look("#/queues", dark=True)`."""
+def open_page(chromium: Any, cluster: Cluster) -> Iterator[Open]:
+    """Yield a function that opens a dashboard tab: `open_page("#/queues", dark=True)`."""
     faults: list[str] = []
     contexts = []
 

@@ -17,7 +17,7 @@ class Shop:
 
     def __init__(self, url: str, directory: Path) -> None:
         self.url, self.directory = url, directory
-        self.mended = directory / "mended"
+        self.fixed = directory / "fixed"
         self.app = Celery("shop", broker=url, backend=url, set_as_current=False)
         self.client = Client(url)
 
@@ -38,7 +38,7 @@ class Shop:
             concurrency=2,
             application="tests.browser.shop_app",
             arguments=("--without-mingle", "--without-gossip"),
-            environment={"SHOP_MENDED": str(self.mended)},
+            environment={"SHOP_FIXED": str(self.fixed)},
         )
 
     def send(self, task: str, *arguments: object, **options: Any) -> str:

@@ -18,10 +18,10 @@ ODD = "<img src=x onerror=\"document.title='run'\"> \u202e\U0001f355 50% #1?&=+/
 
 @app.task(name="shop.orders.pay")  # type: ignore[untyped-decorator]
 def pay(order: int, currency: str = "") -> str:
-    """Fail if `currency` is empty, unless the file named by `SHOP_MENDED` exists."""
+    """Fail if `currency` is empty, unless the file named by `SHOP_FIXED` exists."""
     time.sleep(0.004)
-    mended = os.environ.get("SHOP_MENDED", "")
-    if not currency and not os.path.exists(mended):
+    fixed = os.environ.get("SHOP_FIXED", "")
+    if not currency and not os.path.exists(fixed):
         raise KeyError("currency")
     return f"paid {order}"
 

@@ -25,7 +25,7 @@ DRAWN = "new Promise((done) => requestAnimationFrame(() => setTimeout(done)))"
 PAGES, SHARE, MEASURED_S = 10, 0.1, 20.0
 
 
-def test_ten_open_dashboards_use_little_node_cpu(look: Open, cluster: Cluster) -> None:
+def test_ten_open_dashboards_use_little_node_cpu(open_page: Open, cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         for number in range(20):
             client.declare_queue(f"usual{number}")
@@ -42,7 +42,7 @@ def test_ten_open_dashboards_use_little_node_cpu(look: Open, cluster: Cluster) -
         "#/failures",
     )
     for number in range(PAGES):
-        look(places[number % len(places)])
+        open_page(places[number % len(places)])
     process = psutil.Process(node.process.pid)
 
     def used_s() -> float:
@@ -53,13 +53,13 @@ def test_ten_open_dashboards_use_little_node_cpu(look: Open, cluster: Cluster) -
     assert (used_s() - used) / (time.monotonic() - began) < SHARE
 
 
-def test_cluster_page_shows_lagging_node(look: Open, cluster: Cluster) -> None:
+def test_cluster_page_shows_lagging_node(open_page: Open, cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("ahead")
         gone = next(n for n in cluster.nodes[1:] if n is not cluster.leader_of_queue("ahead"))
         cluster.kill(gone)
         publish(client, "ahead", 30)
-        page = look("#/cluster")
+        page = open_page("#/cluster")
         row = page.locator("tbody tr").filter(has_text=gone.id)
         row.get_by_text("disconnected").wait_for()
         row.get_by_title(re.compile(rf"{gone.id} is a follower, [\d,]+ entr")).first.wait_for()
@@ -68,13 +68,15 @@ def test_cluster_page_shows_lagging_node(look: Open, cluster: Cluster) -> None:
         row.get_by_text("member").wait_for()
 
 
-def test_thousands_of_queues_are_filtered_and_sorted_quickly(look: Open, cluster: Cluster) -> None:
+def test_thousands_of_queues_are_filtered_and_sorted_quickly(
+    open_page: Open, cluster: Cluster
+) -> None:
     with Client(cluster.url) as client, ThreadPoolExecutor(64) as pool:
         for queue in client.inspect("queues"):  # left over from other tests
             client.delete_queue(queue["name"])
         list(pool.map(client.declare_queue, [f"many{number:04}" for number in range(QUEUES)]))
         publish(client, "many4321", 3)
-    page = look("#/queues")
+    page = open_page("#/queues")
     page.get_by_text("50 of 5,000").wait_for()
     hide(page)  # stop polling, so that refreshes are not measured
     first = page.locator("tbody tr").first
@@ -104,14 +106,14 @@ def test_thousands_of_queues_are_filtered_and_sorted_quickly(look: Open, cluster
 
 
 def test_dashboard_survives_failure_of_leader_and_of_its_own_node(
-    look: Open, cluster: Cluster
+    open_page: Open, cluster: Cluster
 ) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("kept")
         publish(client, "kept", 2)
         leader = cluster.leader_of_queue("kept")
         own = next(node for node in cluster.nodes if node is not leader)
-        page = look("#/queues/%2F/kept", node=own)
+        page = open_page("#/queues/%2F/kept", node=own)
         page.locator("tbody tr").nth(1).wait_for()
         page.evaluate("window.same = true")
         cluster.kill(leader)

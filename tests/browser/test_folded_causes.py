@@ -18,11 +18,11 @@ pytestmark = pytest.mark.browser
 
 
 def test_row_for_other_messages_links_to_runs_with_its_exception_class(
-    look: Open, cluster: Cluster, tmp_path: Path
+    open_page: Open, cluster: Cluster, tmp_path: Path
 ):
     with Shop(cluster.url, tmp_path) as shop, shop.worker():
         shop.run(*((ODD, word(number)) for number in range(CAUSES_MAX + 5)))
-    page = look("#/failures")
+    page = open_page("#/failures")
     page.get_by_text("205 runs failed, with too many causes to list them all.").wait_for()
     causes = rows(page, "Failures by cause")
     expect(causes.nth(1).get_by_role("button", name="Retry 1")).to_have_count(1)

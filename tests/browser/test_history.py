@@ -63,8 +63,8 @@ def headline(page: Any, text: str) -> Any:
     return page.locator(".headline").filter(has_text=text)
 
 
-def test_headline_names_failing_task_and_links_to_traceback(look: Open, shop: Shop) -> None:
-    page = look()
+def test_headline_names_failing_task_and_links_to_traceback(open_page: Open, shop: Shop) -> None:
+    page = open_page()
     first = page.locator(".headline").first
     first.get_by_text(
         f"{PAY} has been failing since deploy 3f2a1c (44% of runs): KeyError 'currency'"
@@ -75,8 +75,8 @@ def test_headline_names_failing_task_and_links_to_traceback(look: Open, shop: Sh
     page.get_by_text('raise KeyError("currency")').first.wait_for()
 
 
-def test_failure_causes_can_be_filtered_by_deploy(look: Open, shop: Shop) -> None:
-    page = look()
+def test_failure_causes_can_be_filtered_by_deploy(open_page: Open, shop: Shop) -> None:
+    page = open_page()
     page.get_by_role("link", name="Failures", exact=True).click()
     causes = rows(page, "Failures by cause")
     page.get_by_text("14 runs failed, with 2 causes.").wait_for()
@@ -87,8 +87,8 @@ def test_failure_causes_can_be_filtered_by_deploy(look: Open, shop: Shop) -> Non
     expect(rows(page, "Runs")).to_have_count(11)
 
 
-def test_sorting_by_run_time_shows_slowest_task(look: Open, shop: Shop) -> None:
-    page = look()
+def test_sorting_by_run_time_shows_slowest_task(open_page: Open, shop: Shop) -> None:
+    page = open_page()
     names = rows(page, "Task names")
     expect(names.first).to_contain_text(re.compile(rf"{PAY}\s*25\s*11 \(44%\).*{CURRENCY}"))
     page.get_by_role("button", name="Run time").click()
@@ -103,8 +103,8 @@ def test_sorting_by_run_time_shows_slowest_task(look: Open, shop: Shop) -> None:
     assert plot.locator("path.line0").get_attribute("d").count("L") <= 1, "no line without runs"
 
 
-def test_search_finds_runs_by_argument(look: Open, shop: Shop) -> None:
-    page = look()
+def test_search_finds_runs_by_argument(open_page: Open, shop: Shop) -> None:
+    page = open_page()
     page.get_by_role("searchbox").fill("order 4711")
     page.keyboard.press("Enter")
     page.get_by_role("button", name="Search for 4711").click()
@@ -115,13 +115,13 @@ def test_search_finds_runs_by_argument(look: Open, shop: Shop) -> None:
 
 
 def test_search_leads_to_page_that_explains_why_chord_is_stuck(
-    look: Open, cluster: Cluster, tmp_path: Path
+    open_page: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/chord", tmp_path) as shop, shop.worker():
         part = shop.app.signature
         chord([part(MAIL, (4711,)), part(MAIL, (4712,), queue="slow")], app=shop.app)(part(MAIL))
         shop.wait_for(1)
-        page = look("#/?vhost=chord")
+        page = open_page("#/?vhost=chord")
         page.get_by_role("searchbox").fill("4711")
         page.get_by_role("button", name="Search", exact=True).click()
         rows(page, "Runs").get_by_role("link", name=MAIL).click()
@@ -129,8 +129,8 @@ def test_search_leads_to_page_that_explains_why_chord_is_stuck(
         shop.client.delete_queue("slow")
 
 
-def test_run_list_supports_filters_and_paging(look: Open, shop: Shop) -> None:
-    page = look("#/tasks")
+def test_run_list_supports_filters_and_paging(open_page: Open, shop: Shop) -> None:
+    page = open_page("#/tasks")
     page.get_by_text("Latest 50 runs").wait_for()
     for text in ("Latest 100 runs", "115 runs, as of"):
         page.get_by_role("button", name="Show older runs").click()
@@ -146,9 +146,9 @@ def test_run_list_supports_filters_and_paging(look: Open, shop: Shop) -> None:
     page.locator(".fault").get_by_text("soon").wait_for()
 
 
-def test_search_continues_after_empty_pages_and_can_be_stopped(look: Open, shop: Shop) -> None:
+def test_search_continues_after_empty_pages_and_can_be_stopped(open_page: Open, shop: Shop) -> None:
     """Only a history of millions of runs has empty pages, so the first responses are faked."""
-    page = look("#/queues")
+    page = open_page("#/queues")
     held: list[Any] = []
     page.route(re.compile(r"/history\?"), lambda route: held.append(route))
 
@@ -191,10 +191,10 @@ def bar_tooltips(page: Any) -> dict[str, str]:
 
 
 def test_bar_chart_shows_values_and_keeps_them_after_restart(
-    look: Open, shop: Shop, cluster: Cluster
+    open_page: Open, shop: Shop, cluster: Cluster
 ) -> None:
     next_slice()
-    page = look("#/?since=10m")
+    page = open_page("#/?since=10m")
     before = bar_tooltips(page)
     values = "\n".join(before.values())
     for word, count in (("succeeded", 101), ("failed", 14)):
@@ -210,7 +210,7 @@ def test_bar_chart_shows_values_and_keeps_them_after_restart(
     cluster.kill(node)
     cluster.restart(node)
     cluster.wait_ready()
-    page = look("#/?since=10m", node=node)
+    page = open_page("#/?since=10m", node=node)
     assert bar_tooltips(page) == before
     for button, title in (("Day", "Runs per 15 minutes"), ("Week", "Runs per 2 hours")):
         page.get_by_role("button", name=button).click()
@@ -218,8 +218,8 @@ def test_bar_chart_shows_values_and_keeps_them_after_restart(
         expect(rows(page, "Task names").first).to_contain_text("11 (44%)")
 
 
-def test_clicking_bar_lists_its_runs(look: Open, shop: Shop) -> None:
-    page = look(f"#/tasks?name={PAY}&since=7d")
+def test_clicking_bar_lists_its_runs(open_page: Open, shop: Shop) -> None:
+    page = open_page(f"#/tasks?name={PAY}&since=7d")
     plot = page.get_by_role("group", name="Runs per")
     plot.locator("path.failed").click(force=True)
     page.get_by_role("heading", name="Tasks", exact=True).wait_for()
@@ -229,21 +229,21 @@ def test_clicking_bar_lists_its_runs(look: Open, shop: Shop) -> None:
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 def test_task_pages_have_no_serious_accessibility_violations(
-    look: Open, shop: Shop, dark: bool
+    open_page: Open, shop: Shop, dark: bool
 ) -> None:
     one = f"#/tasks?id={shop.client.tasks.failures()[0].example_id}"
-    assert accessibility_violations(look(dark=dark), (*PLACES, one), dark) == {}
+    assert accessibility_violations(open_page(dark=dark), (*PLACES, one), dark) == {}
 
 
 def test_unusual_names_and_errors_are_escaped_and_fit_phone_screen(
-    look: Open, cluster: Cluster, tmp_path: Path
+    open_page: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/odd", tmp_path) as shop, shop.worker() as worker:
         worker.wait_ready()
         shop.client.tasks.mark_deploy(ODD[:60])
         shop.run(*[(ODD, ODD)] * 6)
     shown = ODD.replace("\u202e", "\\u202e")
-    page = look("#/?vhost=odd", phone=True)
+    page = open_page("#/?vhost=odd", phone=True)
     headline(page, "<img src=x").get_by_role("button", name="Retry 6…").click()
     page.get_by_role("dialog").get_by_text(shown, exact=True).wait_for()
     confirm(page, "Cancel")
@@ -264,12 +264,12 @@ def test_unusual_names_and_errors_are_escaped_and_fit_phone_screen(
 
 
 def test_bulk_retry_sends_each_failed_run_once(
-    look: Open, shop: Shop, cluster: Cluster, tmp_path: Path
+    open_page: Open, shop: Shop, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/again", tmp_path) as own, own.worker() as worker:
         worker.wait_ready()
         own.run(*((PAY, order) for order in range(7)), (PACK, 1))
-        page = look("#/?vhost=/")
+        page = open_page("#/?vhost=/")
         page.get_by_label("Virtual host").select_option("again")
         row = rows(page, "Failures by cause").filter(has_text=CURRENCY)
         row.get_by_role("button", name="Retry 7…").click()
@@ -279,7 +279,7 @@ def test_bulk_retry_sends_each_failed_run_once(
         assert page.evaluate("document.activeElement.textContent") == "Cancel"
         own.run((PAY, 99))  # fails after the dry run, so the confirmation excludes it
         assert own.runs() == 9, "the dry run has sent nothing"
-        own.mended.touch()
+        own.fixed.touch()
         confirm(page, "Retry 7")
         page.get_by_text("7 tasks were retried.").wait_for()
         own.wait_for(16)
@@ -292,7 +292,7 @@ def test_bulk_retry_sends_each_failed_run_once(
 
 
 def test_workers_page_shows_crashed_worker_and_its_lost_task(
-    look: Open, cluster: Cluster, tmp_path: Path
+    open_page: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/dying", tmp_path) as shop:
         with shop.worker("doomed") as doomed:
@@ -300,11 +300,11 @@ def test_workers_page_shows_crashed_worker_and_its_lost_task(
             id = shop.send("shop.export", str(tmp_path / "begun"))
             eventually((tmp_path / "begun").exists, 30.0, "the task to begin")
             doomed.kill()
-        page = look("#/workers?vhost=dying")
+        page = open_page("#/workers?vhost=dying")
         rows(page, "Stopped and lost workers").get_by_role("link", name="shop.export").wait_for()
         with shop.worker("calm"):
             shop.wait_for(1)
-    page = look()
+    page = open_page()
     headline(page, "1 running task was lost with worker doomed@test").get_by_role(
         "link", name="1 running task"
     ).click()
@@ -324,22 +324,22 @@ def test_workers_page_shows_crashed_worker_and_its_lost_task(
 
 
 def test_few_failures_are_shown_in_headline_without_warning(
-    look: Open, cluster: Cluster, tmp_path: Path
+    open_page: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/few", tmp_path) as shop, shop.worker() as worker:
         worker.wait_ready()
         shop.run((PACK, 1), *[(PACK, 2, "Main Street")] * 3)
-    page = look("#/?vhost=few")
+    page = open_page("#/?vhost=few")
     few = headline(page, "1 of 4 runs failed in the last hour in virtual host few")
     few.get_by_role("button", name="Retry 1…").wait_for()
     assert page.get_by_text("The cluster is healthy").count() == 0
 
 
-def test_dashboard_explains_disabled_history(look: Open, shop: Shop) -> None:
+def test_dashboard_explains_disabled_history(open_page: Open, shop: Shop) -> None:
     """This test deletes the history, so it must run after the others that use it."""
     shop.client.tasks.keep(keep_ms=0)
     eventually(lambda: not shop.client.tasks.size().tasks, 30.0, "the history to be empty")
-    page = look("#/?vhost=/")
+    page = open_page("#/?vhost=/")
     page.get_by_text("The task history is disabled").wait_for()
     page.get_by_text("These failures are not in the task history.").wait_for()
     expect(rows(page, "Task names").first).to_contain_text("11 (44%)")

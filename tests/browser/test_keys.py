@@ -14,11 +14,11 @@ pytestmark = pytest.mark.browser
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
-def test_queue_page_lists_fairness_keys(look: Open, cluster: Cluster) -> None:
+def test_queue_page_lists_fairness_keys(open_page: Open, cluster: Cluster) -> None:
     with Client(cluster.url) as client:
         fill(client, "mail", {MARKUP: 50, None: 40, **{f"c{n}": n for n in range(1, 30)}})
         client.hold_key("mail", "c29", 600)
-    page = look("#/queues/%2F/mail")
+    page = open_page("#/queues/%2F/mail")
     page.get_by_role("tab", name="Fairness keys").click()
     rows = page.get_by_role("table", name="Fairness keys").get_by_role("row")
     page.get_by_text("20 of 31 keys").wait_for()

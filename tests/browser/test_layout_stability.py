@@ -31,10 +31,10 @@ def top_of(page: Any, text: str) -> float:
     return float(box["y"])
 
 
-def test_drawing_charts_does_not_shift_layout(look: Open, client: Client) -> None:
+def test_drawing_charts_does_not_shift_layout(open_page: Open, client: Client) -> None:
     client.declare_queue("aimed")
     publish(client, "aimed", 3)
-    page = look("#/queues/%2F/aimed")
+    page = open_page("#/queues/%2F/aimed")
     page.locator("tbody tr").nth(2).wait_for()
     page.get_by_role("button", name="shop.tasks.pay 3").wait_for()
     before = top_of(page, "Delete all…")
@@ -42,11 +42,11 @@ def test_drawing_charts_does_not_shift_layout(look: Open, client: Client) -> Non
     assert top_of(page, "Delete all…") == before
 
 
-def test_rows_do_not_move_under_pointer(look: Open, client: Client) -> None:
+def test_rows_do_not_move_under_pointer(open_page: Open, client: Client) -> None:
     for name, size in (("rows-a", 5), ("rows-b", 3)):
         client.declare_queue(name)
         publish(client, name, size)
-    page = look("#/queues?filter=rows-&sort=-Ready")
+    page = open_page("#/queues?filter=rows-&sort=-Ready")
     rows = page.locator("tbody tr")
     rows.nth(1).get_by_text("3", exact=True).wait_for()
     box = rows.nth(1).bounding_box()
@@ -71,8 +71,8 @@ def test_rows_do_not_move_under_pointer(look: Open, client: Client) -> None:
     rows.first.get_by_text("rows-b").wait_for()
 
 
-def test_menu_position_is_same_on_all_pages(look: Open) -> None:
-    page = look()
+def test_menu_position_is_same_on_all_pages(open_page: Open) -> None:
+    page = open_page()
     places = "[...document.querySelectorAll('nav a')].map((link) => link.getBoundingClientRect().x)"
     settle(page)
     first = page.evaluate(places)
@@ -81,16 +81,16 @@ def test_menu_position_is_same_on_all_pages(look: Open) -> None:
         assert page.evaluate(places) == first, place
 
 
-def test_selected_tab_is_visible_on_phone(look: Open, client: Client) -> None:
+def test_selected_tab_is_visible_on_phone(open_page: Open, client: Client) -> None:
     client.declare_queue("narrow")
-    page = look("#/queues/%2F/narrow?state=parked", phone=True)
+    page = open_page("#/queues/%2F/narrow?state=parked", phone=True)
     box = page.get_by_role("tab", name="Dead").bounding_box()
     assert box is not None
     assert box["x"] + box["width"] <= 390
 
 
-def test_chart_shows_values_on_hover_and_its_scale_ignores_short_bursts(look: Open) -> None:
-    page = look()
+def test_chart_shows_values_on_hover_and_its_scale_ignores_short_bursts(open_page: Open) -> None:
+    page = open_page()
     plot = page.get_by_role("group", name="Messages per second")
     plot.locator("path").first.wait_for(state="attached")
     plot.hover()
@@ -110,9 +110,9 @@ def test_chart_shows_values_on_hover_and_its_scale_ignores_short_bursts(look: Op
     assert told == [8, [[100, 130]], 143]
 
 
-def test_chart_has_gap_for_time_when_tab_was_hidden(look: Open, client: Client) -> None:
+def test_chart_has_gap_for_time_when_tab_was_hidden(open_page: Open, client: Client) -> None:
     client.declare_queue("unseen")
-    page = look("#/queues/%2F/unseen")
+    page = open_page("#/queues/%2F/unseen")
     line = page.locator(".plot path").first
     sync_api.expect(line).to_have_attribute("d", re.compile("^M[^M]*L"), timeout=WAIT_MS)
     hide(page)
@@ -121,8 +121,8 @@ def test_chart_has_gap_for_time_when_tab_was_hidden(look: Open, client: Client) 
     sync_api.expect(line).to_have_attribute("d", re.compile("L.*M"), timeout=WAIT_MS)
 
 
-def test_numbers_are_formatted_and_decoded_without_misleading_rounding(look: Open) -> None:
-    told = look().evaluate("""async () => {
+def test_numbers_are_formatted_and_decoded_without_misleading_rounding(open_page: Open) -> None:
+    told = open_page().evaluate("""async () => {
         const { duration, share } = await import("/page/parts.js");
         const { decode } = await import("/page/live.js");
         const { topOf, burstsOf } = await import("/page/charts.js");
@@ -142,11 +142,11 @@ def test_numbers_are_formatted_and_decoded_without_misleading_rounding(look: Ope
     ]
 
 
-def test_task_filter_matches_part_of_name(look: Open, client: Client) -> None:
+def test_task_filter_matches_part_of_name(open_page: Open, client: Client) -> None:
     client.declare_queue("filtered")
     for task in ("shop.orders.pack", "shop.orders.ship", "shop.mail"):
         publish(client, "filtered", 2, task=task)
-    page = look("#/queues/%2F/filtered")
+    page = open_page("#/queues/%2F/filtered")
     page.locator("tbody tr").nth(5).wait_for()
     page.get_by_label("Task", exact=True).fill("PACK")
     sync_api.expect(page.locator("tbody tr")).to_have_count(2)
@@ -159,7 +159,9 @@ def test_task_filter_matches_part_of_name(look: Open, client: Client) -> None:
     sync_api.expect(page.locator("tbody tr")).to_have_count(2)
 
 
-def test_worker_has_one_row_and_its_description_is_escaped(look: Open, cluster: Cluster) -> None:
+def test_worker_has_one_row_and_its_description_is_escaped(
+    open_page: Open, cluster: Cluster
+) -> None:
     name = NAMES["script"]
     with Client(cluster.url) as worker, Client(cluster.url):
         worker.declare_queue("held")
@@ -167,7 +169,7 @@ def test_worker_has_one_row_and_its_description_is_escaped(look: Open, cluster: 
         delivery = worker.channel().get("held")
         tasks = [["<i>1</i>", name, 1_700_000_000_000]]
         worker.describe({"worker": name, "slots": 1, "running": 1, "tasks": tasks})
-        page = look("#/workers")
+        page = open_page("#/workers")
         row = page.get_by_role("table", name="Workers", exact=True).locator("tbody tr")
         row.get_by_role("link", name=name, exact=True).wait_for()
         assert row.count() == 1
@@ -181,8 +183,8 @@ def test_worker_has_one_row_and_its_description_is_escaped(look: Open, cluster: 
         delivery.ack()
 
 
-def test_traceback_and_progress_are_parsed_from_result(look: Open) -> None:
-    page = look()
+def test_traceback_and_progress_are_parsed_from_result(open_page: Open) -> None:
+    page = open_page()
     told = page.evaluate("""async () => {
         const { partsOf, progressOf, textOf } = await import("/page/results.js");
         const own = '  File "/srv/shop.py", line 3, in pay\\n    charge()\\n';
@@ -196,8 +198,8 @@ def test_traceback_and_progress_are_parsed_from_result(look: Open) -> None:
     assert told == ["shop.Refused: no\nmoney", True, [3, 10], [1, 2], None, '[1,"a"]']
 
 
-def test_node_can_be_drained_and_undrained(look: Open, cluster: Cluster) -> None:
-    page = look("#/cluster")
+def test_node_can_be_drained_and_undrained(open_page: Open, cluster: Cluster) -> None:
+    page = open_page("#/cluster")
     row = page.locator("tbody tr").filter(has_text=cluster.nodes[2].id)
     for button, answer in (("Drain…", "Drain"), ("Undrain…", "Undrain")):
         row.get_by_role("button", name=button, exact=True).click()

@@ -80,8 +80,8 @@ def go(page: Any, place: str) -> None:
     assert page.locator("main > :first-child h1").count() == 1, f"{place} begins with its name"
 
 
-def test_every_page_renders_for_empty_cluster(look: Open) -> None:
-    page = look(phone=True)
+def test_every_page_renders_for_empty_cluster(open_page: Open) -> None:
+    page = open_page(phone=True)
     for place, name in PAGES.items():
         go(page, place)
         page.get_by_role("heading", level=1, name=name, exact=True).wait_for()
@@ -90,8 +90,8 @@ def test_every_page_renders_for_empty_cluster(look: Open) -> None:
         assert page.evaluate(wide) <= 0, f"{place} is wider than a phone"
 
 
-def test_overview_shows_message_chart_when_there_are_no_tasks(look: Open) -> None:
-    page = look()
+def test_overview_shows_message_chart_when_there_are_no_tasks(open_page: Open) -> None:
+    page = open_page()
     page.get_by_text("No Celery task runs were recorded in the last hour.").wait_for()
     assert page.get_by_role("heading", name="Messages in all queues").bounding_box()["y"] < 500
     assert not page.get_by_label("Virtual host").is_visible()
@@ -113,20 +113,20 @@ def accessibility_violations(page: Any, places: Iterable[str], dark: bool) -> di
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 def test_pages_have_no_serious_accessibility_violations(
-    look: Open, client: Client, dark: bool
+    open_page: Open, client: Client, dark: bool
 ) -> None:
     client.declare_queue("read")
     publish(client, "read", 3)
-    assert accessibility_violations(look(dark=dark), (*PAGES, "#/queues/%2F/read"), dark) == {}
+    assert accessibility_violations(open_page(dark=dark), (*PAGES, "#/queues/%2F/read"), dark) == {}
 
 
 @pytest.mark.parametrize("kind", NAMES)
-def test_untrusted_names_are_rendered_as_text(look: Open, client: Client, kind: str) -> None:
+def test_untrusted_names_are_rendered_as_text(open_page: Open, client: Client, kind: str) -> None:
     name = NAMES[kind]
     client.declare_queue(name)
     publish(client, name, task=name)
     shown = name.replace("\u202e", "\\u202e")
-    page = look("#/queues")
+    page = open_page("#/queues")
     page.get_by_role("link", name=shown, exact=True).click()
     page.get_by_role("heading", name=shown, exact=True).wait_for()
     page.locator("tbody").get_by_role("link", name=shown, exact=True).click()
@@ -137,11 +137,11 @@ def test_untrusted_names_are_rendered_as_text(look: Open, client: Client, kind: 
     client.delete_queue(name)
 
 
-def test_purge_asks_for_confirmation_with_message_count(look: Open, client: Client) -> None:
+def test_purge_asks_for_confirmation_with_message_count(open_page: Open, client: Client) -> None:
     client.declare_queue("purged")
     publish(client, "purged", 17)
     publish(client, "purged", 3, task="shop.tasks.mail")
-    page = look("#/queues/%2F/purged?task=shop.tasks.pay")
+    page = open_page("#/queues/%2F/purged?task=shop.tasks.pay")
     page.get_by_role("button", name="Delete all…").click()
     dialog = page.get_by_role("dialog")
     dialog.get_by_role("heading", name="Delete 17 ready messages?").wait_for()
@@ -165,11 +165,11 @@ def test_purge_asks_for_confirmation_with_message_count(look: Open, client: Clie
     page.get_by_text("3 messages were deleted.").wait_for()
 
 
-def test_selected_messages_can_be_moved_with_keyboard_only(look: Open, client: Client) -> None:
+def test_selected_messages_can_be_moved_with_keyboard_only(open_page: Open, client: Client) -> None:
     client.declare_queue("from")
     client.declare_queue("to")
     publish(client, "from", 5)
-    page = look("#/queues")
+    page = open_page("#/queues")
     press = page.keyboard.press
     page.get_by_role("link", name="from", exact=True).wait_for()
     press("/")
@@ -200,11 +200,11 @@ def confirm(page: Any, button: str, name: str = "") -> None:
 
 
 def test_queue_page_runs_scheduled_messages_and_pauses_resumes_and_deletes_queue(
-    look: Open, client: Client
+    open_page: Open, client: Client
 ) -> None:
     client.declare_queue("later")
     publish(client, "later", 2, not_before_ms=int(time.time() * 1000) + 3_600_000)
-    page = look("#/queues/%2F/later")
+    page = open_page("#/queues/%2F/later")
     page.get_by_role("button", name="Run all now…").click()
     confirm(page, "Run 2 now")
     page.get_by_text("2 messages were queued for immediate delivery.").wait_for()
@@ -226,11 +226,11 @@ def test_queue_page_runs_scheduled_messages_and_pauses_resumes_and_deletes_queue
         client.declare_queue("later", passive=True)
 
 
-def test_lock_can_be_broken_and_cache_cleared(look: Open, client: Client) -> None:
+def test_lock_can_be_broken_and_cache_cleared(open_page: Open, client: Client) -> None:
     lock = client.lock("stock/<b>17</b>", ttl=60.0)
     lock.acquire()
     client.cache("prices").put("tea", 1)
-    page = look("#/locks")
+    page = open_page("#/locks")
     page.get_by_role("button", name="Break…").click()
     confirm(page, "Break lock", "stock/<b>17</b>")
     page.get_by_text("1 holder lost the lock stock/<b>17</b>.").wait_for()
@@ -242,9 +242,9 @@ def test_lock_can_be_broken_and_cache_cleared(look: Open, client: Client) -> Non
     assert client.cache("prices").get("tea") is None
 
 
-def test_policy_form_sets_valid_policy_and_rejects_invalid(look: Open, client: Client) -> None:
+def test_policy_form_sets_valid_policy_and_rejects_invalid(open_page: Open, client: Client) -> None:
     client.declare_queue("<b>shadowed")
-    page = look("#/cluster?tab=policies")
+    page = open_page("#/cluster?tab=policies")
     page.get_by_role("button", name="New policy…").click()
     page.get_by_label("Name", exact=True).fill("short")
     page.get_by_label("Settings (JSON)").fill('{"no-such-setting": 1}')
@@ -265,10 +265,10 @@ def test_policy_form_sets_valid_policy_and_rejects_invalid(look: Open, client: C
     client.delete_policy("short")
 
 
-def test_cluster_time_is_shown_if_browser_clock_differs(look: Open, client: Client) -> None:
+def test_cluster_time_is_shown_if_browser_clock_differs(open_page: Open, client: Client) -> None:
     client.declare_queue("due")
     publish(client, "due", 1, not_before_ms=int(time.time() * 1000) + 3_600_000)
-    page = look("#/schedule")
+    page = open_page("#/schedule")
     page.get_by_role("columnheader", name="Due", exact=True).wait_for()
     page.evaluate("const now = Date.now; Date.now = () => now() + 300_000")
     page.get_by_role("columnheader", name="Due (cluster time:").wait_for()
@@ -277,10 +277,10 @@ def test_cluster_time_is_shown_if_browser_clock_differs(look: Open, client: Clie
     client.delete_queue("due")
 
 
-def test_polling_preserves_focus_and_rows(look: Open, client: Client) -> None:
+def test_polling_preserves_focus_and_rows(open_page: Open, client: Client) -> None:
     client.declare_queue("steady")
     publish(client, "steady", 3)
-    page = look("#/queues/%2F/steady")
+    page = open_page("#/queues/%2F/steady")
     page.locator("tbody tr").nth(2).wait_for()
     page.keyboard.press("j")
     page.keyboard.press("j")
@@ -290,8 +290,8 @@ def test_polling_preserves_focus_and_rows(look: Open, client: Client) -> None:
     assert page.evaluate("document.activeElement.marked")
 
 
-def test_hidden_tab_stops_polling(look: Open) -> None:
-    page = look("#/queues")
+def test_hidden_tab_stops_polling(open_page: Open) -> None:
+    page = open_page("#/queues")
     settle(page)
     asked: list[str] = []
     page.on("request", lambda request: asked.append(request.url))

@@ -44,7 +44,7 @@ def reject(client: Client, queue: str, count: int) -> None:
 
 
 def test_traceback_is_reachable_in_three_clicks(
-    look: Open, cluster: Cluster, tmp_path: Path
+    open_page: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("letters")
@@ -61,7 +61,7 @@ def test_traceback_is_reachable_in_three_clicks(
     with Worker(cluster.url, tmp_path, **options) as worker:
         worker.wait_ready()
         task = app.send_task("tests.support.results_app.fail", ("no <b>money</b>",), queue="bills")
-        page = look()
+        page = open_page()
         clicks = Clicks(page)
         clicks.on("link", "Dead letters")
         clicks.on("link", "tests.support.results_app.fail")
@@ -84,7 +84,9 @@ def test_traceback_is_reachable_in_three_clicks(
         page.get_by_text("w1@test").wait_for()
 
 
-def test_thousand_dead_letters_are_requeued_in_five_clicks(look: Open, cluster: Cluster) -> None:
+def test_thousand_dead_letters_are_requeued_in_five_clicks(
+    open_page: Open, cluster: Cluster
+) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("dead")
         client.declare_queue(
@@ -98,7 +100,7 @@ def test_thousand_dead_letters_are_requeued_in_five_clicks(look: Open, cluster: 
         reject(client, "orders", MANY)
         count = lambda name: client.declare_queue(name, passive=True)[1]  # noqa: E731
         eventually(lambda: count("dead") == MANY, 30.0, "all are dead")
-        page = look()
+        page = open_page()
         clicks = Clicks(page)
         clicks.on("link", "Dead letters")
         clicks.on("button", "Redrive…")

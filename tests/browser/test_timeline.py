@@ -35,14 +35,14 @@ def fits(page: Any) -> bool:
 
 
 def test_chord_page_links_to_its_parts_and_updates_live(
-    look: Open, shop: Shop, tmp_path: Path
+    open_page: Open, shop: Shop, tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
     parts = [shop.part("celery", number) for number in range(8)]
     stuck = chain(shop.part(), shop.part("slow", MARKUP), shop.part())
     body = shop.chord([*parts, stuck, shop.part(gate=str(gate))])
     shop.story(body.id, "8 of 10 have finished", "1 is waiting", "running")
-    page = look(f"#/tasks?id={body.id}&vhost={shop.vhost}")
+    page = open_page(f"#/tasks?id={body.id}&vhost={shop.vhost}")
     waits = "1 is waiting in queue slow, which has no consumer: a step before shop.part"
     page.get_by_text(f"{waits}; 1 has been running").wait_for()
     rows = page.get_by_role("table", name="Chord header").locator("tbody tr")
@@ -57,11 +57,11 @@ def test_chord_page_links_to_its_parts_and_updates_live(
     assert page.locator("main img").count() == 0
 
 
-def test_search_offers_task_link_only_for_possible_ids(look: Open, shop: Shop) -> None:
-    body = shop.chord([shop.part("nobody")])
-    page = look(f"#/tasks?text={body.id}&vhost={shop.vhost}")
+def test_search_offers_task_link_only_for_possible_ids(open_page: Open, shop: Shop) -> None:
+    body = shop.chord([shop.part("unconsumed")])
+    page = open_page(f"#/tasks?text={body.id}&vhost={shop.vhost}")
     page.get_by_text("a task that has not been sent yet").get_by_role("link").click()
-    page.get_by_text("1 is waiting in queue nobody").wait_for()
+    page.get_by_text("1 is waiting in queue unconsumed").wait_for()
     page.go_back()
     search = page.get_by_label("Search tasks by argument")
     with page.expect_request_finished(lambda request: "/tasks/no.such.task" in request.url):
@@ -72,13 +72,13 @@ def test_search_offers_task_link_only_for_possible_ids(look: Open, shop: Shop) -
     page.get_by_text("Found a task with this ID").wait_for()
 
 
-def test_failed_task_page_shows_runs_traceback_and_parents(look: Open, shop: Shop) -> None:
+def test_failed_task_page_shows_runs_traceback_and_parents(open_page: Open, shop: Shop) -> None:
     shop.app.send_task("shop.order", ("o", 1), task_id="o-1")
     shop.story("o-last", "failed")
-    phone = look(f"#/tasks?id=o-last&vhost={shop.vhost}", phone=True, dark=True)
+    phone = open_page(f"#/tasks?id=o-last&vhost={shop.vhost}", phone=True, dark=True)
     phone.get_by_role("region", name="Timeline").wait_for()
     assert fits(phone)
-    page = look(f"#/tasks?id=o-last&vhost={shop.vhost}")
+    page = open_page(f"#/tasks?id=o-last&vhost={shop.vhost}")
     events = page.get_by_role("region", name="Timeline").get_by_role("listitem")
     events.first.wait_for()
     assert events.count() == 6 and "TimeoutError: the bank is slow" in events.nth(2).inner_text()
@@ -88,13 +88,13 @@ def test_failed_task_page_shows_runs_traceback_and_parents(look: Open, shop: Sho
     page.get_by_role("table", name="Child tasks").get_by_text("('o', 0)").wait_for()
 
 
-def test_schedule_shows_results_and_overdue_entries(look: Open, shop: Shop) -> None:
+def test_schedule_shows_results_and_overdue_entries(open_page: Open, shop: Shop) -> None:
     shop.app.conf.beat_schedule = {
         MARKUP: {"task": "shop.part", "schedule": 1, "kwargs": {"how": "fail"}},
         "report": {"task": "shop.total", "schedule": crontab("30", "7", "mon-fri")},
     }
     shop.part().apply_async(countdown=3600)
-    page = look(f"#/schedule?vhost={shop.vhost}")
+    page = open_page(f"#/schedule?vhost={shop.vhost}")
     page.get_by_text("No RaftMQ scheduler found").wait_for()
     scheduler = RaftMQScheduler(app=shop.app)
     eventually(lambda: scheduler.tick() and scheduler.schedule[MARKUP].total_run_count, 20, "a run")

@@ -33,8 +33,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedVersionCl
         yield cluster
 
 
-def test_task_pages_explain_missing_history(look: Open) -> None:
-    page = look()
+def test_task_pages_explain_missing_history(open_page: Open) -> None:
+    page = open_page()
     page.get_by_role("heading", name="Messages in all queues").wait_for()
     for place in ("#/", "#/tasks", "#/failures", "#/workers", "#/tasks?name=shop.pay"):
         go(page, place)
@@ -49,12 +49,12 @@ def test_task_pages_explain_missing_history(look: Open) -> None:
 
 
 def test_task_and_schedule_pages_work_without_history(
-    look: Open, cluster: MixedVersionCluster
+    open_page: Open, cluster: MixedVersionCluster
 ) -> None:
     with Client(cluster.url) as client:
         client.declare_queue("later")
         (id,) = publish(client, "later", not_before_ms=int(time.time() * 1000) + 3_600_000)
-    page = look("#/schedule")
+    page = open_page("#/schedule")
     page.get_by_role("table", name="Scheduled tasks").get_by_text(TASK).wait_for()
     go(page, f"#/tasks?id={id}")
     page.get_by_role("region", name="Current state").get_by_text("scheduled", exact=True).wait_for()

@@ -40,8 +40,8 @@ def log_in(page: Any, user: str, password: str) -> None:
     page.keyboard.press("Enter")
 
 
-def test_monitor_role_sees_no_buttons_or_messages(look: Open) -> None:
-    page = look("#/queues/%2F/private")
+def test_monitor_role_sees_no_buttons_or_messages(open_page: Open) -> None:
+    page = open_page("#/queues/%2F/private")
     page.get_by_label("User").fill("looker")
     page.get_by_label("Password").fill("wrong")
     page.get_by_role("button", name="Log in").click()
@@ -65,7 +65,7 @@ def test_monitor_role_sees_no_buttons_or_messages(look: Open) -> None:
 
 
 def test_monitor_role_sees_statistics_deploys_and_workers_but_no_runs(
-    look: Open, cluster: Cluster, tmp_path: Path
+    open_page: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     url = f"raftmq://admin:{PASSWORD}@{cluster.nodes[0].address}/shop"
     with Shop(url, tmp_path) as shop, shop.worker() as worker:
@@ -73,7 +73,7 @@ def test_monitor_role_sees_statistics_deploys_and_workers_but_no_runs(
         shop.client.add_user("guest", {"shop": "monitor"}, "right")
         shop.client.tasks.mark_deploy("3f2a1c")
         shop.run(*[("shop.orders.pay", "top secret")] * 6)
-    page = look()
+    page = open_page()
     log_in(page, "guest", "right")
     for place, text in (
         ("#/", re.compile(r"shop\.orders\.pay .* has been failing .*\(100% of runs\)")),
@@ -92,8 +92,8 @@ def test_monitor_role_sees_statistics_deploys_and_workers_but_no_runs(
         assert page.get_by_text(re.compile("View example|Retry.*…|top secret")).count() == 0, place
 
 
-def test_admin_can_manage_users_and_read_audit_log(look: Open, cluster: Cluster) -> None:
-    page = look("#/cluster?tab=users")
+def test_admin_can_manage_users_and_read_audit_log(open_page: Open, cluster: Cluster) -> None:
+    page = open_page("#/cluster?tab=users")
     log_in(page, "admin", PASSWORD)
     page.get_by_role("button", name="Add a user…").click()
     dialog = page.get_by_role("dialog")
@@ -130,9 +130,9 @@ def test_admin_can_manage_users_and_read_audit_log(look: Open, cluster: Cluster)
 
 
 def test_enabling_security_lists_clients_that_would_be_locked_out(
-    look: Open, cluster: Cluster
+    open_page: Open, cluster: Cluster
 ) -> None:
-    page = look("#/cluster?tab=users")
+    page = open_page("#/cluster?tab=users")
     log_in(page, "admin", PASSWORD)
     page.get_by_role("button", name="Turn security off…").click()
     confirm(page, "Turn off")

@@ -77,7 +77,9 @@ class Processes:
             else:
                 if code not in (0, -9):
                     wrong.append(f"a {self._kind} exited with code {code}; see {self._directory}")
-        said = _said(seen) if late else []  # query first, because a signal may resume a process
+        said = (
+            _cluster_report(seen) if late else []
+        )  # query first, because a signal may resume a process
         for process in late:
             name = self._names[process.pid]
             lines = [*stacks.dump_process(process, self._directory / f"{name}.out"), *said]
@@ -109,7 +111,7 @@ class Processes:
         return process
 
 
-def _said(seen: Callable[[], list[str]]) -> list[str]:
+def _cluster_report(seen: Callable[[], list[str]]) -> list[str]:
     try:
         return ["the cluster reports:", *(f"  {line}" for line in seen() or ["nothing is in use"])]
     except RaftMQError as error:

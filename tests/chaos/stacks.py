@@ -31,11 +31,11 @@ def run_threads(threads: list[Thread], clients: list[Client]) -> None:
     Dumping the stacks runs no Python code, so it works even if the main thread hangs in C.
     """
 
-    def tell(*_: object) -> None:
+    def dump_state(*_: object) -> None:
         lines = [line for client in clients for line in _lines_of(client)]
         print(*lines, LAST_LINE, sep="\n", file=sys.stderr, flush=True)
 
-    signal.signal(SIGNAL, tell)
+    signal.signal(SIGNAL, dump_state)
     faulthandler.register(SIGNAL, chain=True)
     for thread in threads:
         thread.start()
@@ -65,12 +65,14 @@ def dump_process(process: AnyProcess, output: Path) -> list[str]:
     process.send_signal(SIGNAL)
     process.send_signal(signal.SIGCONT)
 
-    def said() -> list[str]:
+    def read_log() -> list[str]:
         return output.read_text(errors="replace").splitlines()
 
     with suppress(ClusterError):
-        eventually(lambda: LAST_LINE in said() or process.poll() is not None, ANSWER_S, "stacks")
-    return [*lines, *said()[-LINES_MAX:]]
+        eventually(
+            lambda: LAST_LINE in read_log() or process.poll() is not None, ANSWER_S, "stacks"
+        )
+    return [*lines, *read_log()[-LINES_MAX:]]
 
 
 def _state(pid: int) -> str:

@@ -31,7 +31,7 @@ def ask(node: ClusterNode, method: str, path: str, body: Any = None) -> Any:
     return told
 
 
-def told(node: ClusterNode) -> list[tuple[str, str, str]]:
+def read_audit_log(node: ClusterNode) -> list[tuple[str, str, str]]:
     records = ask(node, "GET", "/audit")
     return [(each["did"], each["address"], each["outcome"]) for each in reversed(records)]
 
@@ -55,7 +55,7 @@ def test_each_action_has_one_audit_record_with_client_address(tmp_path: Path) ->
             selection.apply_action(client, chosen, selection.remove(client, "work", dry_run=True))
         ask(node, "POST", f"{place}/purge")
         ask(node, "DELETE", place)
-        told_before = told(node)
+        told_before = read_audit_log(node)
         moved = told_before.pop(1)
         assert moved[:2] == ("move messages", "127.0.0.1")
         assert moved[2].startswith("done: 10 (")
@@ -68,4 +68,4 @@ def test_each_action_has_one_audit_record_with_client_address(tmp_path: Path) ->
         cluster.stop()
         cluster.start()
         cluster.wait_ready()
-        assert told(node) == [told_before[0], moved, *told_before[1:]]
+        assert read_audit_log(node) == [told_before[0], moved, *told_before[1:]]

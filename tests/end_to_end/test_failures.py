@@ -160,7 +160,7 @@ def test_rolling_restart_avoids_election_timeout_and_loses_no_message(steady: Cl
             cluster.wait_ready()
             cluster.wait_caught_up()
         pause_s = publisher.longest_pause_s
-    assert pause_s < ELECTION_S, "nobody waits for an election when leaders are told to stop"
+    assert pause_s < ELECTION_S, "a graceful leader shutdown needs no election"
     assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)
 
 

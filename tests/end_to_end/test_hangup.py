@@ -53,7 +53,7 @@ def process(
         node.wait()
 
 
-def said(folder: Path, text: str) -> None:
+def wait_for_log(folder: Path, text: str) -> None:
     eventually(lambda: text in (folder / "log").read_text(), WAIT_S, text)
 
 
@@ -61,10 +61,10 @@ def said(folder: Path, text: str) -> None:
 def test_node_without_certificate_ignores_sighup(tmp_path: Path, is_new: bool) -> None:
     words = ("--join", f"127.0.0.1:{free_port()}", "--node-id", "n4") if is_new else ()
     with process(tmp_path, *words) as node:
-        said(tmp_path, "cannot join yet" if is_new else "is serving clients")
+        wait_for_log(tmp_path, "cannot join yet" if is_new else "is serving clients")
         node.send_signal(signal.SIGHUP)
         if not is_new:
-            said(tmp_path, "ignoring SIGHUP: this node has no certificate")
+            wait_for_log(tmp_path, "ignoring SIGHUP: this node has no certificate")
         node.send_signal(signal.SIGTERM)
         assert node.wait(WAIT_S) == 0
 
@@ -73,10 +73,10 @@ def test_node_shuts_down_cleanly_when_its_terminal_closes(tmp_path: Path) -> Non
     keyboard, terminal = os.openpty()
     with process(tmp_path, terminal=terminal) as node:
         os.close(terminal)
-        said(tmp_path, "is serving clients")
+        wait_for_log(tmp_path, "is serving clients")
         node.send_signal(signal.SIGHUP)
-        said(tmp_path, "ignoring SIGHUP")  # the terminal is still open
+        wait_for_log(tmp_path, "ignoring SIGHUP")  # the terminal is still open
         with suppress(OSError):
             os.close(keyboard)
         assert node.wait(WAIT_S) == 0
-        said(tmp_path, "is stopping")
+        wait_for_log(tmp_path, "is stopping")

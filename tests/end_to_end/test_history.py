@@ -156,11 +156,11 @@ def test_search_without_results_suggests_alternatives(shop: Shop) -> None:
 
 
 def test_task_show_reports_what_chord_body_is_waiting_for(shop: Shop) -> None:
-    parts = [shop.app.signature(SHIP, (1,), queue=queue) for queue in ("celery", "nobody")]
+    parts = [shop.app.signature(SHIP, (1,), queue=queue) for queue in ("celery", "unconsumed")]
     body = chord(parts, app=shop.app)(shop.app.signature(SHIP))
     shop.ended(task_id=body.parent.results[0].id)
     said = shop.cli_output("task", "show", body.id, code=1)
-    assert "queue nobody, which has no consumer" in said and "Chord header: group" in said
+    assert "queue unconsumed, which has no consumer" in said and "Chord header: group" in said
 
 
 def test_history_pages_continue_from_cursor(shop: Shop) -> None:
@@ -311,7 +311,7 @@ def test_retry_continues_chain_and_repairs_chord(shop: Shop) -> None:
 
 
 def test_retry_dry_run_returns_cutoff_time_even_if_nothing_matches(shop: Shop) -> None:
-    assert shop.http("POST", "/history/again", {"key": "nobody", "dry_run": True})["until_ms"] > 0
+    assert shop.http("POST", "/history/again", {"key": "unknown", "dry_run": True})["until_ms"] > 0
 
 
 def test_dry_run_reports_tasks_that_cannot_be_retried(shop: Shop) -> None:

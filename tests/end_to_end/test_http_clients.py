@@ -198,14 +198,14 @@ def test_tasks_sent_over_http_run_and_return_results(calm_cluster: Cluster, tmp_
             return str(done(node, "POST", "/tasks", wish)["task_id"])
 
         def ended(id: str) -> Any:
-            def look() -> Any:
+            def poll() -> Any:
                 seen = done(calm_cluster.nodes[1], "GET", f"/tasks/{id}")
                 # The result is stored before the message is removed. Until then, `worker` may be a
                 # PID.
                 is_over = seen["state"] in ("SUCCESS", "FAILURE") and not seen["found"]
                 return seen if is_over else None
 
-            return eventually(look, LIMIT_S, f"the end of task {id}")
+            return eventually(poll, LIMIT_S, f"the end of task {id}")
 
         soon = (datetime.now(timezone.utc) + timedelta(seconds=3)).isoformat()
         sum_, late, wrong = send("add", 2, 3), send("add", 2, 4, eta=soon), send("fail", "no")

@@ -41,18 +41,18 @@ def fill(client: Client, queue: str, counts: dict[Any, int]) -> None:
 
 
 def test_cli_shows_and_configures_fairness_keys(calm_cluster: Cluster) -> None:
-    def say(*words: object, code: int = 0) -> str:
+    def run_cli(*words: object, code: int = 0) -> str:
         return str(raftmq(calm_cluster, *words, text=True, code=code))
 
     with Client(calm_cluster.url) as client:
         fill(client, "mail", {"customer-17": 920, "customer-4": 70, None: 8, ODD: 2})
-        say("policy", "set", "mail", "^mail$", "running-per-key=3", "rate-per-key=60/m")
-        said = say("key", "set", "mail", "customer-17", "--weight", 3, "--running", 10)
+        run_cli("policy", "set", "mail", "^mail$", "running-per-key=3", "rate-per-key=60/m")
+        said = run_cli("key", "set", "mail", "customer-17", "--weight", 3, "--running", 10)
         assert said == "updated key 'customer-17' in queue 'mail': weight=3, running=10\n"
-        assert "is on hold for 10m" in say("key", "hold", "mail", "customer-4", "10m")
+        assert "is on hold for 10m" in run_cli("key", "hold", "mail", "customer-4", "10m")
         client.channel().consume("mail")
         eventually(lambda: calm_cluster.queue("mail").checked_out == 15, 10, "the limits")
-        table = say("queue", "keys", "mail")
+        table = run_cli("queue", "keys", "mail")
         assert "\x1b" not in table and "running-per-key=3, rate-per-key=60/m" in table
         keys = raftmq(calm_cluster, "queue", "keys", "mail")["keys"]
         assert [(k["key"], k["ready"], k["running"], k["waits_for"]) for k in keys] == [
@@ -61,14 +61,14 @@ def test_cli_shows_and_configures_fairness_keys(calm_cluster: Cluster) -> None:
             ("", 5, 3, "running-per-key"),
             (ODD, 0, 2, ""),
         ]
-        assert "1 of 4 keys" in say("queue", "keys", "mail", "--limit", 1)
-        assert "raftmq queue keys mail" in say("queue", "show", "mail")
-        assert "is not on hold" in say("key", "hold", "mail", "customer-4", 0)
+        assert "1 of 4 keys" in run_cli("queue", "keys", "mail", "--limit", 1)
+        assert "raftmq queue keys mail" in run_cli("queue", "show", "mail")
+        assert "is not on hold" in run_cli("key", "hold", "mail", "customer-4", 0)
         eventually(lambda: calm_cluster.queue("mail").checked_out == 18, 10, "the end of the hold")
-        assert "now uses the queue's defaults" in say("key", "set", "mail", "customer-17")
-        assert "such as 50/s" in say("key", "set", "mail", "a", "--rate", "fast", code=1)
-        assert "not a duration" in say("key", "hold", "mail", "a", "soon", code=2)
-        assert "no queue 'post'" in say("queue", "keys", "post", code=1)
+        assert "now uses the queue's defaults" in run_cli("key", "set", "mail", "customer-17")
+        assert "such as 50/s" in run_cli("key", "set", "mail", "a", "--rate", "fast", code=1)
+        assert "not a duration" in run_cli("key", "hold", "mail", "a", "soon", code=2)
+        assert "no queue 'post'" in run_cli("queue", "keys", "post", code=1)
 
 
 def test_http_and_metrics_show_largest_fairness_keys(calm_cluster: Cluster) -> None:
@@ -102,7 +102,7 @@ def test_plain_consumer_reports_start_and_puts_key_on_hold(calm_cluster: Cluster
         channel.consume("plain")
         first, other = client.next_event(5), client.next_event(5)
         assert isinstance(first, Delivery) and isinstance(other, Delivery)
-        assert client.next_event(0.5) is None, "nobody knows yet when the first begins"
+        assert client.next_event(0.5) is None, "the start time of the first task is not known yet"
         channel.start(first)
         channel.hold(other, 0.6)
         second, again = client.next_event(5), client.next_event(5)

@@ -587,7 +587,7 @@ def test_holders_and_waiters_survive_leader_failover(cluster: Cluster) -> None:
 def test_mutual_exclusion_holds_while_leaders_are_killed(cluster: Cluster, tmp_path: Path) -> None:
     workers = Workers(cluster.url, tmp_path, "processes", 3)
     with Client(cluster.url, timeout=30, connect_timeout=30, reconnect=60) as client:
-        view = eventually(lambda: client.locks.show("processes"), 30, "somebody has it")
+        view = eventually(lambda: client.locks.show("processes"), 30, "a process to hold the lock")
         assert view is not None
         for _ in range(3):
             workers.wait_for(20)

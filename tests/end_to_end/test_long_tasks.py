@@ -54,7 +54,7 @@ class LongTask:
         """Release the task. Assert that it ran once and that its sessions survived."""
         ends = time.monotonic() + GRACE_S + 2  # long enough for a lost session to expire
         eventually(lambda: time.monotonic() > ends, 30, "the grace to be over")
-        assert len(lines_of(self.path)) == 1, "nobody else has got it"
+        assert len(lines_of(self.path)) == 1, "no other worker received the task"
         send(self.cluster.url, note, str(self.path), 2)
         eventually(lambda: len(lines_of(self.path)) == 2, 20, "the other worker to work")
         self.gate.touch()

@@ -169,7 +169,7 @@ def test_node_with_lost_disk_can_only_return_under_new_name(tmp_path: Path) -> N
             traffic.wait_more(20)
 
             cluster.restart(lost)
-            assert wait_ended(lost) == 2, "an empty disk under the old name is believed by nobody"
+            assert wait_ended(lost) == 2, "an empty disk under the old name is rejected"
             assert f"cluster remove {lost.id}" in lost.log()
             traffic.wait_more(20)
 

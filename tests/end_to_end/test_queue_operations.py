@@ -423,7 +423,7 @@ def test_tasks_are_found_and_revoked(calm_cluster: Cluster, client: Client, queu
     assert [message.task_id for message in client.browse(queue).messages] == [other]
     assert client.browse(queue, "scheduled").messages == []
     again = raftmq(calm_cluster, "task", "revoke", waiting, text=True)
-    assert "nothing to revoke" in again, "nobody is asked for what is not there"
+    assert "nothing to revoke" in again, "no worker is asked to revoke a missing task"
 
 
 def test_task_forget_deletes_result(calm_cluster: Cluster, client: Client) -> None:

@@ -37,14 +37,14 @@ def test_reconnect_storm_causes_no_extra_election(
             text=True,
             cwd=ROOT,
             env=python_environment(),
-        ) as crowd:
-            assert crowd.stdin is not None and crowd.stdout is not None
-            came_s = float(crowd.stdout.readline())
+        ) as storm:
+            assert storm.stdin is not None and storm.stdout is not None
+            came_s = float(storm.stdout.readline())
             before = terms(cluster)
             cluster.kill("n1")
-            crowd.stdin.write("n1\n")
-            crowd.stdin.flush()
-            back_s = float(crowd.stdout.readline())
+            storm.stdin.write("n1\n")
+            storm.stdin.flush()
+            back_s = float(storm.stdout.readline())
             after = terms(cluster)
         with capsys.disabled():
             print(f"\n{CLIENTS} clients came in {came_s:.1f} s, and back in {back_s:.1f} s")

@@ -10,6 +10,6 @@ pytestmark = pytest.mark.long
 
 
 def test_thousand_tls_clients_fail_over_and_keep_their_messages() -> None:
-    crowd = measure(1000, tls=True)
-    assert (crowd.sessions_lost, crowd.returned) == (0, 0), crowd
-    assert crowd.connect_s < 60, crowd
+    storm = measure(1000, tls=True)
+    assert (storm.sessions_lost, storm.returned) == (0, 0), storm
+    assert storm.connect_s < 60, storm

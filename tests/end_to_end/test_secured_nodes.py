@@ -109,7 +109,7 @@ def test_cluster_secret_is_rotated_under_load(cluster: Cluster, trust: TlsFiles)
 def test_node_with_wrong_secret_is_rejected(cluster: Cluster, trust: TlsFiles) -> None:
     n1, n2, n3 = cluster.nodes
     cluster.terminate(n3)
-    write(n3, "a-secret-of-somebody-else")
+    write(n3, "a-secret-of-other-cluster")
     started = time.monotonic()
     cluster.restart(n3)
     told = "the cluster secrets do not match: use the same --cluster-secret-file on all nodes"
@@ -158,7 +158,7 @@ def test_new_node_needs_cluster_secret_to_join(cluster: Cluster, trust: TlsFiles
     node = cluster.join("n4")
     done = raftmq("add", "n4", f"127.0.0.1:{node.peer_port}")
     assert done.returncode == 0, done.stderr
-    write(node, "a-secret-that-nobody-knows")
+    write(node, "a-secret-that-no-peer-uses")
     cluster.restart(node)
     eventually(lambda: "cannot join yet" in node.log(), WAIT_S, "a reason")
     eventually(

@@ -184,7 +184,7 @@ def test_node_serves_clients_after_installing_snapshot_of_shard_zero(
                     return True
             return False
 
-        eventually(is_gone, 10.0, "the queue that nobody uses to be deleted")
+        eventually(is_gone, 10.0, "the unused queue to be deleted")
         known = lambda: {s.id for s in cluster.status(absent).sessions}  # noqa: E731
         eventually(lambda: lost not in known(), 20.0, "the session of the lost client to end")
         assert all(node.metric("raftmq_audits_different_total") == 0 for node in cluster.running)

@@ -46,25 +46,29 @@ def test_status_and_metrics_report_slow_and_stalled_disk(tmp_path: Path) -> None
         cluster.wait_ready()
         asked, slow = cluster.node("n1"), cluster.node("n2")
 
-        def said(node: ClusterNode = asked) -> str:
+        def status_output(node: ClusterNode = asked) -> str:
             return raftmq("status", "--url", node.address, cwd=tmp_path).stdout
 
         with Publisher(cluster.url, "work") as traffic:
             traffic.wait_more(20)
             slow_down(slow, SYNC_MS)
-            eventually(lambda: "Disk writes on node n2 take" in said(), 30.0, "the slow disk")
+            eventually(
+                lambda: "Disk writes on node n2 take" in status_output(), 30.0, "the slow disk"
+            )
             assert slow.metric(STALLED) == 0
             stall(slow)
             try:
                 text = "critical: A disk write on node n2 has been stalled"
-                eventually(lambda: text in said(), 30.0, "the stalled disk")
+                eventually(lambda: text in status_output(), 30.0, "the stalled disk")
                 assert slow.metric(STALLED) >= 3 and asked.metric(STALLED) == 0
-                assert said(slow).count("critical:") == 1
+                assert status_output(slow).count("critical:") == 1
             finally:
                 slow_down(slow, 0)
                 unstall(slow)
             eventually(lambda: slow.metric(STALLED) == 0, 10.0, "the write to end")
-            eventually(lambda: "critical:" not in said(), 30.0, "the other node to know it")
+            eventually(
+                lambda: "critical:" not in status_output(), 30.0, "the other node to know it"
+            )
 
 
 @pytest.mark.slow

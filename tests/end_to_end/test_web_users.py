@@ -124,13 +124,13 @@ PATHS = {
     "POST /queues/shop/pay/purge": "shop keeper",
     "POST /cluster/limits": "",
     "/cluster/nodes": "prometheus",
-    "/users": "nobody",
+    "/users": "admin-only",
     "DELETE /caches/shop/prices": "shop keeper",
     "DELETE /locks/shop/door": "keeper",
 }
 """The users besides the admin that may use each path.
 
-"" means all users for a GET and only the admin otherwise. "nobody" means only the admin.
+"" means all users for a GET and only the admin otherwise. "admin-only" means only the admin.
 """
 
 BODIES = {

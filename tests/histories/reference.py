@@ -216,9 +216,9 @@ class _Client:
 
         def served() -> None:
             lives = run.server.renew(lease, run.now)
-            run.after(run.random.uniform(0, 5), lambda: told(lives))
+            run.after(run.random.uniform(0, 5), lambda: on_response(lives))
 
-        def told(lives: bool) -> None:
+        def on_response(lives: bool) -> None:
             if lease != self._lease:
                 return
             if not lives:
@@ -285,9 +285,9 @@ class _Client:
                 run.server.release(lock, lease, token, answer)
 
         def answer(end: End, token: int, count: int) -> None:
-            run.after(run.random.uniform(0, 5), lambda: told(end, token, count))
+            run.after(run.random.uniform(0, 5), lambda: on_response(end, token, count))
 
-        def told(end: End, token: int, count: int) -> None:
+        def on_response(end: End, token: int, count: int) -> None:
             if lease != self._lease:
                 return
             if end is End.DONE and run.now >= self._until:

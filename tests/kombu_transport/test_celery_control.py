@@ -177,12 +177,12 @@ def test_revoke_and_terminate_stop_tasks(remote: RemoteControl, bench: TaskSende
 def test_events_can_be_enabled_and_disabled(
     remote: RemoteControl, bench: TaskSender, watch: EventCollector
 ) -> None:
-    def seen(id: str) -> bool:
+    def has_succeeded(id: str) -> bool:
         return "task-succeeded" in watch.kinds(uuid=id)
 
     assert remote.control("enable_events") == {"ok": "task events enabled"}
     loud = bench.send(1)
-    eventually(lambda: seen(loud), 20, "events of a task")
+    eventually(lambda: has_succeeded(loud), 20, "events of a task")
     assert {"task-received", "task-started"} <= set(watch.kinds(uuid=loud))
     assert remote.control("disable_events") == {"ok": "task events disabled"}
     silent = bench.send(2)

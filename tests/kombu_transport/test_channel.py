@@ -172,15 +172,15 @@ def test_message_round_trips_body_headers_and_properties(
 def test_unroutable_message_is_dropped_or_returned(connection: Connection) -> None:
     returned: list[tuple[Any, ...]] = []
     producer = Producer(connection.default_channel)
-    producer.publish("x", routing_key="nobody")
+    producer.publish("x", routing_key="unbound")
     with pytest.raises(amqp.ChannelError) as caught:
-        producer.publish("x", routing_key="nobody", mandatory=True)
+        producer.publish("x", routing_key="unbound", mandatory=True)
     assert caught.value.code == 312
 
     producer = Producer(connection, on_return=lambda *what: returned.append(what))
-    producer.publish("x", routing_key="nobody", mandatory=True)
+    producer.publish("x", routing_key="unbound", mandatory=True)
     ((error, exchange, routing_key, message),) = returned
-    assert (error.code, exchange, routing_key, message.body) == (312, "", "nobody", b"x")
+    assert (error.code, exchange, routing_key, message.body) == (312, "", "unbound", b"x")
 
 
 def test_message_expires_after_its_expiration(connection: Connection, queue: Queue) -> None:

@@ -203,12 +203,12 @@ def test_worker_reports_status_and_maintains_readiness_file(
         sent = app.send_task(hang_once.name, (str(tmp_path / "lines"), 1), queue=queue)
         eventually(lambda: lines_of(tmp_path / "lines"), 10, "the task runs")
 
-        def told() -> dict[str, Any] | None:
+        def busy_worker() -> dict[str, Any] | None:
             workers = {one["worker"]: one for one in asked("status")["workers"]}
             seen: dict[str, Any] | None = workers.get("rep@test")
             return seen if seen is not None and seen["running"] else None
 
-        one = eventually(told, 15, "the broker to know of the task")
+        one = eventually(busy_worker, 15, "the broker to know of the task")
         assert one is not None
         assert (one["pool"], one["slots"], one["free"], one["prefetch"]) == ("prefork", 2, 1, 2)
         assert [task[:2] for task in one["tasks"]] == [[sent.id, hang_once.name]]

@@ -139,6 +139,6 @@ def test_registration_failure_is_logged_not_raised(
 def test_existing_transport_alias_is_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
     import kombu.transport
 
-    monkeypatch.setitem(kombu.transport.TRANSPORT_ALIASES, SCHEME, "somebody:Else")
+    monkeypatch.setitem(kombu.transport.TRANSPORT_ALIASES, SCHEME, "other:Transport")
     register()
-    assert kombu.transport.TRANSPORT_ALIASES[SCHEME] == "somebody:Else" != TRANSPORT
+    assert kombu.transport.TRANSPORT_ALIASES[SCHEME] == "other:Transport" != TRANSPORT

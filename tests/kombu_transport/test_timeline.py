@@ -302,7 +302,7 @@ def test_timeline_shows_chord_failed_by_purged_or_unknown_part(shop: Shop, slow:
     shop.story(body.id, "1 of 2 has finished")
     shop.client.purge_queue(slow)
     shop.story(body.id, "(1 was revoked)", f"until queue {slow} has a worker")
-    body = shop.chord([shop.app.signature("nobody.knows"), shop.part(slow)])
+    body = shop.chord([shop.app.signature("unknown.task"), shop.part(slow)])
     shop.story(body.id, "(1 was rejected with NotRegistered)", "shop.total will not run")
 
 

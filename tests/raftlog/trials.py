@@ -125,7 +125,7 @@ def _bridge(network: Network) -> None:
 def _silent(network: Network, leader: Host) -> None:
     """Check that the leader sends neither heartbeats nor appends."""
     with suppress(RaftError):
-        leader.node.propose(b"nobody hears this")
+        leader.node.propose(b"never replicated")
     for _ in range(leader.config.heartbeat_tick):
         leader.node.tick()
     heard: list[object] = []

@@ -1,6 +1,6 @@
 """Generates the Prometheus rules, the Grafana dashboard and the alert reference.
 
-ALARMS --rules-->      deploy/alerts.yml
+ALERTS --rules-->      deploy/alerts.yml
        --dashboard-->  deploy/monitoring/dashboard.json
        --table-->      docs/reference/alerts.md
 """
@@ -25,12 +25,12 @@ groups:
   - name: raftmq
     rules:
 """
-_NAMED: Final = {alarm.name: alarm for alarm in ALERTS if alarm.name}
+_NAMED: Final = {alert.name: alert for alert in ALERTS if alert.name}
 
 
-def expression(alarm: AlertRule) -> str:
+def expression(alert: AlertRule) -> str:
     """Return the PromQL condition under which the alert fires."""
-    return f"{alarm.expression} {alarm.limit}".rstrip()
+    return f"{alert.expression} {alert.limit}".rstrip()
 
 
 def rules() -> str:
@@ -38,16 +38,16 @@ def rules() -> str:
     return _HEAD + "\n".join(map(_rule, _NAMED.values()))
 
 
-def _rule(alarm: AlertRule) -> str:
+def _rule(alert: AlertRule) -> str:
     lines = [
-        f"      - alert: {alarm.name}",
-        f"        expr: {_plain(expression(alarm))}",
-        *([f"        for: {alarm.lasts}"] if alarm.lasts else []),
-        f"        labels: {{severity: {alarm.severity}}}",
+        f"      - alert: {alert.name}",
+        f"        expr: {_plain(expression(alert))}",
+        *([f"        for: {alert.lasts}"] if alert.lasts else []),
+        f"        labels: {{severity: {alert.severity}}}",
         "        annotations:",
-        f"          summary: {_plain(alarm.summary)}",
-        f"          advice: {_plain(alarm.advice)}",
-        f"          runbook: docs/{alarm.help}",
+        f"          summary: {_plain(alert.summary)}",
+        f"          advice: {_plain(alert.advice)}",
+        f"          runbook: docs/{alert.help}",
     ]
     return "\n".join(lines) + "\n"
 
@@ -61,11 +61,11 @@ def table() -> list[tuple[str, str, str]]:
     """Return the name, meaning and recommended action of each alert."""
     return [
         (
-            f"`{alarm.name}`",
-            _without_labels(alarm.summary),
-            f"{alarm.advice} [Details](../{alarm.help})",
+            f"`{alert.name}`",
+            _without_labels(alert.summary),
+            f"{alert.advice} [Details](../{alert.help})",
         )
-        for alarm in _NAMED.values()
+        for alert in _NAMED.values()
     ]
 
 
@@ -89,7 +89,7 @@ class Panel(NamedTuple):
     unit: str = "short"
     legend: str = ""
     description: str = ""
-    alarm: str = ""  #: the alert whose threshold is shown
+    alert: str = ""  #: the alert whose threshold is shown
 
 
 def _rate(series: str) -> str:
@@ -105,13 +105,13 @@ PANELS: Final = (
     Panel("Ready nodes", "sum(RaftMQNodeNotReady)"),
     Panel("Shards without a leader", "count(RaftMQShardWithoutLeader == 0) or vector(0)"),
     Panel(
-        "Parked messages", "sum(RaftMQMessagesParked) or vector(0)", alarm="RaftMQMessagesParked"
+        "Parked messages", "sum(RaftMQMessagesParked) or vector(0)", alert="RaftMQMessagesParked"
     ),
     Panel(
         "Lowest free disk space",
         "min(RaftMQDiskFills)",
         unit="percentunit",
-        alarm="RaftMQDiskFills",
+        alert="RaftMQDiskFills",
     ),
     Panel(
         "Task runs per second, by state",
@@ -166,7 +166,7 @@ PANELS: Final = (
         "topk(10, RaftMQQueueWaits)",
         unit="s",
         legend="{{vhost}} {{queue}}",
-        alarm="RaftMQQueueWaits",
+        alert="RaftMQQueueWaits",
     ),
     Panel(
         "Consumers (bottom 10 queues)",
@@ -179,7 +179,7 @@ PANELS: Final = (
         unit="s",
         legend="{{instance}}",
         description="A confirmed publish waits for a write on a majority of the nodes.",
-        alarm="RaftMQDiskSlow",
+        alert="RaftMQDiskSlow",
     ),
     Panel(
         "Shards led by each node",
@@ -204,7 +204,7 @@ PANELS: Final = (
         unit="percentunit",
         legend="{{instance}}",
         description="As a share of the node's limit.",
-        alarm="RaftMQFilesRunOut",
+        alert="RaftMQFilesRunOut",
     ),
 )
 _FIGURES = 4
@@ -246,8 +246,8 @@ def _panel(number: int, panel: Panel) -> dict[str, Any]:
     row, column = divmod(number - _FIGURES, 2)
     chart = {"x": 12 * column, "y": 4 + 8 * row, "w": 12, "h": 8}
     defaults: dict[str, Any] = {"unit": panel.unit, "min": 0}
-    if panel.alarm:
-        defaults["thresholds"] = _thresholds(_NAMED[panel.alarm].limit)
+    if panel.alert:
+        defaults["thresholds"] = _thresholds(_NAMED[panel.alert].limit)
         if not is_figure:
             defaults["custom"] = {"thresholdsStyle": {"mode": "line"}}
     return {

@@ -147,7 +147,7 @@ class Operator:
         number = engine.changes.begin(kind, name, "sim", int(name[1:] or 0), shards)
         answers: list[Verdict | None] = []
 
-        def look() -> None:
+        def poll() -> None:
             if node.engine is not engine or world.now > end:
                 then(None)
                 return
@@ -159,9 +159,9 @@ class Operator:
                 return
             # Poll through the node's loop, so that a suspended node does not respond.
             node.take(lambda engine: answers.append(engine.changes.poll(number)))
-            world.after(ASK_MS, look)
+            world.after(ASK_MS, poll)
 
-        look()
+        poll()
 
     # --- cluster state --------------------------------------------------------------------
 

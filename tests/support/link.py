@@ -3,7 +3,7 @@
 with Link(node.address) as link:
     ... Client(f"raftmq://{link.address}//") ...
     link.cut()   # resets all connections and rejects new ones
-    link.mend()  # accepts new connections again
+    link.restore()  # accepts new connections again
 """
 
 from __future__ import annotations

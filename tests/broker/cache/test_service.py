@@ -464,7 +464,7 @@ def test_pending_write_of_ended_session_does_not_block_reads() -> None:
     led.full = True  # nothing is proposed
     bob.put(b"never")
     cluster.do(leader, lambda engine: setattr(engine.shards[SHARD], "full", True))
-    bob.say(p.Goodbye())
+    bob.send(p.Goodbye())
     cluster.run_until(
         lambda: bob.session not in cluster.leader_replica(0).machine[MetadataMachine].registry
     )
@@ -479,7 +479,7 @@ def test_flushes_of_ended_session_do_not_block_writes() -> None:
     bob.ask(p.FlushCache(bob.next(), "c", ""))  # waits for ann
     for _ in range(20):
         bob.ask(p.FlushCache(bob.next(), "c", ""))
-    bob.say(p.Goodbye())
+    bob.send(p.Goodbye())
     cluster.run_until(
         lambda: bob.session not in cluster.leader_replica(0).machine[MetadataMachine].registry
     )

@@ -99,7 +99,7 @@ def test_keys_are_counted_by_cache_and_prefix() -> None:
     assert count(ann, "c", "a") == [CacheView(cache="c", keys=2)]
     assert count(ann, "e") == [CacheView(cache="e", keys=0)]
     for at in range(COUNTED_MAX):
-        ann.say(p.PutCached(ann.next(), "c", f"a-{at}", 1))
+        ann.send(p.PutCached(ann.next(), "c", f"a-{at}", 1))
     assert count(ann, "c", "a-") == [CacheView(cache="c", keys=COUNTED_MAX)]
     assert count(ann, "c", "a") == [CacheView(cache="c", keys=COUNTED_MAX, cut=True)]
     assert count(ann)[0] == CacheView(cache="c", keys=COUNTED_MAX + 3)
@@ -111,8 +111,8 @@ def test_keys_are_counted_by_cache_and_prefix() -> None:
 
 def test_long_sharer_list_is_truncated_but_counted() -> None:
     cluster, _, bob = two()
-    crowd = [cluster.reader("n3") for _ in range(3)]
-    for reader in crowd:
+    other_readers = [cluster.reader("n3") for _ in range(3)]
+    for reader in other_readers:
         reader.read()
     led = cluster.leader_replica(1)
     service = service_of(cluster.engines[cluster.leader_of(1)], CacheService)
@@ -158,8 +158,8 @@ def test_leaders_count_invalidations_and_lease_lapses() -> None:
 
 def test_client_reports_are_summed_and_invalid_entries_ignored() -> None:
     _, ann, bob = two()
-    ann.say(p.TellCopies(ann.next(), {"hits": 5, "gone.evict": 1, "nonsense": 1, "misses": -7}))
-    bob.say(p.TellCopies(bob.next(), {"hits": 2}))
+    ann.send(p.TellCopies(ann.next(), {"hits": 5, "gone.evict": 1, "nonsense": 1, "misses": -7}))
+    bob.send(p.TellCopies(bob.next(), {"hits": 2}))
     ann.three_nodes.settle()
     assert isinstance(ann.answers[ann.seq], p.Confirmed)
     assert total(ann).clients == {"hits": 7, "gone.evict": 1}

@@ -147,7 +147,7 @@ def test_command_explains_that_credentials_were_withheld(
         page.end_headers()
         page.wfile.write(b'{"error": "log in"}')
 
-    def said() -> str:
+    def status_output() -> str:
         run = CliRunner().invoke(cli, ["status", "--url", f"http://127.0.0.1:{http_port}"])
         assert run.exit_code == 1
         return run.output
@@ -156,9 +156,9 @@ def test_command_explains_that_credentials_were_withheld(
     monkeypatch.setattr(http_client, "is_local_host", lambda host: False)
     for name in ("PASSWORD", "PASSWORD_FILE", "CLUSTER_SECRET", "CLUSTER_SECRET_FILE"):
         monkeypatch.delenv(f"RAFTMQ_{name}", raising=False)
-    assert said() == "Error: log in\n"
+    assert status_output() == "Error: log in\n"
     monkeypatch.setenv("RAFTMQ_PASSWORD", "secret")
-    assert "never sent unencrypted: use https://" in said()
+    assert "never sent unencrypted: use https://" in status_output()
 
 
 def test_docker_health_check_bypasses_proxy(http_port: int) -> None:

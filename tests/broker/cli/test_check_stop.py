@@ -124,12 +124,12 @@ def test_wait_option_polls_until_stop_is_safe(
         [None, check_with_down(THREE, "n1"), check_with_down(THREE, "n1"), check_with_down(THREE)]
     )
 
-    def look(*_: str) -> StopCheck:
+    def fake_check(*_: str) -> StopCheck:
         found = next(looks)
         if found is None:
             raise NoResponse("no node is responding")
         return found
 
-    monkeypatch.setattr(check_stop, "_query_and_check", look)
+    monkeypatch.setattr(check_stop, "_query_and_check", fake_check)
     monkeypatch.setattr(check_stop, "time", SimpleNamespace(monotonic=clock.__next__, sleep=id))
     assert CliRunner().invoke(check_stop.check_stop, ["n2", *words]).exit_code == code

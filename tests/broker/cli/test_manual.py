@@ -57,7 +57,7 @@ def test_anchor_still_resolves_under_old_page_name() -> None:
 
 
 def test_every_health_check_links_to_existing_section() -> None:
-    assert all(shown(f"docs/{alarm.help}") for alarm in ALERTS)
+    assert all(shown(f"docs/{alert.help}") for alert in ALERTS)
 
 
 def test_missing_page_or_heading_is_reported() -> None:

@@ -66,10 +66,10 @@ def test_progress_line_does_not_overwrite_prompt(
         monkeypatch.setattr(sys, name, stream)
     monkeypatch.setattr(progress, "DELAY_S", 0.0)
     monkeypatch.setattr(progress, "EVERY_S", 0.01)
-    with ProgressLine() as say:
+    with ProgressLine() as report:
         wait_for(screen, "working")
         ask()
-        say("continuing")
+        report("continuing")
         wait_for(screen, "continuing")
     last = reader.seen.rpartition(progress.ERASE_LINE)[2]
     assert last.startswith(question)

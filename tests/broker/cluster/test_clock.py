@@ -16,13 +16,13 @@ class ScheduledTaskCluster(ThreeNodes):
 
     def __init__(self) -> None:
         super().__init__()
-        self.say(hello())
-        self.say(p.DeclareQueue(1, "q"))
+        self.send(hello())
+        self.send(p.DeclareQueue(1, "q"))
         self.clocks = dict.fromkeys(NODES, TODAY_MS)
         self.run(40)
         self.logs.clear()
         options = {"not_before_ms": self.unix_ms + 86_400_000}
-        self.say(p.Publish(2, "", "q", True, 0, options, b"tomorrow"))
+        self.send(p.Publish(2, "", "q", True, 0, options, b"tomorrow"))
 
     @property
     def unix_ms(self) -> int:
@@ -38,7 +38,7 @@ class ScheduledTaskCluster(ThreeNodes):
 
     def count(self, seq: int) -> object:
         """Return the number of ready messages."""
-        answers = self.say(p.DeclareQueue(seq, "q", passive=True))
+        answers = self.send(p.DeclareQueue(seq, "q", passive=True))
         return next(answer.value for answer in answers if isinstance(answer, p.Replied))[1]
 
 

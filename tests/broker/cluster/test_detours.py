@@ -29,7 +29,7 @@ class Worker:
         self.got: list[int] = []
         self.redelivered = 0
         three_nodes.on_client = lambda at, identity, answers: self.core.receive(answers)
-        three_nodes.say_as(node, b"worker", self.core.hello())
+        three_nodes.send_as(node, b"worker", self.core.hello())
         declared, consumes, window = Call(), Call(), ChannelWindow()
         self.core.request(declared, lambda seq: p.DeclareQueue(seq, QUEUE))
         self.run_until(lambda: declared.done)
@@ -46,7 +46,7 @@ class Worker:
             self.core.consuming.settle((event,), Outcome.ACK)
         self.core.finish_turn()
         while operations := self.core.take(self.three_nodes.now_ms):
-            self.three_nodes.say_as(self.node, b"worker", *operations)
+            self.three_nodes.send_as(self.node, b"worker", *operations)
         self.three_nodes.run(1)
 
     def run_until(self, condition) -> int:
@@ -110,7 +110,7 @@ def test_broken_link_is_logged_but_stopped_node_is_not_reported_as_one() -> None
     three_nodes = ThreeNodes()
     three_nodes.run(100)
 
-    def told() -> list[str]:
+    def read_log() -> list[str]:
         said = sorted(line for line in three_nodes.logs if "reach each other" in line)
         three_nodes.logs.clear()
         return [line.partition(" in at least")[0] for line in said]
@@ -120,19 +120,19 @@ def test_broken_link_is_logged_but_stopped_node_is_not_reported_as_one() -> None
     assert any("cannot reach n3" in line for line in three_nodes.logs)
     three_nodes.start("n3")
     three_nodes.run(200)
-    assert told() == []
+    assert read_log() == []
 
     three_nodes.on_frame = lambda source, target, frame: (
         b"" if {source, target} == {"n2", "n3"} else frame
     )
     three_nodes.run(200)
-    assert told() == [
+    assert read_log() == [
         "n2: nodes n2 and n3 at here:3 cannot reach each other",
         "n3: nodes n3 and n2 at here:2 cannot reach each other",
     ]
     three_nodes.on_frame = lambda source, target, frame: frame
     three_nodes.run(200)
-    assert told() == [
+    assert read_log() == [
         "n2: nodes n2 and n3 can reach each other directly again",
         "n3: nodes n3 and n2 can reach each other directly again",
     ]
@@ -170,7 +170,7 @@ def test_node_that_cannot_send_to_peers_stops_serving_with_reason() -> None:
         answer for answer in answers if isinstance(answer, p.Beat)
     )
     unheard = next(name for name in NODES if name != three_nodes.leader_of(0))
-    three_nodes.say_as(unheard, b"worker", hello())
+    three_nodes.send_as(unheard, b"worker", hello())
     three_nodes.run(100)
     assert beats[-1].serving
 

@@ -27,7 +27,7 @@ def spread(three_nodes: ThreeNodes) -> list[int]:
 def test_drained_node_leads_no_shards_until_undrained_even_after_restart() -> None:
     three_nodes = settled(SHARDS)
     three_nodes.run_until(lambda: spread(three_nodes) == [2, 2, 2])
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     assert choose(three_nodes, "drain", "n1")[0] == OK
     three_nodes.told = []
     three_nodes.run(40)

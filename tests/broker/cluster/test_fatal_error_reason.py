@@ -10,14 +10,14 @@ WHY = "the disk under data is full"
 
 def test_clients_receive_reason_for_lost_quorum() -> None:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     for name in ("n2", "n3"):
         said = dict(three_nodes.engines.pop(name).shutdown_frames(WHY))
         for engine in three_nodes.engines.values():
             engine.peer_frame(said[engine._cluster.node])
     late: list[p.AnyAnswer] = []
     three_nodes.on_client = lambda node, identity, answers: late.extend(answers)
-    three_nodes.say_as("n1", b"late", hello())
+    three_nodes.send_as("n1", b"late", hello())
     three_nodes.told = []
     three_nodes.run(100)
     for told in (three_nodes.told, late):

@@ -83,10 +83,10 @@ def test_hung_node_hands_leadership_to_peers_that_do_not_report_disk_latency() -
 def test_single_hung_node_bounds_queued_session_requests() -> None:
     alone = ThreeNodes(nodes=("n1",))
     alone.write_ms["n1"] = math.inf
-    alone.say(hello())
+    alone.send(hello())
     alone.run(31 * TICKS_PER_S)
     for _ in range(STALLED_BYTES_MAX // 2000):
-        alone.say(replace(hello(), client={"hostname": "x" * 4000}))
+        alone.send(replace(hello(), client={"hostname": "x" * 4000}))
     assert alone.leader_replica(0).inbox.size < STALLED_BYTES_MAX + 5000
     del alone.write_ms["n1"]
     alone.run(TICKS_PER_S)
@@ -114,7 +114,7 @@ def test_new_client_is_asked_to_wait_if_no_node_would_be_faster(
     three_nodes = cluster()
     three_nodes.write_ms = dict.fromkeys(slow, 2500)
     write(three_nodes, 5, **dict.fromkeys(slow, 2500))
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     three_nodes.run(WELCOME_MS * TICKS_PER_S // 1000 - 1)
     said = {(beat.serving, beat.why) for beat in beats(three_nodes)}
     assert said == ({(True, "disk writes are taking 2.5 s")} if len(slow) > 1 else set())

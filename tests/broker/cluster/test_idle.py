@@ -19,14 +19,14 @@ def heartbeats(three_nodes: ThreeNodes) -> int:
     """Return the number of heartbeats for shard 1 that arrive within `WHILE_TICKS`."""
     count = 0
 
-    def look(source: str, target: str, frame: bytes) -> bytes:
+    def count_records(source: str, target: str, frame: bytes) -> bytes:
         nonlocal count
         for record in decode_peer_frame(frame).records:
             if isinstance(record, RaftRecord) and record.group == 1:
                 count += isinstance(decode_message(record.message), HeartbeatRequest)
         return trio_frame(source, target, frame)
 
-    trio_frame, three_nodes.on_frame = three_nodes.on_frame, look
+    trio_frame, three_nodes.on_frame = three_nodes.on_frame, count_records
     three_nodes.run(WHILE_TICKS)
     three_nodes.on_frame = trio_frame
     return count
@@ -40,8 +40,8 @@ def test_idle_leaders_send_quarter_of_usual_heartbeats() -> None:
     assert beats // 5 <= heartbeats(three_nodes) <= beats // 3
     assert terms == {number: three_nodes.leader_replica(number).raft.term for number in (0, 1)}
 
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"), p.Publish(2, "", "q", False, 0, None, b"x"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"), p.Publish(2, "", "q", False, 0, None, b"x"))
     assert (
         three_nodes.leader_replica(1).raft.commit == three_nodes.leader_replica(1).raft.last_index
     )
@@ -91,18 +91,18 @@ def test_idle_node_batches_ticks_until_timer_is_due() -> None:
         three_nodes._run_until_idle()
     assert terms == [three_nodes.leader_replica(number).raft.term for number in (0, 1)]
 
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
     late = {"not_before_ms": three_nodes.now_ms + 2 * three_nodes.configs["n1"].tick_ms}
-    three_nodes.say(p.Publish(2, "", "q", False, 0, late, b"x"))
+    three_nodes.send(p.Publish(2, "", "q", False, 0, late, b"x"))
     assert three_nodes.engines[three_nodes.leader_of(1)].idle_ticks() <= 2
 
 
 def test_due_checkpoint_is_written_while_idle() -> None:
     three_nodes = ThreeNodes(replay_commands_max=20)
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
-    three_nodes.say(*(p.Publish(seq, "", "q", False, 0, None, b"x") for seq in range(2, 40)))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
+    three_nodes.send(*(p.Publish(seq, "", "q", False, 0, None, b"x") for seq in range(2, 40)))
     storage = three_nodes.leader_replica(1).storage
     assert storage.first_index() == 1
     for _ in range(15):

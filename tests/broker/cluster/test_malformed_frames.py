@@ -16,7 +16,7 @@ def test_malformed_frames_are_counted_and_logging_is_throttled() -> None:
         engine.tick(three_nodes.now_ms + 50 * tick)
         for _ in range(3):
             engine.peer_frame(b"\x01rubbish")
-            engine.client_frame(b"somebody", b"rubbish")
+            engine.client_frame(b"client", b"rubbish")
             sent += 2
     assert engine.counters.malformed_frames - before == sent
     lines = [text for text in three_nodes.logs if "malformed" in text]

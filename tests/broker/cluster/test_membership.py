@@ -168,7 +168,7 @@ def test_clients_of_removed_node_receive_resync() -> None:
         return b"" if is_removed and silent else frame
 
     three_nodes = settled()
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     three_nodes.on_frame = on_frame
     assert ask(three_nodes, "remove", "n1", at="n2")[0] == OK
     others = ("n2", "n3")
@@ -410,10 +410,10 @@ def is_settled(three_nodes: ThreeNodes) -> bool:
 def test_replicas_move_to_new_node_and_back_after_its_removal() -> None:
     """A replica that returns to a node must not inherit its earlier votes and acknowledgments."""
     three_nodes = settled(shards=6)
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     names = [f"q{number}" for number in range(12)]
-    three_nodes.say(*(p.DeclareQueue(1 + n, name) for n, name in enumerate(names)))
-    three_nodes.say(*(p.Publish(30 + n, "", q, True, 0, None, b"1") for n, q in enumerate(names)))
+    three_nodes.send(*(p.DeclareQueue(1 + n, name) for n, name in enumerate(names)))
+    three_nodes.send(*(p.Publish(30 + n, "", q, True, 0, None, b"1") for n, q in enumerate(names)))
     ask(three_nodes, "add", "n4", 4)
     new = start_new(three_nodes, "n4", 4)
     three_nodes.run_until(lambda: new.shards[0].applied > 0)
@@ -434,7 +434,7 @@ def test_replicas_move_to_new_node_and_back_after_its_removal() -> None:
     three_nodes.run_until(lambda: new.dismissed is not None)
     del three_nodes.engines["n4"]
     three_nodes.run_until(lambda: is_settled(three_nodes))
-    three_nodes.say(*(p.Publish(60 + n, "", q, True, 0, None, b"2") for n, q in enumerate(names)))
+    three_nodes.send(*(p.Publish(60 + n, "", q, True, 0, None, b"2") for n, q in enumerate(names)))
     three_nodes.run_until(
         lambda: all(
             len({three_nodes.engines[name].shards[number].applied for name in ("n1", "n2", "n3")})
@@ -508,12 +508,12 @@ def send_frame_for_other_disk(three_nodes: ThreeNodes, at: str, sender: str) -> 
 
 def test_frames_for_different_disk_do_not_dismiss_registered_node() -> None:
     three_nodes = settled()
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     for sender in ("n2", "n3"):
         send_frame_for_other_disk(three_nodes, "n1", sender)
     three_nodes.run(20)
     assert three_nodes.engines["n1"].dismissed is None
-    assert three_nodes.say(p.DeclareQueue(1, "q")), "the node keeps serving"
+    assert three_nodes.send(p.DeclareQueue(1, "q")), "the node keeps serving"
 
 
 def test_frame_for_different_disk_does_not_dismiss_unregistered_node() -> None:

@@ -128,12 +128,12 @@ def test_rebalance_is_rejected_while_older_node_runs() -> None:
 
 def test_replica_size_reflects_live_message_bodies() -> None:
     three_nodes = ThreeNodes(shards=2, replay_commands_max=10, log_bytes_max=1 << 16)
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
     shard = three_nodes.leader_replica(1)
     empty = copied_bytes(shard)
     for seq in range(2, 402):
-        three_nodes.say(p.Publish(seq, "", "q", False, 0, None, b"x" * 1000))
+        three_nodes.send(p.Publish(seq, "", "q", False, 0, None, b"x" * 1000))
     three_nodes.run(400)
     assert shard.storage.first_index() > 1, "all bodies are in the log"
     assert 400_000 < copied_bytes(shard) - empty < 600_000

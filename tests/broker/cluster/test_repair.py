@@ -36,11 +36,11 @@ PUBLISHED = 8
 @pytest.fixture
 def three_nodes() -> ThreeNodes:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
     for number in range(PUBLISHED):
         payload = b"%d" % number * BODY_BYTES
-        three_nodes.say(p.Publish(2 + number, "", "q", False, 0, None, payload))
+        three_nodes.send(p.Publish(2 + number, "", "q", False, 0, None, payload))
     three_nodes.run(10)
     return three_nodes
 

@@ -16,9 +16,9 @@ PERIOD = 30  # in ticks; longer than the audit interval
 
 def trio_with_messages() -> ThreeNodes:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
-    three_nodes.say(*(p.Publish(2 + n, "", "q", False, 0, None, b"x") for n in range(10)))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
+    three_nodes.send(*(p.Publish(2 + n, "", "q", False, 0, None, b"x") for n in range(10)))
     three_nodes.run(2 * PERIOD)  # Let the audit cover all entries so far.
     return three_nodes
 
@@ -29,7 +29,7 @@ def audits(three_nodes: ThreeNodes, name: str) -> tuple[int, int, int]:
 
 
 def publish(three_nodes: ThreeNodes) -> None:
-    three_nodes.say(p.Publish(50, "", "q", False, 0, None, b"y"))
+    three_nodes.send(p.Publish(50, "", "q", False, 0, None, b"y"))
 
 
 def lose_a_message(three_nodes: ThreeNodes, name: str) -> None:
@@ -62,18 +62,18 @@ def test_unchanged_shards_are_not_audited() -> None:
 def audits_in_3_s(three_nodes: ThreeNodes) -> int:
     before = audits(three_nodes, "n1")[0]
     for number in range(3000 // three_nodes.configs["n1"].tick_ms):
-        three_nodes.say(p.Publish(1_000_000 + number, "", "q", False, 0, None, b"y"))
+        three_nodes.send(p.Publish(1_000_000 + number, "", "q", False, 0, None, b"y"))
         three_nodes.run(1)
     return audits(three_nodes, "n1")[0] - before
 
 
 def test_large_state_is_audited_less_often() -> None:
     three_nodes = ThreeNodes(audit_ms=200)
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
     assert audits_in_3_s(three_nodes) > 10
     for at in range(2, 30_000, 1000):
-        three_nodes.say(*(p.Publish(at + n, "", "q", False, 0, None, b"x") for n in range(1000)))
+        three_nodes.send(*(p.Publish(at + n, "", "q", False, 0, None, b"x") for n in range(1000)))
     three_nodes.run(PERIOD)
     assert 0 < audits_in_3_s(three_nodes) < 5  # The state is about 256 KiB.
 
@@ -99,7 +99,7 @@ def stops_alone(odd: str) -> None:
     others = [name for name in NODES if name != odd]
     three_nodes.run(100)
     if "n1" in others:
-        answers = three_nodes.say(p.Publish(51, "", "q", False, 0, None, b"y"))
+        answers = three_nodes.send(p.Publish(51, "", "q", False, 0, None, b"y"))
         three_nodes.run(5)
         assert p.Confirmed((51,)) in answers + three_nodes.told
     assert all(three_nodes.engines[name].readiness()[0] for name in others)

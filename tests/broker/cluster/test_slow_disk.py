@@ -34,7 +34,7 @@ def elections(three_nodes: ThreeNodes) -> int:
 
 def test_leaders_and_clients_leave_slow_disk_and_leaders_return() -> None:
     three_nodes = cluster()
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     write(three_nodes, 3, n1=300)
     assert spread(three_nodes) == [0, 3, 3]
     assert [each for each in three_nodes.told if isinstance(each, p.Beat)][-1].nearer

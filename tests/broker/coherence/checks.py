@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker.wire.cache import READABLE, Copy
 from tests.broker.coherence.plan import Kind, Plan
 from tests.broker.coherence.session import OWN
-from tests.broker.coherence.world import NOBODY, Status, Violation, World
+from tests.broker.coherence.world import NO_SESSION, Status, Violation, World
 
 UNDER_WAY = (Copy.READING, Copy.WRITING, Copy.OWNING, Copy.RETURNING)
 
@@ -29,7 +29,7 @@ def check(world: World, plan: Plan) -> None:
 
 def _changes(world: World, plan: Plan, wish: int, key: int) -> bool:
     """Return whether `wish` is a write of `key` that has not been applied before."""
-    if wish == NOBODY or plan.wishes[wish].key != key or plan.wishes[wish].kind is Kind.CLAIM:
+    if wish == NO_SESSION or plan.wishes[wish].key != key or plan.wishes[wish].kind is Kind.CLAIM:
         return False
     return not world.calls[wish].as_of and world.calls[wish].status is not Status.DONE
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker.wire.cache import KEY_STEPS, CacheLease, KeyAction, KeyEvent, KeyState
 from tests.broker.coherence.plan import Kind, Plan, Rule
 from tests.broker.coherence.world import (
-    NOBODY,
+    NO_SESSION,
     NONE,
     Entry,
     KeyNotice,
@@ -44,19 +44,19 @@ def serve(world: World, plan: Plan, place: int) -> World | None:
     key = world.keys[wish.key]
     if key.write == place or any(entry.wish == place for entry in world.log):
         return None
-    if plan.crowds and wish.kind is Kind.WRITE and key.state is not KeyState.QUIET:
+    if plan.batching and wish.kind is Kind.WRITE and key.state is not KeyState.QUIET:
         waits = key.waits | 1 << place
         return None if waits == key.waits else world.at_key(wish.key, waits=waits)
     is_flush = wish.kind is Kind.FLUSH
     me = 0 if is_flush else 1 << wish.session  # the writer needs no invalidation
-    if plan.crowds and place % 2:
+    if plan.batching and place % 2:
         me = 0  # unless its write is to be batched
     if not _knows_copies(world, plan, wish.session):
         return None
-    if key.owner not in (NOBODY, wish.session) and not is_flush:
+    if key.owner not in (NO_SESSION, wish.session) and not is_flush:
         world, action = turn(world, wish.key, KeyEvent.WRITE_OWNED)
         return _recall(world, wish.key) if action is KeyAction.RECALL else None
-    others = (key.copies | (1 << key.owner if key.owner != NOBODY else 0)) & ~me
+    others = (key.copies | (1 << key.owner if key.owner != NO_SESSION else 0)) & ~me
     awaits = sum(
         1 << other
         for other, guest in enumerate(world.guests)
@@ -78,7 +78,7 @@ def _propose_write(world: World, plan: Plan, place: int) -> World:
     """Propose the key's current write, after the waiting writes that are batched with it."""
     key = world.keys[place]
     waits = key.waits if plan.wishes[key.write].kind is Kind.WRITE else 0
-    if key.owner != NOBODY or (key.copies and Rule.CROWDS_FIND_NOTHING not in plan.without):
+    if key.owner != NO_SESSION or (key.copies and Rule.CROWDS_FIND_NOTHING not in plan.without):
         waits = 0
     for other in range(len(plan.wishes)):
         if waits >> other & 1:
@@ -100,13 +100,13 @@ def _knows_copies(world: World, plan: Plan, writer: int) -> bool:
 
 def _read(world: World, me: int, place: int, call: int) -> World | None:
     key = world.keys[place]
-    want = KeyEvent.READ if key.owner in (NOBODY, me) else KeyEvent.READ_OWNED
+    want = KeyEvent.READ if key.owner in (NO_SESSION, me) else KeyEvent.READ_OWNED
     world, action = turn(world, place, want)
     if action is KeyAction.RECALL:
         return _recall(world, place)
     if action is not KeyAction.ANSWER:
         return None
-    keep = key.owner == NOBODY  # an owned key is recalled, not invalidated
+    keep = key.owner == NO_SESSION  # an owned key is recalled, not invalidated
     if keep:
         world = world.at_key(place, copies=key.copies | 1 << me)
     return world.at_call(call, as_of=world.applied, value=key.value, term=world.term, keep=keep)

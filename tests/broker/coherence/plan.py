@@ -79,7 +79,7 @@ class Plan(NamedTuple):
     early: bool = False  #: a lease may expire much earlier for the session than for the directory
     echoes: bool = False  #: notifications may be delivered again after they were handled
     repeats: bool = False  #: a write may be delivered again after it was applied
-    crowds: bool = False  #: waiting writes are batched
+    batching: bool = False  #: waiting writes are batched
     renewals: int = 1  #: maximum number of renewal replies in transit to a session
     without: frozenset[Rule] = frozenset()
 

@@ -46,7 +46,7 @@ WALKS = {
     "two readers and a writer": Walk(1028, Plan(parse_operations("0 read, 1 read, 2 write"))),
     "two writers, one also reads": Walk(1525, Plan(parse_operations("0 read, 0 write, 1 write"))),
     "two batched writers, one also reads": Walk(
-        2713, Plan(parse_operations("0 read, 0 write, 1 write"), crowds=True)
+        2713, Plan(parse_operations("0 read, 0 write, 1 write"), batching=True)
     ),
     "two reading threads and an eviction": Walk(
         573, Plan(parse_operations("0 read, 0 evict, 0 read, 1 write"), echoes=True)
@@ -89,7 +89,7 @@ FAR = {
         4032, Plan(parse_operations("0 read, 1 write"), lapsing=(0, 1))
     ),
     "three batched writers": Walk(
-        3257, Plan(parse_operations("0 write, 1 write, 2 write"), crowds=True)
+        3257, Plan(parse_operations("0 write, 1 write, 2 write"), batching=True)
     ),
     "an owner who returns and reclaims a key, and a reader": Walk(
         8776, Plan(parse_operations("0 claim, 0 evict, 0 claim, 1 read"))
@@ -118,10 +118,10 @@ FAR = {
         121472, Plan(parse_operations("0 read, 0 write, 1 write"), terms=2)
     ),
     "three batched writers, and one may time out": Walk(
-        24977, Plan(parse_operations("0 write, 1 write, 2 write"), crowds=True, lapsing=(0,))
+        24977, Plan(parse_operations("0 write, 1 write, 2 write"), batching=True, lapsing=(0,))
     ),
     "three batched writers, and a failover": Walk(
-        484098, Plan(parse_operations("0 write, 1 write, 2 write"), crowds=True, terms=2)
+        484098, Plan(parse_operations("0 write, 1 write, 2 write"), batching=True, terms=2)
     ),
     "late renewals, of two leaders": Walk(
         60084, Plan(parse_operations("0 read, 1 write"), lapsing=(0,), terms=2, renewals=2)
@@ -169,9 +169,9 @@ NEEDED = {
     Rule.ENDED_RIGHTS_ARE_IN_THE_LOG: Plan(
         parse_operations("0 claim, 1 flush"), lapsing=(0,), terms=2
     ),
-    Rule.CROWDS_KEEP_NOTHING: Plan(parse_operations("0 write, 1 write, 2 write"), crowds=True),
+    Rule.CROWDS_KEEP_NOTHING: Plan(parse_operations("0 write, 1 write, 2 write"), batching=True),
     Rule.CROWDS_FIND_NOTHING: Plan(
-        parse_operations("0 write, 1 read, 1 write"), crowds=True, repeats=True
+        parse_operations("0 write, 1 read, 1 write"), batching=True, repeats=True
     ),
     Rule.RENEWALS_TELL: Plan(parse_operations("0 read, 1 write"), lapsing=(0,)),
 }

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from broker.wire.cache import CacheLease, Copy, KeyState
 
-NOBODY = -1
+NO_SESSION = -1
 NONE = -1
 """Marker for a value that is unknown or unchanged."""
 NEVER = 1 << 30
@@ -110,9 +110,9 @@ class Key(NamedTuple):
     """A key in the directory. Only `value` and `owner` are replicated."""
 
     value: int = 0
-    owner: int = NOBODY
+    owner: int = NO_SESSION
     state: KeyState = KeyState.QUIET
-    write: int = NOBODY  #: the operation that awaits invalidations or is in the log
+    write: int = NO_SESSION  #: the operation that awaits invalidations or is in the log
     copies: int = 0  #: bit set of sessions that may have a copy
     awaits: int = 0  #: bit set of sessions that must drop their copy before the write
     waits: int = 0  #: bit set of waiting writes
@@ -138,10 +138,10 @@ class Call(NamedTuple):
 class Entry(NamedTuple):
     """A log entry that is proposed but not yet applied."""
 
-    wish: int = NOBODY
+    wish: int = NO_SESSION
     crowded: bool = False  #: batched with other writes of the key
     returned: tuple[int, int, Return] | None = None  #: session, key, return
-    fenced: int = NOBODY  #: session
+    fenced: int = NO_SESSION  #: session
 
 
 class DeposedLeader(NamedTuple):

@@ -228,12 +228,12 @@ def test_warning_link_escapes_queue_name() -> None:
 
 def test_every_alert_has_advice_and_valid_manual_link() -> None:
     docs = Path(__file__).parents[3] / "docs"
-    for alarm in ALERTS:
-        page, _, section = alarm.help.partition("#")
+    for alert in ALERTS:
+        page, _, section = alert.help.partition("#")
         heads = re.findall(r"^#+ (.*)", (docs / page).read_text(), re.MULTILINE)
         assert section in {head.lower().replace(" ", "-") for head in heads}
-        assert alarm.advice.endswith(".")
-    names = [alarm.name for alarm in ALERTS if alarm.name]
+        assert alert.advice.endswith(".")
+    names = [alert.name for alert in ALERTS if alert.name]
     assert len(names) == len(set(names)) > 15
 
 
@@ -269,16 +269,21 @@ def test_doctor_measurements_yield_warnings(measured: DoctorMeasurements, said: 
 
 
 def test_file_limit_below_session_limit_causes_warning() -> None:
-    def said(files_max: int, **limits: int) -> list[str]:
+    def warnings_for(files_max: int, **limits: int) -> list[str]:
         node = replace(HEALTHY, signs=Signs(files_max=files_max), limits=limits)
         return [
             each.text
             for each in run_health_checks(node, measured=DoctorMeasurements(nodes={"n1": node}))
         ]
 
-    (text,) = said(1024, sessions_max=10_000)
+    (text,) = warnings_for(1024, sessions_max=10_000)
     assert "is limited to 1,024" in text and "needs 10,200" in text
-    assert said(10_200, sessions_max=10_000) == said(0, sessions_max=10_000) == said(1024) == []
+    assert (
+        warnings_for(10_200, sessions_max=10_000)
+        == warnings_for(0, sessions_max=10_000)
+        == warnings_for(1024)
+        == []
+    )
     assert file_limit_warning(10_199, 10_000) and not file_limit_warning(10_200, 10_000), (
         "the node's own warning uses the same threshold"
     )

@@ -221,13 +221,13 @@ def test_audit_log_records_membership_and_limit_changes(party: AuthCluster) -> N
 
 def test_every_change_is_audited_with_user_and_address(party: AuthCluster) -> None:
     """Routine application operations are audited only when they are denied."""
-    update_user(party, "nobody", password=hash_password(b"right"), new=True)
+    update_user(party, "norole", password=hash_password(b"right"), new=True)
     party.clear_audit()
     told = {}
 
     async def test(client: TestClient) -> None:
         for route in TABLE:
-            for user, auth in (("admin", ADMIN), ("nobody", basic("nobody", "right"))):
+            for user, auth in (("admin", ADMIN), ("norole", basic("norole", "right"))):
                 party.run(2)  # stay below the audit log's per-second limit on rejections
                 party.audit.clear()
                 if route.role is not None:
@@ -241,7 +241,7 @@ def test_every_change_is_audited_with_user_and_address(party: AuthCluster) -> No
     assert changes == set(RECORDS) - {("POST", "/login"), ("POST", "/logout")}
     for (path, user), records in told.items():
         action = RECORDS.get(path)
-        is_written = action is not None and (user == "nobody" or not action.is_routine)
+        is_written = action is not None and (user == "norole" or not action.is_routine)
         expected = [(user, "127.0.0.9", action.did)] if action and is_written else []
         assert records == expected, path
 

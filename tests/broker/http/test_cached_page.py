@@ -21,7 +21,7 @@ def test_concurrent_requests_share_one_fresh_page() -> None:
     state, looks = 0, 0
     begun, go_on = threading.Event(), threading.Event()
 
-    def look() -> int:
+    def compute() -> int:
         nonlocal looks
         looks += 1
         return state
@@ -33,7 +33,7 @@ def test_concurrent_requests_share_one_fresh_page() -> None:
 
     async def main() -> None:
         nonlocal state
-        page = CachedResponse(look, make)
+        page = CachedResponse(compute, make)
         first = [asyncio.create_task(page.get()) for _ in range(50)]
         assert await asyncio.to_thread(begun.wait, 10)
         state = 1
@@ -66,13 +66,13 @@ def test_expensive_page_is_cached_temporarily(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(cached_response, "CACHE_TIME_MAX_S", 60.0)
     looks = 0
 
-    def look() -> int:
+    def compute() -> int:
         nonlocal looks
         looks += 1
         return looks
 
     async def main() -> None:
-        page = CachedResponse(look, lambda seen: b"%d" % seen)
+        page = CachedResponse(compute, lambda seen: b"%d" % seen)
         assert [await page.get() for _ in range(5)] == [b"1"] * 5
         page._snapshot_at -= cached_response.CACHE_TIME_MAX_S
         assert await page.get() == b"2"

@@ -14,7 +14,7 @@ def test_requests_beyond_backlog_get_503_and_others_succeed() -> None:
     free = threading.Event()
     running: list[int] = []
 
-    def look(client: Client) -> object:
+    def handler(client: Client) -> object:
         running.append(1)
         most.append(len(running))
         free.wait(10)
@@ -24,17 +24,17 @@ def test_requests_beyond_backlog_get_503_and_others_succeed() -> None:
     async def all_at_once() -> list[int]:
         clients = ClientPool(lambda vhost: f"raftmq://127.0.0.1:1/{vhost}")
         tasks = [
-            asyncio.ensure_future(clients.run_in_thread("/", look))
+            asyncio.ensure_future(clients.run_in_thread("/", handler))
             for _ in range(CONCURRENT_MAX + WAITING_MAX)
         ]
         await asyncio.sleep(0)
-        late = await clients.run_in_thread("/", look)
+        late = await clients.run_in_thread("/", handler)
         assert late.status == 503
         assert isinstance(late.body, bytes)
         assert "try again" in json.loads(late.body)["error"]
         free.set()
         answers = await asyncio.gather(*tasks)
-        again = await clients.run_in_thread("/", look)
+        again = await clients.run_in_thread("/", handler)
         assert len(clients.vhosts()) == 1
         return [answer.status for answer in (*answers, again)]
 

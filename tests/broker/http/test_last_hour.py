@@ -51,10 +51,10 @@ def seen_from(three_nodes: ThreeNodes, node: str) -> dict[int, int | None]:
 
 def test_rolling_restart_preserves_chart_history() -> None:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
     for seq in range(2, 60):
-        three_nodes.say(p.Publish(seq, "", "q", False, 0, None, b"x"))
+        three_nodes.send(p.Publish(seq, "", "q", False, 0, None, b"x"))
         three_nodes.run(TICKS_OF_ROW // 8)
     three_nodes.run(2 * TICKS_OF_ROW)
     before = seen_from(three_nodes, "n1")

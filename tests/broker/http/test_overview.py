@@ -41,11 +41,11 @@ class Nodes:
         looks = self.looks
         self.begun.set()
 
-        def look() -> NodeStatus:
+        def read_status() -> NodeStatus:
             assert self.go_on.wait(10)
             return replace(HEALTHY, queues=[queue(f"q{n}", ready=0) for n in range(looks)])
 
-        then(GatheredStatus(look, NodeReport(), {}))
+        then(GatheredStatus(read_status, NodeReport(), {}))
 
 
 def count(pages: ClusterHandlers) -> int:
@@ -107,15 +107,15 @@ def test_overview_shows_only_permitted_vhosts() -> None:
         pages = ClusterHandlers(Told())
         await pages.bind_loop()
 
-        def seen(grants: dict[str, int]) -> Any:
+        def overview_for(grants: dict[str, int]) -> Any:
             client = cast(UserClient, FakeClient(RequestUser("ann", grants)))
             return json.loads(pages.overview(client))
 
-        whole = await asyncio.to_thread(seen, {"*": 1})
+        whole = await asyncio.to_thread(overview_for, {"*": 1})
         assert whole["sums"]["parked"] == 4
         assert len(whole["findings"]) == 3
         assert whole["hour"]["ready"] == []
-        part = await asyncio.to_thread(seen, {"shop": 1})
+        part = await asyncio.to_thread(overview_for, {"shop": 1})
         assert (part["sums"]["parked"], part["hour"]) == (2, None)
         assert [each["text"] for each in part["findings"]] == [
             "There are 2 dead letters in queue 'shop/pay' of virtual host 'shop'."

@@ -153,10 +153,10 @@ class Renewer:
             return
         if self.sent and chance.random() < 0.1:
             *_, operation = self.sent[chance.choice(list(self.sent))]
-            self.party.say(operation)
+            self.party.send(operation)
         if storm.now_ms >= self.next_ms:
             self.next_ms = storm.now_ms + chance.choice((200, 400, 500, 2500))
-            self.party.say(self.next_operation())
+            self.party.send(self.next_operation())
 
     def next_operation(self) -> p.AnyOperation:
         party = self.party

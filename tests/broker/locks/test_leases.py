@@ -155,7 +155,7 @@ def test_proposed_expiry_is_ignored_after_concurrent_acquire() -> None:
     ann.acquire()
     cluster.run(COUNTED_MS // TICK_MS)
     cluster.hold()
-    ann.say(ann.acquire_operation("another"))
+    ann.send(ann.acquire_operation("another"))
     cluster.settle()
     cluster.run(3)  # the lease is overdue, and the acquire is not applied yet
     led = cluster.leases_of(cluster.leader_of(SHARD))._led[SHARD]
@@ -180,7 +180,7 @@ def test_renewal_during_pending_expiry_is_inconclusive() -> None:
     cluster.run(COUNTED_MS // TICK_MS - 1)
     cluster.hold()
     cluster.run(4)
-    ann.say(p.RenewLeases(ann.next(), "", (1, 2)))
+    ann.send(p.RenewLeases(ann.next(), "", (1, 2)))
     cluster.settle()
     assert ann.seq not in ann.answers  # the heartbeat round has no quorum either
     cluster.heal()
@@ -258,7 +258,7 @@ def test_renewal_succeeds_across_leadership_transfer() -> None:
         if to == cluster.leader_of(SHARD):
             continue
         cluster.run(TTL_MS // TICK_MS - 8)
-        ann.say(p.RenewLeases(ann.next(), "", (1,)))  # not delivered yet
+        ann.send(p.RenewLeases(ann.next(), "", (1,)))  # not delivered yet
         sent = cluster.now_ms
         cluster.transfer(to)
         cluster.run_until(lambda: ann.seq in ann.answers)
@@ -451,7 +451,7 @@ def test_permanently_slow_node_still_expires_leases() -> None:
 def test_locks_of_ended_session_are_freed_at_lease_expiry() -> None:
     cluster, ann, bob = two()
     cluster.run(3)
-    ann.say(p.Goodbye())
+    ann.send(p.Goodbye())
     cluster.run(3)
     assert ann.session not in cluster.engines["n1"].shards[0].machine[MetadataMachine].registry
     assert not bob.news
@@ -465,7 +465,7 @@ def test_ended_session_is_granted_nothing() -> None:
     eve = cluster.join("n3")
     eve.open(60_000)
     assert eve.acquire()[0] == WAITING
-    bob.say(p.Goodbye())
+    bob.send(p.Goodbye())
     cluster.run(30)
     for _ in range(3):
         ann.renew()
@@ -535,7 +535,7 @@ def test_mass_expiry_is_batched() -> None:
     parties = [cluster.join(node) for node in NODES for _ in range(2)]
     for party in parties:
         for lease in range(60):
-            party.say(p.OpenLease(party.next(), "", lease, TTL_MS))
+            party.send(p.OpenLease(party.next(), "", lease, TTL_MS))
     cluster.settle()
     shard = cluster.leader_replica(SHARD)
     before = shard.applied

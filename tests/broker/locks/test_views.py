@@ -30,7 +30,7 @@ class LockCluster(ThreeNodes):
 
     def __init__(self, **settings: int) -> None:
         super().__init__(**settings)
-        (welcome,) = [a for a in self.say(hello()) if isinstance(a, p.Welcome)]
+        (welcome,) = [a for a in self.send(hello()) if isinstance(a, p.Welcome)]
         self.session, self.seq = welcome.session, 0
         self.ask(p.OpenLease, "", LEASE, 600_000)
 
@@ -72,7 +72,7 @@ class LockCluster(ThreeNodes):
 
     def _answers(self, said: list[Any]) -> dict[int, Any]:
         told: dict[int, Any] = {}
-        for answer in self.say(*said):
+        for answer in self.send(*said):
             match answer:
                 case p.Replied(seq, value):
                     told[seq] = value

@@ -16,7 +16,7 @@ class DeclaringCluster(ThreeNodes):
     def __init__(self) -> None:
         super().__init__()
         self.seq = 0
-        self.say(hello())
+        self.send(hello())
         self.declare("q")
         self.declare("fleeting", arguments={"x-expires": 60_000})
 

@@ -31,14 +31,14 @@ class BrowsingCluster(ThreeNodes):
     def __init__(self, **settings: int) -> None:
         super().__init__(**settings)
         self.seq = 0
-        (welcome,) = [a for a in self.say(hello()) if isinstance(a, p.Welcome)]
+        (welcome,) = [a for a in self.send(hello()) if isinstance(a, p.Welcome)]
         self.session = welcome.session
         self.ask(p.DeclareQueue, "q")
 
     def ask(self, kind: type[Any], *arguments: object, **more: object) -> Any:
         """Send an operation and return its reply value, or the rejection itself."""
         self.seq += 1
-        told = self.say(kind(self.seq, *arguments, **more))
+        told = self.send(kind(self.seq, *arguments, **more))
         for answer in told:
             if isinstance(answer, p.Confirmed) and self.seq in answer.seqs:
                 return None
@@ -56,7 +56,7 @@ class BrowsingCluster(ThreeNodes):
     def publish_many(self, bodies: list[bytes]) -> None:
         first = self.seq + 1
         self.seq += len(bodies)
-        self.say(*(p.Publish(first + n, "", "q", True, 0, None, b) for n, b in enumerate(bodies)))
+        self.send(*(p.Publish(first + n, "", "q", True, 0, None, b) for n, b in enumerate(bodies)))
 
     def page(self, **wishes: Any) -> PageView:
         value = self.ask(p.Browse, wishes.pop("queue", "q"), **wishes)
@@ -194,7 +194,7 @@ def test_scheduled_message_shows_due_time() -> None:
 def test_in_flight_message_shows_its_consumer() -> None:
     shop = BrowsingCluster()
     shop.publish()
-    told = shop.say(p.Consume(900, 7, "q", 1))
+    told = shop.send(p.Consume(900, 7, "q", 1))
     (delivery,) = [answer for answer in told if isinstance(answer, p.Delivery)]
     assert shop.all() == []
     held = shop.one(state="checked_out")
@@ -204,7 +204,7 @@ def test_in_flight_message_shows_its_consumer() -> None:
     assert (held.holder.node, abs(held.holder.since_ms - shop.now_ms) < 1500) == ("n1", True)
     assert [moment.what for moment in held.timeline] == ["published", "delivered", "checked_out"]
     requeue = p.SettleMessages(901, delivery.shard, delivery.queue, Outcome.REQUEUE, (delivery.id,))
-    shop.say(p.Cancel(902, delivery.shard, 7), requeue)
+    shop.send(p.Cancel(902, delivery.shard, 7), requeue)
     back = shop.one()
     assert (back.state, back.deliveries, back.holder, back.token) == ("ready", 1, None, 0)
     assert back.timeline[1].text == "once, then requeued"
@@ -406,7 +406,7 @@ def test_tasks_are_found_and_revoked_across_shards() -> None:
         shop.publish(payload(id=name), queue=name, key=p.task_key(name))
     shop.publish(payload(id="later"), key=p.task_key("later"), not_before_ms=shop.now_ms + 99_000)
     held = shop.ask(p.Get, names[0])
-    found = shop.ask(p.FindTasks, (*names, "later", "nobody's"))
+    found = shop.ask(p.FindTasks, (*names, "later", "missing"))
     assert sorted((task, queue, state) for task, queue, _, state in found) == sorted(
         [
             *((name, name, "ready") for name in names[1:]),
@@ -427,7 +427,7 @@ def test_task_in_another_virtual_host_is_not_found() -> None:
     shop.publish(payload(id="mine"), key=p.task_key("mine"))
     assert len(shop.ask(p.FindTasks, ("mine",))) == 1
     other = hello()
-    told = shop.say(msgspec.structs.replace(other, vhost="other", token=b"another secret!!"))
+    told = shop.send(msgspec.structs.replace(other, vhost="other", token=b"another secret!!"))
     assert [a for a in told if isinstance(a, p.Welcome)]
     assert shop.ask(p.FindTasks, ("mine",)) == []
 
@@ -437,9 +437,9 @@ def test_task_in_another_virtual_host_is_not_revoked() -> None:
     key = p.task_key("mine")
     shop.publish(payload(id="mine"), key=key)
     other = hello()
-    shop.say(msgspec.structs.replace(other, vhost="other", token=b"another secret!!"))
+    shop.send(msgspec.structs.replace(other, vhost="other", token=b"another secret!!"))
     assert tuple(shop.ask(p.RevokeTasks, (key,))) == (0, 0)
-    shop.say(msgspec.structs.replace(other, token=b"a third secret!!"))
+    shop.send(msgspec.structs.replace(other, token=b"a third secret!!"))
     assert tuple(shop.ask(p.RevokeTasks, (key,))) == (1, 0)
 
 
@@ -473,7 +473,7 @@ def test_paging_continues_after_failover() -> None:
     for engine in shop.engines.values():
         engine.peer_reset(leader)
     shop.seq += 1
-    told = shop.say(p.Browse(shop.seq, "q", after=first.next))
+    told = shop.send(p.Browse(shop.seq, "q", after=first.next))
     assert not told
 
     def answered() -> bool:

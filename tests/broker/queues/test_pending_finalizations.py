@@ -44,7 +44,7 @@ class RemovalCluster:
             said = {"key": p.task_key(id, awaited="group" in headers), **dict(options)}
             return p.Publish(self.ann.next(), "", "q", False, 0, said, p.encode_content(content))
 
-        self.ann.say(*map(publish, ids))
+        self.ann.send(*map(publish, ids))
         self.cluster.settle()
 
     def consumer(self, arguments: Any = NEW, window: int = 1000, name: str = "q") -> Worker:
@@ -53,7 +53,7 @@ class RemovalCluster:
         return party
 
     def leave(self, party: Worker) -> None:
-        party.say(p.Goodbye())
+        party.send(p.Goodbye())
         self.cluster.run(3)
 
     def got(self, party: Worker, outcome: int | None = Outcome.ACK) -> list[tuple[str, int, str]]:

@@ -26,13 +26,13 @@ class ClusterClient:
 
     def __init__(self, **settings: int) -> None:
         self.three_nodes = ThreeNodes(**settings)
-        self.three_nodes.say(hello())
+        self.three_nodes.send(hello())
         self.seq = 0
 
     def ask(self, build: Any, *rest: Any) -> Any:
         """Send an operation; return None if confirmed, `(code, text)` if rejected, or the reply."""
         self.seq += 1
-        self.three_nodes.say(build(self.seq, *rest))
+        self.three_nodes.send(build(self.seq, *rest))
         for _ in range(100):
             for answer in self.three_nodes.told:
                 match answer:
@@ -168,7 +168,7 @@ def test_policies_survive_restart(asked: ClusterClient) -> None:
         ("", "", "queues", {"expires": 1}, "name of a policy is empty"),
         ("p", "(", "queues", {"expires": 1}, "pattern is no pattern: its end"),
         ("p", "x" * 256, "queues", {"expires": 1}, "pattern has 256 bytes"),
-        ("p", "", "nobody", {"expires": 1}, "apply_to 'nobody' must be one of queues, exchanges"),
+        ("p", "", "invalid", {"expires": 1}, "apply_to 'invalid' must be one of queues, exchanges"),
         ("p", "", "queues", {}, "settings of a policy are empty"),
         ("p", "", "queues", {"message-ttl": -1}, "setting 'message-ttl' must be at least 0"),
         ("p", "", "queues", {"max-length": "5"}, "'max-length' must be a whole number, not a str"),

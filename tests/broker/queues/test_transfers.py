@@ -61,9 +61,9 @@ class TransferCluster:
     names: dict[str, str] = field(default_factory=dict)
     seq: int = 0
 
-    def say(self, make: Callable[..., p.AnyOperation], *fields: object) -> list[p.AnyAnswer]:
+    def send(self, make: Callable[..., p.AnyOperation], *fields: object) -> list[p.AnyAnswer]:
         self.seq += 1
-        told = self.three_nodes.say(make(self.seq, *fields))
+        told = self.three_nodes.send(make(self.seq, *fields))
         refused = [answer for answer in told if isinstance(answer, p.RefusedAnswer)]
         assert not refused
         return told
@@ -82,17 +82,17 @@ class TransferCluster:
         bodies = [f"{name} {number}".encode() for number in range(count)]
         for body in bodies:
             payload = p.encode_content(p.Content({}, {}, body))
-            self.say(p.Publish, "", name, True, 0, dict(options) or None, payload)
+            self.send(p.Publish, "", name, True, 0, dict(options) or None, payload)
         return set(bodies)
 
     def take(self, name: str, count: int = COUNT) -> list[p.Delivery]:
-        told = self.say(p.Consume, self.seq, name, count)
+        told = self.send(p.Consume, self.seq, name, count)
         return [answer for answer in told if isinstance(answer, p.Delivery)]
 
     def settle(self, deliveries: list[p.Delivery], outcome: Outcome) -> None:
         one = deliveries[0]
         ids = tuple(delivery.id for delivery in deliveries)
-        self.say(p.SettleMessages, one.shard, one.queue, int(outcome), ids)
+        self.send(p.SettleMessages, one.shard, one.queue, int(outcome), ids)
 
     def contents(self, name: str, number: int) -> list[p.Content]:
         """Return the contents of all messages in a queue, read from the shard's leader."""
@@ -145,11 +145,11 @@ def transfer_cluster(arguments: dict[str, object] | None = None) -> TransferClus
     }
     made = TransferCluster(three_nodes, led[SOURCE][0], led[TARGET][0])
     made.names = {"work": name_on(made.work, "work"), "dead": name_on(made.dead, "dead")}
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     work, dead = made.names["work"], made.names["dead"]
     dead_letters = {**DEAD_LETTERS, "x-dead-letter-routing-key": dead, **(arguments or {})}
-    made.say(p.DeclareQueue, work, False, True, False, False, dead_letters)
-    made.say(p.DeclareQueue, dead)
+    made.send(p.DeclareQueue, work, False, True, False, False, dead_letters)
+    made.send(p.DeclareQueue, dead)
     return made
 
 
@@ -269,7 +269,7 @@ def test_transfer_survives_frame_loss(seed: int) -> None:
         it.seq, it.work, deliveries[0].queue, int(Outcome.DROP), tuple(d.id for d in deliveries)
     )
     it.three_nodes.run_until(lambda: _is_led(it))
-    it.three_nodes.say(again)  # A client resends until it gets a response.
+    it.three_nodes.send(again)  # A client resends until it gets a response.
     it.settle_down()
     assert Counter(c.body for c in it.contents(dead, it.dead)) == Counter(bodies)
     assert not it.contents(work, it.work)
@@ -281,7 +281,7 @@ def _is_led(it: TransferCluster) -> bool:
 
 
 def test_unroutable_dead_letter_is_parked_and_can_be_moved() -> None:
-    it = transfer_cluster({"x-dead-letter-routing-key": "nobody"})
+    it = transfer_cluster({"x-dead-letter-routing-key": "unbound"})
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
     it.settle(it.take(work), Outcome.DROP)
@@ -291,7 +291,7 @@ def test_unroutable_dead_letter_is_parked_and_can_be_moved() -> None:
     ids = tuple(
         it.three_nodes.leader_replica(it.work).machine[QueueMachine].messages(it.queue(work))
     )
-    told = it.say(p.MoveMessages, work, ids, "", dead)
+    told = it.send(p.MoveMessages, work, ids, "", dead)
     assert [a.value for a in told if isinstance(a, p.Replied)] == [COUNT]
     assert {content.body for content in it.contents(dead, it.dead)} == bodies
     assert not it.contents(work, it.work)
@@ -301,9 +301,9 @@ def test_dead_letter_reaches_queue_on_same_shard() -> None:
     it = transfer_cluster()
     other = name_on(it.work, "other")
     arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": other}
-    it.say(p.DeclareQueue, other)
+    it.send(p.DeclareQueue, other)
     near = name_on(it.work, "near")
-    it.say(p.DeclareQueue, near, False, True, False, False, arguments)
+    it.send(p.DeclareQueue, near, False, True, False, False, arguments)
     bodies = it.publish(near)
     it.settle(it.take(near), Outcome.DROP)
     assert {content.body for content in it.contents(other, it.work)} == bodies
@@ -323,8 +323,8 @@ def test_each_fanout_destination_receives_dead_letter_once(victim: str | None) -
         name_on(third, "third"): third,
     }
     for name in targets:
-        it.say(p.DeclareQueue, name)
-        it.say(p.BindQueue, name, "amq.fanout", "")
+        it.send(p.DeclareQueue, name)
+        it.send(p.BindQueue, name, "amq.fanout", "")
     bodies = it.publish(work)
     deliveries = it.take(work)
     three_nodes, died = it.three_nodes, [0]
@@ -405,7 +405,7 @@ def test_just_declared_queue_receives_dead_letter() -> None:
     it = transfer_cluster({"x-dead-letter-routing-key": "late", "x-message-ttl": 500})
     it.publish(it.names["work"], 1)
     cut_from_topology(it.three_nodes, SOURCE)
-    it.say(p.DeclareQueue, "late")
+    it.send(p.DeclareQueue, "late")
     it.three_nodes.run(15)
     machine = it.three_nodes.leader_replica(it.work).machine
     assert machine[QueueMachine].pending_transfers(0, 1)
@@ -434,7 +434,7 @@ def test_dead_letter_for_just_deleted_queue_is_parked() -> None:
     work = it.names["work"]
     it.publish(work, 1)
     cut_from_topology(it.three_nodes, SOURCE)
-    it.say(p.DeleteQueue, it.names["dead"])
+    it.send(p.DeleteQueue, it.names["dead"])
     it.three_nodes.run(15)
     assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
     join_again(it.three_nodes)
@@ -447,18 +447,18 @@ def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> Non
     """The transfer completes while the leader is still iterating over its transfers."""
     it = transfer_cluster({"x-dead-letter-exchange": "amq.fanout", "x-message-ttl": 500})
     dead = it.names["dead"]
-    it.say(p.BindQueue, dead, "amq.fanout", "")
-    it.three_nodes.say_as(
+    it.send(p.BindQueue, dead, "amq.fanout", "")
+    it.three_nodes.send_as(
         SOURCE, b"other", msgspec.structs.replace(hello(), token=b"another token!!!")
     )
     it.three_nodes.run(2)
     own = p.DeclareQueue(1, "own", exclusive=True)
-    it.three_nodes.say_as(SOURCE, b"other", own, p.BindQueue(2, "own", "amq.direct", dead))
+    it.three_nodes.send_as(SOURCE, b"other", own, p.BindQueue(2, "own", "amq.direct", dead))
     it.three_nodes.run(2)
     it.publish(it.names["work"], 1)
     cut_from_topology(it.three_nodes, SOURCE)
-    it.say(p.DeleteQueue, dead)
-    it.say(p.BindExchange, "amq.direct", "amq.fanout", "")
+    it.send(p.DeleteQueue, dead)
+    it.send(p.BindExchange, "amq.direct", "amq.fanout", "")
     it.three_nodes.run(15)
     assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
     join_again(it.three_nodes)
@@ -466,7 +466,7 @@ def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> Non
     assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
     told: list[p.AnyAnswer] = []
     it.three_nodes.on_client = lambda node, identity, answers: told.extend(answers)
-    it.three_nodes.say_as(SOURCE, b"other", p.Get(3, "own"))
+    it.three_nodes.send_as(SOURCE, b"other", p.Get(3, "own"))
     it.three_nodes.run(2)
     assert [type(answer) for answer in told if isinstance(answer, p.Fetched)] == [p.Fetched]
 
@@ -514,7 +514,7 @@ def test_dead_letters_arrive_after_source_queue_is_deleted() -> None:
         it.three_nodes.leader_replica(it.work).machine[QueueMachine].tally(it.queue(work)).ready
         == 0
     )
-    it.say(p.DeleteQueue, work)
+    it.send(p.DeleteQueue, work)
     kill(three_nodes, SOURCE)
     three_nodes.on_frame = lambda source, target, frame: frame
     three_nodes.run(60)
@@ -534,7 +534,7 @@ def test_expiry_chain_is_not_treated_as_cycle() -> None:
             "x-dead-letter-routing-key": after,
             "x-message-ttl": 100,
         }
-        it.say(p.DeclareQueue, name, False, True, False, False, arguments)
+        it.send(p.DeclareQueue, name, False, True, False, False, arguments)
     it.publish(first, 3)
     it.three_nodes.run(20)
     contents = it.contents(it.names["dead"], it.dead)
@@ -548,8 +548,8 @@ def test_retry_cycle_continues_while_consumer_rejects() -> None:
     retry, work = name_on(it.dead, "retry"), name_on(it.work, "job")
     to_work = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": work, "x-message-ttl": 50}
     to_retry = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": retry}
-    it.say(p.DeclareQueue, retry, False, True, False, False, to_work)
-    it.say(p.DeclareQueue, work, False, True, False, False, to_retry)
+    it.send(p.DeclareQueue, retry, False, True, False, False, to_work)
+    it.send(p.DeclareQueue, work, False, True, False, False, to_retry)
     it.publish(work, 1)
     deliveries = it.take(work, 1)
     for turn in range(1, 8):
@@ -571,7 +571,7 @@ def test_expiry_cycle_parks_messages_after_one_round() -> None:
             "x-dead-letter-routing-key": other,
             "x-message-ttl": ttl,
         }
-        it.say(p.DeclareQueue, name, False, True, False, False, arguments)
+        it.send(p.DeclareQueue, name, False, True, False, False, arguments)
     it.publish(one, 3)
     it.three_nodes.run(20)
     tally = it.three_nodes.leader_replica(it.dead).machine[QueueMachine].tally(it.queue(one))

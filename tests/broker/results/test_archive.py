@@ -197,7 +197,7 @@ def test_pipelined_commands_stay_consistent_during_sealing(seed):
                 expected[seq] = not model.get(name, (b"", False))[1]
                 if expected[seq]:
                     model[name] = b"%d" % seq, final
-        client.say(*operations)
+        client.send(*operations)
         cluster.run(1)
     cluster.run(20)
     assert {seq: client.answers[seq].value for seq in expected} == expected

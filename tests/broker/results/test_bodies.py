@@ -198,7 +198,7 @@ def test_cached_bodies_are_kept_until_replaced_or_deleted(tmp_path: Path) -> Non
 
 def test_replica_restored_from_snapshot_has_all_bodies() -> None:
     three_nodes = ThreeNodes(shards=2, replay_commands_max=40, log_bytes_max=2000)
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     gone = three_nodes.engines.pop("n3")
     leads_all = lambda: all(  # noqa: E731
         any(e.shards[n].in_service for e in three_nodes.engines.values()) for n in (0, 1)
@@ -206,10 +206,10 @@ def test_replica_restored_from_snapshot_has_all_bodies() -> None:
     three_nodes.run_until(leads_all)
     told: list[p.AnyAnswer] = []
     for n in range(100):
-        told += three_nodes.say(p.PutResult(n + 1, f"key {n % 60}", b"value %d" % n * 10))
+        told += three_nodes.send(p.PutResult(n + 1, f"key {n % 60}", b"value %d" % n * 10))
         three_nodes.run(1)
     parts = [p.AddChordPart(200 + n, "g", f"p{n}", b"part %d" % n, n) for n in range(20)]
-    told += three_nodes.say(*parts)
+    told += three_nodes.send(*parts)
     three_nodes.run(60)
     assert sum(isinstance(each, p.Replied) for each in told) == 120
     last = gone.shards[1].raft.last_index

@@ -47,7 +47,7 @@ class Client:
         self.three_nodes = three_nodes
         self.core = ClientCore(token=b"a secret token!!", repeat_ms=200)
         self.mail = RecordingWatcher()
-        self.core.receive(three_nodes.say(self.core.hello()))
+        self.core.receive(three_nodes.send(self.core.hello()))
         assert self.core.in_service
 
     def exchange(self, ticks: int = 0) -> None:
@@ -61,7 +61,7 @@ class Client:
                 told, self.three_nodes.told = self.three_nodes.told, []
                 if operations:
                     # Deliver earlier responses first, as a single connection would.
-                    told += self.three_nodes.say(*operations)
+                    told += self.three_nodes.send(*operations)
                     self.three_nodes.told = []
                 self.core.receive(told)
             if ticks:
@@ -208,7 +208,7 @@ def test_stale_unwatch_does_not_cancel_later_watch(client: Client) -> None:
     client.core.watches.add(client.mail, ("a",))
     client.exchange(2)
     late = p.UnwatchResults(old, ("a",))
-    client.three_nodes.say(late)
+    client.three_nodes.send(late)
     client.put("a", b"1")
     assert ("a", b"1") in client.mail.events
 
@@ -268,7 +268,7 @@ def test_watcher_receives_value_after_notification_is_lost(
 def test_watches_are_removed_with_their_session(three_nodes: ThreeNodes, client: Client) -> None:
     client.watch(*KEYS)
     assert sum(len(watchers_of(engine)) for engine in three_nodes.engines.values()) == len(KEYS)
-    three_nodes.say(p.Goodbye())
+    three_nodes.send(p.Goodbye())
     three_nodes.run(5)
     assert not any(len(watchers_of(engine)) for engine in three_nodes.engines.values())
 

@@ -23,13 +23,13 @@ def is_level(three_nodes: ThreeNodes, shard: int) -> bool:
 
 
 def publish(three_nodes: ThreeNodes, seq: int, queue: str, body: bytes = b"x") -> None:
-    assert three_nodes.say(p.Publish(seq, "", queue, False, 0, None, body))
+    assert three_nodes.send(p.Publish(seq, "", queue, False, 0, None, body))
 
 
 def test_follower_defers_and_batches_applying_entries() -> None:
     three_nodes = ThreeNodes(shards=SHARDS)
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "a"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "a"))
     three_nodes.run(1)
     before = {shard: three_nodes.leader_replica(shard).applied for shard in range(1, SHARDS)}
     for seq in range(2, 12):
@@ -52,15 +52,15 @@ def test_follower_defers_and_batches_applying_entries() -> None:
 
 def test_follower_applies_deferred_entries_on_becoming_leader() -> None:
     three_nodes = ThreeNodes(shards=SHARDS)
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "a"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "a"))
     for seq in range(2, 8):
         publish(three_nodes, seq, "a")
     led = [three_nodes.leader_of(shard) for shard in range(1, SHARDS)]
     for name in set(led):
         three_nodes.engines[name].leave()
         three_nodes.run(3)
-    left = three_nodes.say(p.FetchMessage(8, "a"))
+    left = three_nodes.send(p.FetchMessage(8, "a"))
     assert len(left) == 1
     assert isinstance(left[0], p.Fetched), left
     assert left[0].ready == 5
@@ -71,8 +71,8 @@ def play(steps: list[int], put_off: int) -> list[bytes]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fast_path, "APPLY_LATER_BYTES", put_off)
         three_nodes = ThreeNodes(shards=SHARDS)
-        three_nodes.say(hello())
-        three_nodes.say(*[p.DeclareQueue(seq, name) for seq, name in enumerate(QUEUES, 1)])
+        three_nodes.send(hello())
+        three_nodes.send(*[p.DeclareQueue(seq, name) for seq, name in enumerate(QUEUES, 1)])
         seq = len(QUEUES)
         for step in steps:
             seq += 1
@@ -81,9 +81,9 @@ def play(steps: list[int], put_off: int) -> list[bytes]:
                 case 0:
                     three_nodes.run(1)
                 case 1:
-                    three_nodes.say(p.FetchMessage(seq, queue))
+                    three_nodes.send(p.FetchMessage(seq, queue))
                 case 2:
-                    three_nodes.say(p.PurgeQueue(seq, queue))
+                    three_nodes.send(p.PurgeQueue(seq, queue))
                 case _:
                     publish(three_nodes, seq, queue, b"%d" % seq)
         three_nodes.run_until(lambda: all(is_level(three_nodes, shard) for shard in range(SHARDS)))
@@ -95,7 +95,7 @@ def play(steps: list[int], put_off: int) -> list[bytes]:
         left = []
         for queue in QUEUES:
             while isinstance(
-                (answer := three_nodes.say(p.FetchMessage(seq := seq + 1, queue))[0]), p.Fetched
+                (answer := three_nodes.send(p.FetchMessage(seq := seq + 1, queue))[0]), p.Fetched
             ):
                 left.append(answer.payload)
         return left

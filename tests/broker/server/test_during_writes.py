@@ -20,11 +20,11 @@ class Publisher:
         self._three_nodes, self._seq = three_nodes, 0
         self.queues: dict[str, str] = {}  #: keyed by leader node
         self.shards: dict[str, int] = {}
-        self._told = three_nodes.say(hello())
+        self._told = three_nodes.send(hello())
         while len(self.queues) < len(NODES):
             self._seq += 1
             name = f"q{self._seq}"
-            three_nodes.say(p.DeclareQueue(self._seq, name))
+            three_nodes.send(p.DeclareQueue(self._seq, name))
             shard = three_nodes.engines["n1"]._cluster.topology.queue_named("/", name).shard
             leader = three_nodes.leader_of(shard)
             self.queues[leader], self.shards[leader] = name, shard
@@ -35,7 +35,7 @@ class Publisher:
     def publish(self, leader: str) -> int:
         self._seq += 1
         self._told = self._told + self._three_nodes.told
-        self._three_nodes.say(p.Publish(self._seq, "", self.queues[leader], False, 0, None, b""))
+        self._three_nodes.send(p.Publish(self._seq, "", self.queues[leader], False, 0, None, b""))
         return self._seq
 
     def is_confirmed(self, seq: int) -> bool:

@@ -23,7 +23,7 @@ TICKS_MAX = 200
 
 
 class LoneNode:
-    """An engine and its disk, stepped manually; `say` returns one client's responses."""
+    """An engine and its disk, stepped manually; `send` returns one client's responses."""
 
     def __init__(self, config: Config, disk: MemoryStore | None = None) -> None:
         """Start a node and run it until it is ready; pass `disk` to restart an earlier node."""
@@ -57,7 +57,7 @@ class LoneNode:
             for answer in p.decode_answers(frame)
         ]
 
-    def say(self, *operations: p.AnyOperation) -> list[p.AnyAnswer]:
+    def send(self, *operations: p.AnyOperation) -> list[p.AnyAnswer]:
         self.engine.client_frame(CLIENT, p.encode_operations(1, list(operations)))
         return self.turns()
 
@@ -71,7 +71,7 @@ def hello(grace_ms: int) -> p.Hello:
 )
 def test_requested_grace_period_is_capped_and_has_default(wished: int, granted: int) -> None:
     node = LoneNode(Config(grace_ms=7000, grace_ms_max=9000, shards=2))
-    (welcome,) = [a for a in node.say(hello(wished)) if isinstance(a, p.Welcome)]
+    (welcome,) = [a for a in node.send(hello(wished)) if isinstance(a, p.Welcome)]
     assert welcome.grace_ms == granted
 
 
@@ -82,17 +82,17 @@ def test_publish_rejected_by_one_queue_is_not_confirmed(
     """Whichever shard responds last, one queue's acceptance does not hide the rejection."""
     monkeypatch.setattr(opening, "Limits", partial(Limits, ready_per_queue_max=1))
     node = LoneNode(Config())
-    node.say(hello(0))
+    node.send(hello(0))
     names = [f"q{number}" for number in range(8)]
-    node.say(*(p.DeclareQueue(1 + n, name) for n, name in enumerate(names)))
+    node.send(*(p.DeclareQueue(1 + n, name) for n, name in enumerate(names)))
     shards = {status.name: status.shard for status in node.engine.status().queues}
     first, second = min(names, key=shards.__getitem__), max(names, key=shards.__getitem__)
     assert shards[first] < shards[second]
-    node.say(*(p.BindQueue(20 + n, q, "amq.fanout", "") for n, q in enumerate((first, second))))
+    node.send(*(p.BindQueue(20 + n, q, "amq.fanout", "") for n, q in enumerate((first, second))))
 
     target = (first, second)[full]
-    assert p.Confirmed((30,)) in node.say(p.Publish(30, "", target, True, 0, None, b"1"))
-    answers = node.say(p.Publish(31, "amq.fanout", "", False, 0, None, b"2"))
+    assert p.Confirmed((30,)) in node.send(p.Publish(30, "", target, True, 0, None, b"1"))
+    answers = node.send(p.Publish(31, "amq.fanout", "", False, 0, None, b"2"))
     assert [a.code for a in answers if isinstance(a, p.RefusedAnswer) and a.seq == 31] == [506]
     assert not any(isinstance(a, p.Confirmed) and 31 in a.seqs for a in answers)
 
@@ -103,18 +103,18 @@ def test_backpressure_rejects_publishes_but_not_settlements() -> None:
         unconfirmed_bytes_max=1 << 20, body_bytes_max=1 << 18, header_bytes_max=1 << 12, shards=2
     )
     node = LoneNode(config)
-    node.say(hello(0))
-    node.say(p.DeclareQueue(1, "q"))
-    node.say(p.Consume(2, 1, "q", 1))
+    node.send(hello(0))
+    node.send(p.DeclareQueue(1, "q"))
+    node.send(p.Consume(2, 1, "q", 1))
     (delivery,) = [
         answer
-        for answer in node.say(p.Publish(3, "", "q", False, 0, None, b"a"))
+        for answer in node.send(p.Publish(3, "", "q", False, 0, None, b"a"))
         if isinstance(answer, p.Delivery)
     ]
     body = b"x" * (1 << 18)
     flood = [p.Publish(10 + n, "", "q", False, 0, None, body) for n in range(7)]
     settle = p.SettleMessages(20, delivery.shard, delivery.queue, 0, (delivery.id,))
-    answers = node.say(*flood, settle)
+    answers = node.send(*flood, settle)
     refused = [a.seq for a in answers if isinstance(a, p.RefusedAnswer)]
     assert refused == [14, 15, 16]
     confirmed = {seq for a in answers if isinstance(a, p.Confirmed) for seq in a.seqs}
@@ -124,8 +124,8 @@ def test_backpressure_rejects_publishes_but_not_settlements() -> None:
 def test_flooding_session_is_rejected_before_other_sessions() -> None:
     config = Config(session_bytes_max=1 << 20, shards=2)
     node = LoneNode(config)
-    node.say(hello(0))
-    node.say(p.DeclareQueue(1, "q"))
+    node.send(hello(0))
+    node.send(p.DeclareQueue(1, "q"))
     other = p.encode_operations(1, [msgspec.structs.replace(hello(0), token=b"another secret!!")])
     node.engine.client_frame(b"calm", other)
     node.turns()
@@ -143,20 +143,20 @@ def test_flooding_session_is_rejected_before_other_sessions() -> None:
 
 def test_redeliveries_caused_by_reports_of_held_messages_are_rate_limited() -> None:
     node = LoneNode(Config(shards=2))
-    node.say(hello(0))
-    node.say(p.DeclareQueue(1, "q"))
-    node.say(p.Consume(2, 1, "q", 1), p.Publish(3, "", "q", False, 0, None, b"a"))
+    node.send(hello(0))
+    node.send(p.DeclareQueue(1, "q"))
+    node.send(p.Consume(2, 1, "q", 1), p.Publish(3, "", "q", False, 0, None, b"a"))
     floods = [p.Held(10 + n, 1, ()) for n in range(100)]
-    again = [a for a in node.say(*floods) if isinstance(a, p.Delivery)]
+    again = [a for a in node.send(*floods) if isinstance(a, p.Delivery)]
     assert len(again) == ATTACHES_PER_SECOND
     node.engine.tick(node.now_ms + 1000)
-    assert any(isinstance(a, p.Delivery) for a in node.say(p.Held(200, 1, ())))
+    assert any(isinstance(a, p.Delivery) for a in node.send(p.Held(200, 1, ())))
 
 
 def test_held_message_report_for_unknown_shard_is_rejected_and_leaves_no_state() -> None:
     node = LoneNode(Config(shards=2))
-    node.say(hello(0))
-    answers = node.say(*(p.Held(10 + n, 2 + n, ()) for n in range(100)))
+    node.send(hello(0))
+    answers = node.send(*(p.Held(10 + n, 2 + n, ()) for n in range(100)))
     assert sum(isinstance(a, p.RefusedAnswer) for a in answers) == 100
     (local,) = node.engine._clients.sessions.by_session.values()
     assert not local.attach_times_ms
@@ -164,7 +164,7 @@ def test_held_message_report_for_unknown_shard_is_rejected_and_leaves_no_state()
 
 def test_initial_limits_apply_to_all_shards_and_can_be_changed() -> None:
     node = LoneNode(Config(queues_max=2, consumers_per_session_max=3, shards=3))
-    node.say(hello(0))
+    node.send(hello(0))
 
     def limits() -> set[Limits]:
         assert all(shard.machine.limits_index for shard in node.engine.shards.values())

@@ -17,8 +17,8 @@ from tests.broker.three_nodes import ThreeNodes
 
 def test_follower_replies_to_append_before_applying() -> None:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello(0))
-    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.send(hello(0))
+    three_nodes.send(p.DeclareQueue(1, "q"))
     told: list[tuple[str, int]] = []  # (follower, index in its reply)
     late: list[tuple[int, int]] = []  # (applied index, known commit index)
     commits: dict[str, int] = {}
@@ -36,7 +36,7 @@ def test_follower_replies_to_append_before_applying() -> None:
 
     three_nodes.on_frame = overhear
     for seq in range(2, 6):
-        three_nodes.say(p.Publish(seq, "", "q", False, 0, None, b"body"))
+        three_nodes.send(p.Publish(seq, "", "q", False, 0, None, b"body"))
     assert {name for name, _ in told} == set(three_nodes.engines) - {three_nodes.leader_of(1)}
     assert late
     assert all(applied < commit for applied, commit in late), late
@@ -46,11 +46,11 @@ def test_confirm_does_not_wait_for_write_of_later_entries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     three_nodes = ThreeNodes(shards=4)
-    three_nodes.say(hello(0))
+    three_nodes.send(hello(0))
     shard, queue = 0, ""
     for number in range(100):
         queue = f"q{number}"
-        three_nodes.say(p.DeclareQueue(1 + number, queue))
+        three_nodes.send(p.DeclareQueue(1 + number, queue))
         record = three_nodes.engines["n1"]._cluster.topology.queue_named("/", queue)
         assert record is not None
         shard = record.shard
@@ -74,12 +74,12 @@ def test_confirm_does_not_wait_for_write_of_later_entries(
                 continue
             if record.group == shard and isinstance(decode_message(record.message), AppendReply):
                 injected = True  # arrives together with the append reply for the first
-                three_nodes.say_as("n1", CLIENT, second)
+                three_nodes.send_as("n1", CLIENT, second)
         return frame
 
     monkeypatch.setattr(disk, "write", writing)
     three_nodes.on_frame = overhear
-    three_nodes.say(first)
+    three_nodes.send(first)
     assert confirmed == [(), (1001,)]
     assert [each.seqs for each in three_nodes.told if isinstance(each, p.Confirmed)] == [
         (1001,),
@@ -92,10 +92,10 @@ class Consumer:
 
     def __init__(self, messages: int, window: int) -> None:
         self.three_nodes = three_nodes = ThreeNodes()
-        three_nodes.say(hello(0))
-        three_nodes.say(p.DeclareQueue(1, "q"), p.Consume(2, 1, "q", window))
+        three_nodes.send(hello(0))
+        three_nodes.send(p.DeclareQueue(1, "q"), p.Consume(2, 1, "q", window))
         self.seq = 2
-        told = three_nodes.say(*[self.publish() for _ in range(messages)])
+        told = three_nodes.send(*[self.publish() for _ in range(messages)])
         self.held = [each for each in told if isinstance(each, p.Delivery)]
         three_nodes.flushes_at_once = False
 
@@ -108,19 +108,19 @@ class Consumer:
         held = self.held.pop(0)
         return p.SettleMessages(self.seq, held.shard, held.queue, outcome, (held.id,))
 
-    def say(self, *operations: p.AnyOperation) -> tuple[int, list[int]]:
+    def send(self, *operations: p.AnyOperation) -> tuple[int, list[int]]:
         """Send operations; return the number of new log entries and the confirmed seqs."""
         before = self.three_nodes.leader_replica(1).raft.last_index
-        told = self.three_nodes.say(*operations)
+        told = self.three_nodes.send(*operations)
         confirmed = [seq for each in told if isinstance(each, p.Confirmed) for seq in each.seqs]
         return self.three_nodes.leader_replica(1).raft.last_index - before, confirmed
 
 
 def test_non_urgent_ack_is_batched_with_next_entry() -> None:
     consumer = Consumer(messages=2, window=5)
-    assert consumer.say(consumer.settle()) == (0, [])
-    assert consumer.say(consumer.publish()) == (1, [5, 6])
-    assert consumer.say(consumer.settle()) == (0, [])
+    assert consumer.send(consumer.settle()) == (0, [])
+    assert consumer.send(consumer.publish()) == (1, [5, 6])
+    assert consumer.send(consumer.settle()) == (0, [])
     consumer.three_nodes.run(1)
     assert [each.seqs for each in consumer.three_nodes.told if isinstance(each, p.Confirmed)] == [
         (7,)
@@ -129,7 +129,7 @@ def test_non_urgent_ack_is_batched_with_next_entry() -> None:
 
 def test_ack_that_unblocks_delivery_is_proposed_immediately() -> None:
     consumer = Consumer(messages=3, window=1)
-    entries, confirmed = consumer.say(consumer.settle())
+    entries, confirmed = consumer.send(consumer.settle())
     assert (entries, confirmed) == (1, [6])
 
 
@@ -142,25 +142,25 @@ def test_deferred_ack_becomes_urgent_when_message_arrives() -> None:
             if settlement and isinstance(record, RaftRecord) and record.group == 1:
                 message = decode_message(record.message)
                 if isinstance(message, AppendRequest) and message.entries:
-                    three_nodes.say_as("n1", CLIENT, settlement.pop())
+                    three_nodes.send_as("n1", CLIENT, settlement.pop())
         return frame
 
     three_nodes.on_frame = overhear
-    told = three_nodes.say(consumer.publish())
+    told = three_nodes.send(consumer.publish())
     assert not settlement
     assert any(isinstance(each, p.Delivery) for each in told)
 
 
 def test_requeue_is_proposed_immediately() -> None:
     consumer = Consumer(messages=1, window=5)
-    assert consumer.say(consumer.settle(Outcome.REQUEUE)) == (1, [4])
+    assert consumer.send(consumer.settle(Outcome.REQUEUE)) == (1, [4])
 
 
 def test_follower_not_needed_for_quorum_receives_entries_later() -> None:
     consumer = Consumer(messages=1, window=5)
     three_nodes = consumer.three_nodes
     for _ in range(5):
-        assert consumer.say(consumer.publish())[0] == 1
+        assert consumer.send(consumer.publish())[0] == 1
 
     def lengths() -> list[int]:
         return sorted(engine.shards[1].raft.last_index for engine in three_nodes.engines.values())

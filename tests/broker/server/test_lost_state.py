@@ -35,10 +35,10 @@ def test_publish_is_confirmed_if_one_queue_is_deleted_concurrently(
     (stays, shard), (goes, _) = (queue_led_by(cluster, ann, n) for n in ("n2", "n3"))
     for queue in (stays, goes):
         ann.ask(p.BindQueue(ann.next(), queue, "amq.fanout", ""))
-    bob.say(p.DeleteQueue(bob.next(), goes))
+    bob.send(p.DeleteQueue(bob.next(), goes))
     message = publish(ann, "amq.fanout", "")
     for _ in range(5):  # clients retry after a `Resync` and every 2 s
-        ann.say(message)
+        ann.send(message)
         cluster.run(40)
     assert ready_count(cluster, shard) == 1
     assert message.seq in ann.answers
@@ -54,7 +54,7 @@ def test_late_confirm_from_unbound_queue_does_not_confirm_publish(
     # The publish is lost on its way to `stays` and delayed on its way to `goes`.
     way = FrameDelayer(cluster, "n1", lost=shard)
     message = publish(ann, "amq.fanout", "")
-    ann.say(message)
+    ann.send(message)
     cluster.settle()
     bob.ask(p.UnbindQueue(bob.next(), goes, "amq.fanout", ""))
     reconnect(ann, "n3")
@@ -68,7 +68,7 @@ def test_late_confirm_from_unbound_queue_does_not_confirm_publish(
         return way.change(source, target, data)
 
     cluster.on_frame = change
-    ann.say(message)
+    ann.send(message)
     cluster.settle()
     way.arrive()
     assert ready_count(cluster, shard) == 0
@@ -165,7 +165,7 @@ def test_retry_of_pending_publish_is_not_rejected() -> None:
     ann.ask(p.DeclareQueue(ann.next(), "q"))
     messages = [publish(ann, "", "q", b"x" * (1 << 18)) for _ in range(4)]
     for message in messages * 2:  # a `Resync` of any shard makes the client resend them all
-        ann.say(message)
+        ann.send(message)
     cluster.settle()
     assert ready_count(cluster, 1) == 4
     assert not [answer for answer in ann.heard if isinstance(answer, p.RefusedAnswer)]

@@ -39,11 +39,11 @@ def checkpoints_whenever_something_was_applied(monkeypatch: pytest.MonkeyPatch) 
 def filled() -> LoneNode:
     """Return a node with a checkpoint of each shard, ten messages and an exclusive queue."""
     node = LoneNode(CONFIG)
-    welcome(node.say(hello(0)))
-    node.say(p.DeclareQueue(1, "q"))
-    node.say(p.DeclareQueue(2, "mine", exclusive=True))
+    welcome(node.send(hello(0)))
+    node.send(p.DeclareQueue(1, "q"))
+    node.send(p.DeclareQueue(2, "mine", exclusive=True))
     for number in range(10):
-        node.say(p.Publish(10 + number, "", "q", False, 0, None, b"%d" % number + bytes(200)))
+        node.send(p.Publish(10 + number, "", "q", False, 0, None, b"%d" % number + bytes(200)))
     wait(node)
     for storage in node.disk.storages.values():
         assert storage.checkpoint is not None
@@ -53,7 +53,7 @@ def filled() -> LoneNode:
 
 def test_restarted_node_has_same_state_and_messages() -> None:
     node = filled()
-    node.say(p.Publish(20, "", "q", False, 0, None, b"last"))
+    node.send(p.Publish(20, "", "q", False, 0, None, b"last"))
     states = {n: shard.machine.state_hash() for n, shard in node.engine.shards.items()}
     applied = {n: shard.applied for n, shard in node.engine.shards.items()}
 
@@ -62,11 +62,11 @@ def test_restarted_node_has_same_state_and_messages() -> None:
         # The new term's first entry is empty, and the limits are already in the checkpoint.
         assert shard.applied == applied[number] + 1
         assert shard.machine.state_hash() == states[number]
-    say = p.Hello(p.VERSION, 0, b"another secret!!", "/", "guest", {}, 0, {})
-    welcome(again.say(say))
+    other_hello = p.Hello(p.VERSION, 0, b"another secret!!", "/", "guest", {}, 0, {})
+    welcome(again.send(other_hello))
     deliveries = [
         answer.payload[:4].rstrip(b"\0")
-        for answer in again.say(p.Consume(1, 1, "q", 100))
+        for answer in again.send(p.Consume(1, 1, "q", 100))
         if isinstance(answer, p.Delivery)
     ]
     assert deliveries == [b"%d" % number for number in range(10)] + [b"last"]
@@ -74,7 +74,7 @@ def test_restarted_node_has_same_state_and_messages() -> None:
 
 def test_restart_works_at_every_stage_of_checkpoint_and_compaction() -> None:
     node = filled()
-    node.say(p.Publish(20, "", "q", False, 0, None, b"last"))
+    node.send(p.Publish(20, "", "q", False, 0, None, b"last"))
     state = node.engine.shards[1].machine.state_hash()
     between = 0
     for _ in range(40):
@@ -91,9 +91,9 @@ def test_restart_works_at_every_stage_of_checkpoint_and_compaction() -> None:
 def test_memory_queue_exists_before_its_session_reconnects() -> None:
     node = filled()
     again = LoneNode(CONFIG, node.disk)
-    say = p.Hello(p.VERSION, 0, b"another secret!!", "/", "guest", {}, 0, {})
-    welcome(again.say(say))
-    again.say(p.Publish(1, "", "mine", True, 0, None, b"reply"))
+    other_hello = p.Hello(p.VERSION, 0, b"another secret!!", "/", "guest", {}, 0, {})
+    welcome(again.send(other_hello))
+    again.send(p.Publish(1, "", "mine", True, 0, None, b"reply"))
     assert [queue.ready for queue in again.engine.status().queues if queue.name == "mine"] == [1]
 
 
@@ -102,8 +102,8 @@ def test_client_is_notified_if_snapshot_lacks_its_session() -> None:
     node = LoneNode(CONFIG)
     zero = node.engine.shards[0].machine
     without = zero.snapshot()
-    welcome(node.say(hello(0)))
-    node.say(p.DeclareQueue(1, "mine", exclusive=True))
+    welcome(node.send(hello(0)))
+    node.send(p.DeclareQueue(1, "mine", exclusive=True))
     zero.restore(without)
     node.engine._metadata.on_snapshot_restored()
     assert [a.code for a in node.turns() if isinstance(a, p.Denied)] == [Code.SESSION_EXPIRED]
@@ -113,7 +113,7 @@ def test_client_is_notified_if_snapshot_lacks_its_session() -> None:
 
 def test_session_is_dropped_if_snapshot_assigns_it_to_another_node() -> None:
     node = LoneNode(CONFIG)
-    session = welcome(node.say(hello(0))).session
+    session = welcome(node.send(hello(0))).session
     zero = node.engine.shards[0].machine
     record = zero[MetadataMachine].registry.get(session)
     assert record is not None

@@ -52,13 +52,13 @@ class Node:
         self.port = Port(
             "127.0.0.1", self.number, frames_max=frames_max, message_bytes_max=message_bytes_max
         )
-        self.told = 0
+        self.notifications = 0
         self.context = zmq.Context()
         self.watch = SocketWatcher(asyncio.get_running_loop())
-        self.port.listen(self.watch, self.tell)
+        self.port.listen(self.watch, self.on_notify)
 
-    def tell(self) -> None:
-        self.told += 1
+    def on_notify(self) -> None:
+        self.notifications += 1
 
     def dealer(self, identity: bytes = b"") -> zmq.Socket[bytes]:
         dealer = self.context.socket(zmq.DEALER)
@@ -172,8 +172,8 @@ def test_send_writes_to_socket_synchronously() -> None:
             await asyncio.sleep(0)
             plain.settimeout(WAIT_S)
             begins = plain.recv(4096)
-            assert it.send(b"me", b"at once")
-            assert plain.recv(4096) == encode_frame(b"at once")  # although the loop has not run
+            assert it.send(b"me", b"instant")
+            assert plain.recv(4096) == encode_frame(b"instant")  # although the loop has not run
             assert begins == encode_handshake(b"ROUTER")
 
     run(main)
@@ -362,7 +362,7 @@ def test_only_known_connections_may_send_large_messages() -> None:
     async def main() -> None:
         async with node() as it:
             knows = lambda identity, _: name_of(it.port, identity) == b"friend"  # noqa: E731
-            it.port.listen(it.watch, it.tell, knows)
+            it.port.listen(it.watch, it.on_notify, knows)
             friend = it.plain(encode_handshake(b"DEALER", b"friend"))
             await until(lambda: names(it.port))
             friend.sendall(encode_frame(b"hello") + encode_frame(bytes(1 << 20)))
@@ -406,7 +406,7 @@ def test_oldest_connection_without_session_is_closed_above_limit(
     async def main() -> None:
         async with node() as it:
             it.port.listen(
-                it.watch, it.tell, lambda identity, _: name_of(it.port, identity) in served
+                it.watch, it.on_notify, lambda identity, _: name_of(it.port, identity) in served
             )
             plain = []
             for name in (b"speaks", b"opened", *(b"%d" % number for number in range(4))):
@@ -498,7 +498,7 @@ def test_peer_link_reconnects_and_reports_reset() -> None:
         resets: list[int] = []
         context = zmq.Context()
         link = PeerLink(watch, "localhost", number, on_reset=lambda: resets.append(1))
-        link.send(b"dropped: nobody is there")
+        link.send(b"dropped: no peer is there")
         for round_ in range(2):
             router = context.socket(zmq.ROUTER)
             router.linger = 0

@@ -127,7 +127,7 @@ def test_space_reserved_for_checkpoint_shrinks_after_purge(deduplicates):
     cluster = SmallDisks(nodes=("n1",), replay_commands_max=30_000)
     client = producer(cluster)
     for _ in range(8):
-        client.say(*(message(client.next()) for _ in range(4096)))
+        client.send(*(message(client.next()) for _ in range(4096)))
         cluster.run(5)
 
     def charged():
@@ -168,7 +168,7 @@ def test_purge_of_small_tasks_frees_disk_without_worker():
     client = producer(cluster)
     payload = p.encode_content(p.Content({}, {"task": "t", "id": "i"}, bytes(1000)))
     for key in range(900):
-        client.say(p.Publish(client.next(), "", "q", False, 0, {"key": key}, payload))
+        client.send(p.Publish(client.next(), "", "q", False, 0, {"key": key}, payload))
     cluster.run(2)
     cluster.leave_free("n1", 0.9)
     client.call(lambda seq: p.PurgeQueue(seq, "q"))

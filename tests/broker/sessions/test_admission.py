@@ -117,10 +117,10 @@ def test_retry_of_stored_publish_is_confirmed_despite_full_disk():
     cluster = SmallDisks()
     client = producer(cluster)
     operation = publish(body=b"")(client.next())
-    client.say(operation)
+    client.send(operation)
     cluster.leave_free("n2", 0.9)
     client.answers.clear()
-    client.say(operation)
+    client.send(operation)
     cluster.run(2)
     assert isinstance(client.answers[operation.seq], p.Confirmed)
 
@@ -142,7 +142,7 @@ def test_retry_of_rejected_publish_is_still_rejected_after_space_is_freed():
     client = producer(cluster)
     cluster.leave_free("n2", 0.9)
     operation = publish()(client.next())
-    client.say(operation)
+    client.send(operation)
     cluster.leave_free("n2", 5)
     assert rejection(client, lambda _: operation)
     assert cluster.engines["n1"].status().queues[0].ready == 0

@@ -21,13 +21,13 @@ class Publisher:
         self.three_nodes = ThreeNodes(shards=SHARDS, **settings)
         self.three_nodes.run(20)
         self.seqs = count(1)
-        self.three_nodes.say(hello(0))
+        self.three_nodes.send(hello(0))
 
     def declare(self, *, leads: bool, exclusive: bool = False, other_than: str = "") -> str:
         """Declare a queue that n1 leads, or that another node leads if `leads` is false."""
         for number in range(100):
             name = f"q{number}"
-            self.three_nodes.say(p.DeclareQueue(next(self.seqs), name, exclusive=exclusive))
+            self.three_nodes.send(p.DeclareQueue(next(self.seqs), name, exclusive=exclusive))
             leader = self.leader(name)
             if (leader == "n1") is leads and leader != other_than:
                 return name
@@ -40,7 +40,7 @@ class Publisher:
 
     def publish(self, queue: str, times: int = MANY) -> None:
         for _ in range(times):
-            self.three_nodes.say(p.Publish(next(self.seqs), "", queue, False, 0, None, b""))
+            self.three_nodes.send(p.Publish(next(self.seqs), "", queue, False, 0, None, b""))
 
     def nearer(self) -> str:
         """Return the address that the next heartbeat suggests, or an empty string."""
@@ -114,7 +114,7 @@ def test_redirection_can_be_disabled() -> None:
 
 def test_client_with_memory_queues_is_not_redirected(client: Publisher) -> None:
     queue = client.declare(leads=False)
-    client.three_nodes.say(p.DeclareQueue(next(client.seqs), "mine", exclusive=True))
+    client.three_nodes.send(p.DeclareQueue(next(client.seqs), "mine", exclusive=True))
     client.nearer()
     client.publish(queue)
     assert client.nearer() == ""

@@ -57,8 +57,8 @@ def test_failed_logins_are_audited_with_rate_limit() -> None:
     before = len(party.audit)
     for number in range(50):
         party.heard[b"%d" % number] = []
-        said = p.Hello(p.VERSION, 0, b"%016d" % number, "/", "nobody", {}, 0, {})
-        party.say_as("n1", b"%d" % number, said)
+        said = p.Hello(p.VERSION, 0, b"%016d" % number, "/", "unknown", {}, 0, {})
+        party.send_as("n1", b"%d" % number, said)
     party.run(2)
     assert len(party.audit) == before + 20
 
@@ -66,7 +66,7 @@ def test_failed_logins_are_audited_with_rate_limit() -> None:
 def test_operation_of_disconnected_client_is_audited() -> None:
     party = secured_cluster()
     new = SetUser(2, "other", SHOP, grants={"*": Role.APP}, new=True)
-    party.say_as("n1", b"admin", new)
+    party.send_as("n1", b"admin", new)
     party.lose("n1", b"admin")
     party.run(30)
     assert (last(party)[3], last(party)[5][:12]) == ("set user", "not answered")

@@ -30,7 +30,7 @@ def test_new_cluster_is_secured_whichever_node_has_password(node: str) -> None:
 @pytest.mark.parametrize(
     ("user", "age_ms", "is_on"),
     [("", 1000, True), ("", 2 * START_MS, False), (NODE, 2 * START_MS, True)],
-    ids=["new program", "program", "a look at the web page"],
+    ids=["new client", "client", "dashboard request"],
 )
 def test_late_node_with_password_does_not_lock_out_established_clients(
     user: str, age_ms: int, is_on: bool
@@ -39,7 +39,7 @@ def test_late_node_with_password_does_not_lock_out_established_clients(
     door = WITH_PASSWORD._replace(warn=warnings.append)
     three_nodes = ThreeNodes(doors={"n3": door}, without=["n3"])
     three_nodes.on_client = lambda node, identity, answers: None
-    three_nodes.say_as(
+    three_nodes.send_as(
         "n1", b"till", p.Hello(p.VERSION, 0, b"till-7".ljust(16), "/", user, {}, 0, {})
     )
     three_nodes.run(age_ms // three_nodes.configs["n1"].tick_ms)

@@ -20,7 +20,7 @@ def test_hello_from_abandoned_connection_does_not_move_session() -> None:
     here = registry.get(ann.session)
     told: list[p.AnyAnswer] = []
     cluster.on_client = lambda node, identity, answers: told.extend(answers)
-    cluster.say_as("n2", b"given up", early)
+    cluster.send_as("n2", b"given up", early)
     cluster.settle()
     assert registry.get(ann.session) == here
     assert [type(answer) for answer in told] == [p.Denied]
@@ -33,13 +33,13 @@ def test_node_that_receives_no_frames_does_not_reclaim_moved_session() -> None:
     cluster.on_frame = lambda source, target, frame: b"" if target == deaf else frame
     token = ann.identity.ljust(16, b"!")
     again = p.Hello(p.VERSION, ann.session, token, "/", "guest", {}, 5_000, {})
-    cluster.say_as(deaf, b"tried", again)
+    cluster.send_as(deaf, b"tried", again)
     cluster.settle()
     registry = cluster.leader_replica(0).machine[MetadataMachine].registry
     moved = registry.get(ann.session)
     assert moved is not None and moved.node == deaf
     cluster.run_until(lambda: not cluster.engines[deaf].serving())
-    ann.say(again)
+    ann.send(again)
     cluster.settle()
     back = registry.get(ann.session)
     assert back is not None and back.node == ann.node
@@ -54,7 +54,7 @@ def test_client_metadata_is_truncated() -> None:
     long = usual | {"name": "\u20ac" * 3000, "more": "x"}
     for who, said in ((b"usual", usual), (b"long", long)):
         token = who.ljust(16, b"!")
-        cluster.say_as("n1", who, p.Hello(p.VERSION, 0, token, "/", "guest", {}, 0, said))
+        cluster.send_as("n1", who, p.Hello(p.VERSION, 0, token, "/", "guest", {}, 0, said))
     cluster.settle()
     kept = [record.client for record in cluster.leader_replica(0).machine[MetadataMachine].registry]
     assert kept[0] == usual
@@ -70,7 +70,7 @@ def test_denied_client_receives_http_address_even_without_leader() -> None:
     cluster.run_until(lambda: not cluster.engines["n1"].serving())
     told: list[p.AnyAnswer] = []
     cluster.on_client = lambda node, identity, answers: told.extend(answers)
-    cluster.say_as("n1", b"somebody", p.Hello(0, 0, b"", "/", "", {}, 0, {}))
+    cluster.send_as("n1", b"old client", p.Hello(0, 0, b"", "/", "", {}, 0, {}))
     cluster.settle()
     (denied,) = told
     status = cluster.engines["n1"].status()

@@ -40,7 +40,7 @@ class RestoredLeaderCluster:
 
     def welcome(self, **fields: Any) -> p.Welcome:
         for _ in range(20):
-            self.three_nodes.say(msgspec.structs.replace(hello(), grace_ms=60_000, **fields))
+            self.three_nodes.send(msgspec.structs.replace(hello(), grace_ms=60_000, **fields))
             self.three_nodes.run(20)
             for answer in self.three_nodes.told:
                 if isinstance(answer, p.Welcome):
@@ -49,7 +49,7 @@ class RestoredLeaderCluster:
 
     def ask(self, operation: Any) -> Any:
         """Send `operation` and return its response, or None if it was only confirmed."""
-        self.three_nodes.say(operation)
+        self.three_nodes.send(operation)
         for _ in range(200):
             for answer in self.three_nodes.told:
                 match answer:
@@ -134,10 +134,10 @@ def test_publishes_repeated_at_another_node_are_stored_once(absence: RestoredLea
     heard: list[p.AnyAnswer] = []
     three_nodes.on_client = lambda node, identity, answers: heard.extend(answers)
     other = next(name for name in three_nodes.engines if name != "n1")
-    three_nodes.say_as(other, b"moved", msgspec.structs.replace(hello(), session=session))
+    three_nodes.send_as(other, b"moved", msgspec.structs.replace(hello(), session=session))
     three_nodes.run_until(lambda: any(isinstance(answer, p.Welcome) for answer in heard))
     for number in range(10, 21):
-        three_nodes.say_as(other, b"moved", p.Publish(number, "", "q", True, 0, None, CONTENT))
+        three_nodes.send_as(other, b"moved", p.Publish(number, "", "q", True, 0, None, CONTENT))
     three_nodes.run(40)
     seqs = {n for a in heard if isinstance(a, p.Confirmed) for n in a.seqs}
     assert seqs >= set(range(10, 21))

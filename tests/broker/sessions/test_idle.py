@@ -20,12 +20,12 @@ class LookupOnlyDict(dict[int, Any]):
 
 def test_loop_iteration_visits_only_clients_with_pending_responses() -> None:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
     told: list[tuple[bytes, list[p.AnyAnswer]]] = []
     three_nodes.on_client = lambda node, identity, answers: told.append((identity, answers))
     for number in range(IDLE):
-        three_nodes.say_as(
+        three_nodes.send_as(
             "n1", b"%d" % number, p.Hello(1, 0, b"%16d" % number, "/", "", {}, 0, {})
         )
     three_nodes.run(1)
@@ -34,20 +34,20 @@ def test_loop_iteration_visits_only_clients_with_pending_responses() -> None:
     sessions = three_nodes.engines["n1"]._clients.sessions
     sessions.by_session = LookupOnlyDict(sessions.by_session)
     told.clear()
-    answers = three_nodes.say(p.Publish(2, "", "q", False, 0, None, b"x"))
+    answers = three_nodes.send(p.Publish(2, "", "q", False, 0, None, b"x"))
     assert (answers, told) == ([p.Confirmed((2,))], [])
 
 
 def test_responses_are_sent_once_and_only_to_connected_client() -> None:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     sessions = three_nodes.engines["n1"]._clients.sessions
     (local,) = sessions.by_session.values()
     local.respond(p.Confirmed((1,)))
     assert local.link is not None
     sessions.drop_link(local.link, three_nodes.now_ms)
     assert three_nodes.engines["n1"].client_frames() == []
-    (welcome,) = [each for each in three_nodes.say(hello()) if isinstance(each, p.Welcome)]
+    (welcome,) = [each for each in three_nodes.send(hello()) if isinstance(each, p.Welcome)]
     assert welcome.session == local.caller.session
     local.respond(p.Replied(2, "a"))
     local.respond(p.Confirmed((3,)))
@@ -61,7 +61,7 @@ def test_responses_are_sent_once_and_only_to_connected_client() -> None:
 def test_unresumed_sessions_end_after_node_crash_or_restart() -> None:
     three_nodes = ThreeNodes(grace_ms=1000)
     for node in ("n1", "n2", "n3"):
-        three_nodes.say_as(node, CLIENT, p.Hello(1, 0, node.encode() * 8, "/", "", {}, 0, {}))
+        three_nodes.send_as(node, CLIENT, p.Hello(1, 0, node.encode() * 8, "/", "", {}, 0, {}))
     three_nodes.run(1)
     registry = three_nodes.engines["n2"]._cluster.registry
     assert [record.node for record in registry] == ["n1", "n2", "n3"]

@@ -35,12 +35,12 @@ def is_relay_delivered(three_nodes: ThreeNodes, session: int, consumer: int, epo
 
 def test_relay_from_before_session_resume_is_dropped() -> None:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     three_nodes.run_until(lambda: any(isinstance(answer, p.Welcome) for answer in three_nodes.told))
     welcome = next(answer for answer in three_nodes.told if isinstance(answer, p.Welcome))
     assert is_relay_delivered(three_nodes, welcome.session, 1, welcome.epoch)
 
-    three_nodes.say(replace(hello(), session=welcome.session))
+    three_nodes.send(replace(hello(), session=welcome.session))
     three_nodes.run_until(lambda: any(isinstance(answer, p.Welcome) for answer in three_nodes.told))
     again = next(answer for answer in three_nodes.told if isinstance(answer, p.Welcome))
     assert again.epoch > welcome.epoch

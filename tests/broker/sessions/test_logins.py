@@ -55,7 +55,7 @@ def test_many_logins_of_one_user_cost_one_hash(party) -> None:
         said = p.Hello(
             p.VERSION, 0, name.ljust(16, b"-"), "shop", "shop", {"password": b"of the shop"}, 0, {}
         )
-        party.say_as("n2", name, said)
+        party.send_as("n2", name, said)
     before, party.checking = party.checks, True
     party.run(3)
     assert all(isinstance(party.heard[name][0], p.Welcome) for name in names)
@@ -88,8 +88,8 @@ def test_operator_can_end_sessions_only_in_granted_virtual_hosts(party) -> None:
     others = party.login(b"a", "admin", b"of the admin").session
     own = party.login(b"b", "shop", b"of the shop", "shop").session
     party.heard[b"op"] = []
-    party.say_as("n2", b"op", EndSession(1, others))
-    party.say_as("n2", b"op", EndSession(2, own))
+    party.send_as("n2", b"op", EndSession(1, others))
+    party.send_as("n2", b"op", EndSession(2, own))
     held.clear()
     party.run(20)
     told = [each for each in party.heard[b"op"] if not isinstance(each, p.Beat | p.Resync)]
@@ -238,7 +238,7 @@ def test_only_one_of_concurrent_guesses_is_checked(party) -> None:
         party.heard[thief] = []
         credentials = {"password": b"of " + thief}
         said = p.Hello(p.VERSION, 0, thief.ljust(16, b"-"), "shop", "shop", credentials, 0, {})
-        party.say_as("n1", thief, said)
+        party.send_as("n1", thief, said)
     party.checking = True
     party.run(30)
     told = [
@@ -277,7 +277,7 @@ def test_lagging_node_does_not_bypass_newly_enabled_security() -> None:
     assert party.ask(b"admin", SetSecurity(1, on=True)) == p.Confirmed((1,))
     party.heard[b"thief"] = []
     said = p.Hello(p.VERSION, 0, b"thief".ljust(16, b"-"), "/", "admin", {}, 0, {})
-    party.say_as("n2", b"thief", said)
+    party.send_as("n2", b"thief", said)
     held.clear()
     party.run(20)
     told = [each for each in party.heard[b"thief"] if not isinstance(each, p.Beat)]
@@ -319,12 +319,12 @@ def test_one_node_can_reset_lost_admin_password(party) -> None:
 
 
 def test_internal_client_logs_in_with_node_key_instead_of_password(party) -> None:
-    def said(key: bytes) -> p.Hello:
+    def web_hello(key: bytes) -> p.Hello:
         return p.Hello(p.VERSION, 0, b"of a web request", "shop", "shop", {"node": key}, 0, {})
 
-    assert isinstance(party.ask(b"web", said(KEY)), p.Welcome)
+    assert isinstance(party.ask(b"web", web_hello(KEY)), p.Welcome)
     assert party.ask(b"web", p.SetPolicy(1, "all", ".*", "queues", 0, {})).code == 403
-    assert party.ask(b"other", said(b"x" * 32)).code == 403
+    assert party.ask(b"other", web_hello(b"x" * 32)).code == 403
 
 
 def test_internal_node_user_can_list_all_virtual_hosts(party) -> None:
@@ -362,7 +362,7 @@ def test_password_just_changed_at_another_node_is_accepted(party) -> None:
     party.heard[b"a"] = []
     credentials = {"password": b"another"}
     said = p.Hello(p.VERSION, 0, b"a" * 16, "shop", "shop", credentials, 0, {})
-    party.say_as("n2", b"a", said)
+    party.send_as("n2", b"a", said)
     party.check()  # against n2's stale password
     held.clear()
     party.run(20)
@@ -376,7 +376,7 @@ def test_connection_has_at_most_one_pending_login(party) -> None:
     for number in range(100):
         credentials = {"password": b"a guess", "more": bytes(10_000)}
         said = p.Hello(p.VERSION, 0, b"%16d" % number, "shop", "shop", credentials, 0, {})
-        party.say_as("n1", b"a", said)
+        party.send_as("n1", b"a", said)
     party.run(30)
     told = [each.code for each in party.heard[b"a"] if isinstance(each, p.Denied)]
     assert told == [403]
@@ -403,7 +403,7 @@ def test_client_receives_heartbeats_during_password_check(party) -> None:
     party.checking = False
     party.heard[b"a"] = []
     said = p.Hello(p.VERSION, 0, b"a" * 16, "shop", "shop", {"password": b"of the shop"}, 0, {})
-    party.say_as("n1", b"a", said)
+    party.send_as("n1", b"a", said)
     party.run(60)
     assert [type(answer) for answer in party.heard[b"a"]] == [p.Beat] * 3
     party.checking = True

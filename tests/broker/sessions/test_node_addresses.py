@@ -17,7 +17,7 @@ def named(told: list[p.AnyAnswer]) -> list[list[str]]:
 def test_client_is_notified_once_of_node_started_later() -> None:
     three_nodes = ThreeNodes(without=("n3",))
     three_nodes.told = []
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     three_nodes.run_until(lambda: bool(named(three_nodes.told)))
     assert named(three_nodes.told) == [["n1:7650", "n2:7650"]]
     three_nodes.told = []
@@ -30,7 +30,7 @@ def test_client_is_notified_once_of_node_started_later() -> None:
 
 def test_client_is_notified_of_changed_node_address() -> None:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
+    three_nodes.send(hello())
     three_nodes.run(1)
     del three_nodes.engines["n2"]
     three_nodes.told = []

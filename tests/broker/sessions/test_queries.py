@@ -26,8 +26,8 @@ class QueryCluster(ThreeNodes):
         self.served: list[str] = []
         super().__init__(**settings)
         self.answers: list[object] = []
-        self.say(hello())
-        self.say(p.DeclareQueue(1, "q"))
+        self.send(hello())
+        self.send(p.DeclareQueue(1, "q"))
 
     def start(self, name: str) -> Engine:
         engine = super().start(name)
@@ -44,14 +44,14 @@ class QueryCluster(ThreeNodes):
         return engine
 
     def publish(self, seq: int) -> None:
-        self.say(p.Publish(seq, "", "q", False, 0, None, b"body"))
+        self.send(p.Publish(seq, "", "q", False, 0, None, b"body"))
 
     def ask(self, name: str, seq: int = 1, query: Query = WAITS) -> None:
-        def told(answer: msgspec.Raw | Refusal) -> None:
+        def on_response(answer: msgspec.Raw | Refusal) -> None:
             plain = answer if isinstance(answer, Refusal) else msgspec.msgpack.decode(answer)
             self.answers.append(plain)
 
-        self.engines[name]._clients.questions.send_query(0, seq, query, told)
+        self.engines[name]._clients.questions.send_query(0, seq, query, on_response)
         self._run_until_idle()
 
     def leader(self) -> str:
@@ -222,17 +222,17 @@ def test_operation_reusing_seq_gets_its_own_response(
 def _answers_to(*operations: p.AnyOperation) -> list[p.AnyAnswer]:
     three_nodes = QueryCluster(shards=4)
     three_nodes.publish(2)
-    told = list(three_nodes.say(*operations))
+    told = list(three_nodes.send(*operations))
     three_nodes.run(2)
     return [answer for answer in three_nodes.told + told if not isinstance(answer, p.Beat)]
 
 
 def test_memory_queue_query_is_served_by_owning_node() -> None:
     three_nodes = QueryCluster()
-    three_nodes.say(p.DeclareQueue(2, "mine", exclusive=True))
+    three_nodes.send(p.DeclareQueue(2, "mine", exclusive=True))
     three_nodes.publish(3)
-    three_nodes.say(p.Publish(4, "", "mine", False, 0, None, b"body"))
-    three_nodes.say(p.Publish(5, "", "mine", False, 0, None, b"body"))
+    three_nodes.send(p.Publish(4, "", "mine", False, 0, None, b"body"))
+    three_nodes.send(p.Publish(5, "", "mine", False, 0, None, b"body"))
     for name in NODES:
         three_nodes.ask(name, 1, WAITS._replace(place="n1"))
     assert three_nodes.answers == [2, 2, 2]

@@ -66,16 +66,16 @@ class Workers(LockCluster):
         """Open a session for a new client, or resume the session of the client `name`."""
         session = self.got(name, p.Welcome)[0].session if name else 0
         name = name or next(self._names)
-        self.say_as(node, name, p.Hello(p.VERSION, session, name, "/", "guest", {}, 0, {}))
+        self.send_as(node, name, p.Hello(p.VERSION, session, name, "/", "guest", {}, 0, {}))
         return name
 
     def worker(self, node: str) -> bytes:
         name = self.hello(node)
         self.settle()
-        self.say_as(node, name, p.DeclareQueue(1, "q"))
+        self.send_as(node, name, p.DeclareQueue(1, "q"))
         self.settle()
         task = p.Publish(2, "", "q", False, 0, None, b"task")
-        self.say_as(node, name, task, p.Consume(3, 1, "q", 1))
+        self.send_as(node, name, task, p.Consume(3, 1, "q", 1))
         self.settle()
         assert len(self.got(name, p.MessageDelivery)) == 1
         return name
@@ -85,7 +85,7 @@ class Workers(LockCluster):
         self.hello(node, name)
         self.settle()
         (held,) = self.got(name, p.MessageDelivery)
-        self.say_as(node, name, p.AttachSession(4, held.shard, ((held.queue, held.id),), (1,)))
+        self.send_as(node, name, p.AttachSession(4, held.shard, ((held.queue, held.id),), (1,)))
         self.settle()
 
     def ms_until_ended(self, name: bytes, each_tick: Callable[[], object]) -> int:
@@ -108,7 +108,7 @@ def test_last_worker_in_reconnect_storm_keeps_its_message(dies: str, pause_ms_ma
     names = [cluster.worker(dead) for _ in range(150)]
     spare = cluster.hello(cluster.far)
     cluster.settle()
-    cluster.say_as(cluster.far, spare, p.Consume(1, 1, "q", 1000))
+    cluster.send_as(cluster.far, spare, p.Consume(1, 1, "q", 1000))
     cluster.settle()
     del cluster.engines[dead]
     for node in cluster.engines:
@@ -158,7 +158,7 @@ def test_short_lived_publishers_do_not_extend_grace_period() -> None:
         names = [cluster.hello(cluster.near) for _ in range(5)]  # 100 per second
         cluster.settle()
         for name in names:
-            cluster.say_as(cluster.near, name, p.Goodbye())
+            cluster.send_as(cluster.near, name, p.Goodbye())
 
     assert GRACE_MS <= cluster.ms_until_ended(dead, publishers) <= GRACE_MS + CHECK_INTERVAL_MS
 
@@ -213,7 +213,7 @@ def test_node_lost_during_storm_does_not_pause_later_grace_periods() -> None:
     assert GRACE_MS <= cluster.ms_until_ended(dead, lambda: None) <= GRACE_MS + CHECK_INTERVAL_MS
 
 
-@pytest.mark.parametrize("fault", ["no leader", "all nodes stand still"])
+@pytest.mark.parametrize("fault", ["no leader", "all nodes stall"])
 def test_grace_period_pauses_while_cluster_cannot_accept_clients(fault: str) -> None:
     cluster = Workers(grace_ms=4000)
     away = cluster.worker(cluster.near)
@@ -311,7 +311,7 @@ def cost_among(count: int) -> list[int]:
         cluster.reconnect(cluster.far, name)
 
     def go(name: bytes) -> None:
-        cluster.say_as(cluster.far, name, p.Goodbye())
+        cluster.send_as(cluster.far, name, p.Goodbye())
         cluster.settle()
 
     steps = (

@@ -58,9 +58,9 @@ def test_two_services_cannot_claim_same_operation() -> None:
 def test_service_added_to_list_receives_hook_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "SERVICES", (*SERVICES, Counting))
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
-    three_nodes.say(*(p.Publish(seq, "", "q", False, 0, None, b"x") for seq in range(2, 7)))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
+    three_nodes.send(*(p.Publish(seq, "", "q", False, 0, None, b"x") for seq in range(2, 7)))
     counting = {name: service_of(three_nodes.engines[name], Counting) for name in NODES}
     assert {name: each.published for name, each in counting.items() if each.published} == {
         three_nodes.leader_of(1): 5

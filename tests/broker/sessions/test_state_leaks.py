@@ -78,24 +78,24 @@ class ClientFleet:
     def _hear(self, node: str, identity: bytes, answers: list[p.AnyAnswer]) -> None:
         self.told.update(map(type, answers))
 
-    def say(self, number: int, *operations: p.AnyOperation) -> None:
-        self.three_nodes.say_as(NODES[number % 3], b"client %d" % number, *operations)
+    def send(self, number: int, *operations: p.AnyOperation) -> None:
+        self.three_nodes.send_as(NODES[number % 3], b"client %d" % number, *operations)
 
     def come_and_go(self, numbers: range) -> None:
         """Connect the clients; half then close cleanly and the rest lose their connections."""
         for first in range(numbers.start, numbers.stop, AT_A_TIME):
             here = range(first, min(first + AT_A_TIME, numbers.stop))
             for number in here:
-                self.say(number, hello(number))
+                self.send(number, hello(number))
             self.three_nodes.run(2)
             for number in here:
-                self.say(number, *worker_of(number))
+                self.send(number, *worker_of(number))
             self.three_nodes.run(2)
             for number in here:
-                self.say(number, *talk_of(number))
+                self.send(number, *talk_of(number))
             self.three_nodes.run(2)
             for number in here[::2]:
-                self.say(number, p.Goodbye())
+                self.send(number, p.Goodbye())
             for number in here[1::2]:
                 self.three_nodes.lose(NODES[number % 3], b"client %d" % number)
             self.three_nodes.run(2)
@@ -154,8 +154,8 @@ def contents(engine: Engine) -> dict[int, list[object]]:
 @pytest.fixture
 def three_nodes() -> ThreeNodes:
     three_nodes = ThreeNodes(shards=3)
-    three_nodes.say(p.Hello(p.VERSION, 0, b"a secret token!!", "/", "guest", {}, 600_000, {}))
-    three_nodes.say(p.DeclareQueue(1, "work"))
+    three_nodes.send(p.Hello(p.VERSION, 0, b"a secret token!!", "/", "guest", {}, 600_000, {}))
+    three_nodes.send(p.DeclareQueue(1, "work"))
     three_nodes.run(5)
     return three_nodes
 
@@ -166,15 +166,15 @@ def settled(three_nodes: ThreeNodes) -> None:
         lambda: all(len(engine.status().sessions) == 1 for engine in three_nodes.engines.values()),
         ticks=2_000,
     )
-    three_nodes.say(p.PurgeQueue(10_000 + three_nodes.now_ms, "work"))
+    three_nodes.send(p.PurgeQueue(10_000 + three_nodes.now_ms, "work"))
     three_nodes.run(200)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sessions", [SESSIONS, *long_cases([1000])])
 def test_many_workers_and_inspectors_leak_no_state(three_nodes: ThreeNodes, sessions: int) -> None:
-    crowd = ClientFleet(three_nodes)
-    crowd.come_and_go(range(WARM_UP))
+    fleet = ClientFleet(three_nodes)
+    fleet.come_and_go(range(WARM_UP))
     assert (
         max(len(engine.status().queues) for engine in three_nodes.engines.values()) >= 2 * AT_A_TIME
     )
@@ -182,11 +182,11 @@ def test_many_workers_and_inspectors_leak_no_state(three_nodes: ThreeNodes, sess
     before = {name: sizes(engine) for name, engine in three_nodes.engines.items()}
     states = {name: contents(three_nodes.engines[name]) for name in NODES}
 
-    crowd.come_and_go(range(WARM_UP, WARM_UP + sessions))
+    fleet.come_and_go(range(WARM_UP, WARM_UP + sessions))
     settled(three_nodes)
-    assert crowd.told[p.Welcome] == WARM_UP + sessions
-    assert crowd.told[p.MessageDelivery] > 5 * sessions, "clients received the broadcasts"
-    assert crowd.told[p.RefusedAnswer] == 0
+    assert fleet.told[p.Welcome] == WARM_UP + sessions
+    assert fleet.told[p.MessageDelivery] > 5 * sessions, "clients received the broadcasts"
+    assert fleet.told[p.RefusedAnswer] == 0
     for name, engine in three_nodes.engines.items():
         assert [queue.name for queue in engine.status().queues] == ["work"]
         after = sizes(engine)

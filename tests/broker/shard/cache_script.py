@@ -80,7 +80,7 @@ def show(written: Written) -> str:
     return f"{'done' if written.done else 'not done'}, {_id(written.version)}{number}"
 
 
-def look(machine: ShardMachine, what: str, *words: str) -> Iterator[str]:
+def run_query(machine: ShardMachine, what: str, *words: str) -> Iterator[str]:
     """Yield the output lines of a query."""
     cache = machine[CacheMachine]
     match what:

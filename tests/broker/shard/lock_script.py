@@ -68,7 +68,7 @@ def show(effect: e.LockNotification) -> str:
     return f"{told} token {effect.token}{_cycle(effect.cycle)}"
 
 
-def look(machine: ShardMachine, what: str, *words: str) -> Iterator[str]:
+def run_query(machine: ShardMachine, what: str, *words: str) -> Iterator[str]:
     """Yield the output lines of a query."""
     locks = machine[LockMachine]
     match what:

@@ -83,12 +83,12 @@ class Runner:
         if lines[0].split()[0] in ("key", "chord"):
             return [result_script.run_query(self._machine, *line.split()) for line in lines]
         if lines[0].split()[0] in message_script.QUERIES:
-            looks = [message_script.run_query(self._machine, *line.split()) for line in lines]
-            return [line for look in looks for line in look]
+            outputs = [message_script.run_query(self._machine, *line.split()) for line in lines]
+            return [line for output in outputs for line in output]
         for of_kind in (lock_script, cache_script):
             if lines[0].split()[0] in of_kind.LOOKS:
-                said = [of_kind.look(self._machine, *line.split()) for line in lines]
-                return [line for look in said for line in look]
+                outputs = [of_kind.run_query(self._machine, *line.split()) for line in lines]
+                return [line for output in outputs for line in output]
         if lines == ["restart"]:
             snapshot = self._machine.snapshot()
             self._machine = self._make()

@@ -35,12 +35,12 @@ def delivered(answers: list[p.AnyAnswer]) -> dict[bytes, int]:
 
 def test_message_is_read_from_log_only_if_not_delivered_immediately(read: list[int]) -> None:
     three_nodes = ThreeNodes()
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "work"))
-    three_nodes.say(published(2, b"one"), published(3, b"two"))
-    waited = delivered(three_nodes.say(p.Consume(4, 1, "work", 10)))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "work"))
+    three_nodes.send(published(2, b"one"), published(3, b"two"))
+    waited = delivered(three_nodes.send(p.Consume(4, 1, "work", 10)))
     assert [*waited] == [b"one", b"two"]
     assert read == [*waited.values()]
-    at_once = delivered(three_nodes.say(published(5, b"three"), published(6, b"four")))
+    at_once = delivered(three_nodes.send(published(5, b"three"), published(6, b"four")))
     assert [*at_once] == [b"three", b"four"]
     assert read == [*waited.values()]

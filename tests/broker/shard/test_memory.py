@@ -114,20 +114,20 @@ def test_scheduled_messages_count_toward_memory_queue_limit() -> None:
 
 def declared(three_nodes: ThreeNodes, **arguments: object) -> None:
     """Declare the memory-only queue "m" with `arguments`, and the replicated queue "dead"."""
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "dead"))
-    three_nodes.say(p.DeclareQueue(2, "m", exclusive=True, arguments=arguments))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "dead"))
+    three_nodes.send(p.DeclareQueue(2, "m", exclusive=True, arguments=arguments))
 
 
 def found(three_nodes: ThreeNodes, name: str) -> list[p.Content]:
-    told = three_nodes.say(p.Consume(50, 1, name, 100))
+    told = three_nodes.send(p.Consume(50, 1, name, 100))
     return [p.decode_content(answer.payload) for answer in told if isinstance(answer, p.Delivery)]
 
 
 def publish(three_nodes: ThreeNodes, name: str, count: int) -> None:
     for number in range(count):
         payload = p.encode_content(p.Content({}, {}, b"%d" % number))
-        three_nodes.say(p.Publish(10 + number, "", name, True, 0, None, payload))
+        three_nodes.send(p.Publish(10 + number, "", name, True, 0, None, payload))
 
 
 def test_memory_queue_publishes_are_counted_separately() -> None:
@@ -159,14 +159,14 @@ def test_dead_letter_from_memory_queue_is_sent_once() -> None:
 
 def test_dead_letter_reaches_memory_queue() -> None:
     three_nodes = ThreeNodes(shards=4)
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "dead", exclusive=True))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "dead", exclusive=True))
     names = [f"q{number}" for number in range(6)]
     for number, name in enumerate(names):
         arguments = {**DEAD, "x-message-ttl": 0}
-        three_nodes.say(p.DeclareQueue(2 + number, name, arguments=arguments))
+        three_nodes.send(p.DeclareQueue(2 + number, name, arguments=arguments))
         payload = p.encode_content(p.Content({}, {}, name.encode()))
-        three_nodes.say(p.Publish(10 + number, "", name, True, 0, None, payload))
+        three_nodes.send(p.Publish(10 + number, "", name, True, 0, None, payload))
     three_nodes.run(30)
     assert sorted(content.body.decode() for content in found(three_nodes, "dead")) == names
     for engine in three_nodes.engines.values():

@@ -71,7 +71,7 @@ class Worker(LockClient):
     def tasks(self) -> Tasks:
         return Tasks(self.call)
 
-    def say(self, *operations: p.AnyOperation) -> None:
+    def send(self, *operations: p.AnyOperation) -> None:
         floor = min((getattr(each, "seq", 0) for each in operations), default=0)
         frame = p.encode_operations(max(floor, 1), list(operations))
         self.three_nodes.do(self.node, lambda engine: engine.client_frame(self.identity, frame))
@@ -79,7 +79,7 @@ class Worker(LockClient):
     def call(self, build, timeout=None) -> Any:
         operation = build(self.next())
         for _ in range(100):
-            self.say(operation)
+            self.send(operation)
             self.three_nodes.settle()
             if (answer := self.answers.pop(operation.seq, None)) is not None:
                 if isinstance(answer, p.RefusedAnswer):
@@ -91,7 +91,7 @@ class Worker(LockClient):
     def get(self, count: int, queue: str = "q") -> list[p.MessageDelivery]:
         """Publish `count` tasks and return their deliveries to this session."""
         self.heard.clear()
-        self.say(
+        self.send(
             *(p.Publish(self.next(), "", queue, False, 0, {"key": n}, b"") for n in range(count))
         )
         self.three_nodes.settle()

@@ -58,7 +58,7 @@ def test_failures_after_deploy_are_reported_immediately_until_fixed() -> None:
     assert finding.about == {"vhost": "/", "task": "shop.pay", "state": "failed"}
     assert metric(cluster, "raftmq_task_failing_ratio", task="shop.pay") == [0.44]
     work(cluster, ann, 108, [end()] * 14 + [FAILURE] * 11)
-    ann.say(p.Goodbye())
+    ann.send(p.Goodbye())
     cluster.run(2)
     cluster.start(cluster.leader_of(1))
     cluster.run(100)
@@ -126,7 +126,7 @@ def test_lost_workers_are_reported_for_one_hour_even_after_restarts() -> None:
     ann, bob = cluster.worker("n1", "w1@web1"), cluster.worker("n1", "w2@web2", queues=("other",))
     ann.settle(ann.get(12), Outcome.BEGUN)
     bob.get(3, "other")
-    cluster.worker(name="w3@web3", queues=("third",)).say(p.Goodbye())
+    cluster.worker(name="w3@web3", queues=("third",)).send(p.Goodbye())
     for each in (ann, bob):
         cluster.lose("n1", each.identity)
     cluster.run_until(lambda: len(cluster.machine().workers.gone) == 3)

@@ -78,8 +78,8 @@ def test_run_recorded_without_message_counts_once(queue: str) -> None:
     cluster = TaskCluster()
     ann = cluster.worker("n2")
     record = p.RecordRun(ann.next(), queue, encode_end(end(state=EndState.FAILURE, id="body")))
-    ann.say(record)
-    ann.say(record)  # resent, as after a reconnect
+    ann.send(record)
+    ann.send(record)  # resent, as after a reconnect
     cluster.settle()
     assert [(run.task_id, run.queue) for run in ann.tasks.runs()] == [("body", queue)]
     assert ann.tasks.numbers(cluster.unix_ms - 1000).total.runs == 1
@@ -122,7 +122,7 @@ def test_history_and_statistics_survive_failover_and_checkpoints(monkeypatch) ->
         ends = [end(f"t{n % 5}", id=f"{round}-{n}", ran_us=n) for n in range(700)]
         ann.run(ends)
         sent += [each.task_id for each in ends]
-        ann.say(p.Goodbye())
+        ann.send(p.Goodbye())
         cluster.advance_clock(COARSE_MS)
         cluster.run(25)
         cluster.start(cluster.leader_of(1))
@@ -180,7 +180,7 @@ def test_task_data_is_isolated_by_virtual_host() -> None:
     ann, bob = cluster.worker(), cluster.worker(vhost="shop")
     ann.run([end(state=EndState.FAILURE, id="a")] * 600)
     ann.tasks.mark_deploy("1.0")
-    ann.say(p.Goodbye())
+    ann.send(p.Goodbye())
     cluster.run(30)
     assert ids(bob) == bob.tasks.failures() == bob.tasks.deploys() == bob.tasks.gone_workers() == []
     assert bob.tasks.numbers(cluster.unix_ms - HOUR_MS).tasks == []
@@ -312,7 +312,7 @@ def test_cleanly_stopped_workers_do_not_evict_killed_worker_record(monkeypatch) 
     cluster.lose("n1", cluster.worker(name="killed").identity)
     cluster.run_until(lambda: bool(cluster.machine().workers.gone))
     for number in range(4):
-        cluster.worker(name=f"w{number}").say(p.Goodbye())
+        cluster.worker(name=f"w{number}").send(p.Goodbye())
         cluster.run(2)
     gone = cluster.worker().tasks.gone_workers()
     assert [(each.worker, each.goodbye) for each in gone] == [

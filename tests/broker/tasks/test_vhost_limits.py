@@ -26,7 +26,7 @@ def add(cluster: TaskCluster, client: Worker, vhost: str, *names: str) -> None:
     for name in names:
         client.run([end(name)])
         client.tasks.mark_deploy(name)
-        cluster.worker(name=name, vhost=vhost).say(p.Goodbye())
+        cluster.worker(name=name, vhost=vhost).send(p.Goodbye())
         cluster.run(25)
 
 

@@ -71,7 +71,7 @@ def test_clean_disconnect_during_failover_is_not_reported_as_lost_worker() -> No
     ann = cluster.worker(node, queues=("q", "q1", "q2", "q3"))
     assert cluster.machine(number).workers.present
     del cluster.engines[cluster.leader_of(number)]
-    ann.say(p.Goodbye())
+    ann.send(p.Goodbye())
     cluster.run(100)
     (gone,) = cluster.machine(number).workers.gone
     assert gone.reason == ""  # The new leader only found that the session was missing.

@@ -79,12 +79,12 @@ def test_newer_checkpoint_is_rejected_without_changes() -> None:
 def test_newer_snapshot_is_not_installed(is_later: bool) -> None:
     """The receiver keeps running and installs the snapshot once the versions match."""
     three_nodes = ThreeNodes(replay_commands_max=20, log_bytes_max=1 << 10)
-    three_nodes.say(hello())
-    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
     del three_nodes.engines["n3"]
     leader = three_nodes.engines["n1"].shards[1].raft.leader
     for number in range(250):
-        three_nodes.say(p.Publish(2 + number, "", "q", False, 0, None, b"x" * 40_000))
+        three_nodes.send(p.Publish(2 + number, "", "q", False, 0, None, b"x" * 40_000))
         three_nodes.run(1)
     three_nodes.run(200)
     assert three_nodes.engines["n1"].shards[1].storage.first_index() > 20, leader
@@ -155,7 +155,7 @@ def test_newer_client_frame_gets_error_reply() -> None:
 def test_newer_hello_is_denied() -> None:
     three_nodes = ThreeNodes()
     newer = msgspec.structs.replace(hello(), version=p.VERSION + 1)
-    (denied,) = three_nodes.say(newer)
+    (denied,) = three_nodes.send(newer)
     assert isinstance(denied, p.Denied)
     assert denied.code == 530 and "version" in denied.text
 

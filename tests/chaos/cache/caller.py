@@ -112,7 +112,7 @@ class Caller:
             while (self._count if key.endswith(NUMBERS) else self._put)(key) is None:
                 time.sleep(AGAIN_S)
         for key in KEYS:
-            self._look(key)
+            self._read_versioned(key)
 
     def tally(self) -> Tally:
         """Return the hits and misses of all threads since the session started."""
@@ -129,7 +129,7 @@ class Caller:
         """
         random = self._random
         if random.random() < 0.3:
-            self._look(key)
+            self._read_versioned(key)
             return
         times, pause_s = random.choice([1, 1, 20, 300]), random.choice([0.0, 0.0, 0.0005])
         cache, name = self._cache(key)
@@ -153,7 +153,7 @@ class Caller:
         if last is not noted:
             self._notes.read(last)
 
-    def _look(self, key: str) -> Call | None:
+    def _read_versioned(self, key: str) -> Call | None:
         cache, name = self._cache(key)
         call = self._call(CallType.READ, key)
         try:
@@ -185,7 +185,7 @@ class Caller:
         return self._change(call, lambda cache, name: {"value": cache.incr(name), "done": True})
 
     def _replace(self, key: str) -> Call | None:
-        found = self._look(key)
+        found = self._read_versioned(key)
         if found is None or found.value is None:
             return None
         time.sleep(self._random.choice([0.0, 0.0, 0.01]))

@@ -89,8 +89,8 @@ def test_key_function_must_return_nonempty_string() -> None:
 def test_missing_or_unknown_argument_raises() -> None:
     with pytest.raises(TypeError):
         key_of(None, run, (), {})
-    with pytest.raises(InvalidArgument, match="'nobody'"):
-        key_of("nobody", run, (1,), {})
+    with pytest.raises(InvalidArgument, match="'missing'"):
+        key_of("missing", run, (1,), {})
 
 
 @given(st.text(), st.text())

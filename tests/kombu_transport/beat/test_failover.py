@@ -133,19 +133,19 @@ def test_restart_catches_up_only_within_catch_up_window(triple: Cluster, tmp_pat
     catch_up, step = timedelta(seconds=1.5), timedelta(seconds=STEP_S)
     seen_at: dict[datetime, datetime] = {}
 
-    def look() -> set[datetime]:
+    def poll() -> set[datetime]:
         times = set(fired(tmp_path))
         for due in times:
             seen_at.setdefault(due, datetime.now(timezone.utc))
         return times
 
     with running_schedulers(triple, tmp_path, 1, catch_up=catch_up.total_seconds()) as ([beat], _):
-        eventually(lambda: len(look()) > 3, SOON_S, "periodic tasks")
+        eventually(lambda: len(poll()) > 3, SOON_S, "periodic tasks")
         beat.kill()
         time.sleep(4)
-        before = look()
+        before = poll()
         beat.start()
-        eventually(lambda: len(look()) >= len(before) + 10, SOON_S, "more periodic tasks")
+        eventually(lambda: len(poll()) >= len(before) + 10, SOON_S, "more periodic tasks")
         assert max(fired(tmp_path).values()) == 1
         assert min(set(seen_at) - before) - max(before) > catch_up
         for earlier, later in itertools.pairwise(sorted(seen_at)):

@@ -45,11 +45,11 @@ def client(url: str) -> Iterator[Client]:
 def wait_for_schedule(
     client: Client, is_ready: Callable[[ScheduleView], Any] = bool
 ) -> ScheduleView:
-    def look() -> ScheduleView | None:
+    def poll() -> ScheduleView | None:
         view = ListSchedule().act(client)
         return view if is_ready(view) else None
 
-    return eventually(look, 30, "the schedule")
+    return eventually(poll, 30, "the schedule")
 
 
 def scheduler_of(url: str, name: str, **entries: Any) -> RaftMQScheduler:

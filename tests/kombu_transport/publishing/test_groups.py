@@ -100,7 +100,7 @@ def test_resumed_process_publishes_group_in_new_session(single: Cluster) -> None
     )
     for child in children:
         assert child.stdin is not None
-        child.stdin.write("go on\n")  # already buffered when the process resumes
+        child.stdin.write("continue\n")  # already buffered when the process resumes
         child.stdin.flush()
         child.send_signal(signal.SIGCONT)
     assert [child.communicate(timeout=60)[0] for child in children] == ["done\n"] * len(children)

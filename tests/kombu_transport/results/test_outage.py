@@ -85,14 +85,14 @@ def test_reading_inside_task_follows_retry_policy() -> None:
     app = app_at(free_port(), connect_timeout=0.2, retry_policy=policy)
 
     @app.task(bind=True)  # type: ignore[untyped-decorator]
-    def look(self: Any) -> str:
+    def read_state(self: Any) -> str:
         return str(app.AsyncResult("some").state)
 
     with (
-        running(look),
+        running(read_state),
         pytest.raises(ResultsUnavailable, match="cannot reach the result backend after 2 attempts"),
     ):
-        look.run()
+        read_state.run()
 
 
 class FlakyOperation:

@@ -92,7 +92,7 @@ def test_every_run_outcome_is_recorded(
     }
     before_ms = time.time() * 1000
     for how in expected:
-        name = "nobody.knows" if how == "unknown" else "ends"
+        name = "unknown.task" if how == "unknown" else "ends"
         app.send_task(name, (how,), task_id=f"{queue} {how}", queue=queue, **options.get(how, {}))
     with worker_of(single, tmp_path, queue, pool, late) as worker:
         worker.wait_ready()

@@ -144,7 +144,7 @@ class TestWithAWorker:
     ) -> None:
         path, once = tmp_path / "lines", deduplication_options()
         tasks.add.apply_async((1, 1), ignore_result=True, **once)
-        linked = tasks.note.si(str(path), "went on")
+        linked = tasks.note.si(str(path), "continued")
         tasks.add.apply_async((1, 1), ignore_result=True, link=linked, **once)
         wants_it = tasks.add.apply_async((1, 1), **once)
         raised(wants_it, TaskRevokedError, "ended as success but has no stored result")
@@ -177,10 +177,10 @@ class TestWithAWorker:
 
     def test_unregistered_task_fails_its_chord(self, app: Celery, tmp_path: Path) -> None:
         path = tmp_path / "lines"
-        joined = chord([app.signature("nobody.knows"), tasks.add.s(1, 1)], tasks.total.s())()
-        alone = app.send_task("nobody.knows", link_error=tasks.note_failure.s(str(path)))
-        raised(joined, ChordError, "nobody.knows")
-        raised(alone, NotRegistered, "nobody.knows")
+        joined = chord([app.signature("unknown.task"), tasks.add.s(1, 1)], tasks.total.s())()
+        alone = app.send_task("unknown.task", link_error=tasks.note_failure.s(str(path)))
+        raised(joined, ChordError, "unknown.task")
+        raised(alone, NotRegistered, "unknown.task")
         eventually(lambda: [line[0] for line in lines_of(path)] == ["NotRegistered"], 20, "errback")
 
     def test_undecodable_task_fails(self, app: Celery, client: Client) -> None:
@@ -202,9 +202,9 @@ class TestWithAWorker:
         self, single: Cluster, app: Celery, client: Client
     ) -> None:
         added = Queue("added", routing_key="added")
-        lost = app.send_task("nobody.knows", queue=added)
+        lost = app.send_task("unknown.task", queue=added)
         lose_next_task(single.url, "added")
-        purged = app.send_task("nobody.knows", queue=added, serializer="pickle", countdown=600)
+        purged = app.send_task("unknown.task", queue=added, serializer="pickle", countdown=600)
         client.remove_messages("added", [client.find_tasks([purged.id])[purged.id][0].id])
         app.control.add_consumer("added", exchange=QUEUE, routing_key="added", reply=True)
         raised(lost, Exception, "was lost")

@@ -16,7 +16,7 @@ from kombu_transport.worker.shutdown import abort_if_shutting_down
 
 
 @pytest.fixture(autouse=True)
-def told(monkeypatch: pytest.MonkeyPatch) -> None:
+def sigterm_received(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this process look like a worker that has received SIGTERM."""
     monkeypatch.setattr(state, "should_stop", 0)
     monkeypatch.setattr(shutdown._ShutdownState, "has_begun", False)

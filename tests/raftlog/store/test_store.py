@@ -286,11 +286,11 @@ def test_garbage_is_collected_without_further_writes(opened: Open, tmp_path: Pat
         assert rounds == 4
     left: list[bytes] = []
 
-    def look(txn: lmdb.Transaction, dbs: dict[str, object]) -> None:
+    def collect_keys(txn: lmdb.Transaction, dbs: dict[str, object]) -> None:
         with txn.cursor(db=dbs["log"]) as cursor:
             left.extend(bytes(key) for key, _ in cursor)
 
-    on_disk(tmp_path, look)
+    on_disk(tmp_path, collect_keys)
     assert not [key for key in left if key.startswith(group_key(7))]
 
 

@@ -188,12 +188,12 @@ class CacheClient(TimedClient):
     def _reporting_edit(self, name: bytes, edit: Edit) -> Edit:
         """Wrap an in-memory edit so that it is reported to the model when it runs."""
 
-        def told(data: Data, version: int, next_version: int) -> EditResult:
+        def recording_edit(data: Data, version: int, next_version: int) -> EditResult:
             edited = edit(data, version, next_version)
             self.truth.record_edit(self, name, (data, version), edited, next_version)
             return edited
 
-        return told
+        return recording_edit
 
     def _check_result(self, ask: CacheRequest, since: float) -> None:
         if ask.error is not None:

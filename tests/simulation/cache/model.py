@@ -67,7 +67,7 @@ class _Key:
     stored: TimedValue  #: value according to the log
     stands: list[TimedValue]
     owner: int | None = None
-    crowds: dict[int, float] = field(default_factory=dict)
+    batched_at: dict[int, float] = field(default_factory=dict)
     """Entries with several writes to the key: index -> time. Intermediate values are unreadable."""
 
 
@@ -101,7 +101,7 @@ class CacheModel:
             return
         for offset, command in enumerate(commands):
             if isinstance(command, CacheChange) and command.crowded:
-                self._keys[command.key].crowds.setdefault(index, self.now())
+                self._keys[command.key].batched_at.setdefault(index, self.now())
             if isinstance(command, CachePut | CacheReturn) and isinstance(command.value, bytes):
                 self._bodies[shard, command_id(index, offset)] = command.value
         for name in self.names.get(shard, ()):
@@ -228,7 +228,7 @@ class CacheModel:
 
     def is_intermediate(self, name: bytes, since: float, written: Written) -> bool:
         """Return whether a write result refers to a value between two commands of one entry."""
-        return written.crowded and self._keys[name].crowds.get(written.as_of, 0.0) >= since
+        return written.crowded and self._keys[name].batched_at.get(written.as_of, 0.0) >= since
 
     def record_edit(
         self,

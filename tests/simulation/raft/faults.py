@@ -175,7 +175,7 @@ def snapshot_report(scene: Scenario, pair: list[int], ok: bool) -> bool:
 
 @RAFT.kind(6_000, count=one_of(10, 50, 200))
 def burst(scene: Scenario, count: int) -> bool:
-    """Submit many proposals at once."""
+    """Submit a burst of proposals."""
     return sum(scene.propose() for _ in range(count)) > 0
 
 

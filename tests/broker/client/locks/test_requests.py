@@ -439,7 +439,7 @@ def test_requests_on_lost_hold_fail_immediately(scene: LockHarness) -> None:
     asks = [*(scene.release(each) for each in seconds), scene.convert(hold, Mode.EXCLUSIVE)]
     for op in scene.take_sent():
         assert type(op) is ReleaseLock
-        scene.refuse(op, PreconditionFailed("nobody holds it"))
+        scene.refuse(op, PreconditionFailed("the lock is not held"))
     assert all(isinstance(failure(each), LockLost) for each in (releasing, *asks))
     assert scene.take_sent() == [] and len(scene.part) == 0
 

@@ -23,8 +23,8 @@ class SnapshotSource:
 
     def __init__(self, **settings: int) -> None:
         self.node = LoneNode(Config(shards=2, **settings))  # type: ignore[arg-type]
-        self.node.say(hello(0))
-        self.node.say(p.DeclareQueue(1, "q"))
+        self.node.send(hello(0))
+        self.node.send(p.DeclareQueue(1, "q"))
         self.shard = self.node.engine.shards[SHARD]
         self.sender: SnapshotSender = self.node.engine._sender
         self.peer = RemoteNode("n2", 2)
@@ -33,7 +33,7 @@ class SnapshotSource:
     def publish(self, *payloads: bytes) -> None:
         first = self.seq + 1
         self.seq += len(payloads)
-        self.node.say(
+        self.node.send(
             *(p.Publish(first + n, "", "q", False, 0, None, x) for n, x in enumerate(payloads))
         )
 
@@ -89,9 +89,9 @@ def test_bodies_acknowledged_since_checkpoint_are_not_sent() -> None:
     giver = SnapshotSource()
     giver.publish(b"a", b"b", b"c")
     index = giver.shard.applied
-    (_, replied) = giver.node.say(p.Get(90, "q"), p.Get(91, "q"))
+    (_, replied) = giver.node.send(p.Get(90, "q"), p.Get(91, "q"))
     assert isinstance(replied, p.Fetched)
-    giver.node.say(p.SettleMessages(92, SHARD, replied.queue, 0, (replied.id,)))
+    giver.node.send(p.SettleMessages(92, SHARD, replied.queue, 0, (replied.id,)))
     assert payloads(giver.pull_all(index)) == [b"a", b"c"], "in-flight messages are live"
 
 
@@ -108,7 +108,7 @@ def test_log_ranges_without_messages_need_no_extra_pulls() -> None:
     giver = SnapshotSource()
     giver.publish(b"a")
     for _ in range(50):
-        giver.node.say(p.PurgeQueue(giver.seq + 1, "nothing"), p.PurgeQueue(giver.seq + 2, "q"))
+        giver.node.send(p.PurgeQueue(giver.seq + 1, "nothing"), p.PurgeQueue(giver.seq + 2, "q"))
         giver.seq += 2
     giver.publish(b"b")
     assert payloads([giver.pull(giver.shard.applied, 0)]) == [b"b"]

@@ -35,7 +35,7 @@ class TaskQueue(ClusterClient):
     def now_ms(self) -> int:
         return self.three_nodes.engines["n1"]._cluster.unix_ms
 
-    def send(self, task: str = "work", headers: Any = None, **options: int) -> None:
+    def send_task(self, task: str = "work", headers: Any = None, **options: int) -> None:
         id = f"task-{self.seq}"
         payload = p.encode_content(p.Content({}, {"task": task, "id": id, **(headers or {})}, b""))
         options["key"] = p.task_key(id)
@@ -45,7 +45,7 @@ class TaskQueue(ClusterClient):
         """Fetch repeatedly and return the number of tasks that the limits allowed."""
         for _ in range(10):
             self.seq += 1
-            self.three_nodes.say(p.FetchMessage(self.seq, "q"))
+            self.three_nodes.send(p.FetchMessage(self.seq, "q"))
         self.three_nodes.run(8)
         return len(self.messages("checked_out"))
 
@@ -67,8 +67,10 @@ def test_limited_queue_holds_task_until_its_eta(limit: str) -> None:
     queue = TaskQueue(limit)
     second = queue.now_ms // 1000 * 1000
     soon, later = second + 4000, second + 60_000
-    queue.send(headers={"eta": iso(soon).replace("+00:00", "Z")})
-    queue.send(headers={"eta": iso(later)}, not_before_ms=later - LEAD_MS, ttl_ms=LEAD_MS + 700)
+    queue.send_task(headers={"eta": iso(soon).replace("+00:00", "Z")})
+    queue.send_task(
+        headers={"eta": iso(later)}, not_before_ms=later - LEAD_MS, ttl_ms=LEAD_MS + 700
+    )
     times = [(each["due_ms"], each["expires_ms"]) for each in queue.messages("scheduled")]
     assert times == [(soon, None), (later, later + 700)]
 
@@ -76,7 +78,7 @@ def test_limited_queue_holds_task_until_its_eta(limit: str) -> None:
 def test_unlimited_queue_delivers_task_ahead_of_its_eta() -> None:
     queue = TaskQueue()
     queue.policy("other", "^other$", {"running": 1})
-    queue.send(headers={"eta": iso(queue.now_ms + 4000)})
+    queue.send_task(headers={"eta": iso(queue.now_ms + 4000)})
     assert len(queue.messages("ready")) == 1
 
 
@@ -84,7 +86,7 @@ def test_unusable_eta_is_left_to_worker() -> None:
     queue = TaskQueue("running")
     etas = [None, 5, "soon", "2999-01-01T00:00:00", "0001-01-01T00:00:00+23:59", iso(0)]
     for eta in etas:
-        queue.send(headers={"eta": eta})
+        queue.send_task(headers={"eta": eta})
     assert queue.ask(p.Publish, "", "q", True, 0, {"key": 1}, b"\xc1 no task") is None
     assert len(queue.messages("ready")) == len(etas) + 1
 
@@ -92,7 +94,7 @@ def test_unusable_eta_is_left_to_worker() -> None:
 @pytest.mark.parametrize("limit", LIMITS)
 def test_expired_task_does_not_wait_for_rate_limit(limit: str) -> None:
     queue = TaskQueue(limit)
-    queue.send(dead_ttl_ms=100)
+    queue.send_task(dead_ttl_ms=100)
     queue.three_nodes.run(10)
     assert len(queue.messages("ready")) == (0 if "rate" in limit else 1)
 
@@ -105,7 +107,7 @@ def test_housekeeping_names_are_builtin_tasks() -> None:
 def test_housekeeping_tasks_are_exempt_from_limits(limit: str) -> None:
     queue = TaskQueue(limit)
     for task in ("celery.chord_unlock", "work", "celery.starmap", *sorted(MAINTENANCE_TASKS)):
-        queue.send(task)
+        queue.send_task(task)
     assert queue.fetch_all() == 2 + len(MAINTENANCE_TASKS)
     assert [each["task"] for each in queue.messages("ready")] == ["celery.starmap"]
 
@@ -114,7 +116,7 @@ def test_housekeeping_task_ignores_hold_on_its_fairness_key() -> None:
     queue = TaskQueue()
     queue.ask(p.HoldKey, "q", "acme", 3_600_000)
     for task in ("work", "celery.chord_unlock"):
-        queue.send(task, {KEY: "acme"})
+        queue.send_task(task, {KEY: "acme"})
     assert queue.fetch_all() == 1
     assert [each["task"] for each in queue.messages("ready")] == ["work"]
 
@@ -125,7 +127,7 @@ def test_housekeeping_task_is_rate_limited_until_all_nodes_are_upgraded(
     monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.EXEMPT_TASKS - 1)
     queue = TaskQueue("rate")
     for _ in range(2):
-        queue.send("celery.chord_unlock")
+        queue.send_task("celery.chord_unlock")
     assert queue.fetch_all() == 1
 
 
