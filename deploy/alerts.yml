@@ -30,7 +30,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot serve clients; see /ready for the reason."
-          advice: Do not restart the node, because that will not help.
+          advice: Restarting the node will not help.
           runbook: docs/operations/runbook.md#a-node-is-not-ready
 
       - alert: RaftMQNoRoom
@@ -56,7 +56,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A task keeps crashing its process: {{ $labels.task }}."
-          advice: Find its arguments with `raftmq task list --state crashed`, and check the worker's memory.
+          advice: Find the arguments with `raftmq task list --state crashed`, and check the worker's memory.
           runbook: docs/operations/runbook.md#a-task-crashes-or-keeps-retrying
 
       - alert: RaftMQTaskRetryStorm
@@ -74,7 +74,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A task is taking much longer than usual: {{ $labels.task }}."
-          advice: See when it started with `raftmq task stats`, and check the task's dependencies.
+          advice: Use `raftmq task stats` to see when the slowdown began, and check the task's dependencies.
           runbook: docs/operations/runbook.md#tasks-are-slow
 
       - alert: RaftMQTasksLost
@@ -150,7 +150,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Replicas of a shard have diverged; see the log of {{ $labels.instance }} for details.
-          advice: Replace the node that stopped itself. If no node stopped, do not restart any.
+          advice: Replace the node that stopped itself. If none has stopped, do not restart any node.
           runbook: docs/operations/runbook.md#replicas-have-diverged
 
       - alert: RaftMQDiskFills
@@ -195,7 +195,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is low on memory; new messages will be rejected."
-          advice: Give the node more memory, or run `raftmq doctor` to see what is using it.
+          advice: Give the node more memory, or run `raftmq doctor` to see what is using memory.
           runbook: docs/operations/runbook.md#memory-is-full
 
       - alert: RaftMQFilesRunOut
@@ -240,7 +240,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Key {{ $labels.key }} accounts for most of the messages in queue {{ $labels.queue }}.
-          advice: Inspect it with `raftmq queue keys`. Other keys still get their fair share.
+          advice: Inspect the key with `raftmq queue keys`. Other keys still get their fair share.
           runbook: docs/guides/fairness-and-rate-limits.md#inspect-keys
 
       - alert: RaftMQMessagesParked
@@ -248,7 +248,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: There are dead letters in queue {{ $labels.queue }} that no dead-letter exchange received.
-          advice: Find out why they were dead-lettered, then requeue or delete them.
+          advice: Find out why the messages were dead-lettered, then requeue or delete them.
           runbook: docs/operations/runbook.md#messages-are-parked
 
       - alert: RaftMQMessagesCannotLeave

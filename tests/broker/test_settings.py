@@ -136,8 +136,8 @@ def test_env_file_is_read_in_any_encoding(tmp_path: Path, check: Run, data: byte
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("RAFTMQ_SHARD=16", "is not a setting, and is ignored: did you mean RAFTMQ_SHARDS?"),
-        ("raftmq_shards=16", "is not a setting, and is ignored: did you mean RAFTMQ_SHARDS?"),
+        ("RAFTMQ_SHARD=16", "is not a setting and is ignored: did you mean RAFTMQ_SHARDS?"),
+        ("raftmq_shards=16", "is not a setting and is ignored: did you mean RAFTMQ_SHARDS?"),
         ("RAFTMQ_SHARDS: 16", "RAFTMQ_SHARDS is ignored; write it as NAME=value"),
         ("RAFTMQ_SHARDS 16", "RAFTMQ_SHARDS is ignored; write it as NAME=value"),
         ("set RAFTMQ_SHARDS=16", "RAFTMQ_SHARDS is ignored; write it as NAME=value"),
@@ -174,7 +174,7 @@ def test_unrelated_lines_in_env_file_are_ignored(tmp_path: Path, check: Run, run
     (tmp_path / ".env").write_text("A=1\nnot a line\nSAY=raftmq\nMY_RAFTMQ_X=1\nRAFTMQ_SHARDS=4\n")
     done = check()
     assert done.setting("shards")[0] == "4"
-    assert done.err == "raftmq: .env line 2 is ignored, because it is not of the form NAME=value.\n"
+    assert done.err == "raftmq: .env line 2 is ignored because it is not of the form NAME=value.\n"
 
 
 def test_undecodable_value_is_reported(tmp_path: Path, run: Run) -> None:
@@ -309,7 +309,7 @@ def test_kubernetes_service_variables_are_ignored(tmp_path: Path, run: Run) -> N
     assert done.setting("port") == ("7650", "default")
     assert done.setting("http-port") == ("17652", ".env line 1, RAFTMQ_HTTP_PORT")
     assert (
-        "RAFTMQ_PORT=tcp://192.0.2.1:7650 is ignored, because Kubernetes or Docker set it"
+        "RAFTMQ_PORT=tcp://192.0.2.1:7650 is ignored because Kubernetes or Docker set it"
         in done.out
     )
     assert "not a setting" not in done.err

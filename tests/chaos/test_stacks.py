@@ -55,7 +55,7 @@ def test_hang_report_shows_stacks_and_holder_for_blocked_locker(
     print(text)
     assert text.startswith("liveness: locker1 is still running 0.1 s after the end")
     assert f"process {pid}, state " in text and "stopped" not in text
-    assert " in _take\n" in text and " in _turn\n" in text
+    assert " in _take\n" in text and " in _run_iteration\n" in text
     assert "Acquire of ('', 'kept', " in text
     assert "awaited (" in text and f"process {pid} on " in text
     assert not lockers.living()

@@ -226,7 +226,7 @@ def test_broken_lock_calls_on_lost_and_raises_lock_lost(client: Client, other: C
         assert other.locks.break_("broken") == 1
         assert told.wait(SOON_S)
         assert [(each.name, state) for each, state, _ in heard] == [("broken", LockState.EXPIRED)]
-        with pytest.raises(LockLost, match="Stop the work it protects"):
+        with pytest.raises(LockLost, match="Stop the work that the lock protects"):
             lock.check()
         assert other.lock("broken").acquire(wait=0) > lock.token
     assert len(heard) == 1

@@ -116,7 +116,7 @@ def test_messages_are_routed_by_headers_and_alternate_exchange(calm_cluster: Clu
             client.bind_queue("pdf", "by-format", arguments={"x-match": "most"})
         with pytest.raises(PreconditionFailed, match="x-message-ttl"):
             client.declare_queue("wrong", arguments={"x-message-ttl": -1})
-        with pytest.raises(InvalidArgument, match="pattern is no pattern"):
+        with pytest.raises(InvalidArgument, match="pattern is invalid"):
             client.set_policy("p", "(", {"max-length": 1})
         assert client.publish(b"", routing_key="pdf") is None, "the client lives"
 
@@ -159,8 +159,8 @@ def test_cli_lists_exchanges_bindings_and_policies_and_explains_errors(
     ):
         assert_refused(ask("policy", "set", *words), because)
     for words, because in (
-        (("set", "p", "(", "max-length=1"), "pattern is no pattern"),
-        (("set", "p", "q", "max-len=1"), "setting 'max-len' is none"),
+        (("set", "p", "(", "max-length=1"), "pattern is invalid"),
+        (("set", "p", "q", "max-len=1"), "'max-len' is not a policy setting"),
         (("delete", "nix"), "there is no policy 'nix'"),
     ):
         result = ask("policy", *words)

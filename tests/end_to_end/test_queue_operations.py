@@ -211,7 +211,7 @@ def test_peek_and_browse_do_not_consume_messages(
     old = raftmq(calm_cluster, "queue", "browse", queue, "--older-than", "2h", text=True)
     assert "no matching messages; searched 30 messages" in old
     later = raftmq(calm_cluster, "queue", "browse", queue, "--state", "scheduled", text=True)
-    assert f"`raftmq queue show '{queue}'` counts the messages in other states" in later
+    assert f"`raftmq queue show '{queue}'` to count the messages in other states" in later
     text = raftmq(calm_cluster, "queue", "browse", queue, "--limit", 2, text=True)
     assert ids[1] in text
     assert "--after" in text
@@ -397,7 +397,7 @@ def test_cli_explains_unroutable_dead_letters_and_skipped_messages(
     eventually(lambda: client.browse(name, "parked").messages, LIMIT_S, "a parked message")
     shown = raftmq(calm_cluster, "queue", "show", name, text=True)
     assert "there is no dead-letter exchange" not in shown
-    assert "1 message dead-lettered and kept here, because no dead-letter exchange routed" in shown
+    assert "1 message dead-lettered and kept here because no dead-letter exchange routed" in shown
     ready = client.browse(name).messages[0].id
     said = raftmq(calm_cluster, "message", "requeue", name, ready, "--yes")
     assert said["skipped"] == {"the message is already ready for delivery": 1}
@@ -464,7 +464,7 @@ def test_failed_task_is_retried_from_its_result(
     assert (message.task, message.task_id) == (TASK, again)
     assert json.loads(message.body)[:2] == [[17], {"a": 1}]
     said = raftmq(calm_cluster, "task", "retry", "no-such-task", code=1, text=True)
-    assert "no readable result of task 'no-such-task'" in said
+    assert "no readable result for task 'no-such-task'" in said
 
 
 def test_partial_task_name_suggests_full_name(

@@ -179,7 +179,7 @@ def test_node_exits_on_sigterm_while_write_hangs(tmp_path: Path) -> None:
             assert node.process is not None
             node.process.terminate()
             assert node.process.wait(20) == 1
-            assert "a disk write still in progress; it has confirmed nothing" in node.log()
+            assert "a disk write still in progress; none of the data" in node.log()
             unstall(node)
             cluster.restart(node)
             waiting.wait(30)

@@ -114,7 +114,7 @@ def test_cli_manages_users_passwords_and_roles(raftmq: Callable[..., Result], ur
         till.declare_queue("bills")  # an open session stays valid
     raftmq("user", "grant", "till", "--role", "monitor", "--vhost", "shop")
     with Client(url("till:of%20my%20own")) as till:
-        with pytest.raises(AccessRefused, match=r"needs the role app .*'till' has monitor"):
+        with pytest.raises(AccessRefused, match=r"requires the app role .*'till' has monitor"):
             till.declare_queue("more bills")
         listed = json.loads(raftmq("user", "list", "--json").stdout)
         assert [user["name"] for user in listed] == ["admin", "till"]
@@ -171,7 +171,7 @@ def test_login_and_tls_errors_are_explained_in_client_and_log(
         url("shop:a-guess"): ("user 'shop' does not exist, or the password is wrong", ""),
         url("shop"): ("this cluster requires a user and a password: include them", ""),
         url(shop, "other"): ("user 'shop' may not use virtual host 'other': an admin can", ""),
-        url("looks:of%20who%20looks"): ("needs the role app in virtual host 'shop', but", ""),
+        url("looks:of%20who%20looks"): ("requires the app role in virtual host 'shop', but", ""),
         url(shop).replace(authority.ca, stranger.ca): (
             f"{stranger.ca} does not contain the CA that signed its certificate: specify the CA",
             "does not trust the CA",

@@ -220,7 +220,7 @@ def test_unsent_chain_task_names_its_predecessor(shop: Shop, slow: str) -> None:
     assert [each.task_id for each in story.before] == [last.parent.parent.id]
     assert [each.task for each in shop.story(last.parent.parent.id).after][-1] == "shop.total"
     last = chain(shop.part(how="fail"), shop.total()).apply_async()
-    shop.story(last.id, "was not sent, because shop.part failed on w1@test", "KeyError")
+    shop.story(last.id, "was not sent because shop.part failed on w1@test", "KeyError")
     header = group([shop.part(), shop.part()], app=shop.app)
     last = chain(shop.part(slow), header, shop.total()).apply_async()
     shop.story(last.id, "shop.total has not been sent. It follows shop.part", slow)
@@ -274,7 +274,7 @@ def test_chord_is_counted_from_result_backend_without_history(shop: Shop, slow: 
     try:
         body = shop.chord([shop.part(), shop.part(), shop.part(slow)])
         story = shop.story(body.id, f"2 of 3 have finished; 1 is waiting in queue {slow}")
-        assert story.gaps == ["Finished runs are not shown, because the task history is disabled."]
+        assert story.gaps == ["Finished runs are not shown because the task history is disabled."]
         assert shop.story(body.parent[0].id, "succeeded").task.note == "from its stored result"
     finally:
         shop.client.tasks.keep(keep_ms=3_600_000)

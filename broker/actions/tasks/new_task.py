@@ -146,7 +146,7 @@ def queue_for(
             found.add(each["queue"])
     if len(found) == 1:
         return found.pop()
-    which = f"leads to {' or '.join(sorted(found))}" if found else "matches no queue"
+    which = f"routes to {' or '.join(sorted(found))}" if found else "routes to no queue"
     text = f"queue: specify a queue because the task's routing key '{key}' {which}"
     raise Refused(text, Code.PRECONDITION_FAILED)
 

@@ -316,7 +316,7 @@ class SessionCore:
     def _on_rejected(self, answer: RefusedAnswer) -> None:
         error = refusal(answer.code, reword(answer.text))
         if answer.code == Code.SESSION_EXPIRED:
-            self.fail(SessionExpired(answer.text))
+            self.fail(SessionExpired(reword(answer.text)))
         elif answer.seq == 0:
             self.fail(error)  # the node could not decode the frame, so resending cannot help
         else:
@@ -355,6 +355,6 @@ class SessionCore:
         if answer.code in _LINK_ONLY_CODES:
             self.denied = answer
         elif answer.code == Code.SESSION_EXPIRED:
-            self.fail(SessionExpired(answer.text))
+            self.fail(SessionExpired(reword(answer.text)))
         else:
-            self.fail(refusal(answer.code, answer.text))
+            self.fail(refusal(answer.code, reword(answer.text)))

@@ -65,15 +65,15 @@ ANSWERS = {
         (
             DrainNode(node="n1"),
             (
-                "n1 leads shards 0-1, which other nodes will take over; its clients will move to "
-                "other nodes, and it will keep its replicas"
+                "other nodes will take over shards 0-1 and the clients of n1; "
+                "n1 will keep its replicas"
             ),
             LeaderChange("n1"),
         ),
         (UndrainNode(node="n2"), "n2 will resume leading its share of shards", LeaderChange("n2")),
         (
             UndrainNode(node="n1"),
-            "n1 is not drained and leads its share of shards",
+            "n1 is not drained, so it already leads its share of shards",
             LeaderChange("n1"),
         ),
         (

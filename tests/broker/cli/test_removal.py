@@ -111,6 +111,6 @@ def test_removal_below_three_members_requires_yes_option(node: Node, remove: Rem
 @pytest.mark.parametrize("word", ["--yes", "--dry-run"])
 def test_removing_last_member_fails_without_prompt(node: Node, remove: Remove, word: str) -> None:
     node.members = 1
-    told = "raftmq: cannot remove n1, because it is the only member\n"
+    told = "raftmq: cannot remove n1 because it is the only member\n"
     assert remove("n1") == remove("n1", word) == (1, told)
     assert node.removed == []

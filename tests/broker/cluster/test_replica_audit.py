@@ -127,7 +127,9 @@ def test_divergence_without_majority_is_logged_and_stops_no_node() -> None:
     assert not three_nodes.ended
     assert audits(three_nodes, "n1")[2] == audits(three_nodes, "n2")[2] == 1
     lines = [line for line in three_nodes.logs if "differ after entry" in line]
-    assert len(lines) == 2 and all("an operator must compare them" in line for line in lines)
+    assert len(lines) == 2 and all(
+        "an operator must compare the replicas" in line for line in lines
+    )
 
 
 def test_hashes_in_different_format_are_not_compared() -> None:

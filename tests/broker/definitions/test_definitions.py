@@ -85,9 +85,8 @@ def test_policy_for_one_queue_type_applies_to_all_with_warning() -> None:
     policy |= {"definition": {"message-ttl": 5}, "priority": 0}
     found, left_out = read(json.dumps({"rabbit_version": "4.2.0", "policies": [policy]}), "/")
     assert found.policies == [PolicyDefinition("/", "old", "^a", {"message-ttl": 5}, "queues")]
-    assert left_out == [
-        "classic_queues of policy 'old' in '/': there are no queue types, so it applies to all"
-    ]
+    reason = "RaftMQ has no queue types, so the policy applies to all matching queues"
+    assert left_out == [f"classic_queues of policy 'old' in '/': {reason}"]
 
 
 def test_exported_file_round_trips_and_import_changes_nothing() -> None:

@@ -134,7 +134,10 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         (replace(HEALTHY, signs=Signs(throttled=0.8)), "CPU limit throttled node n1 for 80%"),
         (replace(HEALTHY, signs=Signs(awaits_finalization=True)), "is not finalized"),
         (replace(HEALTHY, signs=Signs(full_in_s=7300.0)), "full in about 2 hours at this rate"),
-        (replace(HEALTHY, signs=Signs(resources=[LOW_MEMORY])), "300 MiB of its 1 GiB of memory"),
+        (
+            replace(HEALTHY, signs=Signs(resources=[LOW_MEMORY])),
+            "300 MiB of memory free, out of 1 GiB",
+        ),
         (replace(HEALTHY, signs=Signs(store_free=0.125)), "has 12% of store_bytes_max free"),
         (
             replace(HEALTHY, signs=Signs(store_free=0.0, no_room="node n1 is full")),

@@ -25,7 +25,7 @@ def test_queue_is_found_through_binding() -> None:
 
 @pytest.mark.parametrize(
     ("key", "has_queue", "said"),
-    [("feed.import", True, "feed.import or feed_tasks"), ("gone", False, "matches no queue")],
+    [("feed.import", True, "feed.import or feed_tasks"), ("gone", False, "routes to no queue")],
 )
 def test_ambiguous_or_unroutable_key_is_rejected(key: str, has_queue: bool, said: str) -> None:
     with pytest.raises(Refused, match=said):

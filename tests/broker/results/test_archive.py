@@ -105,7 +105,7 @@ def test_archived_chord_stays_completed():
 def test_expired_blocks_free_disk_space():
     cluster, client = filled(ttl_ms=HOUR_MS, replay_commands_max=10)
     shard, blocks = cluster.leader_replica(1), list(results(cluster).blocks.by_id)
-    assert blocks and all(map(shard.encoded, blocks))
+    assert blocks and all(map(shard.read_encoded_command, blocks))
     cluster.advance_clock(2 * HOUR_MS)
     for number in range(100, 106):
         put(client, number)

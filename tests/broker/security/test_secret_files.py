@@ -93,7 +93,7 @@ def test_check_output_masks_secrets(tmp_path: Path, check: Run) -> None:
     ("words", "environment", "told"),
     [
         (("--admin-password", "geheim-geheim"), {}, "set RAFTMQ_ADMIN_PASSWORD, or --admin-passw"),
-        ((), {"RAFTMQ_CLUSTER_SECRET": ""}, "RAFTMQ_CLUSTER_SECRET is empty: give it a value"),
+        ((), {"RAFTMQ_CLUSTER_SECRET": ""}, "RAFTMQ_CLUSTER_SECRET is empty: set a value"),
         (
             (),
             {"RAFTMQ_CLUSTER_SECRET": "geheim"},

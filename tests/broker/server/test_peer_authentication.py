@@ -108,9 +108,9 @@ def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
             "cluster secrets do not match: use the same --cluster-secret-file on all",
         ),
         (A, B, True, "cluster secrets do not match"),
-        (A, "", True, "connecting node has no cluster secret: set --cluster-secret-file on it"),
-        (A, A, False, "does not use TLS: set --tls-cert and --cluster-secret-file on it"),
-        ("", A, True, "accepting node has no cluster secret: set --cluster-secret-file on it"),
+        (A, "", True, "connecting node has no cluster secret: set its --cluster-secret-file"),
+        (A, A, False, "does not use TLS: set its --tls-cert and --cluster-secret-file"),
+        ("", A, True, "accepting node has no cluster secret: set its --cluster-secret-file"),
     ],
 )
 def test_peer_without_valid_proof_is_rejected(

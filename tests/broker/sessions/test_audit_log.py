@@ -33,7 +33,7 @@ def test_administrative_operation_is_audited_with_outcome() -> None:
         "delete user",
         {"vhost": "shop", "name": "admin"},
     )
-    assert outcome.startswith("refused: 403 DeleteUser needs the role admin")
+    assert outcome.startswith("refused: 403 DeleteUser requires the admin role")
 
 
 def test_routine_application_operations_are_not_audited() -> None:

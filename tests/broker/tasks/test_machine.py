@@ -338,12 +338,12 @@ def test_repeated_deploy_marker_is_deduplicated() -> None:
 @pytest.mark.parametrize(
     ("call", "text"),
     [
-        (lambda tasks: tasks.mark_deploy(" "), "name of the deploy is empty"),
+        (lambda tasks: tasks.mark_deploy(" "), "deploy name must not be empty"),
         (lambda tasks: tasks.mark_deploy("x" * 256), "name has 256 characters"),
         (lambda tasks: tasks.mark_deploy("x", at_ms=1 << 50), "in the future"),
         (lambda tasks: tasks.keep(bytes_max=1000), "bytes_max 1000 is not between"),
         (lambda tasks: tasks.history(limit=0), "limit 0 is not between"),
-        (lambda tasks: tasks.history(after=(1, 2, 3)), "after must be the `next`"),
+        (lambda tasks: tasks.history(after=(1, 2, 3)), "`after` must be the `next`"),
         (lambda tasks: tasks.history(TaskFilter(since_ms=-1)), "since_ms -1 is not between"),
         (lambda tasks: tasks.history(TaskFilter(text="x" * 501)), "text has 501 characters"),
     ],

@@ -97,7 +97,8 @@ def test_list_shows_last_and_next_runs_then_overdue_entries(
     view = wait_for_schedule(client, lambda view: view.schedulers[0].overdue == 3)
     sentence = (
         "No RaftMQ scheduler is active for shop. Runs sent by other schedulers, such as "
-        "django-celery-beat, are not shown here. Unless one of them has taken over, 3 entries are"
+        "django-celery-beat, are not shown here. Unless another scheduler has taken over, "
+        "3 entries are"
     )
     output = CliRunner().invoke(cli, ["schedule", "list", "--url", url]).output
     assert output.startswith(sentence) and output.count("overdue by") == 3

@@ -151,7 +151,7 @@ def test_step_that_was_never_sent_cannot_be_rerun(app, client, start_worker):
     start_worker()
     result = (shop.price.s(2) | shop.double.s()).delay()
     eventually(result.ready, WAIT_S, "the state of the step")
-    with pytest.raises(Refused, match="was never sent, because an earlier task"):
+    with pytest.raises(Refused, match="was never sent because an earlier task"):
         retry_task(client, result.id, Again(), "test")
     assert "FAILURE: it was never sent" in output_of(app, "show", result.id)
 

@@ -68,5 +68,5 @@ def test_queue_show_reports_that_finalization_needs_worker(app, client):
     def text():
         return queue_text(queue_status(client, "celery"))
 
-    eventually(lambda: "need a worker to finalize" in text(), WAIT_S, "the hint")
+    eventually(lambda: "Start a worker to record" in text(), WAIT_S, "the hint")
     assert "This queue is not receiving messages" not in text()

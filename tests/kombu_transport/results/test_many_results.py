@@ -34,7 +34,7 @@ def new(count=read + 1):
     return [uuid.uuid4().hex for _ in range(count)]
 
 def store(ids):
-    with app.backend._begun:
+    with app.backend._writer:
         for number, id in enumerate(ids):
             app.backend.store_result(id, number, "SUCCESS")
     return ids

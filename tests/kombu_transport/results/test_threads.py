@@ -68,7 +68,7 @@ def test_reader_that_starts_waiting_while_others_are_notified_gets_result(
     def hold(meta: Any) -> Any:
         others.append(pool.submit(second.get, timeout=SOON_S))
         waiting = app.backend.result_consumer.waiting
-        eventually(lambda: any(one is second for one in waiting.of(id)), SOON_S, "it to wait")
+        eventually(lambda: any(one is second for one in waiting.for_task(id)), SOON_S, "it to wait")
         third.then(lambda result: heard.append(result.result))
         return tell(meta)
 

@@ -172,6 +172,6 @@ def test_failed_lookup_keeps_known_addresses() -> None:
     assert seen == [
         ("", ["192.0.2.1"]),
         ("a fault", ["192.0.2.1"]),
-        ("the name has no address", ["192.0.2.1"]),
+        ("the name does not resolve to any address", ["192.0.2.1"]),
         ("", ["::1"]),
     ]
