@@ -182,7 +182,7 @@ def _browse_error(operation: p.Browse) -> str:
     after = operation.after
     length = 2 if operation.state in (wire.MessageState.READY, wire.MessageState.SCHEDULED) else 1
     if after is not None and (len(after) != length or _invalid_id_error("after", after)):
-        return f"`after` must be the `next` cursor from a page of {operation.state} messages"
+        return f"after must be the `next` cursor from a page of {operation.state} messages"
     return _too_many_error("ids", operation.ids, wire.LIMIT_MAX) or _invalid_id_error(
         "ids", operation.ids
     )
