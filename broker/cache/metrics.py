@@ -92,7 +92,7 @@ SUMS: Final = {
     "heeded": "Invalidations that sessions have acknowledged.",
     "recalls": "Keys recalled from sessions that owned them.",
     "lapses": "Leases that expired while a write was waiting for their session.",
-    "fencings": "Sessions that lost in-memory changes because their lease expired.",
+    "fencings": "Sessions whose lease expired before they wrote their local changes back.",
 }
 
 _CLIENT_SUMS: Final = {
