@@ -23,7 +23,7 @@ def entries(term: int, *indices: int) -> tuple[Entry, ...]:
     return tuple(Entry(index, term, EntryKind.NORMAL, b"x") for index in indices)
 
 
-def test_follower_answers_heartbeats_but_acknowledges_no_entries() -> None:
+def test_follower_answers_heartbeats_but_acknowledges_no_entries_during_write() -> None:
     node, storage = follower(1, 1)
     node.step(AppendRequest(1, 3, 1, 2, 1, 0, entries(1, 3)))
     writing = node.ready()

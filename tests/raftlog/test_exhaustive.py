@@ -69,7 +69,7 @@ def test_joint_election_result_matches_model(size: int) -> None:
             assert (result is VoteResult.LOST) == (not open_still)
 
 
-def test_empty_configuration_agrees_to_everything() -> None:
+def test_empty_configuration_always_has_quorum() -> None:
     assert joint_index((), (), {}) == INDEX_MAX
     assert joint_vote((), (), {}) is VoteResult.WON
 

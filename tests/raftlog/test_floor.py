@@ -35,7 +35,7 @@ def test_dropping_log_records_floor_and_increments_term() -> None:
     assert HardState(6, 0, 0, 5, 9) == DROPPED
 
 
-def test_leader_of_dropped_term_gets_stale_term_reply() -> None:
+def test_leader_from_before_log_was_dropped_gets_stale_term_reply() -> None:
     node, _ = recreated_replica()
     node.step(HeartbeatRequest(1, 3, 5, 7, 0))
     (reply,) = node.ready().messages

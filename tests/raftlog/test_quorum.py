@@ -76,7 +76,7 @@ def test_vote_is_decided_when_no_reply_can_change_it(
         ([1, 2, 3, 4, 5], {1: 5, 2: 4, 3: 3}, 3),
     ],
 )
-def test_majority_index_is_highest_index_on_majority(
+def test_majority_index_is_highest_index_acknowledged_by_majority(
     voters: list[int], acked: dict[int, int], index: int
 ) -> None:
     assert majority_index(voters, acked) == index

@@ -72,7 +72,7 @@ def test_stale_append_does_not_truncate_log() -> None:
     assert carry_out(node, storage) == [AppendReply(3, 1, 1, 1)]
 
 
-def test_snapshot_matching_log_keeps_later_entries() -> None:
+def test_later_entries_are_kept_if_snapshot_matches_log() -> None:
     """The later entries may have been acknowledged."""
     node, storage = follower(1, 1, 1)
     node.step(SnapshotRequest(1, 3, 1, Snapshot(2, 1, TRIO)))
@@ -122,7 +122,7 @@ def test_change_issued_before_snapshot_applies_to_old_membership() -> None:
     assert (node.membership, node.applied) == (later, 9)
 
 
-def test_removed_node_denies_vote_to_shorter_log_and_reports_commit_index() -> None:
+def test_removed_node_denies_vote_to_candidate_with_shorter_log() -> None:
     """Nodes 1 and 2 need the removed node's vote until they learn of the removal.
 
     A leader that is unaware of the removal also counts that node's acknowledgments, so its entries
@@ -140,7 +140,7 @@ def test_removed_node_denies_vote_to_shorter_log_and_reports_commit_index() -> N
     ]
 
 
-def test_commit_in_vote_rejection_needs_matching_local_entry() -> None:
+def test_commit_index_in_vote_rejection_is_adopted_only_if_local_entry_matches() -> None:
     node, storage = follower(1, 2, 2, term=4)
     node.campaign()
     carry_out(node, storage)
@@ -151,7 +151,7 @@ def test_commit_in_vote_rejection_needs_matching_local_entry() -> None:
     assert (node.role, node.commit) == (Role.PRE_CANDIDATE, 2)
 
 
-def test_node_does_not_campaign_until_change_learned_from_rejection_is_applied() -> None:
+def test_node_does_not_campaign_while_committed_membership_change_is_unapplied() -> None:
     node, storage = follower(term=1)
     change = encode_change(Change((Step(StepKind.REMOVE, 1),)))
     node.step(AppendRequest(1, 3, 1, 0, 0, 0, (Entry(1, 1, 1, change), Entry(2, 1, 0, b"x"))))
@@ -201,7 +201,7 @@ def test_acknowledgments_of_ended_term_are_not_sent() -> None:
     assert carry_out(node, storage) == [AppendReply(3, 2, 2, 2)]
 
 
-def test_heartbeat_is_answered_immediately_only_in_durable_term() -> None:
+def test_heartbeat_reply_waits_until_new_term_is_written_to_disk() -> None:
     node, _ = follower(1)
     node.step(HeartbeatRequest(1, 3, 2, 0, 7))
     ready = node.ready()
@@ -230,14 +230,14 @@ def test_read_reply_from_before_restart_is_ignored() -> None:
     assert [read.index for read in node.ready().read_states] == [6]
 
 
-def test_lost_acknowledged_entries_stop_node() -> None:
+def test_node_stops_if_it_has_lost_acknowledged_entries() -> None:
     """The leader reports a commit index that this node acknowledged but no longer has."""
     node, _ = follower(1)
     with pytest.raises(AssertionError, match="commit index 9 exceeds last index 1"):
         node.step(HeartbeatRequest(1, 3, 1, 9, 0))
 
 
-def test_two_leaders_in_one_term_stop_node() -> None:
+def test_node_stops_if_it_sees_two_leaders_in_one_term() -> None:
     node, _ = follower(1)
     node.step(HeartbeatRequest(1, 3, 1, 0, 0))
     with pytest.raises(AssertionError, match="1"):
@@ -285,7 +285,7 @@ MESSAGES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_messages_round_trip_and_truncation_is_rejected(message: Message) -> None:
+def test_messages_round_trip_and_are_rejected_if_truncated(message: Message) -> None:
     data = encode_message(message)
     assert decode_message(data) == message
     assert decode_message(memoryview(data)) == message
@@ -339,7 +339,7 @@ def test_memory_storage_rejects_unavailable_ranges() -> None:
     assert (storage.last_index(), storage.term(4)) == (4, 2)
 
 
-def test_votes_received_before_advance_are_counted_once_it_is_called() -> None:
+def test_votes_received_during_write_are_counted_when_advance_is_called() -> None:
     """The requests were sent after the write, and replies arrive while the driver applies."""
     node, storage = follower(1)
     node.campaign()

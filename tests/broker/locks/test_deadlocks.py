@@ -78,7 +78,7 @@ class Locker:
 # --- counters -----------------------------------------------------------------------------
 
 
-def test_expired_lease_counts_as_loss_but_closed_lease_does_not() -> None:
+def test_locks_count_as_lost_when_lease_expires_but_not_when_it_is_closed() -> None:
     locker = Locker()
     mine = locker.machine[LockMachine]
     for session, other in ((1, 2), (3, 4)):
@@ -154,7 +154,7 @@ def test_cycle_of_ten_is_detected_cheaply() -> None:
     assert counts.deadlocks == 20
 
 
-def test_long_cycle_is_reported_by_its_start_and_end() -> None:
+def test_report_of_long_cycle_keeps_only_its_first_and_last_steps() -> None:
     locker, owners = Locker(REPORTED_STEPS_MAX + 6), range(1, REPORTED_STEPS_MAX + 7)
     for session in owners:
         locker.lock(session, f"{session}")

@@ -501,7 +501,7 @@ def test_retried_acquire_gets_same_token_without_renewing() -> None:
     assert (after.renewals, len(after.holds)) == (before.renewals, 1)
 
 
-def test_leases_per_session_and_shard_are_limited() -> None:
+def test_number_of_leases_per_session_is_limited() -> None:
     cluster = LockCluster()
     ann = cluster.join("n2")
     for lease in range(64):

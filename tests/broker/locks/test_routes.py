@@ -53,13 +53,13 @@ def test_operation_within_bounds_is_accepted(operation: p.OnLocks) -> None:
 
 
 @pytest.mark.parametrize("ttl_ms", [-1, 0, 499, 3_600_001])
-def test_ttl_out_of_range_is_rejected_with_bounds(ttl_ms: int) -> None:
+def test_error_for_out_of_range_ttl_states_allowed_range(ttl_ms: int) -> None:
     said = f"ttl_ms {ttl_ms} is not between 500 and 3600000 (lease_ttl_ms_min, lease_ttl_ms_max)"
     assert fault(OPEN, ttl_ms=ttl_ms) == said
 
 
 @pytest.mark.parametrize("mode", [-1, 3, 1 << 62])
-def test_unknown_mode_is_rejected_with_valid_modes(mode: int) -> None:
+def test_error_for_unknown_mode_lists_valid_modes(mode: int) -> None:
     said = f"mode {mode} is invalid; valid modes are SHARED (0), EXCLUSIVE (1), PERMIT (2)"
     assert fault(ACQUIRE, mode=mode) == said
     said = f"cannot convert a lock to mode {mode}; valid modes are SHARED (0), EXCLUSIVE (1)"

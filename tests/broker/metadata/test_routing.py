@@ -171,7 +171,7 @@ def test_binding_cycle_terminates_and_routes_to_each_queue_once(client: Client) 
         assert routed(client, name, "k") == ["q"]
 
 
-def test_binding_missing_or_default_exchange_is_rejected(client: Client) -> None:
+def test_binding_to_or_from_missing_or_default_exchange_is_rejected(client: Client) -> None:
     assert link(client, "nix", "amq.direct") == Code.NOT_FOUND
     assert link(client, "amq.direct", "nix") == Code.NOT_FOUND
     assert link(client, "", "amq.direct") == Code.ACCESS_REFUSED
@@ -270,7 +270,7 @@ def test_unmatched_message_goes_to_alternate_exchange(client: Client) -> None:
     assert routed(client, "d", "k") == ["k"], "the default exchange"
 
 
-def test_alternate_exchanges_apply_after_bindings_and_in_chains(client: Client) -> None:
+def test_unmatched_message_follows_chain_of_alternate_exchanges(client: Client) -> None:
     for name in ("q", "lost"):
         client.queue(name)
     client.exchange("first", "fanout")

@@ -42,7 +42,7 @@ def machine(ann: LockClient) -> QueueMachine:
     return ann.three_nodes.leader_replica(SHARD).machine[QueueMachine]
 
 
-def test_new_queues_use_one_metadata_entry_each_but_one_data_entry_in_total(
+def test_new_queues_are_created_together_in_one_data_shard_entry(
     ann: LockClient,
 ) -> None:
     topology, shard = entries(ann)
@@ -79,7 +79,7 @@ def test_policy_applies_to_queue_pending_creation(ann: LockClient) -> None:
     assert declare(ann, "q") == ("q", 1, 0)
 
 
-def test_new_leader_creates_queues_pending_creation(ann: LockClient) -> None:
+def test_new_leader_completes_pending_queue_creation(ann: LockClient) -> None:
     cluster = ann.three_nodes
     if cluster.leader_of(SHARD) == ann.node:
         cluster.transfer(cluster.followers()[0])

@@ -39,7 +39,7 @@ def test_purged_tasks_are_recorded_while_duplicates_arrive() -> None:
     assert revoked(shop) == PURGED
 
 
-def test_single_deleted_task_does_not_wait_for_purge() -> None:
+def test_deleted_task_is_recorded_without_waiting_for_purged_tasks() -> None:
     shop = purged_shop(ignore_result=True)
     shop.send("single")
     shop.ask(p.RemoveMessages, "q", (message_id(shop, "single"),))

@@ -294,7 +294,7 @@ def test_dead_letter_with_consumer_is_not_finalized(arguments) -> None:
 
 
 @pytest.mark.parametrize(("headers", "ends"), [({}, 0), ({"expires": "2020-01-01"}, 1)])
-def test_ttl_in_workerless_delay_queue_finalizes_only_tasks_with_expires(headers, ends) -> None:
+def test_dead_lettering_by_ttl_finalizes_only_tasks_with_expires_header(headers, ends) -> None:
     shop = RemovalCluster(DEAD)
     shop.ask(p.DeclareQueue, "dead")
     shop.send("a", options={"ttl_ms": 0}, **headers)

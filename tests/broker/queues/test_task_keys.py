@@ -63,7 +63,7 @@ def test_every_live_message_is_found_by_its_task_key(
 
 
 @given(STEPS)
-def test_restored_key_log_evolves_like_original(
+def test_restored_key_log_behaves_like_original(
     steps: list[tuple[str, int]],
 ) -> None:
     """Otherwise, a replica restored from a snapshot would diverge."""
@@ -88,7 +88,9 @@ def test_restored_key_log_evolves_like_original(
         assert restore_task_key_log(one.packed()).needs_compaction == one.needs_compaction
 
 
-def test_key_log_stays_within_about_twice_live_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_log_size_is_at_most_about_twice_number_of_live_messages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(task_keys, "STEP", 64)
     monkeypatch.setattr(task_keys, "_COMPACTION_MIN", 128)
     log, looked_at = TaskKeyLog(), 0

@@ -178,7 +178,7 @@ def test_expiry_pauses_at_pending_transfer_limit(monkeypatch: pytest.MonkeyPatch
     )
 
 
-def test_queue_exceeds_length_limit_while_transfer_limit_is_reached(
+def test_queue_may_exceed_length_limit_while_too_many_transfers_are_pending(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("broker.queues.queue.TRANSFERS_MAX", 3)

@@ -125,7 +125,7 @@ def test_result_that_never_expires_does_not_keep_expired_results_on_disk():
     assert len(results(cluster)) + results(cluster).blocks.count == 10
 
 
-def test_large_and_non_task_values_stay_in_memory_and_oldest_are_evicted():
+def test_eviction_removes_oldest_results_whether_archived_or_in_memory():
     cluster, client = filled(0)
     large = bytes(sealing.LARGE_BYTES + 1)
     put(client, -1, large)

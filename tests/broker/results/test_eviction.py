@@ -63,7 +63,7 @@ def test_oldest_result_is_evicted_for_new_one(kind):
     assert store.machine.count_between(0, 1 << 62) == 3
 
 
-def test_eviction_age_counts_from_last_write():
+def test_least_recently_written_result_is_evicted_first():
     store = Store(3)
     store.put(*"abc")
     store.put("a", final=True)

@@ -348,7 +348,7 @@ def test_watchers_receive_all_final_values_despite_loss_and_failover(seed: int) 
     assert client.mail.last() == {key: key.encode() for key in keys}
 
 
-def test_last_part_claims_chord_and_values_are_paged_in_order(
+def test_chord_values_are_paged_in_order_after_last_part_arrives(
     three_nodes: ThreeNodes, client: Client
 ) -> None:
     values = [n.to_bytes(2, "big") * 500 for n in range(600)]

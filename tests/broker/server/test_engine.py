@@ -141,7 +141,7 @@ def test_flooding_session_is_rejected_before_other_sessions() -> None:
     assert shard.ready == 5  # 14, 15 and 16 arrived when the session was over its limit
 
 
-def test_redeliveries_caused_by_reports_of_held_messages_are_rate_limited() -> None:
+def test_redeliveries_triggered_by_held_message_reports_are_rate_limited() -> None:
     node = LoneNode(Config(shards=2))
     node.send(hello(0))
     node.send(p.DeclareQueue(1, "q"))

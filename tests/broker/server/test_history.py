@@ -13,7 +13,7 @@ def totals(count: int, level: int = 0) -> dict[str, int]:
     return dict.fromkeys(SUMS, count) | dict.fromkeys(LEVELS, level)
 
 
-def test_rows_store_deltas_for_one_hour() -> None:
+def test_history_keeps_one_hour_of_counter_deltas() -> None:
     history = History()
     for row in range(ROWS + 5):
         history.complete_row(row * ROW_MS, totals(row * 7, row))

@@ -144,7 +144,7 @@ def test_incomplete_request_times_out(run, contexts, impatient, caplog) -> None:
     assert not caplog.messages
 
 
-def test_stalled_tls_handshake_is_closed(run, trust: TlsFiles, impatient) -> None:
+def test_connection_with_stalled_tls_handshake_is_closed(run, trust: TlsFiles, impatient) -> None:
     async def main() -> None:
         async with web(server_context(trust, NAMES)) as (number, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", number)
@@ -225,7 +225,7 @@ def test_descriptor_exhaustion_evicts_one_connection_per_accept(run, contexts) -
     run(main)
 
 
-def test_client_that_does_not_read_response_is_closed(run, contexts, impatient) -> None:
+def test_client_that_does_not_read_response_is_disconnected(run, contexts, impatient) -> None:
     class Server(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             self.transport = transport

@@ -44,7 +44,7 @@ def answered(*answers: JoinAnswer) -> OtherCluster | None:
         return asyncio.run(find_other_cluster(config, own, exists=True))
 
 
-def test_other_cluster_is_reported_as_listing_this_node_or_only_its_name() -> None:
+def test_report_of_other_cluster_says_whether_it_includes_this_node() -> None:
     elsewhere, n2 = Peer("n1", "127.0.0.9", 7651), Peer("n2", "127.0.0.9", 7652)
     assert found(elsewhere, n2, name="staging") is None
     assert found(N1, n2, name="staging") is None

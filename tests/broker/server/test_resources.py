@@ -35,7 +35,7 @@ def test_limits_are_read_from_both_cgroup_versions(tmp_path, files):
 @pytest.mark.parametrize(
     ("free", "usable"), [((0, 0, 0, 40, 40, 70), 70), ((40, 40, 40, 40, 40, 70), 30)]
 )
-def test_old_free_pages_do_not_count_if_file_grew(free, usable):
+def test_old_free_pages_do_not_count_as_usable_if_file_grew(free, usable):
     pages, sizes = FreePages(), (100, 100, 100, 100, 110, 110)
     files = [FileUsage(*each) for each in zip(sizes, free, range(6), strict=True)]
     assert [pages.usable(file, is_at_end=True) for file in files][-1] == usable

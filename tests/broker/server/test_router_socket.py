@@ -216,7 +216,7 @@ def test_client_is_paused_when_buffered_bytes_exceed_limit() -> None:
     run(main)
 
 
-def test_client_that_does_not_read_is_closed_when_backlog_is_full() -> None:
+def test_client_that_does_not_read_is_disconnected_when_backlog_is_full() -> None:
     async def main() -> None:
         async with node() as it:
             plain = it.plain(encode_handshake(b"DEALER", b"me") + encode_frame(b"hello"))
@@ -458,7 +458,7 @@ def test_kernel_buffers_large_message_while_loop_is_blocked() -> None:
     run(main)
 
 
-def test_port_in_use_raises_before_listening() -> None:
+def test_binding_to_port_in_use_raises_os_error() -> None:
     async def main() -> None:
         async with node() as it:
             with pytest.raises(OSError, match="in use"):

@@ -192,7 +192,7 @@ def test_connection_that_never_completes_greeting_is_closed() -> None:
     run(main)
 
 
-def test_oversized_tls_handshake_is_closed(trust: TlsFiles) -> None:
+def test_connection_with_oversized_tls_handshake_is_closed(trust: TlsFiles) -> None:
     server = server_context(trust, NAMES)
 
     async def main(watch: SocketWatcher) -> None:

@@ -56,7 +56,7 @@ def test_more_kinds_of_operation_are_rejected_as_follower_disk_fills(reserves, l
     assert all(text.startswith(f"node {full} has no room") for text in texts.values() if text)
 
 
-def test_error_names_largest_queue_only_in_its_virtual_host():
+def test_error_names_largest_queue_only_to_clients_of_same_virtual_host():
     cluster = SmallDisks()
     client, other = producer(cluster), producer(cluster, vhost="other")
     count = fill(client)
@@ -126,7 +126,7 @@ def test_retry_of_stored_publish_is_confirmed_despite_full_disk():
 
 
 @pytest.mark.parametrize(("reserves", "order"), [(0.9, [0, 1, 2]), (0.7, [2, 0, 1])])
-def test_workflow_steps_are_prioritized_when_reserve_shrinks(reserves, order):
+def test_workflow_steps_are_prioritized_when_disk_space_is_low(reserves, order):
     cluster = SmallDisks()
     client = producer(cluster)
     client.call(publish(number=0))

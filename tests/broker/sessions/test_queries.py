@@ -212,7 +212,7 @@ OTHERS: list[p.AnyOperation] = [
 
 @pytest.mark.parametrize("second", OTHERS)
 @pytest.mark.parametrize("first", OTHERS)
-def test_operation_reusing_seq_gets_its_own_response(
+def test_operation_that_reuses_sequence_number_gets_its_own_response(
     first: p.AnyOperation, second: p.AnyOperation
 ) -> None:
     alone = _answers_to(second)

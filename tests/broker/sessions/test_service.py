@@ -55,7 +55,7 @@ def test_two_services_cannot_claim_same_operation() -> None:
         Services([Other(None), Other(None)])  # type: ignore[arg-type]
 
 
-def test_service_added_to_list_receives_hook_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_registered_service_receives_hook_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "SERVICES", (*SERVICES, Counting))
     three_nodes = ThreeNodes()
     three_nodes.send(hello())

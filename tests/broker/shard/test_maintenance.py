@@ -143,7 +143,9 @@ def test_log_entry_is_replaced_by_its_live_bodies_once_most_are_consumed(
     assert not group.kept() and not group.bodies()
 
 
-def test_body_copied_out_between_two_kept_entries_survives_sweeps(group: Group) -> None:
+def test_body_copied_out_of_entry_survives_sweeps_when_adjacent_entries_are_kept(
+    group: Group,
+) -> None:
     first = group.entry(group.enqueue(), group.enqueue())
     sparse = group.entry(group.enqueue(size=1), c.Tick(), group.enqueue(queue=2, size=1000))
     last = group.entry(group.enqueue())

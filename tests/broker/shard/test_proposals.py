@@ -59,7 +59,7 @@ def test_session_waiting_for_topology_does_not_block_others() -> None:
     assert drain(inbox, topology=5) == [[(1, b"later"), (1, b"after it")]]
 
 
-def test_internal_commands_go_first_and_ended_sessions_are_dropped() -> None:
+def test_internal_commands_are_proposed_before_session_commands() -> None:
     inbox = Inbox()
     inbox.add(77, b"of one that is gone", 0)
     inbox.add(77, b"and so is this", 9)

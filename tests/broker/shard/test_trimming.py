@@ -114,7 +114,7 @@ def test_opaque_bodies_stay_within_budget_across_sweeps():
         tasks.sweeper.start_full_scan()
 
 
-def test_finalized_tasks_release_their_space_and_their_budget():
+def test_finalized_tasks_no_longer_count_toward_size_budget():
     tasks = Tasks(budget_bytes=int(1.5 * len(LARGE)))
     for _ in range(2):
         ids = tasks.send(LARGE, content_type=PICKLE)

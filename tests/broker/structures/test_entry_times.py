@@ -36,7 +36,7 @@ def test_entry_time_is_accurate_to_resolution(steps: list[tuple[int, int]]) -> N
     assert entry_times.time_of_index(max(times) + 9) == max(times.values())
 
 
-def test_restored_entry_times_evolve_like_original(
+def test_restored_entry_times_behave_like_original(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(structures_entry_times, "SAMPLES_MAX", 64)
@@ -57,7 +57,9 @@ def test_restored_entry_times_evolve_like_original(
 @pytest.mark.parametrize(
     ("pause_ms", "days"), [(50, 0.25), (400, 30), (20_000, 400), (1_000_000, 4000)]
 )
-def test_old_entry_times_lose_precision_and_size_stays_bounded(pause_ms: int, days: float) -> None:
+def test_entry_times_stay_bounded_in_size_by_storing_old_times_less_precisely(
+    pause_ms: int, days: float
+) -> None:
     """Entries arrive in bursts between pauses; the error is that of a message's reported age."""
     chance = random.Random(7)
     entry_times, seen = EntryTimes(), list[tuple[int, int]]()

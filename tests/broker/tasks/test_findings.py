@@ -70,7 +70,7 @@ def test_failures_after_deploy_are_reported_immediately_until_fixed() -> None:
     assert texts(cluster) == []
 
 
-def test_failures_without_recent_deploy_report_duration() -> None:
+def test_failure_report_says_how_long_task_has_failed_if_no_deploy_is_recent() -> None:
     cluster = TaskCluster()
     ann = cluster.worker(vhost="shop")
     ann.tasks.mark_deploy("long ago", at_ms=cluster.unix_ms - HOUR_MS)
@@ -170,7 +170,7 @@ def test_crash_loop_is_reported_until_it_stops() -> None:
     assert texts(cluster) == []
 
 
-def test_retry_storm_needs_many_retries_and_few_finished_runs() -> None:
+def test_retry_storm_is_reported_only_if_retries_far_outnumber_finished_runs() -> None:
     cluster, retry = TaskCluster(), end(state=EndState.RETRY, error="TimeoutError")
     ann = cluster.worker()
     ann.run([retry] * 99)

@@ -88,7 +88,7 @@ def test_run_recorded_without_message_counts_once(queue: str) -> None:
     assert_replicas_agree(cluster)
 
 
-def test_recorded_run_is_rejected_until_all_nodes_can_apply_it() -> None:
+def test_request_to_record_run_is_rejected_until_all_nodes_are_upgraded() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("broker.cluster.peers.NEWEST", Feature.RECORDED_RUNS - 1)
         cluster = TaskCluster()

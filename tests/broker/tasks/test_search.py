@@ -128,7 +128,7 @@ def filters(runs: list[TaskRun]):
 
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
-def test_search_pages_and_causes_match_naive_filter(history, data) -> None:
+def test_search_results_and_failure_causes_match_reference_implementation(history, data) -> None:
     tasks, runs = history()
     wanted, limit = data.draw(filters(runs)), data.draw(st.sampled_from([7, 50, 1000]))
     expected = [run for run in runs if naive(run, wanted)]

@@ -57,7 +57,7 @@ PLAIN = st.recursive(
         (math.nan, math.nan, False, False),
     ],
 )
-def test_strict_and_numeric_equality_of_values(
+def test_values_are_compared_correctly_under_strict_and_numeric_equality(
     one: object, other: object, is_alike: bool, is_equivalent: bool
 ) -> None:
     assert (strictly_equal(one, other), strictly_equal(other, one)) == (is_alike, is_alike)

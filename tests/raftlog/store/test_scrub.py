@@ -89,7 +89,7 @@ def test_next_pass_waits_for_interval(store: LmdbStore) -> None:
     assert again_ms >= 60_000 and scrubber.bytes == 2 * read
 
 
-def test_batch_stays_small_after_long_pause(store: LmdbStore) -> None:
+def test_scrub_batch_stays_small_after_long_pause(store: LmdbStore) -> None:
     scrubber = Scrubber(store, bytes_per_s=1 << 30, pass_ms=0)
     with_much = [Entry(ENTRIES + n, 1, 0, bytes(50_000)) for n in range(1, 101)]
     store.write([GroupWrite(7, entries=with_much)])

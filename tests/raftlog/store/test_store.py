@@ -161,7 +161,7 @@ def test_entries_and_state_survive_reopening(opened: Open) -> None:
             store = opened()
 
 
-def test_stored_membership_wins_and_new_groups_are_added(opened: Open) -> None:
+def test_configured_membership_applies_only_to_new_groups(opened: Open) -> None:
     opened().close()
     store = opened(groups={7: (8, 9), 3: (4,)})
     assert store.groups == [0, 3, 7]
@@ -241,7 +241,7 @@ def test_many_groups_share_one_fsync(opened: Open, journal_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("cache_bytes", [0, 1000, 1 << 20])
-def test_reads_are_bounded_and_independent_of_cache_size(opened: Open, cache_bytes: int) -> None:
+def test_reads_respect_size_limit_regardless_of_cache_size(opened: Open, cache_bytes: int) -> None:
     store = opened(cache_bytes=cache_bytes)
     entries = fill(store, 0, 30, size=100)
     storage = store.group(0)
@@ -368,7 +368,7 @@ def test_unusable_path_is_rejected(opened: Open, tmp_path: Path) -> None:
         opened()
 
 
-def test_interrupted_first_start_is_repeated(opened: Open, tmp_path: Path) -> None:
+def test_store_is_initialized_after_interrupted_first_start(opened: Open, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     lmdb.open(str(tmp_path / "data"), max_dbs=8, map_size=MAP_BYTES).close()
     assert opened().groups == [0, 7]

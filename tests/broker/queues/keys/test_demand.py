@@ -54,7 +54,7 @@ def test_demand_equals_deliveries_to_unlimited_worker(case: str, already_running
 
 
 @pytest.mark.parametrize(("running_per_key", "expected"), [(None, 9), (1, 4)])
-def test_demand_is_exact_for_largest_keys_and_upper_bound_for_the_rest(
+def test_demand_is_overestimated_only_for_keys_with_smaller_backlogs(
     running_per_key: int | None, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(demand_module, "EXACT_KEYS_MAX", 1)
@@ -63,7 +63,7 @@ def test_demand_is_exact_for_largest_keys_and_upper_bound_for_the_rest(
     assert demand(queue) == expected
 
 
-def test_throttled_queue_needs_one_worker_shortly_before_next_start() -> None:
+def test_throttled_queue_needs_one_worker_shortly_before_next_task_may_start() -> None:
     queue = OneQueue(limits=KeyLimits(rate=Rate(2, HOUR_MS)))
     queue.publish("-----")
     queue.subscribe(2)

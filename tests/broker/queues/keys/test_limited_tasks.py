@@ -99,7 +99,7 @@ def test_expired_task_does_not_wait_for_rate_limit(limit: str) -> None:
     assert len(queue.messages("ready")) == (0 if "rate" in limit else 1)
 
 
-def test_housekeeping_names_are_builtin_tasks() -> None:
+def test_housekeeping_task_names_refer_to_builtin_celery_tasks() -> None:
     assert Celery(set_as_current=False).tasks.keys() >= MAINTENANCE_TASKS
 
 
