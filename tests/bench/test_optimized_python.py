@@ -22,7 +22,7 @@ def test_new_environment_shares_installed_packages(tmp_path: Path) -> None:
     assert done.stdout.strip() == str(tmp_path / "other"), done.stderr
 
 
-def test_requirements_needed_only_by_older_python_are_reported_missing(tmp_path: Path) -> None:
+def test_missing_requirements_depend_on_python_version(tmp_path: Path) -> None:
     def install(name: str, *needs: str) -> None:
         (folder := tmp_path / f"{name}-1.dist-info").mkdir()
         lines = [f"Name: {name}", "Version: 1", *(f"Requires-Dist: {each}" for each in needs)]

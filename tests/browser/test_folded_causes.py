@@ -17,7 +17,7 @@ from tests.support.cluster import Cluster
 pytestmark = pytest.mark.browser
 
 
-def test_row_for_other_messages_links_to_runs_with_its_exception_class(
+def test_other_messages_row_links_to_runs_filtered_by_exception_class(
     open_page: Open, cluster: Cluster, tmp_path: Path
 ):
     with Shop(cluster.url, tmp_path) as shop, shop.worker():

@@ -190,7 +190,7 @@ def bar_tooltips(page: Any) -> dict[str, str]:
     return told
 
 
-def test_bar_chart_shows_values_and_keeps_them_after_restart(
+def test_bar_chart_values_survive_node_restart(
     open_page: Open, shop: Shop, cluster: Cluster
 ) -> None:
     next_slice()
@@ -323,7 +323,7 @@ def test_workers_page_shows_crashed_worker_and_its_lost_task(
     assert id in page.url
 
 
-def test_few_failures_are_shown_in_headline_without_warning(
+def test_headline_reports_failures_even_when_they_are_few(
     open_page: Open, cluster: Cluster, tmp_path: Path
 ) -> None:
     with Shop(f"{cluster.url.rstrip('/')}/few", tmp_path) as shop, shop.worker() as worker:
@@ -351,7 +351,9 @@ PICTURE_S = 500
 
 @pytest.mark.skipif(not os.environ.get("PICTURES"), reason="it takes minutes; set PICTURES")
 @pytest.mark.timeout(2 * PICTURE_S)
-def test_manual_screenshot_is_generated(chromium: Any, tmp_path: Path, pictures: Path) -> None:
+def test_dashboard_screenshot_for_docs_is_generated(
+    chromium: Any, tmp_path: Path, pictures: Path
+) -> None:
     """Run `make test-page PICTURES=docs` to regenerate the screenshot."""
     chance = random.Random(1)
     with Cluster(tmp_path / "cluster") as cluster:

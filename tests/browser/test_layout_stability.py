@@ -121,7 +121,7 @@ def test_chart_has_gap_for_time_when_tab_was_hidden(open_page: Open, client: Cli
     sync_api.expect(line).to_have_attribute("d", re.compile("L.*M"), timeout=WAIT_MS)
 
 
-def test_numbers_are_formatted_and_decoded_without_misleading_rounding(open_page: Open) -> None:
+def test_displayed_numbers_are_not_rounded_misleadingly(open_page: Open) -> None:
     told = open_page().evaluate("""async () => {
         const { duration, share } = await import("/page/parts.js");
         const { decode } = await import("/page/live.js");
@@ -159,9 +159,7 @@ def test_task_filter_matches_part_of_name(open_page: Open, client: Client) -> No
     sync_api.expect(page.locator("tbody tr")).to_have_count(2)
 
 
-def test_worker_has_one_row_and_its_description_is_escaped(
-    open_page: Open, cluster: Cluster
-) -> None:
+def test_worker_name_is_escaped_wherever_it_is_shown(open_page: Open, cluster: Cluster) -> None:
     name = NAMES["script"]
     with Client(cluster.url) as worker, Client(cluster.url):
         worker.declare_queue("held")

@@ -199,7 +199,7 @@ def confirm(page: Any, button: str, name: str = "") -> None:
     dialog.get_by_role("button", name=button, exact=True).click()
 
 
-def test_queue_page_runs_scheduled_messages_and_pauses_resumes_and_deletes_queue(
+def test_queue_page_supports_run_now_pause_resume_and_delete(
     open_page: Open, client: Client
 ) -> None:
     client.declare_queue("later")
@@ -242,7 +242,7 @@ def test_lock_can_be_broken_and_cache_cleared(open_page: Open, client: Client) -
     assert client.cache("prices").get("tea") is None
 
 
-def test_policy_form_sets_valid_policy_and_rejects_invalid(open_page: Open, client: Client) -> None:
+def test_policy_form_saves_only_valid_policies(open_page: Open, client: Client) -> None:
     client.declare_queue("<b>shadowed")
     page = open_page("#/cluster?tab=policies")
     page.get_by_role("button", name="New policy…").click()

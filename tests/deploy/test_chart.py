@@ -136,7 +136,7 @@ def test_placement_values_are_applied_to_pods(helm: Path) -> None:
     assert metadata["annotations"] == given["podAnnotations"]
 
 
-def test_settings_override_every_built_in_variable(helm: Path) -> None:
+def test_settings_value_can_override_every_built_in_environment_variable(helm: Path) -> None:
     settings = dict.fromkeys(settings_of(render(helm)), "other") | {"RAFTMQ_TLS_CA": ""}
     assert settings_of(render(helm, yaml.safe_dump({"nodes": 1, "settings": settings}))) == settings
 

@@ -31,7 +31,7 @@ def raftmq(cluster: Cluster, *words: str) -> str:
     return ran.stdout
 
 
-def test_added_node_joins_with_longer_cluster_nodes_list(tmp_path: Path) -> None:
+def test_node_can_be_added_by_extending_cluster_nodes_list(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         wait_settled(cluster)

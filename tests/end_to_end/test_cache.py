@@ -261,7 +261,7 @@ while True:
 
 
 @pytest.mark.timing
-def test_suspended_reader_delays_write_by_its_lease_and_reads_no_stale_value(
+def test_write_waits_for_lease_of_suspended_reader_to_prevent_stale_read(
     calm_cluster: Cluster, client: Client
 ) -> None:
     cache = client.cache("stop")

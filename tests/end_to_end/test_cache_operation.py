@@ -128,7 +128,7 @@ def test_cache_delete_removes_one_key_and_invalidates_copies(
     assert "key 'tea'" in again and "has no value" in again
 
 
-def test_cache_flush_needs_confirmation_counts_keys_and_invalidates_copies(
+def test_cache_flush_removes_matching_keys_only_after_confirmation(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     writer, reader = clients

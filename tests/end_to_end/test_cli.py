@@ -221,7 +221,7 @@ def test_status_and_queue_list_report_cluster_state(tmp_path: Path) -> None:
         _assert_makes_no_other_ready(cluster.nodes[0], tmp_path)
 
 
-def test_limits_set_through_any_node_override_settings_after_restart(tmp_path: Path) -> None:
+def test_limits_changed_at_runtime_override_node_settings_after_restart(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         url = ("--url", ",".join(cluster.http_urls))

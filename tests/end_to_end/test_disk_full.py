@@ -293,9 +293,7 @@ def test_node_keeps_running_when_free_space_cannot_be_measured(tmp_path: Path, n
 
 
 @pytest.mark.parametrize("limit", ["sessions_max", "results_per_shard_max"])
-def test_doctor_names_limit_that_causes_its_test_writes_to_be_rejected(
-    tmp_path: Path, limit: str
-) -> None:
+def test_doctor_reports_which_limit_blocks_its_test_writes(tmp_path: Path, limit: str) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:

@@ -113,7 +113,7 @@ def test_nodes_with_quorum_keep_running_when_another_cluster_lists_them(
         cluster.wait_ready(nodes=old)
 
 
-def test_new_nodes_started_together_with_existing_node_form_no_second_cluster(
+def test_new_nodes_started_with_existing_node_do_not_form_second_cluster(
     tmp_path: Path,
 ) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
@@ -128,7 +128,7 @@ def test_new_nodes_started_together_with_existing_node_form_no_second_cluster(
         cluster.wait_ready(nodes=[cluster.node("n1")])
 
 
-def test_node_keeps_running_when_another_cluster_uses_old_peer_address(tmp_path: Path) -> None:
+def test_node_keeps_running_when_peer_address_belongs_to_another_cluster(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "shop", nodes=1, shards=2) as shop,
         Cluster(tmp_path / "staging", nodes=2, shards=2) as staging,

@@ -345,7 +345,7 @@ def test_retry_removes_dead_letter_of_task(shop: Shop) -> None:
     assert "has been queued or run again" in shop.cli_output("task", "retry", waiting, code=1)
 
 
-def test_dead_letter_redriven_after_selection_is_not_retried_twice(shop: Shop) -> None:
+def test_retry_skips_dead_letter_that_was_redriven_after_being_selected(shop: Shop) -> None:
     ((id, order),) = shop.failed("back").items()
     shop.fix_orders()
     shop.app.send_task(PAY, (order,), task_id=id, queue=FAILED_TASKS, headers=DEATH)

@@ -209,7 +209,7 @@ def test_node_survives_operations_with_invalid_arguments(calm_cluster: Cluster) 
 
 
 @pytest.mark.parametrize("operation", operations(), ids=lambda o: type(o).__name__)
-def test_invalid_operation_gets_response(
+def test_invalid_operation_is_never_left_without_response(
     calm_cluster: Cluster, operation: protocol.AnyOperation
 ) -> None:
     """Without a response, the client would resend the operation forever."""
@@ -251,7 +251,7 @@ def test_node_survives_data_nested_to_decoder_limit(calm_cluster: Cluster, what:
     ],
     ids=lambda operation: type(operation).__name__,
 )
-def test_node_survives_seq_reused_for_different_operation(
+def test_node_survives_reuse_of_sequence_number_for_different_operation(
     calm_cluster: Cluster, first: protocol.AnyOperation
 ) -> None:
     """Shards replay the response to the first operation, which does not fit the second."""

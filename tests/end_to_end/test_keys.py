@@ -93,7 +93,9 @@ def test_http_and_metrics_show_largest_fairness_keys(calm_cluster: Cluster) -> N
     assert len(ready) == 20 and ready[-1].startswith('raftmq_key_messages{key="11",')
 
 
-def test_plain_consumer_reports_start_and_puts_key_on_hold(calm_cluster: Cluster) -> None:
+def test_non_celery_consumer_can_report_task_start_and_put_key_on_hold(
+    calm_cluster: Cluster,
+) -> None:
     with Client(calm_cluster.url) as client:
         client.declare_queue("plain", arguments={"x-rate-per-key": "1/200ms"})
         for key in "aab":

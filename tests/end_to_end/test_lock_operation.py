@@ -296,7 +296,7 @@ def test_lock_graph_reports_cycle_across_two_domains(
 # --- breaking -----------------------------------------------------------------------------
 
 
-def test_lock_break_needs_confirmation_shows_holder_and_passes_lock_to_waiter(
+def test_lock_break_passes_lock_to_waiter_only_after_confirmation(
     calm_cluster: Cluster, clients: list[Client], name: str
 ) -> None:
     holder, waiter, _ = clients

@@ -138,9 +138,7 @@ def test_rwlock_allows_many_readers_and_does_not_starve_writer(
         reader.check()
 
 
-def test_lock_upgrade_goes_ahead_of_waiters_and_downgrade_keeps_token(
-    client: Client, other: Client
-) -> None:
+def test_lock_upgrade_takes_precedence_over_waiters(client: Client, other: Client) -> None:
     lock, reader = client.lock("turn", "shared"), other.lock("turn", "shared")
     shared = lock.acquire()
     reader.acquire()
@@ -762,7 +760,7 @@ def test_locks_work_with_fork_gevent_and_process_exit(
 # --- asyncio ----------------------------------------------------------------------------------
 
 
-def test_async_lock_excludes_tasks_without_blocking_event_loop(client: Client) -> None:
+def test_async_lock_provides_mutual_exclusion_without_blocking_event_loop(client: Client) -> None:
     async def main() -> None:
         locks, inside, ticks = AsyncLocks(client), [0, 0], 0
         lock = locks.lock("tasks")

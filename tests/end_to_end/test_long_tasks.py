@@ -108,7 +108,7 @@ def _resumed(cluster: Cluster, long: LongTask, before: dict[int, SessionStatus])
 
 
 @pytest.mark.parametrize("how", ["restarted", "killed"])
-def test_long_task_survives_restart_or_loss_of_workers_node(
+def test_long_task_survives_restart_or_loss_of_node_serving_its_worker(
     cluster: Cluster, tmp_path: Path, how: str
 ) -> None:
     own = cluster.nodes[0]

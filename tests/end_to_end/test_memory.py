@@ -85,7 +85,7 @@ def test_activity_leaves_no_reference_cycles(
 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is glibc that would keep it")
-def test_memory_of_password_hashing_is_returned_to_os(tmp_path: Path) -> None:
+def test_memory_used_for_password_hashing_is_returned_to_os(tmp_path: Path) -> None:
     users = [f"user{number}" for number in range(4)]
 
     def log_in(user: str) -> None:

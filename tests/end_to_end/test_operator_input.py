@@ -144,7 +144,7 @@ def test_state_filter_applies_to_messages_selected_by_id(cluster: Cluster) -> No
         ("POST", "/cluster/limits", {"surprise": 1}, "surprise"),
     ],
 )
-def test_field_without_effect_is_rejected(
+def test_request_field_that_would_have_no_effect_is_rejected(
     cluster: Cluster, method: str, path: str, body: dict, field: str
 ) -> None:
     status, answer = call(cluster.nodes[0], method, path, body)

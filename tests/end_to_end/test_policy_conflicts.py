@@ -112,7 +112,7 @@ def test_import_reports_invalid_apply_to(node: Cluster, tmp_path: Path) -> None:
     assert "apply_to 'queue' must be one of queues, exchanges, all" in result.output
 
 
-def test_doctor_warns_of_lost_settings_and_lists_overrides(node: Cluster, client: Client) -> None:
+def test_doctor_reports_shadowed_and_overridden_policies(node: Cluster, client: Client) -> None:
     client.set_policy("shipping", "dhl|ups", {"rate": "5/s"})
     client.set_policy("strict", "mail", {"delivery-limit": 3}, priority=1)
     lines = [line for line in run(node, "doctor").splitlines() if "Policy" in line]

@@ -72,7 +72,9 @@ def test_in_flight_deliveries_survive_loss_of_clients_node(
         channel.close()
 
 
-def test_resumed_node_does_not_delete_queue_of_client_that_moved(cluster: Cluster) -> None:
+def test_resumed_node_does_not_delete_reply_queue_of_client_that_failed_over(
+    cluster: Cluster,
+) -> None:
     """A reply queue moves with its session. The old node drops only its own copy."""
     with Client(cluster.url) as client:
         client.declare_queue("replies", exclusive=True, auto_delete=True)

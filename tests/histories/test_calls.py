@@ -104,7 +104,7 @@ def test_invalid_cache_history_is_rejected(name: str) -> None:
     assert check_calls(BAD[name]).objections
 
 
-def test_weak_check_reports_only_values_read_before_being_written() -> None:
+def test_weak_check_reports_only_reads_of_values_not_yet_written() -> None:
     assert list(check_unwritten_reads(BAD["before its put"]))
     assert list(check_unwritten_reads(BAD["never written"]))
     assert not list(check_unwritten_reads(BAD["resurrected"]))

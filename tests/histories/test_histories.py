@@ -299,7 +299,7 @@ def test_invalid_history_triggers_no_unrelated_rule(name: str) -> None:
     assert found <= {rule, ORDER}
 
 
-def test_search_that_hits_step_limit_is_undecided_not_violation() -> None:
+def test_verdict_is_undecided_when_search_hits_step_limit() -> None:
     verdict = check(GOOD["a deadlock"], steps_max=2)
     assert not verdict.objections
     assert verdict.undecided

@@ -33,7 +33,7 @@ def acquire(seq: int, wait_ms: int = -1) -> AcquireLock:
     return AcquireLock(seq, "d", 1, "l", 1, 0, 0, wait_ms)
 
 
-def test_lease_is_measured_from_first_time_its_renewal_was_sent() -> None:
+def test_lease_is_extended_from_time_renewal_was_first_sent() -> None:
     found = recorder()
     assert found.until[1] == 980
     found.sent(RenewLeases(2, "d", (1,)), 300, 300)
@@ -50,7 +50,7 @@ def test_inconclusive_renewal_neither_extends_nor_ends_lease() -> None:
     assert not found.gone
 
 
-def test_wait_is_recorded_from_queued_response_until_grant() -> None:
+def test_waiting_acquire_records_when_it_was_queued_and_granted() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
     found.received(Replied(2, (LockOutcome.WAITING, 0, 0, None)), 15)
@@ -70,7 +70,7 @@ def test_hold_ends_when_release_is_sent() -> None:
     assert not found.is_held("d", "l", 0, 50, 21)
 
 
-def test_grant_lost_before_delivery_has_unknown_outcome() -> None:
+def test_acquire_has_unknown_outcome_if_lock_is_lost_before_grant_arrives() -> None:
     found = recorder()
     found.sent(acquire(2), 10, 10)
     found.received(LockNews(3, 2, LockOutcome.LOST, 50, None), 2000)

@@ -217,7 +217,7 @@ def test_failed_batch_is_discarded(connection: Connection, queue: Queue) -> None
         producer.publish("x", exchange="is-not-there")
 
 
-def test_asynchronous_publishes_complete_on_flush_and_release(
+def test_flush_and_connection_release_complete_asynchronous_publishes(
     connect: Connect, queue: Queue
 ) -> None:
     connection = connect(confirm_publish=False)

@@ -92,7 +92,7 @@ def test_expiration_becomes_ttl() -> None:
     assert options(TASK, expiration=7) == {"ttl_ms": 7, "key": task_key("1f0c")}
 
 
-def test_expiration_of_scheduled_task_counts_from_publish() -> None:
+def test_expiration_of_scheduled_task_is_measured_from_publish_time() -> None:
     seen = options({**TASK, "eta": due(60)}, expiration="70000")
     assert seen is not None
     assert seen["ttl_ms"] == pytest.approx(15_000, abs=500)
@@ -118,7 +118,7 @@ def test_celery_expires_becomes_dead_letter_ttl() -> None:
     assert held["dead_ttl_ms"] == pytest.approx(35_000, abs=500)
 
 
-def test_group_member_key_is_marked_as_awaited() -> None:
+def test_task_key_is_marked_as_awaited_for_group_member() -> None:
     seen = options({**TASK, "group": "9a"})
     assert seen == {"key": task_key("1f0c", awaited=True)}
     assert seen != options({**TASK, "group": None}) == {"key": task_key("1f0c")}

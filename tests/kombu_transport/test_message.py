@@ -129,7 +129,7 @@ def test_reply_to_queue_name_is_resolved_at_publish() -> None:
     assert delivered(encode_message(content)[2]).properties["reply_to"] == "amq.gen-1"
 
 
-def test_unserializable_custom_property_drops_custom_properties() -> None:
+def test_all_custom_properties_are_dropped_if_one_is_unserializable() -> None:
     message = round_trip("x", signal=object(), mine="lost too", correlation_id="c")
     assert message.properties == {
         "content_encoding": "utf-8",

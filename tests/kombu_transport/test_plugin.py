@@ -70,7 +70,7 @@ def asked(raftmq: Callable[..., subprocess.CompletedProcess[str]]) -> Callable[.
     return run
 
 
-def test_queues_peek_and_purge_commands_filter_by_queue_and_task(
+def test_queues_peek_and_purge_commands_apply_their_filters(
     triple: Cluster,
     app: Celery,
     raftmq: Callable[..., subprocess.CompletedProcess[str]],
@@ -256,7 +256,7 @@ def _age_s(path: Path) -> float:
         return float("inf")
 
 
-def test_safe_defaults_applies_overridable_settings() -> None:
+def test_settings_applied_by_safe_defaults_can_be_overridden() -> None:
     app = Celery("tests", broker="raftmq://h", set_as_current=False)
     app.conf.broker_transport_options = {"confirm_publish": False, "session_grace": 7}
     safe_defaults(app)

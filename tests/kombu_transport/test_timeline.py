@@ -108,7 +108,7 @@ def slow(shop: Shop) -> Iterator[str]:
     shop.client.delete_queue(name)
 
 
-def test_chord_progress_is_shown_for_body_group_and_part_ids(
+def test_chord_progress_can_be_looked_up_by_body_id_group_id_or_part_id(
     shop: Shop, slow: str, tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
@@ -180,14 +180,14 @@ def test_chord_is_found_before_any_part_has_run(shop: Shop, slow: str, argument:
     )
 
 
-def test_timeline_shows_chord_failed_by_failed_part(shop: Shop) -> None:
+def test_timeline_shows_that_failed_part_fails_chord(shop: Shop) -> None:
     body = shop.chord([shop.part(), shop.part(how="fail")])
     said = "2 of 2 have finished (1 failed with KeyError). The chord body shop.total will not run"
     story = shop.story(body.id, "shop.total was not sent", said)
     assert (story.task.state, story.task.error) == ("failure", "ChordError")
 
 
-def test_timeline_shows_chord_failed_by_rejected_part(shop: Shop, slow: str) -> None:
+def test_timeline_shows_that_rejected_part_fails_chord(shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part(how="reject"), shop.part(slow)])
     shop.story(body.id, "1 of 2 has finished (1 was rejected)", "shop.total will not run")
 
@@ -269,7 +269,9 @@ def test_timeline_counts_parts_of_large_chord_and_finds_early_failure(
     assert len(story.header.parts.tasks) == 5 and "Only the latest 10 runs" in story.gaps[0]
 
 
-def test_chord_is_counted_from_result_backend_without_history(shop: Shop, slow: str) -> None:
+def test_chord_progress_comes_from_result_backend_when_history_is_disabled(
+    shop: Shop, slow: str
+) -> None:
     shop.client.tasks.keep(keep_ms=0)
     try:
         body = shop.chord([shop.part(), shop.part(), shop.part(slow)])
@@ -297,7 +299,7 @@ def test_pickled_chord_is_found_without_decoding(shop: Shop, slow: str) -> None:
     assert "not JSON" in shop.story(body.id, "0 of 2 have finished; 2 are waiting").gaps[0]
 
 
-def test_timeline_shows_chord_failed_by_purged_or_unknown_part(shop: Shop, slow: str) -> None:
+def test_timeline_shows_that_purged_or_unknown_part_fails_chord(shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part(), shop.part(slow)])
     shop.story(body.id, "1 of 2 has finished")
     shop.client.purge_queue(slow)

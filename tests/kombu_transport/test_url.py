@@ -109,7 +109,7 @@ def test_result_backend_merges_nodes_of_all_urls() -> None:
     ],
 )
 @pytest.mark.parametrize("as_list", [False, True])
-def test_multi_node_alternates_survive_failover(alternates: str, as_list) -> None:
+def test_alternate_urls_keep_all_their_nodes_after_failover(alternates: str, as_list) -> None:
     connection = Connection(alternates.split(";") if as_list else alternates)
     shown = {**connection.info(), "password": None}  # what `celery inspect stats` shows
     assert "secret" not in str(shown)

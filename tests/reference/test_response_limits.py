@@ -82,7 +82,7 @@ def has_collection(schema: Any, components: dict[str, Any]) -> bool:
     return bool(is_collection) or has_collection(list(schema.values()), components)
 
 
-def test_every_path_with_a_collection_has_a_limit() -> None:
+def test_every_endpoint_that_returns_collection_has_documented_limit() -> None:
     document = msgspec.json.decode(ask(View(), "/openapi.json")[2])
     growing = {
         path

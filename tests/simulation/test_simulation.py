@@ -70,7 +70,7 @@ def _must_be_caught(seeds: range) -> Violation:
     return pytest.fail(f"no seed of {seeds} detected the bug")
 
 
-def test_majority_phase_covers_several_failure_modes() -> None:
+def test_majority_phase_injects_several_kinds_of_node_failure() -> None:
     """Guard against the phase being selected but never breaking a node."""
     ways: set[str] = set()
     for seed in range(100, 130):
@@ -105,7 +105,7 @@ def test_detects_leader_that_does_not_step_down_after_losing_quorum(
     _majority_must_catch(range(19, 60))
 
 
-def test_detects_leader_that_keeps_leading_while_cut_off_from_session_updates(
+def test_detects_leader_that_stays_leader_without_receiving_session_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its only path to the metadata leader is a node that, like an old release, does not relay."""
@@ -187,7 +187,9 @@ def test_detects_checkpoint_with_wrong_index(
     _must_be_caught(range(20))
 
 
-def test_detects_sweep_of_in_flight_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_sweep_that_deletes_bodies_of_in_flight_messages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The injected bug omits in-flight messages from the set of live messages."""
     monkeypatch.setattr(Queue, "between", Queue.waiting_between)
     monkeypatch.setattr(Queue, "count_between", Queue.count_waiting_between)

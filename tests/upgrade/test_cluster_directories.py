@@ -116,7 +116,7 @@ def test_poison_message_is_still_parked(client: Client) -> None:
     assert drained(client, "parked") == [b"poison"]
 
 
-def test_scheduled_task_is_found_and_still_waits(client: Client) -> None:
+def test_scheduled_task_is_still_scheduled_and_can_be_found(client: Client) -> None:
     ((place,),) = client.find_tasks([TASK]).values()
     assert (place.queue, place.state) == ("later", "scheduled")
     (message,) = client.browse("later", "scheduled", task="app.later").messages

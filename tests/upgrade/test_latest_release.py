@@ -52,7 +52,7 @@ def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
         ]
 
 
-def test_mixed_replicas_agree_and_upgrade_keeps_their_state(tmp_path: Path) -> None:
+def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path) -> None:
     try:
         code = check_out(tmp_path / "earlier", LATEST)
     except NoHistory as why:

@@ -70,7 +70,7 @@ def test_values_of_different_types_have_different_keys(one: Any, other: Any) -> 
     assert key_of("user", run, (one,), {}) != key_of("user", run, (other,), {})
 
 
-def test_extra_keyword_arguments_do_not_collide_with_positional() -> None:
+def test_extra_keyword_argument_does_not_collide_with_positional_only_parameter() -> None:
     def run(user: int, /, **named: int) -> None: ...
 
     assert key_of(None, run, (1,), {}) == "(user=1)"

@@ -82,7 +82,7 @@ def test_due_times_do_not_depend_on_current_time(late: int, kind: str) -> None:
     st.integers(0, 5 * 86_400),
     st.integers(0, 3600),
 )
-def test_catch_up_sends_missed_runs_within_window_or_else_only_latest_run(
+def test_catch_up_sends_runs_missed_within_window_or_falls_back_to_latest(
     one: Any, late_s: int, catch_up_s: int
 ) -> None:
     now, catch_up = START + timedelta(seconds=late_s), timedelta(seconds=catch_up_s)

@@ -165,7 +165,7 @@ def test_get_result_of_unknown_id_raises_does_not_exist(no_worker: None) -> None
     ],
     ids=["default", "pickle", "ignore_result", "eager"],
 )
-def test_results_do_not_depend_on_settings(
+def test_task_results_are_unaffected_by_celery_settings(
     settings: dict[str, Any],
     configure: Callable[..., None],
     raftmq_worker: Callable[..., Any],

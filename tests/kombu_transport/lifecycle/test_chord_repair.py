@@ -156,7 +156,7 @@ def test_step_that_was_never_sent_cannot_be_rerun(app, client, start_worker):
     assert "FAILURE: it was never sent" in output_of(app, "show", result.id)
 
 
-def test_chord_with_group_as_its_body_stays_failed(app, client, start_worker):
+def test_chord_whose_body_is_group_stays_failed_after_rerun(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     ids = ["first", "second"]
@@ -170,7 +170,7 @@ def test_chord_with_group_as_its_body_stays_failed(app, client, start_worker):
     assert [history_of(client, id, 0) for id in ids] == [["failure"], []]
 
 
-def test_timeline_does_not_count_group_body_as_parts(app, client, start_worker):
+def test_timeline_does_not_count_tasks_in_chord_body_as_parts(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     body = group(shop.total.s(), shop.total.s(), shop.total.s() | shop.double.s())

@@ -47,7 +47,7 @@ def alert(app, alerts):
 
 
 @pytest.mark.parametrize("backend", ["raftmq", "file"])
-def test_lost_run_is_not_treated_as_successful_because_of_earlier_result(
+def test_result_of_earlier_run_does_not_make_lost_run_successful(
     app, url, client, start_worker, alert, alerts, backend, tmp_path
 ):
     if backend == "file":

@@ -31,7 +31,9 @@ def test_errback_of_enclosing_chord_runs_once(app, start_worker):
     assert calls == [result.id]
 
 
-def test_each_member_of_group_after_failed_step_counts_as_one_chord_part(app, client, start_worker):
+def test_each_group_member_skipped_after_failure_counts_as_one_chord_part(
+    app, client, start_worker
+):
     shop = Shop(app)
     start_worker()
     broken = chain(shop.price.s(2), group(shop.double.s(), shop.double.s()))
@@ -63,7 +65,7 @@ def test_each_step_after_failed_task_follows_its_own_ignore_result_setting(
 
 
 @pytest.mark.parametrize("followers", [FEW_FOLLOWERS, FEW_FOLLOWERS + 1])
-def test_task_with_many_followers_is_finalized_in_background(app, start_worker, followers):
+def test_task_followed_by_many_tasks_is_finalized_in_background(app, start_worker, followers):
     shop, threads = Shop(app), []
 
     def note_thread(**_):

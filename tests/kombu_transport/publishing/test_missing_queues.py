@@ -116,7 +116,9 @@ def test_task_for_undeclared_queue_is_rejected_without_endless_retries(
         producer.publish("", routing_key="nowhere", headers=HEADERS)
 
 
-def test_unroutable_non_task_and_exchange_messages_are_dropped(connection: Connection) -> None:
+def test_unroutable_message_is_dropped_unless_it_is_task_for_default_exchange(
+    connection: Connection,
+) -> None:
     producer = Producer(connection)
     producer.publish("a reply", routing_key="nowhere")
     producer.publish("", exchange="amq.topic", routing_key="nowhere", headers=HEADERS)

@@ -178,7 +178,7 @@ def test_invalid_task_id_is_rejected(app: Celery, task_id: Any, text: str) -> No
     assert AsyncResult(fine, app=app).get(timeout=SOON_S) == 1
 
 
-def test_uri_masks_password_and_invalid_options_are_rejected(app: Celery) -> None:
+def test_backend_masks_password_in_uri_and_rejects_invalid_options(app: Celery) -> None:
     backend = backend_of(app, "raftmq://me:se%40cret@h1,h2:7000/shop")
     assert backend.as_uri() == "raftmq://me:**@h1:7650,h2:7000/shop"
     assert backend.as_uri(include_password=True) == "raftmq://me:se%40cret@h1:7650,h2:7000/shop"
@@ -302,7 +302,7 @@ def test_chords_that_are_never_awaited_leak_no_results(app: Celery, worker: Work
     assert not backend._pending_results.weak
 
 
-def test_pending_result_is_kept_for_callback_but_not_after_timeout(
+def test_timed_out_result_stays_registered_only_if_it_has_callback(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
     concrete = app.backend._pending_results.concrete

@@ -56,7 +56,7 @@ def stored(app: Celery, value: Any, state: str = states.SUCCESS) -> str:
 # --- threads ------------------------------------------------------------------------------
 
 
-def test_reader_that_starts_waiting_while_others_are_notified_gets_result(
+def test_result_reaches_reader_that_starts_waiting_during_notification(
     app: Celery, pool: ThreadPoolExecutor
 ) -> None:
     id = stored(app, 7)
@@ -79,7 +79,7 @@ def test_reader_that_starts_waiting_while_others_are_notified_gets_result(
     assert heard == [7]
 
 
-def test_group_that_starts_waiting_while_others_are_notified_gets_result(
+def test_result_reaches_group_that_starts_waiting_during_notification(
     app: Celery, pool: ThreadPoolExecutor
 ) -> None:
     id = stored(app, 7)

@@ -107,7 +107,7 @@ def test_task_finishes_before_result_is_confirmed(app: Celery, node: Loopback) -
 
 
 @pytest.mark.parametrize("name", ["late", "wrong", "followed"])
-def test_task_waits_for_confirm_if_it_acks_late_fails_or_has_success_handler(
+def test_late_ack_or_failure_or_success_handler_makes_task_wait_for_confirm(
     app: Celery, node: Loopback, name: str
 ) -> None:
     assert blocks(app, name, node)
@@ -161,7 +161,7 @@ def test_results_are_resent_after_session_loss(app: Celery, node: Loopback) -> N
     assert [meta(node, id)["result"] for id in ids] == [2 * x for x in range(5)]
 
 
-def test_waiter_resends_results_if_thread_cannot_start(
+def test_waiting_thread_resends_results_if_new_thread_cannot_start(
     app: Celery, node: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start(_: threading.Thread) -> None:

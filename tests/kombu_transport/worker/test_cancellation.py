@@ -58,7 +58,7 @@ def test_running_task_detects_revocation(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["solo", "prefork"])
-def test_broker_notifies_task_without_control_message(
+def test_broker_notifies_task_of_revocation_without_control_message(
     single: Cluster, app: Celery, tmp_path: Path, pool: str
 ) -> None:
     path = tmp_path / "lines"

@@ -119,7 +119,7 @@ def test_every_run_outcome_is_recorded(
     assert client.tasks.gone_workers()[0].goodbye
 
 
-def test_lost_task_names_its_killed_worker(
+def test_lost_task_records_which_worker_was_killed(
     single: Cluster, app: Celery, client: Client, tmp_path: Path
 ) -> None:
     queue = "records-killed"

@@ -27,7 +27,7 @@ def test_nothing_is_raised_before_stop_signal(monkeypatch: pytest.MonkeyPatch) -
     abort_if_shutting_down()
 
 
-def test_main_thread_gets_worker_shutdown_once() -> None:
+def test_worker_shutdown_is_raised_only_once_in_main_thread() -> None:
     with pytest.raises(WorkerShutdown):
         abort_if_shutting_down()
     abort_if_shutting_down()

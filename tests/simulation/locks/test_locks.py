@@ -91,12 +91,12 @@ def test_wait_chain_without_cycle_is_not_stuck() -> None:
     assert not stuck([_lock("a", [1], [(2, X), (3, S)], X), _lock("b", [2], [(4, X)], X)])
 
 
-def test_wait_cycle_and_its_waiters_are_stuck() -> None:
+def test_owners_in_or_behind_wait_cycle_are_stuck() -> None:
     views = [_lock("a", [1], [(2, X), (3, S)], X), _lock("b", [2], [(1, X)], X)]
     assert stuck(views) == {(1, 0), (2, 0), (3, 0)}
 
 
-def test_two_shared_holders_upgrading_are_stuck() -> None:
+def test_two_shared_holders_are_stuck_if_both_upgrade() -> None:
     assert stuck([_lock("a", [1, 2], [(1, X), (2, X)], S)]) == {(1, 0), (2, 0)}
     assert not stuck([_lock("a", [1], [(1, X), (2, X)], S)])
 

@@ -79,7 +79,7 @@ def test_detects_premature_vote_or_ack_even_without_message_checks(
     _caught(range(5))
 
 
-def test_detects_commit_of_earlier_term_by_counting_replicas(
+def test_detects_leader_that_commits_old_term_entry_by_counting_replicas(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def commit(self: Leader) -> None:
