@@ -49,7 +49,7 @@ class AsyncCache:
     async def get_many(
         self, keys: Iterable[str], *, timeout: float | None = None
     ) -> dict[str, Any]:
-        """Return a dict of the values of `keys`, omitting missing keys. See `Cache.get_many`."""
+        """Return a dict that maps each existing key to its value. See `Cache.get_many`."""
         return await self._cache.read_values(keys, timeout)
 
     async def look(self, key: str, *, timeout: float | None = None) -> tuple[Any, int] | None:

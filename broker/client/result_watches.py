@@ -35,7 +35,7 @@ KEYS_PER_OPERATION = 1_000
 
 
 class Listener(Protocol):
-    """Interface that receives the new values of watched keys, and errors if a watch is rejected."""
+    """Interface for receiving the new values of watched keys and the errors of rejected watches."""
 
     def on_value(self, key: str, value: bytes) -> None: ...
 

@@ -92,7 +92,7 @@ BLOCK_MEMORY_BYTES = TABLE_BYTES + 400
 
 
 class FoundResult(NamedTuple):
-    """A lookup result: the id of the log command that contains the value, or a counter's value."""
+    """The outcome of a lookup: a counter's value, or the id of the command that stored a value."""
 
     id: int
     number: int | None
@@ -239,7 +239,7 @@ class ResultMachine(Machine):
             left -= BLOCK_WEIGHT
 
     def end_session(self, session: int) -> None:
-        """Release an ended session's claims on chords, so that other workers can finish them."""
+        """Release the chords claimed by an ended session, so that other workers can finish them."""
         for group in self._claims.pop(session, ()):
             chord = self._chords.get(group)
             assert chord is not None

@@ -1,4 +1,4 @@
-"""Validation of result operations, and routing to the shards that own their keys.
+"""Validates result operations and routes them to the shards that own their keys.
 
 Commands carry digests of keys, groups and part names, so that the state machine stores only a few
 bytes for each. A key's digest includes its virtual host. Keys and chord groups have separate
@@ -128,7 +128,7 @@ def _check_fields(operation: ResultOperation, config: Config) -> None:
 def result_plan(
     caller: plans.Caller, epoch: int, operation: ResultOperation, config: Config
 ) -> plans.Plan:
-    """Return the plan of commands or queries that executes a result operation.
+    """Return a plan with the commands or queries needed to execute a result operation.
 
     `epoch` is the current epoch of the caller's session.
     """

@@ -114,7 +114,7 @@ class ResultService(Service):
         return routes.result_plan(caller, epoch, operation, self._cluster.config)
 
     def execute_effect(self, entry: AppliedEntry, effect: ValueStored) -> None:
-        """Notify the sessions that are watching a key of its new value."""
+        """Send a key's new value to the sessions that are watching the key."""
         number = entry.shard
         if not self.watchers.is_watched(number, entry.term, effect.key):
             return

@@ -38,7 +38,7 @@ QUEUES_MAX = 1_000_000
 
 
 class NodeForTests(Node):
-    """A node that delays starting its HTTP server until it accepts clients."""
+    """A node that starts its HTTP server only after it has begun to accept clients."""
 
     async def _start_web(self) -> AppRunner:
         while not self.engine.readiness()[0]:  # noqa: ASYNC110  the engine has no event for it

@@ -86,7 +86,7 @@ class Cache(CacheCalls):
         return run(self.read_value(key, default, timeout))
 
     def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, Any]:
-        """Return a dict of the values of `keys`, omitting keys that do not exist.
+        """Return a dict that maps each of `keys` to its value, omitting missing keys.
 
         The read is not atomic: each value was current at some point during the call.
         """

@@ -122,7 +122,7 @@ class CacheCalls:
         return self._table.edit(*plan.edit)
 
     def bind(self, io: IoThread) -> CopyTable:
-        """Return this cache's table of local copies for the session of the I/O thread `io`.
+        """Return this cache's table of local copies in the session that the thread `io` runs.
 
         The table is looked up again if the session has changed, for example after a fork.
         """
@@ -274,7 +274,7 @@ class CacheCalls:
 
 
 def compute_lock_arguments(cache: str, key: str) -> dict[str, Any]:
-    """Return the `Client.lock` arguments for the lock that guards computing a key's value."""
+    """Return the `Client.lock` arguments for the lock held while a key's value is computed."""
     name = "/".join((cache, key))  # an f-string would use an enum member's name, not its value
     domain = blake2b(name.encode(), digest_size=1).digest()[0] % LOCK_DOMAINS
     return {

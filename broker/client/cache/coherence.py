@@ -245,7 +245,7 @@ class CacheCoherence(SessionComponent):
         return kept is not None and kept.owned_at > as_of
 
     def _invalidate_shard(self, lease: DirectoryLease, as_of: int) -> None:
-        """Drop all copies from a shard, and hand the session's keys on it back to the leader.
+        """Drop all copies from a shard, and hand any keys owned there back to its leader.
 
         The leader's responses show whether this session still owned those keys.
         """
@@ -263,7 +263,7 @@ class CacheCoherence(SessionComponent):
             table.break_watches(lease)
 
     def lose_ownership(self, lease: DirectoryLease, as_of: int) -> None:
-        """Give up a shard's owned keys because the leader revoked the lease at index `as_of`."""
+        """Give up the keys owned on a shard whose leader revoked the lease at index `as_of`."""
         for table in self._tables():
             self._ownership.fence(table, lease, as_of)
             table.break_watches(lease)

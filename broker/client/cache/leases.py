@@ -95,7 +95,7 @@ class DirectoryLeases:
             self._schedule(lease, now)
 
     def suspend(self, lease: DirectoryLease) -> None:
-        """Stop serving a shard's cached copies until its lease has been renewed.
+        """Stop serving cached copies from a shard until the lease on them has been renewed.
 
         Call this when a response from the leader shows that the lease may no longer be valid.
         """

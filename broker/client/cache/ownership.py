@@ -92,7 +92,7 @@ class Ownership:
             self._request_ownership(ask, ask.watch.key, partial(self.deposit, ask))
 
     def _request_ownership(self, ask: CacheRequest, key: str, again: Callable[[], None]) -> None:
-        """Request ownership of a key for `ask`, and call `again` when `ask` can be retried."""
+        """Request ownership of a key, and call `again` when the request `ask` can be retried."""
         table = ask.table
         lease = table.lease_of(key)
         lease.used = True
@@ -210,9 +210,10 @@ class Ownership:
         table.settle(work)
 
     def _return_some_keys(self, lease: DirectoryLease) -> bool:
-        """Give up one eighth of each cache's owned keys because the leader's limit was reached.
+        """Give up some keys because the leader's limit on owned keys has been reached.
 
-        The least recently used keys are given up first. Return False if no keys were owned.
+        Each cache gives up one eighth of the keys that it owns under `lease`, least recently used
+        first. Return False if no keys were owned.
         """
         is_room = False
         for table in self._tables():
@@ -281,7 +282,7 @@ class Ownership:
             table.save_ms = self._sender.lease_clock() + table.options.write_back_ms
 
     def fence(self, table: CopyTable, lease: DirectoryLease, as_of: int) -> None:
-        """Drop a shard's owned keys because the leader revoked the lease at log index `as_of`."""
+        """Drop the keys owned on a shard whose leader revoked the lease at log index `as_of`."""
         for key in [key for key, kept in list(table.owned.items()) if kept.lease is lease]:
             if table.step(key, CopyEvent.FENCED) is CopyAction.LOSE:
                 table.counts.lost += 1

@@ -93,7 +93,7 @@ class CacheReads:
             )
 
     def _register_read(self, ask: ReadRequest, key: str) -> bool:
-        """Register a request for a key, and return whether a new read must be sent.
+        """Record that a request is waiting for a key, and return whether a read must be sent.
 
         Return False if a read is already pending or another operation blocks the key.
         """

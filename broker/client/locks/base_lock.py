@@ -194,7 +194,7 @@ class BaseLock:
         return hold
 
     def _not_held_error(self, agent: int) -> LockError:
-        """Return the error for an owner that has no acquisition through this object."""
+        """Return the error for an owner that has not acquired the lock through this object."""
         if self._bound_hold is not None and self._bound_hold.lost:
             return lost(self._bound_hold)
         return not_holder_error((self._spec.domain, self._spec.name, agent))

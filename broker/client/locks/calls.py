@@ -183,10 +183,10 @@ class LockCall(Call):
         return domain, agent
 
     def wait_ms(self) -> int:
-        """Return the wait time to request from the cluster: 0 for no wait, -1 for unlimited.
+        """Return how long the cluster should let this request wait for the lock, in ms.
 
-        It exceeds the caller's own timeout, so that only the caller's clock decides when to give
-        up.
+        0 means no wait, and -1 means no limit. Any other value exceeds the caller's own timeout, so
+        that only the caller's clock decides when to give up.
         """
         if self.non_blocking:
             return 0

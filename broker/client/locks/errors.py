@@ -49,7 +49,7 @@ def describe_lock(domain: str, name: str) -> str:
 
 
 def overdue_reason(ttl_ms: int) -> str:
-    """Return the text that explains that a lock may be lost because its renewal is overdue."""
+    """Return the explanation for a lock that may be lost because its renewal is overdue."""
     return f"{_LATE} (ttl {ttl_ms / 1000:g} s)"
 
 

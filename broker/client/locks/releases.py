@@ -22,7 +22,10 @@ class PendingReleases:
         self._held_up: dict[Owner, dict[Key, None]] = {}  #: keys with requests blocked by a release
 
     def add(self, release: Release) -> None:
-        """Track a release and remove its loss listener, since the owner has given up the lock."""
+        """Track a pending release, and remove the released acquisition's `on_lost` listener.
+
+        The owner has given up the lock, so it no longer needs to be told if the lock is lost.
+        """
         self._by_owner.setdefault(release.owner, {})[release] = None
         listeners = release.hold.listeners
         if release.acquire.listener in listeners:

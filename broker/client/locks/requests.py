@@ -297,7 +297,7 @@ class LockRequests(SessionComponent):
     # --- sending requests -----------------------------------------------------------------
 
     def _begin_next(self, place: _OwnerQueue) -> None:
-        """Start an owner's queued requests for a lock, until one has to wait."""
+        """Start an owner's queued requests for a lock in order, until a request has to wait."""
         requests = place.requests
         while (request := place.next_to_begin()) is not None:
             if isinstance(request, Release):

@@ -674,7 +674,7 @@ class ConsumerManager(SessionComponent):
                 self._send_window(consumer)
 
     def _is_replicated_without_gap(self, consumer: Consumer) -> bool:
-        """Return whether the consumer's queue is replicated and no deliveries may be missing."""
+        """Return whether the consumer's queue is replicated and has no gap in its deliveries."""
         checkouts = consumer.checkouts
         if checkouts is None or checkouts.shard == MEMORY_SHARD:
             return False

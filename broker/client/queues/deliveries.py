@@ -79,7 +79,7 @@ class ShardView:
         return any(checkouts.doubtful for checkouts in self.queues.values())
 
     def held_back_deliveries(self) -> list[Delivery]:
-        """Return the deliveries held back while lost ones are resent, in their original order."""
+        """Return, in their original order, the deliveries that wait for lost ones to be resent."""
         found = []
         for message in sorted(self.behind.values(), key=lambda message: message.token):
             checkouts = self.queues.get(message.queue)

@@ -28,7 +28,7 @@ class KeyCalls(Session):
         key: str | int | None = None,
         timeout: float | None = None,
     ) -> KeysView:
-        """Return the fairness keys of a queue that have the most ready messages.
+        """Return a queue's busiest fairness keys, which are those with the most ready messages.
 
         Args:
             queue: The queue name.

@@ -34,7 +34,7 @@ class Page(NamedTuple):
 
 
 class Found(NamedTuple):
-    """The location and state of one of a task's messages."""
+    """The location and state of a message that belongs to a task."""
 
     queue: str
     id: int
@@ -52,7 +52,7 @@ class Removed(NamedTuple):
 
 
 class Revoked(NamedTuple):
-    """Numbers of messages affected by revoking tasks."""
+    """Counts of the messages that were removed or marked when tasks were revoked."""
 
     removed: int  #: queued messages that were removed
     marked: int  #: in-flight messages, which the broker drops if they are requeued

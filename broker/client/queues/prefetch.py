@@ -247,7 +247,7 @@ class ChannelWindow:
 
 
 def _reserved_slots(credit: ConsumerCredit) -> int:
-    """Return the number of free slots reserved for a consumer that will likely fill them soon."""
+    """Return how many free slots are reserved for a consumer because it may soon fill them."""
     room = credit.window - credit.held
     if room <= 0:
         return 0

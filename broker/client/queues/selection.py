@@ -144,7 +144,7 @@ def apply_action(
 
 
 def count_in_state(client: Messages, chosen: Selection) -> int | None:
-    """Return the queue's current message count in the selected state, to bound an action.
+    """Count the queue's messages in the selected state, as an upper bound for an action.
 
     Without this bound, an action would also process later arrivals, and would never finish if
     redriven messages were dead-lettered again. Return None for a selection by id.

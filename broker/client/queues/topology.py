@@ -24,7 +24,7 @@ class QueueInfo(NamedTuple):
 
 
 class Policy(NamedTuple):
-    """Settings for all queues or exchanges of a virtual host whose names match a pattern."""
+    """Settings for all queues or exchanges whose names match a pattern in one virtual host."""
 
     vhost: str
     name: str

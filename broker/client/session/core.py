@@ -105,7 +105,10 @@ class SessionComponent:
         """
 
     def on_resync(self, shard: int, term: int) -> None:
-        """Handle possible message loss from a shard, whose leader may have changed in `term`."""
+        """Handle the possible loss of messages from a shard, for example after a leader change.
+
+        `term` is the shard's Raft term.
+        """
 
     # --- shutdown -------------------------------------------------------------------------
 

@@ -35,7 +35,7 @@ class Dialer:
 
     @classmethod
     def from_url(cls, nodes: Iterable[str]) -> Dialer:
-        """Create a dialer for a URL's nodes plus those discovered by earlier clients."""
+        """Create a dialer for the nodes in a URL and any that earlier clients discovered."""
         url = tuple(nodes)
         return cls(list(dict.fromkeys((*url, *_discovered_nodes.get(url, ())))), _url=url)
 

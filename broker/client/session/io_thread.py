@@ -572,7 +572,7 @@ class IoThread:
         link.send(encode_operations(self.core.floor, [self.core.hello()]))
 
     def _move_nearer(self, now: int) -> None:
-        """Move the session to the node that leads most of the shards it uses.
+        """Move the session to the node that leads most of the shards that the session uses.
 
         The session stays on its current node until the new link is up. It then resumes on the new
         link as in a failover, but without the delay of failure detection.

@@ -78,7 +78,7 @@ class Link:
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the link is resolving its host, which is exempt from the connect timeout."""
+        """Whether the link is resolving its host. The connect timeout excludes this phase."""
         return self._lookup is not None
 
     @property

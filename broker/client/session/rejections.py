@@ -1,8 +1,8 @@
-"""Clearer wording for rejections that the cluster must keep sending in their original form.
+"""Rewords rejection messages whose original text the cluster cannot change.
 
-A shard stores each rejection, so that it can answer a repeated operation. Its text is therefore
-replicated state, and replicas of different versions would diverge if it changed. The client
-rewords it instead, just before it raises the exception.
+A shard stores each rejection, so that it can answer a repeated operation. The rejection's text is
+therefore replicated state, and replicas of different versions would diverge if it changed. The
+client rewords it instead, just before raising the exception.
 """
 
 from __future__ import annotations

@@ -127,7 +127,7 @@ class NewMessage(NamedTuple):
 
 
 class Note(msgspec.Struct, frozen=True):
-    """Record in the result store that a failed run has been retried."""
+    """A record, kept in the result store, that marks a failed run as retried."""
 
     task_id: str  #: id of the new task
     queue: str
@@ -316,10 +316,10 @@ def _latest_final_runs(
 def _history_filters(
     client: Client, runs: Sequence[FailedRun], say: ProgressReporter
 ) -> Iterator[TaskFilter]:
-    """Yield history filters that find any later run in which these tasks reached a final state.
+    """Yield history filters that find later runs of these tasks that reached a final state.
 
     For each task name, choose the cheaper strategy: one search per id, which skips nearly all
-    blocks, or a single search that reads every run with that name.
+    history blocks, or a single search that reads every run with that name.
     """
     by_name: dict[str, list[FailedRun]] = {}
     for run in runs:

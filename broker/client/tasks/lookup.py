@@ -94,7 +94,7 @@ class TaskLookup:
 
     @property
     def needs_history(self) -> bool:
-        """Whether the task history needs to be read. It adds nothing during a first attempt."""
+        """Whether the task history must be read, which is unnecessary during a first attempt."""
         message = self.message
         if message is None or len(self._evidence) > 1 + (self.status is Status.RUNNING):
             return True

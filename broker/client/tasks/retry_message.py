@@ -1,4 +1,4 @@
-"""Builds the message that retries a failed task from its original message.
+"""Builds the retry message for a failed task from the task's original message.
 
     kept      name, arguments, time limits, priority, fairness key, other headers, chain, callbacks
     changed   a new id, the failed task as the parent, and a retry count of 0

@@ -109,9 +109,9 @@ def _is_final(evidence: Evidence) -> bool:
 def _is_repaired(run: Evidence, runs: list[Evidence]) -> bool:
     """Return whether `run` records a chord failure that has since been repaired.
 
-    This is the case if the chord's body was never sent at the time, but has a later run. Publish
-    times are too coarse to show this. Ignored runs do not count, because they may belong to the
-    task that the chord replaced.
+    This is the case if `run` records that the chord's body was never sent, and the body has a later
+    run. Publish times are too coarse to show which run is later. Ignored runs do not count, because
+    they may belong to the task that the chord replaced.
     """
     return run.is_unsent and any(
         each.at_ms > run.at_ms and each.status is not Status.IGNORED for each in runs

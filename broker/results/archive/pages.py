@@ -1,4 +1,4 @@
-"""Compression of an archive block's values in pages, so that a read decompresses only one page.
+"""Compresses an archive block's values in pages, so that a read decompresses only one page.
 
     `ResultsSeal.value`   msgpack [(first slot, zlib(msgpack [value, ...])), ...]
 

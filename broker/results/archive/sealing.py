@@ -1,4 +1,4 @@
-"""Incremental construction of the next archive block from the oldest in-memory results."""
+"""Builds the next archive block incrementally from the oldest in-memory results."""
 
 from __future__ import annotations
 
