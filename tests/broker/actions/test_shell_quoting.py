@@ -21,7 +21,7 @@ NAMES_WITHOUT_SPECIAL_CHARACTERS = re.compile(r"raftmq (cluster|context|manual) 
 
 
 @pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
-def test_quoted_word_survives_the_shell() -> None:
+def test_quoted_words_pass_through_shell_unchanged() -> None:
     script = "printf '%s\\0' " + " ".join(map(quoted, WORDS))
     output = subprocess.run(["bash"], input=script.encode(), capture_output=True, check=True).stdout
     assert output.decode("utf-8", "surrogateescape").split("\0")[:-1] == WORDS
@@ -33,7 +33,7 @@ def test_argument_with_leading_dash_follows_the_options() -> None:
     assert line == "raftmq queue browse --state parked -- -q"
 
 
-def test_command_keeps_the_target_cluster() -> None:
+def test_suggested_command_includes_option_for_target_cluster() -> None:
     with targeting({"context": "prod"}):
         assert command_line("task show", "t") == "raftmq task show t --context prod"
     assert command_line("task show", "t") == "raftmq task show t"

@@ -56,7 +56,7 @@ def test_key_gauge_covers_only_shards_in_service() -> None:
     assert (seen["copies[]"], seen["sessions[]"]) == (7, 2)
 
 
-def test_every_state_transition_has_series_from_start() -> None:
+def test_state_transitions_are_exported_even_if_count_is_zero() -> None:
     counts = CacheCounts(reads=5, heeded=2)
     counts.count_transition(KeyState.QUIET, KeyState.CLEARING, 0)
     seen = samples(counts, DirectoryView())
@@ -81,7 +81,7 @@ def test_client_reports_are_labeled_by_reason_and_state() -> None:
     assert seen["steps_total['reading', 'shared']"] == 0
 
 
-def test_round_histograms_are_labeled_by_state() -> None:
+def test_round_duration_histogram_is_labeled_by_key_state() -> None:
     counts = CacheCounts()
     for ms in (0, 1, 2, 4, 2_020, 200_000):
         counts.count_transition(KeyState.CLEARING, KeyState.WRITING, ms)

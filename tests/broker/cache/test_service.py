@@ -97,7 +97,7 @@ def test_uncached_key_is_written_immediately_and_writer_keeps_copy() -> None:
     assert bob.read() == [(True, b"two")]
 
 
-def test_write_waits_for_invalidations_and_blocks_reads() -> None:
+def test_write_blocks_reads_until_invalidations_are_acknowledged() -> None:
     cluster, ann, bob = two()
     cid = cluster.reader("n3")
     assert ann.read() == [(True, None)]
@@ -261,7 +261,7 @@ def test_write_waits_for_lease_of_ended_session() -> None:
     )
 
 
-def test_session_that_left_does_not_delay_writes() -> None:
+def test_session_does_not_delay_writes_after_leaving_cache() -> None:
     cluster, ann, bob = two()
     ann.read()
     ann.ask(p.LeaveCache(ann.next(), SHARD))
@@ -437,7 +437,7 @@ def test_flush_waits_for_copies_and_pending_writes() -> None:
 
 
 @pytest.mark.parametrize("limit", ["cache_value_bytes_max", "body_bytes_max"])
-def test_value_size_is_bounded_by_smaller_limit(limit: str) -> None:
+def test_value_exceeding_either_size_limit_is_rejected(limit: str) -> None:
     cluster = CacheCluster(**{limit: 100})
     ann = cluster.reader("n1")
     assert ann.put(b"x" * 100)[0] is True

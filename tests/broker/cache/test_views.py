@@ -109,7 +109,7 @@ def test_keys_are_counted_by_cache_and_prefix() -> None:
         assert (code, text.startswith(field)) == (Code.INVALID_ARGUMENT, True)
 
 
-def test_long_sharer_list_is_truncated_but_counted() -> None:
+def test_key_view_truncates_long_sharer_list_but_reports_total() -> None:
     cluster, _, bob = two()
     other_readers = [cluster.reader("n3") for _ in range(3)]
     for reader in other_readers:

@@ -63,7 +63,7 @@ def check_with_down(votes: dict[str, list[int]], *away: str, name: str = "n2") -
     return evaluate_stop(name, members(votes), nodes, ())
 
 
-def test_only_one_of_three_nodes_can_stop() -> None:
+def test_stopping_one_of_three_nodes_is_safe_only_if_others_are_up() -> None:
     assert check_with_down(THREE) == StopCheck(
         node="n2", safe=True, reasons=[], failures_borne=0, clients=0
     )

@@ -36,7 +36,9 @@ def test_declined_prompt_reports_that_nothing_changed(
     assert (declined.value.exit_code, declined.value.message) == (code, said)
 
 
-def test_typed_yes_or_yes_option_confirms(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_action_is_confirmed_by_typing_y_or_passing_yes_option(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
     confirm("Remove it?", yes=False)
     assert sys.stdin.read() == ""

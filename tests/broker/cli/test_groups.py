@@ -93,7 +93,7 @@ def test_global_options_are_accepted_before_subcommand(typed: str, read: str) ->
     assert move_options(cli, typed.split()) == read.split()
 
 
-def test_option_before_subcommand_has_same_effect_as_after(tmp_path: Path) -> None:
+def test_option_behaves_the_same_before_and_after_subcommand(tmp_path: Path) -> None:
     asked = CliRunner(env={"XDG_CONFIG_HOME": str(tmp_path)})
     assert asked.invoke(cli, ["-o", "json", "context", "list"]).output == "[]\n"
     refused = asked.invoke(cli, ["--context", "prod", "completion", "bash"])

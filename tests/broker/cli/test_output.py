@@ -101,7 +101,7 @@ def test_watch_consumes_next_argument_only_if_numeric(
         assert "two items celery" in run_command(*words)
 
 
-def test_watch_exits_on_error_only_in_first_update(
+def test_watch_exits_if_first_update_fails_but_survives_later_errors(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail() -> None:

@@ -23,7 +23,7 @@ def test_queue_list_summarizes_hidden_queues() -> None:
     assert "4 in other virtual hosts ('/', 'shop')" in _hidden_text(own + shop, "nope")
 
 
-def test_move_with_positional_target_suggests_to_option(
+def test_move_with_positional_target_suggests_passing_it_as_option(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["raftmq", "queue", "move", "extra", "other one"])

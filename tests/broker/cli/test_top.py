@@ -53,7 +53,7 @@ STATUS = NodeStatus(
 )
 
 
-def test_node_load_counts_led_shards_and_connected_sessions() -> None:
+def test_node_load_includes_shard_leader_and_session_counts() -> None:
     seen = [(n.node, n.connected, n.leads, n.sessions) for n in node_loads(STATUS)]
     assert seen == [("n1", True, 2, 1), ("n2", True, 1, 1), ("n3", False, 0, 0)]
 

@@ -76,7 +76,9 @@ def test_publish_connects_lazily_and_close_sends_goodbye(client: Client, node: L
         client.publish(b"", routing_key="q")
 
 
-def test_pipeline_confirms_all_and_flush_raises_first_error(client: Client, node: Loopback) -> None:
+def test_pipeline_publishes_all_messages_and_flush_raises_error_once(
+    client: Client, node: Loopback
+) -> None:
     with client.pipeline(window=10) as pipeline:
         for number in range(1000):
             pipeline.publish(b"%d" % number, routing_key="q")
@@ -199,7 +201,7 @@ def test_deadline_error_includes_reason_from_node(client: Client, node: Loopback
         client.inspect("nothing", timeout=0.1)
 
 
-def test_silent_tcp_port_suggests_wrong_port(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_suggests_wrong_port_if_tcp_server_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     give_up_after(monkeypatch, "_dial", 200)
     with socket.create_server(("127.0.0.1", 0)) as other:  # such as a node's HTTP port
         url = f"raftmq://127.0.0.1:{other.getsockname()[1]}//"
@@ -207,7 +209,7 @@ def test_silent_tcp_port_suggests_wrong_port(monkeypatch: pytest.MonkeyPatch) ->
             Client(url, connect_timeout=SECONDS).open()
 
 
-def test_silent_zmq_port_suggests_wrong_port(
+def test_error_suggests_wrong_port_if_zmq_server_is_silent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     give_up_after(monkeypatch, "_send_hello", 500)

@@ -106,7 +106,7 @@ def test_client_keeps_working_when_link_to_queue_leader_is_down(
     assert not any(engine._cluster.detours for engine in three_nodes.engines.values())
 
 
-def test_broken_link_is_logged_but_stopped_node_is_not_reported_as_one() -> None:
+def test_broken_link_is_logged_only_between_running_nodes() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(100)
 
@@ -162,7 +162,7 @@ def test_older_node_is_not_asked_to_relay_frames() -> None:
     assert not any(engine._cluster.detours for engine in three_nodes.engines.values())
 
 
-def test_node_that_cannot_send_to_peers_stops_serving_with_reason() -> None:
+def test_node_that_cannot_send_to_peers_reports_why_it_stops_serving() -> None:
     three_nodes = ThreeNodes()
     three_nodes.run(100)
     beats = []

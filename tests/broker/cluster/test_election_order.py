@@ -48,7 +48,7 @@ def engine(node: str, dead: str, *leaving: str) -> Engine:
 
 
 @pytest.mark.parametrize("dead", NODES)
-def test_each_shard_has_one_first_candidate_and_elections_are_staggered(dead: str) -> None:
+def test_elections_are_staggered_across_candidates_and_shards(dead: str) -> None:
     waits = {
         name: election_order.campaign_delays(engine(name, dead)._cluster, dead)
         for name in NODES

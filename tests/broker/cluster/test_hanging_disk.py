@@ -80,7 +80,7 @@ def test_hung_node_hands_leadership_to_peers_that_do_not_report_disk_latency() -
     assert elections(three_nodes) == before
 
 
-def test_single_hung_node_bounds_queued_session_requests() -> None:
+def test_session_request_backlog_is_bounded_when_sole_node_hangs() -> None:
     alone = ThreeNodes(nodes=("n1",))
     alone.write_ms["n1"] = math.inf
     alone.send(hello())
@@ -154,7 +154,7 @@ def test_shard_with_two_slow_disks_elects_leader_in_mostly_fast_cluster(write_ms
     assert not [line for line in nodes.logs if "has been stalled for" in line]
 
 
-def test_transfer_on_slow_disks_takes_one_election_and_moves_one_shard() -> None:
+def test_leadership_transfer_on_slow_disks_takes_only_one_election() -> None:
     three_nodes = cluster()
     three_nodes.write_ms = dict.fromkeys(three_nodes.engines, 2500)
     write(three_nodes, 1, n1=2500, n2=2500, n3=2500)

@@ -18,7 +18,7 @@ def is_detour(record: AnyRecord) -> bool:
     return isinstance(record, Detour)
 
 
-def test_node_cut_off_from_metadata_leader_hands_over_until_reconnected() -> None:
+def test_node_gives_up_leadership_while_cut_off_from_metadata_leader() -> None:
     three_nodes = ThreeNodes(shards=SHARDS)
     three_nodes.run(600)  # until every shard has its preferred leader
     head = next(name for name in NODES if 0 in led_by(three_nodes, name))

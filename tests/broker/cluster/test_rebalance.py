@@ -94,7 +94,7 @@ def test_new_cluster_is_balanced_once_its_last_node_starts() -> None:
     assert replica_counts(three_nodes) == [3, 3, 3, 3, 3]
 
 
-def test_growing_cluster_is_balanced_from_first_added_node() -> None:
+def test_growing_cluster_is_balanced_as_soon_as_one_node_is_added() -> None:
     assert replica_counts(four_node_cluster(Feature.EVEN_START)) == [3, 3, 3, 3]
 
 

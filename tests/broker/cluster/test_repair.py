@@ -136,7 +136,7 @@ def healed(path: Path, lent: RepairPeers) -> list[str]:
     return said
 
 
-def test_range_of_large_entries_is_fetched_in_parts_and_verified_whole(
+def test_range_of_large_entries_is_fetched_in_parts_and_verified_as_a_whole(
     three_nodes: ThreeNodes, path: Path
 ) -> None:
     indices = [id >> 20 for id in messages_at(path)][2:7]

@@ -32,7 +32,7 @@ def elections(three_nodes: ThreeNodes) -> int:
     return sum(engine.counters.elections for engine in three_nodes.engines.values())
 
 
-def test_leaders_and_clients_leave_slow_disk_and_leaders_return() -> None:
+def test_node_sheds_leadership_and_clients_while_its_disk_is_slow() -> None:
     three_nodes = cluster()
     three_nodes.send(hello())
     write(three_nodes, 3, n1=300)

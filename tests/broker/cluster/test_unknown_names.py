@@ -50,7 +50,7 @@ def test_cluster_bootstraps_with_nodes_recorded_in_data_directory() -> None:
     assert [node.node for node in engine.members().nodes] == ["n1"]
 
 
-def test_node_with_data_reports_existing_cluster_from_startup() -> None:
+def test_node_with_data_reports_existing_cluster_as_soon_as_it_starts() -> None:
     """Otherwise, new nodes starting at the same time would bootstrap a second cluster."""
     for nodes in (("n1",), ("n1", "n2", "n3")):
         three_nodes = ThreeNodes(nodes=nodes)

@@ -89,7 +89,7 @@ def test_policy_for_one_queue_type_applies_to_all_with_warning() -> None:
     assert left_out == [f"classic_queues of policy 'old' in '/': {reason}"]
 
 
-def test_exported_file_round_trips_and_import_changes_nothing() -> None:
+def test_reimporting_exported_file_changes_nothing() -> None:
     text = dump_definitions(OWN)
     assert read(text, "/") == (OWN, [])
     assert '    {"vhost": "/", "name": "held", "paused": true}\n' in text

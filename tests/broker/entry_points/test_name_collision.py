@@ -106,7 +106,7 @@ def test_worker_with_other_broker_is_unaffected(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_worker_with_raftmq_stops_with_one_error(project: Project) -> None:
+def test_worker_using_raftmq_exits_with_single_import_error(project: Project) -> None:
     url = "raftmq://shop:secret@127.0.0.1:1,127.0.0.1:2//"
     code, output = project.python("-c", CELERY, "-A", "shop", "-b", url, "worker", "-P", "solo")
     (error,) = re.findall(r"^\w+Error: .*", output, re.MULTILINE)

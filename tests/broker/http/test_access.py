@@ -168,7 +168,9 @@ def test_forbidden_response_names_user_path_and_required_role(party: AuthCluster
     Site(party).run(test)
 
 
-def test_cluster_secret_cannot_make_changes_and_error_suggests_login(party: AuthCluster) -> None:
+def test_change_request_with_only_cluster_secret_is_rejected_with_login_hint(
+    party: AuthCluster,
+) -> None:
     """A caller with only the cluster secret is not a user, so it cannot be granted a role."""
 
     async def test(client: TestClient) -> None:
@@ -348,7 +350,7 @@ def test_cookie_is_valid_on_all_nodes_until_password_changes(party: AuthCluster)
     assert status(Site(party, "n2"), cookie) == 401
 
 
-def test_cookie_stays_valid_while_password_used_to_log_in_is_valid() -> None:
+def test_cookie_stays_valid_as_long_as_login_password_does() -> None:
     """Changing a role or adding a second password does not log the user out."""
     party = secured_cluster()
     party.clocks.update(dict.fromkeys(party.engines, int(time.time() * 1000)))
@@ -380,7 +382,7 @@ def test_cookie_stays_valid_while_password_used_to_log_in_is_valid() -> None:
     Site(party).run(test)
 
 
-def test_old_format_cookie_is_valid_until_user_changes(party: AuthCluster) -> None:
+def test_old_format_cookie_is_valid_until_user_is_modified(party: AuthCluster) -> None:
     update_user(
         party, "old", password=hash_password(b"right"), grants={"*": Role.MONITOR}, new=True
     )

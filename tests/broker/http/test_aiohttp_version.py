@@ -24,7 +24,9 @@ def test_only_vulnerable_versions_cause_warning(version: str, warns: bool) -> No
     assert (aiohttp_warning(version) is not None) == warns
 
 
-def test_node_warns_at_start_and_in_check(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_node_warns_about_vulnerable_aiohttp_at_startup_and_in_check_mode(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(aiohttp, "__version__", "3.9.5")
     expected = "aiohttp 3.9.5 has known vulnerabilities"
     assert expected in " ".join(_environment_warnings(Config(data_dir=str(tmp_path))))

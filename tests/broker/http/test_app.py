@@ -328,7 +328,7 @@ def test_request_body_may_use_windows_encodings(encoding: str) -> None:
     assert ask(View(), "/cluster/limits", "POST", body)[0] == 200
 
 
-def test_limit_change_responds_once_applied(
+def test_response_to_limit_change_is_sent_after_change_is_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(node_handlers, "LIMITS_POLL_S", 0.001)
@@ -347,7 +347,7 @@ def test_limit_change_responds_once_applied(
         (b'{"shards": 5}', "no such limit"),
     ],
 )
-def test_invalid_limit_is_rejected_by_name(body: bytes, named: str) -> None:
+def test_error_names_invalid_limit(body: bytes, named: str) -> None:
     view = View()
     status, _, answer = ask(view, "/cluster/limits", "POST", body)
     assert status == 400

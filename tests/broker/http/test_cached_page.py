@@ -80,7 +80,7 @@ def test_expensive_page_is_cached_temporarily(monkeypatch: pytest.MonkeyPatch) -
     asyncio.run(main())
 
 
-def test_metrics_are_rendered_from_snapshot_with_pauses() -> None:
+def test_metrics_rendering_uses_snapshot_and_pauses_for_large_output() -> None:
     view, rests = View(), 0
     view.counters.of(QueueCounts).published = 5
     measurement = measure(view.counters, view.capture_status())

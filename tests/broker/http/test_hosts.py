@@ -61,7 +61,7 @@ def test_browser_with_unknown_host_is_rejected_with_hint(host: str) -> None:
 
 
 @pytest.mark.parametrize("left", ["User-Agent", "Accept-Language"])
-def test_browser_is_detected_by_either_header(left: str) -> None:
+def test_single_browser_header_is_enough_to_detect_browser(left: str) -> None:
     headers = {"Host": "rebound.example", left: FIREFOX[left]}
     assert HOSTS.rejection_reason("GET", "/metrics", headers)
 

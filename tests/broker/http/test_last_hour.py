@@ -15,7 +15,7 @@ def hour(newest: int, *counts: int, boot: int = 0) -> Hour:
     return Hour(newest, *[list(counts)] * 4, boot)
 
 
-def test_chart_sums_nodes_and_has_gaps_without_data() -> None:
+def test_chart_sums_node_samples_and_leaves_gaps_where_data_is_missing() -> None:
     seen = last_hour({"n1": hour(9, 1, 2, 3), "n2": hour(8, 10, 20, 30), "n3": Hour()}, {})
     assert seen is not None
     assert (seen.ends_ms, seen.published) == (80_000, [10, 21, 32])

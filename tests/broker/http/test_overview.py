@@ -72,7 +72,7 @@ def test_concurrent_requests_share_one_fresh_status() -> None:
 
 
 @pytest.mark.timing
-def test_expensive_status_is_cached_until_change(
+def test_expensive_status_is_cached_until_invalidated(
     monkeypatch: Any,
 ) -> None:
     async def main() -> None:

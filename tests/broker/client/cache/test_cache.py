@@ -82,7 +82,7 @@ def test_add_and_compare_and_set_check_version(town: SimulatedCacheClients, vola
     assert not here.compare_and_set("x", 3, seen[1]) and here.compare_and_set("x", 3, 0)
 
 
-def test_version_of_locally_changed_key_is_invalid_in_other_process(
+def test_compare_and_set_rejects_version_local_to_another_process(
     town: SimulatedCacheClients,
 ) -> None:
     """Both processes change the key in memory, and the directory has seen neither change."""
@@ -113,7 +113,9 @@ def test_incr_is_shared_between_clients(town: SimulatedCacheClients, volatile: b
 
 
 @both
-def test_bulk_operations_and_flush(town: SimulatedCacheClients, volatile: bool) -> None:
+def test_bulk_writes_and_flushes_are_visible_to_other_client(
+    town: SimulatedCacheClients, volatile: bool
+) -> None:
     here, there = pair(town, volatile=volatile)
     here.put_many({f"k{number}": number for number in range(12)})
     assert there.get_many(["k3", "nothing", "k4", "k3"]) == {"k3": 3, "k4": 4}
@@ -249,7 +251,7 @@ def test_conflicting_options_for_same_cache_are_rejected() -> None:
 # --- timeouts and leases ----------------------------------------------------------------------
 
 
-def test_read_times_out_and_timed_out_write_may_still_apply(
+def test_timed_out_write_may_still_be_applied(
     town: SimulatedCacheClients,
 ) -> None:
     here, there = pair(town)
@@ -326,7 +328,7 @@ def test_partitioned_client_reads_copies_only_until_lease_expires(
         here.get("a")
 
 
-def test_copy_fetched_before_renewal_is_not_revalidated_by_it(
+def test_lease_renewal_does_not_revalidate_copy_fetched_earlier(
     town: SimulatedCacheClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thread is suspended between fetching a copy and reading the clock.
@@ -351,7 +353,7 @@ def test_copy_fetched_before_renewal_is_not_revalidated_by_it(
     assert here.get("a") == "new"
 
 
-def test_expired_value_is_not_returned_during_replacement(
+def test_expired_value_is_not_returned_while_another_thread_replaces_it(
     town: SimulatedCacheClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thread is suspended between reading the data and the clock while another one writes."""

@@ -78,7 +78,7 @@ def test_session_joins_and_renews_before_first_read(scene: CacheHarness) -> None
     assert found(ask) == b"1" and scene.hit() == b"1"
 
 
-def test_lease_is_measured_from_sending_of_renewal(
+def test_lease_period_starts_when_renewal_is_sent(
     scene: CacheHarness,
 ) -> None:
     """The reply may have been delayed after the leader sent it."""
@@ -303,7 +303,7 @@ def test_copy_expires_before_its_key(scene: CacheHarness) -> None:
     scene.reading("a")
 
 
-def test_keys_omitted_from_full_reply_are_requested_again(scene: CacheHarness) -> None:
+def test_keys_that_did_not_fit_in_reply_are_requested_again(scene: CacheHarness) -> None:
     ask, op = scene.reading("a", "b")
     scene.answer(op, [scene.read_reply(b"1"), 0])
     assert not ask.done
@@ -321,7 +321,7 @@ def test_rejected_read_fails_all_waiters(scene: CacheHarness) -> None:
     assert scene.table.pending == {}
 
 
-def test_newest_read_needs_no_lease_and_leaves_no_copy(scene: CacheHarness) -> None:
+def test_reading_newest_value_needs_no_lease_and_leaves_no_copy(scene: CacheHarness) -> None:
     ask = ReadRequest(scene.table, ("a", "b"), newest=True)
     scene.part.submit(ask)
     op = scene.one(ReadCache)
@@ -604,7 +604,7 @@ def test_recall_of_unowned_key_is_still_answered(volatile: CacheHarness) -> None
     assert volatile.table.counts.lost == 0 and volatile.hit("b") == b"1"
 
 
-def test_recall_that_overtakes_grant_cancels_it(volatile: CacheHarness) -> None:
+def test_ownership_grant_is_ignored_if_recall_arrives_first(volatile: CacheHarness) -> None:
     volatile.shared("b")
     ask = volatile.incr("a")
     own = volatile.of(OwnCached)
@@ -643,7 +643,7 @@ def test_prefix_invalidation_writes_back_owned_value(volatile: CacheHarness) -> 
     assert (back.change, back.value, back.keep) == (OwnedChange.VALUE, 2, False)
 
 
-def test_newest_read_waits_for_write_back(volatile: CacheHarness) -> None:
+def test_reading_newest_value_waits_for_write_back(volatile: CacheHarness) -> None:
     volatile.owned()
     ask = ReadRequest(volatile.table, ("a",), newest=True)
     volatile.part.submit(ask)
@@ -790,7 +790,7 @@ def test_reaching_ownership_limit_makes_client_give_up_keys(volatile: CacheHarne
     assert ask.value == 1
 
 
-def test_reaching_ownership_limit_gives_up_keys_of_another_cache(volatile: CacheHarness) -> None:
+def test_client_at_ownership_limit_gives_up_keys_in_another_cache(volatile: CacheHarness) -> None:
     """The limit applies per session, not per cache."""
     volatile.owned("a")
     options = volatile.table.options._replace(name="d")
@@ -831,7 +831,7 @@ def test_full_invalidation_returns_owned_keys(volatile: CacheHarness) -> None:
     assert volatile.of(ReturnCached).value == 1 and volatile.hit() == "miss"
 
 
-def test_rejected_write_back_loses_value_and_returns_key(
+def test_client_drops_value_and_returns_key_if_write_back_is_rejected(
     volatile: CacheHarness,
 ) -> None:
     volatile.owned()
@@ -891,7 +891,7 @@ def test_computed_value_is_stored_by_returning_ownership(
     assert deposit.value is True and scene.state() is Copy.INVALID
 
 
-def test_watch_covers_read_concurrent_with_own_write(scene: CacheHarness) -> None:
+def test_watched_key_is_tracked_when_read_overlaps_own_write(scene: CacheHarness) -> None:
     """The client keeps no copy in this case, but the directory tracks one."""
     scene.shared("a")
     _, delete = scene.write()
@@ -984,6 +984,6 @@ def test_forked_child_has_no_copies(scene: CacheHarness) -> None:
     scene.sender.fail(ClientClosed("the parent's"))
 
 
-def test_error_base_class_and_message_defaults() -> None:
+def test_cache_error_base_class_and_protocol_defaults_are_stable() -> None:
     assert issubclass(CacheUnavailable, RaftMQError)
     assert Renewed(0, 1, 0, 0).recalled == () and PutCached(0, "c", "k", 1).expected == -1

@@ -103,7 +103,7 @@ def test_lock_loss_does_not_mask_exception_from_block(town: SimulatedLockClients
         assert "an operator released it" in note
 
 
-def test_two_objects_of_one_owner_share_hold(town: SimulatedLockClients) -> None:
+def test_lock_objects_with_same_owner_share_one_hold(town: SimulatedLockClients) -> None:
     first, second = make(town), make(town)
     assert first.acquire() == second.acquire()
     first.release()
@@ -151,7 +151,7 @@ def test_timeout_leaves_no_waiter_or_hold(town: SimulatedLockClients) -> None:
     assert len(town.requests) == 0 and town.held == 0, "the late grant was not released"
 
 
-def test_grant_past_deadline_is_released_and_reacquired(
+def test_lock_is_reacquired_if_deadline_passes_before_grant_is_used(
     town: SimulatedLockClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The caller was suspended between receiving the grant and using it."""
@@ -168,7 +168,7 @@ def test_grant_past_deadline_is_released_and_reacquired(
     assert town.held == 0
 
 
-def test_check_raises_past_deadline_and_release_reports_outcome(
+def test_lock_in_jeopardy_fails_check_but_can_still_be_released(
     town: SimulatedLockClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = make(town)

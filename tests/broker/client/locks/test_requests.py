@@ -81,7 +81,7 @@ def test_rejected_lease_fails_waiting_acquire(scene: LockHarness) -> None:
     scene.one(OpenLease)  # the next acquire retries
 
 
-def test_notification_completes_wait_and_cluster_timeout_exceeds_local_timeout(
+def test_grant_notification_completes_waiting_acquire(
     scene: LockHarness,
 ) -> None:
     ask, op = scene.waiting(wait_ms=5_000)
@@ -156,7 +156,7 @@ def test_acquire_with_missing_lease_is_retried_under_new_lease(scene: LockHarnes
     assert ask.value.token == 9
 
 
-def test_wait_with_expired_lease_is_retried_until_timeout(scene: LockHarness) -> None:
+def test_waiting_acquire_is_retried_after_lease_expiry_unless_timed_out(scene: LockHarness) -> None:
     patient, op = scene.waiting("a", wait_ms=60_000)
     hasty, other = scene.waiting("b", agent=2, wait_ms=100)
     scene.now_ms += 200
@@ -201,7 +201,7 @@ def test_identical_acquire_is_pipelined_behind_release(
     assert scene.one(ReleaseLock).token == 6
 
 
-def test_acquire_that_overtakes_release_continues_hold(scene: LockHarness) -> None:
+def test_hold_is_kept_if_new_acquire_overtakes_release(scene: LockHarness) -> None:
     ask, hold = scene.held(token=5)
     released, again = scene.release(ask), scene.ask()
     first, second = scene.take_sent()
@@ -214,7 +214,7 @@ def test_acquire_that_overtakes_release_continues_hold(scene: LockHarness) -> No
     assert hold.state(scene.now_ms) is LockState.FREE and len(scene.part) == 0
 
 
-def test_different_acquire_waits_for_release_reply(scene: LockHarness) -> None:
+def test_acquire_in_different_mode_waits_for_release_reply(scene: LockHarness) -> None:
     """If it arrived first, it could be rejected as an upgrade or for its limit."""
     ask, _ = scene.held(mode=Mode.SHARED)
     scene.release(ask)
@@ -321,7 +321,7 @@ def test_new_token_reveals_lost_hold(scene: LockHarness) -> None:
 # --- abandoned requests -----------------------------------------------------------------------
 
 
-def test_acquire_abandoned_before_sending_leaves_nothing(scene: LockHarness) -> None:
+def test_acquire_abandoned_before_being_sent_leaves_no_state(scene: LockHarness) -> None:
     ask = scene.ask()
     lease = scene.one(OpenLease)
     scene.part.drop(ask)
@@ -352,7 +352,9 @@ def test_abandoned_acquire_cancels_wait(scene: LockHarness) -> None:
 
 
 @pytest.mark.parametrize("told_first", [True, False])
-def test_late_cancel_releases_grant(scene: LockHarness, told_first: bool) -> None:
+def test_lock_is_released_if_cancellation_arrives_after_grant(
+    scene: LockHarness, told_first: bool
+) -> None:
     ask, op = scene.waiting()
     scene.part.drop(ask)
     cancel = scene.one(CancelLock)
@@ -367,7 +369,7 @@ def test_late_cancel_releases_grant(scene: LockHarness, told_first: bool) -> Non
     assert len(scene.part) == 0 and scene.open == {}
 
 
-def test_acquire_abandoned_after_grant_releases_once(scene: LockHarness) -> None:
+def test_lock_is_released_once_if_acquire_is_abandoned_after_grant(scene: LockHarness) -> None:
     """This happens if the caller is interrupted right after the grant."""
     ask, _ = scene.held(token=5)
     scene.part.drop(ask)
@@ -391,7 +393,7 @@ def test_abandoning_during_release_releases_once(scene: LockHarness) -> None:
     assert scene.take_sent() == []
 
 
-def test_next_acquire_waits_for_cancel_of_abandoned_one(scene: LockHarness) -> None:
+def test_next_acquire_waits_until_abandoned_one_is_canceled(scene: LockHarness) -> None:
     ask, _ = scene.waiting()
     scene.part.drop(ask)
     cancel = scene.one(CancelLock)
@@ -766,7 +768,7 @@ def test_loss_notification_is_final(scene: LockHarness, outcome: LockOutcome) ->
     assert hold.state(scene.now_ms) is LockState.EXPIRED and len(ear.heard) == 1
 
 
-def test_grant_past_deadline_completes_after_renewal(scene: LockHarness) -> None:
+def test_acquire_granted_past_lease_deadline_completes_after_renewal(scene: LockHarness) -> None:
     ask, op = scene.waiting()
     renewal = scene.of(RenewLeases, BEAT_MS)
     scene.take_sent(TTL_MS)

@@ -22,7 +22,7 @@ class Interrupted:
         self._signal.clear()
 
 
-def test_descriptor_signals_next_event_after_earlier_one_is_taken_unannounced() -> None:
+def test_descriptor_signals_next_event_after_race_between_take_and_announce() -> None:
     """The application takes an event that the session's thread is about to announce."""
     io = SimpleNamespace(error=None, check=lambda: None)
     events = Events()

@@ -209,7 +209,7 @@ def test_concurrently_removed_message_is_reported_as_skipped() -> None:
         ([{"queue": 7}, {}], ""),
     ],
 )
-def test_dead_letter_origin_is_latest_other_queue(
+def test_dead_letter_origin_is_most_recent_queue_other_than_current_one(
     deaths: list[dict[str, object]], origin: str
 ) -> None:
     assert selection.origin_of(message(1, deaths=deaths)) == origin

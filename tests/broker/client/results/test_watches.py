@@ -47,7 +47,7 @@ def broker() -> Broker:
     return Broker()
 
 
-def test_older_value_after_newer_one_is_ignored(broker: Broker) -> None:
+def test_older_value_is_ignored_if_newer_one_arrived_first(broker: Broker) -> None:
     op = broker.add("a")
     broker.watches.on_stored(Stored(1, "a", 7, b"seven"))
     broker.answer(op, [(1, 1, 5, b"five")])
@@ -64,7 +64,7 @@ def test_counter_value_in_reply_is_ignored_if_newer_one_arrived_first(broker: Br
     assert broker.told_of == [("n", b"2"), ("n", b"1")]
 
 
-def test_reply_from_former_leader_is_requested_again(broker: Broker) -> None:
+def test_watch_request_is_resent_if_former_leader_replies(broker: Broker) -> None:
     broker.watches.on_resync(1, 5)
     op = broker.add("a")
     broker.answer(op, [(1, 4, 0, None)])
@@ -93,7 +93,7 @@ def test_resync_renews_watches_of_one_shard_and_reconnect_renews_all(broker: Bro
     assert [each.keys for each in broker.turn()] == [("a", "b")]
 
 
-def test_value_omitted_from_full_reply_is_requested_again(broker: Broker) -> None:
+def test_value_that_did_not_fit_in_reply_is_requested_again(broker: Broker) -> None:
     op = broker.add("a", "b")
     broker.answer(op, [(1, 5, 8, b"long"), (1, 5, 0, 0)])
     (again,) = broker.turn()

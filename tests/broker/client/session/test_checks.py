@@ -76,7 +76,7 @@ def test_invalid_argument_is_named_and_client_stays_usable(client: Client, mista
     assert channel.get("q") is not None
 
 
-def test_nowait_variant_has_same_parameters_and_own_return_type() -> None:
+def test_nowait_variant_has_same_parameters_but_different_return_type() -> None:
     waits, asks = inspect.signature(Results.put), inspect.signature(Results.put_nowait)
     assert list(asks.parameters)[:3] == ["self", "key", "value"]
     assert asks.parameters == waits.parameters

@@ -106,7 +106,7 @@ def test_operation_is_resent_every_two_seconds_until_answered(scene: CoreHarness
     assert scene.exchange() == []
 
 
-def test_reconnect_resends_in_order_then_reports_held_messages(scene: CoreHarness) -> None:
+def test_reconnect_resends_operations_before_reporting_held_messages(scene: CoreHarness) -> None:
     scene.consumer()
     scene.exchange(scene.deliver(50))
     scene.publish()
@@ -217,7 +217,7 @@ def test_held_or_settled_message_is_not_delivered_twice(scene: CoreHarness) -> N
     assert scene.take_deliveries() == []
 
 
-def test_requeued_message_can_be_redelivered_before_confirm(scene: CoreHarness) -> None:
+def test_message_can_be_redelivered_before_its_requeue_is_confirmed(scene: CoreHarness) -> None:
     scene.consumer()
     scene.exchange(scene.deliver(50))
     scene.core.consuming.settle(scene.take_deliveries(), Outcome.REQUEUE)
@@ -226,7 +226,9 @@ def test_requeued_message_can_be_redelivered_before_confirm(scene: CoreHarness) 
     assert [delivery.count for delivery in scene.take_deliveries()] == [2]
 
 
-def test_redelivery_of_released_message_triggers_query(scene: CoreHarness) -> None:
+def test_redelivery_of_released_message_makes_client_report_held_messages(
+    scene: CoreHarness,
+) -> None:
     scene.consumer()
     scene.core.consuming.set_prefetch(scene.window, 1)
     scene.exchange()

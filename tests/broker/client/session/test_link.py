@@ -66,7 +66,7 @@ def test_wrong_port_is_not_reported_as_unreachable(
 @pytest.mark.parametrize(
     "first", [b"", encode_handshake(b"ROUTER")], ids=["immediately", "after its greeting"]
 )
-def test_closed_connection_suggests_busy_node_or_missing_tls(
+def test_closed_connection_error_suggests_busy_node_or_missing_tls(
     url: str, first: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     give_up_after(monkeypatch, "_drop_link", 500)
@@ -121,7 +121,7 @@ def test_deadline_error_names_unreachable_node(monkeypatch: pytest.MonkeyPatch) 
     client.close(0.0)
 
 
-def test_starved_io_thread_reports_busy_machine(
+def test_connect_error_blames_busy_machine_if_io_thread_is_starved(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     goes_on = threading.Event()

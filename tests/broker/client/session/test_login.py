@@ -69,7 +69,7 @@ def test_password_file_is_reread_at_each_login(tmp_path: Path) -> None:
         ("secret" * 200, "contains more than 1024 bytes"),
     ],
 )
-def test_invalid_password_file_is_named_without_its_content(
+def test_password_file_error_names_file_without_leaking_its_content(
     tmp_path: Path, text: str, fault: str
 ) -> None:
     file = tmp_path / "file"

@@ -58,7 +58,7 @@ def io_thread(hosts: str, names: Resolver) -> IoThread:
 
 
 @pytest.mark.timing
-def test_unresolved_name_barely_delays_next_node(node: Loopback) -> None:
+def test_pending_dns_lookup_barely_delays_connection_to_next_node(node: Loopback) -> None:
     servers = Servers()
     names = Resolver(servers)
     for _ in range(2):

@@ -82,7 +82,7 @@ print("fine")
     ],
     ids=["gevent", "eventlet"],
 )
-def test_client_works_when_patching_excludes_threads(library: str, patch: str) -> None:
+def test_client_works_when_monkey_patching_excludes_threads(library: str, patch: str) -> None:
     if find_spec(library) is None:  # an import would install fork hooks in this process
         pytest.skip(f"{library} is not installed")
     with Loopback() as node:

@@ -92,7 +92,9 @@ def test_transfer_resumes_from_saved_progress_after_restart(store: MemoryStore) 
     assert begin(store, 5).pull() == PullState(GROUP, 1, 5, 1)
 
 
-def test_new_leader_or_checkpoint_reuses_bodies_but_not_chunks(store: MemoryStore) -> None:
+def test_transfer_keeps_bodies_but_not_chunks_if_leader_or_checkpoint_changes(
+    store: MemoryStore,
+) -> None:
     transfer = begin(store, 5)
     take(transfer, bodies(transfer, last_id(5), ONE))
     write(store, transfer)
