@@ -75,7 +75,7 @@ class KeyActivity(NamedTuple):
 
 
 class KeyDirectory:
-    """The directory of one shard's cached copies, and the wait queues of its busy keys.
+    """Tracks which sessions have cached a shard's keys, and queues operations on busy keys.
 
     It exists only in the leader's memory and lasts for one Raft term. Every new term starts with a
     new `KeyDirectory`.
@@ -186,11 +186,11 @@ class KeyDirectory:
             busy.state, busy.since_ms = state, clock_ms
 
     def _propose(self, busy: BusyKey) -> None:
-        """Propose a key's write, batched with the queued writes that only change its value.
+        """Propose a key's write, batched with any queued writes that change only the key's value.
 
-        The order of a batch is undefined, so none of its writers keeps a copy. Writes are batched
-        only if no session has a copy now: a writer that retried a write applied long ago would
-        otherwise keep reading its stale copy.
+        The order within a batch is undefined, so none of its writers keeps a copy. Writes are
+        batched only if no session currently has a copy. Otherwise, a writer that is retrying a
+        write that was applied long ago would keep reading its stale copy.
         """
         write = busy.write
         assert write is not None
@@ -439,9 +439,9 @@ class KeyDirectory:
                 self._stop_waiting(busy, sharer)
 
     def _stop_waiting(self, busy: BusyKey, sharer: Sharer) -> None:
-        """Remove a session from those that a write or flush is waiting for.
+        """Make a write or flush stop waiting for a session.
 
-        If it was the last such session, the write or flush is proposed.
+        The write or flush is proposed once it has no more sessions to wait for.
         """
         del sharer.awaited[busy]
         busy.awaits.pop(sharer.session, None)
@@ -555,7 +555,7 @@ class KeyDirectory:
             self._finish_write(busy, (command.session, command.seq))
 
     def _check_recall(self, key: bytes) -> None:
-        """Resume the operations that wait for a recalled key, if its owner has given it up."""
+        """Resume the operations waiting for a recalled key if the owner has given up the key."""
         busy = self._busy.get(key)
         if busy is None or busy.state is not KeyState.RECALLING:
             return

@@ -347,7 +347,7 @@ def _too_large(value: bytes | int) -> Refusal | None:
 
 
 def _cache_of(key: bytes) -> bytes:
-    """Return the key's prefix that identifies its cache: virtual host, NUL and cache name."""
+    """Return the prefix that identifies a key's cache: virtual host, NUL and cache name."""
     return key[: key.find(0, key.find(0) + 1)]
 
 

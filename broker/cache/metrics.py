@@ -103,7 +103,7 @@ _CLIENT_SUMS: Final = {
 
 
 def cache_families(counts: CacheCounts, status: NodeStatus) -> Iterator[Metric]:
-    """Yield the cache metrics for the node's counters and the shards that it serves as leader."""
+    """Yield cache metrics from the node's counters and from the shards that it leads."""
     for name, text in SUMS.items():
         value = float(getattr(counts, name))
         yield CounterMetricFamily(f"raftmq_cache_{name}", text, value=value)

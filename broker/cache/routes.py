@@ -58,7 +58,7 @@ _counts = msgspec.msgpack.Decoder(dict[str, int])
 
 
 class ReadQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a `ReadCache` operation for one shard.
+    """The query that a `ReadCache` operation sends to one shard.
 
     The response has one item per key: a `Read`, or 0 if the value didn't fit in the response.
     """
@@ -102,7 +102,7 @@ class ShowQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CountKeysQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a `CountCaches` operation for one shard. The response has a count per cache.
+    """The query that `CountCaches` sends to one shard. The response has a key count per cache.
 
     If the query names a cache, the shard counts at most `COUNTED_MAX` keys and responds with
     `COUNTED_MAX` + 1 if there are more.

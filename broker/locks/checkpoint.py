@@ -119,7 +119,7 @@ def _flatten(locks: Iterable[LockEntry]) -> list[int | str]:
 
 
 def _restore_lock(registry: LockRegistry, place: Domain, name: Any, run: Iterator[Any]) -> None:
-    """Restore one lock from the flat list, whose name has already been consumed."""
+    """Restore one lock from the flat list. The caller has already read the lock's name."""
     mode, limit, free_at_ms, held, waiting = islice(run, 5)
     lock = registry.put(place, name, Mode(mode), limit)
     lock.free_at_ms = free_at_ms

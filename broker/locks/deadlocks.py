@@ -170,7 +170,7 @@ class CycleSearch:
                 self._advance(scene, todo)
 
     def _advance(self, scene: _SearchedLock, todo: list[Owner]) -> None:
-        """Mark each of a lock's waits as able to finish if no possibly stuck owner blocks it."""
+        """Mark a lock's waits as able to finish, except those blocked by a possibly stuck owner."""
         queue, cleared = scene.queue, self.cleared
         if scene.lock.limit:
             while scene.passed < len(queue) and scene.held + scene.before < scene.lock.limit:
@@ -243,9 +243,10 @@ class CycleSearch:
         return [CycleLink(link.wait, links[at - 1].token) for at, link in enumerate(links)]
 
     def _blockers(self, wait: Wait) -> Iterator[tuple[Owner, int]]:
-        """Yield (owner, token of its hold or 0) for each owner that blocks a wait.
+        """Yield (owner, token) for each owner that blocks a wait.
 
-        Owners already yielded by earlier calls for the same lock are skipped.
+        The token is that of the owner's hold, or 0 if the owner is only ahead in the queue. Owners
+        already yielded by earlier calls for the same lock are skipped.
         """
         lock, scene, at = wait.lock, self._locks[wait.lock], self._places[wait]
         shares = wait.mode is Mode.SHARED

@@ -56,7 +56,7 @@ class LockCounts:
 
 
 def lock_families(counts: LockCounts, shards: list[ShardStatus]) -> Iterator[Metric]:
-    """Yield the lock metrics for the node's counters and the shards that it serves as leader."""
+    """Yield lock metrics from the node's counters and from the shards that it leads."""
     for name, text in _TEXTS.items():
         value = float(getattr(counts, name))
         yield CounterMetricFamily(f"raftmq_lock_{name}", text, value=value)

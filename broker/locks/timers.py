@@ -19,7 +19,7 @@ _SLACK = 64
 
 
 class LockTimers:
-    """Finds the next lock wait or delay to time out."""
+    """Tracks when lock waits time out and when lock delays end."""
 
     def __init__(self) -> None:
         self._waits: list[tuple[int, int, int, Wait]] = []

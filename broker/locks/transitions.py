@@ -22,7 +22,7 @@ from broker.wire.locks import LockOutcome
 
 
 class OwnerState(IntEnum):
-    """An owner's state with respect to one lock."""
+    """An owner's state in relation to one lock, such as holding it or waiting for it."""
 
     FREE = 0  #: the owner neither holds the lock nor waits for it
     WAITS_SHARED = 1

@@ -171,7 +171,7 @@ class QueueMachine(Machine):
         return found.ready, len(found.consumers)
 
     def has_ready(self, queue: int) -> bool:
-        """Return whether the queue has messages that are waiting only for consumer capacity."""
+        """Return whether the queue has messages to deliver as soon as a consumer has capacity."""
         found = self._state.queues.get(queue)
         if found is None:
             return False
@@ -359,9 +359,9 @@ class QueueMachine(Machine):
         return parts
 
     def in_flight_messages(self, session: int) -> list[tuple[int, int, int]]:
-        """Return (queue, consumer, message id) of every message in flight to a session.
+        """Return (queue, consumer, message id) for every message in flight to a session.
 
-        Consumer -1 means that the message was fetched, and -2 that its task has started.
+        The consumer is -1 if the message was fetched, and -2 if its task has started.
         """
         found = self._state.sessions.get(session)
         if found is None:

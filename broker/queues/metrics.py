@@ -77,7 +77,7 @@ class QueueCounts:
 
 
 def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[Metric]:
-    """Yield metrics for the node's counters and the queues it leads or keeps in memory."""
+    """Yield metrics from the node's counters and from the queues it leads or keeps in memory."""
     for name, text in _HELP_TEXTS.items():
         if name != "dead_lettered":
             value = float(getattr(counts, name))

@@ -1,4 +1,4 @@
-"""Finds where a queue is stored: on a shard, or in the memory of its owning session's node."""
+"""Finds where a queue is stored: on a shard, or in memory on the owning session's node."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class QueueLocator:
         return {place: tuple(queues) for place, queues in found.items()}
 
     def led_shard_of(self, record: QueueRecord) -> Shard | MemoryShard | None:
-        """Return a queue's shard, or None unless this node leads it or has the queue in memory."""
+        """Return a queue's shard if this node leads it or has the queue in memory, else None."""
         cluster = self._cluster
         if record.shard == MEMORY_SHARD:
             return cluster.memory if self.locate(record) == cluster.node else None

@@ -189,7 +189,7 @@ class Queue(WaitingMessages):
 
     @property
     def dead_letters_rejected(self) -> bool:
-        """Whether messages that the queue's length limits reject are dead-lettered."""
+        """Whether a message is dead-lettered when the queue's length limits reject it."""
         is_wanted = self.settings.overflow == Overflow.REJECT_PUBLISH_DLX
         return is_wanted and self.settings.dead_exchange is not None
 
@@ -330,7 +330,7 @@ class Queue(WaitingMessages):
         return packed
 
     def _dead_letter_if_expired(self, id: int, priority: int) -> bool:
-        """Dead-letter a message that was about to be delivered if it has expired.
+        """Check a message's expiry just before delivery, and dead-letter it if it has expired.
 
         Return whether the message had expired.
         """
@@ -570,13 +570,16 @@ class Queue(WaitingMessages):
 
     @property
     def is_surely_empty(self) -> bool:
-        """Whether the queue is certainly empty. This check is fast, but can miss an empty queue."""
+        """Whether the queue is known to be empty.
+
+        This check is fast, but it can be false even though the queue is empty.
+        """
         return not self.filled and not self.checked_out and self.attributes is None
 
     def mark_revoked(self, ids: Iterable[int]) -> tuple[int, int]:
         """Mark messages as revoked, so that their next consumer finalizes them.
 
-        Return the numbers of waiting and of in-flight messages marked. Call `deliver` afterward.
+        Return (waiting messages marked, in-flight messages marked). Call `deliver` afterward.
         """
         waited = marked = 0
         for id in ids:
@@ -704,7 +707,9 @@ class Queue(WaitingMessages):
         return done
 
     def touch(self) -> None:
-        """Record a use of the queue, which restarts the idle time after which the queue expires."""
+        """Record that the queue was used, which restarts its idle timer and postpones its
+        expiry.
+        """
         self.touched_ms, self.told = self.context.now_ms, False
         self.due_queues.schedule(self.id, self.expires_at())
 

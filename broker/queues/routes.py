@@ -170,7 +170,7 @@ class QueueRoutes:
                 return [plans.Send(place, encode(command))]
 
     def _caller_label(self, caller: plans.Caller) -> str:
-        """Return the caller's user and host name, to record who removed a task."""
+        """Return the caller's user name and host name, for recording who removed a task."""
         record = self._cluster.registry.get(caller.session)
         if record is None:
             return ""

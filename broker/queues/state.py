@@ -51,7 +51,7 @@ class SessionConsumers:
 
 @dataclass(slots=True)
 class ShardQueues:
-    """The state that all queue commands on a shard operate on."""
+    """The state shared by all queue commands on a shard."""
 
     context: Context
     transfers: PendingTransfers = field(default_factory=PendingTransfers)
@@ -89,7 +89,7 @@ class ShardQueues:
         self.keyed.clear()
 
     def process_due(self, limit: int) -> None:
-        """Process about `limit` scheduled or expired messages, leaving the rest for later."""
+        """Process about `limit` messages that are due or expired, leaving the rest for later."""
         due_queues, now = self.due_queues, self.context.now_ms
         due: list[tuple[int, int]] = []
         for uid in due_queues.take(now):

@@ -91,9 +91,9 @@ class QueueViews:
                 return page.view(None)
 
     def find(self, view: View, question: wire.FindQuestion) -> list[tuple[int | str, ...]]:
-        """Return (task key, queue, message id, state) of each message with one of the keys.
+        """Return (task key, queue, message id, state) for each message with a requested task key.
 
-        For a removed message the queue is 0, and the queue name, `Ending` and detail are appended.
+        For a removed message, the queue is 0, and the queue name, `Ending` and detail are appended.
         """
         queues, vhost = view.machine[QueueMachine], question.removed_in
         found: list[tuple[int | str, ...]] = []

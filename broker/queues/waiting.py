@@ -111,7 +111,7 @@ class WaitingMessages:
         self.ensure_attributes().parked[id] = ParkedMessage(priority, deliveries, reason)
 
     def has_deliverable(self) -> bool:
-        """Return whether a ready message is waiting only for consumer capacity."""
+        """Return whether a ready message can be delivered as soon as a consumer has capacity."""
         return self.filled != 0
 
     def take(self) -> tuple[int, int] | None:

@@ -75,7 +75,7 @@ The cost must be limited because every login attempt makes a node compute a hash
 
 
 def cost_error(cost: ScryptCost) -> str:
-    """Return the reason for rejecting a hash with this cost, or "" if the cost is valid."""
+    """Return an error message if the scrypt parameters are invalid, or "" if they are valid."""
     n, r, p = cost.n, cost.r, cost.p
     if (
         n >= LEGACY_COST.n

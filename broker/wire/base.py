@@ -91,7 +91,10 @@ def convert_struct(
 def _field_sources(
     kind: type[msgspec.Struct], source: type, caller: type
 ) -> tuple[tuple[str, bool], ...]:
-    """Return (name, whether it comes from `source`) for each field that `convert_struct` copies."""
+    """Return a (name, flag) pair for each field that `convert_struct` copies.
+
+    The flag is true if the field is copied from `source`, and false if it is copied from `caller`.
+    """
     return tuple(
         (name, hasattr(source, name))
         for name in kind.__struct_fields__

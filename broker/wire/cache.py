@@ -223,7 +223,7 @@ KEY_STEPS: dict[tuple[KeyState, KeyEvent], KeyStep] = {
 
 
 class OwnedChange(IntEnum):
-    """How a session has changed a key that it owns."""
+    """The kind of change that a session has made to a key that it owns."""
 
     NONE = 0
     VALUE = 1
@@ -278,22 +278,22 @@ class Written(NamedTuple):
 
 
 class OnCache(ClientOperation, frozen=True):
-    """Base class of the operations on caches."""
+    """Base class for cache operations."""
 
 
 class OnKey(OnCache, frozen=True):
-    """Base class of the operations on one key."""
+    """Base class for operations on a single cache key."""
 
     cache: str
     key: str
 
 
 class ToCache(Command, frozen=True):
-    """Base class of the commands for caches."""
+    """Base class for cache commands."""
 
 
 class ToKey(ToCache, ClientCommand, frozen=True):
-    """Base class of the commands for one key."""
+    """Base class for commands that apply to a single cache key."""
 
     key: bytes  #: see `placement.cache_key`
 

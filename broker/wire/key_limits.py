@@ -1,9 +1,9 @@
-"""Parsing and validation of a queue's concurrency and rate limits.
+"""Parses and validates a queue's concurrency and rate limits.
 
-argument (policy: without `x-`)      value                          if both are set
-x-running, x-running-per-key         concurrent tasks, at least 1   the smaller
-x-rate, x-rate-per-key               "60/m", "10/5s"; 7 is "7/s"    the slower
-x-rate-margin                        ms, at least 0                 the argument
+    argument (policy: without `x-`)      value                          if both are set
+    x-running, x-running-per-key         concurrent tasks, at least 1   the smaller
+    x-rate, x-rate-per-key               "60/m", "10/5s"; 7 is "7/s"    the slower
+    x-rate-margin                        ms, at least 0                 the argument
 
 Earlier releases accepted these arguments with any value and rejected these policy settings. For
 compatibility, the values are validated only in commands with `has_limits`, and an invalid value in
@@ -66,10 +66,9 @@ class KeyLimits(msgspec.Struct, frozen=True, array_like=True):
     rate_margin: int | None = None  #: in ms; None: see `MARGINS_PER_WINDOW`
 
     def margin_ms(self, rate: Rate | None) -> int:
-        """Return how long after its start a task may still perform the action that is rate limited.
+        """Return how long a started task has to perform its rate-limited action.
 
-        The rate limit's window for the task begins only after this margin, or when the task
-        finishes.
+        The task's rate limit window begins once this margin has elapsed or the task has finished.
         """
         if rate is None:
             return 0

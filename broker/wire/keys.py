@@ -190,7 +190,7 @@ class KeyView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KeysView(msgspec.Struct, frozen=True, kw_only=True):
-    """The fairness keys of a queue, in descending order of ready messages."""
+    """The fairness keys of a queue, sorted by number of ready messages, largest first."""
 
     keys: list[KeyView] = []
     total: int = 0  #: number of keys that the queue tracks

@@ -71,17 +71,17 @@ A very long cycle is truncated to its first members and its last member; see
 
 
 class OnLocks(ClientOperation, frozen=True):
-    """Base class of the operations on locks."""
+    """Base class for lock operations."""
 
 
 class OnDomain(OnLocks, frozen=True):
-    """Base class of the operations on the locks of one domain."""
+    """Base class for lock operations in a single domain."""
 
     domain: str
 
 
 class ToLocks(Command, frozen=True):
-    """Base class of the commands for locks."""
+    """Base class for lock commands."""
 
 
 # --- leases -------------------------------------------------------------------------------

@@ -227,10 +227,10 @@ class Answered(Record, frozen=True, tag=24):
 
 
 class Groups(Record, frozen=True, tag=16):
-    """The members of the groups that the sender leads: (shard, term, version, voters, learners).
+    """Lists the members of each Raft group that the sender leads.
 
-    `version` is the membership version that the group has reached, or 0 while the group is still
-    reconfiguring.
+    Each group is given as (shard, term, version, voters, learners). `version` is the membership
+    version that the group has reached, or 0 while the group is still reconfiguring.
     """
 
     groups: list[tuple[int, int, int, list[int], list[int]]]

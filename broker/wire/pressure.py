@@ -1,4 +1,4 @@
-"""Reports of a node's free disk space and memory, and of what uses the most of each.
+"""Defines the reports that show a node's free disk space and memory, and their largest users.
 
 Nodes exchange these reports, and they appear in the status. Enumerations are sent as plain values
 so that a later version can add members.
@@ -36,7 +36,7 @@ class Level(IntEnum):
 
 
 class Gauge(msgspec.Struct, frozen=True, kw_only=True):
-    """The capacity and free space of one resource of a node, in bytes."""
+    """The total and free bytes of one resource on a node, such as its disk or memory."""
 
     resource: str  #: disk, store or memory
     capacity: int

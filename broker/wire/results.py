@@ -15,11 +15,11 @@ from broker.wire.base import Answer, ClientCommand, ClientOperation, Command, Ke
 
 
 class OnResult(ClientOperation, frozen=True):
-    """Base class of the operations on one result or chord."""
+    """Base class for operations on a single result or chord."""
 
 
 class ToResults(Command, frozen=True):
-    """Base class of the commands for results."""
+    """Base class for result store commands."""
 
 
 # --- values -------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Parsing and validation of queue settings and per-message options.
+"""Parses and validates queue settings and per-message options.
 
 A queue's settings come from its arguments and from the matching policy:
 

@@ -113,10 +113,10 @@ def is_failed_body(sent_ms: int | None, error: str) -> bool:
 
 
 def outcome_of(end: TaskEnd) -> str:
-    """Return one of `STATE_NAMES`, or `CRASHED` if the run's process died and the task runs again.
+    """Return the name of a run's outcome: one of `STATE_NAMES`, or `CRASHED`.
 
-    A crash is stored as a retry with `CRASH_ERROR`, because released nodes and clients cannot
-    decode a new `EndState`.
+    `CRASHED` means that the run's process died and the task will run again. A crash is stored as a
+    retry with `CRASH_ERROR`, because released nodes and clients cannot decode a new `EndState`.
     """
     is_crash = end.state is EndState.RETRY and end.error == CRASH_ERROR
     return CRASHED if is_crash else STATE_NAMES[end.state]

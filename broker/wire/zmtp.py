@@ -158,9 +158,7 @@ class ZmtpDecoder:
 
     @property
     def incomplete_bytes(self) -> int:
-        """The size that the partially received frame will have when complete, or 0 between
-        frames.
-        """
+        """The full size of the frame that is being received, or 0 between frames."""
         return self._wanted if self._body or self._parts else 0
 
     def end(self) -> None:

@@ -44,7 +44,7 @@ _NO_CALLBACKS: Final = b'{"callbacks": null, "errbacks": null, "chain": null, "c
 
 @dataclass(slots=True)
 class _LeaderState:
-    """The progress of finalization on a shard that this node leads. It is not replicated."""
+    """Tracks finalization progress on a shard that this node leads. It is not replicated."""
 
     shard: Shard
     is_busy: bool = False  #: a proposed command has not been applied yet

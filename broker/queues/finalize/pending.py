@@ -207,7 +207,7 @@ class PendingFinalizations:
             self.marked[id] = marked._replace(released_by=session)
 
     def wake(self, id: int, now_ms: int) -> None:
-        """Queue a merged call for a worker, which will check for its result."""
+        """Queue a merged call for a worker, which will check whether the result is available."""
         if self.following.pop(id, None) is not None:
             self.waiting.add(id, cause_at(now_ms, Ending.MERGED))
 

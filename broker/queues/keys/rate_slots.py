@@ -1,4 +1,4 @@
-"""Sliding-window accounting for one rate limit, of a fairness key or of a whole queue.
+"""Enforces a sliding-window rate limit for one fairness key or for a whole queue.
 
 A rate of N starts per window has N slots. Each task uses one slot as follows:
 

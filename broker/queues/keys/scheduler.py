@@ -81,7 +81,7 @@ class InFlightTask:
 
     @property
     def is_open(self) -> bool:
-        """Whether a rate limit is waiting for the task to report its start."""
+        """Whether the task occupies a rate limit slot and has not yet reported its start."""
         return OPEN in (self.for_key, self.for_queue)
 
 
@@ -158,8 +158,10 @@ class FairScheduler:
     # --- ready messages -------------------------------------------------------------------
 
     def start_waiting(self, key: FairnessKey) -> None:
-        """Move a key that is about to get a message to the back of the order, if the key is
-        idle.
+        """Move a key to the back of the scheduling order if the key is idle.
+
+        Call this before the key receives a message. A key is idle if it has no ready messages and
+        no running tasks.
         """
         if not key.filled and not key.running:
             key.turn = self._next_turn()
@@ -222,7 +224,7 @@ class FairScheduler:
         return id
 
     def largest(self, most: int) -> Iterator[FairnessKey]:
-        """Yield up to `most` keys, in descending order of ready messages."""
+        """Yield up to `most` keys, starting with the key that has the most ready messages."""
         return (self.by_number[size & _NUMBER] for size in islice(self.sizes, most))
 
     def keep_only(self, ids: Iterable[int], now: int) -> None:
