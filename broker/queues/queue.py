@@ -707,9 +707,7 @@ class Queue(WaitingMessages):
         return done
 
     def touch(self) -> None:
-        """Record that the queue was used, which restarts its idle timer and postpones its
-        expiry.
-        """
+        """Record that the queue was used, which restarts its idle expiry timer."""
         self.touched_ms, self.told = self.context.now_ms, False
         self.due_queues.schedule(self.id, self.expires_at())
 
