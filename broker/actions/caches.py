@@ -155,7 +155,7 @@ class DeleteKey(Action):
 
 
 def keys_text(seen: CacheView, prefix: str) -> str:
-    """Describe a set of keys by their count, cache name and prefix."""
+    """Format a key count, such as "3 keys in cache 'users'", with the prefix if there is one."""
     count = f"{'more than ' if seen.cut else ''}{seen.keys:,} key{'' if seen.keys == 1 else 's'}"
     that = f" that start with '{printable(prefix)}'" if prefix else ""
     return f"{count} in cache '{printable(seen.cache)}'{that}"

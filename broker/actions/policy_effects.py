@@ -1,4 +1,4 @@
-"""Prediction of how a policy change affects a cluster's queues and exchanges."""
+"""Predicts how a policy change would affect a cluster's queues and exchanges."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def _is_valid(policy: PolicyStatus) -> bool:
 def queues_losing_messages(
     queues: list[QueueStatus], pattern: str, values: dict[str, Any]
 ) -> list[str]:
-    """Return the queues from which a policy's TTL or length limit would drop messages now."""
+    """Return the queues that would immediately lose messages to a policy's TTL or length limit."""
     try:
         matches = Pattern(pattern).matches
     except PatternFault:

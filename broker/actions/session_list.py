@@ -1,4 +1,4 @@
-"""Listing of sessions, with the number of messages and locks that each one holds."""
+"""Lists sessions, with the number of messages and locks that each one holds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parsing of time arguments: `2h`, `13:05`, `yesterday`, `2030-01-31T08:00Z`, `deploy`.
+"""Parses time arguments: `2h`, `13:05`, `yesterday`, `2030-01-31T08:00Z`, `deploy`.
 
 Times without a time zone are UTC, like all times that the commands print.
 """
@@ -105,7 +105,7 @@ def now_ms() -> int:
 
 
 def _deploy_in(text: str) -> str | None:
-    """Return the deploy name in `text`: "" for the latest deploy, None if it names no deploy."""
+    """Return NAME for `deploy:NAME`, "" for `deploy` (the latest one), or None for other text."""
     word, _, name = text.strip().partition(":")
     return name.strip() if word.lower() == DEPLOY else None
 

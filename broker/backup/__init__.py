@@ -1,1 +1,1 @@
-"""Creation, verification and restoration of backups. The commands are in `broker.cli`."""
+"""Creates, verifies and restores backups. The commands are in `broker.cli`."""

@@ -118,7 +118,7 @@ def verify_backup(file: Path, say: Callable[[str], None]) -> BackupSummary:
 def fetch_parts(
     source: PartSource, add: Callable[[Any], None], say: Callable[[str], None]
 ) -> BackupEnd:
-    """Fetch all data for a backup, and return the record that says where each shard ends.
+    """Fetch all data for a backup, and return the final record with each shard's cut-off.
 
     Each round catches up with the leaders of all shards, so anything that happened before a round
     is present in every shard after that round. The last three rounds therefore define a consistent

@@ -1,4 +1,4 @@
-"""Creation of a new node's data directory from the shards in a backup.
+"""Creates a new node's data directory from the shards in a backup.
 
 The files are written to a subdirectory and moved into place once they are complete.
 """
@@ -98,7 +98,7 @@ def write_shards(
     cluster: RestoredCluster,
     say: Callable[[str], None],
 ) -> None:
-    """Write the shards of which this node has a replica."""
+    """Write the shards that have a replica on this node."""
     for number, members in voters(config).items():
         _install(store, backup, cluster.shards[number], Membership(tuple(sorted(members))), say)
 

@@ -1,4 +1,4 @@
-"""Reconstruction of a new cluster's state from the contents of a backup.
+"""Builds the state of a new cluster from a backup.
 
 For each shard, this module loads the checkpoint and replays the log entries that follow it. It then
 closes all sessions and takes a snapshot that omits the old cluster's members.

@@ -43,7 +43,10 @@ class Disk(NamedTuple):
 
 
 class ShardReplica(NamedTuple):
-    """One disk's replica of a shard. Replicas compare by term and last index; greater is better."""
+    """One disk's replica of a shard.
+
+    Replicas are ordered by term and then by last index, so the most up-to-date one sorts last.
+    """
 
     term: int  #: term of the last entry
     last: int

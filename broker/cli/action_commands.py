@@ -1,4 +1,4 @@
-"""Generation of commands from actions, whose fields become arguments and options.
+"""Generates commands from actions. An action's fields become arguments and options.
 
 A command asks for confirmation if its action requires it and --yes was not given. It then performs
 the action and prints the report as text or JSON. With --dry-run, it only prints the action's plan.

@@ -1,12 +1,12 @@
-"""Discovery of a node's HTTP port from its client port, and vice versa.
+"""Discovers a node's HTTP port from its client port, and vice versa.
 
 This lets every command accept any address of a cluster:
 
     raftmq://host:port    the client port, on which the node reports its HTTP port
     http://host:port      the HTTP port, whose status page includes the client port
 
-`raftmqs://` and `https://` are the TLS variants. If a URL has the wrong one of the two ports, the
-commands detect this and use the other.
+`raftmqs://` and `https://` are the TLS variants. If a URL's port does not match its scheme, the
+commands detect this and use the node's other port.
 """
 
 from __future__ import annotations
@@ -352,7 +352,7 @@ def _probe_client_port_tls(node: str, trust: TlsFiles, told_s: float) -> tuple[s
 
 
 def _probe_frame() -> bytes:
-    """Return an invalid handshake frame. A node's rejection of it includes its HTTP address."""
+    """Return an invalid handshake frame. A node includes its HTTP address when rejecting it."""
     from broker.protocol import Hello, encode_operations
 
     return encode_operations(0, [Hello(0, 0, b"", "/", "", {}, 0, {})])

@@ -1,4 +1,4 @@
-"""Client sessions for commands, with errors converted into one-line messages with advice."""
+"""Opens client sessions for commands, and turns errors into one-line messages with advice."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def _advice(error: RaftMQError) -> str:
 
 
 def _listing_hint(text: str) -> str:
-    """Return a hint on how to list the kind of object that an error message mentions."""
+    """Suggest a command that lists objects of the kind mentioned in an error message."""
     if "to no queue" in text:
         return "; run `raftmq exchange bindings` to list the bindings"
     found = re.search(r"\b(queue|exchange|policy) '", text)

@@ -1,4 +1,4 @@
-"""Contexts, which are saved names for clusters, and resolution of each command's address.
+"""Manages contexts (named cluster addresses) and resolves the address that a command uses.
 
 A command uses the first of these that is set: --url, --context, RAFTMQ_CONTEXT, RAFTMQ_URL, and the
 context selected with `raftmq context use`. The default is localhost.

@@ -1,4 +1,4 @@
-"""Support for common options before the command name, by moving them after it.
+"""Allows common options before the command name by moving them after it.
 
 For example, `raftmq --context prod queue show celery` is rewritten to `raftmq queue show --context
 prod celery`. The command itself then parses the options, and reports the usual error for an option

@@ -1,4 +1,4 @@
-"""Loading of settings from the environment and the `.env` file before a command runs.
+"""Loads settings from the environment and the `.env` file before a command runs.
 
 `load_settings` leaves the valid settings in `os.environ` and prints a warning for each of the
 others. This happens only for commands that read settings, so `--help` and `--version` always work.

@@ -1,4 +1,4 @@
-"""Decoding of JSON values given on the command line."""
+"""Decodes JSON values given on the command line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options for selecting messages, and the shared flow of commands that change them."""
+"""Options for selecting messages, and logic shared by the commands that change messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Current locations of manual pages and sections that earlier releases referred to.
+"""Maps the manual pages and sections of earlier releases to their current locations.
 
 Older nodes and deployed alerting rules still print these names, so `raftmq manual` accepts them.
 """

@@ -1,4 +1,4 @@
-"""Parsing of `name=value` pairs for policy settings and for queue and exchange arguments."""
+"""Parses `name=value` pairs for policy settings and for queue and exchange arguments."""
 
 from __future__ import annotations
 

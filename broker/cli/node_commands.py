@@ -1,4 +1,4 @@
-"""Generation of commands from node actions, which are posted to any node over HTTP.
+"""Generates commands from node actions. Each command posts an HTTP request to any node.
 
 A command asks for confirmation if its action requires it and --yes was not given. It then posts the
 request and prints the node's response. With --dry-run, it only prints the action's plan.

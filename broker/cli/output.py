@@ -147,7 +147,7 @@ class Group(click.Group):
         self._replacements[name] = replacement
 
     def suggestions(self) -> dict[str, str]:
-        """Map each visible or replaced command name to the command that should be suggested."""
+        """Map each command name to the command to suggest: the same one, or its replacement."""
         visible = {name: name for name, command in self.commands.items() if not command.hidden}
         return visible | self._replacements
 
@@ -253,7 +253,7 @@ def _close(clients: dict[str, Client]) -> None:
 
 
 def is_interval(word: str) -> bool:
-    """Return whether the word after `--watch` is its value rather than an argument."""
+    """Return whether the word after `--watch` is a refresh interval rather than an argument."""
     return _INTERVAL.fullmatch(word) is not None
 
 

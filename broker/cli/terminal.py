@@ -1,4 +1,4 @@
-"""Safe printing of text that may contain untrusted names, such as those of queues and tasks."""
+"""Safely prints text that may contain untrusted input, such as queue and task names."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Import and export of definitions files in the RaftMQ and RabbitMQ formats."""
+"""Imports RaftMQ and RabbitMQ definitions files, and exports them in RaftMQ's format."""

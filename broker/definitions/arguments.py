@@ -1,4 +1,4 @@
-"""Lossless export and import of queue, exchange and binding arguments.
+"""Exports and imports queue, exchange and binding arguments without losing data.
 
 Cluster listings truncate long, nested and binary arguments, so an export also requests the full
 values with an `Inspect` operation. If JSON cannot represent a value, the definitions file contains

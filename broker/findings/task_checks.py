@@ -54,7 +54,7 @@ class TaskWarning(NamedTuple):
 
 
 def failing_share(task: TaskStatus, now_ms: int) -> float:
-    """Return the fraction of a task's runs that fail, or 0 if too few fail to warrant a warning."""
+    """Return a task's failure rate as a fraction, or 0 if it does not warrant a warning."""
     if task.failing_since_ms is None:
         return 0.0
     if task.failed >= FAILED_LEAST and task.failed * FAILING_SHARE >= task.ended:
@@ -64,7 +64,7 @@ def failing_share(task: TaskStatus, now_ms: int) -> float:
 
 
 def slowdown(task: TaskStatus) -> float:
-    """Return how many times slower than usual a task runs, or 0 if it warrants no warning."""
+    """Return the ratio of a task's recent to usual run time, or 0 if no warning is needed."""
     if min(task.timed, task.usual_timed) < TIMED_LEAST:
         return 0.0
     mean_s, usual_s = task.ran_s / task.timed, max(task.usual_ran_s / task.usual_timed, 1e-6)
@@ -72,12 +72,12 @@ def slowdown(task: TaskStatus) -> float:
 
 
 def crash_loop_size(task: TaskStatus) -> int:
-    """Return the number of a task's recent crashes, or 0 if too few to warrant a warning."""
+    """Return how many times a task crashed recently, or 0 if that does not warrant a warning."""
     return task.crashed if task.crashed >= CRASHES_LEAST else 0
 
 
 def retry_storm_size(task: TaskStatus) -> int:
-    """Return the number of a task's recent retries, or 0 if too few to warrant a warning."""
+    """Return how many times a task retried recently, or 0 if that does not warrant a warning."""
     return task.retried if task.retried >= max(RETRIES_LEAST, RETRIES_PER_END * task.ended) else 0
 
 

@@ -106,7 +106,7 @@ def limit_usage(status: NodeStatus) -> dict[str, int]:
 
 
 def _limit_usage_expression() -> str:
-    """Return the PromQL expression for the used fraction of each cluster limit."""
+    """Return the PromQL expression for how much of each cluster limit is used, as a fraction."""
     return " or ".join(
         f'{count} / on (job) group_right max by (job, limit) (raftmq_limit{{limit="{name}"}})'
         for name, (_, count) in _LIMITED.items()

@@ -23,7 +23,7 @@ SHARE: Final = 0.05
 
 
 def cache_time_s(cost_s: float, from_s: float) -> float:
-    """Return how many seconds to cache a result that took `cost_s` of CPU time to compute.
+    """Return how long to cache a result, in seconds, given its CPU cost `cost_s`.
 
     Return 0 unless the cost exceeds the threshold `from_s`.
     """

@@ -1,4 +1,4 @@
-"""A pool of cluster clients for HTTP handlers, with one per user and virtual host.
+"""A pool of cluster clients for HTTP handlers, with one client per user and virtual host.
 
 Clients are created on first use.
 """

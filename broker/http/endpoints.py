@@ -201,7 +201,7 @@ class Endpoint(NamedTuple):
 
     @property
     def is_node_level(self) -> bool:
-        """Whether this is a node-level route, which requires its role in all virtual hosts."""
+        """Whether the route is node-level, so the user needs its role in all virtual hosts."""
         return bool(self.role) and not self.needs_client
 
     @property

@@ -1,4 +1,4 @@
-"""HTTP handlers that count messages by group, count dead letters and list scheduled messages."""
+"""HTTP handlers for grouped message counts, dead letter counts and scheduled messages."""
 
 from __future__ import annotations
 

@@ -123,7 +123,7 @@ def measure(counters: Counters, status: Callable[[], NodeStatus]) -> Measurement
 
 
 class _ThrottledSamples(list[Sample]):
-    """A list of samples that pauses iteration after every `SAMPLES_AT_ONCE` items."""
+    """A list of samples whose iterator pauses after every `SAMPLES_AT_ONCE` items."""
 
     def __init__(self, samples: Iterable[Sample], rest: Callable[[], None]) -> None:
         super().__init__(samples)

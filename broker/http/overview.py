@@ -176,7 +176,7 @@ class ClusterHandlers:
         return [queue for queue in self.snapshot().status.queues if is_visible(sees, queue.vhost)]
 
     def session_info(self, session: int) -> dict[str, Any]:
-        """Return the status information that a session, such as a Celery worker, reported."""
+        """Return the status that a session's client, such as a Celery worker, has reported."""
         return next(
             (each.info for each in self.snapshot().status.sessions if each.id == session), {}
         )

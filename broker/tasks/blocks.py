@@ -1,4 +1,4 @@
-"""Packing of task history rows into blocks, with summaries that let searches skip them.
+"""Packs task history rows into blocks, with summaries that let searches skip blocks.
 
     value     zlib of msgpack [EndedTask, ...]
     summary   msgpack [kinds, prints, causes, masks_ids]
@@ -141,7 +141,7 @@ def _causes(rows: list[EndedTask]) -> bytes:
 
 
 def with_masked_ids(packed: bytes) -> bytes:
-    """Mask random IDs in the causes of a block that an earlier release wrote."""
+    """Mask random IDs in a block's failure causes, which earlier releases stored unmasked."""
     causes: dict[Kind, dict[tuple[str, str], FailureCause]] = {}
     for kind, failure in decode_causes(packed):
         failure.cause = mask_random_ids(failure.cause)

@@ -1,4 +1,4 @@
-"""Derivation of failure causes: error messages with their numbers and IDs masked."""
+"""Derives failure causes, which are error messages with their numbers and IDs masked."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def plain_cause_of(end: TaskEnd) -> str:
 
 
 def mask_random_ids(cause: str) -> str:
-    """Mask IDs such as the one in `req_hKKb3Kks` in a cause whose numbers are already masked.
+    """Mask random IDs, as in `req_hKKb3Kks`. Numbers in `cause` must already be masked.
 
     This is a separate pass so that it also works on causes in blocks from earlier releases.
     """

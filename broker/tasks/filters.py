@@ -1,4 +1,4 @@
-"""Matching of task history rows and block summaries against a search filter."""
+"""Matches task history rows and block summaries against a search filter."""
 
 from __future__ import annotations
 

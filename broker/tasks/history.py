@@ -1,10 +1,11 @@
-"""A shard's task history: a row per finished run, with older rows packed into log blocks.
+"""A shard's task history, with one row per finished run. Older rows are packed into blocks.
 
     numbers     1 ...                                      first ...
     rows        (deleted)   [ block ] [ block ] [ block ]  row row row row   (in memory)
                   HistoryTrim ^                  HistorySeal ^
 
-The state holds only 40 bytes per block: its log position, first row number, time range and size.
+Blocks are stored in the log. The state holds only 40 bytes per block: its log position, first row
+number, time range and size.
 """
 
 from __future__ import annotations

@@ -183,7 +183,7 @@ class TaskMachine(Machine, TaskLedger):
     def _evict_deploy(self) -> None:
         """Drop a deploy marker if there are too many.
 
-        The oldest marker of the virtual host with the most markers is dropped.
+        The virtual host that has the most markers loses its oldest one.
         """
         deploys = self.deploys
         if not self._limits_per_vhost:

@@ -1,4 +1,4 @@
-"""Maintenance of the task history and statistics, which runs on each shard's leader.
+"""Maintains the task history and statistics. This runs on each shard's leader.
 
 When enough history rows or time slices of statistics have accumulated in memory, the leader packs
 them and proposes a `HistorySeal` or `NumbersSeal`, one per loop iteration. When the history is too
@@ -93,7 +93,7 @@ def page_for(vhost: str, closed: list[Closed]) -> bytes:
 
 
 def trim(cluster: Cluster, *, share: float = 0) -> None:
-    """Propose deleting history that exceeds the limits, in the shards that this node leads.
+    """Propose trimming the history to its limits in each shard that this node leads.
 
     Args:
         share: Fraction of the history to delete even if it is within the limits. This is used

@@ -1,4 +1,4 @@
-"""Routing of task operations: validation, fan-out to the shards, and merging of responses."""
+"""Validates task operations, fans them out to the shards, and merges the responses."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class TaskRoutes:
         return [plans.Send(shard, encode(convert_struct(wire.RunRecord, operation, caller)))]
 
     def _cursors(self, after: tuple[int, ...]) -> dict[int, int]:
-        """Return the position at which a search resumes in each shard that has more rows."""
+        """Return the position at which to resume the search, for each shard that has more rows."""
         if after and len(after) != len(self._shards):
             plans.reject_if(
                 "`after` must be the `next` value from an earlier response of this cluster"

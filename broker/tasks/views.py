@@ -90,7 +90,7 @@ class TaskViews:
         return [each for each in reversed(deploys) if each.vhost == question.vhost]
 
     def size(self, view: View, question: VhostQuestion) -> wire.HistorySize:
-        """Return the total size of a shard's history for all virtual hosts.
+        """Return the size of a shard's history, summed over all virtual hosts.
 
         The retention limits in the result are meaningful only for shard 0, which stores them.
         """

@@ -1,4 +1,4 @@
-"""Construction of Celery task messages from a name and arguments, or from a stored result."""
+"""Builds Celery task messages from a name and arguments, or from a stored result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Retrying a single task by ID, for `raftmq task retry ID` and the HTTP API.
+"""Retries a single task by ID, for `raftmq task retry ID` and the HTTP API.
 
 If the task history has a failed run of the task, that run is retried at most once, as in a bulk
 retry. Otherwise, or with `force`, every call sends a new task, which is built from the stored

@@ -1,4 +1,4 @@
-"""The filters for task runs that all history commands and endpoints share."""
+"""Filters for task runs, shared by all history commands and endpoints."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ TaskName = Annotated[
 
 
 class RunFilters(Action, kw_only=True):
-    """Base class of actions on the runs that match all given filters."""
+    """Base class for actions that select task runs with filters. A run must match all of them."""
 
     since: Since = ""
     until: Until = ""

@@ -1,7 +1,8 @@
-"""The `raftmq bench` command, which measures publish and delivery throughput and latency.
+"""The `raftmq bench` command, which measures throughput and latency.
 
-Publishers and consumers are threads in this process, each with its own client. Every message starts
-with its publish time, from which the consumer computes the delivery latency.
+Publishing and delivery are measured separately. Publishers and consumers are threads in this
+process, each with its own client. Every message starts with its publish time, from which the
+consumer computes the delivery latency.
 """
 
 from __future__ import annotations

@@ -235,7 +235,7 @@ def describe(seen: DoctorReport) -> str:
 
 
 def _space_tables(nodes: Mapping[str, NodeStatus]) -> list[str]:
-    """Format tables of each node's free resources, and of the fullest node's storage usage."""
+    """Format two tables: each node's free resources, and what the fullest node stores."""
     rows = [
         (name, each.resource, bytes_text(each.free), bytes_text(each.capacity), _level_text(each))
         for name, status in sorted(nodes.items())
@@ -255,7 +255,7 @@ def _level_text(gauge: Gauge) -> str:
 
 
 def _sync_ms(status: NodeStatus) -> float:
-    """Return a node's current fsync latency, or a 5-minute mean if it runs an earlier version."""
+    """Return a node's current fsync latency. Earlier versions report only a 5-minute mean."""
     return status.signs.write_ms or status.signs.commit_ms
 
 

@@ -300,7 +300,7 @@ def _fetch_status(name: str, url: str) -> QueueStatus:
 
 
 def _ready_text(seen: QueueStatus) -> str:
-    """Describe the messages that an unfiltered purge would remove, from the queue's counters."""
+    """Describe what an unfiltered purge would remove, based on the queue's message counts."""
     messages = "1 ready message" if seen.ready == 1 else f"{seen.ready:,} ready messages"
     rest = f" ({seen.scheduled:,} scheduled for later will be kept)" if seen.scheduled else ""
     return f"{messages} in queue '{seen.name}'{rest}"

@@ -239,7 +239,7 @@ class LocalCluster:
 
 
 def free_ports(count: int) -> int:
-    """Return a base port at which all ports of a `LocalCluster` with `count` nodes are free.
+    """Return a base port such that all ports of a `count`-node `LocalCluster` are free.
 
     The ports are below the kernel's ephemeral range. Otherwise, a client that reconnects to a
     stopped node could be assigned that node's port and connect to itself. The search starts at an

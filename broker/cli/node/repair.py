@@ -178,7 +178,7 @@ class NodeRepair:
         self._say(f"body {id} of group {group}: not repaired: {why}{self._unreachable_note()}")
 
     def _fetch(self, node: str, group: int, indices: list[int], copies: dict[int, Entry]) -> None:
-        """Fetch from a peer the entries that are not yet in `copies`."""
+        """Ask a peer for the entries that are not yet in `copies`, and add those that it sends."""
         wanted = [index for index in indices if index not in copies]
         while wanted:
             part = self._ask(node, group, wanted[:PAGE], [])

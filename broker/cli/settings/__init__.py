@@ -1,1 +1,1 @@
-"""Parsing of settings from options, environment variables and `.env` files."""
+"""Parses settings from options, environment variables and `.env` files."""

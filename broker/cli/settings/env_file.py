@@ -1,4 +1,4 @@
-"""Reading of `.env` files, including detection of lines that are probably mistakes.
+"""Reads `.env` files and detects lines that are probably mistakes.
 
 The file is often shared with a whole project, so only the RaftMQ lines must be valid. A line that
 resembles a setting but is not one is reported as an `IgnoredSetting`, with its location but not

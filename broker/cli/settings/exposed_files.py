@@ -1,4 +1,4 @@
-"""Detection of world-readable files that contain secrets."""
+"""Detects world-readable files that contain secrets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generation of command-line options and environment variables for node settings.
+"""Generates command-line options and environment variables for node settings.
 
 Every `Config` field gets both. For example, `tick_ms` becomes `--tick-ms` and `RAFTMQ_TICK_MS`.
 """
@@ -63,7 +63,7 @@ class _Integer(click.types.IntParamType):
 
 
 class _Setting(NodeSetting):
-    """A node option that names its environment variable in errors, but not in the help."""
+    """A node option whose environment variable is shown in errors but not in the help."""
 
     def get_error_hint(self, *context: Any) -> str:
         return f"{super().get_error_hint(*context)} (env var: {variable(self.name or '')!r})"

@@ -148,7 +148,7 @@ class ScheduleReader:
 
 
 def _entry(name: str, entry: DescribedEntry, record: Record, overdue_ms: int) -> EntryView:
-    """Build the view of an entry, which is overdue if it was due before `overdue_ms`."""
+    """Build the view of a periodic task. It is overdue if it was due before `overdue_ms`."""
     next_us = record.next_us
     if not next_us and record.due_us and entry.every_us:
         next_us = record.due_us + entry.every_us

@@ -274,7 +274,10 @@ class TimelineBuilder:
         return self._timeline(sentence, task=task, before=before, header=header, parents=parents)
 
     def _predecessors(self, leads: list[Trace]) -> list[TaskLine]:
-        """Return the preceding tasks that have not succeeded, or the latest one if all have."""
+        """Return the preceding tasks that have not succeeded.
+
+        If all of them have succeeded, return only the latest one.
+        """
         if not leads:
             return []
         newest = leads[0]

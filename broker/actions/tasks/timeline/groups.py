@@ -1,4 +1,4 @@
-"""Collection of a group's members (its parts) and of the progress of its chord.
+"""Collects a group's members (its parts) and tracks the progress of its chord.
 
     task history         parts that have finished
     queues               parts that are waiting, running or dead-lettered
@@ -139,9 +139,7 @@ class GroupCollector:
                     self._ids = list(dict.fromkeys(_ids_in(results)))
 
     def _read_history(self) -> int:
-        """Read the group's finished runs, and return the time at which the next read should
-        start.
-        """
+        """Read the group's finished runs, and return the start time for the next read."""
         runs = self._past.runs(TaskFilter(leads_to=self._id), RUNS_MAX)
         self._add(runs.traces)
         self._has_all_runs = runs.is_complete
@@ -190,7 +188,7 @@ class GroupCollector:
                 self._note_body(followers_in({"chord": body}, self._id))
 
     def _fetch_missing(self) -> None:
-        """Look up by ID the tasks that should have a message or result but were not found."""
+        """Search the queues by task ID for parts and steps whose messages have not been found."""
         missing = [line for line in self._parts() if line.state in _OPEN]
         ids = dict.fromkeys(line.task_id for line in missing)
         for trace in current_traces(self._traces).values():
@@ -250,7 +248,7 @@ class GroupCollector:
     # --- counting -------------------------------------------------------------------------
 
     def _part_of_step(self, trace: Trace) -> Follower | None:
-        """Return the group member that ends the chain to which a task belongs, or None."""
+        """Return the group member that is the last task in this task's chain, or None."""
         for each in trace.followers:
             if each.header_id == self._id or each.task_id in self._later:
                 return None

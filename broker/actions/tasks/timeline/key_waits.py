@@ -1,4 +1,4 @@
-"""Explanations of which hold or limit is delaying a ready message (see `broker/queues/keys/`)."""
+"""Explains which hold or limit is delaying a ready message (see `broker/queues/keys/`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LOOKUPS_MAX: Final = 50
 
 
 class KeyWaits:
-    """A per-request cache of the state of each queue's fairness keys."""
+    """Caches the state of each queue's fairness keys for the duration of one request."""
 
     def __init__(self, client: Client) -> None:
         self._client = client

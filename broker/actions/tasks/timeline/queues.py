@@ -50,7 +50,7 @@ class Window(NamedTuple):
 
 
 class PartialScan(NamedTuple):
-    """An incomplete scan of a queue's messages in one state."""
+    """A queue scan that stopped before it had read all messages in the given state."""
 
     queue: str
     state: str
@@ -188,13 +188,13 @@ class QueueReader:
 
 
 def _count(queue: QueueStatus, state: str) -> int:
-    """Estimate how many messages a queue will have in a state when the scan reaches it."""
+    """Estimate how many of a queue's messages will be in `state` when the queue is scanned."""
     moving = queue.consumers and queue.ready if state == "checked_out" else 0
     return int(getattr(queue, state) or moving)
 
 
 def find_largest(first: int, first_behind: Callable[[int], int | None]) -> int:
-    """Find the largest number in a set that can only be queried for the next larger number.
+    """Find the largest number in a set, using only lookups of the next larger member.
 
     The search takes growing steps and then bisects, so the number of queries is logarithmic in the
     distance from `first` to the result.

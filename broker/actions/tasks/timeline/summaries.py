@@ -67,7 +67,7 @@ def duration_text(ms: float) -> str:
 
 
 def error_text(line: TaskLine) -> str:
-    """Return a run's error or the reason for its final state as one short line, or ""."""
+    """Return a one-line summary of a run's error or of why the run ended, or ""."""
     return truncate_text(
         ": ".join(filter(None, (line.error, " ".join(line.message.split())))), ERROR_MAX
     )

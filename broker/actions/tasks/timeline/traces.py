@@ -1,4 +1,4 @@
-"""Conversion of history rows, messages and stored results into a common form, the `Trace`."""
+"""Converts history rows, messages and stored results into a common form, the `Trace`."""
 
 from __future__ import annotations
 
