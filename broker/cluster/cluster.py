@@ -204,7 +204,7 @@ class Cluster:
         return self.lacks(NEWEST) == NOT_FINALIZED
 
     def outdated_node(self, feature: Feature) -> str:
-        """Return an error that names a node that may lack a feature, or "" if all nodes have it."""
+        """Return an error naming a node that may lack a feature, or "" if all nodes support it."""
         for node in self.listed_nodes():
             peer = self.peers.get(node.name)
             if node.name == self.node or (peer is not None and peer.features >= feature):
@@ -339,7 +339,7 @@ class Cluster:
         return [node for node in self.live_nodes() if raft_id(node) in voters]
 
     def led_shard(self, number: int) -> Shard | None:
-        """Return a shard if this node is its leader, even if it is not ready to serve it yet."""
+        """Return the shard if this node leads it, even if it is not in service yet, or None."""
         shard = self.shards.get(number)
         return shard if shard is not None and shard.raft.role is Role.LEADER else None
 

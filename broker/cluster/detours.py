@@ -73,7 +73,7 @@ class Detours:
         return None
 
     def frames(self) -> list[tuple[str, bytes]]:
-        """Pass the frames for peers whose direct link is broken to the nodes that relay them.
+        """Hand frames to their relay nodes for each peer whose direct link is broken.
 
         Return the probe frames to send over the broken links.
         """

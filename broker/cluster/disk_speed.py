@@ -48,7 +48,7 @@ class DiskSpeed:
     """Tracks recent write latency and derives whether the disk is slow or stalled."""
 
     def __init__(self, thread_us: int) -> None:
-        """Set the write latency, `thread_us`, at which writes move to a background thread.
+        """Create the tracker. Writes move to a background thread at a latency of `thread_us`.
 
         See `Config.write_thread_us`.
         """

@@ -105,7 +105,10 @@ class FounderAgreement:
         )
 
     def _compare(self, node: str, limits: Mapping[str, int]) -> None:
-        """Record the limits that differ on `node`. This is not fatal, as limits can be changed."""
+        """Record which of `node`'s limits differ from this node's.
+
+        A mismatch is not fatal, because limits can be changed later.
+        """
         for name, own in self._limits.items():
             if limits.get(name, own) != own:
                 self._other_limits[name] = (

@@ -30,7 +30,7 @@ _FOUND = "regained contact with the leader of shard 0"
 
 
 class LeadershipHandover:
-    """Transfers leadership when this node is stopping, drained, isolated or has a slow disk."""
+    """Transfers leadership when this node is stopping, drained or isolated, or its disk is slow."""
 
     def __init__(self, cluster: Cluster, leadership: ShardLeadership) -> None:
         self._cluster, self._leadership = cluster, leadership

@@ -12,7 +12,7 @@ from broker.protocol import Resync, encode_answer
 
 
 class Leaders:
-    """The last node that announced itself as the leader of each shard, which may be this node."""
+    """Records which node, possibly this one, last announced itself as each shard's leader."""
 
     def __init__(self, tell_clients: Callable[[bytes], None]) -> None:
         """`tell_clients` broadcasts an encoded response to all clients of this node."""
@@ -39,7 +39,9 @@ class Leaders:
             self._resync(shard, term)
 
     def resync_led_by(self, node: str) -> None:
-        """Ask clients to resync with every shard led by a node from which a frame was lost."""
+        """Ask clients to resync with the shards that `node` leads, as one of its frames was
+        lost.
+        """
         for shard, (term, leader) in self._terms.items():
             if leader == node:
                 self._resync(shard, term)

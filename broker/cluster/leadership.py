@@ -61,7 +61,7 @@ class ShardLeadership:
         self._send_leads(led, busy_ms)
 
     def excuse_busy_peers(self) -> None:
-        """Tell Raft that peers are alive while they are in a busy period that they announced."""
+        """Report peers to Raft as alive for as long as they said they would be busy."""
         cluster = self._cluster
         for peer in cluster.peers.values():
             if cluster.now_ms < peer.busy_until_ms:

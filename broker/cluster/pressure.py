@@ -77,7 +77,7 @@ def scarcity(gauge: Gauge) -> tuple[int, float]:
 
 
 def size_in(resource: str, usage: Usage) -> int:
-    """Return the bytes of `resource` (disk space or memory) that a queue or other object uses."""
+    """Return how many bytes of `resource` (disk space or memory) a queue or other object uses."""
     return usage.memory if resource == MEMORY else usage.bytes
 
 

@@ -66,7 +66,7 @@ def _bindings(topology: Topology, vhost: str) -> Iterator[BindingStatus]:
 
 
 def _whole_arguments(topology: Topology, vhost: str) -> Iterator[WholeArguments]:
-    """Yield the full arguments of each declaration that other listings show in shortened form."""
+    """Yield a declaration's full arguments wherever other listings show them shortened."""
     declared: list[tuple[str, tuple[str, ...], c.Arguments | None]] = [
         ("exchange", (each.name,), each.arguments) for each in topology.exchanges(vhost)
     ]

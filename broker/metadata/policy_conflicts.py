@@ -33,7 +33,7 @@ class Resource(NamedTuple):
 
 
 class PolicyConflict(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of a policy that have no effect on queues or exchanges that it matches."""
+    """Policy settings that have no effect on certain matching queues or exchanges."""
 
     vhost: str
     policy: str
@@ -117,7 +117,7 @@ class PolicyResolver:
 
 
 def _conflicts_on(resource: Resource, policies: Sequence[PolicyStatus]) -> Iterator[PolicyConflict]:
-    """Yield the conflicts among the policies that match a resource, which are in rank order."""
+    """Yield the conflicts on one resource, given its matching policies in order of precedence."""
     for policy in policies:
         winner = policies[0]
         settings = {

@@ -279,9 +279,10 @@ class VirtualHost:
         return 1
 
     def remove(self, target: Destination) -> int:
-        """Remove an exchange and its bindings, or a queue's bindings. Return the binding count.
+        """Remove an exchange with its bindings, or only the bindings if `target` is a queue.
 
-        Auto-delete exchanges that lose their last binding are removed too.
+        Auto-delete exchanges that lose their last binding are removed too. Return the number of
+        bindings removed.
         """
         bindings = 0
         waiting = [target]

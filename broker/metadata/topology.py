@@ -124,7 +124,7 @@ class Topology:
         routing_key: str,
         headers: routing.Headers = metadata_headers.no_headers,
     ) -> tuple[routing.Target, ...] | None:
-        """Return (shard, queue ID) for each receiving queue, or None if the exchange is missing.
+        """Return (shard, queue ID) for each destination queue, or None if the exchange is missing.
 
         `headers` returns the message's headers and is called only if a headers exchange is reached.
         """

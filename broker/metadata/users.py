@@ -30,7 +30,7 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AccessState(msgspec.Struct, frozen=True, array_like=True):
-    """The checkpoint form of the users."""
+    """The user list and the security switch, as stored in a checkpoint."""
 
     users: list[UserRecord] = []
     on: bool = False

@@ -407,7 +407,7 @@ def expected_name(host: str) -> str:
 
 
 def fault_message(texts: Mapping[Fault, str], fault: TlsFault, *, told: bool, **names: str) -> str:
-    """Return the message in `texts` for a TLS failure, falling back to that of `Fault.OTHER`.
+    """Look up the message for a TLS failure in `texts`, defaulting to the `Fault.OTHER` entry.
 
     `told` is true if `texts` describes faults that the other side detected, and false if it
     describes faults detected locally.

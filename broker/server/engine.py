@@ -308,7 +308,7 @@ class Engine:
         return left_ms if left_ms < self._config.tick_ms else None
 
     def pass_time(self, unix_ms: int) -> None:
-        """Have the next loop iteration process shard timers that expired since the last tick."""
+        """Make the next loop iteration fire the shard timers that expired since the last tick."""
         self._cluster.idle = False
         self._clock.update(unix_ms)
         self._upkeep.timekeeper.tick()

@@ -39,7 +39,7 @@ class FollowerFastPath:
         return shard.number != TOPOLOGY and not shard.serving_term and not shard.receiving
 
     def begin(self) -> list[tuple[Shard, Ready]]:
-        """Start an iteration. Return the work for the fast path, or [] if a full one is needed."""
+        """Start an iteration. Return the fast path's work, or [] if a full iteration is needed."""
         cluster = self._cluster
         appended, cluster.appended = cluster.appended, {}
         if not (cluster.idle and appended) or self._bytes >= APPLY_LATER_BYTES:

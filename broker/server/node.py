@@ -180,7 +180,7 @@ class Node:
         self._guard = _Guard(self._stop_on_error)
 
     async def run(self) -> int:
-        """Serve until SIGTERM or SIGINT (exit code 0), or a disk or internal error (1)."""
+        """Serve until stopped. Return 0 on SIGTERM or SIGINT, or 1 on a disk or internal error."""
         self._loop = loop = asyncio.get_running_loop()
         self._exit = loop.create_future()
         self._thread = WriteThread(loop, self._finish_background_write, self._stop_on_error)

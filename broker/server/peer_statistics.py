@@ -37,7 +37,7 @@ A node in a crash loop adds one per restart.
 
 
 class PeerStatistics:
-    """Copies of the statistics of other nodes and of this node's earlier processes."""
+    """Keeps copies of the statistics recorded by other nodes and by this node before a restart."""
 
     def __init__(
         self, cluster: Cluster, ask_nodes: Callable[[str, Callable[[NodeReport], None]], None]

@@ -136,7 +136,7 @@ class ResourceMonitor:
         return max(0.0, write_s - self._count_throttling())
 
     def _count_throttling(self) -> float:
-        """Return the seconds for which the node was throttled since the last call."""
+        """Return how many seconds the node has spent CPU-throttled since the last call."""
         before, self._throttled_s = self._throttled_s, throttled_seconds(self._throttling_files)
         seconds = 0.0 if before is None else max(0.0, self._throttled_s - before)
         self._engine.counters.cpu_throttled_seconds += seconds

@@ -55,7 +55,7 @@ HISTORY_SHARE: Final = 0.1
 
 
 def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
-    """Return the fraction of each kind of expendable data to delete to free the given resource."""
+    """Return how much expendable data to delete, as a fraction per kind, to free a resource."""
     if gauge.resource == MEMORY:
         return _shares_for_memory(gauge, usage)
     sizes = dict.fromkeys((QUEUE, RESULTS, HISTORY, REMOVED), 0)

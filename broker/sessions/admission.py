@@ -154,7 +154,8 @@ class Admission:
 def _limit(purpose: AdmissionClass, known: NodePressure, gauge: Gauge) -> float:
     """Return the value of `Pressure.admitted` above which an operation must be rejected.
 
-    The limit is for operations of the class `purpose` and for one disk or memory gauge.
+    The limit applies to operations in the admission class `purpose`, and considers only the
+    resource (disk or memory) that `gauge` measures.
     """
     if gauge.level >= purpose.rejected_at:
         return 0

@@ -19,7 +19,7 @@ from broker.wire.plans import place_of
 
 
 class EffectExecutor:
-    """Executes the effects of the shards that this node leads, and of its memory shard."""
+    """Executes effects for this node's memory shard and for the shards that it leads."""
 
     def __init__(
         self,

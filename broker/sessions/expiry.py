@@ -67,7 +67,7 @@ class SessionExpiry:
                 shard.inbox.add_first(down)
 
     def remove_closed_sessions(self) -> None:
-        """Remove closed sessions from the shards that this node leads and its memory shard.
+        """Remove closed sessions from this node's memory shard and from the shards that it leads.
 
         This is needed because a previous leader may have failed before committing a `SessionDown`.
         """

@@ -350,7 +350,7 @@ class Handshakes:
     def _attach_session(
         self, record: SessionRecord, moved: fx.SessionMoved, link: ClientLink | None
     ) -> LocalSession:
-        """Create or update the `LocalSession` of a session and attach it to `link`."""
+        """Create or update a session's `LocalSession` and attach it to `link`."""
         now_ms = self._cluster.now_ms
         local = self._sessions.by_session.get(moved.session)
         if local is None:

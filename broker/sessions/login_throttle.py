@@ -44,7 +44,7 @@ class LoginThrottle:
             del self._times[next(iter(self._times))]
 
     def was_wrong(self, key: bytes, changed: int) -> bool:
-        """Return whether this password has already failed and the user is unchanged since."""
+        """Return whether this password has already failed since the user was last modified."""
         return self._wrong.get(key) == changed
 
     def is_throttled(self, user: str, address: str, now: int) -> bool:
@@ -52,7 +52,7 @@ class LoginThrottle:
         return self._count_recent_failures(user, address, now) >= FAILURES_MAX
 
     def wait_ms(self, user: str, address: str, now: int) -> int:
-        """Return the time until the next password may be checked, or 0 if it may be now."""
+        """Return the delay before the next password may be checked, or 0 if there is no delay."""
         lately = self._count_recent_failures(user, address, now)
         if lately < FAILURES_MAX:
             return 0

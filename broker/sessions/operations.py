@@ -281,7 +281,7 @@ class Operations:
         self._questions.send_query(session, seq, query, on_response)
 
     def _gather(self, local: LocalSession, seq: int, plan: Gather) -> None:
-        """Send all queries of an operation, and respond to the client once each has a response."""
+        """Send an operation's queries, and respond to the client once all have been answered."""
         session, wanted = local.caller.session, len(plan.queries)
         if not wanted:
             self._respond(local, plan.join([]))

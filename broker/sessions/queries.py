@@ -118,7 +118,7 @@ class _IncomingQuery(NamedTuple):
 
 
 class _ReadRound(NamedTuple):
-    """A ReadIndex request, shared by all queries to a shard that arrived before it."""
+    """A ReadIndex request for one shard, shared by the queries that arrived before it started."""
 
     shard: int
     term: int

@@ -121,7 +121,7 @@ class Service:
         return False
 
     def in_flight_counts(self, session: int) -> list[tuple[int, bool]]:
-        """Return the number of in-flight messages of each of a session's consumers.
+        """Return how many messages each consumer in a session has in flight.
 
         Only shards on this node are included. Each count is paired with a flag that is True if the
         consumer's tasks are lost, rather than requeued, when the session ends.

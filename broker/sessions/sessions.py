@@ -127,7 +127,7 @@ class LocalSession:
         return seq < self.others or seq in self.repeated
 
     def allow_attach(self, shard: int, now_ms: int) -> bool:
-        """Count an `AttachSession` for a shard. Return False if it exceeds the rate limit."""
+        """Record an `AttachSession` for a shard, or return False if it exceeds the rate limit."""
         times = self.attach_times_ms.setdefault(shard, deque(maxlen=ATTACHES_PER_SECOND))
         if len(times) == ATTACHES_PER_SECOND and now_ms - times[0] < 1000:
             return False

@@ -58,13 +58,13 @@ class Checkpointer:
     def __init__(
         self, shard: Shard, *, commands_max: int, bytes_max: int, commands_limit: int
     ) -> None:
-        """Create the checkpointer of a shard.
+        """Create a shard's checkpointer.
 
         Args:
             shard: The shard to checkpoint.
             commands_max: Number of applied commands after which a checkpoint is considered.
             bytes_max: Size of applied entries after which a checkpoint is considered.
-            commands_limit: Number of commands that forces a checkpoint even of a large state.
+            commands_limit: Number of commands that forces a checkpoint, however large the state.
         """
         self._shard = shard
         self._commands_max, self._bytes_max = commands_max, bytes_max

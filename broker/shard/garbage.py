@@ -163,12 +163,12 @@ class Sweeper:
 
     @property
     def _last_applied_id(self) -> int:
-        """The highest command ID that the state machine can have applied."""
+        """The highest command ID that the state machine could have applied so far."""
         return c.last_id(self._shard.applied)
 
     @property
     def _end(self) -> int:
-        """The lowest ID that is higher than every ID in a retained entry or copied body."""
+        """An exclusive upper bound on the IDs in retained entries and copied bodies."""
         return max(c.command_id(self._before + 1, 0), self._reach + 1)
 
     def _count(self, first: int, end: int) -> int:
@@ -215,7 +215,10 @@ class Sweeper:
     def _measure_entry(
         self, index: int, ids: array[int], removed: set[int]
     ) -> tuple[int, int, int]:
-        """Return an entry's total bytes, live bytes and bytes in large removed tasks."""
+        """Return an entry's total size, its live size and the size of its large removed tasks.
+
+        All sizes are in bytes.
+        """
         storage = self._shard.storage
         head = storage.entry_bytes(index, HEAD_BYTES)
         try:

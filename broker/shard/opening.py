@@ -27,7 +27,7 @@ def replicas(config: Config) -> dict[int, tuple[str, ...]]:
 
 
 def voters(config: Config) -> dict[int, tuple[int, ...]]:
-    """Return the Raft IDs of the voters of each shard that this node hosts."""
+    """Map each shard that this node hosts to its voters' Raft IDs."""
     return {
         shard: tuple(map(raft_id, nodes))
         for shard, nodes in replicas(config).items()
@@ -46,7 +46,7 @@ def open_shards(
     storages: Mapping[int, GroupStorage],
     random: RandomSource,
 ) -> dict[int, Shard]:
-    """Open the shard in each of `storages` and return the shards by number."""
+    """Open one shard for each item in `storages`, and return them keyed by shard number."""
     preferred = preferred_leaders(config)
     return {
         number: open_shard(config, machines, number, storage, random, preferred[number])

@@ -16,7 +16,7 @@ CachedResponse: TypeAlias = Reply | Refuse | MessageFetched
 
 @dataclass(slots=True)
 class AppliedOperations:
-    """The operations of a session that a shard has applied, with their cached responses."""
+    """The operations that a shard has applied for one session, with their cached responses."""
 
     id: int
     floor: int = 0

@@ -1,4 +1,4 @@
-"""Estimates of the disk space that each queue or other `SpaceOwner` uses in a shard.
+"""Estimates how much disk space each queue or other `SpaceOwner` uses in a shard.
 
 State machines track only the IDs of their bodies, because storing sizes would double their memory
 use. The estimate is the number of IDs times the mean size of an evenly spaced sample.

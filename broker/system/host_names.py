@@ -102,7 +102,7 @@ class Resolver:
     def wait(self, host: str, timeout_s: float) -> None:
         """Wait until the host has been resolved. Raise OSError if that fails or times out.
 
-        Commands call this before functions that would resolve the name without a timeout.
+        Call this before any function that would otherwise resolve the name without a timeout.
         """
         ended = threading.Event()
         lookup = self.look_up(host, ended.set)

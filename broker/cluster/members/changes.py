@@ -414,7 +414,10 @@ class MembershipChanges:
         )
 
     def _quorum_error(self, voters: list[str], *, is_even: bool = False) -> str:
-        """Return an error if a shard lacks a quorum now or would with `voters`, otherwise ""."""
+        """Return an error if a shard lacks a quorum or would lose it, otherwise "".
+
+        `voters` are the nodes that would hold the cluster's replicas after the change.
+        """
         cluster = self._cluster
         live = cluster.connected()
         for number in range(cluster.config.shards):

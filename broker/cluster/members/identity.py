@@ -94,7 +94,7 @@ _charter = msgspec.msgpack.Decoder(ClusterIdentity)
 
 
 def founding_identity(config: Config) -> ClusterIdentity:
-    """Return the cluster identity that follows from a founding node's settings."""
+    """Build the cluster identity from a founding node's settings."""
     nodes = tuple((peer.id, peer.host, peer.peer_port) for peer in config.cluster_nodes)
     return ClusterIdentity(
         config.cluster_id,

@@ -179,7 +179,7 @@ class Rebalancer:
         return ReplicaSet(raft.term, version, voters, membership.learners)
 
     def handle_groups(self, peer: RemoteNode, record: Groups) -> None:
-        """Record a leader's report of its groups' replicas, and mark obsolete local replicas."""
+        """Record the replica sets that a leader reports, and mark obsolete local replicas."""
         cluster = self._cluster
         for number, term, version, voters, learners in record.groups:
             known = cluster.replica_sets.get(number)

@@ -1,4 +1,6 @@
-"""The snapshot transfer from a shard's leader to a replica whose next entry has been compacted.
+"""Transfers a snapshot from a shard's leader to a replica that is too far behind to use the log.
+
+A snapshot is needed when the leader has compacted the next entry that the replica needs.
 
 1. The leader offers the snapshot in a `SnapshotRequest`. The replica records the request but
    doesn't pass it to Raft yet.
@@ -131,7 +133,7 @@ class IncomingSnapshot:
 
     @property
     def snapshot(self) -> Snapshot:
-        """Raft's metadata for the checkpoint, as far as it is known."""
+        """Raft metadata for the incoming checkpoint. Until that is known, the offer is used."""
         mark = self.mark
         if mark is None:
             return self.request.snapshot

@@ -366,7 +366,7 @@ class Port:
             self._evict_untrusted()
 
     def _evict_untrusted(self) -> bool:
-        """Free one slot for an untrusted connection. Return False if no slot is in use."""
+        """Make room for another untrusted connection. Return False if there is none to evict."""
         if not self._untrusted:
             return False
         each = self._untrusted.first

@@ -35,7 +35,7 @@ def source_of(address: str) -> str:
 
 
 def share_of_files(most: int) -> int:
-    """Cap the limit `most` so that untrusted connections cannot exhaust the file descriptors."""
+    """Return `most`, capped so that untrusted connections cannot use up all file descriptors."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return most if limit == resource.RLIM_INFINITY else max(1, min(most, limit // FILES_SHARE))
 
