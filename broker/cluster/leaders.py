@@ -39,8 +39,9 @@ class Leaders:
             self._resync(shard, term)
 
     def resync_led_by(self, node: str) -> None:
-        """Ask clients to resync with the shards that `node` leads, as one of its frames was
-        lost.
+        """Ask clients to resync with every shard that `node` leads.
+
+        Call this when a frame from that node has been lost.
         """
         for shard, (term, leader) in self._terms.items():
             if leader == node:
