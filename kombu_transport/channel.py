@@ -194,7 +194,7 @@ class Channel(StdChannel):
         return None
 
     def _revoke(self, message: Content) -> None:
-        """Remove the queued messages of the tasks that a control message revokes.
+        """If a control message revokes tasks, remove those tasks from their queues.
 
         The control message has already been sent, so errors are logged instead of raised.
         """

@@ -168,7 +168,7 @@ def broker_priority(priority: int) -> int:
 
 
 def _serializer(app: Any) -> str:
-    """Return "json" if the application's workers accept it, otherwise its task serializer."""
+    """Return "json" if the workers accept JSON, otherwise the application's task serializer."""
     accepts_json = {"json", "application/json"} & set(app.conf.accept_content or ["json"])
     return "json" if accepts_json else str(app.conf.task_serializer)
 

@@ -1,4 +1,4 @@
-"""Derivation of a message's broker priority and publish options.
+"""Derives a message's broker priority and publish options from its properties and headers.
 
     properties   priority                  0 to 9; determines the delivery order
                  expiration                ttl_ms, or dead_ttl_ms for Celery tasks, whose

@@ -1,4 +1,4 @@
-"""Translation of broker errors into the exceptions that Kombu and Celery expect.
+"""Translates broker errors into the exceptions that Kombu and Celery expect.
 
     broker.errors                       raised by the transport
     Refused, with its code              an AMQP channel error; the channel remains usable

@@ -1,4 +1,4 @@
-"""The table of RaftMQ's patches to Celery, with why each is needed and when it is installed.
+"""Lists RaftMQ's patches to Celery, including why each is needed and when it is installed.
 
 Public extension points (signals, bootsteps, entry points and `Task.Request`) are not listed.
 

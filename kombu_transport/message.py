@@ -147,8 +147,9 @@ class Message(KombuMessage):
         return client
 
     def assign_to(self, lifecycle: Any) -> None:
-        """Attach the message to the worker that received it, and set the properties its run
-        needs.
+        """Attach the message to the worker that received it.
+
+        Also set the message properties that are needed to run the task.
         """
         self.lifecycle, envelope = lifecycle, self.delivery.message
         if envelope.sent_ms:

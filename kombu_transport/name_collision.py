@@ -1,8 +1,8 @@
-"""Detection of an application module that shadows RaftMQ's top-level `broker` package.
+"""Detects when an application module shadows RaftMQ's top-level `broker` package.
 
 `broker` is a common module name. Kombu and Celery load RaftMQ's entry points regardless of the
-configured broker, so that code must not import `broker` until the application actually uses RaftMQ.
-At that point, a collision is reported with a single clear error.
+configured broker, so the entry points must not import `broker` until the application actually uses
+RaftMQ. At that point, a collision is reported with a single clear error.
 """
 
 from __future__ import annotations

@@ -512,6 +512,9 @@ def _arguments(message: MessageView) -> str:
 
 
 def _dead_letter_age(message: MessageView) -> str:
-    """Format the time since a message was dead-lettered, or "-" if unknown, as when parked."""
+    """Format the time since a message was dead-lettered.
+
+    Return "-" if the time is unknown, as it is for a parked message.
+    """
     moments = [one.at_ms for one in message.timeline if one.what == "died"]
     return format_age(moments[-1]) if moments else "-"

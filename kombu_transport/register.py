@@ -1,9 +1,9 @@
-"""Registration of the `raftmq://` and `raftmqs://` schemes with Kombu.
+"""Registers the `raftmq://` and `raftmqs://` schemes with Kombu.
 
 Kombu has no entry point group for transports, but it loads the `kombu.serializers` group whenever
-`kombu.serialization` is imported, which Celery and every producer or consumer do. An application
-that imports only `kombu.Connection` must import `kombu_transport` explicitly. So must an
-application packaged without entry points, in which case this module also registers the result
+`kombu.serialization` is imported. Celery and every producer or consumer import that module. An
+application that imports only `kombu.Connection` must import `kombu_transport` explicitly. So must
+an application packaged without entry points, in which case this module also registers the result
 backend and the commands with Celery.
 
 This module is loaded while Kombu is being imported, and an error here would break Celery, so it

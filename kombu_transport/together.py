@@ -1,4 +1,4 @@
-"""Batched publishing, in which `delay()` returns early and the block waits for all confirms.
+"""Batched publishing: `delay()` returns early, and the `with` block waits for all confirms.
 
     with publish_together():
         book.delay(order)       # sent

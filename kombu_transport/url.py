@@ -1,4 +1,4 @@
-"""Construction of the client's URL from the attributes of a `kombu.Connection`.
+"""Builds the client's URL from the attributes of a `kombu.Connection`.
 
     raftmq://user:password@host1:port,host2:port/vhost       all nodes in one URL (usual)
     raftmq://host1:port/vhost;raftmq://host2:port/vhost      Kombu alternates, one node each

@@ -90,7 +90,7 @@ class Log:
         return self.storage.first_index()
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries in [low, high) that fit in `max_bytes`, and always at least one."""
+        """Return as many entries in [low, high) as fit in `max_bytes`, but at least one."""
         first = self.tail_first
         if low >= first:
             return limit_size(self.tail[low - first : high - first], max_bytes)

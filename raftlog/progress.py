@@ -77,7 +77,10 @@ class Progress:
     read_round: int = 0  #: last read round that the follower acknowledged
 
     def become_probe(self) -> None:
-        """Switch to PROBE, and resume after the match index or the pending snapshot, if later."""
+        """Switch to PROBE, resuming after the match index or a pending snapshot's index.
+
+        If there is a pending snapshot, the higher of the two indices is used.
+        """
         after = max(self.match, self.pending_snapshot)
         self._become(ProgressState.PROBE)
         self.next = after + 1

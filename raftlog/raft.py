@@ -293,8 +293,9 @@ class Raft:
                 pass
 
     def on_durable(self, term: int) -> None:
-        """Record that `term`, this node's vote in it, and the log up to `log.stable` are
-        durable.
+        """Record that a write has become durable.
+
+        The write covers `term`, this node's vote in that term, and the log up to `log.stable`.
         """
         self.durable_term = term
         if self.leading is not None:

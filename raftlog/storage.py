@@ -31,7 +31,7 @@ class Storage(Protocol):
         ...
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries in [low, high) that fit in `max_bytes`, and always at least one.
+        """Return as many entries in [low, high) as fit in `max_bytes`, but at least one.
 
         Raise `Compacted` or `Unavailable` if the range extends beyond the log.
         """

@@ -128,7 +128,7 @@ def release_lock(lock: Lock, error: BaseException | None) -> None:
 
 
 def _acquire(task: Any, lock: Lock) -> LockView | None:
-    """Try to acquire the lock. Return None on success, or a view of its current holders."""
+    """Try to acquire the lock. Return None on success, otherwise the lock's current state."""
     for look in range(ACQUIRE_ATTEMPTS):
         try:
             lock.acquire() if look == 0 else lock.acquire(0)

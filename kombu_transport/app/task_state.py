@@ -1,4 +1,4 @@
-"""Task state lookup that distinguishes the cases that Celery reports as `PENDING`.
+"""Looks up a task's state, distinguishing between the cases that Celery reports as `PENDING`.
 
 `broker.client.tasks.status` determines the state, and docs/reference/task-lifecycle.md lists the
 possible values.

@@ -1,4 +1,4 @@
-"""Conversion of wall-clock schedule times to UTC across daylight saving transitions.
+"""Converts wall-clock schedule times to UTC, allowing for daylight saving transitions.
 
 A time that a transition skips keeps the earlier offset, so 02:30 becomes 03:30. A repeated time
 maps to two instants. Celery's own calculation is not used because its versions disagree on

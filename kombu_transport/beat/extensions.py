@@ -1,4 +1,4 @@
-"""Detection of application customizations that affect the beat scheduler."""
+"""Detects application customizations that affect the beat scheduler."""
 
 from __future__ import annotations
 

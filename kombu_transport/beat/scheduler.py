@@ -157,7 +157,10 @@ class RaftMQScheduler(Scheduler):
     # --- scheduling loop ------------------------------------------------------------------
 
     def _take_over(self) -> None:
-        """Resume where the previous active scheduler stopped. New entries start from now."""
+        """Resume where the previous active scheduler stopped.
+
+        An entry that has no stored record is scheduled from the current time.
+        """
         self._queue, self._declined = DueQueue(self._wakeup_time), set()
         known = self.records.load(self.duties.client, self.schedule)
         self._firings = {name: Firing(r.task_id, r.sent_us, r.fault) for name, r in known.items()}

@@ -30,7 +30,10 @@ class LockExpiry:
     """A timer that releases a lock after its timeout. It never affects a later acquisition."""
 
     def __init__(self, hold: Lock, seconds: float) -> None:
-        """Start the timer. `hold` must come from `Lock.latest`, which pins one acquisition."""
+        """Start the timer.
+
+        `hold` must come from `Lock.latest`, so that it refers to one specific acquisition.
+        """
         self._hold, self._token = hold, hold.token
         self._ends = time.monotonic() + seconds
         self._timer = self._start_timer()

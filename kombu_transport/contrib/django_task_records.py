@@ -71,7 +71,7 @@ def store(app: Any, id: str, record: TaskRecord) -> None:
 
 
 def _unfinished_ttl(app: Any) -> float:
-    """Return the TTL in seconds for the record of a due task, or 0 if results never expire."""
+    """Return the record TTL in seconds for a task that is due, or 0 if results never expire."""
     return max(float(app.backend.expires), UNFINISHED_S) if app.backend.expires else 0.0
 
 

@@ -1,4 +1,4 @@
-r"""Conversion of header values that Kombu's JSON (and thus Redis) accepts but MessagePack doesn't.
+r"""Converts header values that MessagePack cannot encode but Kombu's JSON (used for Redis) can.
 
     Django lazy string, or object with `__json__`   replaced by its JSON value
     string with a lone surrogate                    escaped as `\udxxx`

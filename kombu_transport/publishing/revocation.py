@@ -1,4 +1,4 @@
-"""Recognition of Celery's revoke commands in outgoing control messages.
+"""Recognizes Celery's revoke commands in outgoing control messages.
 
 Celery broadcasts a revocation to the running workers, which remember it only until they stop.
 RaftMQ also removes the task's queued messages, so that a worker started later cannot run it. To do

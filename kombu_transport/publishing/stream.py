@@ -104,7 +104,7 @@ class BlockPipeline(PublishPipeline):
 
     @property
     def accepts_caller(self) -> bool:
-        """Whether the caller may use this pipeline, as any thread may until the block exits."""
+        """Whether the caller may use this pipeline. True for all threads until the block exits."""
         return self.is_open
 
 

@@ -100,7 +100,7 @@ class ChordRepair:
             self._backend.ensured(lambda results, key=key: results.delete(key))
 
     def gap_of(self, part_id: str) -> list[int]:
-        """Return the positions in the chord header that still lack a result from the given part."""
+        """Return the positions in the chord header that are waiting for this part's result."""
         return self._read(f"{self.key}-gap-{part_id}") or []
 
     def body(self) -> Any:

@@ -73,9 +73,7 @@ class ChordMixin:
     # --- chord size -----------------------------------------------------------------------
 
     def set_chord_size(self, group_id: Any, chord_size: int) -> None:
-        """Store the number of header tasks, which Celery knows only once it has created them
-        all.
-        """
+        """Store the number of header tasks, which is known once Celery has created them all."""
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
         self.ensured(lambda results: results.chord_start(key, chord_size, ttl))
 
@@ -185,8 +183,9 @@ class ChordMixin:
     def _end_chord(
         self, progress: Any, bring: Callable[[Any], Any], group_id: Any, key: str, body: Any
     ) -> None:
-        """Finish the chord if this worker has the claim or can take it over from a crashed
-        worker.
+        """Finish the chord if this worker holds the claim.
+
+        The worker can also take over the claim from a worker that has crashed.
         """
         ends = time.monotonic() + self.link.options.session_grace + CLAIM_BEYOND_S
         while not progress.claimed and _is_stuck(progress) and time.monotonic() < ends:

@@ -166,7 +166,7 @@ INTERVAL_S = 1.0
 
 
 class _Sleeper:
-    """A thread that sleeps until its result arrives while another thread reads."""
+    """A thread that is waiting for its result while another thread reads from the cluster."""
 
     __slots__ = ("promise", "wake")
 

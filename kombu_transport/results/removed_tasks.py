@@ -1,4 +1,4 @@
-"""Detection of expired and removed tasks, so that `get()` raises even if no worker is running.
+"""Detects expired and removed tasks, so that `get()` raises even if no worker is running.
 
 A waiting caller looks up its tasks in the broker every few seconds and stores `REVOKED` itself.
 Errbacks, signals and chords still require a worker.
@@ -85,7 +85,7 @@ def _unfinished_ids(result: Any) -> Iterator[str]:
 
 
 def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
-    """Find the given tasks that will never run, and return a mapping from task id to reason."""
+    """Find out which of the given tasks will never run, and return the reasons by task id."""
     traced = client.trace_tasks(task_ids, timeout=TIMEOUT_S)
     waiting: dict[str, list[int]] = {}
     for place in (place for places in traced.values() for place in places):

@@ -1,4 +1,4 @@
-"""Decoding and dispatch of the task states that the cluster sends.
+"""Decodes and dispatches the task states that the cluster sends.
 
 The `AsyncResult` objects for one task may belong to different backends, for example in two
 applications, so each backend decodes the state with its own settings.

@@ -1,9 +1,9 @@
-"""Detection of poison tasks, which crash their process or worker on every run.
+"""Detects poison tasks, which crash their process or worker on every run.
 
 A crashed worker cannot report anything, so each run of a redelivered task is counted as a crash
-before it starts, and uncounted if the task is requeued voluntarily. The counter is kept in the
-cluster's result store. The broker's delivery count is unsuitable because it also includes voluntary
-requeues and healthy tasks that a crashed worker had merely prefetched.
+before it starts. That count is undone if the task is requeued voluntarily. The counter is kept in
+the cluster's result store. The broker's delivery count is unsuitable because it also includes
+voluntary requeues and healthy tasks that a crashed worker had merely prefetched.
 
 The counter also tracks runs whose outcome was never reported. The next worker that receives the
 task records them in the task history as crashes.
@@ -110,7 +110,7 @@ def _add(message: Message, amount: int) -> int:
 
 
 def _record_lost_run(message: Message) -> None:
-    """Record the message's previous run in the task history as a crash of an unknown worker."""
+    """Record in the task history that an unknown worker crashed during the previous run."""
     _add(message, -UNREPORTED)
     end = build_run_record(message.headers, EndState.RETRY, message.delivery.message.sent_ms)
     end.error, end.message = CRASH_ERROR, "The worker crashed or was disconnected during this run."

@@ -1,4 +1,4 @@
-"""Dead-lettering of permanently failed tasks to the `celery.failed` queue.
+"""Sends permanently failed tasks to the `celery.failed` queue as dead letters.
 
 This needs no dead-letter exchange and also works with early acknowledgment. The dead letter is
 published before the task is acknowledged, and duplicates for the same run are dropped.

@@ -103,7 +103,10 @@ def check_unstored_failure(job: Finalization) -> Action:
 
 
 def check_tracer_error(job: Finalization) -> Action:
-    """Decide how to finalize after an error in Celery's tracer, which may have stored a failure."""
+    """Decide how to finalize a task after an error in Celery's tracer.
+
+    The tracer may already have stored a failure.
+    """
     action = check_own_result(job)
     return check_unstored_failure(job) if action is Action.STORE else action
 
@@ -164,7 +167,7 @@ def can_read_result(request: Any) -> bool:
 
 
 def own_result(request: Any) -> dict[str, Any] | None:
-    """Return the result stored by a run of this request's message, or None."""
+    """Return the stored result if this request's message produced it, otherwise None."""
     if not can_read_result(request):
         return None
     meta = stored_result(request, request.id)

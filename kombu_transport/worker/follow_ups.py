@@ -89,7 +89,7 @@ def send_follow_up(app: Any, publish: Callable[..., T], *args: Any, **options: A
 
 
 class _Sender:
-    """A wrapper for Celery's `send_task_message` that retries both the task and its event."""
+    """A wrapper for Celery's `send_task_message` that retries sending the task and its event."""
 
     def __init__(self, app: Any, send: Callable[..., Any]) -> None:
         self._app, self._send = app, send

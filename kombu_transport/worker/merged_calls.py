@@ -1,4 +1,4 @@
-"""Finalization of deduplicated (merged) calls, which receive the result of the first call."""
+"""Finalizes deduplicated (merged) calls by giving them the result of the first call."""
 
 from __future__ import annotations
 

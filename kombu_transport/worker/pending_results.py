@@ -122,7 +122,7 @@ def _poll_pending(wanted: threading.Event) -> None:
 
 
 def _try_to_finish(task: _PendingTask) -> _PendingTask | None:
-    """Run a task's callback if its outcome is known, or return the task for a later check."""
+    """Run a task's callback if the outcome is known. Otherwise, return the task to check later."""
     assert shared_memory.current is not None
     pids, now = shared_memory.current.result_pids, time.monotonic()
     if not (pid := pids[task.place]):

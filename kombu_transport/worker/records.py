@@ -1,4 +1,4 @@
-"""Construction of task history records, which a worker sends when it settles a message.
+"""Builds the task history records that a worker sends when it settles a message.
 
 Arguments are taken from Celery's `argsrepr` and `kwargsrepr`, so secrets that an application hides
 there are also hidden in the history. Error messages and tracebacks are redacted before they leave

@@ -170,7 +170,7 @@ class Report(bootsteps.StartStopStep):
 
 
 def report_running(consumer: Any) -> None:
-    """Report the tasks that are still running as soon as the worker has reconnected.
+    """Immediately after the worker reconnects, report the tasks that it is still running.
 
     The regular report may be delayed until the worker's old session expires, which is exactly when
     another worker checks whether these tasks were lost.

@@ -208,9 +208,9 @@ class TrackedRequest(Request):
         super().acknowledge()
 
     def _record_from_result(self) -> None:
-        """Use the stored result to add a run that bypassed the worker's pool to the task history.
+        """Add a run to the task history from its stored result, if the run bypassed the pool.
 
-        Custom strategies, such as batching, run tasks outside the pool.
+        Custom strategies, such as batching, run tasks outside the worker's pool.
         """
         try:
             meta = own_result(self)
@@ -320,7 +320,7 @@ def _tracked(base: type) -> Any:
 
 
 def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
-    """Wrap a pool's `apply_async` so that the request is notified of every outcome of its run."""
+    """Wrap a pool's `apply_async` so that a request is notified no matter how its run ends."""
     lifecycle: Lifecycle = consumer.raftmq
 
     def apply_observed(target: Any, *args: Any, **options: Any) -> Any:

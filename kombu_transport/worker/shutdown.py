@@ -1,4 +1,4 @@
-"""Prompt worker shutdown after a signal, even when the broker is unreachable.
+"""Ensures that a worker stops promptly after a signal, even when the broker is unreachable.
 
     signal while the broker is down       the worker stops at the next connection failure
     cold shutdown signal                  the worker starts none of its prefetched tasks

@@ -1,4 +1,4 @@
-"""Installation of RaftMQ's bootsteps in a worker, regardless of how it was started.
+"""Installs RaftMQ's bootsteps in a worker, regardless of how the worker was started.
 
 Workers on other brokers also load this module, so `broker` is imported only for RaftMQ workers.
 """

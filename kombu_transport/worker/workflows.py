@@ -1,4 +1,4 @@
-"""Fails the tasks of a workflow that will never be sent because an earlier task failed.
+"""Marks a workflow's remaining tasks as failed when an earlier failure means they won't be sent.
 
 Celery propagates failures to the plain steps of a chain and to a chord's body. Depending on its
 version, it misses groups, nested chains, the steps after a chord, a chord that encloses a failed
@@ -73,7 +73,7 @@ def _tasks_of_chain(chain: Any) -> Iterator[Any]:
 
 
 def has_many_followers(request: Any) -> bool:
-    """Return whether a task context has more than `FEW_FOLLOWERS` dependent tasks."""
+    """Return whether more than `FEW_FOLLOWERS` tasks depend on the request's task."""
     chain = request.chain if isinstance(request.chain, list | tuple) else ()
     followers = itertools.chain(_tasks_of_chain(chain), tasks_in(request.chord))
     return any(itertools.islice(followers, FEW_FOLLOWERS, None))

@@ -1,4 +1,4 @@
-"""Measurement of the store's disk usage and remaining capacity."""
+"""Measures the store's disk usage and remaining capacity."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftlog.store.records import DATABASES, Records
 
 
 class FreeSpace(NamedTuple):
-    """The store's remaining capacity in bytes. The smaller of the two fields applies."""
+    """Two limits on the store's remaining capacity, in bytes. The smaller one applies."""
 
     in_file: int  #: until the file reaches its maximum size
     on_disk: int  #: until the disk is full

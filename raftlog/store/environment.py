@@ -1,4 +1,4 @@
-"""Locking a data directory, opening its LMDB environment and committing transactions.
+"""Functions that lock a data directory, open its LMDB environment and commit transactions.
 
 data.mdb       the LMDB data file
 lock.mdb       LMDB's reader table, which is meaningless once the process has exited

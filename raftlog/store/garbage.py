@@ -23,7 +23,7 @@ DELETE_BATCH_SIZE = 256
 
 
 def collect(txn: Txn, records: Records, group: int, state: GroupState, portion: int) -> int:
-    """Delete up to `portion` keys of a group's unreferenced records, and return the count.
+    """Delete a group's unreferenced records, up to `portion` keys, and return the key count.
 
     Each part of a multipart record counts as one key.
     """

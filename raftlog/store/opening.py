@@ -1,4 +1,4 @@
-"""Startup verification and loading of the groups in a store."""
+"""Verifies and loads a store's groups at startup."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TAIL_BYTES = 8 << 20
 def load_group(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> tuple[list[int], list[Entry]]:
-    """Verify a group and return the data size of each log entry, and the log's tail.
+    """Verify a group and return (the data size of each log entry, the log's tail).
 
     The tail is ordered oldest first. Raise `CorruptRecord` if the state is inconsistent, a
     checkpoint chunk or entry is missing, an entry exists beyond the end of the log, or an entry in

@@ -1,4 +1,4 @@
-"""Read-only inspection of a data directory, which a node needs before it opens the store."""
+"""Lets a node inspect its data directory, read-only, before it opens the store."""
 
 from __future__ import annotations
 

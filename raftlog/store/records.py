@@ -227,7 +227,7 @@ class Records:
             yield number
 
     def chunks_from(self, txn: Txn, group: int, index: int) -> Iterator[tuple[int, int]]:
-        """Yield (checkpoint index, number) for each chunk of checkpoints at or after `index`."""
+        """Yield (checkpoint index, chunk number) for all chunks from checkpoint `index` onward."""
         if self.checkpoint is None:
             return
         cursor, number = txn.cursor(db=self.checkpoint), 0

@@ -55,7 +55,10 @@ from raftlog.store_errors import (
 
 
 class Repair:
-    """A stopped node's data directory, opened for repair. Each repair is durable on return."""
+    """A stopped node's data directory, opened for repair.
+
+    Each repair is durable by the time its method returns.
+    """
 
     __slots__ = ("_env", "_records")
 

@@ -297,7 +297,7 @@ class LmdbStore:
             return file_usage(self._env, self.records)
 
     def free_space_bytes(self) -> int:
-        """Return the bytes left until the disk is full or the store reaches its maximum size."""
+        """Return the remaining capacity in bytes, limited by disk space and the maximum size."""
         return min(self.free_space())
 
     # --- writing -------------------------------------------------------------------------
