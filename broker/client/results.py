@@ -271,7 +271,7 @@ class Results:
         caller must read `chord_values`, and call `chord_end` once its own result is durable. The
         claim is tied to the caller's part: adding the same part again returns `claimed` again, but
         adding another part does not. If the caller's session ends before `chord_end`, the claim
-        passes to the next caller that adds a part again, as a redelivered task does.
+        passes to the next caller that resubmits its part, which happens when a task is redelivered.
         """
         return self._execute(self._chord_part_request(*args, **options))
 

@@ -136,9 +136,9 @@ class Clock:
         if self._is_doubted:
             self._is_doubted = False
             cluster.log(
-                "this node is using its own clock again because too few nodes are connected to "
-                f"form a majority. However, {doubts} other nodes report that this clock is "
-                f"{(unix_ms - most) // 1000} s ahead. Correct the clock"
+                f"this node's clock is {(unix_ms - most) // 1000} s ahead of {doubts} other "
+                "nodes, but too few nodes are connected to overrule it, so it is being used again. "
+                "Correct the clock"
                 if doubts
                 else "this node's clock agrees with the other nodes again"
             )

@@ -123,7 +123,7 @@ class RemoteNode:
     transfer_answers: dict[tuple[int, int], TransferAnswers] = field(default_factory=dict)
 
     def confirm(self, shard: int, index: int, session: int, seq: int) -> None:
-        """Queue a confirm for an operation of a session that the peer serves."""
+        """Queue a confirmation, which this peer forwards to the client that sent the operation."""
         sessions = self.done.get((shard, index))
         if sessions is None:
             sessions = self.done[shard, index] = {}

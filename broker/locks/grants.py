@@ -171,7 +171,7 @@ class LockGrants:
             self._abort_victim(circle)
 
     def _abort_victim(self, circle: list[CycleLink]) -> None:
-        """Resolve a deadlock by aborting the first wait of its cycle."""
+        """Resolve a deadlock by aborting the first waiting request in the cycle."""
         victim, cycle = circle[0].wait, cycle_report(circle)
         lock = victim.lock
         self.record_deadlock(lock, victim.request, cycle)

@@ -398,7 +398,7 @@ class Queue(WaitingMessages):
 
     @property
     def _reserves_voided_for_workers(self) -> bool:
-        """Whether messages that only need finalization are delivered to Celery workers only.
+        """Whether revoked and lost tasks are reserved for Celery workers, which finalize them.
 
         In a queue without workers, ordinary consumers receive these messages, along with their
         `Ending`.

@@ -55,7 +55,7 @@ PASS_ON_S: Final = 5.0
 
 
 class DeadLetter(Enum):
-    """The condition under which a finalized task is kept in `celery.failed`."""
+    """Specifies when a task that the worker marks as failed is also kept in `celery.failed`."""
 
     NEVER = "never"
     WITH_KEEP_FAILED = "with keep_failed"

@@ -350,7 +350,7 @@ def _duration_ms(field: str, text: str) -> int:
         return round(parse_duration(text) * 1000)
     except (ValueError, OverflowError):
         raise ConfigError(
-            f"{field} '{excerpt(text)}' is not a valid duration: use 90s, 15m, 2h or 30d"
+            f"{field} '{excerpt(text)}' is not a valid duration, such as 90s, 15m, 2h or 30d"
         ) from None
 
 
@@ -373,7 +373,7 @@ def _bytes_max(text: str) -> int:
         bytes_max = size(text)
     except (ValueError, OverflowError):
         raise ConfigError(
-            f"size '{excerpt(text)}' is not a valid size: use 500MB or 2GiB"
+            f"size '{excerpt(text)}' is invalid: use a value such as 500MB or 2GiB"
         ) from None
     if not wire.HISTORY_BYTES_LEAST <= bytes_max <= wire.HISTORY_BYTES_MAX:
         raise ConfigError(f"size '{excerpt(text)}' is not between 1MiB and 16GiB")
