@@ -301,4 +301,4 @@ def test_doctor_reports_which_limit_blocks_its_test_writes(tmp_path: Path, limit
             words = ("cluster", "limits", "--set", f"{limit}=1", "--url", cluster.url)
             assert raftmq(*words, cwd=tmp_path).returncode == 0
             examined = raftmq("doctor", "--url", cluster.url, cwd=tmp_path)
-            assert examined.returncode == 1 and f"{limit} is 1." in examined.stdout
+            assert examined.returncode == 1 and f"({limit}) is 1." in examined.stdout

@@ -143,7 +143,7 @@ def test_documented_commands_run(cluster: Cluster, tmp_path: Path) -> None:
             # The doctor warns about what the other commands have left behind.
             advised = words == ["doctor"] and done.returncode == 1 and "warning" in done.stdout
             # No worker runs here, so no task has a result to retry or delete.
-            waits = words[0] == "task" and "result of task '7'" in done.stderr
+            waits = words[0] == "task" and "result for task '7'" in done.stderr
             assert done.returncode == 0 or busy or advised or waits, (line, done.stderr)
 
 

@@ -451,7 +451,7 @@ def test_failed_task_is_retried_from_its_result(
     result["traceback"] = "Traceback (most recent call last):\n  ...\nKeyError: 'currency'\n"
     client.results.put(f"celery-task-meta-{failed}", json.dumps(result).encode(), ttl=60)
     found = raftmq(calm_cluster, "task", "find", failed, "no-such-task", code=1, text=True)
-    assert f"its result is FAILURE; `raftmq task retry {failed}`" in found
+    assert "its result is FAILURE" in found and f"`raftmq task retry {failed}` to retry" in found
     assert "not found in any queue: no-such-task" in found
     shown = raftmq(calm_cluster, "task", "show", failed, text=True)
     assert "FAILURE" in shown and "[17]" in shown

@@ -148,7 +148,7 @@ class TestWithAWorker:
         tasks.add.apply_async((1, 1), ignore_result=True, link=linked, **once)
         wants_it = tasks.add.apply_async((1, 1), **once)
         raised(wants_it, TaskRevokedError, "ended as success but has no stored result")
-        eventually(lambda: lines_of(path) == [["went", "on"]], END_S, "the callback")
+        eventually(lambda: lines_of(path) == [["continued"]], END_S, "the callback")
 
     def test_task_dropped_by_full_paused_queue_is_finalized(self, client: Client) -> None:
         client.set_policy("short", f"^{QUEUE}$", {"max-length": 1, "paused": True})
