@@ -214,7 +214,7 @@ class MemoryStorage:
         self._hard_state = hard_state
 
     def set_membership(self, membership: Membership) -> None:
-        """Set the membership to restart with, which must be the one at the applied index."""
+        """Set the membership to use after a restart. It must be in effect at the applied index."""
         self._membership = membership
 
     def append(self, entries: Sequence[Entry]) -> None:

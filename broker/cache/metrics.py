@@ -116,7 +116,7 @@ def cache_families(counts: CacheCounts, status: NodeStatus) -> Iterator[Metric]:
     )
     rounds = HistogramMetricFamily(
         "raftmq_cache_round_seconds",
-        "Time that writes waited for all copies to be invalidated or for a key to be recalled.",
+        "Time that writes waited for clients to invalidate their copies or release a key.",
         labels=["what"],
     )
     for state, taken in counts.rounds.items():

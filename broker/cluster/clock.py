@@ -137,8 +137,8 @@ class Clock:
             self._is_doubted = False
             cluster.log(
                 f"this node's clock is {(unix_ms - most) // 1000} s ahead of {doubts} other "
-                "nodes, but too few nodes are connected to overrule it, so it is being used again. "
-                "Correct the clock"
+                "nodes; falling back to the local clock because too few nodes are connected to "
+                "determine the cluster time. Correct this node's clock"
                 if doubts
                 else "this node's clock agrees with the other nodes again"
             )

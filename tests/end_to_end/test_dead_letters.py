@@ -111,7 +111,7 @@ def test_dead_letters_arrive_exactly_once_while_leaders_are_killed(cluster: Clus
     assert reasons == {"expired": SOURCES * EACH, "rejected": EACH}
 
     def sources_are_empty() -> bool:
-        """The source queue may get its confirmation after the consumer gets the message."""
+        """A dead letter may be delivered before it is removed from its source queue."""
         sources = map(cluster.queue, (*expiring, rejecting))
         return all((each.ready, each.departing, each.parked) == (0, 0, 0) for each in sources)
 

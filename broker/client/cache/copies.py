@@ -462,10 +462,10 @@ class FlushRequest(CacheRequest):
 
 
 class EditRequest(CacheRequest):
-    """Request to modify a key locally as soon as the session owns it.
+    """A request to call the function `edit` once this client has exclusive ownership of a key.
 
-    Its result is the return value of the edit. A `blind` edit does not need the stored value and
-    may be passed `UNREAD` instead.
+    The result is the function's return value. If `blind` is true, the function may receive `UNREAD`
+    instead of the stored value.
     """
 
     __slots__ = ("blind", "edit", "key")

@@ -163,7 +163,7 @@ def _unique_name(function: Callable[..., Any]) -> str:
     name = f"{function.__module__}.{function.__qualname__}"
     if function.__name__ == "<lambda>":
         raise InvalidArgument(
-            f"name: the lambda has no unique name ({name}); pass name= to identify it"
+            f"name: cannot derive a unique name from {name}; pass the name argument"
         )
     if "<locals>" in name and getattr(function, "__closure__", None):
         around = ", ".join(function.__code__.co_freevars)

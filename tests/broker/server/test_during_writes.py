@@ -147,7 +147,7 @@ def test_election_completes_when_vote_writes_exceed_timeout() -> None:
     )
 
 
-def test_write_thread_is_used_while_disk_is_slow_and_after_spike() -> None:
+def test_writes_use_background_thread_during_and_after_high_disk_latency() -> None:
     disk = DiskSpeed(thread_us=2000)
 
     def after(*writes_us: int) -> bool:

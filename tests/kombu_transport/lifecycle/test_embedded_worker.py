@@ -1,4 +1,4 @@
-"""Tests of the task lifecycle in an in-process worker. The worker mutants use these tests."""
+"""Tests of the task lifecycle in an in-process worker. Mutation testing runs them too."""
 
 from __future__ import annotations
 

@@ -255,7 +255,7 @@ def _missing_clauses(
     tally: GroupProgress, by_state: dict[str, list[TaskLine]], obstacle: StallReason
 ) -> Iterator[str]:
     if parts := by_state.get("retry", []) + by_state.get("crashed", []) or None:
-        yield f"{len(parts):,} requested a retry that was not found"
+        yield f"{len(parts):,} requested a retry, but no later attempt was found"
     if parts := by_state.get(views.NOT_SENT):
         yield _count_phrase(len(parts), "has not been sent", "have not been sent")
     if not tally.unseen:

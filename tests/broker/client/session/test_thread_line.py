@@ -67,7 +67,7 @@ def test_hung_threads_do_not_block_others() -> None:
         assert line.running == {many[-1]}
 
 
-def test_io_threads_of_many_clients_use_gate_until_closed() -> None:
+def test_io_threads_run_one_at_a_time_while_many_clients_are_open() -> None:
     line = io_thread._line
     with Loopback() as node, ExitStack() as stack:
         clients = [stack.enter_context(Client(node.url)) for _ in range(UNGATED_THREADS_MAX + 4)]
