@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.actions.tasks.history_as_text import count_text
 from broker.cache.totals import CacheTotals
 from broker.tables import Cell, Columns, fields, format_item_table, format_listing
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter
-from broker.wire.status import age_text, process_text
+from broker.wire.status import age_text, count_text, process_text
 
 # A session whose lease is shown as "none" must renew the lease before it reads its cached copy, so
 # that session cannot delay a write.

@@ -9,11 +9,11 @@ from msgspec import Meta
 
 from broker.actions.action import Action, Arguments, DoneView, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP
-from broker.actions.queues_as_text import messages_text, queue_text
+from broker.actions.queues_as_text import queue_text
 from broker.actions.shell_words import command_line
 from broker.errors import ConfigError, NotFound, RaftMQError
 from broker.wire.access import Role
-from broker.wire.status import QueueStatus
+from broker.wire.status import QueueStatus, count_text
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -126,7 +126,7 @@ class DeleteQueue(Action):
     def plan(self, client: Client) -> Plan:
         seen = queue_status(client, self.name)
         inside = seen.ready + seen.scheduled + seen.checked_out + seen.parked
-        with_what = f"{messages_text(inside)} and {seen.consumers:,} consumers"
+        with_what = f"{count_text(inside, 'message')} and {seen.consumers:,} consumers"
         return Plan(f"delete queue '{self.name}' with {with_what}", {"messages": inside})
 
     def act(self, client: Client) -> Removed:
@@ -136,7 +136,8 @@ class DeleteQueue(Action):
         )
 
     def report(self, client: Client, answer: Removed) -> Report:
-        text = f"deleted queue '{self.name}' with {messages_text(answer.messages)} that were ready"
+        messages = count_text(answer.messages, "message")
+        text = f"deleted queue '{self.name}' with {messages} that were ready"
         return Report(text, {"messages": answer.messages})
 
 
@@ -205,7 +206,7 @@ class ResumeQueue(Action):
                 f"policy '{seen.policy}' still pauses queue '{self.name}': change it with `raftmq "
                 "policy set`, or delete it"
             )
-        text = f"resumed queue '{self.name}', {messages_text(seen.ready)} ready"
+        text = f"resumed queue '{self.name}', {count_text(seen.ready, 'message')} ready"
         return Report(text, {"paused": False})
 
 

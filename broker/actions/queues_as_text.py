@@ -6,12 +6,7 @@ import msgspec
 
 from broker.actions.shell_words import command_line
 from broker.tables import fields, kind_text
-from broker.wire.status import QueueStatus, age_text
-
-
-def messages_text(count: int) -> str:
-    """Format a message count, such as "1 message" or "2,000 messages"."""
-    return "1 message" if count == 1 else f"{count:,} messages"
+from broker.wire.status import QueueStatus, age_text, count_text
 
 
 def queue_text(seen: QueueStatus) -> str:
@@ -57,12 +52,12 @@ def _hints(seen: QueueStatus) -> list[str]:
     is_awaiting_worker = bool(seen.demand) and not seen.ready and not seen.consumers
     if seen.checked_out:
         hints.append(
-            f"{messages_text(seen.checked_out)} in flight: "
+            f"{count_text(seen.checked_out, 'message')} in flight: "
             f"run {command('browse', state='in-flight')} to see which consumers have them."
         )
     if seen.scheduled and not seen.ready:
         hints.append(
-            f"{messages_text(seen.scheduled)} scheduled for later: "
+            f"{count_text(seen.scheduled, 'message')} scheduled for later: "
             f"run {command('browse', state='scheduled')} to see when they are due."
         )
     has_messages = seen.ready or seen.scheduled or seen.checked_out or seen.parked
@@ -73,8 +68,9 @@ def _hints(seen: QueueStatus) -> list[str]:
         )
     if seen.parked:
         hints.append(
-            f"{messages_text(seen.parked)} dead-lettered and kept here because no dead-letter "
-            f"exchange routed them elsewhere. Run {command('browse', state='dead')} to see why, "
+            f"{count_text(seen.parked, 'message')} dead-lettered and kept here because no "
+            "dead-letter exchange routed them elsewhere. "
+            f"Run {command('browse', state='dead')} to see why, "
             f"or {command('requeue')} to requeue them."
         )
     if seen.is_paused:

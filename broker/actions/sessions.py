@@ -5,12 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from broker.actions.action import Action, DoneView, Plan, Report
-from broker.actions.queues_as_text import messages_text
 from broker.actions.session_list import list_session_usage
 from broker.errors import NotFound
 from broker.wire import access as wire
 from broker.wire.access import Role
-from broker.wire.status import process_text
+from broker.wire.status import count_text, process_text
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -39,7 +38,7 @@ class EndSession(Action):
             )
         what = f"session {self.id} of {found.program}{process_text(found.pid, found.host)}"
         locks = "1 lock" if found.locks == 1 else f"{found.locks or 0:,} locks"
-        holds = f"{messages_text(found.messages or 0)} and {locks}"
+        holds = f"{count_text(found.messages or 0, 'message')} and {locks}"
         return Plan(
             f"end {what}, which holds {holds}",
             {"ended": False},

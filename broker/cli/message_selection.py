@@ -9,13 +9,12 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from broker.actions.queues_as_text import messages_text
 from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
 from broker.wire.queues import LIMIT_MAX, STATES
-from broker.wire.status import printable
+from broker.wire.status import count_text, printable
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -144,7 +143,7 @@ def change_messages(
                 finish(counted)
                 return
             least = "at least " if count >= COUNT_MAX else ""
-            what = f"{least}{messages_text(count)} in queue '{queue}'"
+            what = f"{least}{count_text(count, 'message')} in queue '{queue}'"
             confirm(f"{verb.capitalize()} {what}?", yes=False)
         finish(_apply_to_all(client, chosen, sel.action_of(client, queue, verb, target), pace))
 
@@ -191,7 +190,7 @@ def _apply_to_all(
             nonlocal done
             result = action(messages)
             done += result.matched
-            say(f"{messages_text(done)} so far")
+            say(f"{count_text(done, 'message')} so far")
             return result
 
         for each in chosen:
@@ -223,10 +222,10 @@ def _print_outcome(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: 
         return
     if dry_run:
         count = outcome.matched - sum(outcome.skipped.values())
-        echo(f"would {verb} {messages_text(count)}; nothing was changed")
+        echo(f"would {verb} {count_text(count, 'message')}; nothing was changed")
     elif not outcome.matched:
         echo(f"nothing to {verb}: no messages match")
     else:
-        echo(f"{_PAST_TENSE[verb]} {messages_text(outcome.done)}")
+        echo(f"{_PAST_TENSE[verb]} {count_text(outcome.done, 'message')}")
     for why, count in outcome.skipped.items():
-        echo(f"skipped {messages_text(count)}, because {why}")
+        echo(f"skipped {count_text(count, 'message')}, because {why}")

@@ -19,9 +19,9 @@ from broker.findings.rules import (
     Severity,
     rule,
 )
-from broker.findings.text import count_text, list_text
+from broker.findings.text import list_text
 from broker.wire.pressure import MEMORY, Level, bytes_text, owner_text
-from broker.wire.status import age_text
+from broker.wire.status import age_text, count_text
 
 
 @rule(

@@ -14,9 +14,9 @@ from broker.findings.rules import (
     CheckResults,
     rule,
 )
-from broker.findings.text import count_text, is_or_are, queue_link, queue_names
+from broker.findings.text import is_or_are, queue_link, queue_names
 from broker.wire.queues import FAILED_TASKS
-from broker.wire.status import age_text
+from broker.wire.status import age_text, count_text
 
 
 @rule(

@@ -13,8 +13,8 @@ from broker.findings.task_checks import (
     retry_storms,
     slow_tasks,
 )
-from broker.findings.text import count_text, list_text
-from broker.wire.status import excerpt
+from broker.findings.text import list_text
+from broker.wire.status import count_text, excerpt
 
 
 @rule(

@@ -1,4 +1,4 @@
-"""Formats counts and names for health check messages."""
+"""Formats names and links for health check messages."""
 
 from __future__ import annotations
 
@@ -7,10 +7,6 @@ from urllib.parse import quote
 
 from broker.findings.rules import NAMES_MAX
 from broker.wire.status import QueueStatus
-
-
-def count_text(number: int, what: str) -> str:
-    return f"{number:,} {what}" if number == 1 else f"{number:,} {what}s"
 
 
 def is_or_are(count: str) -> str:

@@ -17,8 +17,7 @@ from broker.findings.rules import (
     CheckResults,
     rule,
 )
-from broker.findings.text import count_text
-from broker.wire.status import NodeStatus, age_text
+from broker.wire.status import NodeStatus, age_text, count_text
 
 
 @rule(

@@ -380,6 +380,11 @@ def process_text(pid: str, host: str) -> str:
     return f" (process {printable(pid) or '?'} on {printable(host) or '?'})"
 
 
+def count_text(count: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 message" or "2,000 messages"."""
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
 def age_text(seconds: float | None) -> str:
     """Format an age in the largest unit that gives a value of at least 2: 3s, 12m, 5h, 2d."""
     if seconds is None:

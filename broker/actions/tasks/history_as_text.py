@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from broker.actions.times import now_ms
 from broker.tables import Columns, fields, format_item_table
 from broker.wire.pressure import bytes_text
-from broker.wire.status import printable, timestamp_text
+from broker.wire.status import count_text, printable, timestamp_text
 from broker.wire.tasks import DAY_MS, FailureCause, HistorySize
 
 if TYPE_CHECKING:
@@ -36,10 +36,6 @@ def seconds_text(seconds: float | None) -> str | None:
     unit, length = next((unit, length) for unit, length, least in units if seconds >= least)
     number = seconds / length
     return f"{number:.{int(number < 9.95)}f}".removesuffix(".0") + unit
-
-
-def count_text(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def run_error_text(run: TaskRun) -> str:

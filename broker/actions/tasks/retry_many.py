@@ -11,12 +11,11 @@ from broker.actions.action import Plan, Report
 from broker.actions.fields import ONLY_HTTP
 from broker.actions.progress import report_progress
 from broker.actions.shell_words import command_line
-from broker.actions.tasks.history_as_text import count_text
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import DEPLOY
 from broker.errors import ConfigError
 from broker.wire.access import Role
-from broker.wire.status import printable
+from broker.wire.status import count_text, printable
 
 if TYPE_CHECKING:
     from broker.client import Client

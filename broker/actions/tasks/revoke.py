@@ -8,9 +8,9 @@ import msgspec
 
 from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
-from broker.actions.tasks.history_as_text import count_text
 from broker.errors import NotFound
 from broker.wire.access import Role
+from broker.wire.status import count_text
 from broker.wire.task_ends import RESULT_KEY
 
 if TYPE_CHECKING:

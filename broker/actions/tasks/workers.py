@@ -9,12 +9,11 @@ from msgspec import Meta
 
 from broker.actions.action import ReadAction
 from broker.actions.shell_words import command_line
-from broker.actions.tasks.history_as_text import count_text
 from broker.actions.tasks.run_filters import Since
 from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import Refused
 from broker.tables import Columns, format_listing
-from broker.wire.status import printable, process_text, timestamp_text
+from broker.wire.status import count_text, printable, process_text, timestamp_text
 from broker.wire.tasks import GoneWorker, LostTask
 
 if TYPE_CHECKING:

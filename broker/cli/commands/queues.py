@@ -15,7 +15,6 @@ import msgspec
 
 from broker.actions.messages_as_text import MESSAGES, PEEKED, state_label
 from broker.actions.queues import queue_status
-from broker.actions.queues_as_text import messages_text
 from broker.actions.shell_words import command_line, quoted
 from broker.cli.action_commands import add_actions
 from broker.cli.commands.completion import queue_names
@@ -36,7 +35,7 @@ from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.tables import Columns, format_item_table, kind_text
 from broker.wire.queues import LIMIT_MAX, MessageView, PageView
-from broker.wire.status import QueueStatus, age_text, printable
+from broker.wire.status import QueueStatus, age_text, count_text, printable
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -209,12 +208,14 @@ def browse(
         show = command_line("queue show", name)
         more = "" if looked else f"; run `{show}` to count the messages in other states"
         echo(
-            f"no matching messages; searched {messages_text(looked)} in state "
+            f"no matching messages; searched {count_text(looked, 'message')} in state "
             f"{state_label(state)}{more}"
         )
     if place is not None and not as_json:
         where = ",".join(map(str, place))
-        echo(f"searched {messages_text(looked)}; to continue, add --after {where}", err=True)
+        echo(
+            f"searched {count_text(looked, 'message')}; to continue, add --after {where}", err=True
+        )
 
 
 @queue.command("purge")
