@@ -240,6 +240,9 @@ WORDING: Final = {
 The first matching entry applies, so specific entries precede general ones.
 """
 
+_TEMPLATES: Final = [(stored.split("{}"), shown) for stored, shown in WORDING.items()]
+"""The entries of `WORDING`, with each stored text split into its literal parts."""
+
 _TEXT_MAX: Final = 2000
 """Longer texts are left as they are, which bounds the time that matching takes."""
 
@@ -248,8 +251,7 @@ def reword(text: str) -> str:
     """Return the text of a rejection as users should see it."""
     if len(text) > _TEXT_MAX:
         return text
-    for stored, shown in WORDING.items():
-        parts = stored.split("{}")
+    for parts, shown in _TEMPLATES:
         if not all(part in text for part in parts):
             continue  # the usual case, and much cheaper than a regular expression
         if found := re.search("(.*)".join(map(re.escape, parts)) + "$", text, re.DOTALL):
