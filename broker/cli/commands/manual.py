@@ -81,13 +81,11 @@ def manual(page: str | None) -> None:
 
 def _find(name: str) -> Path:
     known = files()
-    if name in known:
-        return known[name]
     matches = [each for each in known if f"/{each}".endswith((f"/{name}", f"/{name}.md"))]
     matches = matches or [each for each in known if Path(each).stem == name]
     if not matches:
         raise click.ClickException(f"no page {name!r}; run `raftmq manual` to list the pages")
-    # If several files match, prefer the shortest path, which is the guide or the top-level file.
+    # If several files match, prefer the shortest path: an exact match, a guide or a top-level file.
     return known[min(matches, key=len)]
 
 
