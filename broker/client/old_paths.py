@@ -7,6 +7,7 @@ applications depend on these paths even though they are undocumented.
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 from types import ModuleType
 
 OLD_PATHS = {
@@ -31,9 +32,12 @@ OLD_PATHS = {
 }
 """Maps submodules of `broker.client` to the public names that have moved out of them."""
 
+RENAMED_MODULES = {"tasks.numbers": "tasks.stats"}
+"""Maps the old name of a submodule that defines public types to its current name."""
+
 
 def install_old_paths(package: ModuleType) -> None:
-    """Make the names in `OLD_PATHS` importable from their former modules.
+    """Make the names in `OLD_PATHS` and `RENAMED_MODULES` importable from their former paths.
 
     Any listed module that still exists must be imported before this is called.
     """
@@ -45,3 +49,8 @@ def install_old_paths(package: ModuleType) -> None:
             setattr(package, path, module)
         for name in names:
             setattr(module, name, getattr(package, name))
+    for old, new in RENAMED_MODULES.items():
+        module = import_module(f"{package.__name__}.{new}")
+        sys.modules[f"{package.__name__}.{old}"] = module
+        parent, _, name = f"{package.__name__}.{old}".rpartition(".")
+        setattr(sys.modules[parent], name, module)

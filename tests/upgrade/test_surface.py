@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import pkgutil
 import re
 import subprocess
@@ -10,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from broker.client import tasks
 from broker.client.old_paths import OLD_PATHS
+from broker.client.tasks import stats
 from tests.support.cluster import ROOT, python_environment
 from tests.upgrade.compatibility import breaking_changes
 
@@ -56,6 +59,17 @@ def test_public_names_import_from_their_released_modules(file: Path) -> None:
     paths = re.findall(r"^import (\S+) is (\S+)$", file.read_text(), re.MULTILINE)
     assert len(paths) > 20
     assert [old for old, public in paths if imported(old) is not imported(public)] == []
+
+
+@pytest.mark.parametrize(
+    "name", ["Figures", "LastFailure", "StepFigures", "TaskFigures", "TaskNumbers"]
+)
+def test_task_statistics_types_load_from_their_released_module(name: str) -> None:
+    """`client.tasks.numbers()` returns these types, so annotations and pickles refer to them."""
+    current = getattr(stats, name)
+    assert imported(f"broker.client.tasks.numbers.{name}") is current
+    assert getattr(vars(tasks)["numbers"], name) is current
+    assert pickle.loads(f"cbroker.client.tasks.numbers\n{name}\n.".encode()) is current
 
 
 def test_aliases_for_old_import_paths_do_not_replace_real_modules() -> None:
