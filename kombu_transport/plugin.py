@@ -222,7 +222,7 @@ def status(client: Client, as_json: bool, **_: Any) -> None:
 @as_json
 def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) -> None:
     """Show message counts for each queue."""
-    from broker.wire.queues import STATE_TEXTS
+    from broker.wire.queues import state_label
 
     seen = _queues(client, queues)
     if as_json:
@@ -237,7 +237,7 @@ def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) ->
         # byte counts exist only for queues with a size limit
         and any(q[name] is not None for q in seen)
     ]
-    head = ["queue", *(STATE_TEXTS.get(name, name.replace("_", " ")) for name in counts)]
+    head = ["queue", *(state_label(name).replace("_", " ") for name in counts)]
     rows = [[q["name"], *(q[name] for name in counts)] for q in seen]
     if any(q["settings"].get("paused") for q in seen):
         head.append("paused")

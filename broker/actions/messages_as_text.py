@@ -7,14 +7,8 @@ from typing import Final
 import msgspec
 
 from broker.tables import Cell, Columns, fields
-from broker.wire.queues import STATE_TEXTS, MessageView, Moment
+from broker.wire.queues import MessageView, Moment, state_label
 from broker.wire.status import age_text, printable, timestamp_text
-
-
-def state_label(state: str) -> str:
-    """Return the name under which a message state is displayed."""
-    return STATE_TEXTS.get(state, state)
-
 
 MESSAGES: Final[Columns] = {
     "ID": lambda message: message.id,

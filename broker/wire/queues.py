@@ -601,8 +601,11 @@ class MessageState(str, Enum):
 
 
 STATES: Final = tuple(state.value for state in MessageState)
-STATE_TEXTS: Final = {"checked_out": "in flight", "parked": "dead"}
-"""Names shown to users for the message states whose internal name is different."""
+
+
+def state_label(state: str) -> str:
+    """Return the name under which a message state is displayed."""
+    return {"checked_out": "in flight", "parked": "dead"}.get(state, state)
 
 
 class QueueTally(msgspec.Struct, frozen=True, array_like=True):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from broker.actions.messages_as_text import MESSAGES, PEEKED, state_label
+from broker.actions.messages_as_text import MESSAGES, PEEKED
 from broker.actions.queues import queue_status
 from broker.actions.shell_words import command_line, quoted
 from broker.cli.action_commands import add_actions
@@ -34,7 +34,7 @@ from broker.cli.message_selection import (
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.tables import Columns, format_item_table, kind_text
-from broker.wire.queues import LIMIT_MAX, MessageView, PageView
+from broker.wire.queues import LIMIT_MAX, MessageView, PageView, state_label
 from broker.wire.status import QueueStatus, age_text, count_text, printable
 
 if TYPE_CHECKING:

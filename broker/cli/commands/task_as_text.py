@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker.actions.messages_as_text import state_label
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.history_as_text import (
     clock_text,
@@ -15,6 +14,7 @@ from broker.actions.tasks.history_as_text import (
     traceback_lines,
 )
 from broker.tables import Cell, Columns, fields, format_item_table
+from broker.wire.queues import state_label
 from broker.wire.status import printable, timestamp_text
 
 if TYPE_CHECKING:

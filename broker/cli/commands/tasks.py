@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 import msgspec
 
-from broker.actions.messages_as_text import note_of, state_label
+from broker.actions.messages_as_text import note_of
 from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.show_timeline import LISTED_DEFAULT, LISTED_MAX, ShowTimeline
@@ -21,6 +21,7 @@ from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused, NotFound, RaftMQError
 from broker.tables import table
+from broker.wire.queues import state_label
 from broker.wire.status import timestamp_text
 from broker.wire.task_ends import RESULT_KEY
 
