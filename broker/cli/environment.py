@@ -151,14 +151,15 @@ def _warn(text: str) -> None:
 
 def load_env_file(path: Path) -> None:
     """Load a file's RAFTMQ_ settings into the environment, without overriding existing ones."""
-    if path.is_file():
+    if os.path.isfile(path):
         _merge_into_environment(read_env_file(path, os.environ))
 
 
 def _load() -> EnvFile:
     named = os.environ.get(FILE_NAME)
     path = Path(ENV_FILE if named is None else named)
-    if named == "" or (named is None and not path.is_file()):
+    # Unlike `Path.is_file`, this does not raise in a directory that the user cannot access.
+    if named == "" or (named is None and not os.path.isfile(path)):
         return EnvFile()
     found = read_env_file(path, os.environ)
     _merge_into_environment(found)
