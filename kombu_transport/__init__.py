@@ -10,6 +10,7 @@ for Celery applications:
     is_cancelled()           check whether the current task has been revoked
     app_cache(app, name)     get a cache shared by all workers, with in-process copies
     SingletonTask, singleton define tasks that run one at a time per key
+    unique                   define tasks whose waiting calls are merged into one run
     Hold(seconds)            raise in a task to requeue it and put its fairness key on hold
 """
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from kombu_transport.app.settings import safe_defaults
     from kombu_transport.app.singleton import SingletonTask, singleton
     from kombu_transport.app.task_state import TaskState, task_state
+    from kombu_transport.app.unique import unique
     from kombu_transport.together import publish_together
     from kombu_transport.worker.cancellation import is_cancelled
     from kombu_transport.worker.hold import Hold
@@ -42,6 +44,7 @@ __all__ = [
     "safe_defaults",
     "singleton",
     "task_state",
+    "unique",
 ]
 
 register()
@@ -57,6 +60,7 @@ _LATE = {
     "singleton": "kombu_transport.app.singleton",
     "TaskState": "kombu_transport.app.task_state",
     "task_state": "kombu_transport.app.task_state",
+    "unique": "kombu_transport.app.unique",
     "publish_together": "kombu_transport.together",
 }
 """Names that are imported lazily. Kombu imports this package while Kombu itself is still being

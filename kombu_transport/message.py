@@ -10,6 +10,8 @@ serializers expect. Compressed and binary bodies remain bytes. Base64 is never u
 from __future__ import annotations
 
 import contextlib
+import functools
+import logging
 import sys
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -21,12 +23,15 @@ from broker.client import Client, Delivery, Outcome
 from broker.errors import RaftMQError
 from broker.protocol import UNENCODABLE, Content, ProtocolError, encode_content
 from broker.wire.queues import Ending
+from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
 from kombu_transport.publishing.fairness_key import with_key
 from kombu_transport.publishing.header_values import ESCAPED, encodable_headers, restore_headers
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
 from kombu_transport.publishing.revocation import mark_revoked_in_worker
+
+logger = logging.getLogger(__name__)
 
 _AMQP = (
     *("content_type", "content_encoding", "delivery_mode", "priority", "correlation_id"),
@@ -156,6 +161,8 @@ class Message(KombuMessage):
             self.properties[RUN_PROPERTY] = (envelope.sent_ms, envelope.id)
         if envelope.may_hold and envelope.may_begin and FENCING_TOKEN in self.headers:
             self.properties[MAY_HOLD_PROPERTY] = True
+        if UNIQUE in self.headers and not envelope.is_unique:
+            _warn_not_unique()
 
     @property
     def has_begun(self) -> bool:
@@ -249,6 +256,14 @@ class Message(KombuMessage):
         again.delivery.end = again.delivery.end or before.end
         if self._has_ended:
             again.end()
+
+
+@functools.cache
+def _warn_not_unique() -> None:
+    logger.warning(
+        "Unique tasks are not being merged, so every call runs. Upgrade all RaftMQ nodes, and run "
+        "`raftmq cluster finalize` if the upgrade is being held back."
+    )
 
 
 def to_content(

@@ -22,6 +22,8 @@ from broker.queues.message_attributes import AttributesState, attributes_state, 
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
 from broker.queues.ready_ids import restore_ready_ids
+from broker.queues.unique.calls import UniqueCallsState, unique_calls_state
+from broker.queues.unique.unique_queue import UniqueQueue
 from broker.shard.contract import Context
 from broker.structures.due_times import QueueTimers
 from broker.wire.base import convert_struct
@@ -59,6 +61,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     retired: bool = False
     ends_tasks: bool = False
     turns: FairSchedulerState | None = None  #: None: the queue has no fairness keys or limits
+    unique: UniqueCallsState | None = None  #: None: the queue has no unique tasks
 
 
 _COPIED_FIELDS: Final = (
@@ -90,6 +93,7 @@ def queue_state(queue: Queue) -> QueueState:
         attributes=attributes_state(queue.attributes),
         active=None if active is None else (active.session, active.id),
         turns=scheduler_state(queue.turns) if isinstance(queue, KeyedQueue) else None,
+        unique=unique_calls_state(queue.calls) if isinstance(queue, UniqueQueue) else None,
     )
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from broker.protocol import Content, ProtocolError, decode_content, encode_content
 from broker.wire.queues import DEATHS, Enqueue, Reason, Transfer
+from broker.wire.unique import UNIQUE_LOGGED, CallKind, unique_call_of
 
 # --- Dead-letter headers, in RabbitMQ's format ---
 #
@@ -52,7 +53,8 @@ class _DeathTable(msgspec.Struct):
 
 def as_moved(message: Enqueue) -> Enqueue:
     """Return a copy of a message to move, without the deduplication and cycle-detection options."""
-    return replace(message, options=_without_options(message.options, _OPTIONS_DROPPED_ON_MOVE))
+    kept = _without_options(message.options, _OPTIONS_DROPPED_ON_MOVE)
+    return replace(message, options=_with_call_kind(kept, CallKind.RESENT))
 
 
 def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
@@ -62,6 +64,7 @@ def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
         _without_options(options, _OPTIONS_DROPPED_ON_DEAD_LETTER),
         _content_of(message.payload),
     )
+    kept = _with_call_kind(kept, CallKind.DEAD)
     if death.reason in AUTOMATIC:
         queues = [] if death.count else _died_in(options)
         kept = {**(kept or {}), "died_in": [*dict.fromkeys((*queues, death.name))]}
@@ -91,6 +94,14 @@ def is_cycling(message: Enqueue, death: Transfer) -> bool:
     if death.reason not in AUTOMATIC or death.count:
         return False
     return death.name in _died_in(message.options)
+
+
+def _with_call_kind(options: dict[str, Any] | None, kind: CallKind) -> dict[str, Any] | None:
+    """Mark a unique task as no longer new, so that it does not replace a newer call."""
+    call = unique_call_of(options[UNIQUE_LOGGED]) if options and UNIQUE_LOGGED in options else None
+    if options is None or call is None or call.kind >= kind:
+        return options
+    return {**options, UNIQUE_LOGGED: msgspec.to_builtins(replace(call, kind=kind))}
 
 
 def _died_in(options: dict[str, Any] | None) -> list[object]:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
 from typing import NamedTuple
-from uuid import UUID
 
 import msgspec
 
+from broker.queues.task_ids import TaskIds
 from broker.structures.due_times import NEVER, DueTimes, restore_due_times
 from broker.structures.sorted_ids import SortedPairs
 
@@ -17,8 +16,6 @@ _EXPIRED_PER_STEP_MAX = 1_000
 
 Each check adds at most one id, so the cleanup always catches up.
 """
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_LOW_BITS = (1 << 64) - 1
 
 
 class FirstCall(NamedTuple):
@@ -36,9 +33,7 @@ class FirstCalls:
     """
 
     messages: SortedPairs = field(default_factory=SortedPairs)
-    highs: SortedPairs = field(default_factory=SortedPairs)  #: the two halves of a UUID
-    lows: SortedPairs = field(default_factory=SortedPairs)
-    others: dict[int, str] = field(default_factory=dict)  #: task ids that are not UUIDs
+    task_ids: TaskIds = field(default_factory=TaskIds)
     merged: DueTimes = field(default_factory=DueTimes)
     """The calls that were merged into an earlier call with the same deduplication id.
 
@@ -48,27 +43,15 @@ class FirstCalls:
 
     def add(self, hash: int, first: FirstCall) -> None:
         self.messages.add(hash, first.message)
-        if _UUID.fullmatch(first.task_id):
-            number = UUID(first.task_id).int
-            self.highs.add(hash, number >> 64)
-            self.lows.add(hash, number & _LOW_BITS)
-        else:
-            self.others[hash] = first.task_id
+        self.task_ids.add(hash, first.task_id)
 
     def get(self, hash: int) -> FirstCall | None:
         message = self.messages.second_of(hash)
-        if message is None:
-            return None
-        high, low = self.highs.second_of(hash), self.lows.second_of(hash)
-        if high is None or low is None:
-            return FirstCall(message, self.others[hash])
-        return FirstCall(message, str(UUID(int=high << 64 | low)))
+        return None if message is None else FirstCall(message, self.task_ids.get(hash))
 
     def remove(self, hash: int) -> None:
-        self.others.pop(hash, None)
-        for pairs in (self.messages, self.highs, self.lows):
-            if (second := pairs.second_of(hash)) is not None:
-                pairs.discard(hash, second)
+        self.messages.pop(hash)
+        self.task_ids.remove(hash)
 
 
 @dataclass(slots=True)
@@ -135,12 +118,14 @@ class FirstCallsState(msgspec.Struct, frozen=True, array_like=True):
 def first_calls_state(firsts: FirstCalls) -> FirstCallsState | None:
     if not len(firsts.messages) and not len(firsts.merged):
         return None
-    pairs = [each.packed() for each in (firsts.messages, firsts.highs, firsts.lows)]
-    return FirstCallsState(pairs, sorted(firsts.others.items()), firsts.merged.packed())
+    ids = firsts.task_ids
+    pairs = [each.packed() for each in (firsts.messages, ids.highs, ids.lows)]
+    return FirstCallsState(pairs, sorted(ids.others.items()), firsts.merged.packed())
 
 
 def restore_first_calls(state: FirstCallsState | None) -> FirstCalls:
     if state is None:
         return FirstCalls()
     messages, highs, lows = (SortedPairs(*each) for each in state.pairs)
-    return FirstCalls(messages, highs, lows, dict(state.others), restore_due_times(state.merged))
+    task_ids = TaskIds(highs, lows, dict(state.others))
+    return FirstCalls(messages, task_ids, restore_due_times(state.merged))

@@ -17,6 +17,7 @@ from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.pages import browse, describe_message, in_flight_count, tally
 from broker.queues.queue import ENDING_BY_REASON, Queue
 from broker.queues.state import SessionConsumers, ShardQueues
+from broker.queues.unique.unique_queue import UniqueQueue
 from broker.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
 from broker.shard.contract import (
     Answer,
@@ -56,6 +57,7 @@ from broker.wire.settings import (
     options_of,
 )
 from broker.wire.task_ends import NAME_MAX
+from broker.wire.unique import CallKind
 
 DUE_MAX = 4_000
 """Maximum number of scheduled or expired messages that are processed per log entry."""
@@ -226,7 +228,9 @@ class QueueMachine(Machine):
     def scheduler_of(self, queue: int) -> FairScheduler | None:
         """Return a queue's scheduler for reading, or None if it has no fairness keys or limits."""
         found = self._state.queues.get(queue)
-        return found.turns if isinstance(found, KeyedQueue) else None
+        if not isinstance(found, KeyedQueue):
+            return None
+        return None if isinstance(found, UniqueQueue) and not found.uses_keys else found.turns
 
     def browse(
         self, queue: int, state: MessageState, after: tuple[int, ...] | None, limit: int
@@ -588,8 +592,12 @@ class QueueMachine(Machine):
                 queue = self._assign_key(queue, options)
             elif options.is_exempt and isinstance(queue, KeyedQueue):
                 queue.turns.exempt(id)
-            ttl_ms = _ttl_ms(options, queue)
-            if queue.plain and options.due_ms is None and ttl_ms is None:
+            ttl_ms, call = _ttl_ms(options, queue), options.unique
+            if call is not None and (queue.ends_tasks or call.kind is not CallKind.DEAD):
+                self._state.as_unique_queue(queue).enqueue_call(
+                    id, call, priority, due_ms=options.due_ms, ttl_ms=ttl_ms, size=size
+                )
+            elif queue.plain and options.due_ms is None and ttl_ms is None:
                 queue.put(id, priority)
             else:
                 queue.enqueue(id, priority, due_ms=options.due_ms, ttl_ms=ttl_ms, size=size)
@@ -620,6 +628,9 @@ class QueueMachine(Machine):
             return TOO_MANY_KEYS
         if options.due_ms is not None and options.due_ms > self._context.now_ms:
             return ""  # the queue's own limits apply to ready messages only
+        call = options.unique
+        if call is not None and isinstance(queue, UniqueQueue) and queue.has_copy(call.hash):
+            return ""
         return queue.overflow_error()
 
     def _settle(self, command: c.Settle) -> Refusal | None:

@@ -91,6 +91,13 @@ class MessageAttributes(ScheduledMessages):
             self.voided.pop(id, None)
         self.forget_size(id)
 
+    def transfer(self, id: int, successor: int) -> None:
+        """Pass the expiry and size of a dequeued message to the message that replaces it."""
+        if (expires := self.out.pop(id, None)) is not None:
+            self.out[successor] = expires
+        if (size := self.sizes.pop(id)) is not None:
+            self.sizes.add(successor, size)
+
     def after_purge(self, ids: Collection[int]) -> MessageAttributes:
         """Return the attributes that remain after a purge, given the in-flight message `ids`."""
         left = MessageAttributes(

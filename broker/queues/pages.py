@@ -6,13 +6,17 @@ from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from typing import TypeAlias
 
+from msgspec.structs import replace
+
 from broker.queues.consumers import (
     delivery_count_of,
 )
 from broker.queues.queue import Queue
+from broker.queues.unique.unique_queue import UniqueQueue
 from broker.queues.waiting import PRIORITY_MASK, SINCE_SHIFT
 from broker.wire.queues import Ending, MessageState, QueueTally, Seen
 from broker.wire.settings import PRIORITY_MAX
+from broker.wire.unique import HELD_MS
 
 Cursor: TypeAlias = "tuple[int, ...] | None"
 """The cursor at which the previous page ended, or None for the first page; see `browse`."""
@@ -48,7 +52,19 @@ def browse(
 
 
 def describe_message(queue: Queue, id: int) -> Seen | None:
-    """Return the state of a message, or None if it is not in this queue."""
+    """Return the state of a message, or None if it is not in this queue.
+
+    Each waiting call of a unique task has the state of its copy.
+    """
+    if not isinstance(queue, UniqueQueue) or (copy := queue.calls.copy_of(id)) is None:
+        return _describe(queue, id)
+    hash, anchor = copy
+    seen, calls = _describe(queue, anchor), len(queue.calls.copies.get(hash, ())) or 1
+    assert seen is not None
+    return replace(seen, id=id, calls=calls, held=seen.due_ms == HELD_MS)
+
+
+def _describe(queue: Queue, id: int) -> Seen | None:
     attributes, transfers = queue.attributes, queue.transfers
     if (holder := queue.checked_out.get(id)) is not None:
         if id in _removed_in_flight(queue):

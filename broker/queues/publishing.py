@@ -13,6 +13,7 @@ from broker.queues.keys.limited_tasks import LimitedTaskAdjuster
 from broker.queues.keys.routes import KeyPlanner
 from broker.queues.metrics import QueueCounts
 from broker.queues.places import QueueLocator
+from broker.queues.unique.planning import UNIQUE_MARKER, with_unique_call
 from broker.sessions.checks import NESTING_MAX, check_fields, nests_deeper
 from broker.wire import commands as c
 from broker.wire import plans
@@ -27,7 +28,7 @@ class PublishPlanner:
 
     def __init__(self, cluster: Cluster, places: QueueLocator, keys: KeyPlanner) -> None:
         self._topology, self._places, self._keys = cluster.topology, places, keys
-        self._tasks = LimitedTaskAdjuster(cluster)
+        self._cluster, self._tasks = cluster, LimitedTaskAdjuster(cluster)
         self._limits, self._counters = cluster.config, cluster.counters.of(QueueCounts)
 
     def plan(self, caller: plans.Caller, operation: p.Publish, fresh: bool) -> plans.Plan:
@@ -60,6 +61,8 @@ class PublishPlanner:
         if not targets:
             return self._unroutable(caller, operation, targets is not None, fresh)
         options = self._tasks.adjust(self._keys.logged_options(operation), payload, targets)
+        if payload.find(UNIQUE_MARKER, 0, limits.header_bytes_max + 1) >= 0:
+            options = with_unique_call(self._cluster, options, payload)
         sends = [
             plans.Send(place, self._enqueue(caller, operation, queues, options))
             for place, queues in self._places.group_by_place(targets).items()

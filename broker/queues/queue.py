@@ -127,19 +127,24 @@ class Queue(WaitingMessages):
         """Add a message that becomes ready at `due_ms` and expires `ttl_ms` after that."""
         settings, start = self.settings, self.context.now_ms
         priority = min(priority, settings.priority_max)
-        if ttl_ms is None or (settings.ttl_ms is not None and settings.ttl_ms < ttl_ms):
-            ttl_ms = settings.ttl_ms
         if settings.bytes_max is not None:
             self.ensure_attributes().sizes.add(id, size)
         later = due_ms is not None and due_ms > start
         if due_ms is not None and later:
             start = min(due_ms, _LATEST)
-        expires = None if ttl_ms is None else min(start + ttl_ms, _LATEST)
+        expires = self._expiry(start, ttl_ms)
         if later:
             self._schedule(id, priority, start, expires)
         else:
             self._deliver_or_queue(id, priority, 0, expires)
             self.drop_beyond_limits()
+
+    def _expiry(self, start_ms: int, ttl_ms: int | None) -> int | None:
+        """Return the expiry time of a message that becomes ready at `start_ms`, if it has one."""
+        most = self.settings.ttl_ms
+        if ttl_ms is None or (most is not None and most < ttl_ms):
+            ttl_ms = most
+        return None if ttl_ms is None else min(start_ms + ttl_ms, _LATEST)
 
     def overflow_error(self) -> str:
         """Return why the queue's length limits reject a new message, or "" if they allow it."""
@@ -276,13 +281,17 @@ class Queue(WaitingMessages):
             if self.attributes is not None and self._dead_letter_if_expired(id, priority):
                 room -= 1
                 continue
-            count = self.counts.pop(id, 0) + 1
+            id, count = self._message_to_deliver(id, self.counts.pop(id, 0) + 1)
             former_consumer.held[id] = (
                 self.context.index << SINCE_SHIFT | count << COUNT_SHIFT | priority
             )
             self.checked_out[id] = former_consumer
             return id, count
         return None
+
+    def _message_to_deliver(self, id: int, count: int) -> tuple[int, int]:
+        """Return the (id, delivery count) to deliver for a dequeued message; see `UniqueQueue`."""
+        return id, count
 
     def settle(self, session: int, outcome: int, ids: Iterable[int]) -> None:
         """Settle the listed messages that are in flight to `session`. Call `deliver` afterward."""

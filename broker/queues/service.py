@@ -34,6 +34,7 @@ from broker.wire.features import Feature
 from broker.wire.keys import KeyOperation
 from broker.wire.plans import Caller, Place, Plan
 from broker.wire.queues import QueueOperation
+from broker.wire.unique import UNIQUE_LOGGED
 
 _ENDED = int(c.Outcome.ENDED)
 _DONE = (int(c.Outcome.ACK), _ENDED)
@@ -172,6 +173,7 @@ class QueueService(Service):
                 effect.detail,
                 self._know_keys,
                 self._needs_start_report(entry, effect),
+                options is not None and UNIQUE_LOGGED in options,
             ),
         )
         return size

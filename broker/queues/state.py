@@ -21,6 +21,8 @@ from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
 from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
+from broker.queues.unique.calls import restore_unique_calls
+from broker.queues.unique.unique_queue import UniqueQueue
 from broker.shard.contract import Context, MachineState
 from broker.structures.due_times import QueueTimers
 from broker.wire.key_limits import NO_LIMITS
@@ -79,6 +81,13 @@ class ShardQueues:
         """Convert a queue to a `KeyedQueue` if needed. The argument must not be used afterward."""
         if not isinstance(queue, KeyedQueue):
             queue = self.queues[queue.id] = KeyedQueue(queue, self.keyed)
+        return queue
+
+    def as_unique_queue(self, queue: Queue) -> UniqueQueue:
+        """Convert a queue to a `UniqueQueue` if needed. The argument must not be used afterward."""
+        if not isinstance(queue, UniqueQueue):
+            turns = queue.turns if isinstance(queue, KeyedQueue) else None
+            queue = self.queues[queue.id] = UniqueQueue(queue, self.keyed, turns)
         return queue
 
     def end_entry(self) -> None:
@@ -144,7 +153,11 @@ class ShardQueues:
             )
             if state.turns is not None:
                 turns = restore_scheduler(state.turns, queue.settings.limits or NO_LIMITS)
-                queue = KeyedQueue(queue, self.keyed, turns)
+                if state.unique is None:
+                    queue = KeyedQueue(queue, self.keyed, turns)
+                else:
+                    calls = restore_unique_calls(state.unique)
+                    queue = UniqueQueue(queue, self.keyed, turns, calls)
                 self.due_queues.schedule(queue.id, queue.next_due())
             self.queues[state.id] = queue
             former_consumers.update(

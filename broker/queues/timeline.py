@@ -24,7 +24,7 @@ def timeline_of(
     to = f"exchange '{shown.exchange}'" if shown.exchange else "the default exchange"
     text = f"to {to} with routing key '{shown.routing_key}'"
     moments.append(wire.Moment(what="published", at_ms=shown.published_ms, text=text))
-    due_ms = shown.due_ms or options.get("not_before_ms")
+    due_ms = None if shown.held else shown.due_ms or options.get("not_before_ms")
     if isinstance(due_ms, int) and due_ms > shown.published_ms:
         text = f"until {timestamp_text(due_ms)}"
         moments.append(wire.Moment(what="scheduled", at_ms=shown.published_ms, text=text))
@@ -75,6 +75,8 @@ def _current_state_text(shown: wire.MessageView) -> str:
     match shown.state:
         case "ready":
             text = "waiting for a consumer"
+        case "scheduled" if shown.held:
+            text = "waiting for the previous run of this unique task to finish"
         case "scheduled":
             text = f"waiting until {timestamp_text(shown.due_ms or 0)}"
         case "checked_out":
@@ -83,6 +85,8 @@ def _current_state_text(shown: wire.MessageView) -> str:
             text = "kept as a dead letter until it is requeued, moved or deleted"
         case _:
             text = "being transferred to another queue"
+    if shown.calls > 1:
+        text += f"; {shown.calls:,} calls will run once, with the newest call's arguments"
     if shown.expires_ms is not None and shown.state in ("ready", "scheduled"):
         text += f"; expires {timestamp_text(shown.expires_ms)}"
     return text

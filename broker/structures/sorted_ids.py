@@ -309,6 +309,13 @@ class SortedPairs:
         self._rebalance_chunk(at)
         return True
 
+    def pop(self, first: int) -> int | None:
+        """Remove the lowest pair that starts with `first`, and return its second number or None."""
+        second = self.second_of(first)
+        if second is not None:
+            self.discard(first, second)
+        return second
+
     def pop_below(self, first_max: int, limit: int) -> Columns:
         """Remove and return the lowest pairs whose first element is at most `first_max`.
 

@@ -31,6 +31,7 @@ class Feature(IntEnum):
     RESULT_EVICTION = 18  #: a full result store evicts its oldest results instead of rejecting
     PRESSURE = 19  #: `ResultsEvict`
     RESULT_ARCHIVE = 20  #: `ResultsSeal`, `ResultRecall`, and checkpoint format 2
+    UNIQUE_TASKS = 21  #: `unique.UNIQUE_LOGGED`
 
 
 NEWEST = max(Feature)

@@ -24,6 +24,7 @@ import msgspec
 
 from broker.wire.base import Answer, Arguments, ClientCommand, ClientOperation, Command, Ids, Pairs
 from broker.wire.settings import QueueSettings
+from broker.wire.unique import SUPERSEDED
 
 AWAITED = 1 << 63
 """Bit in a task key that marks a member of a group, whose final state other tasks depend on.
@@ -122,6 +123,7 @@ class MessageDelivery(Answer, frozen=True, tag=6):
     detail: str = ""  #: detail of the ending; see `removal_reason`
     may_hold: bool = False  #: all nodes support `HoldMessage`
     is_counted: bool = False  #: rate limited, so the consumer must send `StartMessage`
+    is_unique: bool = False  #: the queue honored the message's unique ID
 
 
 class CreditConsumer(ClientOperation, frozen=True, tag=6):
@@ -181,6 +183,7 @@ class Fetched(Answer, frozen=True, tag=7):
     detail: ClassVar[str] = ""
     may_hold: ClassVar[bool] = False
     is_counted: ClassVar[bool] = False
+    is_unique: ClassVar[bool] = False
     seq: int
     shard: int
     queue: int
@@ -223,7 +226,7 @@ class Ending(IntEnum):
     DELETED = 7
     WITHDRAWN = 8  #: the task was revoked
     QUEUE_DELETED = 9
-    MERGED = 10  #: merged into another call by deduplication
+    MERGED = 10  #: merged into another call by deduplication, or as a unique task
 
 
 REMOVED: Final = int(Ending.EXPIRED)
@@ -250,7 +253,7 @@ def removal_reason(ending: int, detail: str) -> str:
     """
     if ending == Ending.MERGED:
         return f"merged into {detail}"
-    why = _REMOVAL_REASONS.get(ending, "removed")
+    why = "superseded" if detail == SUPERSEDED else _REMOVAL_REASONS.get(ending, "removed")
     if detail == DEAD_LETTER:
         return f"{why}, and kept as a dead letter"
     return f"{why} by {detail}" if detail else why
@@ -637,6 +640,8 @@ class Seen(msgspec.Struct, frozen=True, array_like=True):
     reason: Reason | None = None  #: why it is parked or departing
     revoked: bool = False  #: revoked, and waiting for a consumer to finalize it; see `AWAITED`
     lost: bool = False  #: its worker was lost, and it is waiting for a consumer to finalize it
+    calls: int = 1  #: see `MessageView`
+    held: bool = False
 
     @property
     def cursor(self) -> tuple[int, ...]:
@@ -733,6 +738,8 @@ class MessageView(msgspec.Struct, frozen=True, kw_only=True):
     timeline: list[Moment] = []  #: oldest first; the last event is the current state
     running: bool = False  #: a worker is running the task, which will not be redelivered
     lost: bool = False  #: the worker was lost; the next worker finalizes the task
+    calls: int = 1  #: waiting calls of this unique task; only the newest call will run
+    held: bool = False  #: a unique task that waits for its previous run; `due_ms` is a placeholder
 
 
 class PageView(msgspec.Struct, frozen=True, kw_only=True):

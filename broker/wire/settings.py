@@ -47,6 +47,7 @@ import msgspec
 from broker.wire.base import describe_type
 from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, limits_as_settings
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
+from broker.wire.unique import UNIQUE, UNIQUE_LOGGED, UniqueCall, unique_call_of
 
 PRIORITY_MAX = 9
 DEDUP_MS = 300_000
@@ -294,6 +295,8 @@ def options_error(options: Mapping[str, object], name_bytes_max: int) -> str:
                 return f"option 'dedup_id' has {length} bytes; {bounds}"
         elif name == KEY_LOGGED:
             return f"option '{name}' is the broker's own: put the key into the header {KEY}"
+        elif name == UNIQUE_LOGGED:
+            return f"option '{name}' is reserved for the broker: use the header {UNIQUE}"
     return ""
 
 
@@ -311,6 +314,7 @@ class MessageOptions(NamedTuple):
     dedup_ms: int | None  #: deduplication window; None: the queue's window
     key_name: str = ""  #: fairness key; see `keys.py`
     is_exempt: bool = False  #: see `keys.EXEMPT`
+    unique: UniqueCall | None = None
 
 
 NO_OPTIONS = MessageOptions(None, None, None, None, None, None)
@@ -328,6 +332,7 @@ def options_of(options: Mapping[str, object]) -> MessageOptions:
         dedup_ms=_number(options.get("dedup_ms")),
         key_name=key_name if type(key_name) is str else "",
         is_exempt=key_name is EXEMPT,
+        unique=unique_call_of(options[UNIQUE_LOGGED]) if UNIQUE_LOGGED in options else None,
     )
 
 

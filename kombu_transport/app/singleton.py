@@ -34,6 +34,7 @@ from broker.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from broker.wire.unique import RESENT, UNIQUE
 from kombu_transport.app.locks import get_lock_client
 from kombu_transport.envelope import DEDUPLICATION_ID
 
@@ -151,6 +152,8 @@ def _republish(task: Any, why: str) -> NoReturn:
     headers = {**request.as_execution_options()["headers"], TRIES_HEADER: tries + 1}
     # The same task is being republished, so the broker must not deduplicate it.
     headers.pop(DEDUPLICATION_ID, None)
+    if UNIQUE in headers:
+        headers[RESENT] = True
     again = task.signature_from_request(
         request, countdown=pause, retries=request.retries, headers=headers
     )

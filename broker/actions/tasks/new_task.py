@@ -19,6 +19,7 @@ from broker.errors import Code, ConfigError, Refused
 from broker.metadata.topics import matches, words_of
 from broker.protocol import task_key
 from broker.wire.task_json import encode_task_json
+from broker.wire.unique import unique_headers
 
 QUEUE: Final = "celery"
 ETA_LEAD_MS: Final = 5000
@@ -51,6 +52,10 @@ class NewTask(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     deduplication_id: Name = ""
     """An idempotency key. The queue drops a second task with the same value."""
     vhost: Name = "/"
+    unique: Name = ""
+    """A unique ID. Waiting tasks with the same ID run once, with the newest arguments."""
+    quiet: Seconds | None = None  #: seconds without further calls after which a unique task runs
+    at_latest: Seconds | None = None  #: longest delay due to `quiet`; default: ten times `quiet`
 
 
 class TaskTarget(NamedTuple):
@@ -94,6 +99,7 @@ def build_task_message(body: NewTask, origin: str) -> tuple[str, Content, dict[s
         "argsrepr": _repr(body.args),
         "kwargsrepr": _repr(body.kwargs),
         "origin": origin,
+        **unique_headers(body.unique, body.quiet, body.at_latest),
     }
     properties = {
         "content_type": "application/json",

@@ -254,6 +254,9 @@ def again(
     "--priority", default=0, type=click.IntRange(0, 9), help="Task priority; 9 is the highest."
 )
 @click.option("--countdown", metavar="TIME", help="Delay before the task runs, such as 90s or 2h.")
+@click.option(
+    "--unique", default="", metavar="ID", help="Merge the task with waiting tasks with this ID."
+)
 @options(url_option, json_option)
 def send(
     name: str,
@@ -262,6 +265,7 @@ def send(
     queue: str,
     priority: int,
     countdown: str | None,
+    unique: str,
     url: str,
     as_json: bool,
 ) -> None:
@@ -279,6 +283,7 @@ def send(
         queue=queue,
         priority=priority,
         countdown=seconds(countdown, "--countdown") or 0.0,
+        unique=unique,
     )
     with connected(url) as client:
         id = _send(client, task)

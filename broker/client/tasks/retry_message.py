@@ -24,6 +24,7 @@ from broker.protocol import Content, ProtocolError, decode_content
 from broker.wire.queues import DEATHS
 from broker.wire.task_ends import KeptMessage
 from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
+from broker.wire.unique import RESENT, UNIQUE
 
 _RETRY_ID_NAMESPACE: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
 """UUID namespace for retry ids. Changing it would let retried tasks be retried a second time."""
@@ -75,6 +76,8 @@ def build_retry_message(old: Content, new_id: str) -> Content:
         "group": None,  # keeps result backends from counting the task toward a chord
         "group_index": None,
     }
+    if UNIQUE in headers:
+        headers[RESENT] = True
     if old.headers.get("group") is not None:
         headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]
     properties = {name: value for name, value in old.properties.items() if name != "expiration"}

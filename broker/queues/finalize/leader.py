@@ -26,6 +26,7 @@ from broker.wire import commands as c
 from broker.wire.features import Feature
 from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, MessageState, removal_reason
 from broker.wire.task_ends import MESSAGE_MAX, EndState, build_run_record, encode_end, truncate_text
+from broker.wire.unique import SUPERSEDED
 
 BATCH_MAX: Final = 250
 """Maximum number of messages in one `EndsSort` or `EndsWake`."""
@@ -192,8 +193,9 @@ class FinalizationProposer:
         queue.
         """
         queues, headers = shard.machine[QueueMachine], task.headers
-        if cause.ending == Ending.MERGED:
-            # A duplicate periodic task is the same call, sent by two schedulers.
+        if cause.ending == Ending.MERGED or cause.by == SUPERSEDED:
+            # No caller waits for a periodic task, and a duplicate is often the same call, sent by
+            # two schedulers.
             return BEAT_DUE not in headers
         has_workers = record is not None and queues.has_workers(record.id)
         if DEATHS in headers and not has_workers:

@@ -66,6 +66,8 @@ GROUPS_MAX: Final = 64
 
 Beyond this limit, new causes do not record which user removed the tasks.
 """
+OWN_GROUP_MIN: Final = 2000
+"""Number of calls merged at once from which they form a group instead of being inserted singly."""
 PRUNED_PER_ENTRY_MAX: Final = 16
 """Maximum number of queues that are checked per log entry for empty finalization state."""
 HOUR_MS: Final = 3_600_000
@@ -197,6 +199,17 @@ class PendingFinalizations:
         else:
             self.forget(id)
         return True
+
+    def merge(self, ids: list[int], winner: FirstCall, now_ms: int) -> int:
+        """Merge calls, given in ascending order, into `winner`. Return how many fit the limit."""
+        ids, cause = ids[: MERGED_MAX - len(self.merged)], cause_at(now_ms, Ending.MERGED)
+        self.merged.update(dict.fromkeys(ids, winner))
+        if len(ids) >= OWN_GROUP_MIN:
+            self.unsorted.groups.append((cause, ReadyIds(array("Q", ids))))
+        else:
+            for id in ids:
+                self.unsorted.add(id, cause)
+        return len(ids)
 
     def record_release(self, id: int, session: int) -> None:
         """Record that a session returned a marked task without finalizing it.

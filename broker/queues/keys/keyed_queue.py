@@ -50,7 +50,8 @@ class KeyedQueue(Queue):
             setattr(self, name, getattr(queue, name))
         self.plain = False
         self._changed = changed
-        self._left: list[int] = []  #: messages that may have left the queue in the current entry
+        #: messages that may have left the queue in the current entry
+        self._left: list[int] = queue._left if isinstance(queue, KeyedQueue) else []
         self.turns = turns or FairScheduler(self.settings.limits or NO_LIMITS)
         if turns is None:
             self._assign_default_key()
@@ -77,10 +78,8 @@ class KeyedQueue(Queue):
         plain `Queue` if keys and limits are no longer needed.
         """
         turns, now = self.turns, self.context.now_ms
-        marked = self._marked
         for id in self._left:
-            is_here = self.holds(id) or id in marked
-            if not is_here and self.transfers.number_of(self.id, id) is None:
+            if not self._is_retained(id):
                 turns.release_message(id, now)
         self._left.clear()
         if (unnamed := turns.by_name.get("")) is not None and not unnamed.filled:
@@ -104,6 +103,11 @@ class KeyedQueue(Queue):
         """
         unended = self.pending_finalizations
         return () if unended is None else unended.marked
+
+    def _is_retained(self, id: int) -> bool:
+        """Return whether a message is in the queue or may return to it."""
+        is_here = self.holds(id) or id in self._marked
+        return is_here or self.transfers.number_of(self.id, id) is not None
 
     def _retained_ids(self) -> tuple[int, ...]:
         """Return the ids of all messages that may still have a fairness key."""

@@ -66,7 +66,7 @@ class LimitedTaskAdjuster:
         if not limits:
             return options
         adjusted = dict(options)
-        _hold_until_eta(adjusted, headers.eta, self._cluster.unix_ms)
+        hold_until_eta(adjusted, headers.eta, self._cluster.unix_ms)
         if any(each.rate or each.rate_per_key for each in limits):
             _expire_in_queue(adjusted)
         return adjusted
@@ -90,7 +90,7 @@ def _task_headers(payload: bytes) -> _TaskHeaders | None:
         return None
 
 
-def _hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
+def hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
     """Delay delivery until the ETA, because a task waiting in a worker counts as running."""
     due_ms = _unix_ms(eta)
     delay_ms = 0 if due_ms is None else due_ms - max(now_ms, options.get("not_before_ms", 0))

@@ -151,6 +151,13 @@ class FairScheduler:
             if not key.messages:
                 self.reindex(key, now)
 
+    def copy_key(self, id: int, successor: int, now: int) -> None:
+        """Assign a message's fairness key to the message that replaces it."""
+        self.release_message(successor, now)
+        if (number := self.key_of.second_of(id)) is not None:
+            self._key_by_number(number).messages += 1
+            self.key_of.add(successor, number)
+
     def _drop(self, key: FairnessKey) -> None:
         del self.by_name[key.name], self.by_number[key.number]
         self.sizes.discard(_size(key))

@@ -1,0 +1,175 @@
+"""Tracks which messages of a queue belong to which unique ID.
+
+The waiting calls of a unique ID form its *copy*. The copy's oldest message is its *anchor*, which
+is the only one among the queue's ready or scheduled messages and thus holds the copy's position.
+The other calls have *joined*.
+
+Most copies have a single call, so those are stored in packed arrays, at 64 bytes each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+import msgspec
+
+from broker.queues.task_ids import TaskIds
+from broker.structures.sorted_ids import SortedPairs
+
+Calls: TypeAlias = dict[int, str]
+"""The task IDs of a copy's calls by message ID, from the oldest call to the newest."""
+
+
+@dataclass(slots=True)
+class UniqueCalls:
+    """The unique tasks of one queue. A unique ID is represented by its hash."""
+
+    hashes: SortedPairs = field(default_factory=SortedPairs)
+    """Message ID -> hash, for each unique task in the queue that is not in `joined`."""
+    task_ids: TaskIds = field(default_factory=TaskIds)  #: of the messages in `hashes`
+    anchors: SortedPairs = field(default_factory=SortedPairs)  #: hash -> anchor
+    deadlines: SortedPairs = field(default_factory=SortedPairs)
+    """Hash -> the latest time to which further calls can postpone a debounced copy."""
+    copies: dict[int, Calls] = field(default_factory=dict)  #: by hash, if there are several calls
+    joined: dict[int, int] = field(default_factory=dict)  #: message ID -> hash
+    running: dict[int, int] = field(default_factory=dict)
+    """Hash -> the message that is in flight, or that was lost and is not finalized yet."""
+
+    def __bool__(self) -> bool:
+        return bool(len(self.hashes))
+
+    def track(self, id: int, hash: int, task_id: str) -> None:
+        """Record that a message is a unique task."""
+        self.hashes.add(id, hash)
+        if task_id:
+            self.task_ids.add(id, task_id)
+
+    def forget(self, id: int) -> None:
+        """Stop treating a message as a unique task. It must not be part of a copy."""
+        if self.hashes.pop(id) is not None:
+            self.task_ids.remove(id)
+
+    def copy_of(self, id: int) -> tuple[int, int] | None:
+        """Return (hash, anchor) of the copy that a message is part of, or None."""
+        hash = self.joined.get(id)
+        if hash is None:
+            hash = self.hashes.second_of(id)
+        anchor = None if hash is None else self.anchors.second_of(hash)
+        if hash is None or anchor is None or (anchor != id and id not in self.joined):
+            return None
+        return hash, anchor
+
+    def join(self, hash: int, id: int, *, is_newest: bool) -> int:
+        """Add a tracked message to an existing copy, and return the copy's anchor."""
+        anchor = self.anchors.second_of(hash)
+        assert anchor is not None
+        calls = self.copies.get(hash) or {anchor: self.task_ids.get(anchor)}
+        if is_newest:
+            calls[id] = self.task_ids.get(id)
+        else:
+            calls = {id: self.task_ids.get(id), **calls}
+        self.copies[hash] = calls
+        if id < anchor:
+            self.anchors.discard(hash, anchor)
+            self.anchors.add(hash, id)
+            id, anchor = anchor, id
+        self.forget(id)
+        self.joined[id] = hash
+        return anchor
+
+    def remove(self, hash: int, id: int) -> int:
+        """Remove and forget one of several calls of a copy, and return the copy's anchor."""
+        calls = self.copies[hash]
+        del calls[id]
+        if self.joined.pop(id, None) is None:
+            self.forget(id)
+            self.anchors.discard(hash, id)
+            oldest = min(calls)
+            del self.joined[oldest]
+            self.track(oldest, hash, calls[oldest])
+            self.anchors.add(hash, oldest)
+        if len(calls) == 1:
+            del self.copies[hash]
+        anchor = self.anchors.second_of(hash)
+        assert anchor is not None
+        return anchor
+
+    def close(self, hash: int) -> Calls:
+        """Dissolve a copy, and return its calls if it had several, otherwise an empty dict.
+
+        Only the newest call remains tracked.
+        """
+        anchor = self.anchors.pop(hash)
+        assert anchor is not None
+        self.deadlines.pop(hash)
+        calls = self.copies.pop(hash, {})
+        if calls:
+            for id in calls:
+                self.joined.pop(id, None)
+            self.forget(anchor)
+            newest = next(reversed(calls))
+            self.track(newest, hash, calls[newest])
+        return calls
+
+    def after_purge(self, remaining: Iterable[int]) -> UniqueCalls:
+        """Return the state without any copy, given the messages that remain in the queue."""
+        left = UniqueCalls()
+        for id in sorted(set(remaining)):
+            if (hash := self.hashes.second_of(id)) is not None:
+                left.track(id, hash, self.task_ids.get(id))
+                if self.running.get(hash) == id:
+                    left.running[hash] = id
+        return left
+
+    def check(self) -> None:
+        """Assert the invariants that hold between two entries."""
+        hashes, anchors = dict(self.hashes), dict(self.anchors)
+        assert len(hashes) == len(self.hashes) and len(anchors) == len(self.anchors)
+        assert all(hashes[id] == hash for hash, id in (*anchors.items(), *self.running.items()))
+        assert all(hash in anchors for hash, _ in self.deadlines)
+        assert all(len(calls) > 1 and min(calls) == anchors[h] for h, calls in self.copies.items())
+        assert self.joined == _joined(self.copies)
+        assert not self.joined.keys() & hashes.keys()
+        assert len(self.task_ids) == sum(bool(self.task_ids.get(id)) for id in hashes)
+
+
+class UniqueCallsState(msgspec.Struct, frozen=True, array_like=True):
+    """The checkpoint state of `UniqueCalls`."""
+
+    pairs: list[tuple[bytes, bytes]]  #: hashes, anchors, deadlines and the halves of the task IDs
+    other_task_ids: list[tuple[int, str]]
+    copies: dict[int, Calls]  #: in insertion order, which is the same on all replicas
+    running: list[tuple[int, int]]
+
+
+def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
+    ids = calls.task_ids
+    return UniqueCallsState(
+        [
+            each.packed()
+            for each in (calls.hashes, calls.anchors, calls.deadlines, ids.highs, ids.lows)
+        ],
+        sorted(ids.others.items()),
+        {hash: dict(each) for hash, each in calls.copies.items()},
+        sorted(calls.running.items()),
+    )
+
+
+def restore_unique_calls(state: UniqueCallsState) -> UniqueCalls:
+    hashes, anchors, deadlines, highs, lows = (SortedPairs(*each) for each in state.pairs)
+    task_ids = TaskIds(highs, lows, dict(state.other_task_ids))
+    return UniqueCalls(
+        hashes,
+        task_ids,
+        anchors,
+        deadlines,
+        state.copies,
+        _joined(state.copies),
+        dict(state.running),
+    )
+
+
+def _joined(copies: dict[int, Calls]) -> dict[int, int]:
+    return {id: hash for hash, calls in copies.items() for id in sorted(calls)[1:]}

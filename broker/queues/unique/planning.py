@@ -1,0 +1,61 @@
+"""Turns the headers of a unique task into the option that is written to the log."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Any, Final
+
+import msgspec
+
+from broker.cluster.cluster import Cluster
+from broker.errors import Code
+from broker.protocol import headers_of
+from broker.queues.keys.limited_tasks import hold_until_eta
+from broker.wire import plans
+from broker.wire import unique as wire
+from broker.wire.features import Feature
+from broker.wire.queues import DEATHS
+from broker.wire.task_ends import NAME_MAX
+
+UNIQUE_MARKER: Final = wire.UNIQUE_PREFIX.encode()
+"""A payload without these bytes has no header of a unique task."""
+
+
+def with_unique_call(
+    cluster: Cluster, options: dict[str, Any] | None, payload: bytes
+) -> dict[str, Any] | None:
+    """Return the message options with a `UniqueCall` added, if the message has a unique ID.
+
+    While any node runs an earlier version, the options are unchanged, so every call runs.
+
+    Raises:
+        OperationRefused: A header is invalid.
+    """
+    headers = headers_of(payload)
+    if fault := wire.unique_headers_error(headers):
+        raise plans.OperationRefused(Code.PRECONDITION_FAILED, fault)
+    if headers.get(wire.UNIQUE) is None or not cluster.use_feature(Feature.UNIQUE_TASKS):
+        return options
+    logged = {**(options or {}), wire.UNIQUE_LOGGED: msgspec.to_builtins(_call_of(headers))}
+    # A call that waited for its ETA in a worker could no longer be joined.
+    hold_until_eta(logged, headers.get("eta"), cluster.unix_ms)
+    return logged
+
+
+def _call_of(headers: dict[str, Any]) -> wire.UniqueCall:
+    digest = blake2b(headers[wire.UNIQUE].encode(), digest_size=8).digest()
+    task_id = headers.get("id") if "task" in headers else None
+    if type(task_id) is not str or len(task_id) > NAME_MAX:
+        task_id = ""
+    if DEATHS in headers:
+        kind = wire.CallKind.DEAD
+    elif headers.get("retries") or headers.get(wire.RESENT):
+        kind = wire.CallKind.RESENT
+    else:
+        kind = wire.CallKind.NEW
+    quiet_ms, at_latest_ms = headers.get(wire.QUIET) or 0, headers.get(wire.AT_LATEST)
+    if at_latest_ms is None:
+        at_latest_ms = wire.AT_LATEST_FACTOR * quiet_ms
+    return wire.UniqueCall(
+        int.from_bytes(digest, "little") >> 1, task_id, kind, quiet_ms, at_latest_ms
+    )

@@ -1,0 +1,105 @@
+"""The `unique` decorator, which gives each call of a task a unique ID.
+
+The decorator only sets the headers in `broker.wire.unique`, and the broker merges the calls. It
+overrides `apply_async` instead of requiring a base class, so that the task keeps the application's
+own base class, such as Django's with `delay_on_commit`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+from broker.client.cache.memoized import Key, name_of_call
+from broker.client.session.checks import truncate_with_hash
+from broker.errors import ConfigError
+from broker.wire.unique import ID_BYTES_MAX, QUIET, UNIQUE, unique_headers
+
+
+def unique(
+    task: Callable[..., Any],
+    *,
+    key: Key = None,
+    name: str = "",
+    quiet: float | timedelta | None = None,
+    at_latest: float | timedelta | None = None,
+    **options: Any,
+) -> Callable[[Callable[..., Any]], Any]:
+    """Return a decorator that defines a unique task.
+
+    Use `@unique(app.task, key="page")` in place of `@app.task`. Per key and queue, at most one
+    task runs and one waits. Further calls join the waiting one, which runs with the newest
+    arguments and gives its result to all of them.
+
+    Args:
+        task: `app.task` or `shared_task`.
+        key: The argument, or list of arguments, that identifies a call, or a function of the
+            arguments that returns a string. None uses all arguments, and `()` none.
+        name: Tasks with the same name are merged with each other. Defaults to the task's name.
+        quiet: Debounce the task: run it once no call has arrived for this many seconds.
+        at_latest: The most seconds by which `quiet` delays a call. Defaults to ten times `quiet`.
+        **options: Additional arguments for `task`.
+
+    Raises:
+        ConfigError: An option is invalid.
+    """
+    if not _is_task_decorator(task):
+        raise ConfigError("write @unique(app.task, ...) or @unique(shared_task, ...)")
+    if type(name) is not str:
+        raise ConfigError(f"name is {name!r}; it must be a string")
+    delays = unique_headers("any", quiet, at_latest)
+
+    def unique_id(self: Any, /, *args: Any, **kwargs: Any) -> str:
+        """Return the unique ID of a call with these arguments."""
+        call = name_of_call("key", key, self.run, args, kwargs)
+        separator = ":" if callable(key) else ""
+        return truncate_with_hash(f"{name or self.name}{separator}{call}", ID_BYTES_MAX)
+
+    def apply_async(self: Any, args: Any = None, kwargs: Any = None, *more: Any, **how: Any) -> Any:
+        headers = how.get("headers") or {}
+        # A retry already has its ID, and must keep it even if serializing changed the arguments.
+        if UNIQUE not in headers:
+            headers = {**headers, UNIQUE: unique_id(self, *(args or ()), **(kwargs or {}))}
+        if headers[UNIQUE] is not None and QUIET not in headers:
+            headers = {**delays, **headers}
+        owner: Any = next(
+            kind for kind in type(self).__mro__ if vars(kind).get("apply_async") is apply_async
+        )
+        return super(owner, self).apply_async(args, kwargs, *more, **{**how, "headers": headers})
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        _check_key(key, function)
+        return task(apply_async=apply_async, unique_id=unique_id, **options)(function)
+
+    return decorate
+
+
+def _is_task_decorator(task: object) -> bool:
+    """Return False if `unique` was applied directly to a function or a task, by mistake."""
+    if not callable(task) or hasattr(task, "delay"):
+        return False
+    return any(
+        each.kind is each.VAR_KEYWORD for each in inspect.signature(task).parameters.values()
+    )
+
+
+def _check_key(key: object, function: Callable[..., Any]) -> None:
+    if key is None or callable(key):
+        return
+    names = (key,) if isinstance(key, str) else key
+    if not (isinstance(names, list | tuple) and all(isinstance(one, str) for one in names)):
+        raise ConfigError(
+            f"key is {key!r}; it must be an argument name, a list of argument names, a function "
+            "or None"
+        )
+    parameters = inspect.signature(function).parameters
+    if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+        return
+    for one in names:
+        if one not in parameters:
+            known = ", ".join(parameters) or "none"
+            raise ConfigError(
+                f"key: {function.__name__} has no argument {one!r}; its arguments are: {known}"
+            )
