@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["", "31a26b0d8227c1b32eb3027ae306f372"]
+HASHES = ["fdbaaea24527c60561f543bf24d85fed", "31a26b0d8227c1b32eb3027ae306f372"]
 
 
 class AnotherGroup(MemoryGroup):
