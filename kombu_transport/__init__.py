@@ -11,6 +11,7 @@ for Celery applications:
     app_cache(app, name)     get a cache shared by all workers, with in-process copies
     SingletonTask, singleton define tasks that run one at a time per key
     unique                   define tasks whose waiting calls are merged into one run
+    schedules(app)           create, pause and run periodic tasks at run time
     Hold(seconds)            raise in a task to requeue it and put its fairness key on hold
 """
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from kombu_transport.app.singleton import SingletonTask, singleton
     from kombu_transport.app.task_state import TaskState, task_state
     from kombu_transport.app.unique import unique
+    from kombu_transport.beat.api import schedules
     from kombu_transport.together import publish_together
     from kombu_transport.worker.cancellation import is_cancelled
     from kombu_transport.worker.hold import Hold
@@ -42,6 +44,7 @@ __all__ = [
     "publish_together",
     "report_worker",
     "safe_defaults",
+    "schedules",
     "singleton",
     "task_state",
     "unique",
@@ -61,6 +64,7 @@ _LATE = {
     "TaskState": "kombu_transport.app.task_state",
     "task_state": "kombu_transport.app.task_state",
     "unique": "kombu_transport.app.unique",
+    "schedules": "kombu_transport.beat.api",
     "publish_together": "kombu_transport.together",
 }
 """Names that are imported lazily. Kombu imports this package while Kombu itself is still being

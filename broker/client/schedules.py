@@ -7,11 +7,14 @@
 
 The store cannot list its keys, so each application registers its name under a sequential number.
 The active scheduler holds the lock `<name>` in the domain `celery-beat`.
+
+Entries that are set at run time are `Entry` values, which `schedule_store.py` stores.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
+from uuid import UUID, uuid5
 
 import msgspec
 
@@ -33,6 +36,44 @@ DATABASE_IGNORED: Final = (
 """Warning for projects that use django-celery-beat. Callers prepend the scheduler's name."""
 
 
+ENTRY_NAME_BYTES_MAX: Final = 255
+ENTRY_BYTES_MAX: Final = 32 << 10
+"""Maximum size of a stored entry, including its arguments."""
+OVERLAPS: Final = ("merge", "allow")
+REQUESTED: Final = "requested:"
+"""Prefix of the run ID of a manual run."""
+_TASK_ID_NAMESPACE: Final = UUID("b7a1c0de-52f4-4c1b-8d3e-7f60a94be215")
+
+
+class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A schedule entry that was set at run time. Times are Unix microseconds.
+
+    One of `cron`, `every` and `at_us` is set. An entry without a task only holds the pause and the
+    manual runs of the entry with the same name in `beat_schedule`.
+    """
+
+    task: str = ""
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    options: dict[str, Any] = {}  #: of `apply_async`
+    cron: str = ""  #: minute, hour, day of month, month and day of week
+    every: float = 0.0  #: interval in seconds
+    at_us: int = 0  #: time of the only run
+    timezone: str = "UTC"
+    spread: float = 0.0  #: bound in seconds of the delay that is derived from the entry's name
+    overlap: str = "merge"  #: one of `OVERLAPS`
+    paused: bool = False
+    start_us: int = 0  #: an interval is due at multiples of `every` after this time
+    since_us: int = 0  #: last change, pause or resumption; earlier due times are not sent
+    runs: tuple[int, ...] = ()  #: times at which manual runs were requested, ascending
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """The progress of an application's scheduler through the stored entries."""
+
+    next_us: int = 0  #: approximately the earliest unsent due time; 0 if there is none
+
+
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """Persistent state of one schedule entry.
 
@@ -46,6 +87,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     task_id: str = ""  #: id of the last task sent
     sent_us: int = 0  #: when the last task was sent
     fault: str = ""  #: reason that no task was sent at the last due time
+    requested_us: int = 0  #: the last of `Entry.runs` that has been sent
 
 
 class DescribedEntry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -64,6 +106,16 @@ class Description(msgspec.Struct, frozen=True):
     entries: list[DescribedEntry]
     left_out: int = 0
     ignores_database: bool = False  #: the application has django-celery-beat installed
+
+
+def run_task_id(name: str, entry: str, run_id: str) -> str:
+    """Return the task ID of an entry's run, which is the same on every scheduler."""
+    return str(uuid5(_TASK_ID_NAMESPACE, ascii((name, entry, run_id))))
+
+
+def requested_run_id(name: str, entry: str, requested_us: int) -> str:
+    """Return the task ID of a manual run."""
+    return run_task_id(name, entry, f"{REQUESTED}{requested_us}")
 
 
 def record_key(name: str, entry: str) -> str:

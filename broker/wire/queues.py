@@ -278,6 +278,9 @@ It has no effect before `EndsBegin`, so nodes of every release can copy it into 
 BEAT_DUE: Final = "beat_due"
 """Header with a periodic task's due time in ISO 8601, available as `self.request.beat_due`."""
 
+BEAT_REQUESTED: Final = "beat_requested"
+"""Header that marks a manual run of a periodic task, whose result a caller may be waiting for."""
+
 WORKER: Final = "x-worker"
 """Consumer argument with the name of the worker, such as w1@web1."""
 

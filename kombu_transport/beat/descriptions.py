@@ -54,7 +54,7 @@ def schedule_text(schedule: Any) -> str:
     """Describe a schedule, for example "at 04:00 on Monday to Friday (Europe/Berlin)"."""
     try:
         if type(schedule) is interval:
-            return _interval_text(schedule.run_every.total_seconds())
+            return interval_text(schedule.run_every.total_seconds())
         if type(schedule) is crontab:
             return _crontab_text(schedule)
         if type(schedule) is solar:
@@ -64,7 +64,7 @@ def schedule_text(schedule: Any) -> str:
         return type(schedule).__name__
 
 
-def _interval_text(seconds: float) -> str:
+def interval_text(seconds: float) -> str:
     whole = ((unit, seconds / size) for unit, size in UNITS if seconds and not seconds % size)
     unit, count = next(whole, ("second", seconds))
     return f"every {unit}" if count == 1 else f"every {count:.12g} {unit}s"

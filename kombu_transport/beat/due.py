@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone, tzinfo
+from functools import partial
 from typing import Any
 
 from celery.schedules import crontab
@@ -109,16 +110,27 @@ def due_after(schedule: Any, last: datetime, now: datetime, catch_up: timedelta)
         while due <= horizon and (later := next_due(schedule, due)) <= now:
             due = later
         return due
-    due = next_due(schedule, horizon)
+    return latest_missed(partial(next_due, schedule), last, horizon, now)
+
+
+def latest_missed(
+    following: Callable[[datetime], datetime], last: datetime, horizon: datetime, now: datetime
+) -> datetime:
+    """Return the first missed due time after `horizon` or, if there is none, the last before it.
+
+    `following` returns the first due time after its argument, and `following(last)` must not be
+    later than `horizon`.
+    """
+    due = following(horizon)
     if due <= now:
         return due
-    back = timedelta(minutes=1)
+    back = timedelta(seconds=1)
     while True:
-        due = next_due(schedule, max(last, horizon - back))
+        due = following(max(last, horizon - back))
         if due <= now:
             break  # guaranteed once the search reaches `last`
         back *= 2
-    while (later := next_due(schedule, due)) <= now:
+    while (later := following(due)) <= now:
         due = later
     return due
 

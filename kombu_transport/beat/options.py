@@ -28,6 +28,9 @@ class BeatOptions(msgspec.Struct, frozen=True, kw_only=True):
     window are still sent.
     """
 
+    in_workers: bool = False
+    """Whether every worker runs a scheduler, so that no `celery beat` process is needed."""
+
 
 def beat_options(app: Any) -> BeatOptions:
     """Return the application's beat options. Raises `ConfigError` if one is unknown or invalid."""

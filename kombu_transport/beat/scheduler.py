@@ -4,10 +4,8 @@ One scheduler is active and the others are on standby. When a scheduler is elect
 last run of each entry from the cluster. It then repeatedly waits for the next due time, publishes
 the task and saves the run, until it loses its lock or resigns.
 
-Each due task is published once, with a confirm and a deduplication id. The id combines the entry
-name and due time (`beat_due`), and the broker remembers it for an hour. If the active scheduler
-crashes or stalls, its successor resumes from the last saved due time. If both publish the same
-task, the broker drops the duplicate.
+Entries from `beat_schedule` are handled here, one per tick. Entries that are set at run time are
+handled in batches by `stored_runs.py`. `sender.py` explains why no run is sent twice.
 
 Due times cannot be computed for an entry that overrides `is_due`. Such an entry is polled, as in
 Celery's own scheduler, and its deduplication id contains the time of the previous run instead.
@@ -18,7 +16,7 @@ The active scheduler also stores a description of its entries for `raftmq schedu
 from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
-from typing import Any, NamedTuple
+from typing import Any
 
 from celery.beat import Scheduler, SchedulingError
 from celery.schedules import crontab
@@ -28,11 +26,10 @@ from kombu.utils.objects import cached_property
 from msgspec.structs import replace
 
 import kombu_transport.require_broker  # noqa: F401
-from broker.client.schedules import DATABASE_IGNORED, describe
-from broker.client.session.checks import truncate_with_hash
+from broker.client.schedule_store import ScheduleStore
+from broker.client.schedules import DATABASE_IGNORED, Entry, describe
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
-from broker.wire.queues import BEAT_DUE
-from broker.wire.task_ends import MESSAGE_MAX, sanitize_name, truncate_text
+from kombu_transport.beat.agenda import Agenda
 from kombu_transport.beat.descriptions import describe_entries
 from kombu_transport.beat.due import due_after, from_us, next_due, to_schedule_time, to_us, to_utc
 from kombu_transport.beat.election import DOMAIN, BeatElection, BeatState
@@ -40,33 +37,23 @@ from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.queue import DueQueue
 from kombu_transport.beat.records import Record, Records
-from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
+from kombu_transport.beat.sender import Firing, QueueFull, Run, RunSender
+from kombu_transport.beat.stored_runs import StoredRuns
 
 logger = get_logger(__name__)
 
-WINDOW_MS = 3_600_000
+POLLED_WINDOW = timedelta(hours=1)
+"""Time for which the broker remembers a run of an entry that overrides `is_due`."""
 STANDBY_S = 10.0
 """Maximum duration of one election attempt or one sleep, in seconds."""
 PAUSE_S = 1.0
 """Seconds to wait after an error. Half as long is used while a lease renewal is overdue."""
 REFRESH_INTERVAL_S = 86_400.0
 """Interval in seconds at which records are rewritten so that they do not expire."""
-DEDUPLICATION_ID_MAX = 250
 POLL_MIN_S = 0.01
 """Minimum delay between calls to an entry's `is_due`, so that a delay of 0 cannot busy-loop."""
 POLL_MAX_S = 100 * 365 * 86_400.0
 """Maximum delay after a run, so that an infinite delay from `is_due` cannot overflow a date."""
-
-
-class Firing(NamedTuple):
-    """The outcome of one scheduled run: the task's id and send time, or why it was not sent.
-
-    These are the last three fields of a `Record`.
-    """
-
-    task_id: str = ""
-    sent_us: int = 0
-    fault: str = ""
 
 
 class RaftMQScheduler(Scheduler):
@@ -76,20 +63,21 @@ class RaftMQScheduler(Scheduler):
     `raftmq_beat` setting.
     """
 
+    edit_interval = 0.5
+    """Seconds between the checks for edited entries, which make no network call."""
+
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
         """Create the scheduler without connecting. Raises `ConfigError` for an invalid option."""
         self.options = beat_options(app)
         self.duties = BeatElection(app, self.options)
         self.records = Records(self.options.name)
         self._queue = DueQueue(self._wakeup_time)
-        self._outcome: Any = None  #: result or exception of the last `apply_async`
+        self._sender = RunSender(self)
+        self._agenda: Agenda | None = None  #: loaded after each election
         #: entries whose custom `is_due` returned false at the estimated due time
         self._declined: set[str] = set()
         self._firings: dict[str, Firing] = {}  #: latest outcome of each entry
         self._described: set[str] = set()  #: entries in the stored description
-        self._records_loaded = (
-            False  #: whether the records have been loaded since the last election
-        )
         self._renewed: Any = None
         super().__init__(app, *args, **kwargs)
 
@@ -105,11 +93,11 @@ class RaftMQScheduler(Scheduler):
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
         """Send an entry's task and record the outcome, which `apply_entry` would only log."""
         try:
-            self._outcome = super().apply_async(*args, **kwargs)
+            self._sender.outcome = super().apply_async(*args, **kwargs)
         except SchedulingError as error:
-            self._outcome = error.__context__ or error
+            self._sender.outcome = error.__context__ or error
             raise
-        return self._outcome
+        return self._sender.outcome
 
     def tick(self, *_: Any, **__: Any) -> float:
         """Send at most one due task, and return the number of seconds until the next tick.
@@ -119,14 +107,17 @@ class RaftMQScheduler(Scheduler):
         try:
             state = self.duties.state(min(STANDBY_S, self.max_interval))
             if state is BeatState.STANDBY:
+                self._agenda = None
                 return 0.0
             if state is BeatState.UNSURE:
                 return PAUSE_S / 2
             if state is BeatState.ELECTED:
-                self._records_loaded = False
-            if not self._records_loaded:
-                self._take_over()
-            return self._process_next_entry()
+                self._agenda = None
+            agenda = self._agenda or self._take_over()
+            agenda.refresh()
+            wait = min(self._process_next_entry(agenda), self.edit_interval)
+            until_stored = StoredRuns(self, self._sender, agenda).send_due(self._now())
+            return wait if until_stored is None else min(wait, until_stored)
         except AccessRefused:
             raise  # retrying cannot succeed, so let the process exit
         except (Unavailable, Refused, OperationalError, OSError) as error:
@@ -139,6 +130,8 @@ class RaftMQScheduler(Scheduler):
         if self.duties.is_active():
             try:
                 self.records.flush(self.duties.client)
+                if self._agenda is not None:
+                    self._agenda.flush()
             except RaftMQError as error:
                 logger.warning(
                     "beat: cannot save the last run time, so the next scheduler may "
@@ -156,7 +149,7 @@ class RaftMQScheduler(Scheduler):
 
     # --- scheduling loop ------------------------------------------------------------------
 
-    def _take_over(self) -> None:
+    def _take_over(self) -> Agenda:
         """Resume where the previous active scheduler stopped.
 
         An entry that has no stored record is scheduled from the current time.
@@ -171,7 +164,8 @@ class RaftMQScheduler(Scheduler):
             else:
                 self._advance(entry, from_us(record.due_us, timezone.utc), record.count)
         self._save_all_records()
-        self._records_loaded = True
+        self._agenda = Agenda(ScheduleStore(self.duties.client, self.options.name, watches=True))
+        return self._agenda
 
     def _save_all_records(self) -> None:
         """Write every entry's record, which renews its TTL, and store the schedule description."""
@@ -198,7 +192,7 @@ class RaftMQScheduler(Scheduler):
     def _now(self) -> datetime:
         return to_utc(self.app.now())
 
-    def _process_next_entry(self) -> float:
+    def _process_next_entry(self, agenda: Agenda) -> float:
         now = self._now()
         if not self._queue:
             is_old = now - self._renewed > timedelta(seconds=REFRESH_INTERVAL_S)
@@ -212,15 +206,28 @@ class RaftMQScheduler(Scheduler):
                 # again.
                 return float(min(wait, self.max_interval, STANDBY_S))
         entry = self._queue.pop(self.schedule)
-        if entry is None:
-            return 0.0
-        if overrides_is_due(self, entry):
-            self._poll(entry, now)
-        elif (due := self._due_after(entry, now)) <= now:
-            self._fire(entry, due, now)
-        else:
-            self._queue.defer(entry, due)
+        if entry is not None:
+            try:
+                self._process(entry, now, agenda)
+            except QueueFull as error:  # must not hold up the entries of other queues
+                logger.error("beat: cannot send due tasks, retrying in %g s: %s", PAUSE_S, error)
+                self._queue.defer(entry, now + timedelta(seconds=PAUSE_S))
         return 0.0
+
+    def _process(self, entry: Any, now: datetime, agenda: Agenda) -> None:
+        slot = agenda.slots.get(entry.name)
+        control = Entry() if slot is None else slot.entry
+        if overrides_is_due(self, entry):
+            if control.paused:
+                self._queue.defer(entry, now + timedelta(seconds=self.edit_interval))
+            else:
+                self._poll(entry, now)
+        elif (due := self._due_after(entry, now)) > now:
+            self._queue.defer(entry, due)
+        elif control.paused or (not control.task and to_us(due) <= control.since_us):
+            self._save_record(self._advance(entry, due, entry.total_run_count))
+        else:
+            self._fire(entry, due, now)
 
     def _wakeup_time(self, entry: Any, now: datetime) -> datetime:
         return now if overrides_is_due(self, entry) else self._due_after(entry, now)
@@ -251,7 +258,8 @@ class RaftMQScheduler(Scheduler):
             # Read the clock again, so that the recorded run is not earlier than the time at which
             # `is_due` found the entry due.
             now = self._now()
-            firing = self._publish(entry, now, f"after:{to_us(to_utc(entry.last_run_at))}")
+            run_id = f"after:{to_us(to_utc(entry.last_run_at))}"
+            firing = self._sender.send(Run(entry, now, run_id, now + POLLED_WINDOW))
             if firing is None:
                 return
             entry = self._record_run(entry, now, firing)
@@ -273,7 +281,12 @@ class RaftMQScheduler(Scheduler):
             )
             firing: Firing | None = Firing(fault="beat_cron_starting_deadline was over")
         else:
-            firing = self._publish(entry, due, str(to_us(due)))
+            catch_up = timedelta(seconds=self.options.catch_up)
+            try:
+                until = max(next_due(entry.schedule, due), due + catch_up)
+            except Exception:  # noqa: BLE001  `_due_after` logs it at the next tick
+                until = due + POLLED_WINDOW
+            firing = self._sender.send(Run(entry, due, str(to_us(due)), until))
         if firing is not None:
             self._record_run(entry, due, firing)
 
@@ -284,51 +297,6 @@ class RaftMQScheduler(Scheduler):
         entry = self._advance(entry, at, entry.total_run_count + 1)
         self._save_record(entry)
         return entry
-
-    def _publish(self, entry: Any, due: datetime, run_id: str) -> Firing | None:
-        """Publish an entry's task. Return None if this scheduler is no longer active.
-
-        `run_id` identifies this run of the entry and is identical on all schedulers. Raises an
-        exception if the broker is unreachable.
-        """
-        producer = self.producer  # opens the connection
-        if not self.duties.is_active():
-            return None
-        id = f"beat:{self.options.name}:{entry.name}:"
-        headers = {
-            DEDUPLICATION_ID: truncate_with_hash(id, DEDUPLICATION_ID_MAX - max(20, len(run_id)))
-            + run_id,
-            DEDUPLICATION_WINDOW: WINDOW_MS,
-            BEAT_DUE: due.astimezone(self.app.timezone).isoformat(),
-            **(entry.options.get("headers") or {}),
-        }
-        # Disable retries: a retry reconnects after an arbitrarily long delay.
-        options = {**entry.options, "headers": headers, "retry": False}
-        sent = type(entry)(**dict(entry, options=options))
-        sent_us, self._outcome = to_us(self._now()), None
-        try:
-            # Monitoring tools such as Sentry wrap this method and expect `producer` as a keyword.
-            self.apply_entry(sent, producer=producer)
-        except Exception as error:
-            logger.exception("beat: apply_entry failed for %s", entry.name)
-            if self._outcome is None:
-                self._outcome = error
-        outcome, self._outcome = self._outcome, None
-        if not isinstance(outcome, Exception):
-            return Firing(sanitize_name(getattr(outcome, "id", None)), sent_us)
-        if isinstance(outcome, self._transient_errors()):
-            raise OperationalError(f"cannot send {entry.name}: {outcome}") from outcome
-        logger.error("beat: cannot send %s; skipping this run", entry.name)
-        return Firing(fault=truncate_text(f"{type(outcome).__name__}: {outcome}", MESSAGE_MAX))
-
-    def _transient_errors(self) -> tuple[type[Exception], ...]:
-        return (
-            Unavailable,
-            OperationalError,
-            OSError,
-            *self.connection.recoverable_connection_errors,
-            *self.connection.recoverable_channel_errors,
-        )
 
     def _advance(self, entry: Any, last: datetime, count: int) -> Any:
         """Replace an entry with a copy whose last run is `last`, and return the copy."""

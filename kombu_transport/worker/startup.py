@@ -17,6 +17,7 @@ from kombu_transport.app.settings import assign_setting
 from kombu_transport.app.which_broker import is_raftmq_app
 from kombu_transport.install import InstallPhase, install, missing_names
 from kombu_transport.worker import shared_memory
+from kombu_transport.worker.beat_thread import BeatThread
 from kombu_transport.worker.cancellation import add_is_cancelled_method, mark_keys_revoked
 from kombu_transport.worker.pending_results import wait_for_pending
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
@@ -36,6 +37,7 @@ def add_bootsteps(worker: Any) -> None:
     steps.add(ExtendWorker)
     if not any(isinstance(step, type) and issubclass(step, Report) for step in steps):
         steps.add(Report)
+    worker.app.steps["worker"].add(BeatThread)
 
 
 def _share_state_with_pool(worker: Any) -> None:

@@ -24,7 +24,15 @@ from broker.queues.machine import QueueMachine
 from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.features import Feature
-from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, MessageState, removal_reason
+from broker.wire.queues import (
+    BEAT_DUE,
+    BEAT_REQUESTED,
+    DEAD_LETTER,
+    DEATHS,
+    Ending,
+    MessageState,
+    removal_reason,
+)
 from broker.wire.task_ends import MESSAGE_MAX, EndState, build_run_record, encode_end, truncate_text
 from broker.wire.unique import SUPERSEDED
 
@@ -196,7 +204,7 @@ class FinalizationProposer:
         if cause.ending == Ending.MERGED or cause.by == SUPERSEDED:
             # No caller waits for a periodic task, and a duplicate is often the same call, sent by
             # two schedulers.
-            return BEAT_DUE not in headers
+            return BEAT_DUE not in headers or BEAT_REQUESTED in headers
         has_workers = record is not None and queues.has_workers(record.id)
         if DEATHS in headers and not has_workers:
             return False  # the task was finalized when it was dead-lettered

@@ -1,0 +1,331 @@
+"""Stores the schedule entries that can be changed at run time, in two reserved caches.
+
+    raftmq.schedules       applications             the names of the applications with entries
+                           <application>/<bucket>   a JSON object of `Entry` values by entry name
+    raftmq.schedule-runs   <application>/<entry>    the entry's `Record`, written by the scheduler
+                           <application>            a `Summary`, written by the scheduler
+
+The cache is used because it is durable, never evicts, and shows the scheduler which values have
+changed without a network call. Entries are hashed into `BUCKETS` values because the cache cannot
+list its keys. Buckets are changed by compare-and-set, so concurrent edits are never lost.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+
+import msgspec
+from msgspec import Raw
+from msgspec.structs import replace
+
+from broker.client.schedules import Entry, Record, Summary, requested_run_id
+from broker.client.session.checks import truncate_with_hash
+from broker.errors import Code, ContentTooLarge, DeadlineExceeded, refusal
+
+if TYPE_CHECKING:
+    from broker.client import Cache, Client
+
+ENTRIES_CACHE: Final = "raftmq.schedules"
+RUNS_CACHE: Final = "raftmq.schedule-runs"
+BUCKETS: Final = 1024
+REQUESTED_RUNS_MAX: Final = 100
+"""Maximum number of manual runs of one entry that wait for the scheduler."""
+
+_APPLICATIONS: Final = "applications"
+_APPLICATION_BYTES_MAX: Final = 200
+_BUCKETS_PER_READ: Final = 64
+_KEYS_PER_CALL: Final = 1000
+
+Stored: TypeAlias = "Entry | str"
+"""An entry, or the reason why it cannot be read."""
+Change: TypeAlias = Callable[[str, "Stored | None"], "Entry | None"]
+"""Maps an entry's name and current value to its new value, where None means that it is absent."""
+
+_T = TypeVar("_T")
+_decode_bucket = msgspec.json.Decoder(dict[str, Raw]).decode
+_decode_entry = msgspec.json.Decoder(Entry).decode
+
+
+def applications(client: Client) -> list[str]:
+    """Return the names of the applications that have ever stored an entry."""
+    return _names(_cache(client, ENTRIES_CACHE).get(_APPLICATIONS))
+
+
+def _cache(client: Client, name: str, capacity_bytes: int = 0) -> Cache:
+    return client.cache(name, serializer="bytes", capacity_bytes=capacity_bytes)
+
+
+def _names(data: bytes | None) -> list[str]:
+    return _decoded(data, list[str]) or []
+
+
+def _decoded(data: bytes | None, kind: type[_T]) -> _T | None:
+    try:
+        return None if data is None else msgspec.json.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def _parse_entry(raw: Raw) -> Stored:
+    try:
+        return _decode_entry(raw)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        return f"the stored entry is invalid: {error}"
+
+
+def bucket_of(name: str) -> int:
+    return int.from_bytes(blake2b(name.encode(), digest_size=4).digest(), "little") % BUCKETS
+
+
+def _now_us() -> int:
+    return time.time_ns() // 1000
+
+
+class ScheduleStore:
+    """The stored entries of one application. Every method may raise the errors of `Client`.
+
+    Args:
+        client: The client to use. All stores of one client must have the same `watches`.
+        application: The name of the application's scheduler.
+        watches: Whether to keep local copies of the entries, which `changed_buckets` needs.
+        now_us: Returns the current Unix time in microseconds.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        application: str,
+        *,
+        watches: bool = False,
+        now_us: Callable[[], int] = _now_us,
+    ) -> None:
+        self.application, self._client, self._now_us = application, client, now_us
+        self._entries = _cache(client, ENTRIES_CACHE, 4 << 30 if watches else 0)
+        self._runs = _cache(client, RUNS_CACHE)
+        self._prefix = truncate_with_hash(application, _APPLICATION_BYTES_MAX).replace("/", "//")
+        self._keys = [f"{self._prefix}/{bucket}" for bucket in range(BUCKETS)]
+        self._seen: list[bytes | None] = []
+        self._is_registered = False
+
+    # --- reading --------------------------------------------------------------------------
+
+    def get(self, name: str) -> Stored | None:
+        """Return an entry, or None if there is none with this name."""
+        key = self._keys[bucket_of(name)]
+        raw = self._bucket(key, self._entries.get(key)).get(name)
+        return None if raw is None else _parse_entry(raw)
+
+    def entries(self, prefix: str = "") -> Iterator[tuple[str, Stored]]:
+        """Yield the entries whose names start with `prefix`, in no particular order."""
+        for key, data in self._read_buckets():
+            for name, raw in self._bucket(key, data).items():
+                if name.startswith(prefix):
+                    yield name, _parse_entry(raw)
+
+    def _read_buckets(self) -> Iterator[tuple[str, bytes | None]]:
+        for at in range(0, BUCKETS, _BUCKETS_PER_READ):
+            keys = self._keys[at : at + _BUCKETS_PER_READ]
+            found = self._entries.get_many(keys)
+            yield from ((key, found.get(key)) for key in keys)
+
+    def changed_buckets(self) -> dict[int, bytes | None]:
+        """Return the buckets that differ from those last passed to `acknowledge`.
+
+        If none has changed, this makes no network call.
+        """
+        if not self._seen:
+            if self.application not in _names(self._entries.get(_APPLICATIONS)):
+                return {}
+            for _ in self._read_buckets():
+                pass  # fills the local cache in bulk
+            self._seen = [None] * BUCKETS
+        current = list(map(self._entries.get, self._keys))
+        if current == self._seen:
+            return {}
+        return {at: data for at, data in enumerate(current) if data != self._seen[at]}
+
+    def acknowledge(self, bucket: int, data: bytes | None) -> None:
+        self._seen[bucket] = data
+
+    def parse(self, bucket: int, data: bytes | None) -> dict[str, Stored]:
+        """Return the entries of a bucket. Raises `PreconditionFailed` if it is damaged."""
+        return {
+            name: _parse_entry(raw) for name, raw in self._bucket(self._keys[bucket], data).items()
+        }
+
+    @staticmethod
+    def _bucket(key: str, data: bytes | None) -> dict[str, Raw]:
+        try:
+            return {} if data is None else _decode_bucket(data)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            text = (
+                f"key {key!r} of cache {ENTRIES_CACHE} has been overwritten ({error}): delete it "
+                "with `raftmq cache delete`, and set its entries again"
+            )
+            raise refusal(Code.PRECONDITION_FAILED, text) from None
+
+    # --- editing --------------------------------------------------------------------------
+
+    def set(self, entries: Mapping[str, Entry]) -> list[str]:
+        """Create or replace entries, and return the names of those that changed.
+
+        A replaced entry stays paused, and is not sent for times before the change. An interval
+        keeps its phase unless its length changes. `paused`, `start_us` and `since_us` of the given
+        entries are used only for entries that do not exist yet.
+        """
+        now = self._now_us()
+
+        def change(name: str, old: Stored | None) -> Entry:
+            new = entries[name]
+            if not isinstance(old, Entry):
+                return replace(new, start_us=new.start_us or now, since_us=new.since_us or now)
+            start = old.start_us if new.every == old.every else now
+            new = replace(new, paused=old.paused, runs=old.runs, start_us=start)
+            is_equal = _canonical(replace(new, since_us=old.since_us)) == _canonical(old)
+            return old if is_equal else replace(new, since_us=now)
+
+        return self._update(entries, change)
+
+    def set_paused(self, name: str, paused: bool, *, is_in_code: bool = False) -> bool:
+        """Pause or resume an entry, and return whether that changed it.
+
+        `is_in_code` means that `beat_schedule` defines the entry. Raises `NotFound` otherwise, if
+        the entry does not exist.
+        """
+        now = self._now_us()
+
+        def change(name: str, old: Stored | None) -> Entry | None:
+            entry = self._editable(name, old, is_in_code)
+            if entry.paused == paused:
+                return None if old is None else entry
+            return replace(entry, paused=paused, since_us=now)
+
+        return bool(self._update([name], change))
+
+    def request_run(self, name: str, *, is_in_code: bool = False) -> str:
+        """Ask the scheduler to send an entry's task now, and return the ID that it will have."""
+        sent_us, requested_us = self.records([name]).get(name, Record(0)).requested_us, 0
+
+        def change(name: str, old: Stored | None) -> Entry:
+            nonlocal requested_us
+            entry = self._editable(name, old, is_in_code)
+            runs = [each for each in entry.runs if each > sent_us]
+            if len(runs) >= REQUESTED_RUNS_MAX:
+                text = f"{len(runs)} runs of entry {name!r} are waiting; start a scheduler"
+                raise refusal(Code.RESOURCE_EXHAUSTED, text)
+            requested_us = max(self._now_us(), max(entry.runs, default=sent_us) + 1)
+            return replace(entry, runs=(*runs, requested_us))
+
+        self._update([name], change)
+        return requested_run_id(self.application, name, requested_us)
+
+    def delete(self, name: str) -> bool:
+        """Delete an entry, and return whether it existed."""
+        existed = bool(self._update([name], lambda name, old: None))
+        self.delete_records([name])
+        return existed
+
+    def _editable(self, name: str, old: Stored | None, is_in_code: bool) -> Entry:
+        if isinstance(old, str):
+            raise refusal(Code.PRECONDITION_FAILED, f"entry {name!r}: {old}; set it again")
+        if is_in_code or (old is not None and old.task):
+            return old or Entry()
+        text = f"application {self.application!r} has no schedule entry {name!r}"
+        raise refusal(Code.NOT_FOUND, text)
+
+    def _update(self, names: Iterable[str], change: Change) -> list[str]:
+        """Apply `change` to each entry atomically, and return the names of those that changed."""
+        by_bucket: defaultdict[int, list[str]] = defaultdict(list)
+        for name in names:
+            by_bucket[bucket_of(name)].append(name)
+        return [
+            name
+            for bucket, own in by_bucket.items()
+            for name in self._update_bucket(self._keys[bucket], own, change)
+        ]
+
+    def _update_bucket(self, key: str, names: list[str], change: Change) -> list[str]:
+        for _ in self._attempts():
+            data, version = self._entries.look(key) or (None, 0)
+            bucket, changed = self._bucket(key, data), []
+            for name in names:
+                old = _parse_entry(bucket[name]) if name in bucket else None
+                if (new := change(name, old)) is old:
+                    continue
+                changed.append(name)
+                if new is None:
+                    del bucket[name]
+                else:
+                    bucket[name] = Raw(_canonical(new))
+            if not changed:
+                return []
+            self._register()
+            try:
+                if self._entries.compare_and_set(key, msgspec.json.encode(bucket), version):
+                    return changed
+            except ContentTooLarge as error:
+                text = f"the schedule is full; delete entries or shorten their arguments ({error})"
+                raise refusal(Code.RESOURCE_EXHAUSTED, text) from None
+        raise AssertionError("unreachable: _attempts raises")
+
+    def _register(self) -> None:
+        """List the application, which must precede its first entry so that the entry is found."""
+        for _ in () if self._is_registered else self._attempts():
+            data, version = self._entries.look(_APPLICATIONS) or (None, 0)
+            names = _names(data)
+            if self.application in names or self._entries.compare_and_set(
+                _APPLICATIONS, msgspec.json.encode([*names, self.application]), version
+            ):
+                self._is_registered = True
+                return
+
+    def _attempts(self) -> Iterator[None]:
+        deadline = time.monotonic() + self._client.timeout
+        yield
+        while time.monotonic() < deadline:
+            yield
+        raise DeadlineExceeded("the schedule was not changed because of concurrent edits")
+
+    # --- the scheduler's records ----------------------------------------------------------
+
+    def records(self, names: Iterable[str]) -> dict[str, Record]:
+        """Return the records of the entries that the scheduler has sent."""
+        found = {}
+        for batch in _batches(list(names)):
+            values = self._runs.get_many(map(self._record_key, batch))
+            for name in batch:
+                if record := _decoded(values.get(self._record_key(name)), Record):
+                    found[name] = record
+        return found
+
+    def save_records(self, records: Mapping[str, Record]) -> None:
+        for batch in _batches(list(records)):
+            values = {self._record_key(name): msgspec.json.encode(records[name]) for name in batch}
+            self._runs.put_many(values)
+
+    def delete_records(self, names: Iterable[str]) -> None:
+        for batch in _batches(list(names)):
+            self._runs.delete_many(map(self._record_key, batch))
+
+    def summary(self) -> Summary | None:
+        """Return the scheduler's last summary, or None if no scheduler has read the entries."""
+        return _decoded(self._runs.get(self._prefix), Summary)
+
+    def save_summary(self, summary: Summary) -> None:
+        self._runs.put(self._prefix, msgspec.json.encode(summary))
+
+    def _record_key(self, name: str) -> str:
+        return truncate_with_hash(f"{self._prefix}/ {name}", 512)
+
+
+def _canonical(entry: Entry) -> bytes:
+    """Encode an entry so that equal content gives equal bytes, and 1 differs from 1.0 and true."""
+    return msgspec.json.encode(entry, order="deterministic")
+
+
+def _batches(names: list[str]) -> Iterator[list[str]]:
+    return (names[at : at + _KEYS_PER_CALL] for at in range(0, len(names), _KEYS_PER_CALL))
