@@ -33,6 +33,7 @@ from celery.bin.base import (
 from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
+from broker.wire.unique import HELD_TEXT
 from kombu_transport.install import InstallPhase, install, install_for_apps
 from kombu_transport.name_collision import collision_message
 from kombu_transport.worker.report import add_worker_options
@@ -318,7 +319,7 @@ def scheduled(
         found,
         ("due", "task", "task id", "queue", "arguments"),
         lambda m: (
-            format_time(m.due_ms),
+            HELD_TEXT if m.held else format_time(m.due_ms),
             m.task or "-",
             m.task_id or str(m.id),
             m.queue,

@@ -9,6 +9,7 @@ import msgspec
 from broker.tables import Cell, Columns, fields
 from broker.wire.queues import MessageView, Moment, state_label
 from broker.wire.status import age_text, printable, timestamp_text
+from broker.wire.unique import HELD_TEXT
 
 MESSAGES: Final[Columns] = {
     "ID": lambda message: message.id,
@@ -44,7 +45,8 @@ def message_text(message: MessageView) -> str:
         ("exchange", message.exchange or "(default)"),
         ("routing key", message.routing_key),
         ("bytes", message.bytes),
-        ("due", _time(message.due_ms)),
+        ("due", HELD_TEXT if message.held else _time(message.due_ms)),
+        ("calls", message.calls if message.calls > 1 else None),
         ("expires", _time(message.expires_ms)),
         ("consumer", held_by),
         ("fencing token", message.token if message.holder is not None else None),
@@ -71,6 +73,13 @@ def _moment(moment: Moment) -> str:
 
 def note_of(message: MessageView) -> str:
     """Return the most relevant detail of a message, such as its consumer or due time."""
+    calls = f"{message.calls:,} calls" if message.calls > 1 else ""
+    return "; ".join(filter(None, (_state_note(message), calls)))
+
+
+def _state_note(message: MessageView) -> str:
+    if message.held:
+        return HELD_TEXT
     if message.holder is not None:
         holder = message.holder
         verb = "running on" if message.running else "held by"

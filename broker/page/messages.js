@@ -45,7 +45,7 @@ export function contentOf(message) {
 
 const ofState = (holderText) => ({
   ready: { name: "Age", cell: (m) => span(m.age_ms / 1000) },
-  scheduled: { get name() { return `Due${clusterClock()}`; }, cell: (m) => html`<${Time} ms=${m.due_ms} />` },
+  scheduled: { get name() { return `Due${clusterClock()}`; }, cell: (m) => (m.held ? "After the previous run" : html`<${Time} ms=${m.due_ms} />`) },
   checked_out: {
     name: "Consumer",
     cell: (m) => m.holder && html`<${Name} of=${holderText(m.holder)} /> for ${ago(m.holder.since_ms)}`,
@@ -147,6 +147,7 @@ function stateText(message, holderText) {
     case "ready":
       return `This message has been waiting for a worker for ${span(message.age_ms / 1000)}.`;
     case "scheduled":
+      if (message.held) return "This unique task is waiting for its previous run to finish.";
       return html`This message is scheduled for <${Time} ms=${message.due_ms} />${clusterClock()}.`;
     case "checked_out":
       return message.holder

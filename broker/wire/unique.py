@@ -45,6 +45,9 @@ HELD_MS: Final = 253_402_214_400_000
 Such a copy is stored as a scheduled message, and every client can display this time.
 """
 
+HELD_TEXT: Final = "waiting for the previous run"
+"""Displayed in place of `HELD_MS`."""
+
 SUPERSEDED: Final = "a newer call"
 """The detail of `Ending.DELETED` for a call that was dropped instead of merged, at a limit."""
 

@@ -16,6 +16,7 @@ from celery import states
 from broker.client.tasks.lookup import TaskLookup
 from broker.client.tasks.status import Status
 from broker.wire.queues import removal_reason
+from broker.wire.unique import HELD_TEXT
 from kombu_transport.app.client import borrow_client
 
 QUEUED: Final = "QUEUED"
@@ -40,7 +41,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     worker: str = ""
     since: datetime | None = None  #: when the worker received the task, or was lost
     deliveries: int = 0  #: number of deliveries so far
-    reason: str = ""  #: why the message was dead-lettered or removed
+    reason: str = ""  #: why the message was dead-lettered or removed, or has no due time
 
 
 def task_state(app: Any, task_id: str) -> TaskState:
@@ -67,17 +68,18 @@ def task_state(app: Any, task_id: str) -> TaskState:
         return state if last is None else msgspec.structs.replace(state, name=last.task)
     worker, since_ms = found.worker, message.holder.since_ms if message.holder else None
     has_expired = found.status is Status.REVOKED and not message.revoked
+    reason = HELD_TEXT if message.held else message.reason
     if gone is not None and message.lost:
         worker, since_ms = gone.worker, gone.at_ms
     return msgspec.structs.replace(
         state,
         name=message.task,
         queue=message.queue,
-        due=_time(message.due_ms),
+        due=None if message.held else _time(message.due_ms),
         worker=worker,
         since=_time(since_ms),
         deliveries=message.deliveries,
-        reason="expired" if has_expired else message.reason,
+        reason="expired" if has_expired else reason,
     )
 
 

@@ -79,6 +79,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[TaskRun] = []  #: from the history, newest first; requires the app role
     lost: TaskLoss | None = None  #: null unless the task was lost with a worker
     again_id: str = ""  #: ID of the task that was sent to retry this one
+    held: bool = False  #: a unique task that waits for its previous run, and so has no due time
 
 
 def lookup_task(
@@ -125,13 +126,14 @@ def view_of(found: TaskLookup) -> TaskView:
         state=state,
         worker=next(filter(None, workers), ""),
         since_ms=None if holder is None else holder.since_ms,
-        due_ms=None if message is None else message.due_ms,
+        due_ms=None if message is None or message.held else message.due_ms,
         result=result,
         task=task,
         arguments=arguments,
         runs=list(found.past.runs),
         lost=lost,
         again_id=found.past.again_id,
+        held=message is not None and message.held,
     )
 
 

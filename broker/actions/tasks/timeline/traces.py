@@ -30,6 +30,7 @@ from broker.wire.task_ends import (
 )
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import EndedTask
+from broker.wire.unique import HELD_TEXT
 
 _ORDER: Final = (views.DEAD, *views.UNSUCCESSFUL, views.IGNORED, *views.IN_PROGRESS)
 _LAST: Final = ("merged", "success")
@@ -75,12 +76,14 @@ def trace_of_message(
     `worker` is the latest report of the worker that holds the message, if there is one.
     """
     end = build_run_record(message.headers, EndState.SUCCESS, message.published_ms)
-    due_ms, holder = status.eta_ms(message), message.holder
+    due_ms, holder = None if message.held else status.eta_ms(message), message.holder
     name, begun_ms = "", worker.begun_ms.get(end.task_id) if worker else None
     evidence = status.message_evidence(
         message, is_reported=bool(begun_ms), has_consumers=has_consumers
     )
     state, note = evidence.status.value, _note_for(message, evidence.status)
+    if message.held and state == views.SCHEDULED:
+        note = HELD_TEXT
     if holder is not None and state in views.IN_PROGRESS:
         name = worker.name if worker else f"{holder.host or '?'}:{holder.pid or '?'}"
         if state != views.SCHEDULED:

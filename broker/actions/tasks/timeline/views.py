@@ -45,7 +45,7 @@ class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
     message_id: int | None = None  #: ID of the message in `queue`
     worker: str = ""
     sent_ms: int | None = None
-    due_ms: int | None = None  #: the task's ETA
+    due_ms: int | None = None  #: the task's ETA; null while a unique task awaits its previous run
     begun_ms: int | None = None  #: start time; for a held task, when its worker received it
     ended_ms: int | None = None
     retries: int = 0  #: number of retries before this run
