@@ -161,7 +161,7 @@ class Message(KombuMessage):
             self.properties[RUN_PROPERTY] = (envelope.sent_ms, envelope.id)
         if envelope.may_hold and envelope.may_begin and FENCING_TOKEN in self.headers:
             self.properties[MAY_HOLD_PROPERTY] = True
-        if UNIQUE in self.headers and not envelope.is_unique:
+        if self.headers.get(UNIQUE) is not None and not envelope.is_unique:
             _warn_not_unique()
 
     @property

@@ -70,7 +70,7 @@ def unique(
         return super(owner, self).apply_async(args, kwargs, *more, **{**how, "headers": headers})
 
     def decorate(function: Callable[..., Any]) -> Any:
-        _check_key(key, function)
+        _check_key(key, function, is_bound=bool(options.get("bind")))
         return task(apply_async=apply_async, unique_id=unique_id, **options)(function)
 
     return decorate
@@ -85,7 +85,7 @@ def _is_task_decorator(task: object) -> bool:
     )
 
 
-def _check_key(key: object, function: Callable[..., Any]) -> None:
+def _check_key(key: object, function: Callable[..., Any], *, is_bound: bool) -> None:
     if key is None or callable(key):
         return
     names = (key,) if isinstance(key, str) else key
@@ -94,7 +94,7 @@ def _check_key(key: object, function: Callable[..., Any]) -> None:
             f"key is {key!r}; it must be an argument name, a list of argument names, a function "
             "or None"
         )
-    parameters = inspect.signature(function).parameters
+    parameters = dict(list(inspect.signature(function).parameters.items())[is_bound:])
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return
     for one in names:
