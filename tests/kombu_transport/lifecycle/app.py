@@ -68,7 +68,7 @@ def act(self, journal: str, outcome: str) -> int:
             raise self.replace(self.si(journal, outcome).set(queue=queue))
         case "process_killed":
             os.kill(os.getpid(), signal.SIGKILL)
-        case "success" | "merged":
+        case "success" | "merged" | "unique":
             pass
         case _:
             while "continue" not in events_in(journal):

@@ -29,7 +29,7 @@ from tests.support.cluster import ClusterError, eventually
 
 WAIT_S = 40.0
 SECOND_SIGNAL_S = 2.0
-STOPPED_IN_QUEUE = ("expired", "revoked", "purged", "dropped")
+STOPPED_IN_QUEUE = ("expired", "revoked", "purged", "dropped", "unique")
 
 
 class Caller:
@@ -158,6 +158,8 @@ class CellRun:
             task.set(**self.keyed(**{"x-deduplication-id": self.id}))
             Path(other_journal := f"{self.journal}-first").touch()
             TASKS[self.cell.ack].apply_async((other_journal, outcome), **task.options)
+        elif outcome == "unique":
+            task.set(**self.keyed(**{"x-unique-task": self.id}))
         options = {
             "soft_time_limit": {"soft_time_limit": 3},
             "hard_time_limit": {"time_limit": 3},
@@ -197,6 +199,10 @@ class CellRun:
                 client.set_policy("full", f"^{worker.queue}$", {"max-length": 0}, priority=1)
                 self.wait(self.history, "the task to be dropped")
                 client.delete_policy("full")
+            case "unique":
+                Path(other_journal := f"{self.journal}-newest").touch()
+                options = self.keyed(**{"x-unique-task": self.id})
+                TASKS[self.cell.ack].apply_async((other_journal, outcome), **options)
             case "terminated":
                 app.control.revoke(self.id, terminate=True)
             case "warm_shutdown":

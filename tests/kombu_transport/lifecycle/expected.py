@@ -49,6 +49,7 @@ EXPECTED = {
     "purged": revoked(errbacks=1),
     "dropped": revoked(errbacks=1),
     "merged": Expected("SUCCESS", "", 0, ("merged",), "merged"),
+    "unique": Expected("SUCCESS", "", 0, ("merged",), "merged"),
     "unknown": failed("NotRegistered", "rejected", runs=0),
     "process_killed": LOST,
     "worker_killed": LOST,

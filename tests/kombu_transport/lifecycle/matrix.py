@@ -55,7 +55,7 @@ IMPOSSIBLE: dict[str, Callable[[Cell], bool]] = {
         cell.backend == "none" and "chord" in cell.position
     ),
     "A merged call needs the stored result of the first call.": lambda cell: (
-        cell.backend == "none" and cell.outcome == "merged"
+        cell.backend == "none" and cell.outcome in ("merged", "unique")
     ),
     "Only the prefork pool has processes and soft time limits.": lambda cell: (
         cell.outcome in ("process_killed", "soft_time_limit") and cell.pool not in PROCESS_POOLS
