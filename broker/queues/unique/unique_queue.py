@@ -71,9 +71,9 @@ class UniqueQueue(KeyedQueue):
                 self.calls.forget(id)
         self._ended.clear()
         queue = super().end_entry()
-        if queue is self and not self.calls:
-            return KeyedQueue(self, self._changed, self.turns)
-        return queue
+        if self.calls:  # scheduled, parked and lost tasks do not keep a `KeyedQueue` in use
+            return self
+        return KeyedQueue(self, self._changed, self.turns) if queue is self else queue
 
     @property
     def uses_keys(self) -> bool:
