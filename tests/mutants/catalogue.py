@@ -21,6 +21,7 @@ from tests.mutants import (
     storage,
     task_ends,
     transfers,
+    unique,
 )
 from tests.mutants.mutant import MUTANTS
 
@@ -38,6 +39,7 @@ PARTS = (
     machines,
     task_ends,
     keys,
+    unique,
     graces,
     service,
     transfers,

@@ -161,6 +161,16 @@ KEY_TESTS = Judge(
 KEYS = Judge("keys", lambda seed: keys.run(seed, CHAOS_MS), seeds=40)
 """Cluster simulation with fairness keys, which checks limits as an external API would see them."""
 
+UNIQUE_TESTS = Judge(
+    "unique tests",
+    lambda seed: _run_tests("tests/broker/queues/unique", "--hypothesis-seed", str(seed)),
+    seeds=3,
+)
+"""Tests of unique tasks, against a naive model and with other queue features."""
+
+UNIQUE = Judge("unique", lambda seed: LEVELS["unique"].run(seed, CHAOS_MS), seeds=40)
+"""Cluster simulation with unique tasks, which checks that every call is followed by a run."""
+
 LOCKS = Judge("locks", lambda seed: locks.run(seed, CHAOS_MS), seeds=40)
 """Cluster simulation with locks, which checks both the log and the clients' observations."""
 

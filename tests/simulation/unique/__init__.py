@@ -1,0 +1,1 @@
+"""Simulation level for unique tasks."""
