@@ -34,7 +34,7 @@ def held_copy_is_never_released(patch: pytest.MonkeyPatch) -> None:
 @mutant(UNIQUE_TESTS)
 def debounce_deadline_is_lost_in_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """A restored replica computes another due time for a debounced copy."""
-    old, new = "anchors, deadlines, state.copies", "anchors, SortedPairs(), state.copies"
+    old, new = "dict(state.other_task_ids))", "dict(state.other_task_ids)); deadlines.clear()"
     edit_everywhere(patch, "restore_unique_calls", old, new, calls, state)
 
 
