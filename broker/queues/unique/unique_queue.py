@@ -291,13 +291,16 @@ class UniqueQueue(KeyedQueue):
             self.turns.copy_key(id, newest, self.context.now_ms)
             if self.attributes is not None:
                 self.attributes.transfer(id, newest)
+        if len(self.turns.key_of):
+            self._left.append(id)  # the caller may still need the anchor's fairness key
+            for other in calls:
+                if other != id:
+                    self.turns.release_message(other, self.context.now_ms)
         self._merge(calls, FirstCall(newest, task_id))
         return newest
 
     def _merge(self, calls: Calls, winner: FirstCall) -> None:
         """Arrange for `calls` to receive the result of `winner`."""
-        if len(self.turns.key_of):
-            self._left += calls
         # A call that was published twice, or that is followed by its own retry, counts once.
         by_task = {task_id: id for id, task_id in calls.items()}
         ids = sorted(id for task_id, id in by_task.items() if task_id not in ("", winner.task_id))
