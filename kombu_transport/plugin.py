@@ -7,6 +7,8 @@
     dead        list dead letters and their reasons
     purge       remove the waiting messages of one task
 
+`import-schedules` is defined in `contrib.import_schedules_command`.
+
 This module also adds options to `celery worker`. Celery loads it whenever its command line starts,
 for any broker, and reports an error in it as a broken command. The commands therefore import
 `broker` only when they run.
@@ -34,6 +36,7 @@ from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
 from broker.wire.unique import HELD_TEXT
+from kombu_transport.contrib.import_schedules_command import import_schedules
 from kombu_transport.install import InstallPhase, install, install_for_apps
 from kombu_transport.name_collision import collision_message
 from kombu_transport.worker.report import add_worker_options
@@ -418,6 +421,9 @@ def purge(
         click.echo(f"{total} messages for task {task} would be removed")
     else:
         click.echo(f"{sum(removed.values())} messages for task {task} removed")
+
+
+_command(name="import-schedules")(import_schedules)
 
 
 # --- broker requests ----------------------------------------------------------------------

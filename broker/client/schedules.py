@@ -30,8 +30,9 @@ DESCRIPTION_TTL_S: Final = 30 * 86_400.0
 ENTRIES_MAX: Final = 2000
 """Maximum number of entries in one application's description."""
 DATABASE_IGNORED: Final = (
-    "does not send the periodic tasks that django-celery-beat stores in the database. Move them to "
-    "beat_schedule, or use django-celery-beat's DatabaseScheduler instead."
+    "does not send the periodic tasks that django-celery-beat stores in the database. Import them "
+    "with `celery -A app raftmq import-schedules`, then remove django_celery_beat from "
+    "INSTALLED_APPS."
 )
 """Warning for projects that use django-celery-beat. Callers prepend the scheduler's name."""
 
@@ -63,7 +64,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     spread: float = 0.0  #: bound in seconds of the delay that is derived from the entry's name
     overlap: str = "merge"  #: one of `OVERLAPS`
     paused: bool = False
-    start_us: int = 0  #: an interval is due at multiples of `every` after this time
+    #: an interval is due at multiples of `every` after this time, and a single run only after it
+    start_us: int = 0
     since_us: int = 0  #: last change, pause or resumption; earlier due times are not sent
     runs: tuple[int, ...] = ()  #: times at which manual runs were requested, ascending
 

@@ -207,7 +207,7 @@ scheduler.close()
 def test_django_celery_beat_is_reported_as_ignored(
     single: Cluster, tmp_path: Path, apps: list[str]
 ) -> None:
-    # The package limits the version of Django, so it is not a development dependency. Only its name
+    # The package limits the version of Django, so it is not always installed. Only its name
     # matters here, and an installed package takes precedence over this directory.
     (tmp_path / "django_celery_beat").mkdir()
     url = f"{single.url.rstrip('/')}/django-beat-{len(apps)}"

@@ -1,0 +1,39 @@
+"""The `celery -A app raftmq import-schedules` command.
+
+Like `kombu_transport.plugin`, which registers it, this module imports `broker` only when it runs.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+import click
+from celery.bin.base import CeleryOption
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+
+@click.option("--dry-run", is_flag=True, cls=CeleryOption, help="Only show what would be imported.")
+def import_schedules(client: Client, dry_run: bool, **_: Any) -> None:
+    """Import the periodic tasks of django-celery-beat.
+
+    Stop its scheduler first, so that no run is sent twice. The import is idempotent and does not
+    change the database. Exits with 1 if a row cannot be imported.
+    """
+    from broker.wire.status import printable
+    from kombu_transport.contrib.django_celery_beat_import import Action, import_periodic_tasks
+
+    context = click.get_current_context()
+    outcomes = import_periodic_tasks(context.obj.app, client, dry_run=dry_run)
+    for name, action, reason in outcomes:
+        if reason or (dry_run and action is not Action.UNCHANGED):
+            click.echo(printable(f"{action.value} '{name}'" + (f": {reason}" if reason else "")))
+    counts = Counter(each.action for each in outcomes)
+    summary = ", ".join(f"{counts[each]:,} {each.value}" for each in Action if counts[each])
+    click.echo(summary or "there are no periodic tasks in the database")
+    if dry_run:
+        click.echo("this was a dry run; nothing was changed")
+    if counts[Action.REJECTED]:
+        context.exit(1)
