@@ -18,6 +18,8 @@ import msgspec
 from broker.definitions.arguments import PACKED, pack_arguments, unpack_arguments
 from broker.definitions.rabbitmq_patterns import translate_pattern
 from broker.definitions.rabbitmq_permissions import Permissions
+from broker.definitions.schedules import ScheduleDefinition, definition_of, entry_of
+from broker.errors import ConfigError
 from broker.metadata.policies import ALTERNATE
 from broker.metadata.routing import KINDS, PREDECLARED
 from broker.system.json_errors import json_fault
@@ -99,6 +101,7 @@ class Definitions(msgspec.Struct, frozen=True):
     bindings: list[BindingDefinition] = []
     policies: list[PolicyDefinition] = []
     users: list[UserDefinition] = []
+    schedules: list[ScheduleDefinition] = []
 
 
 class FileContents(NamedTuple):
@@ -154,10 +157,15 @@ def read(text: str, vhost: str) -> FileContents:
         raise InvalidDefinitions(
             f"no definitions found: expected an object with any of {', '.join(_PARTS)}"
         )
+    if "schedules" in table:  # parsed again, because a task's argument 1.0 must remain a float
+        table["schedules"] = json.loads(text)["schedules"]
     return _Reader(table, vhost).read_all()
 
 
-_PARTS: Final = ("exchanges", "queues", "bindings", "policies", "users", "limits", "vhosts")
+_PARTS: Final = (
+    *("exchanges", "queues", "bindings", "policies"),
+    *("users", "limits", "schedules", "vhosts"),
+)
 _T = TypeVar("_T")
 _OF_QUEUES: Final = frozenset(POLICY_SETTINGS)
 _REASONS: Final = {
@@ -182,6 +190,13 @@ def _reject_constant(text: str) -> object:
     raise InvalidDefinitions(f"not valid JSON: {text} is not a number")
 
 
+def _invalid_entry(place: str, entry: dict[str, Any], error: Exception) -> InvalidDefinitions:
+    name = entry.get("name")
+    named = f" ('{name}')" if isinstance(name, str) else ""
+    text = str(error).replace(" - at `$.", " at `")
+    return InvalidDefinitions(f"{place}{named}: {text}")
+
+
 class _Reader:
     """Parses the sections of one definitions file."""
 
@@ -200,6 +215,7 @@ class _Reader:
             bindings=list(self._bindings()),
             policies=list(self._policies()),
             users=list(self._users()),
+            schedules=list(self._schedules()),
         )
         self._report_unsupported()
         return FileContents(definitions, self._left_out)
@@ -230,10 +246,7 @@ class _Reader:
         try:
             return msgspec.convert({"vhost": self._vhost, **entry}, kind)
         except msgspec.ValidationError as error:
-            name = entry.get("name")
-            named = f" ('{name}')" if isinstance(name, str) else ""
-            text = str(error).replace(" - at `$.", " at `")
-            raise InvalidDefinitions(f"{place}{named}: {text}") from error
+            raise _invalid_entry(place, entry, error) from error
 
     def _skip(self, what: str, why: str) -> None:
         self._left_out.append(f"{what}: {why}")
@@ -319,6 +332,16 @@ class _Reader:
                 yield msgspec.structs.replace(
                     each, pattern=pattern, definition=settings, apply_to=to
                 )
+
+    def _schedules(self) -> Iterator[ScheduleDefinition]:
+        """Yield the schedule entries in the normalized form that an export has."""
+        for place, entry in self._entries("schedules"):
+            given = {key: value for key, value in entry.items() if value is not None}
+            try:
+                each = msgspec.convert({"vhost": self._vhost, **given}, ScheduleDefinition)
+                yield definition_of(each.vhost, each.application, each.name, entry_of(each))
+            except (msgspec.ValidationError, ConfigError, UnicodeError) as error:
+                raise _invalid_entry(place, entry, error) from error
 
     # --- Users ----------------------------------------------------------------------------
 

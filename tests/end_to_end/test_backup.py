@@ -13,6 +13,7 @@ import pytest
 from celery import Celery
 
 from broker.client import Client
+from kombu_transport import schedules
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher, receive
 from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
@@ -32,6 +33,8 @@ def filled(cluster: Cluster) -> None:
         client.cache("prices").put("tea", 4)
     with Celery(broker=cluster.url, backend=cluster.url) as app:
         app.backend.store_result("task-7", {"paid": True}, "SUCCESS")
+        schedules(app).set("report", "0 7 * * *", app.signature("shop.report", [17]))
+        schedules(app).pause("report")
 
 
 def orders(url: str) -> list[tuple[int, str]]:
@@ -67,6 +70,8 @@ def assert_same(cluster: Cluster, before: list[tuple[int, str]]) -> None:
         client.lock("stock", ttl=10.0).acquire(20.0)  # free once the holder's `ttl` has expired
     with Celery(broker=cluster.url, backend=cluster.url) as app:
         assert app.AsyncResult("task-7").get(timeout=20.0) == {"paid": True}
+        (entry,) = schedules(app).list()
+        assert (entry.schedule, entry.args, entry.paused) == ("0 7 * * *", [17], True)
 
 
 def decisions(node: ClusterNode) -> dict[str, dict[str, Any]]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
@@ -22,6 +24,7 @@ from broker.cli.output import Group
 from broker.cli.progress import ProgressLine
 from broker.definitions import file_format as files
 from broker.definitions.arguments import FullArgumentIndex
+from broker.definitions.schedules import ScheduleDefinition, definition_of, entry_of
 from broker.errors import AccessRefused, InvalidArgument, Refused
 from broker.metadata.policy_conflicts import Resource
 from broker.metadata.routing import PREDECLARED
@@ -58,7 +61,16 @@ class EntryChange(NamedTuple):
 
     def __str__(self) -> str:
         where = f" in '{self.entry.vhost}'" if self.entry.vhost else ""
+        if isinstance(self.entry, ScheduleDefinition):
+            where = f" of '{self.entry.application}'{where}"
         return f"{self.kind} '{printable(self.entry.name)}'{printable(where)}"
+
+    def as_json(self) -> dict[str, str]:
+        action, kind, entry = self
+        fields = {"action": action, "kind": kind, "vhost": entry.vhost, "name": entry.name}
+        if isinstance(entry, ScheduleDefinition):
+            fields["application"] = entry.application
+        return fields
 
 
 class Limit(NamedTuple):
@@ -71,7 +83,7 @@ class Limit(NamedTuple):
 
 @click.group("definitions", cls=Group)
 def definitions() -> None:
-    """Export and import queues, exchanges, policies, limits and users."""
+    """Export and import queues, exchanges, policies, limits, users and schedules."""
 
 
 @definitions.command("export")
@@ -82,10 +94,13 @@ def export(file: str, url: str) -> None:
 
     The output is JSON with one entry per line, so it is easy to edit. It contains no messages or
     passwords. Exclusive and auto-delete queues and exchanges are omitted, because applications
-    declare them at startup.
+    declare them at startup. Schedule entries are read from the virtual host of --url and from those
+    that have a queue, an exchange or a policy.
     """
     with connected(url) as client:
-        seen = without_auto_delete(_read_cluster(client, url))
+        seen = _read_cluster(client, url)
+        vhosts = {client.address.vhost, *(entry.vhost for _, entry in _entries(seen))} - {""}
+    seen = _with_schedules(without_auto_delete(seen), url, vhosts)
     text = files.dump_definitions(seen)
     if file == "-":
         click.echo(text, nl=False)
@@ -113,6 +128,7 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
     with connected(url) as client:
         wanted, left_out = _read(file, client.address.vhost)
         seen = _read_cluster(client, url, users=bool(wanted.users), limits=bool(wanted.limits))
+        seen = _with_schedules(seen, url, {each.vhost for each in wanted.schedules})
         changes, same = plan_changes(wanted, seen)
         effects = _policy_effects(client, changes)
         if effects.drops_from and not dry_run:
@@ -138,10 +154,7 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
                 failed.append(f"{each}: {error}")
     answer = {
         "dry_run": dry_run,
-        "changes": [
-            {"action": e.action, "kind": e.kind, "vhost": e.entry.vhost, "name": e.entry.name}
-            for e in done
-        ],
+        "changes": [each.as_json() for each in done],
         "same": same,
         "left_out": left_out,
         "failed": failed,
@@ -167,7 +180,7 @@ def plan_changes(
 ) -> tuple[list[EntryChange], int]:
     """Compare a file with the cluster, and return (changes, number of unchanged entries).
 
-    An import never resumes a paused queue or removes a role.
+    An import never resumes a paused queue or schedule entry, and never removes a role.
     """
     changes: list[EntryChange] = []
     there = {_key(kind, entry): entry for kind, entry in _entries(seen)}
@@ -184,6 +197,8 @@ def plan_changes(
                     old
                 )
                 action = CONFLICT if not alike else CHANGE if entry.paused > old.paused else ""
+            case ScheduleDefinition():
+                action = "" if entry.has_settings_of(old) and entry.paused <= old.paused else CHANGE
             case files.UserDefinition():
                 action = "" if entry.grants.items() <= old.grants.items() else CHANGE
             case files.ExchangeDefinition():
@@ -212,13 +227,15 @@ def _key(kind: str, entry: Any) -> tuple[str, ...]:
         arguments = msgspec.json.encode(entry.arguments, order="sorted").decode()
         ends = entry.source, entry.destination_type, entry.destination, entry.routing_key
         return kind, entry.vhost, *ends, arguments
+    if isinstance(entry, ScheduleDefinition):
+        return kind, entry.vhost, entry.application, entry.name
     return kind, entry.vhost, entry.name
 
 
 def _entries(seen: files.Definitions) -> Iterator[tuple[str, Any]]:
     for name, value in seen.limits.items():
         yield "limit", Limit(name, value)
-    for kind in ("exchange", "queue", "binding", "policy", "user"):
+    for kind in ("exchange", "queue", "binding", "policy", "user", "schedule"):
         for entry in getattr(seen, PLURALS.get(kind, f"{kind}s")):
             yield kind, entry
 
@@ -293,6 +310,8 @@ class _Importer:
                 client.set_policy(
                     entry.name, entry.pattern, entry.definition, entry.apply_to, entry.priority
                 )
+            case ScheduleDefinition():
+                _set_schedule(client, entry)
             case files.UserDefinition() if action == CREATE:
                 password = client.add_user(entry.name, entry.grants, entry.password or None)
                 if not entry.password:
@@ -306,6 +325,17 @@ class _Importer:
             url = with_vhost(client_url(self._url), vhost) if vhost else self._url
             client = self._clients[vhost] = self._stack.enter_context(connected(url))
         return client
+
+
+def _set_schedule(client: Client, definition: ScheduleDefinition) -> None:
+    from broker.client.schedule_store import ScheduleStore
+
+    store = ScheduleStore(client, definition.application)
+    # `since_us` prevents a single run in the past from being sent again by a new cluster.
+    entry = msgspec.structs.replace(entry_of(definition), since_us=time.time_ns() // 1000)
+    store.set({definition.name: entry})
+    if entry.paused:
+        store.set_paused(definition.name, True)
 
 
 def with_vhost(url: str, vhost: str) -> str:
@@ -380,6 +410,29 @@ def _read_cluster(
         ],
         users=_read_if_permitted("users", lambda: _users(client), []) if users else [],
     )
+
+
+def _with_schedules(seen: files.Definitions, url: str, vhosts: set[str]) -> files.Definitions:
+    """Add the stored schedule entries of those virtual hosts that the user may read."""
+    schedules: list[ScheduleDefinition] = []
+    for vhost in sorted(vhosts):
+        what = f"schedules in '{printable(vhost)}'"
+        schedules += _read_if_permitted(what, partial(_schedules, url, vhost), [])
+    return msgspec.structs.replace(seen, schedules=schedules)
+
+
+def _schedules(url: str, vhost: str) -> list[ScheduleDefinition]:
+    from broker.client.schedule_store import ScheduleStore, applications
+
+    found = []
+    with connected(with_vhost(client_url(url), vhost)) as client:
+        for application in sorted(applications(client)):
+            for name, entry in sorted(ScheduleStore(client, application).entries()):
+                if isinstance(entry, str):
+                    click.echo(printable(f"skipping schedule '{name}': {entry}"), err=True)
+                elif entry.task:  # otherwise `beat_schedule` defines the entry
+                    found.append(definition_of(vhost, application, name, entry))
+    return found
 
 
 def _whole_arguments(client: Client) -> FullArgumentIndex:
