@@ -82,6 +82,7 @@ class ActionDefinition(msgspec.Struct, kw_only=True):
     #: name in the audit log; if empty, it is derived from the command, as in "pause queue"
     record: ClassVar[str] = ""
     recorded: ClassVar[Mapping[str, Any]] = {}  #: extra values for the audit record
+    unrecorded: ClassVar[tuple[str, ...]] = ()  #: request fields that the audit record omits
     counted: ClassVar[tuple[str, ...]] = ()  #: result fields that the audit log sums
     #: applications do this routinely, so it is left out of the audit log
     is_routine: ClassVar[bool] = False
@@ -140,6 +141,8 @@ class ReadAction(Action):
     role: ClassVar[Role] = Role.MONITOR
     ends_if_missing: ClassVar[bool] = False
     """Whether a missing object is a command error, instead of `null` in JSON output."""
+    is_summary: ClassVar[bool] = False
+    """Whether the node reads the data on behalf of an HTTP user who has only the monitor role."""
     shared_s: ClassVar[float] = 0.0
     """Number of seconds for which identical HTTP requests share one response.
 

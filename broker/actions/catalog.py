@@ -24,6 +24,7 @@ from broker.actions.tasks import (
     list_schedules,
     retry_many,
     revoke,
+    schedule_entries,
     show_timeline,
     workers,
 )
@@ -42,6 +43,7 @@ CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
     *workers.ACTIONS,
     *show_timeline.ACTIONS,
     *list_schedules.ACTIONS,
+    *schedule_entries.ACTIONS,
     *locks.ACTIONS,
     *caches.ACTIONS,
     *sessions.ACTIONS,

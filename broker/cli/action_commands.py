@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import UnionType
 from typing import Any, Final, Literal, get_args, get_origin
 
 import click
@@ -189,6 +190,8 @@ def _parameter(
             show_default=True,
             help=meta.description,
         )
+    if isinstance(kind, UnionType):  # the action parses a string itself
+        kind = str if str in get_args(kind) else get_args(kind)[0]
     return click.option(
         flag,
         field.name,

@@ -99,6 +99,7 @@ class DoctorMeasurements(NamedTuple):
     pairs: Sequence[NodePair] = ()
     silent: Sequence[str] = ()  #: nodes that are running but unreachable over HTTP
     shadowed_policies: Sequence[str] = ()  #: one message per unintended policy conflict
+    overdue_schedules: Sequence[str] = ()  #: one message per application with overdue entries
 
 
 class CheckInput(NamedTuple):

@@ -101,6 +101,7 @@ def endpoint(
         query or None,
         body,
         view=_response_type(action),
+        is_summary=issubclass(action, ReadAction) and action.is_summary,
         about=action.help(),
     )
 

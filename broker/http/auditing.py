@@ -34,6 +34,7 @@ class AuditSpec(NamedTuple):
     name: str = "name"  #: field name under which the `{name}` path parameter is recorded
     counts: tuple[str, ...] = ()  #: response fields that count the affected items
     is_routine: bool = False  #: recorded only if access is denied
+    omitted: tuple[str, ...] = ()  #: body fields that are never recorded, such as task arguments
 
 
 class AcceptedFields(NamedTuple):
@@ -63,6 +64,7 @@ RECORDS: Final[Mapping[tuple[str, str], AuditSpec]] = {
             each.recorded,
             counts=each.counted,
             is_routine=each.is_routine,
+            omitted=each.unrecorded,
         )
         for each in ALL
         if not issubclass(each, ReadAction)
@@ -185,7 +187,7 @@ async def _fields(request: web.Request, action: AuditSpec) -> dict[str, Any]:
             value = "changed"
         elif name in _COUNTED and isinstance(value, list):
             value = len(value)
-        if name not in _PAGING and value is not None:
+        if name not in (*_PAGING, *action.omitted) and value is not None:
             fields[name] = value
     return fields
 

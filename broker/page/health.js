@@ -14,6 +14,7 @@ const SHOWN = {
 
 function linkOf({ link: path, name, about }) {
   if (path.startsWith("/workers/gone?")) return `#/workers?${path.split("?")[1]}`;
+  if (path.startsWith("/schedule")) return `#${path}`;
   if (name === "RaftMQTasksLost") return "#/workers";
   if (about?.task) return nameLink(about.vhost, about.task);
   const [, first, vhost, queue] = path.split("?")[0].split("/");

@@ -1,7 +1,7 @@
 // The Overview page: health warnings, task runs and failures, and message totals for all queues.
 
 import { html, useEffect } from "./vendor/preact.js";
-import { hasRole, learnVhosts, link, useRoute, useLive, vhostIn } from "./live.js";
+import { hasRole, learnVhosts, link, pathOf, useRoute, useLive, vhostIn } from "./live.js";
 import { Chart } from "./charts.js";
 import { Count, Facts, RequestStatus, Heading, Rate, span } from "./parts.js";
 import { Causes, useCauses } from "./failures.js";
@@ -18,6 +18,7 @@ export function Overview() {
   const [vhost, since] = [vhostIn(query), spanIn(query)];
   const { data, fault } = useLive("overview");
   const { data: numbers, fault: noNumbers } = useTaskStats(vhost, since);
+  const { data: overdue } = useLive(pathOf(["schedule", "overdue"], { vhost }), 30000);
   const deploys = useDeploys(vhost);
   const may = hasRole(vhost, "app");
   const filters = { vhost, since: numbers?.since_ms }; // same range as the statistics, so that totals match
@@ -30,10 +31,11 @@ export function Overview() {
   // Wait for the statistics to avoid a layout shift, unless a critical problem may prevent them from loading.
   const isCritical = data?.findings.some((each) => each.severity === "critical" && !each.about?.vhost);
   if (!data || !(numbers || noNumbers || isCritical)) return html`${heading}<${RequestStatus} fault=${fault} />`;
+  const late = (overdue ?? []).map((each) => ({ ...each, severity: "warning", link: pathOf(["", "schedule"], { vhost }) }));
   return html`
     ${heading}
     <${RequestStatus} fault=${fault} data=${data} />
-    <${HealthSummary} of=${data.findings} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
+    <${HealthSummary} of=${[...data.findings, ...late]} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
     <${RequestStatus} fault=${noNumbers} data=${numbers} />
     <div class="stack">
       ${numbers?.total.runs === 0 && html`<p class="empty">

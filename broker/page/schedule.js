@@ -1,14 +1,24 @@
 // The Schedule page: periodic tasks from `celery beat -S raftmq`, and tasks with an ETA.
 
 import { html, useState } from "./vendor/preact.js";
-import { clusterClock, linkTo, pathOf, useLive } from "./live.js";
-import { RequestStatus, Name, Time, errorText, exact, span } from "./parts.js";
+import { clusterClock, linkTo, pathOf, setFields, useLive, useRoute } from "./live.js";
+import { Field, RequestStatus, Name, Time, errorText, exact, span } from "./parts.js";
 import { Gaps, State, taskLink } from "./timeline.js";
 import { Table } from "./tables.js";
+import { EditEntry, EntryButtons } from "./schedule_entry.js";
+
+const ENTRIES = 500;
+const POLL_MS = 3000;
+const LARGE_POLL_MS = 30000; // each request scans all entries, so a large schedule is polled rarely
 
 export function Schedule({ vhost }) {
   const [sort, setSort] = useState(null);
-  const { data, fault } = useLive(pathOf(["schedule"], { vhost, limit: 100 }), 3000);
+  const [[Change, entry], setChange] = useState([]);
+  const [isLarge, setLarge] = useState(false);
+  const prefix = useRoute().query.get("prefix") ?? "";
+  const path = pathOf(["schedule"], { vhost, limit: 100, entries: ENTRIES, prefix });
+  const { data, fault } = useLive(path, isLarge ? LARGE_POLL_MS : POLL_MS, { view: vhost });
+  if (!isLarge && data?.entries_count > 10 * ENTRIES) setLarge(true);
   if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const { schedulers, scheduled, scheduled_count: count } = data;
   return html`<div class="story">
@@ -19,11 +29,16 @@ export function Schedule({ vhost }) {
     <${Gaps} of=${data.gaps} />
     <section>
       <h2>Periodic tasks</h2>
+      <div class="filters">
+        <${Field} label="Name starts with" value=${prefix} change=${(text) => setFields({ prefix: text })} rest=${300} />
+        <button onClick=${() => setChange([EditEntry])}>Add an entry…</button>
+      </div>
       <${Table}
-        label="Periodic tasks" columns=${entryColumns(data, vhost)} rows=${data.entries} id=${(entry) => `${entry.scheduler} ${entry.name}`}
+        label="Periodic tasks" columns=${entryColumns(data, vhost, setChange)} rows=${data.entries} id=${(entry) => `${entry.scheduler} ${entry.name}`}
         sort=${sort} onSort=${setSort}
-        empty=${schedulers.length ? "No periodic tasks." : html`No RaftMQ scheduler found. Start one with <code>celery -A app beat -S raftmq</code>. Periodic tasks from other schedulers, such as django-celery-beat, are not shown here.`}
+        empty=${prefix ? "No entry name starts with this text." : schedulers.length ? "No periodic tasks." : html`No RaftMQ scheduler found. Start one with <code>celery -A app beat -S raftmq</code>. Periodic tasks from other schedulers, such as django-celery-beat, are not shown here.`}
       />
+      <p class="more" hidden=${!(data.entries_count > data.entries.length)}>These are the first ${exact(data.entries.length)} of ${exact(data.entries_count ?? 0)} entries by name. Search to find the others.</p>
     </section>
     <section>
       <h2>Tasks with an ETA</h2>
@@ -33,13 +48,14 @@ export function Schedule({ vhost }) {
       />
       ${count > scheduled.length && html`<p class="more">Showing the next ${exact(scheduled.length)} of ${exact(count)}. Open a queue to see all of its scheduled tasks.</p>`}
     </section>
+    ${Change && html`<${Change} vhost=${vhost} entry=${entry} apps=${schedulers.map((each) => each.name)} close=${() => setChange([])} />`}
   </div>`;
 }
 
 const DueTime = ({ ms, now }) => html`<span><${Time} ms=${ms} /> <span class="faint">${ms && `in ${span((ms - now) / 1000)}`}</span></span>`;
 
-function entryColumns({ schedulers, now_ms: now }, vhost) {
-  const next = (entry) => (entry.is_overdue
+function entryColumns({ schedulers, now_ms: now }, vhost, open) {
+  const next = (entry) => (entry.paused ? html`<span class="word warning">paused</span>` : entry.is_overdue
     ? html`<span class="word critical" title=${new Date(entry.next_ms).toString()}>overdue by ${span((now - entry.next_ms) / 1000)}</span>`
     : html`<${DueTime} ms=${entry.next_ms} now=${now} />`);
   return [
@@ -49,14 +65,16 @@ function entryColumns({ schedulers, now_ms: now }, vhost) {
       cell: (entry) => html`<div class="lines"><${Name} of=${entry.name} /><${Name} of=${entry.task} href=${linkTo(["tasks"], { name: entry.task, vhost })} /></div>`,
     },
     schedulers.length > 1 && { name: "Application", by: (entry) => entry.scheduler, rank: 3, cell: (entry) => html`<${Name} of=${entry.scheduler} />` },
-    { name: "Schedule", rank: 2, cell: (entry) => html`<bdi class="words">${entry.schedule}</bdi>` },
+    { name: "Schedule", rank: 2, cell: (entry) => html`<bdi class="words">${entry.schedule}</bdi>${entry.is_in_code && html`<span class="faint">from beat_schedule</span>`}` },
     { name: `Next run${clusterClock()}`, by: (entry) => entry.next_ms, cell: next },
     { name: "Last run", by: (entry) => entry.last_ms, rank: 3, cell: (entry) => html`<${Time} ms=${entry.last_ms} />` },
     { name: "Result", by: (entry) => entry.last?.state ?? "", cell: (entry) => html`<${Result} entry=${entry} vhost=${vhost} />` },
+    { name: "", number: true, cell: (entry) => html`<${EntryButtons} entry=${entry} open=${open} />` },
   ].filter(Boolean);
 }
 
-function Result({ entry: { last, fault }, vhost }) {
+function Result({ entry: { last, fault, error }, vhost }) {
+  if (error) return html`<div class="lines"><span class="word critical">unreadable</span><span class="faint"><${Name} of=${error} /></span></div>`;
   const why = last ? last.state !== "success" && (errorText(last) || last.note) : fault;
   return html`<div class="lines">
     ${last ? html`<a href=${taskLink(last.task_id, vhost)}><${State} of=${last.state} /></a>` : fault && html`<span class="word critical">not sent</span>`}

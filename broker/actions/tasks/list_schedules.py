@@ -1,4 +1,4 @@
-"""The action that lists periodic tasks and tasks with an ETA."""
+"""Actions that list periodic tasks, tasks with an ETA, and overdue applications."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ from msgspec import Meta
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
-from broker.actions.tasks.schedule.views import ScheduleView
+from broker.actions.tasks.schedule.views import OverdueView, ScheduleView
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX
+from broker.wire.status import printable
 
 if TYPE_CHECKING:
     from broker.client import Client
+
+LISTED_MAX: Final = 2000
 
 
 class ListSchedule(ReadAction):
@@ -36,6 +39,12 @@ class ListSchedule(ReadAction):
         Meta(ge=1, le=LIMIT_MAX, description="Maximum number of ETA tasks to list."),
         InCommand(metavar="N"),
     ] = 20
+    prefix: Annotated[str, Meta(description="Only entries whose names start with this.")] = ""
+    entries: Annotated[
+        int,
+        Meta(ge=1, le=LISTED_MAX, description="Maximum number of entries; the first by name."),
+        InCommand(metavar="N"),
+    ] = LISTED_MAX
 
     def __post_init__(self) -> None:
         if not 1 <= self.limit <= LIMIT_MAX:
@@ -44,7 +53,7 @@ class ListSchedule(ReadAction):
     def act(self, client: Client) -> ScheduleView:
         from broker.actions.tasks.schedule.reader import ScheduleReader
 
-        return ScheduleReader(client).view(self.limit)
+        return ScheduleReader(client).view(self.limit, self.prefix, self.entries)
 
     def text(self, answer: ScheduleView) -> str:
         from broker.actions.tasks.schedule.as_text import schedule_text
@@ -55,4 +64,26 @@ class ListSchedule(ReadAction):
         return answer.entries
 
 
-ACTIONS: Final = (ListSchedule,)
+class ListOverdue(ReadAction):
+    """List the applications with stored schedule entries that are more than a minute overdue.
+
+    `raftmq doctor` and the dashboard report the same applications.
+    """
+
+    command = "schedule overdue"
+    path = "/schedule/overdue"
+    operation_name = "listOverdueSchedules"
+    asks_for_vhost = True
+    is_summary = True
+    shared_s = 10.0
+
+    def act(self, client: Client) -> list[OverdueView]:
+        from broker.actions.tasks.schedule.overdue import overdue_applications
+
+        return overdue_applications(client)
+
+    def text(self, answer: list[OverdueView]) -> str:
+        return "\n".join(printable(each.text) for each in answer) or "No stored entry is overdue."
+
+
+ACTIONS: Final = (ListSchedule, ListOverdue)

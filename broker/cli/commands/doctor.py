@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.actions.policy_effects import current_conflicts
+from broker.actions.tasks.list_schedules import ListOverdue
 from broker.cli.addresses import NodeSearch, client_url, with_nodes
 from broker.cli.commands.status import format_finding
 from broker.cli.connection import NoResponse, connected, json_option, print_result, url_option
@@ -74,7 +75,7 @@ def doctor(url: str, as_json: bool) -> None:
     members = [each.node for each in fetch_members(url).nodes if each.state == "member"]
     with ProgressLine() as say:
         say("measuring write latency")
-        write_ms, conflicts = _examine_as_client(url)
+        write_ms, conflicts, overdue = _examine_as_client(url)
         say("querying all nodes")
         nodes, silent = fetch_node_statuses(url)
     first = next(iter(nodes.values()))
@@ -83,7 +84,7 @@ def doctor(url: str, as_json: bool) -> None:
     signs = {name: replace(each.signs, version=each.version) for name, each in nodes.items()}
     shadowed = [str(each) for each in conflicts if not each.is_override]
     found = run_health_checks(
-        first, signs, DoctorMeasurements(nodes, members, pairs, silent, shadowed)
+        first, signs, DoctorMeasurements(nodes, members, pairs, silent, shadowed, overdue)
     )
     seen = DoctorReport(
         nodes=nodes,
@@ -125,8 +126,8 @@ def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[NodePair]:
 # --- measurements -------------------------------------------------------------------------
 
 
-def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict]]:
-    """Return the write latency and the policy conflicts.
+def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict], list[str]]:
+    """Return the write latency, the policy conflicts and the warnings about overdue entries.
 
     The latency is None if the cluster is unavailable or has reached a limit. Other checks report
     both conditions.
@@ -135,11 +136,18 @@ def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict]]:
     try:
         with connected(url) as client:
             conflicts = current_conflicts(client)
-            return _write_ms(client), conflicts
+            return _write_ms(client), conflicts, _overdue_schedules(client)
     except click.ClickException as error:
         if isinstance(error, NoResponse) or isinstance(error.__cause__, ResourceExhausted):
-            return None, conflicts
+            return None, conflicts, []
         raise
+
+
+def _overdue_schedules(client: Client) -> list[str]:
+    try:
+        return [each.text for each in ListOverdue().act(client)]
+    except AccessRefused:  # reading the entries requires the app role
+        return []
 
 
 def _write_ms(client: Client) -> float | None:

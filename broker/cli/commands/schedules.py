@@ -10,7 +10,7 @@ from broker.cli.output import Group
 
 @click.group("schedule", cls=Group)
 def schedule() -> None:
-    """List periodic tasks and tasks with an ETA."""
+    """Manage periodic tasks, and list tasks with an ETA."""
 
 
 add_actions(schedule)

@@ -153,7 +153,15 @@ KEYS = {
         *("id", "sentence", "now_ms", "task", "runs", "events", "parents", "before", "after"),
         *("children", "header", "group", "gaps"),
     },
-    "schedule list": {"now_ms", "schedulers", "entries", "scheduled", "scheduled_count", "gaps"},
+    "schedule list": {
+        "now_ms",
+        "schedulers",
+        "entries",
+        "scheduled",
+        "scheduled_count",
+        "gaps",
+        "entries_count",
+    },
     "cache stats": {"caches", "totals"},
     "cache show k --cache c": {
         "cache",
@@ -204,6 +212,8 @@ KEYS = {
         "revoked",
         "running",
         "lost",
+        "calls",
+        "held",
         "task",
         "task_id",
         "headers",
@@ -253,8 +263,8 @@ class Cluster:
     )
     locks = SimpleNamespace(list=lambda *_, **how: LockPage(locks=[]), show=lambda *which: LOCK)
 
-    def cache(self, name: str) -> Any:
-        return SimpleNamespace(delete=lambda key: True)
+    def cache(self, name: str, **how: Any) -> Any:
+        return SimpleNamespace(delete=lambda key: True, get=lambda key: None)
 
     def inspect(self, what: str) -> Any:
         return msgspec.to_builtins([SEEN[what]])
@@ -302,4 +312,7 @@ def test_json_output_keys_are_stable(
 
 
 def test_every_action_has_expected_json_keys() -> None:
-    assert {action.command for action in CLIENT_ACTIONS} == {" ".join(w.split()[:2]) for w in KEYS}
+    # These need a real cluster; test_schedule_commands.py checks their keys.
+    verbs = ("set", "show", "pause", "resume", "run", "delete", "overdue")
+    checked = {" ".join(w.split()[:2]) for w in KEYS} | {f"schedule {verb}" for verb in verbs}
+    assert {action.command for action in CLIENT_ACTIONS} == checked

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from typing import Final
 
-from broker.actions.tasks.schedule.views import EntryView, ScheduleView
+from broker.actions.tasks.schedule.views import EntryDetails, EntryView, ScheduleView
 from broker.actions.tasks.timeline.as_text import task_state_label
 from broker.actions.tasks.timeline.summaries import error_text
-from broker.tables import Columns, format_item_table, format_listing
+from broker.tables import Columns, fields, format_item_table, format_listing
 from broker.wire.status import age_text, printable, timestamp_text
 
 NO_SCHEDULER: Final = (
@@ -21,6 +22,9 @@ def schedule_text(view: ScheduleView) -> str:
     lines = [printable(each.sentence) for each in view.schedulers] or [NO_SCHEDULER]
     if view.entries:
         lines += ["", format_item_table(view.entries, _entry_columns(view))]
+    if view.entries_count > len(view.entries):
+        shown = f"the first {len(view.entries):,} of {view.entries_count:,} entries by name"
+        lines.append(f"Showing {shown}; use --prefix to find the others.")
     if view.scheduled:
         columns: Columns = {
             "DUE": lambda line: _from_now(line.due_ms, view.now_ms),
@@ -38,16 +42,39 @@ def schedule_text(view: ScheduleView) -> str:
     return "\n".join([*lines, "", *gaps] if gaps else lines)
 
 
-def _entry_columns(view: ScheduleView) -> Columns:
-    def next_run(entry: EntryView) -> str | None:
-        if entry.is_overdue:
-            return f"overdue by {age_text((view.now_ms - (entry.next_ms or 0)) / 1000)}"
-        return _from_now(entry.next_ms and max(entry.next_ms, view.now_ms), view.now_ms)
+def entry_details_text(details: EntryDetails) -> str:
+    """Format one entry with its definition."""
+    entry, definition, now_ms = details.entry, details.definition, int(time.time() * 1000)
+    cells = [
+        ("entry", entry.name),
+        ("application", entry.scheduler),
+        ("source", "beat_schedule" if entry.is_in_code else "stored"),
+        ("task", entry.task),
+        ("schedule", entry.schedule),
+        ("next run", _next_run(entry, now_ms)),
+        ("last run", _from_now(entry.last_ms, now_ms)),
+        ("result", _result(entry)),
+        ("task ID", entry.last.task_id if entry.last else None),
+    ]
+    if definition is not None:
+        names = ("cron", "args", "kwargs", "options", "overlap")
+        cells += [(name, getattr(definition, name)) for name in names]
+    return "\n".join([*fields(cells), *map(printable, details.warnings)])
 
+
+def _next_run(entry: EntryView, now_ms: int) -> str | None:
+    if entry.paused:
+        return "paused"
+    if entry.is_overdue:
+        return f"overdue by {age_text((now_ms - (entry.next_ms or 0)) / 1000)}"
+    return _from_now(entry.next_ms and max(entry.next_ms, now_ms), now_ms)
+
+
+def _entry_columns(view: ScheduleView) -> Columns:
     several: Columns = {"APPLICATION": lambda entry: entry.scheduler}
     return {
         "ENTRY": lambda entry: entry.name,
-        "NEXT": next_run,
+        "NEXT": lambda entry: _next_run(entry, view.now_ms),
         "SCHEDULE": lambda entry: entry.schedule,
         "TASK": lambda entry: entry.task,
         "LAST": lambda entry: _from_now(entry.last_ms, view.now_ms),
@@ -58,6 +85,8 @@ def _entry_columns(view: ScheduleView) -> Columns:
 
 
 def _result(entry: EntryView) -> str | None:
+    if entry.error:
+        return f"unreadable: {entry.error}"
     if entry.last is None:
         return f"not sent: {entry.fault}" if entry.fault else None
     why = error_text(entry.last) or ("" if entry.last.state == "success" else entry.last.note)

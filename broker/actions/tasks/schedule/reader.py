@@ -6,31 +6,38 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from heapq import merge
-from itertools import islice
-from typing import Final
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker.actions.tasks.schedule.stored import (
+    Selection,
+    read_description,
+    scheduler_locks,
+    select_entries,
+    stored_entry_view,
+)
 from broker.actions.tasks.schedule.views import EntryView, SchedulerView, ScheduleView
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.queues import PAGE, QueueReader
 from broker.actions.tasks.timeline.traces import current_traces, json_of
 from broker.actions.tasks.timeline.views import UNKNOWN, TaskLine
 from broker.client import Client
+from broker.client.schedule_store import ScheduleStore, Stored, applications
 from broker.client.schedules import (
     DATABASE_IGNORED,
-    DOMAIN,
     DescribedEntry,
-    Description,
+    Entry,
     Record,
     described_names,
-    description_key,
     record_key,
 )
-from broker.errors import NotFound
-from broker.wire.locks import LOCKS_MAX, LockView
+from broker.errors import NotFound, PreconditionFailed
+from broker.wire.locks import LockView
 from broker.wire.queues import MessageView
 from broker.wire.tasks import TaskFilter
+from broker.wire.unique import HELD_MS
 
 TIME_BUDGET_S: Final = 3.0
 """Time budget for looking up the latest tasks of all entries."""
@@ -42,6 +49,15 @@ APPLICATIONS_MAX: Final = 100
 QUEUES_MAX: Final = 200
 
 
+class _Listed(NamedTuple):
+    """An entry whose record has not been read yet."""
+
+    name: str
+    application: str
+    described: DescribedEntry | None  #: None unless the entry is in `beat_schedule`
+    stored: Stored | None
+
+
 class ScheduleReader:
     """Builds the `ScheduleView` for a single request."""
 
@@ -50,19 +66,37 @@ class ScheduleReader:
         self._now = QueueReader(client, self._limits)
         self._now_ms = int(time.time() * 1000)
 
-    def view(self, limit: int) -> ScheduleView:
-        """Return the schedule, with at most `limit` tasks that have an ETA."""
-        locks = {each.name: each for each in self._client.locks.list(DOMAIN, limit=LOCKS_MAX).locks}
-        names = sorted({*locks, *described_names(self._client.results)})
+    def view(self, limit: int, prefix: str, entries_max: int) -> ScheduleView:
+        """Return the schedule, with at most `limit` tasks that have an ETA.
+
+        Of the entries that start with `prefix`, the first `entries_max` by name are included.
+        """
+        client, locks = self._client, scheduler_locks(self._client)
+        with_stored = set(applications(client))
+        names = sorted({*locks, *with_stored, *described_names(client.results)})
         if len(names) > APPLICATIONS_MAX:
             self._limits.note_gap(
                 f"Only {APPLICATIONS_MAX} of {len(names):,} applications are shown."
             )
+        totals: dict[str, int] = {}
+        listed: list[_Listed] = []
+        for name in names[:APPLICATIONS_MAX]:
+            described = self._described(name, locks.get(name))
+            in_code = [each for each in described if each.name.startswith(prefix)]
+            found = Selection([], 0, {})
+            if name in with_stored:
+                found = self._select(name, prefix, entries_max, {each.name for each in in_code})
+            totals[name] = len(in_code) + found.total
+            listed += [_Listed(e.name, name, e, found.overrides.get(e.name)) for e in in_code]
+            listed += [_Listed(entry, name, None, stored) for entry, stored in found.first]
+            listed = sorted(listed, key=lambda each: (each.name, each.application))[:entries_max]
         schedulers: list[SchedulerView] = []
         read: list[tuple[EntryView, Record]] = []
-        for name in names[:APPLICATIONS_MAX]:
-            own = self._entries(name, locks.get(name))
-            schedulers.append(_scheduler(name, locks.get(name), [entry for entry, _ in own]))
+        for name, total in totals.items():
+            lock = locks.get(name)
+            own = self._read(name, lock, [each for each in listed if each.application == name])
+            is_partial = bool(prefix) or len(own) < total
+            schedulers.append(_scheduler(name, lock, [entry for entry, _ in own], is_partial))
             read += own
         read.sort(key=lambda each: (each[0].next_ms is None, each[0].next_ms or 0))
         entries = self._with_last_tasks(read)
@@ -71,13 +105,30 @@ class ScheduleReader:
             schedulers=schedulers,
             entries=entries,
             scheduled=self._scheduled(limit),
-            scheduled_count=sum(queue.scheduled for queue in self._now.queues.values()),
+            scheduled_count=self._scheduled_count(),
             gaps=self._limits.gaps,
+            entries_count=sum(totals.values()),
         )
 
-    def _entries(self, name: str, lock: LockView | None) -> list[tuple[EntryView, Record]]:
-        results = self._client.results
-        description = json_of(results.get(description_key(name)), Description)
+    def entry(self, store: ScheduleStore, name: str, stored: Stored | None) -> EntryView | None:
+        """Return one entry with its last task, or None if it is neither stored nor in code."""
+        application = store.application
+        lock = scheduler_locks(self._client).get(application)
+        described = next((e for e in self._described(application, lock) if e.name == name), None)
+        if described is None and not (isinstance(stored, str) or (stored and stored.task)):
+            return None
+        read = self._read(application, lock, [_Listed(name, application, described, stored)])
+        return self._with_last_tasks(read)[0]
+
+    def _select(self, name: str, prefix: str, limit: int, in_code: set[str]) -> Selection:
+        try:
+            return select_entries(ScheduleStore(self._client, name), prefix, limit, in_code)
+        except PreconditionFailed as error:
+            self._limits.note_gap(f"The stored entries of {name} are omitted: {error}.")
+            return Selection([], 0, {})
+
+    def _described(self, name: str, lock: LockView | None) -> list[DescribedEntry]:
+        description = read_description(self._client, name)
         holder = lock.holders[0] if lock is not None and lock.holders else None
         is_current = holder is None or (description and description.token >= holder.token)
         if holder is not None and not is_current and holder.held_ms > LATE_MS:
@@ -92,13 +143,26 @@ class ScheduleReader:
             self._limits.note_gap(f"The RaftMQ scheduler for {name} {DATABASE_IGNORED}")
         if description.left_out:
             self._limits.note_gap(f"{description.left_out:,} entries of {name} are omitted.")
-        values = results.get_many(record_key(name, each.name) for each in description.entries)
-        records = [json_of(value, Record) or Record(0) for value in values]
-        late_ms = 0 if holder is None else LATE_MS
-        return [
-            (_entry(name, entry, record, self._now_ms - late_ms), record)
-            for entry, record in zip(description.entries, records, strict=True)
-        ]
+        return description.entries
+
+    def _read(
+        self, name: str, lock: LockView | None, listed: list[_Listed]
+    ) -> list[tuple[EntryView, Record]]:
+        """Read the records of one application's entries, and build their views."""
+        overdue_ms = self._now_ms - (LATE_MS if lock is not None and lock.holders else 0)
+        in_code = [(each.described, each.stored) for each in listed if each.described]
+        values = self._client.results.get_many(record_key(name, each.name) for each, _ in in_code)
+        read = []
+        for (described, override), value in zip(in_code, values, strict=True):
+            record = json_of(value, Record) or Record(0)
+            pause = override if isinstance(override, Entry) else Entry()
+            read.append((_entry(name, described, pause, record, overdue_ms), record))
+        own = {e.name: e.stored for e in listed if e.described is None and e.stored is not None}
+        records = ScheduleStore(self._client, name).records(own) if own else {}
+        for entry, stored in own.items():
+            record = records.get(entry, Record(0))
+            read.append((stored_entry_view(name, entry, stored, record, overdue_ms), record))
+        return read
 
     def _with_last_tasks(self, read: list[tuple[EntryView, Record]]) -> list[EntryView]:
         sent = {record.task_id: record.sent_us // 1000 for _, record in read if record.task_id}
@@ -133,12 +197,23 @@ class ScheduleReader:
             )
         size = min(PAGE, max(1, 2 * limit // max(1, len(names))))
         queued = [self._messages(name, size) for name in names[:QUEUES_MAX]]
-        first = islice(merge(*queued, key=lambda message: message.due_ms or 0), limit)
+        ordered = merge(*queued, key=lambda message: message.due_ms or 0)
+        first = islice(takewhile(lambda message: not message.held, ordered), limit)
         return [self._with_queue_note(self._now.trace(message).line) for message in first]
 
-    def _messages(self, queue: str, size: int) -> Iterator[MessageView]:
-        """Yield a queue's scheduled messages in order of their due time."""
-        after: tuple[int, ...] | None = None
+    def _scheduled_count(self) -> int:
+        """Count the scheduled messages, except unique tasks that wait for their previous run."""
+        queues = self._now.queues.values()
+        busy = [queue.name for queue in queues if queue.scheduled and queue.checked_out]
+        last = (
+            each for name in busy[:QUEUES_MAX] for each in self._messages(name, PAGE, (HELD_MS, 0))
+        )
+        return max(0, sum(queue.scheduled for queue in queues) - sum(each.held for each in last))
+
+    def _messages(
+        self, queue: str, size: int, after: tuple[int, ...] | None = None
+    ) -> Iterator[MessageView]:
+        """Yield a queue's scheduled messages in order of their due time. Held ones come last."""
         with suppress(NotFound):  # the queue was deleted concurrently
             while True:
                 page = self._client.browse(queue, "scheduled", after, size, preview=0)
@@ -147,11 +222,15 @@ class ScheduleReader:
                     return
 
 
-def _entry(name: str, entry: DescribedEntry, record: Record, overdue_ms: int) -> EntryView:
+def _entry(
+    name: str, entry: DescribedEntry, pause: Entry, record: Record, overdue_ms: int
+) -> EntryView:
     """Build the view of a periodic task. It is overdue if it was due before `overdue_ms`."""
     next_us = record.next_us
     if not next_us and record.due_us and entry.every_us:
         next_us = record.due_us + entry.every_us
+    if pause.paused or next_us < pause.since_us:  # runs that were due during a pause are not sent
+        next_us = 0
     return EntryView(
         scheduler=name,
         name=entry.name,
@@ -163,14 +242,18 @@ def _entry(name: str, entry: DescribedEntry, record: Record, overdue_ms: int) ->
         last_ms=record.due_us // 1000 if record.count else None,
         last=None,
         fault=record.fault,
+        paused=pause.paused,
     )
 
 
-def _scheduler(name: str, lock: LockView | None, entries: list[EntryView]) -> SchedulerView:
+def _scheduler(
+    name: str, lock: LockView | None, entries: list[EntryView], is_partial: bool
+) -> SchedulerView:
     holder = lock.holders[0] if lock is not None and lock.holders else None
     standby = 0 if lock is None else lock.waiting
     overdue = sum(entry.is_overdue for entry in entries)
-    late = "1 entry is overdue." if overdue == 1 else f"{overdue:,} entries are overdue."
+    count = f"{overdue:,} listed" if is_partial else f"{overdue:,}"
+    late = f"{count} {'entry is' if overdue == 1 else 'entries are'} overdue."
     if holder is None:
         text = (
             f"No RaftMQ scheduler is active for {name}. Runs sent by other schedulers, such as "

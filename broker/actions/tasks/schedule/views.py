@@ -15,7 +15,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     active: str  #: host and process of the active scheduler; "" if there is none
     since_ms: int | None  #: when that scheduler became active
     standby: int  #: number of schedulers on standby
-    overdue: int  #: number of overdue entries
+    overdue: int  #: number of overdue entries among those listed
 
 
 class EntryView(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,6 +31,9 @@ class EntryView(msgspec.Struct, frozen=True, kw_only=True):
     last_ms: int | None  #: most recent due time; null if it has never been due
     last: TaskLine | None  #: the task sent at that time; null if none was sent or its ID is unknown
     fault: str  #: the reason why no task was sent
+    paused: bool = False
+    is_in_code: bool = True  #: defined in `beat_schedule`, so it cannot be changed or deleted
+    error: str = ""  #: the reason why the stored entry cannot be read
 
 
 class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,3 +45,49 @@ class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):
     scheduled: list[TaskLine]  #: up to `limit` queued tasks that are waiting for their ETA
     scheduled_count: int  #: total number of such tasks
     gaps: list[str]  #: notes on information that is missing from this response
+    entries_count: int = 0  #: total number of entries that match the prefix
+
+
+class Definition(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored entry, in the form that setting an entry accepts.
+
+    The arguments are JSON text, so that JavaScript clients preserve large integers and floats.
+    """
+
+    task: str
+    cron: str
+    every: float | str  #: seconds; "" if the entry has no interval
+    at: str
+    args: str
+    kwargs: str
+    options: str
+    timezone: str
+    spread: float
+    overlap: str
+
+
+class EntryDetails(msgspec.Struct, frozen=True):
+    """A schedule entry with its definition."""
+
+    entry: EntryView
+    definition: Definition | None  #: null if the entry is in `beat_schedule` or is unreadable
+    warnings: list[str]
+
+
+class ChangeView(msgspec.Struct, frozen=True):
+    """The outcome of an action on a schedule entry."""
+
+    app: str
+    name: str
+    done: int  #: 0 if the entry was already in the requested state, otherwise 1
+    task_id: str = ""  #: the ID that the task of a requested run will have
+    warnings: list[str] = []  #: reasons why the entry's task will not be sent
+
+
+class OverdueView(msgspec.Struct, frozen=True):
+    """An application whose stored entries are overdue."""
+
+    app: str
+    is_active: bool  #: whether it has an active scheduler
+    text: str
+    advice: str

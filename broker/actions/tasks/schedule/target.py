@@ -1,0 +1,102 @@
+"""Resolves the application and the entry that a schedule action refers to."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime, timedelta, timezone
+from typing import Final
+
+from broker.actions.tasks.schedule.reader import ScheduleReader
+from broker.actions.tasks.schedule.stored import read_description, scheduler_locks
+from broker.actions.tasks.schedule.views import ChangeView, Definition, EntryDetails
+from broker.client import Client
+from broker.client.schedule_store import ScheduleStore, applications
+from broker.client.schedules import Entry, described_names
+from broker.errors import Code, ConfigError, refusal
+from broker.findings.text import list_text
+from broker.wire.status import excerpt
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+
+
+class Target:
+    """One entry of one application. The entry need not exist.
+
+    Raises:
+        ConfigError: The name is invalid, or `application` is empty and there is not exactly one.
+    """
+
+    def __init__(self, client: Client, application: str, name: str) -> None:
+        from kombu_transport.beat.validation import check_entry_name
+
+        self._client, self.name = client, check_entry_name(name)
+        self.application = application or _only_application(client)
+        self.store = ScheduleStore(client, self.application)
+        description = read_description(client, self.application)
+        self.is_in_code = any(e.name == name for e in (description.entries if description else ()))
+
+    def check_not_in_code(self, verb: str) -> None:
+        """Raise `PreconditionFailed` if the entry comes from `beat_schedule`."""
+        if self.is_in_code:
+            text = f"entry {self.name!r} is defined in beat_schedule and cannot be {verb}"
+            raise refusal(Code.PRECONDITION_FAILED, f"{text}; pause it, or change the code")
+
+    def check_stored(self) -> None:
+        """Raise `NotFound` unless the entry is stored. It may be unreadable."""
+        stored = self.store.get(self.name)
+        if stored is None or (isinstance(stored, Entry) and not stored.task):
+            text = f"application {self.application!r} has no schedule entry {self.name!r}"
+            raise refusal(Code.NOT_FOUND, text)
+
+    def outcome(self, is_changed: bool, *, task_id: str = "", note: str = "") -> ChangeView:
+        """Return the response to a change, with a warning if no scheduler is active."""
+        lock = scheduler_locks(self._client).get(self.application)
+        warnings = [note] if note else []
+        if lock is None or not lock.holders:
+            warnings.append(
+                f"No scheduler is active for {excerpt(self.application)}, so its tasks are not "
+                "sent. Start one with `celery -A app beat -S raftmq`."
+            )
+        return ChangeView(self.application, self.name, int(is_changed), task_id, warnings)
+
+    def details(self) -> EntryDetails | None:
+        """Return the entry with its definition and last run, or None if it does not exist."""
+        stored = self.store.get(self.name)
+        entry = ScheduleReader(self._client).entry(self.store, self.name, stored)
+        if entry is None:
+            return None
+        definition = None
+        if isinstance(stored, Entry) and not entry.is_in_code:
+            definition = _definition(stored)
+        return EntryDetails(entry, definition, self.outcome(False).warnings)
+
+
+def _only_application(client: Client) -> str:
+    names = sorted({*applications(client), *described_names(client.results)})
+    if len(names) == 1:
+        return names[0]
+    known = "no application is known yet"
+    if names:
+        known = f"there are {list_text('application', [repr(excerpt(each)) for each in names])}"
+    raise ConfigError(
+        f"{known}; pass --app (`app` over HTTP) with the name of the Celery application"
+    )
+
+
+def _definition(entry: Entry) -> Definition:
+    try:
+        at = (_EPOCH + timedelta(microseconds=entry.at_us)).isoformat() if entry.at_us else ""
+    except OverflowError:
+        at = ""  # `EntryView.error` reports it
+    return Definition(
+        task=entry.task,
+        cron=entry.cron,
+        every=entry.every or "",
+        at=at,
+        args=json.dumps(entry.args, ensure_ascii=False),
+        kwargs=json.dumps(entry.kwargs, ensure_ascii=False),
+        options=json.dumps(entry.options, ensure_ascii=False),
+        timezone=entry.timezone,
+        spread=entry.spread,
+        overlap=entry.overlap,
+    )
