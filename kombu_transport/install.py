@@ -41,6 +41,8 @@ class InstallPhase(Enum):
     TRANSPORT = auto()  #: when a RaftMQ connection is created or a RaftMQ worker starts
     WORKER = auto()  #: when a RaftMQ worker or one of its spawned pool processes starts
     CONSUMER = auto()  #: each time a RaftMQ worker connects
+    OUTBOX = auto()  #: when the application first enters an outbox block
+    DJANGO_OUTBOX = auto()  #: when Django loads the outbox app
 
 
 class Patch(NamedTuple):
@@ -173,6 +175,30 @@ PATCHES: Final = (
             "Celery discards an unknown or invalid task without failing its chain or chord.",
         )
         for method in ("on_unknown_task", "on_invalid_task", "on_decode_error")
+    ),
+    Patch(
+        InstallPhase.OUTBOX,
+        "celery.app.base:Celery.producer_or_acquire",
+        "outbox.capture:capturing_in_outbox",
+        "A message in an outbox block must be stored before any connection is used.",
+    ),
+    Patch(
+        InstallPhase.OUTBOX,
+        "celery.canvas:_chord.run",
+        "outbox.capture:rejecting_chords",
+        "A chord writes to the result backend, which cannot be rolled back.",
+    ),
+    *(
+        Patch(
+            InstallPhase.DJANGO_OUTBOX,
+            f"celery.contrib.django.task:DjangoTask.{method}_on_commit",
+            f"outbox.apps:{wrapper}",
+            "Celery publishes after the commit, so a crash or an outage would lose the task.",
+        )
+        for method, wrapper in (
+            ("apply_async", "applying_through_outbox"),
+            ("delay", "delaying_through_outbox"),
+        )
     ),
 )
 

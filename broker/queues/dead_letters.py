@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.protocol import Content, ProtocolError, decode_content, encode_content
+from broker.wire.deduplication import RELAY_LOGGED
 from broker.wire.queues import DEATHS, Enqueue, Reason, Transfer
 from broker.wire.unique import UNIQUE_LOGGED, CallKind, unique_call_of
 
@@ -34,7 +35,7 @@ from broker.wire.unique import UNIQUE_LOGGED, CallKind, unique_call_of
 AUTOMATIC: Final = (Reason.EXPIRED, Reason.MAXLEN)
 """Dead-letter reasons that involve no consumer, and so could make a message cycle forever."""
 
-_OPTIONS_DROPPED_ON_MOVE = ("dedup_id", "dedup_ms", "dedup_task", "died_in")
+_OPTIONS_DROPPED_ON_MOVE = ("dedup_id", "dedup_ms", "dedup_task", RELAY_LOGGED, "died_in")
 _OPTIONS_DROPPED_ON_DEAD_LETTER = (
     "ttl_ms",
     "dead_ttl_ms",

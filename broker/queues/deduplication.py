@@ -84,6 +84,11 @@ class DeduplicationIndex:
         if first is not None:
             self.firsts.add(hash, first)
 
+    def shorten(self, hash: int, until: int) -> None:
+        """End the window of a deduplication id at `until`, unless it ends earlier."""
+        if (self.times.due_of(hash) or 0) > until:
+            self.times.add(hash, until)
+
     def merge(self, hash: int, task_id: str, key: int, most: int) -> FirstCall | None:
         """Record a duplicate as merged, and return the first call with its deduplication id.
 

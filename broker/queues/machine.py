@@ -568,7 +568,10 @@ class QueueMachine(Machine):
         priority = min(max(command.priority, 0), PRIORITY_MAX)
         id, size = self._context.id, len(command.payload)
         task_id, others = "", []
+        relay, relayed = options.relay, queues
         if command.session >= 0:
+            if relay is not None:
+                relayed = queues = [each for each in queues if not each.was_relayed(relay)]
             if options.dedup_hash is not None:
                 others = [each for each in queues if each.is_duplicate(options.dedup_hash)]
                 queues = [each for each in queues if each not in others]
@@ -580,6 +583,9 @@ class QueueMachine(Machine):
                     if queue.overflow_error() and queue.dead_letters_rejected:
                         self._assign_key(queue, options).dead_letter_rejected(id, priority)
                     return Refusal(Code.RESOURCE_EXHAUSTED, text)
+        if relay is not None and command.session >= 0:
+            for queue in relayed:
+                queue.record_relayed(relay)
         merged = []
         if task_id and options.dedup_hash is not None and options.key is not None:
             merged = [each.merge(options.dedup_hash, task_id, options.key) for each in others]

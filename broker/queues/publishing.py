@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
@@ -18,6 +20,8 @@ from broker.sessions.checks import NESTING_MAX, check_fields, nests_deeper
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.commands import encode
+from broker.wire.deduplication import RELEASED_IDS, SECOND_ID, with_relay_ids
+from broker.wire.features import Feature
 from broker.wire.settings import options_error
 
 _SCALARS = frozenset({int, str, bytes, float, bool, type(None)})
@@ -48,7 +52,7 @@ class PublishPlanner:
             if wrong := options_error(operation.options, limits.name_bytes_max):
                 plans.reject_if(wrong)
             if "dedup_id" in operation.options:
-                operation = with_task_id(operation)
+                operation = self._with_relay_ids(with_task_id(operation))
         if not 0 <= operation.priority <= 9:
             plans.reject_if(f"priority {operation.priority} is not between 0 and 9")
         exchange, payload = operation.exchange, operation.payload
@@ -74,6 +78,19 @@ class PublishPlanner:
             self._counters.unroutable += 1
             return p.Confirmed((seq,))
         return sends
+
+    def _with_relay_ids(self, operation: p.Publish) -> p.Publish:
+        """Convert the options of `broker.wire.deduplication`, which accompany a `dedup_id`."""
+        options = operation.options or {}
+        if SECOND_ID not in options and RELEASED_IDS not in options:
+            return operation
+        is_supported = self._cluster.use_feature(Feature.RELAY_IDS)
+        try:
+            logged = with_relay_ids(options, is_supported=is_supported)
+        except msgspec.ValidationError as error:
+            text = f"a message option is invalid: {error}"
+            raise plans.OperationRefused(Code.INVALID_ARGUMENT, text) from None
+        return msgspec.structs.replace(operation, options=logged)
 
     @staticmethod
     def _enqueue(

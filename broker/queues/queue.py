@@ -54,6 +54,7 @@ from broker.queues.waiting import (
 from broker.shard.contract import Context
 from broker.structures.due_times import NEVER, QueueTimers
 from broker.wire.commands import Arguments, Outcome, QueueFlag
+from broker.wire.deduplication import RELEASED_WINDOW_MS, SECOND_WINDOW_MS, RelayIds
 from broker.wire.effects import Deliver, QueueExpired, TransferStarted
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, REMOVED, Ending, Reason, Transfer
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
@@ -174,6 +175,20 @@ class Queue(WaitingMessages):
         if window_ms:
             first = FirstCall(self.context.id, task_id) if task_id else None
             self.ensure_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
+
+    def was_relayed(self, relay: RelayIds) -> bool:
+        """Shorten the windows of the released IDs, and return whether the second ID was seen."""
+        if self.attributes is not None:
+            until = self.context.now_ms + RELEASED_WINDOW_MS
+            for digest in relay.released:
+                self.attributes.seen.shorten(int.from_bytes(digest, "little"), until)
+        second = relay.second
+        return second is not None and self.is_duplicate(int.from_bytes(second, "little"))
+
+    def record_relayed(self, relay: RelayIds) -> None:
+        """Record the second ID of a message that is accepted, or merged into an earlier one."""
+        if relay.second is not None:
+            self.record_dedup_id(int.from_bytes(relay.second, "little"), SECOND_WINDOW_MS)
 
     def merge(self, hash: int, task_id: str, key: int) -> bool:
         """Record that a duplicate task is merged into the first task with its deduplication id.

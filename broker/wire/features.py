@@ -32,6 +32,7 @@ class Feature(IntEnum):
     PRESSURE = 19  #: `ResultsEvict`
     RESULT_ARCHIVE = 20  #: `ResultsSeal`, `ResultRecall`, and checkpoint format 2
     UNIQUE_TASKS = 21  #: `unique.UNIQUE_LOGGED`
+    RELAY_IDS = 22  #: `deduplication.RELAY_LOGGED`
 
 
 NEWEST = max(Feature)

@@ -31,20 +31,20 @@ Message options are passed in `Publish.options`:
     dedup_task     str, the task id, added by the node so that merged calls get its result
     key            int, 0 to 2^64 - 1, see `task_key`
 
-Any other option is passed through unchanged. Routers reject invalid values before they reach the
-log, and an invalid value that is in the log anyway is ignored.
+`deduplication.py` defines two more. Any other option is passed through unchanged. Routers reject
+invalid values before they reach the log, and an invalid value that is in the log anyway is ignored.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
-from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import msgspec
 
 from broker.wire.base import describe_type
+from broker.wire.deduplication import RELAY_LOGGED, RelayIds, id_digest, relay_ids_of
 from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, limits_as_settings
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
 from broker.wire.unique import UNIQUE, UNIQUE_LOGGED, UniqueCall, unique_call_of
@@ -297,6 +297,8 @@ def options_error(options: Mapping[str, object], name_bytes_max: int) -> str:
             return f"option '{name}' is the broker's own: put the key into the header {KEY}"
         elif name == UNIQUE_LOGGED:
             return f"option '{name}' is reserved for the broker: use the header {UNIQUE}"
+        elif name == RELAY_LOGGED:
+            return f"option '{name}' is reserved for the broker"
     return ""
 
 
@@ -315,6 +317,7 @@ class MessageOptions(NamedTuple):
     key_name: str = ""  #: fairness key; see `keys.py`
     is_exempt: bool = False  #: see `keys.EXEMPT`
     unique: UniqueCall | None = None
+    relay: RelayIds | None = None
 
 
 NO_OPTIONS = MessageOptions(None, None, None, None, None, None)
@@ -327,12 +330,12 @@ def options_of(options: Mapping[str, object]) -> MessageOptions:
         ttl_ms=_number(options.get("ttl_ms")),
         dead_ttl_ms=_number(options.get("dead_ttl_ms")),
         key=_number(options.get("key")),
-        # Store only an 8-byte hash, because a queue may track a million ids.
         dedup_hash=_hash(dedup) if type(dedup) is str else None,
         dedup_ms=_number(options.get("dedup_ms")),
         key_name=key_name if type(key_name) is str else "",
         is_exempt=key_name is EXEMPT,
         unique=unique_call_of(options[UNIQUE_LOGGED]) if UNIQUE_LOGGED in options else None,
+        relay=relay_ids_of(options[RELAY_LOGGED]) if RELAY_LOGGED in options else None,
     )
 
 
@@ -341,4 +344,4 @@ def _number(value: object) -> int | None:
 
 
 def _hash(text: str) -> int:
-    return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "little")
+    return int.from_bytes(id_digest(text), "little")

@@ -19,6 +19,7 @@ from kombu_transport.install import InstallPhase, install, missing_names
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.beat_thread import BeatThread
 from kombu_transport.worker.cancellation import add_is_cancelled_method, mark_keys_revoked
+from kombu_transport.worker.outbox_thread import OutboxThread
 from kombu_transport.worker.pending_results import wait_for_pending
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
 from kombu_transport.worker.shutdown import note_stop_signal
@@ -37,7 +38,7 @@ def add_bootsteps(worker: Any) -> None:
     steps.add(ExtendWorker)
     if not any(isinstance(step, type) and issubclass(step, Report) for step in steps):
         steps.add(Report)
-    worker.app.steps["worker"].add(BeatThread)
+    worker.app.steps["worker"].update((BeatThread, OutboxThread))
 
 
 def _share_state_with_pool(worker: Any) -> None:

@@ -41,8 +41,8 @@ CALLS_PER_COPY_MAX: Final = 10_000
 JOINED_MAX: Final = 100_000
 """Maximum number of joined calls per queue. Each takes about 250 bytes.
 
-At either limit, a new call supersedes the one before it, which is revoked instead of merged. A copy
-always keeps its anchor and its newest call, so the task still runs in time with the last arguments.
+At either limit, each further call displaces a recent one, which is revoked instead of merged. A
+copy always keeps its anchor and its two newest calls, so it runs in time with the last arguments.
 """
 
 
@@ -203,7 +203,7 @@ class UniqueQueue(KeyedQueue):
         return placement._replace(due_ms=HELD_MS if hash in self.calls.running else None)
 
     def _make_room(self, hash: int, anchor: int) -> None:
-        """Supersede the newest joined call of a copy if another call would exceed a limit."""
+        """Supersede a recent call of a copy if another call would exceed a limit."""
         calls = self.calls.copies.get(hash)
         if calls and (len(calls) >= CALLS_PER_COPY_MAX or len(self.calls.joined) >= JOINED_MAX):
             # Keep the newest call if there is another, because the joining call may be older.

@@ -1,0 +1,191 @@
+"""Turns the messages that Celery publishes inside an outbox block into table rows.
+
+Celery is given an ordinary Kombu producer whose channel only records. Routers, serializers and
+signals therefore run as usual, in the caller's context, and no connection is opened.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import wraps
+from typing import Any, Final, Protocol
+
+import msgspec
+from amqp.protocol import queue_declare_ok_t
+from kombu import Producer
+from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
+
+from broker.client.session.checks import check_name
+from broker.errors import Code, ConfigError, RaftMQError
+from broker.protocol import Content, content_fault, headers_of
+from broker.wire.keys import KEY, key_error
+from broker.wire.task_ends import NAME_MAX, sanitize_name
+from broker.wire.unique import unique_headers_error
+from kombu_transport import options as transport_options
+from kombu_transport.app.which_broker import is_raftmq_app
+from kombu_transport.errors import refusal, translate_error
+from kombu_transport.install import InstallPhase, install
+from kombu_transport.message import encode_message, to_content
+from kombu_transport.outbox.options import application_name, outbox_options
+from kombu_transport.outbox.rows import Declaration, Row, StoredMessage, now_us
+
+SWEEP_DELAY_US: Final = 2_000_000
+"""Age at which the sweeper takes a row. Until then, the process that wrote it probably will."""
+
+
+class Transaction(Protocol):
+    """A database transaction to which rows can be added."""
+
+    def add(self, app: Any, row: Row) -> None:
+        """Insert a row, and arrange for it to be sent after the commit."""
+
+
+CURRENT: ContextVar[Transaction | None] = ContextVar("raftmq_outbox", default=None)
+"""The transaction of the innermost outbox block."""
+
+_last_us = 0
+
+
+@contextmanager
+def capturing(transaction: Transaction) -> Iterator[None]:
+    """Add the messages that are published inside the block to `transaction`."""
+    install(InstallPhase.OUTBOX)
+    token = CURRENT.set(transaction)
+    try:
+        yield
+    finally:
+        CURRENT.reset(token)
+
+
+def capturing_in_outbox(producer_or_acquire: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(producer_or_acquire)
+    def producer_for_block(app: Any, producer: Any = None) -> Any:
+        transaction = CURRENT.get()
+        if transaction is None or app.conf.task_always_eager:
+            return producer_or_acquire(app, producer)
+        if not is_raftmq_app(app):
+            raise ConfigError("the outbox needs a raftmq:// URL as broker_url")
+        return nullcontext(Producer(RecordingChannel(app, transaction), auto_declare=False))
+
+    return producer_for_block
+
+
+def rejecting_chords(run: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(run)
+    def run_outside_outbox(*args: Any, **kwargs: Any) -> Any:
+        if CURRENT.get() is not None:
+            raise ConfigError(
+                "a chord cannot be sent through the outbox, because it writes to the result "
+                "backend immediately; send a task that starts the chord"
+            )
+        return run(*args, **kwargs)
+
+    return run_outside_outbox
+
+
+class _OfflineConnection:
+    """Stands in for a `kombu.Connection` that is never opened."""
+
+    def __init__(self, app: Any) -> None:
+        self._connection = app.connection_for_write()
+        self.client = self
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+    @property
+    def declared_entities(self) -> set[int]:
+        """Always empty, because every row must contain its own declarations."""
+        return set()
+
+    def ensure(self, _: object, function: Callable[..., Any], **policy: Any) -> Callable[..., Any]:
+        """Return `function` without retries, which would hide a database error."""
+        return function
+
+
+class RecordingChannel(StdChannel):
+    """A Kombu channel that adds each message, with the declarations before it, to a transaction."""
+
+    def __init__(self, app: Any, transaction: Transaction) -> None:
+        self.connection: Any = _OfflineConnection(app)
+        self._app, self._transaction = app, transaction
+        self._declarations: list[Declaration] = []
+
+    def prepare_message(self, *parts: Any) -> Content:
+        return to_content(*parts)
+
+    def basic_publish(
+        self, message: Content, exchange: str = "", routing_key: str = "", **_: Any
+    ) -> None:
+        app, routing_key = self._app, routing_key or ""
+        lead_s = transport_options.parse(self.connection.transport_options).eta_lead
+        priority, options, payload = encode_message(message, round(lead_s * 1000))
+        _validate(app, exchange, routing_key, payload)
+        declarations, self._declarations = self._declarations, []
+        created_us = _increasing_us()
+        stored = StoredMessage(
+            payload=payload,
+            exchange=exchange,
+            routing_key=routing_key,
+            priority=priority,
+            options=options or {},
+            # Events and broadcasts may have no recipient.
+            mandatory=not exchange or any(each.method == "bind_queue" for each in declarations),
+            declarations=declarations,
+            created_ms=created_us // 1000,
+        )
+        name, id = (sanitize_name(message.headers.get(each)) for each in ("task", "id"))
+        row = Row(
+            id=secrets.token_hex(16),
+            application=application_name(app),
+            due_us=created_us + SWEEP_DELAY_US,
+            task=ascii(f"{name[:NAME_MAX]}[{id[:NAME_MAX]}]")[1:-1] if name else "",
+            message=msgspec.msgpack.encode(stored),
+        )
+        self._transaction.add(app, row)
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    def exchange_declare(self, exchange: str, type: str, **given: Any) -> None:
+        self._record("declare_exchange", (exchange, type), given, "durable", "auto_delete")
+
+    def queue_declare(self, queue: str, **given: Any) -> queue_declare_ok_t:
+        if not given.get("exclusive"):  # such a queue belongs to the connection that consumes it
+            self._record("declare_queue", (queue,), given, "durable", "auto_delete")
+        return queue_declare_ok_t(queue, 0, 0)
+
+    def queue_bind(self, queue: str, exchange: str, routing_key: str, **given: Any) -> None:
+        self._record("bind_queue", (queue, exchange, routing_key or ""), given)
+
+    def _record(self, method: str, args: tuple[str, ...], given: Any, *flags: str) -> None:
+        options: dict[str, Any] = {flag: bool(given.get(flag)) for flag in flags}
+        options["arguments"] = given.get("arguments") or None
+        self._declarations.append(Declaration(method, args, options))
+
+
+def _validate(app: Any, exchange: str, routing_key: str, payload: bytes) -> None:
+    """Raise the error with which the broker would reject a message, before the commit."""
+    limits = outbox_options(app)
+    if fault := content_fault(payload, limits.body_bytes_max, limits.header_bytes_max):
+        raise refusal(fault, Code.CONTENT_TOO_LARGE)
+    headers = headers_of(payload)
+    if headers.get(KEY) is not None and (fault := key_error(headers[KEY])):
+        raise refusal(f"header {KEY} {fault}", Code.PRECONDITION_FAILED)
+    if fault := unique_headers_error(headers):
+        raise refusal(fault, Code.PRECONDITION_FAILED)
+    try:
+        check_name("exchange", exchange)
+        check_name("routing_key", routing_key)
+    except RaftMQError as error:
+        raise translate_error(error) from error
+
+
+def _increasing_us() -> int:
+    """Return the current time, later than in any earlier call, so that rows keep their order."""
+    global _last_us
+    _last_us = max(_last_us + 1, now_us())
+    return _last_us

@@ -1,0 +1,87 @@
+"""The outbox in a Django database."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+from broker.errors import ConfigError
+from kombu_transport.outbox.options import SETTING, outbox_options
+from kombu_transport.outbox.relay import relay_of
+from kombu_transport.outbox.rows import BATCH_MAX, Row
+
+DJANGO_APP: Final = "kombu_transport.outbox"
+_UNSENT: Final = "_raftmq_unsent"
+"""Attribute of a Django connection with the IDs of its transaction's rows, by application."""
+
+
+class DjangoTable:
+    """The outbox table of a Django database. The alias is explicit, so no router applies."""
+
+    def __init__(self, alias: str) -> None:
+        """Raises `ConfigError` if the app is not installed or the alias is unknown."""
+        try:
+            from django.apps import apps
+            from django.db import connections
+        except ImportError:
+            raise ConfigError("Django is not installed; pass a SQLAlchemy session") from None
+        if not (apps.apps_ready and apps.is_installed(DJANGO_APP)):
+            raise ConfigError(f"add {DJANGO_APP!r} to INSTALLED_APPS, and run `manage.py migrate`")
+        if alias not in connections:
+            raise ConfigError(f"DATABASES has no alias {alias!r}")
+        self.alias, self.connections = alias, connections
+        self._model = apps.get_model("raftmq_outbox", "OutboxMessage")
+
+    @property
+    def rows(self) -> Any:
+        return self._model.objects.using(self.alias)
+
+    def by_id(self, ids: Sequence[str]) -> list[Row]:
+        return _read(self.rows.filter(id__in=ids))
+
+    def due(self, application: str, now_us: int) -> list[Row]:
+        return _read(self.rows.filter(application=application, due_us__lte=now_us))
+
+    def delete(self, ids: Sequence[str]) -> None:
+        self.rows.filter(id__in=ids).only("id").delete()
+
+    def postpone(self, id: str, due_us: int, error: str) -> None:
+        self.rows.filter(id=id).update(due_us=due_us, error=error)
+
+    def close(self) -> None:
+        self.connections[self.alias].close()
+
+
+def _read(rows: Any) -> list[Row]:
+    values = rows.order_by("due_us").values_list(*Row._fields)[:BATCH_MAX]
+    return [Row(*each)._replace(message=bytes(each[-1])) for each in values]
+
+
+class DjangoTransaction:
+    """The calling thread's transaction in a Django database, or its autocommit mode."""
+
+    def __init__(self, alias: str) -> None:
+        self._table = DjangoTable(alias)
+
+    def add(self, app: Any, row: Row) -> None:
+        table, databases = self._table, outbox_options(app).databases
+        if table.alias not in (["default"] if databases is None else databases):
+            raise ConfigError(
+                f"workers do not sweep the database {table.alias!r}; list it in the 'databases' "
+                f"option of Celery's {SETTING} setting"
+            )
+        connection = table.connections[table.alias]
+        table.rows.bulk_create([table.rows.model(**row._asdict())])
+        if not connection.run_on_commit or not hasattr(connection, _UNSENT):
+            setattr(connection, _UNSENT, {})  # any earlier rows were sent or rolled back
+        unsent = getattr(connection, _UNSENT)
+        unsent.setdefault(app, []).append(row.id)
+        # Every row needs a hook, because a rolled-back savepoint discards its hooks. The first one
+        # that runs sends all rows.
+        connection.on_commit(partial(self._send, unsent))
+
+    def _send(self, unsent: dict[Any, list[str]]) -> None:
+        while unsent:
+            app, ids = unsent.popitem()
+            relay_of(app).send_committed(self._table, ids)

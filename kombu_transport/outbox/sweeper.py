@@ -1,0 +1,108 @@
+"""Sends the rows that their processes could not send. One elected worker does this.
+
+The sweeper reads the oldest rows, publishes them and deletes them by ID. It keeps no cursor, which
+would skip rows that commit out of order, and does not use LISTEN, which fails behind PgBouncer.
+The election only avoids wasted work: two sweepers would still queue each task once.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from contextlib import suppress
+from typing import Any, Final
+
+from broker.client import Client
+from broker.errors import LockTimeout, RaftMQError
+from kombu_transport.app.locks import get_app_link
+from kombu_transport.outbox.options import application_name, is_django_alias, outbox_options
+from kombu_transport.outbox.relay import relay_of
+from kombu_transport.outbox.rows import Table
+
+logger = logging.getLogger(__name__)
+
+DOMAIN: Final = "celery-outbox"
+INTERVAL_S: Final = 1.0
+ERROR_PAUSE_S: Final = 5.0
+CAMPAIGN_S: Final = 60.0
+
+
+def tables_of(app: Any) -> dict[str, Table]:
+    """Return the tables to sweep, by a name for log messages. Raises `ConfigError` if invalid."""
+    databases = outbox_options(app).databases
+    tables: dict[str, Table] = {}
+    for database in ["default"] if databases is None else databases:
+        if is_django_alias(database):
+            from kombu_transport.outbox.django_table import DjangoTable
+
+            tables[database] = DjangoTable(database)
+        else:
+            from kombu_transport.outbox.sqlalchemy_table import EngineTable, engine_of
+
+            engine = engine_of(database)
+            tables[repr(engine.url)] = EngineTable(engine)  # `repr` masks the password
+    return tables
+
+
+class Sweeper:
+    """Campaigns for the application's outbox lock, and sweeps its tables while holding it."""
+
+    def __init__(self, app: Any) -> None:
+        self._app, self._name, self._tables = app, application_name(app), tables_of(app)
+        self._link = get_app_link(app, "outbox-sweeper")
+        self._client: Client | None = None
+        self._stopping = threading.Event()
+        self._errors: dict[str, str] = {}  #: the last logged error of each table
+
+    def run(self) -> None:
+        """Sweep until `stop` is called."""
+        while not self._stopping.is_set():
+            try:
+                self._lead()
+            except LockTimeout:
+                continue
+            except RaftMQError as error:
+                if not self._stopping.is_set():
+                    logger.warning("outbox: cannot take part in the election: %s", error)
+                    self._stopping.wait(ERROR_PAUSE_S)
+
+    def stop(self) -> None:
+        """Make `run` return, and let another worker take over. May be called from any thread."""
+        self._stopping.set()
+        if self._client is not None:
+            self._client.close()
+
+    def _lead(self) -> None:
+        self._client = client = self._link.client()
+        if self._stopping.is_set():
+            return
+        election = client.election(self._name, domain=DOMAIN)
+        leadership = election.campaign(CAMPAIGN_S)
+        logger.info("outbox: this worker sends the remaining rows")
+        try:
+            while leadership.leads and not self._stopping.wait(0 if self.sweep() else INTERVAL_S):
+                pass
+        finally:
+            self._close_tables()
+            with suppress(RaftMQError):
+                election.resign()
+
+    def sweep(self) -> bool:
+        """Send one batch from each table, and return whether there may be more."""
+        has_more = False
+        for name, table in self._tables.items():
+            try:
+                has_more |= relay_of(self._app).sweep(table, self._name)
+                self._errors.pop(name, None)
+            except Exception as error:  # noqa: BLE001  from any driver; the next sweep retries
+                if self._errors.get(name) != str(error):
+                    logger.error("outbox: cannot send the rows of database %s: %s", name, error)
+                self._errors[name] = str(error)
+                with suppress(Exception):
+                    table.close()
+        return has_more
+
+    def _close_tables(self) -> None:
+        for table in self._tables.values():
+            with suppress(Exception):
+                table.close()

@@ -1,0 +1,51 @@
+"""Runs the outbox sweeper in a thread of each worker whose application has an outbox."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from typing import Any, Final
+
+from celery import bootsteps
+
+from kombu_transport.app.which_broker import is_raftmq_app
+
+STOP_TIMEOUT_S: Final = 5.0
+
+
+class OutboxThread(bootsteps.StartStopStep):
+    """The bootstep through which a worker takes part in the election of the sweeper."""
+
+    requires = ("celery.worker.components:Pool",)  # start the thread after the pool has forked
+
+    def __init__(self, worker: Any, **options: Any) -> None:
+        super().__init__(worker, **options)
+        self._sweeper: Any = None
+        self._thread: threading.Thread | None = None
+
+    def include_if(self, worker: Any) -> bool:
+        has_outbox = "kombu_transport.outbox.apps" in sys.modules
+        return (has_outbox or bool(worker.app.conf.get("raftmq_outbox"))) and is_raftmq_app(
+            worker.app
+        )
+
+    def create(self, worker: Any) -> None:
+        """Raise `ConfigError` if an option is invalid, before the worker starts."""
+        from kombu_transport.outbox.sweeper import Sweeper
+
+        self._sweeper = Sweeper(worker.app)
+
+    def start(self, worker: Any) -> None:
+        self._thread = threading.Thread(target=self._sweeper.run, name="raftmq-outbox", daemon=True)
+        self._thread.start()
+
+    def close(self, worker: Any) -> None:
+        """Resign when the shutdown begins, because running tasks can delay `stop` for long."""
+        self._sweeper.stop()
+
+    def stop(self, worker: Any) -> None:
+        self.close(worker)
+        if self._thread is not None:
+            self._thread.join(STOP_TIMEOUT_S)
+
+    terminate = stop
