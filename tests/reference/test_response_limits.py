@@ -11,7 +11,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from broker.actions.tasks import list_schedules
 from broker.actions.tasks import show_timeline as stories
+from broker.actions.tasks.schedule import overdue
 from broker.client.tasks import history_lookup
 from broker.client.tasks import stats as client_numbers
 from broker.http import message_groups
@@ -38,6 +40,8 @@ LIMITS = {
     "/tasks/{id}": [history_lookup.RUNS_MAX],
     "/tasks/{id}/story": [stories.LISTED_MAX],
     "/scheduled": [queues.LIMIT_MAX],
+    "/schedule": [queues.LIMIT_MAX, list_schedules.LISTED_MAX],
+    "/schedule/overdue": [overdue.REPORTED_MAX],
     "/dead": [message_groups.SCANNED_MAX],
     "/queues/{vhost}/{name}/keys": [keys.KEYS_LISTED_MAX],
     "/users": [users.USERS_MAX],

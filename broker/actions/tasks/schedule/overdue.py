@@ -17,6 +17,8 @@ from broker.errors import ConfigError, PreconditionFailed
 from broker.findings.schedules import ADVICE, OVERDUE_S, overdue_text
 
 RECORDS_PER_READ: Final = 500
+REPORTED_MAX: Final = 100
+"""Maximum number of applications that are reported."""
 
 
 def overdue_applications(client: Client) -> list[OverdueView]:
@@ -35,6 +37,8 @@ def overdue_applications(client: Client) -> list[OverdueView]:
             continue
         if _has_overdue_entry(client, store, before_us):
             found.append(OverdueView(name, is_active, overdue_text(name, is_active), ADVICE))
+        if len(found) == REPORTED_MAX:
+            break
     return found
 
 
