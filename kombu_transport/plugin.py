@@ -35,7 +35,6 @@ from celery.bin.base import (
 from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
-from broker.wire.unique import HELD_TEXT
 from kombu_transport.contrib.import_schedules_command import import_schedules
 from kombu_transport.install import InstallPhase, install, install_for_apps
 from kombu_transport.name_collision import collision_message
@@ -312,6 +311,8 @@ def scheduled(
     **_: Any,
 ) -> None:
     """Show scheduled messages, earliest first."""
+    from broker.wire.unique import HELD_TEXT
+
     names = [queue["name"] for queue in _queues(client, queues)]
     found = _messages(client, names, "scheduled", limit, each=True, task=task)
     found = sorted(found, key=lambda m: m.due_ms or 0)[:limit]
