@@ -176,17 +176,25 @@ class ScheduleStore:
         A replaced entry stays paused, and is not sent for times before the change. An interval
         keeps its phase unless its length changes. `paused`, `start_us` and `since_us` of the given
         entries are used only for entries that do not exist yet.
+
+        A single run whose time has passed is due immediately, unless it has a later `since_us`.
         """
         now = self._now_us()
 
         def change(name: str, old: Stored | None) -> Entry:
             new = entries[name]
             if not isinstance(old, Entry):
-                return replace(new, start_us=new.start_us or now, since_us=new.since_us or now)
-            start = old.start_us if new.every == old.every else now
-            new = replace(new, paused=old.paused, runs=old.runs, start_us=start)
-            is_equal = _canonical(replace(new, since_us=old.since_us)) == _canonical(old)
-            return old if is_equal else replace(new, since_us=now)
+                start = 0 if new.at_us and new.since_us else new.start_us or now
+                return replace(new, start_us=start, since_us=new.since_us or now)
+            has_same_times = (new.every, new.at_us) == (old.every, old.at_us)
+            start = old.start_us if has_same_times else now
+            new = replace(
+                new, paused=old.paused, runs=old.runs, start_us=start, since_us=old.since_us
+            )
+            if _canonical(new) == _canonical(old):
+                return old
+            # Changing the arguments of an overdue single run must not cancel it.
+            return new if new.at_us and has_same_times else replace(new, since_us=now)
 
         return self._update(entries, change)
 

@@ -75,7 +75,8 @@ class Agenda:
             return self.store.parse(bucket, data)
         except PreconditionFailed as error:
             logger.error("beat: skipping some stored entries: %s", error)
-            return {}
+            # Keep the records, so that restoring the bucket does not repeat the last runs.
+            return dict.fromkeys(self._names[bucket], Entry())
 
     def _update(self, name: str, stored: Stored, record: Record) -> None:
         slot = self.slots.get(name)

@@ -80,7 +80,7 @@ class Schedules:
         Args:
             name: Identifies the entry within the application.
             schedule: A `crontab`, a cron expression, an interval in seconds or as a `timedelta`,
-                or a `datetime` for a single run.
+                or a `datetime` for a single run, which is sent immediately if the time has passed.
             task: A signature such as `report.s(17)`, a task, or a task name.
             timezone: The IANA time zone of the schedule. Defaults to Celery's `timezone`.
             spread: Delays every run by a fixed time below this many seconds, derived from `name`.
@@ -122,7 +122,8 @@ class Schedules:
 
     def delete(self, name: str) -> bool:
         """Delete a stored entry, and return whether it existed. Tasks already sent still run."""
-        self._check_not_in_code(check_entry_name(name), "deleted")
+        if self._is_in_code(name) and self.get(name) is None:  # a stored namesake can be deleted
+            self._check_not_in_code(name, "deleted")
         return self._store().delete(name)
 
     def get(self, name: str) -> ScheduledTask | None:
@@ -196,9 +197,10 @@ def scheduled_task(name: str, stored: Stored, record: Record) -> ScheduledTask:
     try:
         description = entry_text(entry) if entry.task else ""
         next_us = next_due_us(name, entry, record)
+        schedule = entry.cron or timedelta(seconds=entry.every) or _time(entry.at_us) or ""
         args, kwargs, options = map(from_json, (entry.args, entry.kwargs, entry.options))
     except (ConfigError, ValueError, OverflowError) as invalid:
-        description, next_us, error = "", 0, str(invalid)
+        description, schedule, next_us, error = "", "", 0, str(invalid)
         args, kwargs, options = entry.args, entry.kwargs, entry.options
     return ScheduledTask(
         name=name,
@@ -206,7 +208,7 @@ def scheduled_task(name: str, stored: Stored, record: Record) -> ScheduledTask:
         args=args,
         kwargs=kwargs,
         options=options,
-        schedule=entry.cron or timedelta(seconds=entry.every) or _time(entry.at_us) or "",
+        schedule=schedule,
         timezone=entry.timezone,
         spread=entry.spread,
         overlap=entry.overlap,

@@ -45,6 +45,7 @@ class BeatElection:
         self._election: Election | None = None
         self._leadership: Leadership | None = None
         self._logged_leader = ""
+        self._is_withdrawn = False
 
     @property
     def client(self) -> Client:
@@ -78,16 +79,31 @@ class BeatElection:
             )
             self._leadership = None
         election = self._get_election()
+        if self._is_withdrawn:  # checked after `_client` is set, so `withdraw` cannot miss it
+            return BeatState.STANDBY
         try:
             self._leadership = election.campaign(wait)
         except LockTimeout:
             self._log_leader(election)
             return BeatState.STANDBY
+        except RaftMQError:
+            if self._is_withdrawn:
+                return BeatState.STANDBY
+            raise
         self._logged_leader = ""
         logger.warning(
             "beat: active after acquiring the scheduler lock (token %d)", self._leadership.token
         )
         return BeatState.ELECTED
+
+    def withdraw(self) -> None:
+        """Stop campaigning permanently, interrupting a call of `state` in another thread.
+
+        An active scheduler keeps its lock, so that it can save its records before it resigns.
+        """
+        self._is_withdrawn = True
+        if self._leadership is None and self._client is not None:
+            self._client.close()
 
     def resign(self) -> None:
         """Resign so that another scheduler can take over immediately. Never raises."""

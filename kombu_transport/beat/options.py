@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -35,13 +36,18 @@ class BeatOptions(msgspec.Struct, frozen=True, kw_only=True):
 def beat_options(app: Any) -> BeatOptions:
     """Return the application's beat options. Raises `ConfigError` if one is unknown or invalid."""
     given = app.conf.get(SETTING) or {}
+    if not isinstance(given, Mapping):
+        raise ConfigError(f"{SETTING} is {given!r}; it must be a dictionary of options")
     known = [field.name for field in msgspec.structs.fields(BeatOptions)]
     for key in given:
         if key not in known:
             raise ConfigError(
                 f"{SETTING} has no option {key!r}; the options are: {', '.join(known)}"
             )
-    options = parse_struct(given, BeatOptions)
+    try:
+        options = parse_struct(given, BeatOptions)
+    except ConfigError as error:
+        raise ConfigError(f"{SETTING}: {error}") from None
     if options.name:
         return options
     return msgspec.structs.replace(options, name=str(app.main or "celery"))

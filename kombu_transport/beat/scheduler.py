@@ -37,7 +37,7 @@ from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.queue import DueQueue
 from kombu_transport.beat.records import Record, Records
-from kombu_transport.beat.sender import Firing, QueueFull, Run, RunSender
+from kombu_transport.beat.sender import Firing, QueueFull, Run, RunSender, missed_deadline
 from kombu_transport.beat.stored_runs import StoredRuns
 
 logger = get_logger(__name__)
@@ -45,7 +45,7 @@ logger = get_logger(__name__)
 POLLED_WINDOW = timedelta(hours=1)
 """Time for which the broker remembers a run of an entry that overrides `is_due`."""
 STANDBY_S = 10.0
-"""Maximum duration of one election attempt or one sleep, in seconds."""
+"""Maximum duration of one election attempt, in seconds."""
 PAUSE_S = 1.0
 """Seconds to wait after an error. Half as long is used while a lease renewal is overdue."""
 REFRESH_INTERVAL_S = 86_400.0
@@ -64,7 +64,7 @@ class RaftMQScheduler(Scheduler):
     """
 
     edit_interval = 0.5
-    """Seconds between the checks for edited entries, which make no network call."""
+    """Seconds between the checks for edited entries and a lost lock, which make no network call."""
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
         """Create the scheduler without connecting. Raises `ConfigError` for an invalid option."""
@@ -202,9 +202,7 @@ class RaftMQScheduler(Scheduler):
             if wakeup is None or wakeup > now:
                 self.records.flush(self.duties.client)
                 wait = self.max_interval if wakeup is None else (wakeup - now).total_seconds()
-                # Limit the sleep, because the scheduler may lose its lock and need to campaign
-                # again.
-                return float(min(wait, self.max_interval, STANDBY_S))
+                return float(min(wait, self.max_interval))
         entry = self._queue.pop(self.schedule)
         if entry is not None:
             try:
@@ -270,17 +268,9 @@ class RaftMQScheduler(Scheduler):
 
     def _fire(self, entry: Any, due: datetime, now: datetime) -> None:
         """Publish the task unless its starting deadline has passed, then record the due time."""
-        deadline = self.app.conf.get("beat_cron_starting_deadline")
-        late = (now - due).total_seconds()
-        if deadline is not None and isinstance(entry.schedule, crontab) and late > deadline:
-            logger.warning(
-                "beat: skipping %s because it was due %d s ago, which exceeds "
-                "beat_cron_starting_deadline",
-                entry.name,
-                late,
-            )
-            firing: Firing | None = Firing(fault="beat_cron_starting_deadline was over")
-        else:
+        is_crontab = isinstance(entry.schedule, crontab)
+        firing = missed_deadline(self.app, entry.name, due, now) if is_crontab else None
+        if firing is None:
             catch_up = timedelta(seconds=self.options.catch_up)
             try:
                 until = max(next_due(entry.schedule, due), due + catch_up)

@@ -56,6 +56,20 @@ class QueueFull(OperationalError):
     """The broker is reachable, but cannot accept this run at the moment."""
 
 
+def missed_deadline(app: Any, name: str, due: datetime, now: datetime) -> Firing | None:
+    """Return the outcome of a crontab's run if it is too late to be sent, and log a warning."""
+    deadline = app.conf.get("beat_cron_starting_deadline")
+    late = (now - due).total_seconds()
+    if deadline is None or late <= deadline:
+        return None
+    logger.warning(
+        "beat: skipping %s because it was due %d s ago, which exceeds beat_cron_starting_deadline",
+        name,
+        late,
+    )
+    return Firing(fault="beat_cron_starting_deadline was over")
+
+
 class RunSender:
     """Publishes runs through the `apply_entry` method of a `RaftMQScheduler`."""
 

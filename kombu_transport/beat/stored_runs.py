@@ -16,7 +16,14 @@ from broker.wire.task_ends import MESSAGE_MAX, truncate_text
 from broker.wire.unique import ID_BYTES_MAX, UNIQUE
 from kombu_transport.beat.agenda import Agenda, Slot
 from kombu_transport.beat.due import from_us, to_us
-from kombu_transport.beat.sender import WINDOW_MAX, Firing, QueueFull, Run, RunSender
+from kombu_transport.beat.sender import (
+    WINDOW_MAX,
+    Firing,
+    QueueFull,
+    Run,
+    RunSender,
+    missed_deadline,
+)
 from kombu_transport.beat.timing import due_to_send, next_time, parse_cron
 from kombu_transport.beat.validation import from_json
 
@@ -24,6 +31,8 @@ logger = get_logger(__name__)
 
 BATCH_MAX: Final = 250
 """Maximum number of runs per batch. Edits are applied between batches."""
+BATCH_PAUSE_US: Final = 100_000
+"""Pause after a batch that left nothing due, so that closely spaced runs share the next batch."""
 RETRY_US: Final = 5_000_000
 """Delay before the next attempt for a run that its queue did not accept."""
 
@@ -55,6 +64,8 @@ class StoredRuns:
         if self._scheduler.duties.is_active():
             agenda.flush()
         wake_us = agenda.next_wake_us()
+        if slots and wake_us > now_us:
+            wake_us = max(wake_us, now_us + BATCH_PAUSE_US)
         return max(0, wake_us - now_us) / 1e6 if wake_us else None
 
     def _send(self, planned: list[_Planned], now_us: int, unsent: dict[Slot, None]) -> None:
@@ -90,6 +101,11 @@ class StoredRuns:
             catch_up = self._scheduler.options.catch_up
             first = from_us(slot.next_us, timezone.utc)
             due = due_to_send(slot.name, slot.entry, first, now, catch_up)
+            app = self._scheduler.app
+            if slot.entry.cron and (missed := missed_deadline(app, slot.name, due, now)):
+                del unsent[slot]
+                self._record(slot, to_us(due), 0, missed)
+                return None
             until = max(next_time(slot.name, slot.entry, due), due + timedelta(seconds=catch_up))
             run = Run(self._celery_entry(slot, is_requested=False), due, str(to_us(due)), until)
             return _Planned(slot, run, 0)
@@ -107,6 +123,7 @@ class StoredRuns:
             if not is_requested:
                 raise ConfigError("beat_schedule has an entry with the same name, which is used")
             options = _with_headers(in_code.options, extra)
+            options.pop("task_id", None)  # the caller of `run` waits for the ID that it was given
             return type(in_code)(**dict(in_code, options=options))
         if not entry.task:
             raise ConfigError("the entry is not in the scheduler's beat_schedule")

@@ -17,6 +17,7 @@ from kombu_transport.beat.descriptions import interval_text, schedule_text
 from kombu_transport.beat.due import from_us, latest_missed, to_us
 
 CRON_FIELDS: Final = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
+EVERY_MIN_S: Final = 1.0
 NEVER: Final = datetime(9000, 1, 1, tzinfo=timezone.utc)
 _MACROS: Final = {
     "@hourly": "0 * * * *",
@@ -69,18 +70,25 @@ def next_time(name: str, entry: Entry, last: datetime) -> datetime:
     """Return an entry's first due time after `last`, in UTC, or `NEVER`.
 
     Raises:
-        ConfigError: The entry's cron expression or time zone is invalid.
+        ConfigError: The entry's cron expression, time zone or interval is invalid.
     """
     offset = _offset(name, entry.spread)
     last = last.astimezone(timezone.utc) - offset
     if entry.cron:
         due = _next_cron_time(entry.cron, entry.timezone, last.replace(second=0, microsecond=0))
-    elif entry.every:
+    elif not entry.at_us:
+        if entry.every < EVERY_MIN_S:
+            raise ConfigError(f"the interval must be at least {EVERY_MIN_S:g} second")
         start, every = from_us(entry.start_us, timezone.utc), timedelta(seconds=entry.every)
         due = start + every * max(1, (last - start) // every + 1)
-    elif (due := from_us(entry.at_us, timezone.utc)) <= last:
+    elif (due := from_us(_single_run_us(entry), timezone.utc)) <= last:
         return NEVER
     return due + offset
+
+
+def _single_run_us(entry: Entry) -> int:
+    """A time that had already passed when it was set is due immediately, like a task's `eta`."""
+    return max(entry.at_us, entry.start_us + 1)
 
 
 def _offset(name: str, spread: float) -> timedelta:
@@ -94,6 +102,8 @@ def next_due_us(name: str, entry: Entry, record: Record) -> int:
     """Return the due time that follows an entry's last run, or 0 if it has none or is paused."""
     if entry.paused or not entry.task:
         return 0
+    if entry.at_us and record.due_us >= _single_run_us(entry):
+        return 0  # even if a new `spread` has moved the time
     due = next_time(name, entry, from_us(max(entry.since_us, record.due_us), timezone.utc))
     return 0 if due == NEVER else to_us(due)
 

@@ -20,10 +20,9 @@ from broker.wire.keys import KEY, key_error
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.unique import unique_headers_error
 from kombu_transport.beat.due import to_us
-from kombu_transport.beat.timing import CRON_FIELDS, next_time, zone_named
+from kombu_transport.beat.timing import CRON_FIELDS, EVERY_MIN_S, next_time, zone_named
 from kombu_transport.envelope import envelope_options
 
-EVERY_MIN_S: Final = 1.0
 PERIOD_MAX_S: Final = 10 * 366 * 86_400.0
 YEAR_MAX: Final = 3000
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Mapping
 from typing import Any, Final
 
 from celery import bootsteps
@@ -27,8 +26,8 @@ class BeatThread(bootsteps.StartStopStep):
         self._scheduler: Any = None
 
     def include_if(self, worker: Any) -> bool:
-        setting = worker.app.conf.get("raftmq_beat")
-        return isinstance(setting, Mapping) and "in_workers" in setting
+        # Any value is validated, because a misspelled `in_workers` would leave no scheduler.
+        return bool(worker.app.conf.get("raftmq_beat"))
 
     def start(self, worker: Any) -> None:
         """Start the thread. Raises `ConfigError` if an option or the broker is unsuitable."""
@@ -60,8 +59,7 @@ class BeatThread(bootsteps.StartStopStep):
         """Resign when the shutdown begins, because running tasks can delay `stop` for long."""
         if self._thread is not None and not self._stopping.is_set():
             self._stopping.set()
-            if not self._scheduler.duties.is_active():
-                self._scheduler.duties.resign()  # interrupts the campaign
+            self._scheduler.duties.withdraw()
 
     def stop(self, worker: Any) -> None:
         self.close(worker)

@@ -29,11 +29,11 @@ class SimulatedBeat:
         beat = self
 
         class Recording(kind):  # type: ignore[misc, valid-type]
-            edit_interval = 3600.0  # edits happen between ticks, so skip the idle ones
+            edit_interval = 86_400.0  # edits happen between ticks, so skip the idle ones
 
             def send_task(self, name: str, *args: Any, **options: Any) -> Any:
                 result = super().send_task(name, *args, **options)
-                beat.sent[name].append(beat.now)
+                beat.sent.setdefault(name, []).append(beat.now)
                 return result
 
         if self._schedulers:

@@ -1,0 +1,121 @@
+"""Tests of the scheduler that real workers elect among themselves."""
+
+from __future__ import annotations
+
+import os
+import signal
+import uuid
+from contextlib import ExitStack
+from datetime import datetime
+
+import pytest
+from celery import Celery
+
+from kombu_transport import schedules
+from kombu_transport.worker.beat_thread import STOP_TIMEOUT_S
+from tests.kombu_transport.beat.beat_app import LINES
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+SOON_S = 30.0
+ACTIVE = "beat: active"
+
+
+@pytest.fixture
+def app(single):
+    name = f"beat-{uuid.uuid4().hex}"
+    with Celery(name, broker=single.url, backend=single.url, set_as_current=False) as app:
+        yield app
+
+
+@pytest.fixture
+def start_worker(app, single, tmp_path):
+    def start(name, pool, setting):
+        worker = Worker(
+            single.url,
+            tmp_path,
+            name=name,
+            pool=pool,
+            queue=app.main,
+            application="tests.kombu_transport.beat.beat_app",
+            configuration={
+                "raftmq_beat": setting,
+                "task_default_queue": app.main,
+                "result_backend": single.url,
+                "task_ignore_result": False,
+            },
+            arguments=("--without-mingle", "--without-gossip"),
+            environment={LINES: str(tmp_path / "lines")},
+        )
+        return stack.enter_context(worker)
+
+    with ExitStack() as stack:
+        yield start
+
+
+@pytest.mark.parametrize(
+    "pool",
+    ["solo", *(pytest.param(each, marks=pytest.mark.long) for each in ("prefork", "gevent"))],
+)
+def test_warm_shutdown_hands_over_without_waiting_for_a_timeout(app, start_worker, pool):
+    if pool == "gevent":
+        pytest.importorskip(pool)
+    setting = {"in_workers": True, "name": app.main, "ttl": 10 * SOON_S}
+    stored = schedules(app)
+    stored.set("manual", "@yearly", app.signature("note", ["manual"]))
+    active = start_worker("active", pool, setting)
+    assert stored.run("manual").get(SOON_S) is None
+    standby, successor = (start_worker(name, pool, setting) for name in ("standby", "successor"))
+    for worker in (standby, successor):
+        worker.wait_ready()
+    for worker in (standby, active):
+        assert worker.stop(STOP_TIMEOUT_S) == 0
+        assert "ERROR" not in worker.log()
+    assert stored.run("manual").get(SOON_S) is None
+    assert [each.log().count(ACTIVE) for each in (active, standby, successor)] == [1, 0, 1]
+
+
+def test_each_run_is_sent_once_when_workers_are_suspended_and_killed(app, start_worker, tmp_path):
+    def runs():
+        return sorted({(due, id) for _, due, id in lines_of(tmp_path / "lines")})
+
+    def wait_for_run():
+        count = len(runs())
+        eventually(lambda: len(runs()) > count, SOON_S, "another run")
+
+    setting = {"in_workers": True, "name": app.main, "ttl": 1.5}
+    first = start_worker("first", "prefork", setting)
+    eventually(lambda: ACTIVE in first.log(), SOON_S, "the election")
+    second = start_worker("second", "solo", setting)
+    schedules(app).set("often", 1, app.signature("note", ["often"]), overlap="allow")
+    second.wait_ready()
+    wait_for_run()
+    os.kill(first.process.pid, signal.SIGSTOP)
+    eventually(lambda: ACTIVE in second.log(), SOON_S, "the first takeover")
+    os.kill(first.process.pid, signal.SIGCONT)
+    eventually(lambda: "after losing" in first.log(), SOON_S, "the loss of the lock")
+    second.kill()
+    eventually(lambda: first.log().count(ACTIVE) == 2, SOON_S, "the second takeover")
+    wait_for_run()
+
+    def is_complete():
+        times = [datetime.fromisoformat(due) for due, _ in runs()]
+        return [(each - times[0]).total_seconds() for each in times] == list(range(len(times)))
+
+    eventually(is_complete, SOON_S, "one run for each second")
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ({"in_worker": True}, "raftmq_beat has no option 'in_worker'"),
+        ({"in_workers": "yes"}, "raftmq_beat: option 'in_workers' must be of type bool"),
+        (True, "raftmq_beat is True; it must be a dictionary"),
+    ],
+)
+def test_invalid_option_stops_the_worker(start_worker, setting, message):
+    worker = start_worker("invalid", "prefork", setting)
+    assert worker.process.wait(SOON_S) != 0
+    assert message in worker.log()
