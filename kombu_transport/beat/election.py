@@ -10,6 +10,7 @@ and does not block.
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from enum import Enum
 from typing import Any
@@ -45,7 +46,7 @@ class BeatElection:
         self._election: Election | None = None
         self._leadership: Leadership | None = None
         self._logged_leader = ""
-        self._is_withdrawn = False
+        self._withdrawn = threading.Event()
 
     @property
     def client(self) -> Client:
@@ -79,7 +80,7 @@ class BeatElection:
             )
             self._leadership = None
         election = self._get_election()
-        if self._is_withdrawn:  # checked after `_client` is set, so `withdraw` cannot miss it
+        if self._withdrawn.is_set():  # after `_client` is set, so `withdraw` cannot miss it
             return BeatState.STANDBY
         try:
             self._leadership = election.campaign(wait)
@@ -87,7 +88,7 @@ class BeatElection:
             self._log_leader(election)
             return BeatState.STANDBY
         except RaftMQError:
-            if self._is_withdrawn:
+            if self._withdrawn.is_set():
                 return BeatState.STANDBY
             raise
         self._logged_leader = ""
@@ -101,7 +102,7 @@ class BeatElection:
 
         An active scheduler keeps its lock, so that it can save its records before it resigns.
         """
-        self._is_withdrawn = True
+        self._withdrawn.set()
         if self._leadership is None and self._client is not None:
             self._client.close()
 
