@@ -77,6 +77,7 @@ def test_warm_shutdown_hands_over_without_waiting_for_a_timeout(app, start_worke
     assert [each.log().count(ACTIVE) for each in (active, standby, successor)] == [1, 0, 1]
 
 
+@pytest.mark.long
 def test_each_run_is_sent_once_when_workers_are_suspended_and_killed(app, start_worker, tmp_path):
     def runs():
         return sorted({(due, id) for _, due, id in lines_of(tmp_path / "lines")})
