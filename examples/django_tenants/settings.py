@@ -1,11 +1,20 @@
 """Settings for a multi-tenant Django site that serves each tenant on its own subdomain."""
 
 import os
+from pathlib import Path
 
 SECRET_KEY = "only for this example"
 ALLOWED_HOSTS = [".localhost"]
 ROOT_URLCONF = "examples.django_tenants.views"
 MIDDLEWARE = ["examples.django_tenants.tasks.tenant_middleware"]
+INSTALLED_APPS = ["kombu_transport.outbox", "examples.django_tenants"]
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": os.environ.get("TENANTS_DATABASE", Path(__file__).with_name("db.sqlite3")),
+    }
+}
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 CELERY_BROKER_URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//"
@@ -14,3 +23,5 @@ CELERY_TASK_DEFAULT_QUEUE = "tenants"
 # These two settings keep waiting tasks in the broker, where they can be scheduled fairly.
 CELERY_TASK_ACKS_LATE = True
 CELERY_WORKER_PREFETCH_MULTIPLIER = 1
+# The workers elect a scheduler, so there is no `celery beat` process.
+CELERY_RAFTMQ_BEAT = {"in_workers": True}

@@ -1,9 +1,23 @@
 """Views that send tasks as usual. They need no changes to use fairness keys."""
 
+from celery.schedules import crontab
+from django.db import transaction
 from django.http import HttpResponse
 from django.urls import path
 
-from examples.django_tenants.tasks import send_mail, send_newsletter
+from examples.django_tenants.models import Order
+from examples.django_tenants.tasks import (
+    app,
+    send_mail,
+    send_newsletter,
+    send_receipt,
+    send_report,
+    tenant,
+    update_sales,
+)
+from kombu_transport import schedules
+
+IN_STOCK = {"tea", "coffee", "cocoa"}
 
 
 def newsletter(request):
@@ -16,4 +30,31 @@ def reset_password(request):
     return HttpResponse("the mail is on its way")
 
 
-urlpatterns = [path("newsletter", newsletter), path("reset-password", reset_password)]
+@transaction.atomic
+def place_order(request):
+    order = Order.objects.create(shop=tenant.get(), article=request.POST["article"])
+    # The outbox saves both tasks with the order, so neither a crash nor an outage loses them.
+    send_receipt.delay_on_commit(order.shop, order.pk)
+    update_sales.delay_on_commit(order.shop)
+    if order.article not in IN_STOCK:
+        transaction.set_rollback(True)
+        return HttpResponse(f"{order.article} is sold out")
+    return HttpResponse(f"ordered {order.article}")
+
+
+def schedule_report(request):
+    shop, schedule = tenant.get(), schedules(app)
+    name = f"report-{shop}"
+    # The scheduler sends the task outside any request, so the entry needs its own fairness key.
+    report = send_report.s(shop).set(headers={"x-key": shop})
+    schedule.set(name, crontab(hour=7, minute=0), report, timezone=request.POST["timezone"])
+    schedule.run(name)
+    return HttpResponse(f"the next report is due at {schedule.get(name).next_run}")
+
+
+urlpatterns = [
+    path("newsletter", newsletter),
+    path("reset-password", reset_password),
+    path("orders", place_order),
+    path("report", schedule_report),
+]

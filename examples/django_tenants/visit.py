@@ -9,12 +9,20 @@ import django
 from django.test import Client
 
 
+def post(tenant: str, path: str, **form: str) -> None:
+    response = Client(HTTP_HOST=f"{tenant}.localhost").post(path, form)
+    print(f"{tenant}: {response.content.decode()}")
+
+
 def main() -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "examples.django_tenants.settings")
     django.setup()
-    print("acme:", Client(HTTP_HOST="acme.localhost").post("/newsletter").content.decode())
+    post("acme", "/newsletter")
     time.sleep(1)
-    print("globex:", Client(HTTP_HOST="globex.localhost").post("/reset-password").content.decode())
+    post("globex", "/reset-password")
+    for article in ("tea", "coffee", "caviar", "cocoa"):
+        post("globex", "/orders", article=article)
+    post("globex", "/report", timezone="Asia/Tokyo")
 
 
 if __name__ == "__main__":

@@ -270,14 +270,21 @@ def _post(url: str, body: bytes) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
-def test_django_tenants_example_schedules_tenants_fairly(
-    calm_cluster: Cluster, tmp_path: Path
-) -> None:
-    with worker_of(calm_cluster, tmp_path, "django_tenants", queue="tenants") as worker:
-        assert "globex: the mail is" in run(calm_cluster, "-m", "examples.django_tenants.visit")
+def test_django_tenants_example_runs_each_feature(calm_cluster: Cluster, tmp_path: Path) -> None:
+    database = {"TENANTS_DATABASE": str(tmp_path / "db.sqlite3")}
+    settings = "examples.django_tenants.settings"
+    run(calm_cluster, "-m", "django", "migrate", "--settings", settings, **database)
+    with worker_of(calm_cluster, tmp_path, "django_tenants", queue="tenants", **database) as worker:
+        printed = run(calm_cluster, "-m", "examples.django_tenants.visit", **database)
+        assert "globex: the mail is" in printed and "caviar is sold out" in printed
+        assert re.search(r"due at \S+ (22:00:00\+00|07:00:00\+09):00", printed)
         eventually(lambda: "globex wrote to Ada" in worker.log(), 20, "the mail of Globex")
         eventually(lambda: "acme wrote to reader 0" in worker.log(), 20, "a mail of Acme")
         assert worker.log().count("acme wrote") < 100
+        for text in ("daily report for globex", "receipt for cocoa", "globex has sold 3 articles"):
+            eventually(lambda text=text: text in worker.log(), 20, text)
+        assert len(re.findall(r"send_receipt\S+ received", worker.log())) == 3
+        assert worker.log().count("globex has sold") == 1
     with Client(calm_cluster.url) as client:
         client.delete_queue("tenants")
 
