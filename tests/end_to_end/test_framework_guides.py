@@ -1,7 +1,8 @@
-"""The projects in the Django, FastAPI and Flask guides work as written, with a real worker."""
+"""The projects in the Django, FastAPI, Flask and outbox guides work as written, with a worker."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -57,6 +58,66 @@ invoice = shop.celery_app.AsyncResult(sent["id"]).get(timeout=60)
 cache.set("invoice", invoice)
 print(sent["x-key"], Invoice.objects.get(pk=cache.get("invoice")).order_id == order)
 """
+DJANGO_OUTBOX = """
+from kombu_transport.outbox.models import OutboxMessage
+from orders.models import Order
+from orders.tasks import count_invoices, create_invoice
+
+{block}
+print(Invoice.objects.get(pk=result.get(timeout=60)).order_id == order.pk)
+with transaction.atomic():
+    calls = [count_invoices.delay_on_commit() for _ in range(2)]
+    print(OutboxMessage.objects.count(), "rows")
+print([call.get(timeout=60) for call in calls])
+"""
+SQLALCHEMY_TASKS = """
+from celery import Celery
+from sqlalchemy import create_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+app = Celery("shop", broker={url!r}, backend={url!r})
+engine = create_engine("sqlite:///db.sqlite3")
+
+class Base(DeclarativeBase):
+    pass
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+@app.task
+def ship(order_id):
+    with Session(engine) as session:
+        return session.get(Order, order_id).id
+"""
+SQLALCHEMY_REQUESTS = """
+import asyncio
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from tasks import *
+
+{block}
+{async_block}
+
+async def request():
+    async_engine = create_async_engine("sqlite+aiosqlite:///db.sqlite3")
+    async with AsyncSession(async_engine) as session:
+        result = await place_order(session, 18)
+    await async_engine.dispose()
+    return result
+
+print(result.get(timeout=60), asyncio.run(request()).get(timeout=60))
+
+# The queue exists with other arguments, so the cluster rejects this row.
+from broker.client import Client
+with Client(app.conf.broker_url) as client:
+    client.declare_queue("mail", arguments={{"x-max-length": 1}})
+with Session(engine) as session, session.begin(), outbox(session):
+    ship.apply_async([17], queue="mail", task_id="rejected")
+select, delete = {statements!r}
+with engine.begin() as connection:
+    (row,) = connection.exec_driver_sql(select).all()
+    print(row.task, connection.exec_driver_sql(delete.replace("ROW_ID", row.id)).rowcount)
+"""
 CLIENTS = {
     "fastapi": "from fastapi.testclient import TestClient; client = TestClient(web.app)",
     "flask": "client = web.app.test_client()",
@@ -76,6 +137,7 @@ class Guide:
     def __init__(self, name: str, url: str) -> None:
         page = ROOT / "docs" / "guides" / f"{name}.md"
         self._blocks = [URL.sub(url, block) for block in programs(page)]
+        self.text = page.read_text()
 
     def example(self, text: str) -> str:
         (block,) = (block for block in self._blocks if text in block)
@@ -114,10 +176,13 @@ def run_script(folder: Path, script: str) -> str:
     return done.stdout
 
 
-def test_django_guide_sends_task_with_tenant_key(calm_cluster: Cluster, tmp_path: Path) -> None:
+def test_django_guide_sends_tasks_through_outbox(calm_cluster: Cluster, tmp_path: Path) -> None:
     guide = Guide("django", calm_cluster.url.removesuffix("/") + "django")
+    outbox_guide = Guide("outbox", "")
+    assert guide.example("INSTALLED_APPS") == outbox_guide.example("INSTALLED_APPS")
     settings = [
         DJANGO_SETTINGS,
+        guide.example("INSTALLED_APPS"),
         *map(guide.example, ("CELERY_BROKER_URL", "MIDDLEWARE = [", "CACHES =", "TASKS =")),
         'MIDDLEWARE.append("shop.tenants.tenant_middleware")',
     ]
@@ -129,19 +194,39 @@ def test_django_guide_sends_task_with_tenant_key(calm_cluster: Cluster, tmp_path
         "shop/urls.py": DJANGO_URLS,
         "orders/__init__.py": "",
         "orders/models.py": DJANGO_MODELS,
-        "orders/tasks.py": guide.example("@shared_task"),
+        "orders/tasks.py": guide.example("@shared_task") + guide.example("@unique"),
         "orders/views.py": guide.example("def place_order"),
     }
     write_project(tmp_path, files)
     with worker(tmp_path, "shop"):
-        assert run_script(tmp_path, DJANGO_REQUEST) == "acme True\n"
+        script = DJANGO_REQUEST + DJANGO_OUTBOX.format(block=outbox_guide.example("atomic()"))
+        assert run_script(tmp_path, script) == "acme True\nTrue\n2 rows\n[2, 2]\n"
+
+
+def test_outbox_guide_sends_tasks_with_sqlalchemy(calm_cluster: Cluster, tmp_path: Path) -> None:
+    pytest.importorskip("aiosqlite")
+    url = calm_cluster.url.removesuffix("/") + "sqlalchemy"
+    guide = Guide("outbox", url)
+    tasks = SQLALCHEMY_TASKS.format(url=url) + guide.example("outbox_table")
+    write_project(tmp_path, {"tasks.py": tasks})
+    script = SQLALCHEMY_REQUESTS.format(
+        block=guide.example("Session(engine)"),
+        async_block=guide.example("run_sync"),
+        statements=re.findall(r"^(?:SELECT|DELETE) .*;$", guide.text, re.MULTILINE),
+    )
+    run_script(tmp_path, "import tasks")  # otherwise two processes race to create the tables
+    with worker(tmp_path, "tasks"):
+        assert run_script(tmp_path, script) == "17 18\ntasks.ship[rejected] 1\n"
 
 
 @pytest.mark.parametrize("framework", CLIENTS)
 def test_web_guide_sends_tasks(framework: str, calm_cluster: Cluster, tmp_path: Path) -> None:
     guide = Guide("fastapi-and-flask", calm_cluster.url.removesuffix("/") + framework)
     files = {"tasks.py": guide.example("Celery("), "web.py": guide.example(f"from {framework} ")}
+    script = WEB_REQUEST.format(client=CLIENTS[framework])
+    if framework == "fastapi":
+        files["web.py"] += guide.example("kombu_transport.aio")
+        script += 'assert client.post("/invoices/7").json() == {"invoice": "invoice-7"}'
     write_project(tmp_path, files)
     with worker(tmp_path, "tasks"):
-        script = WEB_REQUEST.format(client=CLIENTS[framework])
         assert run_script(tmp_path, script) == "202 invoice-4711\n"

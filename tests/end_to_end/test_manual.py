@@ -95,7 +95,7 @@ def commands(page: Path) -> list[str]:
     [
         page
         for page in PAGES
-        if programs(page) and page.stem not in ("security", "django", "fastapi-and-flask")
+        if programs(page) and page.stem not in ("security", "django", "fastapi-and-flask", "outbox")
     ],
     ids=lambda page: page.stem,
 )
