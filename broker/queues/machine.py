@@ -577,6 +577,10 @@ class QueueMachine(Machine):
                 queues = [each for each in queues if each not in others]
                 if options.key is not None and self._state.ends.is_on:
                     task_id = _task_id(command.options)
+            if relay is not None and relay.second is not None:
+                for queue in others:  # a duplicate still adds its second ID
+                    if text := self._deduplication_error(queue):
+                        return Refusal(Code.RESOURCE_EXHAUSTED, text)
             for queue in queues:
                 text = self._rejection_reason(queue, options)
                 if text:
@@ -617,19 +621,22 @@ class QueueMachine(Machine):
         keyed.turns.assign_key(self._context.id, options.key_name, self._context.now_ms)
         return keyed
 
+    def _deduplication_error(self, queue: Queue) -> str:
+        """Return why the queue cannot track another deduplication ID, or "" if it can."""
+        if queue.dedup_id_count < self._context.limits.dedup_ids_per_queue_max:
+            return ""
+        return (
+            f"{queue.dedup_id_count} deduplication ids are remembered, which is the limit of a "
+            "queue: shorten their window (x-deduplication-window), or send fewer"
+        )
+
     def _rejection_reason(self, queue: Queue, options: MessageOptions) -> str:
         """Return why the queue rejects a message, or "" if it accepts the message."""
         limits = self._context.limits
         if (waiting := queue.ready + queue.scheduled) >= limits.ready_per_queue_max:
             return _queue_full_message(waiting)
-        if (
-            options.dedup_hash is not None
-            and queue.dedup_id_count >= limits.dedup_ids_per_queue_max
-        ):
-            return (
-                f"{queue.dedup_id_count} deduplication ids are remembered, which is the limit of a "
-                "queue: shorten their window (x-deduplication-window), or send fewer"
-            )
+        if options.dedup_hash is not None and (text := self._deduplication_error(queue)):
+            return text
         if options.key_name and not can_track_key(queue, options.key_name):
             return TOO_MANY_KEYS
         if options.due_ms is not None and options.due_ms > self._context.now_ms:
