@@ -12,7 +12,7 @@ from django.apps import AppConfig
 from kombu_transport.app.which_broker import is_raftmq_app
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.outbox import outbox
-from kombu_transport.outbox.capture import CURRENT
+from kombu_transport.outbox.capture import current_transaction
 
 
 class OutboxConfig(AppConfig):
@@ -35,7 +35,7 @@ def applying_through_outbox(on_commit: Callable[..., Any], _: object) -> Callabl
             else:
                 on_commit(task, *args, **{**options, "task_id": id})
             return task.AsyncResult(id)
-        if CURRENT.get() is not None:
+        if current_transaction() is not None:
             return task.apply_async(*args, **options)
         with outbox():
             return task.apply_async(*args, **options)

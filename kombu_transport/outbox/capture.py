@@ -10,12 +10,13 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final, Protocol
 
 import msgspec
 from amqp.protocol import queue_declare_ok_t
-from kombu import Producer
+from kombu import Producer, Queue
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
 from broker.client.session.checks import check_name
@@ -30,10 +31,13 @@ from kombu_transport.errors import refusal, translate_error
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import encode_message, to_content
 from kombu_transport.outbox.options import application_name, outbox_options
+from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import Declaration, Row, StoredMessage, now_us
+from kombu_transport.publishing.retries import IS_FOLLOW_UP
 
 SWEEP_DELAY_US: Final = 2_000_000
 """Age at which the sweeper takes a row. Until then, the process that wrote it probably will."""
+_FLAGS: Final = ("passive", "durable", "auto_delete")
 
 
 class Transaction(Protocol):
@@ -43,32 +47,50 @@ class Transaction(Protocol):
         """Insert a row, and arrange for it to be sent after the commit."""
 
 
-CURRENT: ContextVar[Transaction | None] = ContextVar("raftmq_outbox", default=None)
-"""The transaction of the innermost outbox block."""
+@dataclass(slots=True)
+class _Block:
+    transaction: Transaction | None  #: None after the block, which a copied context can outlive
 
+
+_BLOCK: ContextVar[_Block | None] = ContextVar("raftmq_outbox", default=None)
 _last_us = 0
+
+
+def current_transaction() -> Transaction | None:
+    """Return the transaction of the innermost outbox block, or None to publish directly.
+
+    A task's retry or replacement bypasses the outbox. Celery raises an exception after sending it,
+    which would roll the row back and lose the task.
+    """
+    block = _BLOCK.get()
+    return None if block is None or IS_FOLLOW_UP.get() else block.transaction
 
 
 @contextmanager
 def capturing(transaction: Transaction) -> Iterator[None]:
     """Add the messages that are published inside the block to `transaction`."""
     install(InstallPhase.OUTBOX)
-    token = CURRENT.set(transaction)
+    block = _Block(transaction)
+    token = _BLOCK.set(block)
     try:
         yield
     finally:
-        CURRENT.reset(token)
+        block.transaction = None
+        _BLOCK.reset(token)
 
 
 def capturing_in_outbox(producer_or_acquire: Callable[..., Any], _: object) -> Callable[..., Any]:
     @wraps(producer_or_acquire)
     def producer_for_block(app: Any, producer: Any = None) -> Any:
-        transaction = CURRENT.get()
+        transaction = current_transaction()
         if transaction is None or app.conf.task_always_eager:
             return producer_or_acquire(app, producer)
         if not is_raftmq_app(app):
             raise ConfigError("the outbox needs a raftmq:// URL as broker_url")
-        return nullcontext(Producer(RecordingChannel(app, transaction), auto_declare=False))
+        relay_of(app)  # rejects invalid connection options now, instead of after the commit
+        return nullcontext(
+            _RecordingProducer(RecordingChannel(app, transaction), auto_declare=False)
+        )
 
     return producer_for_block
 
@@ -76,7 +98,7 @@ def capturing_in_outbox(producer_or_acquire: Callable[..., Any], _: object) -> C
 def rejecting_chords(run: Callable[..., Any], _: object) -> Callable[..., Any]:
     @wraps(run)
     def run_outside_outbox(*args: Any, **kwargs: Any) -> Any:
-        if CURRENT.get() is not None:
+        if current_transaction() is not None:
             raise ConfigError(
                 "a chord cannot be sent through the outbox, because it writes to the result "
                 "backend immediately; send a task that starts the chord"
@@ -106,6 +128,13 @@ class _OfflineConnection:
         return function
 
 
+class _RecordingProducer(Producer):  # type: ignore[misc]  # Kombu is untyped
+    def maybe_declare(self, entity: Any, *args: Any, **options: Any) -> Any:
+        """Note that the message is meant for a queue, even one with `no_declare`."""
+        self.channel.expects_queue |= isinstance(entity, Queue)
+        return super().maybe_declare(entity, *args, **options)
+
+
 class RecordingChannel(StdChannel):
     """A Kombu channel that adds each message, with the declarations before it, to a transaction."""
 
@@ -113,6 +142,8 @@ class RecordingChannel(StdChannel):
         self.connection: Any = _OfflineConnection(app)
         self._app, self._transaction = app, transaction
         self._declarations: list[Declaration] = []
+        self._exclusive: set[str] = set()
+        self.expects_queue = False  #: whether the next message must be routable
 
     def prepare_message(self, *parts: Any) -> Content:
         return to_content(*parts)
@@ -125,6 +156,7 @@ class RecordingChannel(StdChannel):
         priority, options, payload = encode_message(message, round(lead_s * 1000))
         _validate(app, exchange, routing_key, payload)
         declarations, self._declarations = self._declarations, []
+        expects_queue, self.expects_queue = self.expects_queue, False
         created_us = _increasing_us()
         stored = StoredMessage(
             payload=payload,
@@ -133,7 +165,7 @@ class RecordingChannel(StdChannel):
             priority=priority,
             options=options or {},
             # Events and broadcasts may have no recipient.
-            mandatory=not exchange or any(each.method == "bind_queue" for each in declarations),
+            mandatory=not exchange or expects_queue,
             declarations=declarations,
             created_ms=created_us // 1000,
         )
@@ -151,15 +183,18 @@ class RecordingChannel(StdChannel):
         return to_rabbitmq_queue_arguments(arguments, **options)
 
     def exchange_declare(self, exchange: str, type: str, **given: Any) -> None:
-        self._record("declare_exchange", (exchange, type), given, "durable", "auto_delete")
+        self._record("declare_exchange", (exchange, type), given, *_FLAGS)
 
     def queue_declare(self, queue: str, **given: Any) -> queue_declare_ok_t:
-        if not given.get("exclusive"):  # such a queue belongs to the connection that consumes it
-            self._record("declare_queue", (queue,), given, "durable", "auto_delete")
+        if given.get("exclusive"):  # such a queue belongs to the connection that consumes it
+            self._exclusive.add(queue)
+        else:
+            self._record("declare_queue", (queue,), given, *_FLAGS)
         return queue_declare_ok_t(queue, 0, 0)
 
     def queue_bind(self, queue: str, exchange: str, routing_key: str, **given: Any) -> None:
-        self._record("bind_queue", (queue, exchange, routing_key or ""), given)
+        if queue not in self._exclusive:
+            self._record("bind_queue", (queue, exchange, routing_key or ""), given)
 
     def _record(self, method: str, args: tuple[str, ...], given: Any, *flags: str) -> None:
         options: dict[str, Any] = {flag: bool(given.get(flag)) for flag in flags}

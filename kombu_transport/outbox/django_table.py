@@ -41,6 +41,9 @@ class DjangoTable:
         return _read(self.rows.filter(id__in=ids))
 
     def due(self, application: str, now_us: int) -> list[Row]:
+        connection = self.connections[self.alias]
+        if _commits_manually(connection):  # the sweeper's deletions would never be committed
+            connection.set_autocommit(True)
         return _read(self.rows.filter(application=application, due_us__lte=now_us))
 
     def delete(self, ids: Sequence[str]) -> None:
@@ -51,6 +54,10 @@ class DjangoTable:
 
     def close(self) -> None:
         self.connections[self.alias].close()
+
+
+def _commits_manually(connection: Any) -> bool:
+    return not (connection.in_atomic_block or connection.get_autocommit())
 
 
 def _read(rows: Any) -> list[Row]:
@@ -73,6 +80,8 @@ class DjangoTransaction:
             )
         connection = table.connections[table.alias]
         table.rows.bulk_create([table.rows.model(**row._asdict())])
+        if _commits_manually(connection):  # Django has no commit hook then, so the row is swept
+            return
         if not connection.run_on_commit or not hasattr(connection, _UNSENT):
             setattr(connection, _UNSENT, {})  # any earlier rows were sent or rolled back
         unsent = getattr(connection, _UNSENT)

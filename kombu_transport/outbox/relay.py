@@ -17,13 +17,22 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
+from concurrent.futures import Future, wait
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import msgspec
+from celery.exceptions import SoftTimeLimitExceeded
 
 from broker.client import Client, Pending
-from broker.errors import DeadlineExceeded, NoRoute, RaftMQError, ResourceExhausted, Unavailable
+from broker.errors import (
+    DeadlineExceeded,
+    NoRoute,
+    NotFound,
+    RaftMQError,
+    ResourceExhausted,
+    Unavailable,
+)
 from broker.wire.deduplication import RELEASED_IDS, RELEASED_MAX, SECOND_ID, SECOND_WINDOW_MS
 from kombu_transport.app.locks import get_app_link
 from kombu_transport.outbox.rows import BATCH_MAX, Declaration, Row, StoredMessage, Table, now_us
@@ -60,18 +69,49 @@ class _Deadline:
         return left
 
 
+class _Opening:
+    """Opens a client's session in the background.
+
+    `Client.open` can outlast its timeout when it joins another thread's attempt. It also gives up
+    at the timeout, so commits would never connect if resolving a name took more than a second.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self._outcome: Future[None] = Future()
+        threading.Thread(target=self._open, name="raftmq-outbox-connect", daemon=True).start()
+
+    def _open(self) -> None:
+        try:
+            self.client.open()
+            self._outcome.set_result(None)
+        except Exception as error:  # noqa: BLE001  raised by `wait`
+            self._outcome.set_exception(error)
+
+    @property
+    def has_failed(self) -> bool:
+        return self._outcome.done() and self._outcome.exception() is not None
+
+    def wait(self, deadline: _Deadline) -> Client:
+        if not wait([self._outcome], deadline.left).done:
+            raise DeadlineExceeded("no node accepted a connection in time")
+        self._outcome.result()
+        return self.client
+
+
 class Relay:
     """Sends the outbox rows of one application. Thread-safe."""
 
     def __init__(self, app: Any) -> None:
         self._link = get_app_link(app, "outbox")
         self._lock = threading.Lock()
+        self._opening: _Opening | None = None
         self._declared: set[bytes] = set()
         self._deleted: dict[tuple[str, str], list[str]] = {}  #: deduplication IDs by destination
         self._paused_until = 0.0
 
     def send_committed(self, table: Table, ids: Sequence[str]) -> None:
-        """Send the rows that a transaction has just written. Never raises.
+        """Send the rows that a transaction has just written, without raising any error.
 
         The rows are read back, because a savepoint may have been rolled back, and because the
         sweeper may have sent them long ago if the commit hooks were slow.
@@ -87,6 +127,8 @@ class Relay:
             if not sent:  # otherwise the transaction was only too large to send in time
                 self._paused_until = time.monotonic() + OUTAGE_PAUSE_S
                 logger.warning("outbox: leaving tasks for a worker to send: %s", error)
+        except SoftTimeLimitExceeded:  # raised by a signal handler, and meant for the calling task
+            raise
         except Exception:  # the transaction has committed, so its caller must not see an error
             logger.exception("outbox: leaving tasks for a worker to send")
 
@@ -101,14 +143,15 @@ class Relay:
         """Publish rows and delete the confirmed ones. Raises `Unavailable` if others remain."""
         if not rows:
             return
-        client = self._link.client()
-        client.open(deadline.checked())
+        client = self._connect(deadline)
         confirmed: dict[str, tuple[str, str]] = {}
         rejected: dict[Row, Exception] = {}
         try:
             self._publish(client, rows, deadline, confirmed, rejected)
-            # The queue may have been deleted since this process declared it.
-            if missing := [row for row, error in rejected.items() if isinstance(error, NoRoute)]:
+            # The queue or exchange may have been deleted since this process declared it.
+            if missing := [
+                row for row in rejected if isinstance(rejected[row], NoRoute | NotFound)
+            ]:
                 self._declared.clear()
                 rejected = {row: error for row, error in rejected.items() if row not in missing}
                 self._publish(client, missing, deadline, confirmed, rejected)
@@ -124,6 +167,13 @@ class Relay:
             )
             table.postpone(row.id, now_us() + delay_us, ascii(str(error))[1:-1])
 
+    def _connect(self, deadline: _Deadline) -> Client:
+        with self._lock:
+            client, opening = self._link.client(), self._opening
+            if opening is None or opening.client is not client or opening.has_failed:
+                opening = self._opening = _Opening(client)
+        return opening.wait(deadline)
+
     def _publish(
         self,
         client: Client,
@@ -136,6 +186,9 @@ class Relay:
         pipeline, failure = client.pipeline(BATCH_MAX), None
         sent: list[tuple[Row, StoredMessage, Pending]] = []
         for row in rows:
+            if client.error is not None:  # publishing would reconnect, regardless of the deadline
+                failure = Unavailable(f"the session has ended: {client.error}")
+                break
             try:
                 message = _decode(row.message)
                 self._declare(client, message.declarations, deadline)
@@ -169,16 +222,20 @@ class Relay:
     def _declare(
         self, client: Client, declarations: list[Declaration], deadline: _Deadline
     ) -> None:
-        key = msgspec.msgpack.encode(declarations)
-        if key in self._declared:
-            return
+        transient: set[str] = set()  # deleted when unused, together with their bindings
         for each in declarations:
+            options = each.options
+            if options.get("auto_delete") or "x-expires" in (options.get("arguments") or ()):
+                transient.add(each.args[0])
+            key = msgspec.msgpack.encode(each)
+            if key in self._declared and transient.isdisjoint(each.args):
+                continue
             if each.method not in _DECLARING:
                 raise ValueError(f"unknown declaration {each.method!r}")
-            getattr(client, each.method)(*each.args, **each.options, timeout=deadline.checked())
-        if len(self._declared) >= REMEMBERED_MAX:
-            self._declared.clear()
-        self._declared.add(key)
+            getattr(client, each.method)(*each.args, **options, timeout=deadline.checked())
+            if len(self._declared) >= REMEMBERED_MAX:
+                self._declared.clear()
+            self._declared.add(key)
 
     def _options(self, id: str, message: StoredMessage) -> dict[str, Any]:
         options = dict(message.options)

@@ -38,12 +38,18 @@ def define_table(metadata: sql.MetaData) -> sql.Table:
 
 
 _TABLE: Final = define_table(sql.MetaData())
+_INSERT: Final = _TABLE.insert()
 
 
 def engine_of(database: object) -> sql.Engine:
-    """Return the engine for an item of the `databases` option. Raises `ConfigError` if invalid."""
+    """Return an engine for an item of the `databases` option. Raises `ConfigError` if invalid.
+
+    The engine has a pool of its own. Otherwise, a pool process that the worker forks later would
+    find the sweeper's connection in the application's pool, and both would use the same socket.
+    """
     if isinstance(database, sql.Engine):
-        return database
+        pool, options = database.pool.recreate(), database.get_execution_options()
+        return sql.Engine(pool, database.dialect, database.url, execution_options=options)
     if not isinstance(database, str | sql.URL):
         raise ConfigError(
             f"{SETTING}: a database must be a Django alias, or a synchronous SQLAlchemy engine or "
@@ -127,8 +133,9 @@ class SessionTransaction:
                 f"workers do not sweep this database; list its engine or URL in the 'databases' "
                 f"option of Celery's {SETTING} setting"
             )
-        connection = session.connection()
-        connection.execute(_TABLE.insert().values(row._asdict()))
+        # A session that routes reads to a replica chooses the database by the statement.
+        connection = session.connection(bind_arguments={"clause": _INSERT})
+        connection.execute(_INSERT, row._asdict())
         unsent = session.info.get(_UNSENT)
         if unsent is None:
             unsent = session.info[_UNSENT] = _Unsent()
