@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Mapping
 from typing import Any, Final
 
 from celery import bootsteps
+from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 logger = logging.getLogger(__name__)
 
@@ -21,22 +23,38 @@ class BeatThread(bootsteps.StartStopStep):
 
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
+        self._embeds_beat = bool(options.get("beat"))
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self._scheduler: Any = None
 
     def include_if(self, worker: Any) -> bool:
-        # Any value is validated, because a misspelled `in_workers` would leave no scheduler.
-        return bool(worker.app.conf.get("raftmq_beat"))
-
-    def start(self, worker: Any) -> None:
-        """Start the thread. Raises `ConfigError` if an option or the broker is unsuitable."""
-        from kombu_transport.app.client import address_of_app
-        from kombu_transport.beat import RaftMQScheduler
+        """Return whether `in_workers` is set. Raises `ConfigError` if it cannot be honored."""
+        if not (setting := worker.app.conf.get("raftmq_beat")):
+            return False
+        from broker.errors import ConfigError
         from kombu_transport.beat.options import beat_options
 
-        if not beat_options(worker.app).in_workers:
-            return
+        try:
+            in_workers = beat_options(worker.app).in_workers
+        except ConfigError as error:
+            if isinstance(setting, Mapping) and "in_workers" in setting:
+                raise
+            # The worker does not need the setting, unless `in_workers` is misspelled.
+            logger.error("beat: ignoring an invalid setting: %s", error)
+            return False
+        if in_workers and self._embeds_beat and not _is_own_scheduler(worker.scheduler):
+            raise ConfigError(
+                f"raftmq_beat has in_workers, so -B with the scheduler {worker.scheduler!r} would "
+                "send each periodic task twice; remove -B (--beat)"
+            )
+        return in_workers
+
+    def start(self, worker: Any) -> None:
+        """Start the thread. Raises `ConfigError` if the broker is unsuitable."""
+        from kombu_transport.app.client import address_of_app
+        from kombu_transport.beat import RaftMQScheduler
+
         address_of_app(worker.app)
         self._scheduler = RaftMQScheduler(worker.app)
         self._thread = threading.Thread(target=self._run, name="raftmq-beat", daemon=True)
@@ -67,3 +85,12 @@ class BeatThread(bootsteps.StartStopStep):
             self._thread.join(STOP_TIMEOUT_S)
 
     terminate = stop
+
+
+def _is_own_scheduler(name: str | type) -> bool:
+    """Return whether a value of `--scheduler` selects a scheduler that joins the election."""
+    from kombu_transport.beat import RaftMQScheduler
+
+    aliases = dict(load_extension_class_names("celery.beat_schedulers"))
+    kind = symbol_by_name(name, aliases=aliases)
+    return isinstance(kind, type) and issubclass(kind, RaftMQScheduler)

@@ -7,12 +7,13 @@ import signal
 import uuid
 from contextlib import ExitStack
 from datetime import datetime
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
 
 from kombu_transport import schedules
-from kombu_transport.worker.beat_thread import STOP_TIMEOUT_S
+from kombu_transport.worker.beat_thread import STOP_TIMEOUT_S, BeatThread
 from tests.kombu_transport.beat.beat_app import LINES
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually
@@ -32,7 +33,7 @@ def app(single):
 
 @pytest.fixture
 def start_worker(app, single, tmp_path):
-    def start(name, pool, setting):
+    def start(name, pool, setting, *words):
         worker = Worker(
             single.url,
             tmp_path,
@@ -46,7 +47,7 @@ def start_worker(app, single, tmp_path):
                 "result_backend": single.url,
                 "task_ignore_result": False,
             },
-            arguments=("--without-mingle", "--without-gossip"),
+            arguments=("--without-mingle", "--without-gossip", *words),
             environment={LINES: str(tmp_path / "lines")},
         )
         return stack.enter_context(worker)
@@ -109,14 +110,28 @@ def test_each_run_is_sent_once_when_workers_are_suspended_and_killed(app, start_
 
 
 @pytest.mark.parametrize(
-    ("setting", "message"),
+    ("setting", "words", "message"),
     [
-        ({"in_worker": True}, "raftmq_beat has no option 'in_worker'"),
-        ({"in_workers": "yes"}, "raftmq_beat: option 'in_workers' must be of type bool"),
-        (True, "raftmq_beat is True; it must be a dictionary"),
+        ({"in_workers": "yes"}, (), "raftmq_beat: option 'in_workers' must be of type bool"),
+        ({"in_workers": True}, ("-B",), "would send each periodic task twice; remove -B"),
     ],
 )
-def test_invalid_option_stops_the_worker(start_worker, setting, message):
-    worker = start_worker("invalid", "prefork", setting)
+def test_unusable_in_workers_stops_the_worker(start_worker, setting, words, message):
+    worker = start_worker("invalid", "prefork", setting, *words)
     assert worker.process.wait(SOON_S) != 0
     assert message in worker.log()
+
+
+def test_invalid_setting_without_in_workers_is_only_logged(app, start_worker, caplog):
+    worker = start_worker("invalid", "solo", {"in_worker": True})
+    worker.wait_ready()
+    assert "ignoring an invalid setting: raftmq_beat has no option 'in_worker'" in worker.log()
+    app.conf.raftmq_beat = True
+    assert not BeatThread(None).include_if(SimpleNamespace(app=app))
+    assert "raftmq_beat is True; it must be a dictionary" in caplog.text
+
+
+@pytest.mark.parametrize("scheduler", ["raftmq", "kombu_transport.beat:RaftMQScheduler"])
+def test_in_workers_allows_an_embedded_scheduler_that_joins_the_election(app, scheduler):
+    app.conf.raftmq_beat = {"in_workers": True}
+    assert BeatThread(None, beat=True).include_if(SimpleNamespace(app=app, scheduler=scheduler))
