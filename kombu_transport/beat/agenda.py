@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
-from typing import Final
+from typing import Final, TypeVar
 
 from celery.utils.log import get_logger
 
@@ -17,6 +19,8 @@ logger = get_logger(__name__)
 
 SUMMARY_STEP_US: Final = 10_000_000
 """The summary's due time is rounded up to a multiple of this, so that it is rarely rewritten."""
+
+_T = TypeVar("_T")
 
 
 @dataclass(slots=True, eq=False)
@@ -35,6 +39,14 @@ class Slot:
         return next((each for each in self.entry.runs if each > self.record.requested_us), 0)
 
 
+def _cooperatively(buckets: Mapping[int, _T]) -> Iterator[tuple[int, _T]]:
+    """Iterate over buckets, letting the greenlets of a gevent or eventlet worker run in between."""
+    for number, item in enumerate(buckets.items()):
+        if number:
+            time.sleep(0)
+        yield item
+
+
 class Agenda:
     """Tracks edits and due times. The cost of each is independent of the number of entries."""
 
@@ -51,7 +63,7 @@ class Agenda:
         changed = self.store.changed_buckets()
         if not changed:
             return
-        buckets = {at: self._parse(at, data) for at, data in changed.items()}
+        buckets = {at: self._parse(at, data) for at, data in _cooperatively(changed)}
         removed = [
             name for at, own in buckets.items() for name in self._names[at] if name not in own
         ]
@@ -61,7 +73,7 @@ class Agenda:
         for name in removed:
             self.slots.pop(name, None)
             self._unsaved.pop(name, None)
-        for at, own in buckets.items():
+        for at, own in _cooperatively(buckets):
             for name, stored in own.items():
                 self._update(name, stored, records.get(name, Record(0)))
             self._names[at] = tuple(own)

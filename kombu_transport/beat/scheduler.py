@@ -37,13 +37,18 @@ from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.queue import DueQueue
 from kombu_transport.beat.records import Record, Records
-from kombu_transport.beat.sender import Firing, QueueFull, Run, RunSender, missed_deadline
+from kombu_transport.beat.sender import (
+    SINGLE_WINDOW,
+    Firing,
+    QueueFull,
+    Run,
+    RunSender,
+    missed_deadline,
+)
 from kombu_transport.beat.stored_runs import StoredRuns
 
 logger = get_logger(__name__)
 
-POLLED_WINDOW = timedelta(hours=1)
-"""Time for which the broker remembers a run of an entry that overrides `is_due`."""
 STANDBY_S = 10.0
 """Maximum duration of one election attempt, in seconds."""
 PAUSE_S = 1.0
@@ -257,7 +262,7 @@ class RaftMQScheduler(Scheduler):
             # `is_due` found the entry due.
             now = self._now()
             run_id = f"after:{to_us(to_utc(entry.last_run_at))}"
-            firing = self._sender.send(Run(entry, now, run_id, now + POLLED_WINDOW))
+            firing = self._sender.send(Run(entry, now, run_id, now + SINGLE_WINDOW))
             if firing is None:
                 return
             entry = self._record_run(entry, now, firing)
@@ -275,7 +280,7 @@ class RaftMQScheduler(Scheduler):
             try:
                 until = max(next_due(entry.schedule, due), due + catch_up)
             except Exception:  # noqa: BLE001  `_due_after` logs it at the next tick
-                until = due + POLLED_WINDOW
+                until = due + SINGLE_WINDOW
             firing = self._sender.send(Run(entry, due, str(to_us(due)), until))
         if firing is not None:
             self._record_run(entry, due, firing)

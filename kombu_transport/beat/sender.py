@@ -28,6 +28,12 @@ logger = get_logger(__name__)
 DEDUPLICATION_ID_MAX: Final = 250
 WINDOW_MAX: Final = timedelta(days=7)
 """Longest time for which the broker remembers a run."""
+SINGLE_WINDOW: Final = timedelta(hours=1)
+"""Time for which the broker remembers a run that has no known successor.
+
+The number of entries does not bound the number of these runs. A queue reaches its default limit of
+deduplication IDs only at a sustained rate of about 270 a second.
+"""
 WINDOW_MARGIN: Final = timedelta(minutes=2)
 """Allows for clock skew, and for a stalled scheduler that publishes before its session expires."""
 

@@ -17,7 +17,7 @@ from broker.wire.unique import ID_BYTES_MAX, UNIQUE
 from kombu_transport.beat.agenda import Agenda, Slot
 from kombu_transport.beat.due import from_us, to_us
 from kombu_transport.beat.sender import (
-    WINDOW_MAX,
+    SINGLE_WINDOW,
     Firing,
     QueueFull,
     Run,
@@ -96,7 +96,7 @@ class StoredRuns:
         try:
             if requested_us:
                 entry = self._celery_entry(slot, is_requested=True)
-                run = Run(entry, now, f"{REQUESTED}{requested_us}", now + WINDOW_MAX)
+                run = Run(entry, now, f"{REQUESTED}{requested_us}", now + SINGLE_WINDOW)
                 return _Planned(slot, run, requested_us)
             catch_up = self._scheduler.options.catch_up
             first = from_us(slot.next_us, timezone.utc)
@@ -106,7 +106,11 @@ class StoredRuns:
                 del unsent[slot]
                 self._record(slot, to_us(due), 0, missed)
                 return None
-            until = max(next_time(slot.name, slot.entry, due), due + timedelta(seconds=catch_up))
+            if slot.entry.at_us:
+                until = now + SINGLE_WINDOW
+            else:
+                following = next_time(slot.name, slot.entry, due)
+                until = max(following, due + timedelta(seconds=catch_up))
             run = Run(self._celery_entry(slot, is_requested=False), due, str(to_us(due)), until)
             return _Planned(slot, run, 0)
         except Exception as error:  # noqa: BLE001  one invalid entry must not block the others

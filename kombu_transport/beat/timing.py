@@ -42,6 +42,12 @@ def zone_named(name: str) -> tzinfo:
 @lru_cache(maxsize=4096)
 def parse_cron(expression: str, zone: str) -> Any:
     """Return the `crontab` for an expression with five fields. Raises `ConfigError` if invalid."""
+    parsed = _new_crontab(expression)
+    parsed.tz = zone_named(zone)
+    return parsed
+
+
+def _new_crontab(expression: str) -> Any:
     fields = _MACROS.get(expression, expression).split()
     if len(fields) != len(CRON_FIELDS):
         raise ConfigError(
@@ -49,19 +55,23 @@ def parse_cron(expression: str, zone: str) -> Any:
             "day of week"
         )
     try:
-        parsed = crontab(**dict(zip(CRON_FIELDS, fields, strict=True)))
+        return crontab(**dict(zip(CRON_FIELDS, fields, strict=True)))
     except (ValueError, ParseException) as error:
         raise ConfigError(f"cron: {expression!r} is invalid: {error}") from None
-    parsed.tz = zone_named(zone)
-    return parsed
 
 
-@lru_cache(maxsize=16_384)
+# Parsing costs more than finding a time. Expressions and zones are cached separately, because
+# there are many more combinations of them.
+_shared_crontab = lru_cache(maxsize=4096)(_new_crontab)
+_shared_zone = lru_cache(maxsize=1024)(zone_named)
+
+
+@lru_cache(maxsize=65_536)
 def _next_cron_time(expression: str, zone: str, minute: datetime) -> datetime:
     """Cached, because many entries share an expression and were last due in the same minute."""
-    parsed = parse_cron(expression, zone)
+    parsed, tz = _shared_crontab(expression), _shared_zone(zone)
     try:
-        return next_crontab_time(parsed, minute, parsed.tz)
+        return next_crontab_time(parsed, minute, tz)
     except ValueError:
         raise ConfigError(f"cron: {expression!r} matches no date") from None
 

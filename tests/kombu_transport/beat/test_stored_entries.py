@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from datetime import datetime, timedelta, timezone
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -15,8 +16,9 @@ from broker.client.schedule_store import ENTRIES_CACHE, ScheduleStore, bucket_of
 from broker.client.schedules import Entry
 from broker.errors import ConfigError, NotFound, PreconditionFailed
 from kombu_transport import schedules
-from kombu_transport.beat import RaftMQScheduler
+from kombu_transport.beat import RaftMQScheduler, agenda, timing
 from kombu_transport.beat.due import to_us
+from kombu_transport.beat.sender import WINDOW_MARGIN
 from kombu_transport.beat.validation import build_entry
 from kombu_transport.envelope import DEDUPLICATION_WINDOW
 from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
@@ -206,6 +208,22 @@ def test_frequent_entry_keeps_few_deduplication_ids_and_no_results(beat, stored)
     assert not [x for x in gc.get_objects() if type(x) is AsyncResult and x.app is beat.app]
 
 
+def test_single_and_manual_runs_keep_their_deduplication_ids_for_an_hour(beat, stored):
+    windows = []
+
+    class Measuring(RaftMQScheduler):
+        def send_task(self, *args, **options):
+            windows.append(timedelta(milliseconds=options["headers"][DEDUPLICATION_WINDOW]))
+            return super().send_task(*args, **options)
+
+    stored.set("once", START + SECOND, "once")
+    stored.run("once")
+    beat.now += DAY
+    beat.start(Measuring)
+    beat.run_until(beat.now + SECOND)
+    assert windows == [HOUR + WINDOW_MARGIN] * 2
+
+
 def test_full_queue_delays_only_its_own_entries(beat, stored):
     arguments = {"x-max-length": 1, "x-overflow": "reject-publish"}
     beat.app.amqp.queues["small"].queue_arguments = arguments
@@ -231,6 +249,28 @@ def test_deleted_queue_is_declared_again_without_losing_a_run(beat, stored):
         connection.default_channel.queue_delete("celery")
     beat.run_until(START + 2 * HOUR + MINUTE)
     assert sorted(accepted(beat)) == [(name, START + 2 * HOUR) for name in "ab"]
+
+
+# --- loading ------------------------------------------------------------------------------
+
+
+def test_loading_yields_between_buckets(beat, stored, monkeypatch):
+    for name in "abc":
+        stored.set(name, HOUR, name)
+    with beat.client() as client:
+        loading, loaded = agenda.Agenda(ScheduleStore(client, "simulated", watches=True)), []
+        clock = SimpleNamespace(sleep=lambda _: loaded.append(len(loading.slots)))
+        monkeypatch.setattr(agenda, "time", clock)
+        loading.refresh()
+    assert loaded == [0, 0, 1, 2]  # while parsing, then while scheduling
+
+
+def test_expression_is_parsed_once_for_all_time_zones(monkeypatch):
+    parsed = []
+    monkeypatch.setattr(timing, "crontab", lambda **given: parsed.append(1) or crontab(**given))
+    entries = [Entry(cron="17 13 * * 0-6", timezone=zone) for zone in ("UTC", "Asia/Tokyo")]
+    hours = [timing.next_time("a", entry, START).hour for entry in entries]
+    assert (hours, len(parsed)) == ([13, 4], 1)
 
 
 # --- single runs --------------------------------------------------------------------------
