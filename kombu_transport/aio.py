@@ -10,39 +10,38 @@ application, because some frameworks await any awaitable that a function returns
 from __future__ import annotations
 
 import asyncio
-import contextvars
-import os
 import sys
 from collections.abc import Callable, Generator
-from concurrent.futures import ThreadPoolExecutor
-from functools import cache, partial
-from typing import Any, Final, TypeVar
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final
 
+from celery._state import _task_stack, get_current_app, get_current_task
 from celery.backends.base import DisabledBackend
 from celery.exceptions import TimeoutError as CeleryTimeoutError
-from celery.result import ResultBase, assert_will_not_block
+from celery.result import EagerResult, ResultBase, assert_will_not_block
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError
-from kombu_transport.results.awaiting import receive_results
+from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_results
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.results.consumer import has_failed, leaf_results
 
 __all__ = ["send", "wait"]
 
-THREADS_MAX: Final = 16
-"""Maximum number of concurrent sends. Further ones wait for a thread."""
 POLL_S: Final = 0.5
 """Seconds between checks for a result in a backend other than RaftMQ's."""
 
-_T = TypeVar("_T")
+_IS_SENDING: Final = ContextVar("raftmq_is_sending", default=False)
 
 
 async def send(task: Any, /, **options: Any) -> Any:
     """Send a task, and return its result object once the broker has confirmed it.
 
-    Routers and signals see the caller's context variables. If the call is canceled, the task may
-    still be sent.
+    Routers and signals see the caller's context variables, application and task. In a batch, the
+    confirm is awaited when the batch ends. If the call is canceled, the task may still be sent.
 
     Args:
         task: A signature such as `add.s(2, 3)`, a chain, a group, a chord or a task.
@@ -58,7 +57,33 @@ async def send(task: Any, /, **options: Any) -> Any:
             "send() cannot be used in an outbox block, because it runs in a thread outside the "
             "transaction; call delay() in the synchronous code that has the transaction"
         )
-    return await _in_thread(partial(task.apply_async, **options))
+    call = _in_callers_state(partial(task.apply_async, **options))
+    # Celery saves and restores a global flag around an eager task. If two of them overlap, the flag
+    # stays set and every later `get()` raises. A nested send must not wait for its own thread.
+    if not _IS_SENDING.get() and getattr(task, "app", get_current_app()).conf.task_always_eager:
+        return await in_thread(call, "eager", 1)
+    return await in_thread(call, "send", THREADS_MAX)
+
+
+def _in_callers_state(call: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap `call` so that another thread runs it with this thread's application and task."""
+    app, task = get_current_app(), get_current_task()
+    request = None if task is None else task.request
+
+    def run() -> Any:
+        _IS_SENDING.set(True)
+        app.set_current()
+        if task is None:
+            return call()
+        _task_stack.push(task)
+        task.request_stack.push(request)
+        try:
+            return call()
+        finally:
+            task.request_stack.pop()
+            _task_stack.pop()
+
+    return run
 
 
 async def wait(result: Any, timeout: float | None = None, *, propagate: bool = True) -> Any:
@@ -75,57 +100,74 @@ async def wait(result: Any, timeout: float | None = None, *, propagate: bool = T
         raise ConfigError(
             f"wait() needs an AsyncResult or GroupResult, not {type(result).__name__}"
         )
-    members = [each for each in leaf_results(result) if not _is_known(each)]
-    if members:
+    if _is_ignored(result):
+        return None
+    members = list(leaf_results(result))
+    parents = _parents_of(result) if propagate else []
+    if _unfinished(members) and not (propagate and any(map(has_failed, parents + members))):
         assert_will_not_block()
-        receiving = asyncio.ensure_future(_receive(members, until_failure=propagate))
+        receiving = asyncio.ensure_future(_receive(members, parents, until_failure=propagate))
         try:
             # Unlike with `wait_for`, the timeout cannot be mistaken for an error of the backend.
             done, _ = await asyncio.wait([receiving], timeout=timeout)
         finally:
-            receiving.cancel()
+            if receiving.cancel():
+                await asyncio.wait([receiving])  # the caller may close the loop next
         if not done:
             raise CeleryTimeoutError("The operation timed out.")
         receiving.result()
-    for failed in filter(has_failed, leaf_results(result)) if propagate else ():
+    for failed in filter(has_failed, parents + members) if propagate else ():
         failed.maybe_throw()
     return _value_of(result)
 
 
-def _is_known(result: Any) -> bool:
-    return result._cache is not None or getattr(result, "ignored", False)
+def _is_ignored(result: Any) -> bool:
+    return getattr(result, "ignored", False) and not isinstance(result, EagerResult)
 
 
-async def _receive(members: list[Any], *, until_failure: bool) -> None:
-    """Wait until the results have their final state, or until one has failed."""
+def _unfinished(results: list[Any]) -> list[Any]:
+    return [each for each in results if each._cache is None and not _is_ignored(each)]
+
+
+def _parents_of(result: Any) -> list[Any]:
+    """Return the earlier tasks whose failure `get()` raises, oldest first. A group has none."""
+    if not hasattr(result, "_cache"):
+        return []
+    return [each for step in reversed(list(result._parents())) for each in leaf_results(step)]
+
+
+async def _receive(members: list[Any], parents: list[Any], *, until_failure: bool) -> None:
+    """Wait until the members have their final state, or until a member or parent has failed."""
+    members, parents = _unfinished(members), _unfinished(parents)
     backend = members[0].backend
     if isinstance(backend, DisabledBackend):
-        backend.get_task_meta(members[0].id)  # raises Celery's explanation
+        backend.wait_for(members[0].id)  # raises Celery's explanation
     if isinstance(backend, RaftMQBackend):
-        await receive_results(backend, members, until_failure=until_failure)
-        return
-    for member in members:
-        while not await _in_thread(member.ready):  # noqa: ASYNC110  the backend cannot push
+        await receive_results(backend, members, parents, until_failure=until_failure)
+    else:
+        while True:
+            await in_thread(partial(_read_states, members + parents))
+            failed = until_failure and any(map(has_failed, members + parents))
+            if failed or not _unfinished(members):
+                break
             await asyncio.sleep(POLL_S)
-        if until_failure and has_failed(member):
-            return
+    if _unfinished(parents) and any(map(has_failed, members + parents)):
+        # The failure that caused this one is stored already, but may not have arrived yet.
+        with suppress(ResultsUnavailable):
+            await in_thread(partial(_read_states, parents))
+
+
+def _read_states(results: list[Any]) -> None:
+    for result in _unfinished(results):
+        result.ready()  # caches a final state
 
 
 def _value_of(result: Any) -> Any:
     if not hasattr(result, "_cache"):
         return [_value_of(each) for each in result.results]
+    if isinstance(result, EagerResult):
+        return result.get(propagate=False, disable_sync_subtasks=False)
     return None if result._cache is None else result._cache["result"]
-
-
-async def _in_thread(call: Callable[[], _T]) -> _T:
-    loop, context = asyncio.get_running_loop(), contextvars.copy_context()
-    return await loop.run_in_executor(_threads(), partial(context.run, call))
-
-
-@cache
-def _threads() -> ThreadPoolExecutor:
-    """Return a pool of our own, so that an outage cannot occupy the event loop's default pool."""
-    return ThreadPoolExecutor(THREADS_MAX, "raftmq-send")
 
 
 def _await_result(result: Any) -> Generator[Any, None, Any]:
@@ -133,5 +175,3 @@ def _await_result(result: Any) -> Generator[Any, None, Any]:
 
 
 ResultBase.__await__ = _await_result
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_threads.cache_clear)

@@ -7,23 +7,46 @@ no thread of its own and does not poll.
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import os
+import sys
+import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
 from celery import states
 
-from broker.client.aio import ASYNC_WAITS
 from broker.client.result_watches import Watches
-from broker.errors import RaftMQError, Refused, Unavailable
-from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results.removed_tasks import CHECK_S, RemovedTaskCheck
+from broker.errors import RaftMQError, Refused
+from kombu_transport.results.consumer import INTERVAL_S
+from kombu_transport.results.removed_tasks import RemovedTaskCheck
 from kombu_transport.results.states import StoredState, to_store_error
 
+THREADS_MAX: Final = 16
+"""Maximum number of concurrent sends, and of concurrent reads. Further ones wait for a thread."""
 SESSION_CHECK_S: Final = 5.0
 """Interval at which an idle wait checks its session, in case it missed the end of the session."""
+
+_T = TypeVar("_T")
+_pools: dict[str, ThreadPoolExecutor] = {}
+
+
+async def in_thread(call: Callable[[], _T], pool: str = "read", size: int = THREADS_MAX) -> _T:
+    """Run `call` with the caller's context variables in a named pool of `size` threads.
+
+    The loop's default pool is not used, because an outage would occupy all of its threads.
+    """
+    threads = _pools.get(pool) or _pools.setdefault(
+        pool, ThreadPoolExecutor(size, f"raftmq-{pool}")
+    )
+    run = partial(contextvars.copy_context().run, call)
+    return await asyncio.get_running_loop().run_in_executor(threads, run)
 
 
 class _Inbox:
@@ -47,43 +70,48 @@ class _Inbox:
             self._loop.call_soon_threadsafe(self.changed.set)
 
 
-async def receive_results(backend: Any, results: list[Any], *, until_failure: bool) -> None:
-    """Wait until each `AsyncResult` has cached its final state.
+async def receive_results(
+    backend: Any, results: list[Any], parents: list[Any], *, until_failure: bool
+) -> None:
+    """Wait until each `AsyncResult` in `results` has cached its final state.
 
-    With `until_failure`, return as soon as one task has failed.
+    With `until_failure`, return as soon as one of them or of `parents` has failed.
 
     Raises:
         ResultsUnavailable: The cluster stayed unreachable until the backend's retries ran out.
         BackendStoreError: The cluster rejected the subscription.
     """
     waiting: dict[str, list[Any]] = {}
-    for result in results:
+    for result in results + parents:
         waiting.setdefault(backend.get_key_for_task(result.id), []).append(result)
-    lost = 0
-    with _RemovalChecks.covering(backend, results):
+    needed = {backend.get_key_for_task(result.id) for result in results}
+    with _LoopWaits.joined(backend, results + parents) as waits:
         while True:
             try:
-                io = await ASYNC_WAITS.io_thread(backend.link.client(), None)
-                lost = 0
-                await _receive(io, waiting, until_failure)
+                await _receive(await waits.io_thread(), waiting, needed, until_failure)
                 return
-            except Unavailable as error:
-                lost += 1
-                unavailable = ResultsUnavailable(f"cannot receive results: {error}")
-                await asyncio.sleep(backend.pause_s(unavailable, lost))
             except Refused as error:
                 raise to_store_error(error) from error
+            except _SessionEnded:
+                continue
 
 
-async def _receive(io: Any, waiting: dict[str, list[Any]], until_failure: bool) -> None:
-    """Receive results in one session, and remove them from `waiting`."""
+class _SessionEnded(Exception):
+    """The wait must continue in a new session."""
+
+
+async def _receive(
+    io: Any, waiting: dict[str, list[Any]], needed: set[str], until_failure: bool
+) -> None:
+    """Receive results in one session, and remove them from `waiting` and `needed`."""
     inbox, watches, keys = _Inbox(), io.part(Watches), tuple(waiting)
     io.submit(watches.mail.add, inbox)
     io.submit(watches.add, inbox, keys)
     try:
-        while waiting:
+        while needed:
             if not inbox.events:
-                io.check()
+                if io.error is not None:
+                    raise _SessionEnded
                 timer = asyncio.get_running_loop().call_later(SESSION_CHECK_S, inbox.changed.set)
                 try:
                     await inbox.changed.wait()
@@ -94,7 +122,10 @@ async def _receive(io: Any, waiting: dict[str, list[Any]], until_failure: bool) 
             event = inbox.events.popleft()
             if isinstance(event, RaftMQError):
                 raise event
-            if _cache_if_final(waiting, *event) in states.PROPAGATE_STATES and until_failure:
+            state = _cache_if_final(waiting, *event)
+            if state in states.READY_STATES:
+                needed.discard(event[0])
+            if state in states.PROPAGATE_STATES and until_failure:
                 return
     finally:
         if io.error is None:
@@ -114,34 +145,91 @@ def _cache_if_final(waiting: dict[str, list[Any]], key: str, value: bytes) -> st
     return state
 
 
-class _RemovalChecks:
-    """Runs one `RemovedTaskCheck` for all waits of an event loop, however many there are."""
+class _RemovalCheck:
+    """One `RemovedTaskCheck` for all waits on a backend, in all event loops.
 
-    _running: Final[dict[tuple[Any, Any], _RemovalChecks]] = {}
+    It outlives the waits, so that a series of short waits detects a removed task too.
+    """
+
+    def __init__(self) -> None:
+        self.waits: dict[int, list[Any]] = {}
+        self._check = RemovedTaskCheck()
+        self._running = threading.Lock()
+
+    async def run_periodically(self, backend: Any) -> None:
+        while True:
+            if self._check.is_due:
+                await in_thread(partial(self._run, backend))
+            await asyncio.sleep(INTERVAL_S)
+
+    def _run(self, backend: Any) -> None:
+        if self._running.acquire(blocking=False):
+            try:
+                results = [result for each in list(self.waits.values()) for result in each]
+                self._check(backend, SimpleNamespace(results=results))
+            finally:
+                self._running.release()
+
+
+class _LoopWaits:
+    """The background work that all waits on one backend in one event loop share."""
 
     def __init__(self, backend: Any) -> None:
         self._backend = backend
-        self._waits: dict[int, list[Any]] = {}
-        self._task = asyncio.ensure_future(self._run())
+        self._count = 0
+        self._removals = _removal_checks.setdefault(backend, _RemovalCheck())
+        self._checking = asyncio.ensure_future(self._removals.run_periodically(backend))
+        self._opening: asyncio.Future[Any] | None = None
 
     @classmethod
     @contextmanager
-    def covering(cls, backend: Any, results: list[Any]) -> Iterator[None]:
-        """Include `results` in the checks for the duration of the block."""
-        key = (asyncio.get_running_loop(), backend.result_consumer)
-        checks = cls._running.get(key) or cls._running.setdefault(key, cls(backend))
-        checks._waits[id(results)] = results
+    def joined(cls, backend: Any, results: list[Any]) -> Iterator[_LoopWaits]:
+        """Register a wait for `results` for the duration of the block."""
+        key = (asyncio.get_running_loop(), backend)
+        waits = _loop_waits.get(key) or _loop_waits.setdefault(key, cls(backend))
+        waits._count += 1
+        waits._removals.waits[id(results)] = results
         try:
-            yield
+            yield waits
         finally:
-            del checks._waits[id(results)]
-            if not checks._waits:
-                del cls._running[key]
-                checks._task.cancel()
+            del waits._removals.waits[id(results)]
+            waits._count -= 1
+            if not waits._count:
+                _loop_waits.pop(key, None)
+                waits._checking.cancel()
+                if waits._opening is not None:
+                    waits._opening.cancel()
 
-    async def _run(self) -> None:
-        check = RemovedTaskCheck()
+    async def io_thread(self) -> Any:
+        """Return the I/O thread of an open session. All waits share one series of attempts."""
+        client = self._backend.client
+        if client.is_open:
+            with suppress(RaftMQError):
+                return client.io_thread(0)
+        if self._opening is None or self._opening.done():
+            self._opening = asyncio.ensure_future(self._open())
+        return await asyncio.shield(self._opening)
+
+    async def _open(self) -> Any:
+        lost = 0
         while True:
-            await asyncio.sleep(CHECK_S)
-            results = [result for each in self._waits.values() for result in each]
-            await asyncio.to_thread(check, self._backend, SimpleNamespace(results=results))
+            try:
+                return await in_thread(self._backend.client.io_thread)
+            except Refused:
+                raise
+            except RaftMQError as error:
+                lost += 1
+                await asyncio.sleep(self._backend.pause_s(error, lost))
+
+
+_removal_checks: WeakKeyDictionary[Any, _RemovalCheck] = WeakKeyDictionary()
+_loop_waits: dict[tuple[Any, Any], _LoopWaits] = {}
+
+
+def _after_fork() -> None:
+    for state in (_pools, _removal_checks, _loop_waits):
+        state.clear()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_after_fork)

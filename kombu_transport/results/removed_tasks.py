@@ -47,8 +47,13 @@ class RemovedTaskCheck:
         first.
         """
 
+    @property
+    def is_due(self) -> bool:
+        """Whether a call would query the broker now."""
+        return time.monotonic() >= self._due
+
     def __call__(self, backend: Any, result: Any) -> None:
-        if time.monotonic() < self._due:
+        if not self.is_due:
             return
         if not self._unchecked:
             self._unchecked.extend(dict.fromkeys(_unfinished_ids(result)))
