@@ -11,6 +11,7 @@ Before Django 6, this module requires the `django-tasks` package, which has the 
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Mapping
 from datetime import datetime, timezone
@@ -40,8 +41,10 @@ from kombu_transport.contrib.django_task_records import (
     TaskRecord,
     decode_record,
     store,
+    store_eventually,
     store_finished,
     to_aware,
+    unstored_record,
 )
 from kombu_transport.results.backend import RaftMQBackend as ResultBackend
 
@@ -104,7 +107,10 @@ class RaftMQBackend(BaseTaskBackend):
         return app
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Enqueue a task, and return once a majority of the nodes have written it to disk."""
+        """Enqueue a task, and return once a majority of the nodes have written it to disk.
+
+        In an outbox block, the task is added to the transaction, even if the cluster is down.
+        """
         self.validate_task(task)
         record = TaskRecord(
             task=task.module_path,
@@ -117,9 +123,11 @@ class RaftMQBackend(BaseTaskBackend):
             enqueued_at=django_time.now(),
         )
         id, app = uuid(), self.app
-        store(app, id, record)
-        result = result_of(id, task, record)
         is_eager = app.conf.task_always_eager
+        uses_outbox = _is_in_outbox_block() and not is_eager
+        if not uses_outbox:
+            store(app, id, record)
+        result = result_of(id, task, record)
         if is_eager:  # the task runs inside `apply_async`, so the signal must be sent first
             task_enqueued.send(type(self), task_result=result)
         default = task.queue_name == DEFAULT_TASK_QUEUE_NAME
@@ -136,6 +144,8 @@ class RaftMQBackend(BaseTaskBackend):
         )
         if is_eager:
             return self.get_result(id)
+        if uses_outbox:  # before the commit, so that a crash after it cannot lose the record
+            store_eventually(app, id, record)
         task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -147,7 +157,9 @@ class RaftMQBackend(BaseTaskBackend):
             keys[0].encode()
         except (ValueError, InvalidArgument) as error:  # empty, too long or invalid Unicode
             raise TaskResultDoesNotExist(result_id) from error
+        unstored = unstored_record(self.app, str(result_id))  # read first: it may be stored next
         data, ended = backend.mget(keys)
+        data = data or unstored
         if data is None:
             raise TaskResultDoesNotExist(result_id)
         record = decode_record(data)
@@ -155,6 +167,15 @@ class RaftMQBackend(BaseTaskBackend):
         if ended is not None:
             _apply_celery_result(result, backend.decode(ended), record)
         return result
+
+
+def _is_in_outbox_block() -> bool:
+    """Check without importing the outbox, which only the projects that use it should load."""
+    if "kombu_transport.outbox.capture" not in sys.modules:
+        return False
+    from kombu_transport.outbox.capture import current_transaction
+
+    return current_transaction() is not None
 
 
 def broker_priority(priority: int) -> int:

@@ -2,20 +2,28 @@
 
 A record stays in the result store while its task is queued or running, and then expires with the
 result.
+
+A worker marks its records as final values, which the enqueuing process never overwrites. That
+process can therefore store its record late, as it does in an outbox block during an outage.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import os
+import sys
+import threading
 import time
 from datetime import datetime
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
 from django.utils import timezone as django_time
 
-from broker.errors import RaftMQError
+from broker.errors import RaftMQError, Unavailable
+from kombu_transport.results.link import SharedClient, is_exiting
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +38,12 @@ SHORT_RUN_S: Final = 60.0
 
 The record then expires slightly before the result, but a short task saves one request.
 """
+OUTBOX_WAIT_S: Final = 0.5
+"""Seconds for which `enqueue` waits in an outbox block until its record is stored."""
+BACKLOG_BYTES_MAX: Final = 32 << 20
+"""Maximum size of the records that wait for the cluster. Further ones are left to the worker."""
+BACKLOG_BATCH_MAX: Final = 100
+BACKLOG_RETRY_S: Final = 0.25
 
 
 class TaskRecord(msgspec.Struct, kw_only=True):
@@ -64,10 +78,101 @@ def decode_record(data: bytes) -> TaskRecord:
 
 def store(app: Any, id: str, record: TaskRecord) -> None:
     """Store an unfinished task's record, with a TTL long enough for the task to wait and run."""
-    data, ttl = _encode(record), _unfinished_ttl(app)
+    data, ttl, has_started = _encode(record), _record_ttl(app, record), bool(record.worker_ids)
+    options = {"ttl": ttl, "final": has_started, "unless_final": not has_started}
+    app.backend.ensured(lambda results: results.put(KEY + id, data, **options))
+
+
+def store_eventually(app: Any, id: str, record: TaskRecord) -> None:
+    """Store a new task's record now, or in the background if the cluster is unavailable."""
+    _backlog_of(app).store(KEY + id, _encode(record), _record_ttl(app, record))
+
+
+def unstored_record(app: Any, id: str) -> bytes | None:
+    """Return a record that this process has yet to store."""
+    return _backlog_of(app).get(KEY + id)
+
+
+class _Backlog:
+    """The records of outbox tasks that are not stored yet, and the thread that stores them.
+
+    Errors are only logged, because the worker stores the record too when it starts the task.
+    """
+
+    def __init__(self, link: SharedClient) -> None:
+        self._link = link
+        self._changed = threading.Condition()
+        self._records: dict[str, tuple[bytes, float]] = {}  #: a thread runs while there are any
+        self._bytes = 0
+        self._is_stalled = False  #: a caller has timed out, so later ones do not wait
+
+    def get(self, key: str) -> bytes | None:
+        waiting = self._records.get(key)
+        return None if waiting is None else waiting[0]
+
+    def store(self, key: str, data: bytes, ttl: float) -> None:
+        """Add a record, and wait briefly until it is stored.
+
+        The caller does not use the client itself, because it could join another thread's attempt
+        to connect, which ignores the caller's timeout.
+        """
+        with self._changed:
+            if self._bytes + len(data) > BACKLOG_BYTES_MAX:
+                logger.warning("cannot store the record %s: too many wait for the cluster", key)
+                return
+            if not self._records:
+                threading.Thread(target=self._drain, name="raftmq-records", daemon=True).start()
+            self._records[key] = data, ttl
+            self._bytes += len(data)
+            if not self._is_stalled:
+                is_stored = self._changed.wait_for(lambda: key not in self._records, OUTBOX_WAIT_S)
+                self._is_stalled = not is_stored
+
+    def _drain(self) -> None:
+        batch: dict[str, tuple[bytes, float]] = {}
+        while True:
+            with self._changed:
+                for key in batch:
+                    self._bytes -= len(self._records.pop(key)[0])
+                self._is_stalled &= not batch
+                self._changed.notify_all()
+                batch = dict(islice(self._records.items(), BACKLOG_BATCH_MAX))
+            if not batch:
+                return
+            while not self._put(batch):
+                if is_exiting():
+                    return
+                time.sleep(BACKLOG_RETRY_S)
+
+    def _put(self, batch: dict[str, tuple[bytes, float]]) -> bool:
+        """Store records together. Return False if the cluster is still unavailable."""
+        try:
+            results = self._link.client().results
+            puts = [results.put_nowait(key, data, ttl=ttl) for key, (data, ttl) in batch.items()]
+            for put in puts:
+                put.wait()
+        except Unavailable:
+            return False
+        except RaftMQError as error:
+            logger.warning("cannot store the records of Django tasks: %s", error)
+        return True
+
+
+_backlogs: dict[SharedClient, _Backlog] = {}
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_backlogs.clear)  # their threads do not survive a fork
+
+
+def _backlog_of(app: Any) -> _Backlog:
+    link = app.backend.link
+    return _backlogs.get(link) or _backlogs.setdefault(link, _Backlog(link))
+
+
+def _record_ttl(app: Any, record: TaskRecord) -> float:
+    ttl = _unfinished_ttl(app)
     if ttl and (run_after := to_aware(record.run_after)) is not None:
         ttl += max(0.0, run_after.timestamp() - time.time())
-    app.backend.ensured(lambda results: results.put(KEY + id, data, ttl=ttl, unless_final=False))
+    return ttl
 
 
 def _unfinished_ttl(app: Any) -> float:
@@ -84,7 +189,8 @@ def store_finished(app: Any, id: str, record: TaskRecord, ran_s: float) -> None:
     ttl = float((backend.failure_expires if record.error_class else backend.expires) or 0)
     try:
         if record.error_class:
-            backend.client.results.put(KEY + id, _encode(record), ttl=ttl, unless_final=False)
+            data = _encode(record)
+            backend.client.results.put(KEY + id, data, ttl=ttl, final=True, unless_final=False)
         elif ttl != _unfinished_ttl(app) or ran_s > SHORT_RUN_S:
             backend.client.results.expire(KEY + id, ttl)
     except RaftMQError as error:

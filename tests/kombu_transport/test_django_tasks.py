@@ -23,12 +23,18 @@ HAS_TASKS = find_spec("django") and (find_spec("django.tasks") or find_spec("dja
 
 @pytest.mark.slow
 @pytest.mark.skipif(not HAS_TASKS, reason="Django before version 6, without django-tasks")
-def test_django_project_checks_pass(tmp_path: Path) -> None:
-    settings = f"{PROJECT.replace('/', '.')}.settings"
+@pytest.mark.parametrize("prefix", ["", "outbox_"], ids=["plain", "outbox"])
+def test_django_project_checks_pass(prefix: str, tmp_path: Path) -> None:
+    settings = f"{PROJECT.replace('/', '.')}.{prefix}settings"
+    checks = f"{PROJECT}/{prefix}checks.py"
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"{PROJECT}/checks.py"],
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", checks],
         cwd=ROOT,
-        env=python_environment(**python_path(tmp_path), DJANGO_SETTINGS_MODULE=settings),
+        env=python_environment(
+            **python_path(tmp_path),
+            DJANGO_SETTINGS_MODULE=settings,
+            PROJECT_DATABASE=str(tmp_path / "db.sqlite3"),
+        ),
         capture_output=True,
         text=True,
         timeout=240,

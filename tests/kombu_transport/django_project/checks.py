@@ -74,6 +74,7 @@ def test_successful_task_stores_return_value(worker: None) -> None:
     assert (result.attempts, result.errors) == (1, [])
     found = jobs.add.get_result(result.id)
     assert (found.return_value, found.task, found.args) == (5, jobs.add, [2])
+    assert "kombu_transport.outbox" not in sys.modules
 
 
 def test_failed_task_stores_error(worker: None) -> None:
