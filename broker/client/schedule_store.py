@@ -22,9 +22,17 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from broker.client.schedules import Entry, Record, Summary, requested_run_id
+from broker.client.schedules import (
+    ENTRY_NAME_BYTES_MAX,
+    Entry,
+    Record,
+    Summary,
+    encode_entry,
+    requested_run_id,
+)
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import Code, ContentTooLarge, DeadlineExceeded, refusal
+from broker.wire.cache import ScheduleEdit
 
 if TYPE_CHECKING:
     from broker.client import Cache, Client
@@ -191,12 +199,12 @@ class ScheduleStore:
             new = replace(
                 new, paused=old.paused, runs=old.runs, start_us=start, since_us=old.since_us
             )
-            if _canonical(new) == _canonical(old):
+            if encode_entry(new) == encode_entry(old):
                 return old
             # Changing the arguments of an overdue single run must not cancel it.
             return new if new.at_us and has_same_times else replace(new, since_us=now)
 
-        return self._update(entries, change)
+        return self._update("set", entries, change)
 
     def set_paused(self, name: str, paused: bool, *, is_in_code: bool = False) -> bool:
         """Pause or resume an entry, and return whether that changed it.
@@ -212,7 +220,7 @@ class ScheduleStore:
                 return None if old is None else entry
             return replace(entry, paused=paused, since_us=now)
 
-        return bool(self._update([name], change))
+        return bool(self._update("pause" if paused else "resume", [name], change))
 
     def request_run(self, name: str, *, is_in_code: bool = False) -> str:
         """Ask the scheduler to send an entry's task now, and return the ID that it will have."""
@@ -228,12 +236,12 @@ class ScheduleStore:
             requested_us = max(self._now_us(), max(entry.runs, default=sent_us) + 1)
             return replace(entry, runs=(*runs, requested_us))
 
-        self._update([name], change)
+        self._update("run", [name], change)
         return requested_run_id(self.application, name, requested_us)
 
     def delete(self, name: str) -> bool:
         """Delete an entry, and return whether it existed."""
-        existed = bool(self._update([name], lambda name, old: None))
+        existed = bool(self._update("delete", [name], lambda name, old: None))
         self.delete_records([name])
         return existed
 
@@ -245,18 +253,21 @@ class ScheduleStore:
         text = f"application {self.application!r} has no schedule entry {name!r}"
         raise refusal(Code.NOT_FOUND, text)
 
-    def _update(self, names: Iterable[str], change: Change) -> list[str]:
-        """Apply `change` to each entry atomically, and return the names of those that changed."""
+    def _update(self, verb: str, names: Iterable[str], change: Change) -> list[str]:
+        """Apply `change` to each entry atomically, and return the names of those that changed.
+
+        `verb` describes the change in the audit log.
+        """
         by_bucket: defaultdict[int, list[str]] = defaultdict(list)
         for name in names:
             by_bucket[bucket_of(name)].append(name)
         return [
             name
             for bucket, own in by_bucket.items()
-            for name in self._update_bucket(self._keys[bucket], own, change)
+            for name in self._update_bucket(verb, self._keys[bucket], own, change)
         ]
 
-    def _update_bucket(self, key: str, names: list[str], change: Change) -> list[str]:
+    def _update_bucket(self, verb: str, key: str, names: list[str], change: Change) -> list[str]:
         for _ in self._attempts():
             data, version = self._entries.look(key) or (None, 0)
             bucket, changed = self._bucket(key, data), []
@@ -268,12 +279,14 @@ class ScheduleStore:
                 if new is None:
                     del bucket[name]
                 else:
-                    bucket[name] = Raw(_canonical(new))
+                    bucket[name] = Raw(encode_entry(new))
             if not changed:
                 return []
             self._register()
+            edit = ScheduleEdit(verb, self.application, ", ".join(changed)[:ENTRY_NAME_BYTES_MAX])
             try:
-                if self._entries.compare_and_set(key, msgspec.json.encode(bucket), version):
+                put = self._entries.plans.put_if(key, msgspec.json.encode(bucket), version, 0, edit)
+                if self._entries.run(put, None):
                     return changed
             except ContentTooLarge as error:
                 text = f"the schedule is full; delete entries or shorten their arguments ({error})"
@@ -328,11 +341,6 @@ class ScheduleStore:
 
     def _record_key(self, name: str) -> str:
         return truncate_with_hash(f"{self._prefix}/ {name}", 512)
-
-
-def _canonical(entry: Entry) -> bytes:
-    """Encode an entry so that equal content gives equal bytes, and 1 differs from 1.0 and true."""
-    return msgspec.json.encode(entry, order="deterministic")
 
 
 def _batches(names: list[str]) -> Iterator[list[str]]:

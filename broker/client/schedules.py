@@ -70,6 +70,17 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     runs: tuple[int, ...] = ()  #: times at which manual runs were requested, ascending
 
 
+_ENTRY_DEFAULTS: Final = msgspec.structs.asdict(Entry())
+
+
+def encode_entry(entry: Entry) -> bytes:
+    """Encode an entry so that equal content gives equal bytes, and 1 differs from 1.0 and true."""
+    # `omit_defaults` is not sufficient, because it compares strings and floats by identity.
+    fields = msgspec.structs.asdict(entry)
+    given = {name: value for name, value in fields.items() if value != _ENTRY_DEFAULTS[name]}
+    return msgspec.json.encode(given, order="deterministic")
+
+
 class Summary(msgspec.Struct, frozen=True):
     """The progress of an application's scheduler through the stored entries."""
 

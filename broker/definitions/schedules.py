@@ -6,7 +6,7 @@ from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from broker.errors import ConfigError
 
@@ -42,8 +42,9 @@ class ScheduleDefinition(
 
     def has_settings_of(self, other: ScheduleDefinition) -> bool:
         """Compare everything except the pause. The arguments 1, 1.0 and true all differ."""
-        own = msgspec.json.encode(replace(self, paused=other.paused), order="deterministic")
-        return own == msgspec.json.encode(other, order="deterministic")
+        # Tuples are encoded, because `omit_defaults` compares strings and floats by identity.
+        own = msgspec.json.encode(astuple(replace(self, paused=other.paused)), order="sorted")
+        return own == msgspec.json.encode(astuple(other), order="sorted")
 
 
 def definition_of(vhost: str, application: str, name: str, entry: Entry) -> ScheduleDefinition:

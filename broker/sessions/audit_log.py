@@ -55,7 +55,11 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
 """The administrative operations, and the action name under which each is recorded."""
 
 AUDITED: Final = {**ADMIN_ACTIONS, p.DeleteResult: "forget task"}
-"""All audited operations. Result deletion is routine, so it is recorded only for the CLI."""
+"""The operations audited by type. Result deletion is routine, so only the CLI's is recorded."""
+SCHEDULE_ACTIONS: Final = {
+    verb: f"{verb} schedule entry" for verb in ("set", "pause", "resume", "run", "delete")
+}
+"""The action name for each verb of a `ScheduleEdit`. These too are recorded only for the CLI."""
 COMMAND_NAME: Final = "raftmq"
 """The client name that the `raftmq` CLI reports."""
 
@@ -85,7 +89,7 @@ class AuditLog:
         record = self._record(
             registered.user if registered is not None else "",
             self._auth.origin(local.link.identity).address if local.link is not None else "",
-            AUDITED[type(operation)],
+            AUDITED.get(type(operation)) or SCHEDULE_ACTIONS[operation.purpose.verb],
             {"vhost": local.caller.vhost, **_fields(operation)},
         )
         self.waiting.setdefault(session, {})[operation.seq] = record
@@ -94,7 +98,10 @@ class AuditLog:
         kind = type(operation)
         if kind in ADMIN_ACTIONS:
             return kind not in DRY_RUN_OPERATIONS or bool(operation.ids)
-        if kind is not p.DeleteResult or not operation.key.startswith(RESULT_KEY):
+        if kind is p.PutCached:
+            if operation.purpose is None or operation.purpose.verb not in SCHEDULE_ACTIONS:
+                return False
+        elif kind is not p.DeleteResult or not operation.key.startswith(RESULT_KEY):
             return False
         session = self._cluster.registry.get(local.caller.session)
         return session is not None and session.client.get("name") == COMMAND_NAME
@@ -108,6 +115,11 @@ class AuditLog:
             match answer:
                 case p.Confirmed(seqs=seqs):
                     outcomes = dict.fromkeys(seqs, "done")
+                case p.Replied(seq=seq, value=[False, *_]) if (
+                    seq in asked and asked[seq].did in SCHEDULE_ACTIONS.values()
+                ):
+                    del asked[seq]  # the compare-and-set failed, and the client will repeat it
+                    continue
                 case p.Replied(seq=seq, value=value):
                     outcomes = {seq: f"done: {value}" if type(value) is int else "done"}
                 case p.RefusedAnswer(seq=seq, code=code, text=text):
@@ -190,6 +202,8 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     """
     if isinstance(operation, p.DeleteResult):
         return displayable_table({"id": operation.key.removeprefix(RESULT_KEY)})
+    if isinstance(operation, p.PutCached) and operation.purpose is not None:
+        return displayable_table({"app": operation.purpose.app, "name": operation.purpose.name})
     fields: dict[str, Any] = {}
     for name in operation.__struct_fields__:
         value = getattr(operation, name)

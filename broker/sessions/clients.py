@@ -110,7 +110,7 @@ class Clients:
                 else:
                     local.repeated.add(seq)
             kind = type(operation)
-            if kind in AUDITED:
+            if kind in AUDITED or (type(operation) is p.PutCached and operation.purpose):
                 self.audit.track_operation(local, operation)
             if local.role < least[kind]:
                 self._refuse(local, operation)

@@ -389,6 +389,14 @@ class ReadCache(OnCache, frozen=True, tag=74):
     newest: bool = False
 
 
+class ScheduleEdit(NamedTuple):
+    """Describes a write that changes a stored schedule entry, for the audit log."""
+
+    verb: str  #: set, pause, resume, run or delete
+    app: str
+    name: str
+
+
 class PutCached(OnKey, frozen=True, tag=75):
     """Store a value. Reply: a `Written`."""
 
@@ -396,6 +404,7 @@ class PutCached(OnKey, frozen=True, tag=75):
     value: bytes | int
     ttl_ms: int = 0  #: 0: no expiry
     expected: int = -1  #: required current version; 0: no value; -1: any
+    purpose: ScheduleEdit | None = None  #: read only by the audit log, and not replicated
 
 
 class CachePut(ToKey, frozen=True, tag=91):

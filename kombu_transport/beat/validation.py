@@ -8,13 +8,18 @@ from datetime import datetime, timedelta
 from datetime import timezone as fixed_zone
 from typing import Any, Final
 
-import msgspec
 from celery.schedules import crontab
 from celery.schedules import schedule as interval
 from kombu.exceptions import ChannelError
 from kombu.utils import json as kombu_json
 
-from broker.client.schedules import ENTRY_BYTES_MAX, ENTRY_NAME_BYTES_MAX, OVERLAPS, Entry
+from broker.client.schedules import (
+    ENTRY_BYTES_MAX,
+    ENTRY_NAME_BYTES_MAX,
+    OVERLAPS,
+    Entry,
+    encode_entry,
+)
 from broker.errors import ConfigError
 from broker.wire.keys import KEY, key_error
 from broker.wire.task_ends import NAME_MAX
@@ -90,7 +95,7 @@ def build_entry(
         **_timing(schedule, zone),
     )
     next_time("", entry, datetime.now(fixed_zone.utc))  # raises if the cron expression is invalid
-    if (size := len(msgspec.json.encode(entry))) > ENTRY_BYTES_MAX:
+    if (size := len(encode_entry(entry))) > ENTRY_BYTES_MAX:
         raise ConfigError(
             f"the entry has {size:,} bytes, and the limit is {ENTRY_BYTES_MAX:,}: pass the task an "
             "ID instead of the data"

@@ -7,13 +7,12 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgspec
 from celery.utils.time import maybe_make_aware
 from kombu.utils.json import loads
 from msgspec.structs import replace
 
 from broker.client.schedule_store import ScheduleStore, Stored
-from broker.client.schedules import Entry
+from broker.client.schedules import Entry, encode_entry
 from broker.errors import ConfigError
 from kombu_transport.beat.due import to_us
 from kombu_transport.beat.extensions import has_django_celery_beat
@@ -127,8 +126,7 @@ def _is_imported(stored: Stored | None) -> bool:
 
 
 def _content(entry: Entry) -> bytes:
-    settings = replace(entry, start_us=0, since_us=0, runs=())
-    return msgspec.json.encode(settings, order="deterministic")
+    return encode_entry(replace(entry, start_us=0, since_us=0, runs=()))
 
 
 def _is_finished(row: Any, now: datetime) -> bool:

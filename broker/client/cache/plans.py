@@ -42,7 +42,7 @@ from broker.errors import (
     RaftMQError,
 )
 from broker.protocol import AddCached, DeleteCached, PutCached, TouchCached
-from broker.wire.cache import Written
+from broker.wire.cache import ScheduleEdit, Written
 
 ANY: Final = -NUMBER_MAX - 1
 """Expected version for an unconditional write. No key has it, and no caller can pass it."""
@@ -128,7 +128,9 @@ class CachePlans:
         many = self.put({key: value}, ttl)
         return Plan(many.asks, lambda values: many.answer(values)[0], many.edit)
 
-    def put_if(self, key: str, value: Any, version: int, ttl: float) -> Plan[bool]:
+    def put_if(
+        self, key: str, value: Any, version: int, ttl: float, purpose: ScheduleEdit | None = None
+    ) -> Plan[bool]:
         """Return the plan for writing a value only if the key is at `version`.
 
         Version 0 requires that the key does not exist. The result is True if the value was stored.
@@ -141,7 +143,8 @@ class CachePlans:
             return self._edits([(key, edit)], lambda answers: answers[0] is not None)
         if version < 0:  # negative versions exist only locally, in volatile caches
             return Plan(lambda _: (), lambda _: False)
-        return self._writes([PutCached(0, self._name, key, data, ttl_ms, version)], _is_done)
+        put = PutCached(0, self._name, key, data, ttl_ms, version, purpose)
+        return self._writes([put], _is_done)
 
     def store_computed(self, watch: ChangeWatch, value: Any, ttl: float) -> Plan[bool]:
         """Return the plan for storing a computed value, unless `watch` detected a change.

@@ -36,6 +36,14 @@ def test_invalid_schedule_is_rejected_with_its_location(change, reason):
         read(json.dumps({"schedules": [ENTRY, ENTRY | change]}), "/")
 
 
+def test_explicit_defaults_are_not_a_change():
+    explicit = ENTRY | {"timezone": "UTC", "overlap": "merge", "spread": 0.0}
+    one, other = (
+        read(json.dumps({"schedules": [each]}), "/")[0].schedules[0] for each in (ENTRY, explicit)
+    )
+    assert one.has_settings_of(other)
+
+
 @pytest.mark.slow
 def test_schedules_survive_export_and_import(tmp_path):
     def run(*words, text=None):

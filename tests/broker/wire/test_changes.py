@@ -25,8 +25,8 @@ def test_command_fields_come_from_operation_or_session(operation, command) -> No
         {*command.__struct_fields__} - {"crowded", "has_limits", "is_of_task"} - ({"by"} - mine)
     )  # added by the node
     assert wanted <= mine | given | NAMES
-    # The remaining fields only select the shard or are part of an ID or digest.
-    assert mine - wanted <= {"shard", "cache", "domain", "name"}
+    # The remaining fields select the shard, are part of an ID or digest, or are audited.
+    assert mine - wanted <= {"shard", "cache", "domain", "name", "purpose"}
 
 
 @pytest.mark.parametrize("words", [AnyOperation, AnyCommand])

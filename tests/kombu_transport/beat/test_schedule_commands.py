@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from broker.actions.tasks.list_schedules import ListOverdue, ListSchedule
@@ -18,6 +19,7 @@ from broker.client import Client
 from broker.client.schedule_store import ENTRIES_CACHE, ScheduleStore, bucket_of
 from broker.client.schedules import Entry, Record, Summary
 from broker.protocol import Content
+from broker.wire.cache import OnKey, PutCached, ScheduleEdit
 from broker.wire.unique import UNIQUE
 from tests.end_to_end.test_queue_operations import publish
 from tests.end_to_end.test_web_users import ask, basic, client_of
@@ -179,10 +181,49 @@ def test_arguments_reach_neither_monitors_nor_the_audit_log(tmp_path: Path) -> N
         assert ask(node, path, admin, "PUT", body | {"args": "[secret"})[0] == 400
         definition = ask(node, path, admin)[1]["definition"]
         assert definition["args"] == '["secret"]'
-        assert ask(node, path, admin, "PUT", definition)[0] == 200
+        assert ask(node, path, admin, "PUT", definition)[1]["done"] == 0
         assert ask(node, path, admin)[1]["definition"] == definition
         assert ask(node, path, monitor, "PUT", body)[0] == 403
         assert [ask(node, each, monitor)[0] for each in (path, "/schedule")] == [403, 403]
         assert [each["app"] for each in ask(node, "/schedule/overdue", monitor)[1]] == ["shop"]
         audit = json.dumps(ask(node, "/audit", admin)[1])
         assert audit.count("set schedule entry") == 4 and "secret" not in audit + node.log()
+
+
+def test_commands_are_audited_once_and_without_arguments(
+    single: Cluster, url: str, client: Client, tmp_path: Path
+) -> None:
+    def records() -> list[Any]:
+        found = ask(single.nodes[0], "/audit", {})[1]
+        return [each for each in found if each["what"].get("vhost") == tmp_path.name]
+
+    ScheduleStore(client, "shop").set({"of-application": HOURLY})
+    with Client(url, name="raftmq") as command:
+        cache = command.cache(ENTRIES_CACHE, serializer="bytes", capacity_bytes=0)
+        cache.put("plain", b"")
+        for key, verb, is_stored in (("plain", "set", False), ("new", "future verb", True)):
+            put = cache.plans.put_if(key, b"", 0, 0, ScheduleEdit(verb, "shop", "unrecorded"))
+            assert cache.run(put, None) is is_stored
+    run(url, "set", "a", "t", "--every", "5", "--args", '["secret"]')
+    for words in (("pause",), ("resume",), ("run",), ("delete", "--yes")):
+        run(url, *words, "a")
+    entry = {"application": "shop", "name": "b", "task": "t", "every": 5, "args": ["secret"]}
+    text = json.dumps({"schedules": [entry]})
+    done = CliRunner().invoke(cli, ["definitions", "import", "-", "--url", url], input=text)
+    assert done.exit_code == 0, done.output
+    edits = [*((verb, "a") for verb in ("set", "pause", "resume", "run", "delete")), ("set", "b")]
+    eventually(lambda: len(records()) >= len(edits), 20, "the audit records")
+    assert [(each["did"], each["what"], each["outcome"]) for each in reversed(records())] == [
+        (f"{verb} schedule entry", {"vhost": tmp_path.name, "app": "shop", "name": name}, "done")
+        for verb, name in edits
+    ]
+
+
+def test_node_without_the_purpose_field_accepts_the_write() -> None:
+    class Released(OnKey, frozen=True, tag=PutCached.__struct_config__.tag):
+        value: bytes | int
+        ttl_ms: int = 0
+        expected: int = -1
+
+    data = msgpack.encode(PutCached(1, "c", "k", b"v", 0, 7, ScheduleEdit("set", "shop", "a")))
+    assert msgpack.decode(data, type=Released) == Released(1, "c", "k", b"v", 0, 7)

@@ -7,15 +7,21 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 
-import msgspec
 import pytest
 from celery import chain
 from celery.schedules import crontab, schedule
+from msgspec.structs import replace
 
 from broker.client.schedule_store import REQUESTED_RUNS_MAX, ScheduleStore, bucket_of
-from broker.client.schedules import ENTRY_BYTES_MAX, ENTRY_NAME_BYTES_MAX
+from broker.client.schedules import (
+    ENTRY_BYTES_MAX,
+    ENTRY_NAME_BYTES_MAX,
+    encode_entry,
+    requested_run_id,
+)
 from broker.errors import ConfigError, ResourceExhausted
 from kombu_transport import schedules
+from kombu_transport.beat.due import to_us
 from kombu_transport.beat.validation import PERIOD_MAX_S, build_entry
 from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
 
@@ -78,9 +84,16 @@ def test_set_distinguishes_and_restores_the_types_of_arguments(beat):
         assert (restored, type(restored)) == (value, type(value))
 
 
+def test_explicit_defaults_are_not_a_change(beat):
+    stored = schedules(beat.app)
+    assert stored.set("a", 60, "report")
+    decoded = {"timezone": b"UTC".decode(), "overlap": b"merge".decode(), "spread": float("0")}
+    assert not stored.set("a", 60, "report", **decoded)
+
+
 def test_limits_of_an_entry_are_exact(beat):
     def sized(size):
-        empty = len(msgspec.json.encode(build_entry(60, "report", [""])))
+        empty = len(encode_entry(build_entry(60, "report", [""])))
         return beat.app.signature("report", ["x" * (size - empty)])
 
     stored, valid = schedules(beat.app), {"name": "a", "schedule": 60, "task": "report"}
@@ -102,8 +115,11 @@ def test_limits_of_an_entry_are_exact(beat):
 
 def test_manual_runs_are_limited_until_they_are_sent(beat):
     stored = schedules(beat.app)
-    stored.set("a", "@yearly", "report", overlap="allow")
-    ids = [stored.run("a").id for _ in range(REQUESTED_RUNS_MAX)]
+    waiting = tuple(range(1, REQUESTED_RUNS_MAX))
+    entry = replace(build_entry("@yearly", "report", overlap="allow"), runs=waiting)
+    with beat.client() as client:
+        ScheduleStore(client, "simulated", now_us=lambda: to_us(START)).set({"a": entry})
+    ids = [*(requested_run_id("simulated", "a", each) for each in waiting), stored.run("a").id]
     with pytest.raises(ResourceExhausted, match="start a scheduler"):
         stored.run("a")
     beat.start()
