@@ -128,7 +128,7 @@ class _OfflineConnection:
         return function
 
 
-class _RecordingProducer(Producer):  # type: ignore[misc]  # Kombu is untyped
+class _RecordingProducer(Producer):
     def maybe_declare(self, entity: Any, *args: Any, **options: Any) -> Any:
         """Note that the message is meant for a queue, even one with `no_declare`."""
         self.channel.expects_queue |= isinstance(entity, Queue)
