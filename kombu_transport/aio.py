@@ -10,7 +10,6 @@ application, because some frameworks await any awaitable that a function returns
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar
@@ -25,6 +24,7 @@ from celery.result import EagerResult, ResultBase, assert_will_not_block
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError
 from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.outbox.capture import current_transaction
 from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_results
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.results.consumer import has_failed, leaf_results
@@ -51,8 +51,7 @@ async def send(task: Any, /, **options: Any) -> Any:
         raise ConfigError(
             f"send() needs a signature such as add.s(2, 3), not {type(task).__name__}"
         )
-    outbox = sys.modules.get("kombu_transport.outbox.capture")
-    if outbox is not None and outbox.CURRENT.get() is not None:
+    if current_transaction() is not None:
         raise ConfigError(
             "send() cannot be used in an outbox block, because it runs in a thread outside the "
             "transaction; call delay() in the synchronous code that has the transaction"
