@@ -136,6 +136,28 @@ def test_new_call_runs_immediately_and_replaces_a_waiting_retry(page):
     assert runs(page) == ["postponed", "new"]
 
 
+def test_call_with_countdown_does_not_postpone_a_due_call(single, page, tmp_path):
+    due = tasks.late.apply_async((page, "v1"), queue="idle")
+    postponed = tasks.late.apply_async((page, "v2"), queue="idle", countdown=3600)
+    with worker_of(single.url, tmp_path, name="idle", queue="idle", pool="solo") as started:
+        assert values(due, postponed) == ["v2", "v2"]
+        started.kill()
+    assert runs(page) == ["v2"]
+
+
+def test_expiry_of_newest_call_revokes_older_calls_too(page):
+    start_slow_run(tasks.late, page)
+    old = tasks.late.delay(page, "old")
+    new = tasks.late.apply_async((page, "new"), expires=0.3)
+    expiry = time.time() + 0.3
+    eventually(lambda: time.time() > expiry, SOON_S, "the expiry")
+    release(page)
+    for call in (old, new):
+        with pytest.raises(TaskRevokedError, match="expired"):
+            values(call)
+    assert runs(page) == ["slow"]
+
+
 def test_merged_call_receives_result_of_autoretry(page):
     start_slow_run(tasks.early, page)
     calls = [tasks.early.delay(page, version) for version in ("old", "flaky")]
