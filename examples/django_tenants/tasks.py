@@ -5,6 +5,7 @@
     python -m examples.django_tenants.visit
 
 Acme's newsletter creates 200 tasks. Globex then sends one email, which does not wait behind them.
+Its next email comes from an async view, which awaits the result.
 
 Globex also places three orders. Each gets a receipt through the outbox, the sales total is updated
 once for all three, and the order that is rolled back sends nothing. Finally, Globex schedules a

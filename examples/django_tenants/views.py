@@ -16,6 +16,7 @@ from examples.django_tenants.tasks import (
     update_sales,
 )
 from kombu_transport import schedules
+from kombu_transport.aio import send
 
 IN_STOCK = {"tea", "coffee", "cocoa"}
 
@@ -52,7 +53,13 @@ def schedule_report(request):
     return HttpResponse(f"the next report is due at {schedule.get(name).next_run}")
 
 
+async def contact(request):
+    result = await send(send_mail.s("support"))
+    return HttpResponse(await result)
+
+
 urlpatterns = [
+    path("contact", contact),
     path("newsletter", newsletter),
     path("reset-password", reset_password),
     path("orders", place_order),

@@ -20,6 +20,7 @@ def main() -> None:
     post("acme", "/newsletter")
     time.sleep(1)
     post("globex", "/reset-password")
+    post("globex", "/contact")
     for article in ("tea", "coffee", "caviar", "cocoa"):
         post("globex", "/orders", article=article)
     post("globex", "/report", timezone="Asia/Tokyo")

@@ -277,6 +277,7 @@ def test_django_tenants_example_runs_each_feature(calm_cluster: Cluster, tmp_pat
     with worker_of(calm_cluster, tmp_path, "django_tenants", queue="tenants", **database) as worker:
         printed = run(calm_cluster, "-m", "examples.django_tenants.visit", **database)
         assert "globex: the mail is" in printed and "caviar is sold out" in printed
+        assert "globex: globex wrote to support" in printed
         assert re.search(r"due at \S+ (22:00:00\+00|07:00:00\+09):00", printed)
         eventually(lambda: "globex wrote to Ada" in worker.log(), 20, "the mail of Globex")
         eventually(lambda: "acme wrote to reader 0" in worker.log(), 20, "a mail of Acme")
