@@ -21,7 +21,8 @@ TESTS ?= tests
 LOWEST := $(VENV)/lowest
 LOWEST_TESTS := tests/kombu_transport tests/broker/cli tests/broker/http/test_app.py \
 	tests/broker/server/test_router_socket.py tests/broker/entry_points \
-	tests/broker/backup tests/broker/definitions tests/broker/system
+	tests/broker/backup tests/broker/definitions tests/broker/system \
+	tests/broker/testing/test_changing_brokers.py
 LOWEST_SLOW_TESTS := tests/kombu_transport/results/test_backend.py tests/kombu_transport/test_celery.py
 OLDEST ?= python3.10
 TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml
@@ -133,7 +134,7 @@ test: $(STAMP)
 # Those versions have wheels for Python up to 3.12.
 test-lowest: $(STAMP)
 	test -x $(LOWEST)/bin/python || $(OLDEST) -m venv $(LOWEST) 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
-	$(BIN)/python tests/support/lowest_versions.py django dogpile > $(LOWEST)/versions.txt
+	$(BIN)/python tests/support/lowest_versions.py django dogpile sqlalchemy > $(LOWEST)/versions.txt
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --editable . \
 		--no-compile --requirement $(LOWEST)/versions.txt $(TEST_TOOLS)
 	$(LOWEST)/bin/python $(PYTEST) -m "$(QUICK) and not timing" $(LOWEST_TESTS)

@@ -12,7 +12,9 @@ from unittest import mock
 from celery.contrib.testing.worker import start_worker
 from celery.utils.nodenames import anon_nodename
 from celery.worker import state
+from kombu import pools
 
+from kombu_transport.app.locks import forget_app_links
 from kombu_transport.app.settings import assign_setting
 
 VARIABLES = (
@@ -67,7 +69,7 @@ def use_test_broker(app: Any, url: str) -> Iterator[None]:
         try:
             yield
         finally:
-            app.pool.force_close_all()
+            _close_connection_pools(app)
             if app._backend_cache is not None:
                 app._backend_cache.client.close()
             _assign(app, before)
@@ -80,10 +82,22 @@ def _assign(app: Any, settings: dict[str, Any]) -> None:
         assign_setting(app.conf, name, value)
 
 
+def _close_connection_pools(app: Any) -> None:
+    """Close the pools and unregister them, or Kombu would reuse them for the same URL."""
+    app.pool.force_close_all()
+    for group, closed in (
+        (pools.connections, app.pool),
+        (pools.producers, app.amqp._producer_pool),
+    ):
+        for key in [key for key, pool in group.items() if pool is closed]:
+            group.pop(key)
+
+
 def _reset_connection_pools(app: Any) -> None:
     """Discard the application's connection pools so that it reconnects, as after a fork."""
     app._pool = None
     app.amqp._producer_pool = None
+    forget_app_links(app)
 
 
 using = use_test_broker

@@ -36,6 +36,11 @@ def get_app_link(app: Any, name: str) -> SharedClient:
     return link
 
 
+def forget_app_links(app: Any) -> None:
+    """Make the application read its broker URL again, after a test has changed the URL."""
+    _links.pop(app, None)
+
+
 def get_lock_client(app: Any) -> Client:
     """Return the client that holds the application's task locks. See `get_app_link` for errors."""
     return get_app_link(app, "locks").client()

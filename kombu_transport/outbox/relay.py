@@ -103,7 +103,7 @@ class Relay:
     """Sends the outbox rows of one application. Thread-safe."""
 
     def __init__(self, app: Any) -> None:
-        self._link = get_app_link(app, "outbox")
+        self.link = get_app_link(app, "outbox")
         self._lock = threading.Lock()
         self._opening: _Opening | None = None
         self._declared: set[bytes] = set()
@@ -169,7 +169,7 @@ class Relay:
 
     def _connect(self, deadline: _Deadline) -> Client:
         with self._lock:
-            client, opening = self._link.client(), self._opening
+            client, opening = self.link.client(), self._opening
             if opening is None or opening.client is not client or opening.has_failed:
                 opening = self._opening = _Opening(client)
         return opening.wait(deadline)
@@ -273,7 +273,10 @@ _relays: WeakKeyDictionary[Any, Relay] = WeakKeyDictionary()
 
 def relay_of(app: Any) -> Relay:
     """Return the application's relay in this process, without connecting."""
-    return _relays.get(app) or _relays.setdefault(app, Relay(app))
+    relay = _relays.get(app)
+    if relay is None or relay.link is not get_app_link(app, "outbox"):  # a test changed the broker
+        relay = _relays[app] = Relay(app)
+    return relay
 
 
 if sys.platform != "win32":
