@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final, Protocol
+from weakref import WeakKeyDictionary
 
 import msgspec
 from amqp.protocol import queue_declare_ok_t
@@ -26,12 +27,11 @@ from broker.wire.keys import KEY, key_error
 from broker.wire.task_ends import NAME_MAX, sanitize_name
 from broker.wire.unique import unique_headers_error
 from kombu_transport import options as transport_options
-from kombu_transport.app.which_broker import is_raftmq_app
+from kombu_transport.app.locks import get_app_link
 from kombu_transport.errors import refusal, translate_error
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import encode_message, to_content
 from kombu_transport.outbox.options import application_name, outbox_options
-from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import Declaration, Row, StoredMessage, now_us
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
 
@@ -85,9 +85,6 @@ def capturing_in_outbox(producer_or_acquire: Callable[..., Any], _: object) -> C
         transaction = current_transaction()
         if transaction is None or app.conf.task_always_eager:
             return producer_or_acquire(app, producer)
-        if not is_raftmq_app(app):
-            raise ConfigError("the outbox needs a raftmq:// URL as broker_url")
-        relay_of(app)  # rejects invalid connection options now, instead of after the commit
         return nullcontext(
             _RecordingProducer(RecordingChannel(app, transaction), auto_declare=False)
         )
@@ -114,6 +111,7 @@ class _OfflineConnection:
     def __init__(self, app: Any) -> None:
         self._connection = app.connection_for_write()
         self.client = self
+        self.eta_lead_ms = round(transport_options.parse(self.transport_options).eta_lead * 1000)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connection, name)
@@ -128,6 +126,15 @@ class _OfflineConnection:
         return function
 
 
+_connections: WeakKeyDictionary[Any, _OfflineConnection] = WeakKeyDictionary()
+
+
+def _offline_connection(app: Any) -> _OfflineConnection:
+    """Raises `ConfigError` if the broker is unsuitable, which must happen before the commit."""
+    get_app_link(app, "outbox")
+    return _connections.get(app) or _connections.setdefault(app, _OfflineConnection(app))
+
+
 class _RecordingProducer(Producer):
     def maybe_declare(self, entity: Any, *args: Any, **options: Any) -> Any:
         """Note that the message is meant for a queue, even one with `no_declare`."""
@@ -139,7 +146,7 @@ class RecordingChannel(StdChannel):
     """A Kombu channel that adds each message, with the declarations before it, to a transaction."""
 
     def __init__(self, app: Any, transaction: Transaction) -> None:
-        self.connection: Any = _OfflineConnection(app)
+        self.connection: Any = _offline_connection(app)
         self._app, self._transaction = app, transaction
         self._declarations: list[Declaration] = []
         self._exclusive: set[str] = set()
@@ -152,8 +159,7 @@ class RecordingChannel(StdChannel):
         self, message: Content, exchange: str = "", routing_key: str = "", **_: Any
     ) -> None:
         app, routing_key = self._app, routing_key or ""
-        lead_s = transport_options.parse(self.connection.transport_options).eta_lead
-        priority, options, payload = encode_message(message, round(lead_s * 1000))
+        priority, options, payload = encode_message(message, self.connection.eta_lead_ms)
         _validate(app, exchange, routing_key, payload)
         declarations, self._declarations = self._declarations, []
         expects_queue, self.expects_queue = self.expects_queue, False

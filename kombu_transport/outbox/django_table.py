@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence, Sized
 from functools import partial
 from typing import Any, Final
 
 from broker.errors import ConfigError
 from kombu_transport.outbox.options import SETTING, outbox_options
 from kombu_transport.outbox.relay import relay_of
-from kombu_transport.outbox.rows import BATCH_MAX, Row
+from kombu_transport.outbox.rows import BATCH_MAX, TABLE_NAME, Row
 
 DJANGO_APP: Final = "kombu_transport.outbox"
+_COLUMNS: Final = ", ".join(Row._fields)
 _UNSENT: Final = "_raftmq_unsent"
 """Attribute of a Django connection with the IDs of its transaction's rows, by application."""
 
 
 class DjangoTable:
-    """The outbox table of a Django database. The alias is explicit, so no router applies."""
+    """The outbox table of a Django database. The alias is explicit, so no router applies.
+
+    The three statements of each commit are plain SQL, because building them with the ORM would
+    take more CPU time than everything else together.
+    """
 
     def __init__(self, alias: str) -> None:
         """Raises `ConfigError` if the app is not installed or the alias is unknown."""
@@ -27,7 +32,7 @@ class DjangoTable:
         except ImportError:
             raise ConfigError("Django is not installed; pass a SQLAlchemy session") from None
         if not (apps.apps_ready and apps.is_installed(DJANGO_APP)):
-            raise ConfigError(f"add {DJANGO_APP!r} to INSTALLED_APPS, and run `manage.py migrate`")
+            raise ConfigError(f"add {DJANGO_APP!r} to INSTALLED_APPS, and run the migrations")
         if alias not in connections:
             raise ConfigError(f"DATABASES has no alias {alias!r}")
         self.alias, self.connections = alias, connections
@@ -38,16 +43,33 @@ class DjangoTable:
         return self._model.objects.using(self.alias)
 
     def by_id(self, ids: Sequence[str]) -> list[Row]:
-        return _read(self.rows.filter(id__in=ids))
+        with self.connections[self.alias].cursor() as cursor:
+            cursor.execute(
+                f"SELECT {_COLUMNS} FROM {TABLE_NAME} WHERE id IN ({_placeholders(ids)}) "
+                "ORDER BY due_us",
+                ids,
+            )
+            return _to_rows(cursor.fetchall())
+
+    def insert(self, row: Row) -> None:
+        """Insert a row in the calling thread's current transaction."""
+        values = [*row, ""]
+        with self.connections[self.alias].cursor() as cursor:
+            cursor.execute(
+                f"INSERT INTO {TABLE_NAME} ({_COLUMNS}, error) VALUES ({_placeholders(values)})",
+                values,
+            )
 
     def due(self, application: str, now_us: int) -> list[Row]:
         connection = self.connections[self.alias]
         if _commits_manually(connection):  # the sweeper's deletions would never be committed
             connection.set_autocommit(True)
-        return _read(self.rows.filter(application=application, due_us__lte=now_us))
+        due = self.rows.filter(application=application, due_us__lte=now_us).order_by("due_us")
+        return _to_rows(due.values_list(*Row._fields)[:BATCH_MAX])
 
     def delete(self, ids: Sequence[str]) -> None:
-        self.rows.filter(id__in=ids).only("id").delete()
+        with self.connections[self.alias].cursor() as cursor:
+            cursor.execute(f"DELETE FROM {TABLE_NAME} WHERE id IN ({_placeholders(ids)})", ids)
 
     def postpone(self, id: str, due_us: int, error: str) -> None:
         self.rows.filter(id=id).update(due_us=due_us, error=error)
@@ -60,8 +82,11 @@ def _commits_manually(connection: Any) -> bool:
     return not (connection.in_atomic_block or connection.get_autocommit())
 
 
-def _read(rows: Any) -> list[Row]:
-    values = rows.order_by("due_us").values_list(*Row._fields)[:BATCH_MAX]
+def _placeholders(values: Sized) -> str:
+    return ", ".join(["%s"] * len(values))
+
+
+def _to_rows(values: Iterable[Any]) -> list[Row]:
     return [Row(*each)._replace(message=bytes(each[-1])) for each in values]
 
 
@@ -79,7 +104,7 @@ class DjangoTransaction:
                 f"option of Celery's {SETTING} setting"
             )
         connection = table.connections[table.alias]
-        table.rows.bulk_create([table.rows.model(**row._asdict())])
+        table.insert(row)
         if _commits_manually(connection):  # Django has no commit hook then, so the row is swept
             return
         if not connection.run_on_commit or not hasattr(connection, _UNSENT):
