@@ -41,6 +41,8 @@ MODULES: dict[str, tuple[str, ...]] = {
     "broker.testing.pytest_plugin": ("raftmq_url", "raftmq_worker"),
     "broker.version": ("__version__",),
     "kombu_transport": (),
+    "kombu_transport.aio": (),
+    "kombu_transport.outbox": (),
     "kombu_transport.beat": ("RaftMQScheduler",),
     "kombu_transport.declaring": ("declare_queues",),
     "kombu_transport.django_cache": ("RaftMQCache",),
