@@ -50,6 +50,7 @@ class Transaction(Protocol):
 @dataclass(slots=True)
 class _Block:
     transaction: Transaction | None  #: None after the block, which a copied context can outlive
+    is_in_follow_up: bool  #: the block was entered in an errback, which Celery calls inline
 
 
 _BLOCK: ContextVar[_Block | None] = ContextVar("raftmq_outbox", default=None)
@@ -63,14 +64,16 @@ def current_transaction() -> Transaction | None:
     which would roll the row back and lose the task.
     """
     block = _BLOCK.get()
-    return None if block is None or IS_FOLLOW_UP.get() else block.transaction
+    if block is None or (IS_FOLLOW_UP.get() and not block.is_in_follow_up):
+        return None
+    return block.transaction
 
 
 @contextmanager
 def capturing(transaction: Transaction) -> Iterator[None]:
     """Add the messages that are published inside the block to `transaction`."""
     install(InstallPhase.OUTBOX)
-    block = _Block(transaction)
+    block = _Block(transaction, IS_FOLLOW_UP.get())
     token = _BLOCK.set(block)
     try:
         yield

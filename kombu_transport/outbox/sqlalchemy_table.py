@@ -114,6 +114,17 @@ class _Unsent:
             relay_of(app).send_committed(EngineTable(engine), own)
 
 
+def _is_swept(url: sql.URL, databases: list[Any]) -> bool:
+    """Return whether a database is listed. The driver and address may differ, as with a pooler."""
+    listed = (
+        each.url if isinstance(each, sql.Engine) else sql.make_url(each)
+        for each in databases
+        if isinstance(each, sql.Engine | sql.URL | str) and not is_django_alias(each)
+    )
+    kind = url.get_backend_name()
+    return any(each.get_backend_name() == kind and each.database == url.database for each in listed)
+
+
 class SessionTransaction:
     """The current transaction of a SQLAlchemy session."""
 
@@ -128,13 +139,13 @@ class SessionTransaction:
 
     def add(self, app: Any, row: Row) -> None:
         session = self._session
-        if all(map(is_django_alias, outbox_options(app).databases or ())):
+        # A session that routes reads to a replica chooses the database by the statement.
+        connection = session.connection(bind_arguments={"clause": _INSERT})
+        if not _is_swept(connection.engine.url, outbox_options(app).databases or []):
             raise ConfigError(
                 f"workers do not sweep this database; list its engine or URL in the 'databases' "
                 f"option of Celery's {SETTING} setting"
             )
-        # A session that routes reads to a replica chooses the database by the statement.
-        connection = session.connection(bind_arguments={"clause": _INSERT})
         connection.execute(_INSERT, row._asdict())
         unsent = session.info.get(_UNSENT)
         if unsent is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import math
 import os
@@ -29,6 +30,7 @@ from sqlalchemy.orm import Session
 from broker.client import Client
 from broker.errors import ConfigError
 from broker.wire.deduplication import RELEASED_IDS
+from kombu_transport.aio import send
 from kombu_transport.app.unique import unique
 from kombu_transport.outbox import capture, outbox, outbox_table, relay
 from kombu_transport.outbox.django_table import DjangoTable
@@ -37,6 +39,7 @@ from kombu_transport.outbox.rows import TABLE_NAME
 from kombu_transport.outbox.sqlalchemy_table import EngineTable
 from kombu_transport.outbox.sweeper import Sweeper
 from kombu_transport.together import publish_together
+from kombu_transport.worker.follow_ups import send_follow_up
 from tests.kombu_transport.outbox.databases import ALIASES, DATABASES
 from tests.kombu_transport.outbox.project import create_app, create_engine, engine
 from tests.support.celery_worker import Worker
@@ -535,6 +538,7 @@ class TestAnyDatabase:
             ({"raftmq_outbox": {"database": []}}, "unknown field"),
             ({"raftmq_outbox": {"databases": "default"}}, "is invalid"),
             ({"raftmq_outbox": {"databases": []}}, "do not sweep"),
+            ({"raftmq_outbox": {"databases": ["other", "sqlite:///other.db"]}}, "do not sweep"),
             ({"broker_url": "memory://"}, "needs a raftmq"),
             ({"broker_transport_options": {"connect_timeout": "soon"}}, "connect_timeout"),
         ],
@@ -545,6 +549,25 @@ class TestAnyDatabase:
         with orm.transaction(), pytest.raises(ConfigError, match=words):
             shop.echo.delay(1)
         assert rows() == []
+
+    def test_block_in_errback_follows_its_transaction(self, orm, single):
+        shop = Shop(single.url)
+
+        def errback():
+            with suppress(KeyError), orm.transaction():
+                shop.echo.delay("rolled back")
+                raise KeyError
+            with orm.transaction():
+                shop.echo.delay("committed")
+
+        send_follow_up(shop.app, errback)  # how a worker calls an errback
+        assert shop.received() == ["committed"]
+
+    def test_awaitable_send_is_rejected_in_block(self, orm, single):
+        shop = Shop(single.url)
+        with orm.transaction(), pytest.raises(ConfigError, match="outside the transaction"):
+            asyncio.run(send(shop.echo.s(1)))
+        assert shop.received() == []
 
     def test_invalid_database_is_rejected(self, single):
         for database, words in (("eu", "no alias"), (5, "must be"), ("nothing://", "cannot use")):
