@@ -73,7 +73,7 @@ def missed_deadline(app: Any, name: str, due: datetime, now: datetime) -> Firing
         name,
         late,
     )
-    return Firing(fault="beat_cron_starting_deadline was over")
+    return Firing(fault="beat_cron_starting_deadline had passed")
 
 
 class RunSender:
@@ -117,7 +117,7 @@ class RunSender:
         return Firing(fault=truncate_text(f"{type(outcome).__name__}: {outcome}", MESSAGE_MAX))
 
     def send_together(self, runs: Sequence[Run]) -> list[Firing | None] | None:
-        """Publish runs and wait for all their confirms at once. Raises like `send`.
+        """Publish runs and then wait for their confirms together. Raises like `send`.
 
         Return None if the broker did not accept every run. The caller should then `send` them
         again individually, which shows the cause and cannot create duplicates.

@@ -154,7 +154,7 @@ class SetEntry(Action, kw_only=True):
         target.check_not_in_code("changed")
         is_changed = bool(target.store.set({self.name: entry}))
         is_past = is_changed and 0 < entry.at_us / 1e6 + entry.spread < time.time()
-        note = "The time has passed, so the entry will not run." if is_past else ""
+        note = "The time has passed, so the task is sent immediately." if is_past else ""
         return target.outcome(is_changed, note=note)
 
     def report(self, client: Client, answer: ChangeView) -> Report:

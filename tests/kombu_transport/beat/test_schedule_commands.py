@@ -80,7 +80,7 @@ def test_entry_is_set_shown_paused_run_and_deleted(url: str, client: Client) -> 
         assert run_json(url, "pause", "a/b")["warnings"] == []
     finally:
         scheduler.close()
-    assert "will not run" in run(
+    assert "sent immediately" in run(
         url, "set", "x", "t", "--at", "2001-01-01T08:00Z", "--app", "other"
     )
     assert "'other', 'shop'" in run(url, "show", "a/b", fails=True)
