@@ -11,6 +11,7 @@ from celery import bootsteps
 from kombu_transport.app.which_broker import is_raftmq_app
 
 STOP_TIMEOUT_S: Final = 5.0
+DJANGO_APP: Final = "kombu_transport.outbox"
 
 
 class OutboxThread(bootsteps.StartStopStep):
@@ -24,7 +25,8 @@ class OutboxThread(bootsteps.StartStopStep):
         self._thread: threading.Thread | None = None
 
     def include_if(self, worker: Any) -> bool:
-        has_outbox = "kombu_transport.outbox.apps" in sys.modules
+        django = sys.modules.get("django.apps")
+        has_outbox = bool(django and django.apps.ready and django.apps.is_installed(DJANGO_APP))
         return (has_outbox or bool(worker.app.conf.get("raftmq_outbox"))) and is_raftmq_app(
             worker.app
         )

@@ -10,13 +10,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import psycopg
 import pytest
 
 from tests.support.cluster import eventually
 from tests.support.ports import free_port
 
 ALIASES = ("default", "other", "replica")
+psycopg = pytest.importorskip("psycopg")
+
 DATABASES = "OUTBOX_DATABASES"
 """Environment variable that passes the databases to `project.py`, as JSON."""
 
