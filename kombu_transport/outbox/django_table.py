@@ -10,8 +10,8 @@ from broker.errors import ConfigError
 from kombu_transport.outbox.options import SETTING, outbox_options
 from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import BATCH_MAX, TABLE_NAME, Row
-from kombu_transport.worker.outbox_thread import DJANGO_APP
 
+DJANGO_APP: Final = "kombu_transport.outbox"
 _COLUMNS: Final = ", ".join(Row._fields)
 _UNSENT: Final = "_raftmq_unsent"
 """Attribute of a Django connection with the IDs of its transaction's rows, by application."""

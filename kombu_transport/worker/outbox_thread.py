@@ -12,6 +12,7 @@ from kombu_transport.app.which_broker import is_raftmq_app
 
 STOP_TIMEOUT_S: Final = 5.0
 DJANGO_APP: Final = "kombu_transport.outbox"
+"""Not imported from that package, which workers without an outbox should not load."""
 
 
 class OutboxThread(bootsteps.StartStopStep):
