@@ -22,8 +22,9 @@ from uuid import UUID
 
 from broker.errors import Code
 from broker.protocol import task_key
-from broker.wire.keys import KEY
+from broker.wire.keys import KEY, key_error
 from broker.wire.plain_values import plain
+from broker.wire.unique import unique_headers_error
 from kombu_transport.errors import refusal
 
 PRIORITY_MAX = 9
@@ -81,6 +82,16 @@ def envelope_options(
             options = {}
         _deduplicate(headers, options)
     return options
+
+
+def node_headers_error(headers: dict[str, Any]) -> str:
+    """Return why a node would reject a fairness key or unique ID, or "" if it would not.
+
+    This is for messages that are stored first and published later.
+    """
+    if headers.get(KEY) is not None and (fault := key_error(headers[KEY])):
+        return f"header {KEY} {fault}"
+    return unique_headers_error(headers)
 
 
 def _as_received(value: Any) -> Any:

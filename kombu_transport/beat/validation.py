@@ -21,12 +21,10 @@ from broker.client.schedules import (
     encode_entry,
 )
 from broker.errors import ConfigError
-from broker.wire.keys import KEY, key_error
 from broker.wire.task_ends import NAME_MAX
-from broker.wire.unique import unique_headers_error
 from kombu_transport.beat.due import to_us
 from kombu_transport.beat.timing import CRON_FIELDS, EVERY_MIN_S, next_time, zone_named
-from kombu_transport.envelope import envelope_options
+from kombu_transport.envelope import envelope_options, node_headers_error
 
 PERIOD_MAX_S: Final = 10 * 366 * 86_400.0
 YEAR_MAX: Final = 3000
@@ -156,9 +154,7 @@ def _checked_options(given: Mapping[str, object]) -> dict[str, Any]:
             wanted, actual = kinds[0].__name__, type(value).__name__
             raise ConfigError(f"option {name!r} must be of type {wanted}, not {actual}")
     headers = options.get("headers", {})
-    if headers.get(KEY) is not None and (fault := key_error(headers[KEY])):
-        raise ConfigError(f"header {KEY} {fault}")
-    if fault := unique_headers_error(headers):
+    if fault := node_headers_error(headers):
         raise ConfigError(fault)
     try:
         envelope_options({}, headers, 0)

@@ -23,11 +23,10 @@ from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 from broker.client.session.checks import check_name
 from broker.errors import Code, ConfigError, RaftMQError
 from broker.protocol import Content, content_fault, headers_of
-from broker.wire.keys import KEY, key_error
 from broker.wire.task_ends import NAME_MAX, sanitize_name
-from broker.wire.unique import unique_headers_error
 from kombu_transport import options as transport_options
 from kombu_transport.app.locks import get_app_link
+from kombu_transport.envelope import node_headers_error
 from kombu_transport.errors import refusal, translate_error
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import encode_message, to_content
@@ -216,10 +215,7 @@ def _validate(app: Any, exchange: str, routing_key: str, payload: bytes) -> None
     limits = outbox_options(app)
     if fault := content_fault(payload, limits.body_bytes_max, limits.header_bytes_max):
         raise refusal(fault, Code.CONTENT_TOO_LARGE)
-    headers = headers_of(payload)
-    if headers.get(KEY) is not None and (fault := key_error(headers[KEY])):
-        raise refusal(f"header {KEY} {fault}", Code.PRECONDITION_FAILED)
-    if fault := unique_headers_error(headers):
+    if fault := node_headers_error(headers_of(payload)):
         raise refusal(fault, Code.PRECONDITION_FAILED)
     try:
         check_name("exchange", exchange)

@@ -67,7 +67,7 @@ GROUPS_MAX: Final = 64
 Beyond this limit, new causes do not record which user removed the tasks.
 """
 OWN_GROUP_MIN: Final = 2000
-"""Number of calls merged at once from which they form a group instead of being inserted singly."""
+"""Minimum size of a merge whose calls form their own group instead of being inserted singly."""
 PRUNED_PER_ENTRY_MAX: Final = 16
 """Maximum number of queues that are checked per log entry for empty finalization state."""
 HOUR_MS: Final = 3_600_000

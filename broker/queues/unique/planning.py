@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hashlib import blake2b
 from typing import Any, Final
 
 import msgspec
@@ -13,6 +12,7 @@ from broker.protocol import headers_of
 from broker.queues.keys.limited_tasks import hold_until_eta
 from broker.wire import plans
 from broker.wire import unique as wire
+from broker.wire.deduplication import id_digest
 from broker.wire.features import Feature
 from broker.wire.queues import DEATHS
 from broker.wire.task_ends import NAME_MAX
@@ -43,7 +43,7 @@ def with_unique_call(
 
 
 def _call_of(headers: dict[str, Any]) -> wire.UniqueCall:
-    digest = blake2b(headers[wire.UNIQUE].encode(), digest_size=8).digest()
+    digest = id_digest(headers[wire.UNIQUE])
     task_id = headers.get("id") if "task" in headers else None
     if type(task_id) is not str or len(task_id) > NAME_MAX:
         task_id = ""
