@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from datetime import datetime
 from functools import cache, partial
 from typing import Any, Final
 
@@ -62,6 +63,29 @@ class TrackedRequest(Request):
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.lifecycle = getattr(message, "lifecycle", None)
         super().__init__(message, *args, **kwargs)
+        if self.expires and self._is_overdue_unique_task():
+            # The queue delivered it anyway, so it runs for an older call that has not expired.
+            self.expires = self.request_dict["expires"] = None
+            self._context.update(expires=None)
+
+    # --- expiry of unique tasks -----------------------------------------------------------
+
+    def _is_overdue_unique_task(self) -> bool:
+        return (
+            self.lifecycle is not None
+            and self.message.delivery.message.is_unique
+            and "expiration" in self.message.properties  # otherwise the queue has no expiry
+            and datetime.now(self.expires.tzinfo) > self.expires
+        )
+
+    def revoked(self) -> Any:
+        """Return an expired unique task to its queue, which has the expiry of all its calls."""
+        if not (self.expires and not self._already_revoked and self._is_overdue_unique_task()):
+            return super().revoked()
+        worker_state.task_ready(self)
+        self.message.release()
+        self._already_revoked = self.acknowledged = True
+        return True
 
     # --- start of a run -------------------------------------------------------------------
 

@@ -68,7 +68,7 @@ class LimitedTaskAdjuster:
         adjusted = dict(options)
         hold_until_eta(adjusted, headers.eta, self._cluster.unix_ms)
         if any(each.rate or each.rate_per_key for each in limits):
-            _expire_in_queue(adjusted)
+            expire_in_queue(adjusted)
         return adjusted
 
     def _limits_of(self, targets: Iterable[Target]) -> list[KeyLimits]:
@@ -102,10 +102,11 @@ def hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
             options[name] = max(0, options[name] - delay_ms)
 
 
-def _expire_in_queue(options: dict[str, Any]) -> None:
+def expire_in_queue(options: dict[str, Any]) -> None:
     """Make the broker, rather than a worker, discard the task when it expires.
 
-    Delivering an expired task to a worker would use up part of the rate limit.
+    Delivering an expired task to a worker would use up part of a rate limit, or revoke the calls
+    that were merged into a unique task.
     """
     if (ttl_ms := options.pop("dead_ttl_ms", None)) is not None:
         options["ttl_ms"] = min(ttl_ms, options.get("ttl_ms", ttl_ms))

@@ -9,7 +9,7 @@ import msgspec
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.protocol import headers_of
-from broker.queues.keys.limited_tasks import hold_until_eta
+from broker.queues.keys.limited_tasks import expire_in_queue, hold_until_eta
 from broker.wire import plans
 from broker.wire import unique as wire
 from broker.wire.deduplication import id_digest
@@ -36,9 +36,14 @@ def with_unique_call(
         raise plans.OperationRefused(Code.PRECONDITION_FAILED, fault)
     if headers.get(wire.UNIQUE) is None or not cluster.use_feature(Feature.UNIQUE_TASKS):
         return options
-    logged = {**(options or {}), wire.UNIQUE_LOGGED: msgspec.to_builtins(_call_of(headers))}
+    call = _call_of(headers)
+    logged = {**(options or {}), wire.UNIQUE_LOGGED: msgspec.to_builtins(call)}
     # A call that waited for its ETA in a worker could no longer be joined.
     hold_until_eta(logged, headers.get("eta"), cluster.unix_ms)
+    if "dead_ttl_ms" in logged and call.kind is wire.CallKind.NEW:
+        # `expires` counts from the call, whereas a time to live starts after the quiet period.
+        logged["dead_ttl_ms"] = max(0, logged["dead_ttl_ms"] - call.quiet_ms)
+    expire_in_queue(logged)
     return logged
 
 
