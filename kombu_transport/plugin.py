@@ -516,6 +516,7 @@ def _arguments(message: MessageView) -> str:
     if "argsrepr" not in headers:
         return message.body[:40]
     shown = f"{headers['argsrepr']} {headers.get('kwargsrepr', '')}".removesuffix(" {}")
+    shown = message.newest_arguments or shown
     return shown if len(shown) <= 60 else f"{shown[:57]}..."
 
 

@@ -23,7 +23,10 @@ MESSAGES: Final[Columns] = {
     "BYTES": lambda message: message.bytes,
 }
 """The columns of a message table. NOTE comes early so that it is visible in a narrow terminal."""
-PEEKED: Final[Columns] = {**MESSAGES, "BODY": lambda message: _short(message.body)}
+PEEKED: Final[Columns] = {
+    **MESSAGES,
+    "BODY": lambda message: _short(printable(message.newest_arguments) or message.body),
+}
 
 
 def message_text(message: MessageView) -> str:
@@ -47,6 +50,7 @@ def message_text(message: MessageView) -> str:
         ("bytes", message.bytes),
         ("due", HELD_TEXT if message.held else _time(message.due_ms)),
         ("calls", message.calls if message.calls > 1 else None),
+        ("newest arguments", message.newest_arguments or None),
         ("expires", _time(message.expires_ms)),
         ("consumer", held_by),
         ("fencing token", message.token if message.holder is not None else None),

@@ -37,6 +37,7 @@ const wordOf = (state) => (STATES.find(([id]) => id === state)?.[1] ?? state).to
 
 /** Return the arguments of a task message, or the body of any other message. */
 export function contentOf(message) {
+  if (message.newest_arguments) return message.newest_arguments;
   const { argsrepr, kwargsrepr } = message.headers ?? {};
   if (typeof argsrepr !== "string") return message.body;
   const kwargs = typeof kwargsrepr === "string" && kwargsrepr !== "{}" ? ` ${kwargsrepr}` : "";

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from heapq import nsmallest
-from typing import TypeAlias
+from itertools import islice
+from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
@@ -17,6 +18,8 @@ from broker.queues.waiting import PRIORITY_MASK, SINCE_SHIFT
 from broker.wire.queues import Ending, MessageState, QueueTally, Seen
 from broker.wire.settings import PRIORITY_MAX
 from broker.wire.unique import HELD_MS
+
+CALL_IDS_MAX: Final = 100
 
 Cursor: TypeAlias = "tuple[int, ...] | None"
 """The cursor at which the previous page ended, or None for the first page; see `browse`."""
@@ -59,9 +62,10 @@ def describe_message(queue: Queue, id: int) -> Seen | None:
     if not isinstance(queue, UniqueQueue) or (copy := queue.calls.copy_of(id)) is None:
         return _describe(queue, id)
     hash, anchor = copy
-    seen, calls = _describe(queue, anchor), len(queue.calls.copies.get(hash, ())) or 1
+    seen, calls = _describe(queue, anchor), queue.calls.copies.get(hash, {})
     assert seen is not None
-    return replace(seen, id=id, calls=calls, held=seen.due_ms == HELD_MS)
+    ids = tuple(islice(reversed(calls), CALL_IDS_MAX))
+    return replace(seen, id=id, calls=len(calls) or 1, held=seen.due_ms == HELD_MS, call_ids=ids)
 
 
 def _describe(queue: Queue, id: int) -> Seen | None:

@@ -172,6 +172,7 @@ class QueueViews:
             deaths=deaths,
             timeline=[],
             running=seen.consumer == WORKER_ID,
+            newest_arguments=_newest_arguments(view, seen),
         )
         return timeline_of(shown, command.options or {}, self._cluster.unix_ms)
 
@@ -273,6 +274,15 @@ def _content(payload: bytes) -> Content:
         return decode_content(payload)
     except ProtocolError:
         return Content({}, {}, payload)
+
+
+def _newest_arguments(view: View, seen: wire.Seen) -> str:
+    """Return the arguments of the newest of a unique task's calls, as its caller described them."""
+    if not seen.call_ids:
+        return ""
+    headers = _content(view.message(seen.call_ids[0]).payload).headers
+    args, kwargs = (_text(headers.get(name)) for name in ("argsrepr", "kwargsrepr"))
+    return f"{args} {kwargs}".removesuffix(" {}").strip()
 
 
 def _deaths(content: Content, command: Enqueue, room: _CharacterBudget) -> list[dict[str, Any]]:

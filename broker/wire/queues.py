@@ -645,6 +645,7 @@ class Seen(msgspec.Struct, frozen=True, array_like=True):
     lost: bool = False  #: its worker was lost, and it is waiting for a consumer to finalize it
     calls: int = 1  #: see `MessageView`
     held: bool = False
+    call_ids: tuple[int, ...] = ()
 
     @property
     def cursor(self) -> tuple[int, ...]:
@@ -743,6 +744,8 @@ class MessageView(msgspec.Struct, frozen=True, kw_only=True):
     lost: bool = False  #: the worker was lost; the next worker finalizes the task
     calls: int = 1  #: waiting calls of this unique task; only the newest call will run
     held: bool = False  #: a unique task that waits for its previous run; `due_ms` is a placeholder
+    call_ids: tuple[int, ...] = ()  #: message IDs of up to 100 of several `calls`, newest first
+    newest_arguments: str = ""  #: with several `calls`: the arguments that the run will have
 
 
 class PageView(msgspec.Struct, frozen=True, kw_only=True):

@@ -145,17 +145,44 @@ def test_call_with_countdown_does_not_postpone_a_due_call(single, page, tmp_path
     assert runs(page) == ["v2"]
 
 
-def test_expiry_of_newest_call_revokes_older_calls_too(page):
-    start_slow_run(tasks.late, page)
-    old = tasks.late.delay(page, "old")
-    new = tasks.late.apply_async((page, "new"), expires=0.3)
-    expiry = time.time() + 0.3
+def call_and_await_expiry(page, version, **options):
+    result = tasks.late.apply_async((page, version), expires=1, **options)
+    expiry = time.time() + 1.2
     eventually(lambda: time.time() > expiry, SOON_S, "the expiry")
+    return result
+
+
+def test_expired_call_runs_for_an_older_call_that_has_not_expired(page):
+    start_slow_run(tasks.late, page)
+    old, new = tasks.late.delay(page, "old"), call_and_await_expiry(page, "new")
     release(page)
-    for call in (old, new):
+    assert values(old, new) == ["new", "new"]
+
+
+def test_calls_are_revoked_once_all_have_expired(page):
+    start_slow_run(tasks.late, page)
+    calls = [tasks.late.apply_async((page, "old"), expires=1), call_and_await_expiry(page, "new")]
+    release(page)
+    for call in calls:
         with pytest.raises(TaskRevokedError, match="expired"):
             values(call)
     assert runs(page) == ["slow"]
+
+
+def test_expiry_in_prefetch_buffer_considers_all_calls(single, client, page, tmp_path):
+    queue = {"queue": "prefetched"}
+    with worker_of(single.url, tmp_path, name="busy", concurrency=1, **queue) as busy:
+        start_slow_run(tasks.late, page, **queue)
+        old = tasks.late.apply_async((f"{page}-a", "old"), countdown=3600, **queue)
+        new = tasks.late.apply_async((f"{page}-a", "new"), expires=1, **queue)
+        alone = call_and_await_expiry(f"{page}-b", "alone", **queue)
+        assert len(client.browse("prefetched", "checked_out").messages) == 3
+        release(page)
+        assert values(old, new) == ["new", "new"]
+        with pytest.raises(TaskRevokedError, match="expired"):
+            values(alone)
+        busy.kill()
+    assert (runs(f"{page}-a"), runs(f"{page}-b")) == (["new"], [])
 
 
 def test_merged_call_receives_result_of_autoretry(page):
@@ -280,6 +307,9 @@ def test_held_calls_are_displayed_without_placeholder_date(single, page, client,
     (message,) = client.browse("celery", "scheduled").messages
     listing = raftmq("queue", "browse", "celery", "--state", "scheduled")
     assert f"{HELD_TEXT}; 2 calls" in listing
+    assert (message.task_id, message.newest_arguments) == (calls.results[0].id, repr((page, "b")))
+    parts = json.loads(single.nodes[0].http(f"/tasks/{calls.id}/story")[1])["group"]["parts"]
+    assert all(each.id in json.dumps(parts) for each in calls.results)
     texts = [listing, raftmq("message", "show", "celery", message.id)]
     texts += [raftmq("task", "show", each.id) for each in calls.results]
     texts.append(json.loads(single.nodes[0].http(f"/tasks/{calls.id}/story")[1])["sentence"])

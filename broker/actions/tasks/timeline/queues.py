@@ -149,7 +149,7 @@ class QueueReader:
         with suppress(NotFound):  # the queue was deleted concurrently
             while True:
                 page = self._client.browse(queue, state, after, PAGE, preview=preview)
-                yield page.messages, page.next is None
+                yield self._with_joined_calls(page.messages, preview), page.next is None
                 if (after := page.next) is None:
                     return
                 if state == "ready" and page.messages:
@@ -158,6 +158,14 @@ class QueueReader:
                         after = last.priority, _ID_MAX
                     elif last.published_ms < window.since_ms:
                         after = last.priority, self._last_before(last, window.since_ms)
+
+    def _with_joined_calls(self, messages: list[MessageView], preview: int) -> list[MessageView]:
+        """Add the calls that have joined a waiting unique task, which a listing omits."""
+        ids = [id for each in messages for id in each.call_ids if id != each.id][:PAGE]
+        if not ids:
+            return messages
+        joined = self._client.browse(messages[0].queue, ids=ids, limit=PAGE, preview=preview)
+        return messages + joined.messages
 
     def _last_before(self, known: MessageView, since_ms: int) -> int:
         """Return the ID of the last ready message published before `since_ms`.
