@@ -605,3 +605,33 @@ def test_worker_sends_tasks_committed_during_outage(single, tmp_path, monkeypatc
         eventually(lambda: not rows(), 30, "the rows to be deleted")
         assert worker.stop() == 0
         assert worker.log().count("Task echo[") == 2 * 11  # received, and succeeded
+
+
+@pytest.mark.skipif("OUTBOX_OUTAGE_S" not in os.environ, reason="part of the long suite")
+def test_running_worker_sends_every_task_after_long_downtime(single, tmp_path, monkeypatch):
+    monkeypatch.undo()  # use the real timeouts
+    shop, results, slowest = Shop(single.url, result_backend=single.url), [], 0.0
+    with Worker(
+        single.url,
+        tmp_path,
+        pool=os.environ["OUTBOX_POOL"],
+        queue=shop.queue,
+        application="tests.kombu_transport.outbox.project",
+        environment={DATABASES: os.environ[DATABASES]},
+    ) as worker:
+        eventually(lambda: "sends the remaining rows" in worker.log(), 30, "the election")
+        assert shop.echo.delay_on_commit("before").get(30) == "before"
+        single.kill("n1")
+        end = time.monotonic() + float(os.environ["OUTBOX_OUTAGE_S"])
+        while (began := time.monotonic()) < end:
+            with (DjangoOrm, SqlAlchemyOrm)[len(results) % 2]().transaction():
+                results.append(shop.echo.delay(len(results)))
+            slowest = max(slowest, time.monotonic() - began)
+            time.sleep(0.5)  # the rate of requests
+        assert len(rows()) == len(results) and slowest < 2 * relay.COMMIT_TIMEOUT_S
+        single.restart("n1")
+        single.wait_ready()
+        assert [each.get(120) for each in results] == list(range(len(results)))
+        eventually(lambda: not rows(), 30, "the rows to be deleted")
+        assert worker.stop() == 0
+        assert worker.log().count(" succeeded in ") == 1 + len(results)

@@ -73,3 +73,9 @@ def test_outbox_passes_checks(run_checks, kind):
 @pytest.mark.parametrize("transactions", long_cases([10_000]))
 def test_outbox_survives_many_transactions_and_outage(run_checks, transactions):
     run_checks("third or outage", 1500, OUTBOX_TRANSACTIONS=str(transactions))
+
+
+@pytest.mark.parametrize("seconds", long_cases([600]))
+@pytest.mark.parametrize("kind", ["postgresql"])
+def test_outbox_survives_long_downtime(run_checks, seconds):
+    run_checks("downtime", seconds + 300, OUTBOX_OUTAGE_S=str(seconds))
