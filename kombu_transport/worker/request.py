@@ -10,6 +10,7 @@ redelivered instead. In every pool, Celery calls request methods in the worker's
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable
 from datetime import datetime
 from functools import cache, partial
@@ -44,6 +45,8 @@ logger = logging.getLogger(__name__)
 _REVOCATIONS: Final = {"expired": Reason.EXPIRED, "terminated": Reason.TERMINATED}
 """Finalization reasons, keyed by the string that Celery passes to `_announce_revoked`."""
 _NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
+_returned: Final[deque[tuple[str, object]]] = deque(maxlen=10_000)
+"""Task ID and run ID of the overdue unique tasks that were last returned to their queues."""
 
 
 class TrackedRequest(Request):
@@ -63,8 +66,10 @@ class TrackedRequest(Request):
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.lifecycle = getattr(message, "lifecycle", None)
         super().__init__(message, *args, **kwargs)
-        if self.expires and self._is_overdue_unique_task():
-            # The queue delivered it anyway, so it runs for an older call that has not expired.
+        if self._is_overdue_unique_task() and (self.id, message.run_id) in _returned:
+            # The queue delivered it again, so it runs for an older call that has not expired. A
+            # first delivery proves nothing: it may have waited in the prefetch buffer, and an idle
+            # consumer receives even a message with no time to live left.
             self.expires = self.request_dict["expires"] = None
             self._context.update(expires=None)
 
@@ -72,7 +77,8 @@ class TrackedRequest(Request):
 
     def _is_overdue_unique_task(self) -> bool:
         return (
-            self.lifecycle is not None
+            self.expires is not None
+            and self.lifecycle is not None
             and self.message.delivery.message.is_unique
             and "expiration" in self.message.properties  # otherwise the queue has no expiry
             and datetime.now(self.expires.tzinfo) > self.expires
@@ -80,8 +86,9 @@ class TrackedRequest(Request):
 
     def revoked(self) -> Any:
         """Return an expired unique task to its queue, which has the expiry of all its calls."""
-        if not (self.expires and not self._already_revoked and self._is_overdue_unique_task()):
+        if self._already_revoked or not self._is_overdue_unique_task():
             return super().revoked()
+        _returned.append((self.id, self.message.run_id))
         worker_state.task_ready(self)
         self.message.release()
         self._already_revoked = self.acknowledged = True

@@ -19,7 +19,7 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client, TaskFilter
 from broker.testing.celery_worker import use_test_broker
-from broker.wire.unique import HELD_TEXT, UNIQUE
+from broker.wire.unique import HELD_TEXT, QUIET, UNIQUE
 from kombu_transport import task_state
 from kombu_transport.app.locks import get_lock_client
 from kombu_transport.app.singleton import key_of
@@ -169,20 +169,36 @@ def test_calls_are_revoked_once_all_have_expired(page):
     assert runs(page) == ["slow"]
 
 
-def test_expiry_in_prefetch_buffer_considers_all_calls(single, client, page, tmp_path):
-    queue = {"queue": "prefetched"}
-    with worker_of(single.url, tmp_path, name="busy", concurrency=1, **queue) as busy:
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_expiry_in_prefetch_buffer_considers_all_calls(single, client, page, tmp_path, pool):
+    queue = {"queue": f"prefetched-{pool}"}
+    with worker_of(single.url, tmp_path, name=pool, pool=pool, concurrency=1, **queue) as busy:
         start_slow_run(tasks.late, page, **queue)
         old = tasks.late.apply_async((f"{page}-a", "old"), countdown=3600, **queue)
         new = tasks.late.apply_async((f"{page}-a", "new"), expires=1, **queue)
         alone = call_and_await_expiry(f"{page}-b", "alone", **queue)
-        assert len(client.browse("prefetched", "checked_out").messages) == 3
+        assert len(client.browse(queue["queue"], "checked_out").messages) == 3
         release(page)
         assert values(old, new) == ["new", "new"]
         with pytest.raises(TaskRevokedError, match="expired"):
             values(alone)
         busy.kill()
     assert (runs(f"{page}-a"), runs(f"{page}-b")) == (["new"], [])
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"expires": -1},
+        {"expires": 0.05, "countdown": 0.2},
+        {"expires": 0.05, "headers": {QUIET: 200}},
+    ],
+    ids=["past", "countdown", "quiet"],
+)
+def test_call_that_expires_before_it_is_due_is_revoked_by_idle_worker(page, options):
+    with pytest.raises(TaskRevokedError, match="expired"):
+        values(tasks.early.apply_async((page, "new"), **options))
+    assert runs(page) == []
 
 
 def test_merged_call_receives_result_of_autoretry(page):
