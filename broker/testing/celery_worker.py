@@ -14,6 +14,7 @@ from celery.utils.nodenames import anon_nodename
 from celery.worker import state
 from kombu import pools
 
+from kombu_transport.app.cache import reset_app_caches
 from kombu_transport.app.locks import forget_app_links
 from kombu_transport.app.settings import assign_setting
 
@@ -98,6 +99,7 @@ def _reset_connection_pools(app: Any) -> None:
     app._pool = None
     app.amqp._producer_pool = None
     forget_app_links(app)
+    reset_app_caches(app)
 
 
 using = use_test_broker

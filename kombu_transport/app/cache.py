@@ -44,15 +44,25 @@ def app_cache(app: Any, name: str, **options: Any) -> Cache:
     said = CacheOptions(name=name, **options)
     cache = _caches.get((app, said))
     if cache is None:
-        settings = asdict(said)
-        fallback = settings.pop("fallback")
-        made = Cache(
-            once(lambda: _cache_client(app, said)),
-            checked_options(**settings),
-            fallback=fallback,
-            timeout=None,
-        )
-        cache = _caches.setdefault((app, said), made)
+        cache = _caches.setdefault((app, said), _initialize(Cache.__new__(Cache), app, said))
+    return cache
+
+
+def reset_app_caches(app: Any) -> None:
+    """Make the application's caches read its broker URL again, after a test has changed the URL.
+
+    They are reset in place, with their local copies, because modules keep references to them.
+    """
+    for (owner, options), cache in list(_caches.items()):
+        if owner is app:
+            _initialize(cache, app, options)
+
+
+def _initialize(cache: Cache, app: Any, options: CacheOptions) -> Cache:
+    settings = asdict(options)
+    fallback = settings.pop("fallback")
+    client = once(lambda: _cache_client(app, options))
+    Cache.__init__(cache, client, checked_options(**settings), fallback=fallback, timeout=None)
     return cache
 
 

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from broker.client import Client
 from broker.testing.celery_worker import use_test_broker
-from kombu_transport import schedules
+from kombu_transport import app_cache, schedules
 from kombu_transport.outbox import outbox, outbox_table
 
 
@@ -38,3 +38,12 @@ def test_same_test_broker_can_be_used_twice(raftmq_url):
         with use_test_broker(app, raftmq_url):
             app.send_task("shop.ship")
     assert queued(raftmq_url) == 2
+
+
+def test_app_cache_follows_the_current_test_broker(raftmq_url):
+    app = Celery("shop", set_as_current=False)
+    prices = app_cache(app, "prices")
+    for price, url in enumerate([raftmq_url, f"{raftmq_url}-{uuid.uuid4().hex}"]):
+        with use_test_broker(app, url), Client(url) as client:
+            assert prices.get_or_compute("tea", lambda price=price: price) == price
+            assert prices.get("tea") == client.cache("prices").get("tea") == price
