@@ -72,8 +72,8 @@ class _Deadline:
 class _Opening:
     """Opens a client's session in the background.
 
-    `Client.open` can outlast its timeout when it joins another thread's attempt. It also gives up
-    at the timeout, so commits would never connect if resolving a name took more than a second.
+    `Client.open` gives up at its timeout, so commits would never connect if resolving a name took
+    more than a second.
     """
 
     def __init__(self, client: Client) -> None:

@@ -17,6 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 import zmq
@@ -236,6 +237,8 @@ class Session:
         ends, left_s = time.monotonic() + seconds, seconds
         while True:
             io, given_s = self._get_or_start_thread(left_s)
+            if given_s > left_s:
+                self._join_longer_attempt(io, left_s)
             try:
                 self._await_opening(io)
                 return io
@@ -265,6 +268,16 @@ class Session:
                 io = self._io = self._new_io_thread(connect_s)
                 self._connect_s = connect_s
             return io, self._connect_s
+
+    def _join_longer_attempt(self, io: IoThread, seconds: float) -> None:
+        """Wait for another thread's attempt to end. A timeout leaves that attempt running."""
+        if io.error is None:
+            with suppress(RaftMQError):  # `_await_opening` handles a failed attempt
+                io.wait(io.opened, seconds)
+        if io.error is None and not io.opened.done:
+            nodes, reason = ", ".join(self.address.nodes), io.unavailable_reason
+            text = f"could not connect to any of {nodes} within {seconds:.3g} s"
+            raise ConnectFailed(f"{text}: {reason}" if reason else text)
 
     def _await_opening(self, io: IoThread) -> None:
         try:

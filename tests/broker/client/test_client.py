@@ -270,6 +270,16 @@ def test_short_connect_timeout_does_not_fail_other_threads(node: Loopback) -> No
         assert client.is_open and isinstance(hasty.error, ConnectFailed)
 
 
+def test_open_keeps_its_timeout_when_it_joins_a_longer_attempt() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        client = Client(f"raftmq://127.0.0.1:{silent.getsockname()[1]}", connect_timeout=SECONDS)
+        patient, _ = client._get_or_start_thread(SECONDS)
+        with pytest.raises(ConnectFailed, match="could not connect"):
+            client.open(0.05)
+        assert not patient.opened.done and patient.error is None
+        client.collect()
+
+
 @pytest.mark.timing
 def test_dead_node_barely_delays_connection(node: Loopback) -> None:
     with Loopback() as gone:
