@@ -60,6 +60,8 @@ class TrackedRequest(Request):
     is_readable = True  #: false if the worker cannot decode the arguments and callbacks
     _is_dispatched = False  #: stays false under a custom strategy that bypasses the pool
     _is_interrupted = False  #: Celery has asked the pool to kill the run
+    expires: Any
+    _already_revoked: bool
     _failure: BaseException | None = None
     signum: Any = None  #: the signal that terminated the run
 
