@@ -62,10 +62,15 @@ class DjangoTable:
 
     def due(self, application: str, now_us: int) -> list[Row]:
         connection = self.connections[self.alias]
+        _bypass_pool(connection)
         if _commits_manually(connection):  # the sweeper's deletions would never be committed
             connection.set_autocommit(True)
         due = self.rows.filter(application=application, due_us__lte=now_us).order_by("due_us")
         return _to_rows(due.values_list(*Row._fields)[:BATCH_MAX])
+
+    def applications(self, due_before_us: int) -> list[str]:
+        old = self.rows.filter(due_us__lt=due_before_us)
+        return list(old.values_list("application", flat=True).distinct())
 
     def delete(self, ids: Sequence[str]) -> None:
         with self.connections[self.alias].cursor() as cursor:
@@ -76,6 +81,18 @@ class DjangoTable:
 
     def close(self) -> None:
         self.connections[self.alias].close()
+
+
+def _bypass_pool(connection: Any) -> None:
+    """Make the sweeper's thread connect directly instead of through Django's connection pool.
+
+    The pool belongs to the process. If the sweeper opened it, the pool processes that the worker
+    forks later would inherit its connections, and use the same sockets as each other.
+    """
+    settings = connection.settings_dict
+    if settings["OPTIONS"].get("pool") and connection.connection is None:
+        options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
+        connection.settings_dict = {**settings, "OPTIONS": options}
 
 
 def _commits_manually(connection: Any) -> bool:

@@ -54,6 +54,9 @@ class Table(Protocol):
     def due(self, application: str, now_us: int) -> list[Row]:
         """Return the oldest due rows, at most `BATCH_MAX`."""
 
+    def applications(self, due_before_us: int) -> list[str]:
+        """Return the applications that have a row that was due before the given time."""
+
     def delete(self, ids: Sequence[str]) -> None: ...
 
     def postpone(self, id: str, due_us: int, error: str) -> None:

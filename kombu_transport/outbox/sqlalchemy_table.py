@@ -75,6 +75,11 @@ class EngineTable:
     def due(self, application: str, now_us: int) -> list[Row]:
         return self._read((_TABLE.c.application == application) & (_TABLE.c.due_us <= now_us))
 
+    def applications(self, due_before_us: int) -> list[str]:
+        query = sql.select(_TABLE.c.application).where(_TABLE.c.due_us < due_before_us).distinct()
+        with self._engine.connect() as connection:
+            return list(connection.scalars(query))
+
     def _read(self, condition: sql.ColumnElement[bool]) -> list[Row]:
         columns = [_TABLE.c[name] for name in Row._fields]
         query = sql.select(*columns).where(condition).order_by(_TABLE.c.due_us).limit(BATCH_MAX)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from contextlib import suppress
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from broker.errors import LockTimeout, RaftMQError
 from kombu_transport.app.locks import get_app_link
 from kombu_transport.outbox.options import application_name, is_django_alias, outbox_options
 from kombu_transport.outbox.relay import relay_of
-from kombu_transport.outbox.rows import Table
+from kombu_transport.outbox.rows import Table, now_us
 
 logger = logging.getLogger(__name__)
 
@@ -25,6 +26,10 @@ DOMAIN: Final = "celery-outbox"
 INTERVAL_S: Final = 1.0
 ERROR_PAUSE_S: Final = 5.0
 CAMPAIGN_S: Final = 60.0
+UNSWEPT_AGE_S: Final = 300
+"""Age at which a row of another application suggests that no worker has that application's name."""
+UNSWEPT_INTERVAL_S: Final = 60.0
+"""Time between two searches for such rows, each of which scans the table."""
 
 
 def tables_of(app: Any) -> dict[str, Table]:
@@ -53,6 +58,8 @@ class Sweeper:
         self._client: Client | None = None
         self._stopping = threading.Event()
         self._errors: dict[str, str] = {}  #: the last logged error of each table
+        self._unswept: dict[str, set[str]] = {}  #: the reported applications of each table
+        self._next_search: dict[str, float] = {}
 
     def run(self) -> None:
         """Sweep until `stop` is called."""
@@ -92,7 +99,10 @@ class Sweeper:
         has_more = False
         for name, table in self._tables.items():
             try:
-                has_more |= relay_of(self._app).sweep(table, self._name)
+                if relay_of(self._app).sweep(table, self._name):
+                    has_more = True
+                else:
+                    self._report_unswept(name, table)
                 self._errors.pop(name, None)
             except Exception as error:  # noqa: BLE001  from any driver; the next sweep retries
                 if self._errors.get(name) != str(error):
@@ -101,6 +111,20 @@ class Sweeper:
                 with suppress(Exception):
                     table.close()
         return has_more
+
+    def _report_unswept(self, name: str, table: Table) -> None:
+        """Log a warning for each other application whose rows have started to remain unsent."""
+        if time.monotonic() < self._next_search.get(name, 0.0):
+            return
+        self._next_search[name] = time.monotonic() + UNSWEPT_INTERVAL_S
+        found = set(table.applications(now_us() - UNSWEPT_AGE_S * 1_000_000)) - {self._name}
+        for application in sorted(found - self._unswept.get(name, set())):
+            logger.warning(
+                "outbox: database %s has rows of the application %r that are over %d s old. This "
+                "worker sends only those of %r; run a worker whose Celery application is named %r",
+                *(name, application, UNSWEPT_AGE_S, self._name, application),
+            )
+        self._unswept[name] = found
 
     def _close_tables(self) -> None:
         for table in self._tables.values():

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import datetime
 
+import psutil
 import pytest
 import sqlalchemy as sql
 from celery import chord, group
@@ -35,7 +36,7 @@ from kombu_transport.app.unique import unique
 from kombu_transport.outbox import capture, outbox, outbox_table, relay
 from kombu_transport.outbox.django_table import DjangoTable
 from kombu_transport.outbox.relay import relay_of
-from kombu_transport.outbox.rows import TABLE_NAME
+from kombu_transport.outbox.rows import TABLE_NAME, Row
 from kombu_transport.outbox.sqlalchemy_table import EngineTable
 from kombu_transport.outbox.sweeper import Sweeper
 from kombu_transport.together import publish_together
@@ -325,6 +326,42 @@ def test_rejected_row_is_named_and_does_not_block_others(orm, shop, caplog):
     (row,) = rows()
     assert shop.received() == [1, 3] and "missing" in row.error
     assert caplog.text.count(f"row {row.id} with task echo[{rejected.id}] was rejected") == 1
+
+
+@pytest.mark.parametrize("alias", ["default", "other"], ids=["django", "sqlalchemy"])
+def test_old_rows_of_another_application_are_reported_once(shop, alias, caplog, monkeypatch):
+    monkeypatch.setattr("kombu_transport.outbox.sweeper.UNSWEPT_INTERVAL_S", 0)
+    table, sweeper = DjangoTable(alias), Sweeper(shop.app)
+    for name, due_us in (("web", 0), ("web", 1), ("recent", relay.now_us())):
+        table.insert(Row(uuid.uuid4().hex, name, due_us, "", b""))
+    sweeper.sweep()
+    sweeper.sweep()
+    (warning,) = caplog.messages
+    assert "application 'web'" in warning and "'shop'" in warning and len(rows()) == 3
+
+
+@pytest.mark.skipif(IS_SQLITE, reason="only PostgreSQL has a connection pool")
+def test_child_forked_during_sweeps_has_its_own_pooled_connections(shop, monkeypatch):
+    def local_ports():
+        return {each.laddr.port for each in psutil.Process().net_connections() if each.raddr}
+
+    def child():
+        with connections["default"].cursor() as cursor:
+            cursor.execute("SELECT 1")
+            with socket.socket(fileno=os.dup(cursor.connection.fileno())) as own:
+                assert own.getsockname()[1] not in inherited
+        die()
+
+    pytest.importorskip("psycopg_pool")
+    connections.close_all()
+    with monkeypatch.context() as patch, ThreadPoolExecutor(1) as thread:
+        patch.setitem(connections.settings["default"]["OPTIONS"], "pool", {"min_size": 1})
+        try:
+            thread.submit(lambda: (shop.sweep(), connections.close_all())).result()
+            inherited = local_ports()
+            run_until_killed(child)
+        finally:
+            connections["default"].close_pool()
 
 
 def test_deleted_queue_and_exchange_are_declared_again(orm, shop, client):
