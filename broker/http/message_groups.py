@@ -142,7 +142,14 @@ class QueueGroups:
 def _without_content(message: MessageView) -> MessageView:
     """Strip a message's content for users who may see only names and counts."""
     return msgspec.structs.replace(
-        message, headers={}, properties={}, body="", deaths=[], timeline=[], holder=None
+        message,
+        headers={},
+        properties={},
+        body="",
+        newest_arguments="",
+        deaths=[],
+        timeline=[],
+        holder=None,
     )
 
 

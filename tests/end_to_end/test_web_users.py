@@ -181,9 +181,10 @@ def test_monitor_role_sees_message_counts_but_no_arguments(cluster: Cluster) -> 
     node = cluster.nodes[2]
     with client_of(cluster, "shop") as client:
         client.declare_queue("later")
-        wish = NewTask("mail", [SECRET], queue="later", countdown=3600)
-        _, content, how = build_task_message(wish, "test")
-        client.publish(content, "", "later", options=how)
+        wish = NewTask("mail", [SECRET], queue="later", countdown=3600, unique="mail")
+        for _ in range(2):  # several calls also have `newest_arguments`
+            _, content, how = build_task_message(wish, "test")
+            client.publish(content, "", "later", options=how)
     for name in ("looker", "shop"):
         _, groups, _ = ask(node, "/queues/shop/later/groups?state=scheduled", basic(name))
         _, scheduled, _ = ask(node, "/scheduled?vhost=shop", basic(name))

@@ -108,6 +108,8 @@ def build_task_message(body: NewTask, origin: str) -> tuple[str, Content, dict[s
         "priority": body.priority,
         "correlation_id": task_id,
     }
+    if body.expires is not None:  # as Celery does; it shows a worker that the queue has the expiry
+        properties["expiration"] = str(max(0, int(body.expires * 1000)))
     links = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
     payload = encode_task_json([body.args, body.kwargs, links])
     return task_id, Content(properties, headers, payload), options

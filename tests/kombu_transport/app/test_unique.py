@@ -159,6 +159,16 @@ def test_expired_call_runs_for_an_older_call_that_has_not_expired(page):
     assert values(old, new) == ["new", "new"]
 
 
+def test_expired_http_call_runs_for_an_older_call_that_has_not_expired(single, page):
+    start_slow_run(tasks.late, page)
+    old, id = tasks.late.delay(page, "old"), tasks.late.unique_id(page, "new")
+    new = post_task(single, task="late", args=[page, "new"], unique=id, expires=0.2)
+    expiry = time.time() + 0.2
+    eventually(lambda: time.time() > expiry, SOON_S, "the expiry")
+    release(page)
+    assert values(old, new) == ["new", "new"]
+
+
 def test_calls_are_revoked_once_all_have_expired(page):
     start_slow_run(tasks.late, page)
     calls = [tasks.late.apply_async((page, "old"), expires=1), call_and_await_expiry(page, "new")]
