@@ -33,6 +33,9 @@ from broker.wire.nesting import IS_UNLIMITED, LEVELS_MAX, check_nesting
 from broker.wire.plain_values import encode_subclass
 from broker.wire.queues import *
 from broker.wire.results import *
+from broker.wire.set_aside import DeclineMessage as DeclineMessage
+from broker.wire.set_aside import PauseTask as PauseTask
+from broker.wire.set_aside import SetAsideOperation
 from broker.wire.tasks import *
 
 VERSION = 1
@@ -64,7 +67,7 @@ class ProtocolError(ValueError):
     """The data is not a valid frame in this protocol version."""
 
 
-_OnQueues: TypeAlias = QueueOperation | KeyOperation | TaskOperation
+_OnQueues: TypeAlias = QueueOperation | KeyOperation | SetAsideOperation | TaskOperation
 ServiceOperation: TypeAlias = _OnQueues | ResultOperation | LocksOperation | CacheOperation
 AnyOperation: TypeAlias = MetadataOperation | AccessOperation | ServiceOperation
 

@@ -28,6 +28,7 @@ from broker.client import Client, Consumer, Delivery, Outcome
 from broker.errors import Code, NoRoute, RaftMQError
 from broker.protocol import Content
 from broker.wire.plain_values import plain
+from broker.wire.set_aside import WaitCause
 from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translate_error
 from kombu_transport.message import Message, encode_message, to_content
 from kombu_transport.options import BEYOND_GRACE_S, Options
@@ -592,6 +593,12 @@ class Channel(StdChannel):
         if delivery is not None:
             with contextlib.suppress(RaftMQError):
                 self._channel.hold(delivery, seconds, has_begun=begun is not None)
+
+    def decline(self, delivery_tag: int, task: str, cause: WaitCause, wait: float) -> None:
+        """Return a task that this worker cannot run. Connection errors are ignored."""
+        if (delivery := self._unsettled.pop(delivery_tag, None)) is not None:
+            with contextlib.suppress(RaftMQError):
+                self._channel.decline(delivery, task, cause, wait)
 
     def release(self, delivery_tag: int) -> None:
         """Requeue a message at its original position without counting the delivery."""

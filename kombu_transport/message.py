@@ -23,6 +23,7 @@ from broker.client import Client, Delivery, Outcome
 from broker.errors import RaftMQError
 from broker.protocol import UNENCODABLE, Content, ProtocolError, encode_content
 from broker.wire.queues import Ending
+from broker.wire.set_aside import WaitCause
 from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
@@ -71,6 +72,7 @@ class Message(KombuMessage):
     lifecycle: Any = None  #: the `Lifecycle` of the Celery worker that received the message
     #: whether this run was provisionally counted as a crash; see `worker.crash_limit`
     is_counted_as_crash = False
+    may_decline = False  #: whether the worker may return the task if it cannot run it
     _begun: Delivery | None = None  #: set once the broker is tracking the task as running
     _has_ended = False
 
@@ -157,6 +159,7 @@ class Message(KombuMessage):
         Also set the message properties that are needed to run the task.
         """
         self.lifecycle, envelope = lifecycle, self.delivery.message
+        self.may_decline = envelope.may_decline and FENCING_TOKEN in self.headers
         if envelope.sent_ms:
             self.properties[RUN_PROPERTY] = (envelope.sent_ms, envelope.id)
         if envelope.may_hold and envelope.may_begin and FENCING_TOKEN in self.headers:
@@ -239,6 +242,11 @@ class Message(KombuMessage):
         """Requeue a running task at its original position and put its fairness key on hold."""
         self._state, self._has_ended = "REQUEUED", True
         self.channel.hold(self.delivery_tag, self._begun, seconds)
+
+    def decline(self, cause: WaitCause, wait: float) -> None:
+        """Return the task to its queue, where it waits for a worker with other code."""
+        self._state = "REQUEUED"
+        self.channel.decline(self.delivery_tag, self.headers["task"], cause, wait)
 
     def is_redelivered_as(self, again: Message) -> bool:
         """Return whether `again` is a redelivery of this running task after a lost session."""

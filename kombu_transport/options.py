@@ -19,6 +19,7 @@ import msgspec
 from broker.client.session.url import Address
 from broker.errors import ConfigError
 from broker.wire.plain_values import plain
+from broker.wire.set_aside import WAIT_MS_MAX
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +75,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     delivery limit on the queue takes precedence. 0 disables the limit.
     """
 
+    unknown_task_wait: float = 0.0
+    """How long a Celery task waits for a deploy if no connected worker has registered it or accepts
+    its arguments. It then fails. At most 31 days.
+    """
+
     connection_name: str = ""
     """Name that identifies the connection in the management tools."""
 
@@ -97,7 +103,13 @@ def parse(options: Mapping[str, Any] | None) -> Options:
     for name in options or ():
         if name not in Options.__struct_fields__ and name not in _FOREIGN_OPTIONS:
             _warn_if_mistyped(str(name))
-    return parse_struct(options, Options)
+    parsed = parse_struct(options, Options)
+    if parsed.unknown_task_wait * 1000 > WAIT_MS_MAX:
+        most, wait = WAIT_MS_MAX // 1000, parsed.unknown_task_wait
+        raise ConfigError(
+            f"option 'unknown_task_wait' must be at most {most} seconds, not {wait:g}"
+        )
+    return parsed
 
 
 @cache  # warn once per name, not once per connection

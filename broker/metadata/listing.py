@@ -1,4 +1,4 @@
-"""Lists exchanges, bindings and policies for the `Inspect` operation."""
+"""Lists exchanges, bindings, policies and paused tasks for the `Inspect` operation."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import msgspec
 from broker.metadata.topology import Topology
 from broker.wire import commands as c
 from broker.wire.base import convert_struct, describe_type, displayable_table
+from broker.wire.set_aside import PAUSED_TASKS
 from broker.wire.status import BindingStatus, ExchangeStatus, PolicyStatus, WholeArguments
 
 FILTERS = {
@@ -17,6 +18,7 @@ FILTERS = {
     "bindings": ("vhost", "exchange", "queue"),
     "policies": ("vhost",),
     "arguments": ("vhost",),
+    PAUSED_TASKS: ("vhost",),
 }
 """The available listings and the fields by which each can be filtered."""
 
@@ -36,6 +38,8 @@ def listed(topology: Topology, what: str, arguments: c.Arguments | None) -> list
     wanted = arguments or {}
     vhosts = [wanted["vhost"]] if "vhost" in wanted else topology.vhosts()
     rows: list[Any] = []
+    if what == PAUSED_TASKS:  # a virtual host can have these without any declarations
+        rows, vhosts = list(topology.task_pauses), []
     for vhost in vhosts:
         match what:
             case "exchanges":

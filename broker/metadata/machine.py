@@ -74,6 +74,7 @@ class MetadataMachine(Machine):
             c.PolicySet: topology.set_policy,
             c.PolicyDelete: topology.delete_policy,
             c.QueuePause: topology.pause_queue,
+            c.TaskPause: topology.pause_task,
         }
         self._permissions: dict[type[Command], Callable[[Any], Refusal | None]] = {
             c.UserPut: access.put,

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from broker.wire.commands import Arguments
+from broker.wire.set_aside import PausedTask
 
 
 class ExchangeRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -67,3 +68,4 @@ class TopologyState(msgspec.Struct, frozen=True, array_like=True):
     paused: list[int] | None = None
     """Sorted IDs of the individually paused queues, or None if pausing has never been used."""
     has_limits: bool = False  #: concurrency and rate limits in queue arguments are in effect
+    paused_tasks: list[PausedTask] = []

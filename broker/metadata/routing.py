@@ -21,6 +21,7 @@ from broker.metadata.policies import Policies, alternate_under, settings_under
 from broker.metadata.records import ExchangeRecord, PolicyRecord, QueueRecord
 from broker.metadata.topics import Words, matches, words_of
 from broker.wire.commands import Arguments
+from broker.wire.set_aside import TaskRule
 from broker.wire.settings import QueueSettings
 
 Headers: TypeAlias = Callable[[], Mapping[str, object]]
@@ -309,8 +310,14 @@ class VirtualHost:
 
     # --- policies -------------------------------------------------------------------------
 
-    def effective_settings(self, record: QueueRecord, *, has_limits: bool) -> EffectiveSettings:
-        """Return a queue's effective settings, from its arguments and its policy."""
+    def effective_settings(
+        self,
+        record: QueueRecord,
+        rules_of: Callable[[str], tuple[TaskRule, ...]],
+        *,
+        has_limits: bool,
+    ) -> EffectiveSettings:
+        """Return a queue's effective settings, from its arguments, its policy and any pauses."""
         governed = self.governed.get(record.name)
         if governed is None:
             policy = self.policies.of_queue(record.name)
@@ -318,6 +325,8 @@ class VirtualHost:
             settings = settings_under(record.arguments, policy, has_limits=has_limits)
             if record.name in self.paused:
                 settings = msgspec.structs.replace(settings, paused=True)
+            if not record.owner and (rules := rules_of(record.vhost)):
+                settings = msgspec.structs.replace(settings, tasks=rules)
             governed = EffectiveSettings(name, settings)
             self.governed[record.name] = governed
         return governed

@@ -25,6 +25,7 @@ from broker.metadata.records import (
     QueueRecord,
     TopologyState,
 )
+from broker.metadata.task_pauses import TaskPauses
 from broker.shard.contract import Context, Refusal
 from broker.wire import commands as c
 from broker.wire.base import convert_struct, equivalent
@@ -45,6 +46,7 @@ class Topology:
         self.policies_index = 0  #: log index of the last policy change, or 0
         #: a queue or policy has used concurrency or rate limits at some point
         self.has_limits = False
+        self.task_pauses = TaskPauses()
         self._context = context
         self._vhosts: dict[str, routing.VirtualHost] = {}
         self._queues: dict[int, QueueRecord] = {}
@@ -96,7 +98,9 @@ class Topology:
 
     def effective_settings(self, record: QueueRecord) -> routing.EffectiveSettings:
         """Return an existing queue's effective settings, from its arguments and its policy."""
-        return self._vhosts[record.vhost].effective_settings(record, has_limits=self.has_limits)
+        return self._vhosts[record.vhost].effective_settings(
+            record, self.task_pauses.rules, has_limits=self.has_limits
+        )
 
     @property
     def has_paused(self) -> bool:
@@ -343,13 +347,23 @@ class Topology:
             self._policies_changed()
         return None
 
+    def pause_task(self, vhost: str, command: c.TaskPause) -> Refusal | None:
+        """Pause or resume a task name in all of a virtual host's queues."""
+        outcome = self.task_pauses.change(vhost, command, self._context.now_ms)
+        if outcome is True:
+            self._settings_changed()  # making room may have affected another virtual host
+        return outcome if isinstance(outcome, Refusal) else None
+
     def enable_limits(self) -> None:
         """Put queues' concurrency and rate limits into effect, now that all nodes support them."""
         if not self.has_limits:
             self.has_limits = True
-            for vhost in self._vhosts.values():
-                vhost.governed.clear()
-            self._policies_changed()
+            self._settings_changed()
+
+    def _settings_changed(self) -> None:
+        for vhost in self._vhosts.values():
+            vhost.governed.clear()
+        self._policies_changed()
 
     # --- checkpoints ----------------------------------------------------------------------
 
@@ -369,6 +383,7 @@ class Topology:
             policies_index=self.policies_index,
             paused=None if self._paused is None else sorted(self._paused),
             has_limits=self.has_limits,
+            paused_tasks=list(self.task_pauses),
         )
 
     def load(self, state: TopologyState) -> None:
@@ -394,6 +409,7 @@ class Topology:
         for id in state.paused or ():
             self._set_paused(self._queues[id], paused=True)
         self.policies_index, self.has_limits = state.policies_index, state.has_limits
+        self.task_pauses.load(state.paused_tasks)
         self.version = state.version
 
     # --- indexes --------------------------------------------------------------------------

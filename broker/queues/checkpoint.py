@@ -22,6 +22,7 @@ from broker.queues.message_attributes import AttributesState, attributes_state, 
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
 from broker.queues.ready_ids import restore_ready_ids
+from broker.queues.set_aside.waits import SetAsideState, restore_set_aside, set_aside_state
 from broker.queues.unique.calls import UniqueCallsState, unique_calls_state
 from broker.queues.unique.unique_queue import UniqueQueue
 from broker.shard.contract import Context
@@ -62,6 +63,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     ends_tasks: bool = False
     turns: FairSchedulerState | None = None  #: None: the queue has no fairness keys or limits
     unique: UniqueCallsState | None = None  #: None: the queue has no unique tasks
+    aside: SetAsideState | None = None
 
 
 _COPIED_FIELDS: Final = (
@@ -94,6 +96,7 @@ def queue_state(queue: Queue) -> QueueState:
         active=None if active is None else (active.session, active.id),
         turns=scheduler_state(queue.turns) if isinstance(queue, KeyedQueue) else None,
         unique=unique_calls_state(queue.calls) if isinstance(queue, UniqueQueue) else None,
+        aside=set_aside_state(queue.aside),
     )
 
 
@@ -115,6 +118,7 @@ def restore_queue(
         due_queues=due_queues,
         ends=ends,
         attributes=restore_attributes(state.attributes),
+        aside=None if state.aside is None else restore_set_aside(state.aside),
         **{name: getattr(state, name) for name in _COPIED_FIELDS},
     )
     for ready_ids in state.by_priority:
@@ -130,5 +134,6 @@ def restore_queue(
         queue.rotation.active = queue.consumers[state.active]
     for key in state.rotation:
         queue.rotation.join(queue.consumers[key])
+    queue.update_code_versions()
     due_queues.schedule(queue.id, queue.next_due())
     return queue, former_consumers

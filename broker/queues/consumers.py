@@ -127,6 +127,12 @@ class Rotation:
         if not self.first:
             self.select_next_rank()
 
+    def serve_next(self, consumer: Subscription) -> None:
+        """Move a consumer to the front for one delivery. Call `select_next_rank` after it."""
+        self.first = self.ranks[consumer.priority]
+        self.first.remove(consumer)
+        self.first.appendleft(consumer)
+
     def select_next_rank(self) -> None:
         """Select the highest consumer priority that still has a consumer with capacity."""
         if len(self.ranks) < 2:

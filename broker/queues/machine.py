@@ -16,6 +16,8 @@ from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.pages import browse, describe_message, in_flight_count, tally
 from broker.queues.queue import ENDING_BY_REASON, Queue
+from broker.queues.set_aside.commands import SetAsideCommands
+from broker.queues.set_aside.waits import SetAsideTasks
 from broker.queues.state import SessionConsumers, ShardQueues
 from broker.queues.unique.unique_queue import UniqueQueue
 from broker.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
@@ -107,6 +109,7 @@ class QueueMachine(Machine):
             c.EndsWake: self._update_finalizations,
             c.EndsForget: self._update_finalizations,
             **KeyCommands(self._state).commands(),
+            **SetAsideCommands(self._state).commands(),
         }
 
     # --- time -----------------------------------------------------------------------------
@@ -177,7 +180,8 @@ class QueueMachine(Machine):
         found = self._state.queues.get(queue)
         if found is None:
             return False
-        if found.filled and not found.settings.paused:
+        is_routing = found.aside is not None and bool(found.aside.groups.restricted)
+        if (found.filled or is_routing) and not found.settings.paused:
             return True
         unended = found.pending_finalizations if found.ends.by_name else None
         return unended is not None and bool(unended.waiting or unended.marked)
@@ -231,6 +235,22 @@ class QueueMachine(Machine):
         if not isinstance(found, KeyedQueue):
             return None
         return None if isinstance(found, UniqueQueue) and not found.uses_keys else found.turns
+
+    def set_aside_in(self, queue: int) -> SetAsideTasks | None:
+        """Return a queue's paused and declined tasks for reading, or None if it has none."""
+        found = self._state.queues.get(queue)
+        return None if found is None else found.aside
+
+    def ready_after(self, queue: int, after: Mapping[int, int], most: int) -> list[tuple[int, int]]:
+        """Return up to `most` (priority, ID) pairs of ready messages, highest priority first.
+
+        `after` maps a priority to the ID up to which its messages are skipped.
+        """
+        found: list[tuple[int, int]] = []
+        for priority, ready in reversed(list(enumerate(self._state.queues[queue].by_priority))):
+            ids = ready.after(after.get(priority, -1), most - len(found)) if ready else ()
+            found += zip(repeat(priority), ids)
+        return found
 
     def browse(
         self, queue: int, state: MessageState, after: tuple[int, ...] | None, limit: int
@@ -375,10 +395,8 @@ class QueueMachine(Machine):
     def is_current(self, delivery: fx.Deliver) -> bool:
         """Return whether this delivery is still in flight to its session."""
         queue = self._state.queues.get(delivery.queue)
-        holder = None if queue is None else queue.checked_out.get(delivery.id)
-        if holder is None or holder.session != delivery.session:
-            return False
-        return holder.held[delivery.id] >> SINCE_SHIFT == delivery.token
+        holder = None if queue is None else queue.holder_of(delivery.id, delivery.token)
+        return holder is not None and holder.session == delivery.session
 
     def in_flight_counts(self, session: int) -> list[tuple[int, bool]]:
         """Return (in-flight count, started) for each of a session's consumers.
@@ -442,6 +460,7 @@ class QueueMachine(Machine):
             ends=state.ends,
         )
         queue.touch()
+        queue.apply_task_rules()
         if queue.settings.limits is not None:
             state.as_keyed_queue(queue)
 
@@ -472,7 +491,11 @@ class QueueMachine(Machine):
         for number in command.unroutable:
             transfer = transfers.remove(number)
             if transfer is not None and transfer.queue in queues:
-                queues[transfer.queue].restore_unroutable(transfer)
+                queue = queues[transfer.queue]
+                may_release = bool(queue.aside)  # by joining a unique task that is set aside
+                queue.restore_unroutable(transfer)
+                if may_release:
+                    queue.deliver()
             else:
                 self._track_dead_letter(transfer)
 
@@ -607,6 +630,8 @@ class QueueMachine(Machine):
                 self._state.as_unique_queue(queue).enqueue_call(
                     id, call, priority, due_ms=options.due_ms, ttl_ms=ttl_ms, size=size
                 )
+            elif options.task and _is_paused_now(options, queue, id):
+                queue.enqueue_paused(id, priority, options.task, ttl_ms, size)
             elif queue.plain and options.due_ms is None and ttl_ms is None:
                 queue.put(id, priority)
             else:
@@ -961,6 +986,13 @@ def _ttl_ms(options: MessageOptions, queue: Queue) -> int | None:
     return (
         options.dead_ttl_ms if options.ttl_ms is None else min(options.ttl_ms, options.dead_ttl_ms)
     )
+
+
+def _is_paused_now(options: MessageOptions, queue: Queue, id: int) -> bool:
+    """Return whether a new message must be set aside. Queues of dead letters are exempt."""
+    is_due = (options.due_ms or 0) <= queue.context.now_ms
+    aside = queue.aside
+    return is_due and queue.ends_tasks and aside is not None and aside.withholds(options.task, id)
 
 
 def _queue_full_message(count: int) -> str:

@@ -65,7 +65,8 @@ def describe_message(queue: Queue, id: int) -> Seen | None:
     seen, calls = _describe(queue, anchor), queue.calls.copies.get(hash, {})
     assert seen is not None
     ids = tuple(islice(reversed(calls), CALL_IDS_MAX))
-    return replace(seen, id=id, calls=len(calls) or 1, held=seen.due_ms == HELD_MS, call_ids=ids)
+    is_held = seen.held or seen.due_ms == HELD_MS
+    return replace(seen, id=id, calls=len(calls) or 1, held=is_held, call_ids=ids)
 
 
 def _describe(queue: Queue, id: int) -> Seen | None:
@@ -102,7 +103,11 @@ def _describe(queue: Queue, id: int) -> Seen | None:
         return Seen(id, MessageState.PARKED, priority, count, reason=reason)
     if attributes is not None and (scheduled := attributes.due_of(id)) is not None:
         priority, due = scheduled
-        return Seen(id, MessageState.SCHEDULED, priority, due_ms=due, expires_ms=expires)
+        seen, aside = Seen(id, MessageState.SCHEDULED, priority, 0, due, expires), queue.aside
+        if aside is None or due not in aside.by_due:
+            return seen
+        state, count = aside.state_of(aside.by_due[due]), aside.deliveries.get(id, 0)
+        return replace(seen, count=count, held=True, set_aside=state)
     if (number := transfers.number_of(queue.id, id)) is not None:
         left = transfers.by_number[number]
         return Seen(id, MessageState.DEPARTING, left.priority, left.count, reason=left.reason)
@@ -110,9 +115,13 @@ def _describe(queue: Queue, id: int) -> Seen | None:
         marked := unended.marked.get(id)
     ) is not None:
         revoked = marked.ending == Ending.REVOKED
-        state = MessageState.READY
         return Seen(
-            id, state, marked.priority, marked.deliveries, revoked=revoked, lost=not revoked
+            id,
+            MessageState.READY,
+            marked.priority,
+            marked.deliveries,
+            revoked=revoked,
+            lost=not revoked,
         )
     return None
 

@@ -15,6 +15,7 @@ from broker.queues.keys.limited_tasks import LimitedTaskAdjuster
 from broker.queues.keys.routes import KeyPlanner
 from broker.queues.metrics import QueueCounts
 from broker.queues.places import QueueLocator
+from broker.queues.set_aside.routes import with_paused_task
 from broker.queues.unique.planning import UNIQUE_MARKER, with_unique_call
 from broker.sessions.checks import NESTING_MAX, check_fields, nests_deeper
 from broker.wire import commands as c
@@ -33,6 +34,7 @@ class PublishPlanner:
     def __init__(self, cluster: Cluster, places: QueueLocator, keys: KeyPlanner) -> None:
         self._topology, self._places, self._keys = cluster.topology, places, keys
         self._cluster, self._tasks = cluster, LimitedTaskAdjuster(cluster)
+        self._paused = cluster.topology.task_pauses.active
         self._limits, self._counters = cluster.config, cluster.counters.of(QueueCounts)
 
     def plan(self, caller: plans.Caller, operation: p.Publish, fresh: bool) -> plans.Plan:
@@ -67,6 +69,8 @@ class PublishPlanner:
         options = self._tasks.adjust(self._keys.logged_options(operation), payload, targets)
         if payload.find(UNIQUE_MARKER, 0, limits.header_bytes_max + 1) >= 0:
             options = with_unique_call(self._cluster, options, payload)
+        if self._paused and (paused := self._paused.get(caller.vhost)):
+            options = with_paused_task(paused, options, payload)
         sends = [
             plans.Send(place, self._enqueue(caller, operation, queues, options))
             for place, queues in self._places.group_by_place(targets).items()

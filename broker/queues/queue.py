@@ -16,7 +16,7 @@ A message that expires, is rejected, exceeds a limit or is moved becomes *depart
 message is parked if it exceeded the delivery limit, and is discarded otherwise.
 
 Tasks that leave the queue without running, or that only need a final state, are handled in
-`finalize/`.
+`finalize/`. Tasks that are paused, or that a worker cannot run, are handled in `set_aside/`.
 
 Invariant between commands: either no message is ready or no consumer has free capacity. The
 exception is when more messages have expired than one step may remove, in which case delivery is
@@ -26,7 +26,7 @@ suspended until they are all removed.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from broker.queues.consumers import COUNT_SHIFT, Rotation, Subscription, delivery_count_of
@@ -44,6 +44,8 @@ from broker.queues.finalize.pending import (
 )
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.ready_ids import ReadyIds
+from broker.queues.set_aside import release
+from broker.queues.set_aside.waits import SetAsideTasks, Wait
 from broker.queues.waiting import (
     PRIORITY_MASK,
     SINCE_SHIFT,
@@ -103,6 +105,7 @@ class Queue(WaitingMessages):
     )
     vhost: str = ""
     name: str = ""
+    aside: SetAsideTasks | None = None  #: None: no task is paused or set aside
     plain: bool = True  #: fast path: new messages need no limit, TTL or priority checks
 
     def __post_init__(self) -> None:
@@ -252,16 +255,40 @@ class Queue(WaitingMessages):
     def deliver(self) -> None:
         """Deliver ready messages and pending finalizations while consumers have capacity."""
         unended = self.pending_finalizations if self.ends.by_name else None
-        if unended is None:
+        if unended is not None:
+            self._deliver_with_finalizations(unended)
+        elif self.aside is None:
             self._deliver_ready()
-            return
+        else:
+            self._release_and_deliver()
+        if (aside := self.aside) is not None:
+            release.finish_resumes(self, aside)
+            self.due_queues.schedule(self.id, release.next_release_ms(self, aside))
+            self.aside = aside or None
+
+    def _deliver_with_finalizations(self, unended: PendingFinalizations) -> None:
         deliver_marked(self, unended)
-        if self.filled and self.rotation.first:
+        if self._has_candidates() and self.rotation.first:
             unended.overtaking -= deliver_removed(self, unended, unended.overtaking)
             if self.rotation.first and self.context.now_ms >= unended.renewed_ms + OVERTAKING_MS:
                 unended.overtaking, unended.renewed_ms = OVERTAKING_MAX, self.context.now_ms
-            self._deliver_ready()
+            self._release_and_deliver()
         deliver_removed(self, unended, IN_FLIGHT_MAX)
+
+    def _has_candidates(self) -> bool:
+        """Return whether any message is ready, or is set aside and might be released."""
+        return bool(self.filled or (self.aside is not None and self.aside.lists))
+
+    def _release_and_deliver(self) -> None:
+        """Deliver ready messages, together with those that can stop being set aside."""
+        aside = self.aside
+        while aside is not None and self.rotation.first and not self._has_expired():
+            was_full = len(aside.released) >= release.RELEASED_MAX
+            count = release.release_for_free_consumers(self, aside)
+            self._deliver_ready()
+            if not count and not (was_full and len(aside.released) < release.RELEASED_MAX):
+                return
+        self._deliver_ready()
 
     def _deliver_ready(self) -> None:
         rotation, room = (
@@ -274,10 +301,13 @@ class Queue(WaitingMessages):
             if (taken := self.take()) is None:
                 return
             id, priority = taken
+            wait = None if self.aside is None else self.aside.released.pop(id, None)
             if self.attributes is not None and self._dead_letter_if_expired(id, priority):
                 room -= 1
-                continue
-            self._check_out(id, priority, self.counts.pop(id, 0) + 1)
+            elif wait is None:
+                self._check_out(id, priority, self.counts.pop(id, 0) + 1)
+            else:
+                self._deliver_released(id, priority, wait)
 
     def fetch(self, former_consumer: Subscription) -> tuple[int, int] | None:
         """Take the next ready message and return (id, delivery count), or None if there is none.
@@ -293,6 +323,7 @@ class Queue(WaitingMessages):
             if (taken := self.take()) is None:
                 return None
             id, priority = taken
+            self._forget_release(id)
             if self.attributes is not None and self._dead_letter_if_expired(id, priority):
                 room -= 1
                 continue
@@ -308,14 +339,21 @@ class Queue(WaitingMessages):
         """Return the (id, delivery count) to deliver for a dequeued message; see `UniqueQueue`."""
         return id, count
 
+    def holder_of(self, id: int, token: int) -> Subscription | None:
+        """Return the consumer of a delivery, or None if that delivery is no longer in flight."""
+        holder = self.checked_out.get(id)
+        return holder if holder is not None and holder.held[id] >> SINCE_SHIFT == token else None
+
     def settle(self, session: int, outcome: int, ids: Iterable[int]) -> None:
         """Settle the listed messages that are in flight to `session`. Call `deliver` afterward."""
-        checked_out, attributes = self.checked_out, self.attributes
+        checked_out, attributes, aside = self.checked_out, self.attributes, self.aside
         for id in ids:
             consumer = checked_out.get(id)
             if consumer is None or consumer.session != session:
                 continue
             del checked_out[id]
+            if aside is not None:
+                aside.in_flight.pop(id, None)
             packed = self._take_from(consumer, id)
             if outcome != _ACK:
                 self._requeue_or_dead_letter(id, packed, outcome)
@@ -412,6 +450,79 @@ class Queue(WaitingMessages):
                 self._dead_letter(id, priority, count, Reason.DELIVERY_LIMIT)
         else:
             self._requeue(id, priority, count, expires)
+
+    # --- tasks that are set aside ---------------------------------------------------------
+
+    def ensure_aside(self) -> SetAsideTasks:
+        if self.aside is None:
+            self.aside = SetAsideTasks()
+            self.update_code_versions()
+        return self.aside
+
+    def update_code_versions(self) -> None:
+        """Record which consumers can receive declined tasks, after the consumers have changed."""
+        if self.aside is not None:
+            active = self.rotation.active
+            self.aside.set_consumers(self.consumers.values() if active is None else (active,))
+
+    def apply_task_rules(self) -> None:
+        """Pause and resume task names according to the settings. Call `deliver` afterward."""
+        if self.settings.tasks or self.aside is not None:
+            context = self.context
+            self.ensure_aside().apply_rules(
+                self.settings.tasks, context.index, context.id, context.now_ms
+            )
+
+    def enqueue_paused(
+        self, id: int, priority: int, task: str, ttl_ms: int | None, size: int
+    ) -> None:
+        """Add a call of a paused task directly to its wait list."""
+        due_ms = self.ensure_aside().add(id, Wait(task), 0)
+        expires = self._expiry(self.context.now_ms, ttl_ms)
+        placement = WithdrawnMessage(min(priority, self.settings.priority_max), 0, due_ms, expires)
+        self.reinsert(id, placement, 0 if self.settings.bytes_max is None else size)
+
+    def reinsert(self, id: int, gone: WithdrawnMessage, size: int) -> None:
+        """Make a withdrawn message ready or, if it has a due time, scheduled."""
+        if size:
+            self.ensure_attributes().sizes.add(id, size)
+        if gone.due_ms is None:
+            self._make_ready(id, gone.priority, gone.deliveries, gone.expires_ms)
+        else:
+            self._schedule(id, gone.priority, gone.due_ms, gone.expires_ms)
+            self.due_queues.schedule(self.id, gone.expires_ms)
+
+    def _deliver_released(self, id: int, priority: int, wait: Wait) -> None:
+        """Deliver a dequeued message to a consumer that has not declined it, or set it aside."""
+        aside, deliveries = self.ensure_aside(), self.counts.pop(id, 0)
+        if (chosen := release.choose_consumer(self, aside, wait)) is None:
+            self.add_ready(id, priority, deliveries, self.ensure_attributes().out.pop(id, None))
+            release.set_aside(self, aside, id, wait)
+            return
+        consumer, mark = chosen
+        self.rotation.serve_next(consumer)
+        self._check_out(id, priority, deliveries + 1)
+        self.rotation.select_next_rank()
+        aside.in_flight[next(reversed(consumer.held))] = mark  # a unique task may change its ID
+
+    def _forget_release(self, id: int) -> None:
+        if self.aside is not None and self.aside.released.pop(id, None) is not None:
+            self.due_queues.schedule(self.id, 0)  # another message may now be released
+
+    def withdraw(self, id: int) -> WithdrawnMessage | None:
+        """Remove a waiting message. One that was set aside is reported as due now."""
+        gone, aside = WaitingMessages.withdraw(self, id), self.aside
+        if gone is None or aside is None:
+            return gone
+        self._forget_release(id)
+        if gone.due_ms is None or gone.due_ms not in aside.by_due:
+            return gone
+        return gone._replace(deliveries=aside.remove(id, gone.due_ms), due_ms=self.context.now_ms)
+
+    def clear(self, out: Collection[int]) -> int:
+        if self.aside is not None:
+            self.aside.clear()
+        return WaitingMessages.clear(self, out)
 
     # --- finalization ---------------------------------------------------------------------
 
@@ -700,7 +811,8 @@ class Queue(WaitingMessages):
             return 0
         due = None if self.attributes is None else self.attributes.next_due()
         expires = None if self.told else self.expires_at()
-        return min((time for time in (due, expires) if time is not None), default=None)
+        released = None if self.aside is None else release.next_release_ms(self, self.aside)
+        return min((time for time in (due, expires, released) if time is not None), default=None)
 
     def process_due(self, limit: int) -> int:
         """Process up to `limit` messages that are due or expired, and return the count."""
@@ -722,8 +834,10 @@ class Queue(WaitingMessages):
             for id in attributes.expiries.pop_due(now, min(limit - done, self._removals_left())):
                 self._remove_dead(id, Reason.EXPIRED)
                 done += 1
+        if self.aside is not None:
+            done += release.release_in_bulk(self, self.aside, limit - done)
         done += self.drop_beyond_limits()
-        if self.filled and self.rotation.first and not self._has_expired():
+        if self._has_candidates() and self.rotation.first and not self._has_expired():
             self.deliver()
         if self.is_expired and not self.told:
             self.told = True
@@ -786,6 +900,8 @@ class Queue(WaitingMessages):
         self.settings, self.settings_index = settings, index
         self.plain = _is_plain(settings) and not self.retired
         self.rotation.configure(settings, self.consumers.values())
+        self.apply_task_rules()
+        self.update_code_versions()
         if settings.bytes_max is None and self.attributes is not None:
             self.attributes.forget_sizes()
         self.told = False
@@ -849,6 +965,7 @@ class Queue(WaitingMessages):
             rotation.choose_active_consumer(self.consumers.values())
         else:
             self.set_window(consumer, consumer.window)
+        self.update_code_versions()
 
     def detect_worker(self, consumer: Subscription) -> None:
         """Mark the queue as having Celery workers if this consumer can finalize tasks."""
@@ -874,6 +991,7 @@ class Queue(WaitingMessages):
         consumer.window = 0
         self.rotation.remove_consumer(consumer)
         self.rotation.choose_active_consumer(self.consumers.values())
+        self.update_code_versions()
         self.touch()
 
     def reclaim_messages(self, holder: Subscription) -> None:
@@ -887,6 +1005,8 @@ class Queue(WaitingMessages):
         # different order on a replica that was restored from a checkpoint.
         for id in sorted(holder.held):
             del self.checked_out[id]
+            if self.aside is not None:
+                self.aside.in_flight.pop(id, None)
             packed = holder.held[id]
             if holder.id == WORKER_ID and self.ending_of(id) < REMOVED:
                 self._mark_lost(id, packed)
@@ -954,6 +1074,8 @@ class Queue(WaitingMessages):
         for former_consumer in former_consumers:
             assert not former_consumer.waiting and former_consumer.window == 0
         assert self.due_queues.covers(self.id, self.next_due())
+        release.check_set_aside(self, self.aside or SetAsideTasks())
+        assert self.aside is None or self.aside.in_flight.keys() <= self.checked_out.keys()
         if (attributes := self.attributes) is not None:
             assert all(id in self.checked_out for id in (*attributes.out, *attributes.revoked))
             assert all(id in self.checked_out or self.is_waiting(id) for id in attributes.voided)

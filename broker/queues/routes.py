@@ -19,6 +19,7 @@ from broker.protocol import MEMORY_SHARD
 from broker.queues.keys.routes import KeyPlanner
 from broker.queues.message_routes import MessageOperation, MessagePlanner, SelectionOperation
 from broker.queues.places import QueueLocator
+from broker.queues.set_aside.routes import decline_command, plan_pause
 from broker.sessions.checks import check_fields
 from broker.sessions.queries import client_of
 from broker.sessions.service import Host
@@ -70,6 +71,11 @@ class QueueRoutes:
                 return self._send_to_shard(
                     caller, operation, self._keys.consumer_command(caller, operation)
                 )
+            case p.DeclineMessage():
+                command = decline_command(self._cluster, caller, operation)
+                return self._send_to_shard(caller, operation, command)
+            case p.PauseTask():
+                return plan_pause(self._cluster, caller, operation)
             case p.DeclareQueue() | p.DeleteQueue() | p.PurgeQueue() if not operation.name:
                 raise plans.OperationRefused(
                     Code.INVALID_ARGUMENT, "the queue name must not be empty"
@@ -286,7 +292,8 @@ class QueueRoutes:
         | p.Cancel
         | p.AttachSession
         | p.StartMessage
-        | p.HoldMessage,
+        | p.HoldMessage
+        | p.DeclineMessage,
         command: c.Command,
     ) -> plans.Plan:
         shard = operation.shard

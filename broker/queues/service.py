@@ -19,6 +19,8 @@ from broker.queues.publishing import PublishPlanner
 from broker.queues.rates import Rates
 from broker.queues.reconciler import QueueReconciler
 from broker.queues.routes import QueueRoutes
+from broker.queues.set_aside.leader import PausedTaskFilter
+from broker.queues.set_aside.waits import LAST_DELIVERY
 from broker.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
 from broker.queues.views import QueueViews
 from broker.sessions.combined_status import Counts, queue_status
@@ -34,6 +36,7 @@ from broker.wire.features import Feature
 from broker.wire.keys import KeyOperation
 from broker.wire.plans import Caller, Place, Plan
 from broker.wire.queues import QueueOperation
+from broker.wire.set_aside import SetAsideOperation
 from broker.wire.unique import UNIQUE_LOGGED
 
 _ENDED = int(c.Outcome.ENDED)
@@ -45,7 +48,11 @@ class QueueService(Service):
     """The node service for queues, which store messages until consumers acknowledge them."""
 
     machine = QueueMachine
-    operations = (*get_args(QueueOperation | KeyOperation), p.DeclareQueue, p.DeleteQueue)
+    operations = (
+        *get_args(QueueOperation | KeyOperation | SetAsideOperation),
+        p.DeclareQueue,
+        p.DeleteQueue,
+    )
     delayed = (c.Settle,)
     effects = (
         fx.Deliver,
@@ -77,7 +84,8 @@ class QueueService(Service):
         self._pacer = DeliveryPacer(cluster, host.relay, self._deliver)
         self._rates = Rates(cluster.now_ms)
         self._know_ends = False  #: all nodes support `Outcome.BEGUN`
-        self._know_keys = False
+        self._know_keys = self._know_declining = False
+        self._paused_tasks = PausedTaskFilter()
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         if type(operation) is p.Publish:
@@ -139,7 +147,13 @@ class QueueService(Service):
         if self._registry.get(effect.session) is None:
             self._count_delivery(entry.shard, effect)
             return 0
-        message = entry.message(effect.id)
+        message, is_stored = entry.message(effect.id), entry.shard != MEMORY_SHARD
+        shard = self._cluster.shards[entry.shard] if is_stored else self._cluster.memory
+        queues, may_decline = shard.machine[QueueMachine], self._know_declining and is_stored
+        if (aside := queues.set_aside_in(effect.queue)) is not None and isinstance(shard, Shard):
+            if self._paused_tasks.intercept(shard, aside, effect, message.payload):
+                return 0
+            may_decline = may_decline and aside.in_flight.get(effect.id) != LAST_DELIVERY
         if (size := len(message.payload)) > size_max:
             return None
         self._count_delivery(entry.shard, effect)
@@ -147,7 +161,6 @@ class QueueService(Service):
             self._counters.lost += 1
         options = message.options
         due_ms: int = 0 if options is None else options.get("not_before_ms") or 0
-        is_stored = entry.shard != MEMORY_SHARD
         sent_ms = 0
         if options is not None and is_stored:
             sent_ms = self._cluster.shards[entry.shard].time_of(effect.id)
@@ -166,30 +179,18 @@ class QueueService(Service):
                 message.payload,
                 effect.token,
                 effect.ending != 0,
-                due_ms > 0 and due_ms > self._machine_time(entry.shard),
+                due_ms > 0 and due_ms > shard.machine.now_ms,
                 effect.ending,
                 self._know_ends and is_stored,
                 sent_ms,
                 effect.detail,
                 self._know_keys,
-                self._needs_start_report(entry, effect),
+                _needs_start_report(queues, effect),
                 options is not None and UNIQUE_LOGGED in options,
+                may_decline,
             ),
         )
         return size
-
-    def _needs_start_report(self, entry: AppliedEntry, effect: fx.Deliver) -> bool:
-        """Return whether a rate limit needs to be notified when this delivery's task starts."""
-        cluster = self._cluster
-        shard = cluster.memory if entry.shard == MEMORY_SHARD else cluster.shards[entry.shard]
-        turns = shard.machine[QueueMachine].scheduler_of(effect.queue)
-        running = None if turns is None else turns.running.get(effect.id)
-        return running is not None and running.is_open
-
-    def _machine_time(self, shard: int) -> int:
-        """Return the time that a shard's state machine uses to decide whether messages are due."""
-        cluster = self._cluster
-        return (cluster.memory if shard == MEMORY_SHARD else cluster.shards[shard]).machine.now_ms
 
     def after_log(self, entry: AppliedEntry, command: Any) -> None:
         """Count the messages that were published or settled."""
@@ -240,6 +241,7 @@ class QueueService(Service):
                     )
                 case fx.QueueGone(queue=queue, shard=number):
                     queues.drop_queue(queue, number)
+                    self._paused_tasks.forget(queue)
                 case _:
                     pass
         for offset, command in enumerate(applied.commands):
@@ -247,7 +249,7 @@ class QueueService(Service):
                 record = cluster.topology.queue_by_id(command_id(applied.index, offset))
                 if record is not None:
                     queues.create(record)
-            elif isinstance(command, c.PolicySet | c.PolicyDelete | c.QueuePause):
+            elif isinstance(command, c.PolicySet | c.PolicyDelete | c.QueuePause | c.TaskPause):
                 queues.configure_all()
 
     def metadata_restored(self) -> None:
@@ -270,6 +272,7 @@ class QueueService(Service):
         self._rates.tick(self._cluster.now_ms)
         self._know_ends = not self._cluster.lacks(Feature.TASK_ENDS)
         self._know_keys = not self._cluster.lacks(Feature.KEYS)
+        self._know_declining = not self._cluster.lacks(Feature.SET_ASIDE)
         self._transfers.tick()
         self._sorting.tick()
 
@@ -298,7 +301,8 @@ class QueueService(Service):
             (record, topology.effective_settings(record), self._counts(record))
             for record in topology.queues()
         ]
-        return lambda: {"queues": [queue_status(*queue) for queue in queues]}
+        paused = list(topology.task_pauses)
+        return lambda: {"queues": [queue_status(*each) for each in queues], "paused_tasks": paused}
 
     def build_report(self, what: str) -> dict[str, Any]:
         """Return the counts of the queues that this node leads or hosts in memory."""
@@ -318,6 +322,7 @@ class QueueService(Service):
         if tally.oldest_id:
             age_s = max(0, self._cluster.unix_ms - machine.time_of(tally.oldest_id)) / 1000
         turns = machine[QueueMachine].scheduler_of(record.id)
+        aside = machine[QueueMachine].set_aside_in(record.id)
         return convert_struct(
             Counts,
             tally,
@@ -329,4 +334,12 @@ class QueueService(Service):
             largest_keys=[] if turns is None else largest_keys(turns),
             demand=machine[QueueMachine].demand(record.id, self._cluster.unix_ms),
             unfinalized=tally.unended,
+            set_aside=[] if aside is None else aside.summaries(),
         )
+
+
+def _needs_start_report(queues: QueueMachine, effect: fx.Deliver) -> bool:
+    """Return whether a rate limit needs to be notified when this delivery's task starts."""
+    turns = queues.scheduler_of(effect.queue)
+    running = None if turns is None else turns.running.get(effect.id)
+    return running is not None and running.is_open

@@ -75,6 +75,8 @@ def _current_state_text(shown: wire.MessageView) -> str:
     match shown.state:
         case "ready":
             text = "waiting for a consumer"
+        case "scheduled" if shown.set_aside:
+            text = shown.held_text
         case "scheduled" if shown.held:
             text = "waiting for the previous run of this unique task to finish"
         case "scheduled":

@@ -25,6 +25,7 @@ from broker.wire.base import convert_struct
 from broker.wire.commands import Enqueue, command_id
 from broker.wire.keys import KEYS, KeysQuestion, KeysView
 from broker.wire.queues import DEATHS
+from broker.wire.unique import HELD_MS
 
 BATCH: Final = 50
 """Number of messages requested from the state machine at a time when building a page.
@@ -151,6 +152,7 @@ class QueueViews:
             queue=question.name,
             state=seen.state.value,
             deliveries=seen.count,
+            due_ms=HELD_MS if seen.held else seen.due_ms,
             published_ms=published_ms,
             age_ms=max(0, self._cluster.unix_ms - published_ms),
             bytes=len(command.payload),

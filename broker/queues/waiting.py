@@ -177,11 +177,16 @@ class WaitingMessages:
 
     # --- all waiting messages -------------------------------------------------------------
 
+    def is_ready(self, id: int) -> bool:
+        return any(id in ready_ids for ready_ids in self.by_priority if ready_ids is not None)
+
+    def has_ready_below(self, id: int) -> bool:
+        """Return whether a message that is older than `id` is ready."""
+        return any(ready_ids.first < id for ready_ids in self.by_priority if ready_ids)
+
     def is_waiting(self, id: int) -> bool:
         """Return whether a message is ready, scheduled or parked."""
-        if any(id in ready_ids for ready_ids in self.by_priority if ready_ids is not None):
-            return True
-        return self.attributes is not None and self.attributes.holds(id)
+        return self.is_ready(id) or (self.attributes is not None and self.attributes.holds(id))
 
     def waiting(self) -> Iterator[int]:
         """Yield the ids of all waiting messages, in no particular order."""

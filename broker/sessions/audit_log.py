@@ -37,6 +37,7 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.SetPolicy: "set policy",
     p.DeletePolicy: "delete policy",
     p.PauseQueue: "pause queue",
+    p.PauseTask: "pause task",
     p.SetKey: "set key",
     p.HoldKey: "hold key",
     p.DeleteExchange: "delete exchange",

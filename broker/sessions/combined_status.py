@@ -17,6 +17,7 @@ from broker.wire.base import displayable_table
 from broker.wire.cache import DirectoryView
 from broker.wire.commands import QueueFlag
 from broker.wire.keys import KeyCount
+from broker.wire.set_aside import SetAsideCount
 from broker.wire.settings import settings_as_arguments
 from broker.wire.status import (
     Hour,
@@ -50,6 +51,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     largest_keys: list[KeyCount] = []
     demand: int | None = None
     unfinalized: int = 0
+    set_aside: list[SetAsideCount] = []
 
 
 class NodeReport(msgspec.Struct, array_like=True):

@@ -51,6 +51,7 @@ MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     p.SetPolicy: Role.OPERATOR,
     p.DeletePolicy: Role.OPERATOR,
     p.PauseQueue: Role.OPERATOR,
+    p.PauseTask: Role.OPERATOR,
     p.SetKey: Role.OPERATOR,
     p.HoldKey: Role.OPERATOR,
     p.BreakLock: Role.OPERATOR,

@@ -14,6 +14,7 @@ tag. Add fields only at the end, and give them a default.
     110-119  results                  (every shard but 0)
     120-129  users and security       (shard 0)
     130-139  task history             (every shard)
+    140-     later additions to the groups above
 
 Each service defines its commands in its own module, and this module collects them.
 """
@@ -35,12 +36,16 @@ from broker.wire.locks import *
 from broker.wire.metadata import *
 from broker.wire.queues import *
 from broker.wire.results import *
+from broker.wire.set_aside import Decline as Decline
+from broker.wire.set_aside import SetAside as SetAside
+from broker.wire.set_aside import SetAsideCommand
+from broker.wire.set_aside import TaskPause as TaskPause
 from broker.wire.tasks import *
 
 QueueCommand: TypeAlias = MessageCommand | KeyCommand | UpkeepCommand
 _MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
 _ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
-AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultUpkeep
+AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultUpkeep | SetAsideCommand
 
 COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
     **METADATA_CHANGES,

@@ -33,6 +33,7 @@ class Feature(IntEnum):
     RESULT_ARCHIVE = 20  #: `ResultsSeal`, `ResultRecall`, and checkpoint format 2
     UNIQUE_TASKS = 21  #: `unique.UNIQUE_LOGGED`
     RELAY_IDS = 22  #: `deduplication.RELAY_LOGGED`
+    SET_ASIDE = 23  #: the commands of `set_aside.py`
 
 
 NEWEST = max(Feature)

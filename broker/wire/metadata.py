@@ -147,7 +147,8 @@ class Describe(ClientOperation, frozen=True, tag=28):
 class Inspect(ClientOperation, frozen=True, tag=17):
     """Inspect the cluster. Reply: plain data.
 
-    `what` is "queues", "sessions", "status", "exchanges", "bindings", "policies" or "arguments".
+    `what` is "queues", "sessions", "status", "exchanges", "bindings", "policies", "arguments" or
+    "paused_tasks".
     The last four are read from the latest topology. `arguments` can filter them by `vhost`, and can
     filter bindings by `exchange` or `queue`.
     """

@@ -23,8 +23,9 @@ from typing import Any, ClassVar, Final, TypeAlias
 import msgspec
 
 from broker.wire.base import Answer, Arguments, ClientCommand, ClientOperation, Command, Ids, Pairs
+from broker.wire.set_aside import WAIT_TEXTS
 from broker.wire.settings import QueueSettings
-from broker.wire.unique import SUPERSEDED
+from broker.wire.unique import HELD_TEXT, SUPERSEDED
 
 AWAITED = 1 << 63
 """Bit in a task key that marks a member of a group, whose final state other tasks depend on.
@@ -124,6 +125,7 @@ class MessageDelivery(Answer, frozen=True, tag=6):
     may_hold: bool = False  #: all nodes support `HoldMessage`
     is_counted: bool = False  #: rate limited, so the consumer must send `StartMessage`
     is_unique: bool = False  #: the queue honored the message's unique ID
+    may_decline: bool = False  #: the consumer may respond with `DeclineMessage`
 
 
 class CreditConsumer(ClientOperation, frozen=True, tag=6):
@@ -184,6 +186,7 @@ class Fetched(Answer, frozen=True, tag=7):
     may_hold: ClassVar[bool] = False
     is_counted: ClassVar[bool] = False
     is_unique: ClassVar[bool] = False
+    may_decline: ClassVar[bool] = False
     seq: int
     shard: int
     queue: int
@@ -646,6 +649,7 @@ class Seen(msgspec.Struct, frozen=True, array_like=True):
     calls: int = 1  #: see `MessageView`
     held: bool = False
     call_ids: tuple[int, ...] = ()
+    set_aside: str = ""
 
     @property
     def cursor(self) -> tuple[int, ...]:
@@ -743,9 +747,16 @@ class MessageView(msgspec.Struct, frozen=True, kw_only=True):
     running: bool = False  #: a worker is running the task, which will not be redelivered
     lost: bool = False  #: the worker was lost; the next worker finalizes the task
     calls: int = 1  #: waiting calls of this unique task; only the newest call will run
-    held: bool = False  #: a unique task that waits for its previous run; `due_ms` is a placeholder
+    held: bool = False
+    """Set aside, or a unique task that waits for its previous run; `due_ms` is a placeholder."""
     call_ids: tuple[int, ...] = ()  #: message IDs of up to 100 of several `calls`, newest first
     newest_arguments: str = ""  #: with several `calls`: the arguments that the run will have
+    set_aside: str = ""  #: "", paused, resuming, routing, unregistered or arguments
+
+    @property
+    def held_text(self) -> str:
+        """What a held task is waiting for, as a phrase that can follow "the task is"."""
+        return WAIT_TEXTS.get(self.set_aside, HELD_TEXT)
 
 
 class PageView(msgspec.Struct, frozen=True, kw_only=True):

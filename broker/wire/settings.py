@@ -47,6 +47,7 @@ from broker.wire.base import describe_type
 from broker.wire.deduplication import RELAY_LOGGED, RelayIds, id_digest, relay_ids_of
 from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, limits_as_settings
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
+from broker.wire.set_aside import TASK_LOGGED, TaskRule
 from broker.wire.unique import UNIQUE, UNIQUE_LOGGED, UniqueCall, unique_call_of
 
 PRIORITY_MAX = 9
@@ -96,6 +97,7 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True):
     dedup_ms: int = DEDUP_MS  #: deduplication window; 0: disabled
     paused: bool = False  #: the queue accepts messages but does not deliver them
     limits: KeyLimits | None = None  #: concurrency and rate limits
+    tasks: tuple[TaskRule, ...] = ()  #: the virtual host's paused and gradually resumed task names
 
 
 class _Number(NamedTuple):
@@ -297,7 +299,7 @@ def options_error(options: Mapping[str, object], name_bytes_max: int) -> str:
             return f"option '{name}' is the broker's own: put the key into the header {KEY}"
         elif name == UNIQUE_LOGGED:
             return f"option '{name}' is reserved for the broker: use the header {UNIQUE}"
-        elif name == RELAY_LOGGED:
+        elif name in (RELAY_LOGGED, TASK_LOGGED):
             return f"option '{name}' is reserved for the broker"
     return ""
 
@@ -318,6 +320,7 @@ class MessageOptions(NamedTuple):
     is_exempt: bool = False  #: see `keys.EXEMPT`
     unique: UniqueCall | None = None
     relay: RelayIds | None = None
+    task: str = ""  #: the task's name, if it was paused at the time of the publish
 
 
 NO_OPTIONS = MessageOptions(None, None, None, None, None, None)
@@ -336,6 +339,7 @@ def options_of(options: Mapping[str, object]) -> MessageOptions:
         is_exempt=key_name is EXEMPT,
         unique=unique_call_of(options[UNIQUE_LOGGED]) if UNIQUE_LOGGED in options else None,
         relay=relay_ids_of(options[RELAY_LOGGED]) if RELAY_LOGGED in options else None,
+        task=task if type(task := options.get(TASK_LOGGED)) is str else "",
     )
 
 

@@ -15,6 +15,7 @@ import msgspec
 from broker.wire.cache import DirectoryView
 from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge, Usage
+from broker.wire.set_aside import PausedTask, SetAsideCount
 from broker.wire.tasks import Deploy, GoneWorker
 
 RECENT_MS: Final = 300_000
@@ -112,6 +113,7 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     None if the counting node does not report it.
     """
     unfinalized: int = 0  #: removed or lost tasks whose final state a worker has yet to store
+    set_aside: list[SetAsideCount] = []  #: paused and declined tasks, which count as scheduled
 
     @property
     def is_paused(self) -> bool:
@@ -331,6 +333,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     signs: Signs = Signs()
     limits: dict[str, int] = {}  #: cluster limits; {}: an older version that does not report them
     tasks: dict[int, ShardTasks] = {}  #: for each shard that this node hosts
+    paused_tasks: list[PausedTask] = []
 
 
 _decoder = msgspec.json.Decoder(NodeStatus)

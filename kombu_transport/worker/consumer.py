@@ -12,13 +12,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from celery.exceptions import InvalidTaskError, NotRegistered
+from celery.exceptions import InvalidTaskError
 from kombu import Consumer
 
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
+from broker.wire.set_aside import CODE_VERSION
 from kombu_transport.declaring import declare_for_worker
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import Message
+from kombu_transport.worker.declining import code_version, decline, not_registered
 from kombu_transport.worker.finalizer import Reason, reason_for
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.report import report_running
@@ -69,6 +71,7 @@ class TaskConsumer(Consumer):
             return
         name = self._lifecycle.consumer.hostname
         arguments = {ENDS_TASKS: True, ENDS_REMOVED: True, WORKER: name}
+        arguments[CODE_VERSION] = code_version(self._lifecycle.consumer.app)
         self.channel.connection.finalizes_tasks = True
         originals = [(queue, queue.consumer_arguments) for queue in self.queues]
         for queue, original in originals:  # these are copies of the application's queues
@@ -103,7 +106,7 @@ class TaskConsumer(Consumer):
 
 
 def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
-    """Wrap a Celery method that discards a message so that the task is finalized first.
+    """Wrap a Celery method that discards a message so that the task is declined or finalized.
 
     The method's last two arguments must be the message and the error.
     """
@@ -112,6 +115,8 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
         message, cause = args[-2:]
         if not (isinstance(message, Message) and message.lifecycle and message.is_task):
             return discard(*args)
+        if decline(message, cause):
+            return None
         try:
             request = request_to_finalize(message)
         except Exception:  # from a custom request class
@@ -120,7 +125,7 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
         if (name := message.headers["task"]) in consumer.strategies:
             reason, error = Reason.UNREADABLE, InvalidTaskError(f"cannot read it: {cause}")
         else:
-            reason, error = Reason.UNKNOWN, NotRegistered(name)
+            reason, error = Reason.UNKNOWN, not_registered(name, consumer.raftmq.unknown_task_wait)
         return consumer.raftmq.finalizer.finalize(request, reason, error, partial(discard, *args))
 
     vars(finalize_and_discard)["lifecycle"] = consumer.raftmq

@@ -21,7 +21,9 @@ class Lifecycle:
         """Create the state for a Celery consumer, which stores it as its `raftmq` attribute."""
         self.consumer, pool = consumer, consumer.pool
         self.finalizer = Finalizer()
-        self.crashes = CrashCounter(parse(consumer.app.conf.broker_transport_options).crash_limit)
+        options = parse(consumer.app.conf.broker_transport_options)
+        self.crashes = CrashCounter(options.crash_limit)
+        self.unknown_task_wait = options.unknown_task_wait
         self.runs_in_process = isinstance(pool, solo.TaskPool | thread.TaskPool) or pool.is_green
         """Whether the pool calls `on_accepted` and then runs the task in the same thread."""
         self.recent_runs: deque[tuple[RunId, EndState]] = deque(maxlen=RECENT_RUNS_MAX)

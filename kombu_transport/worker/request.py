@@ -27,6 +27,7 @@ from kombu.utils.imports import symbol_by_name
 
 from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.worker.dead_letters import has_failed_permanently, keep, keeps_failed
+from kombu_transport.worker.declining import check_arguments
 from kombu_transport.worker.evidence import (
     can_read_result,
     count_in_chord,
@@ -68,6 +69,8 @@ class TrackedRequest(Request):
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.lifecycle = getattr(message, "lifecycle", None)
         super().__init__(message, *args, **kwargs)
+        if self.lifecycle is not None and message.may_decline:
+            check_arguments(self)
         if self._is_overdue_unique_task() and (self.id, message.run_id) in _returned:
             # The queue delivered it again, so it runs for an older call that has not expired. A
             # first delivery proves nothing: it may have waited in the prefetch buffer, and an idle
@@ -381,7 +384,7 @@ def request_to_finalize(message: Any) -> Any:
     """Build a request for a task that will not run, even if it is unregistered or undecodable."""
     consumer, name = message.lifecycle.consumer, message.headers["task"]
     task = consumer.app.tasks.get(name) or _placeholder_task(consumer.app, name)
-    body = _body_of(message)
+    body, message.may_decline = _body_of(message), False
     request = _tracked(symbol_by_name(task.Request))(
         message,
         app=consumer.app,

@@ -25,6 +25,8 @@ from broker.errors import (
 )
 from broker.wire.commands import Outcome
 from broker.wire.plain_values import plain
+from broker.wire.set_aside import WAIT_MS_MAX, WaitCause
+from broker.wire.task_ends import sanitize_name
 
 _consumer_ids = count(FETCH_CONSUMER_ID + 1)  # unique per process, and therefore per session
 
@@ -212,6 +214,31 @@ class Channel:
         self._checked_io().submit(
             self._consuming.hold, delivery, checked_hold_ms(seconds), has_begun
         )
+
+    def decline(self, delivery: Delivery, task: str, cause: WaitCause, wait: float = 0) -> None:
+        """Return a task that this consumer cannot run, without counting the delivery.
+
+        The queue offers it to consumers whose `x-code-version` argument differs. This method does
+        not block.
+
+        Args:
+            delivery: The message to return.
+            task: The task's name, for display.
+            cause: `UNREGISTERED` or `ARGUMENTS`.
+            wait: Seconds, up to 31 days, for which the task waits if no such consumer is
+                connected. It is then delivered once more, with `may_decline` false.
+
+        Raises:
+            InvalidArgument: `delivery.message.may_decline` is false, or an argument is invalid.
+        """
+        if not delivery.message.may_decline:
+            raise InvalidArgument("this delivery cannot be declined; check may_decline first")
+        if cause not in (WaitCause.UNREGISTERED, WaitCause.ARGUMENTS):
+            raise InvalidArgument(f"cause must be UNREGISTERED or ARGUMENTS, not {cause!r}")
+        if not 0 <= wait * 1000 <= WAIT_MS_MAX:
+            raise InvalidArgument(f"wait must be 0 to {WAIT_MS_MAX // 1000} seconds, not {wait!r}")
+        details = sanitize_name(task), int(cause), round(wait * 1000)
+        self._checked_io().submit(self._consuming.decline, delivery, *details)
 
     def recover(self) -> None:
         """Requeue all of this channel's unacknowledged messages, without blocking."""

@@ -177,6 +177,18 @@ class ConsumerManager(SessionComponent):
 
     def hold(self, delivery: Delivery, hold_ms: int, has_begun: bool) -> None:
         """Release a message and put its fairness key on hold, in a single operation."""
+        identity = _delivery_identity(delivery)
+        self._release_with(lambda seq: p.HoldMessage(seq, *identity, hold_ms), delivery, has_begun)
+
+    def decline(self, delivery: Delivery, task: str, cause: int, wait_ms: int) -> None:
+        """Release a task that this worker cannot run, so that it goes to other workers."""
+        details = (*_delivery_identity(delivery), task, cause, wait_ms)
+        self._release_with(lambda seq: p.DeclineMessage(seq, *details), delivery, False)
+
+    def _release_with(
+        self, operation: Callable[[int], p.AnyOperation], delivery: Delivery, has_begun: bool
+    ) -> None:
+        """Account for a message as released, but send `operation` instead of a settlement."""
         self._flush_settlements()
         if not has_begun:
             self.settle((delivery,), _RELEASE)
@@ -185,11 +197,7 @@ class ConsumerManager(SessionComponent):
         if self._settling:
             (consumer, checkouts, _), ids = self._settling.popitem()
             answered = self._settlement_callback(consumer, checkouts, _RELEASE, tuple(ids))
-            self._sender.send(
-                lambda seq: p.HoldMessage(seq, *_delivery_identity(delivery), hold_ms),
-                answered,
-                answered,
-            )
+            self._sender.send(operation, answered, answered)
 
     def recover(self, window: ChannelWindow) -> None:
         """Requeue all of a channel's unacknowledged messages."""

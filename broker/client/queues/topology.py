@@ -6,12 +6,15 @@ import uuid
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+import msgspec
+
 from broker import protocol as p
 from broker.client.session.checks import (
     check_name,
     check_names,
 )
 from broker.client.session.session import Session
+from broker.wire.set_aside import PAUSED_TASKS, PausedTask
 from broker.wire.settings import without_unlimited
 
 
@@ -235,6 +238,37 @@ class TopologyCalls(Session):
         """Resume deliveries from a paused queue, unless a policy also pauses it."""
         check_name("name", name)
         self.call(lambda seq: p.PauseQueue(seq, name, paused=False), timeout)
+
+    def pause_task(self, name: str, *, timeout: float | None = None) -> None:
+        """Stop delivering the Celery task `name` from all queues until `resume_task` is called.
+
+        Calls are still accepted, and those that workers have already received are unaffected.
+
+        Raises:
+            ResourceExhausted: 100 task names are already paused in the virtual host.
+        """
+        check_name("name", name)
+        self.call(lambda seq: p.PauseTask(seq, name), timeout)
+
+    def resume_task(self, name: str, rate: str = "", *, timeout: float | None = None) -> None:
+        """Resume a paused task, or change the rate of a gradual resume.
+
+        Args:
+            name: The task's full name.
+            rate: A rate such as "10/s" at which each queue releases its backlog, or "" to release
+                it immediately. New calls are not limited.
+            timeout: Seconds to wait for the confirmation.
+
+        Raises:
+            NotFound: The task is not paused.
+        """
+        check_name("name", name)
+        check_name("rate", rate)
+        self.call(lambda seq: p.PauseTask(seq, name, False, rate), timeout)
+
+    def paused_tasks(self, *, timeout: float | None = None) -> list[PausedTask]:
+        """Return the paused and gradually resumed task names of all virtual hosts."""
+        return msgspec.convert(self.inspect(PAUSED_TASKS, timeout=timeout), list[PausedTask])
 
     def delete_policy(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a policy. Raise `NotFound` if it does not exist."""

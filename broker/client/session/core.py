@@ -38,6 +38,7 @@ from broker.protocol import (
 )
 from broker.wire.features import Feature
 from broker.wire.keys import HoldKey, ListKeys, SetKey
+from broker.wire.set_aside import PauseTask
 from broker.wire.tasks import RecordRun, TaskOperation
 
 _LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FRAME)
@@ -46,6 +47,7 @@ _LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FR
 _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys(get_args(TaskOperation), Feature.TASK_RECORDS),
     **dict.fromkeys((ListKeys, SetKey, HoldKey), Feature.KEYS),
+    PauseTask: Feature.SET_ASIDE,
     RecordRun: Feature.RECORDED_RUNS,
 }
 """The feature level that a node needs in order to decode each type of operation."""

@@ -8,7 +8,6 @@ from broker.errors import Code
 from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.queue import Queue
 from broker.queues.state import ShardQueues
-from broker.queues.waiting import SINCE_SHIFT
 from broker.shard.contract import Answer, Apply, Refusal
 from broker.shard.machine import MISROUTED
 from broker.wire import commands as c
@@ -37,10 +36,8 @@ class KeyCommands:
     def _queue_of(self, command: c.Start | c.Hold) -> Queue | None:
         """Return the message's queue if this delivery is still in flight to the session."""
         queue = self._state.queues.get(command.queue)
-        holder = None if queue is None else queue.checked_out.get(command.id)
-        if holder is None or holder.session != command.session:
-            return None
-        return queue if holder.held[command.id] >> SINCE_SHIFT == command.token else None
+        holder = None if queue is None else queue.holder_of(command.id, command.token)
+        return queue if holder is not None and holder.session == command.session else None
 
     def _start(self, command: c.Start) -> None:
         queue = self._queue_of(command)

@@ -90,6 +90,12 @@ def _task_headers(payload: bytes) -> _TaskHeaders | None:
         return None
 
 
+def task_name_of(payload: bytes) -> str:
+    """Return the name of the Celery task in a payload, or "" if it has none."""
+    headers = _task_headers(payload)
+    return "" if headers is None else headers.task
+
+
 def hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
     """Delay delivery until the ETA, because a task waiting in a worker counts as running."""
     due_ms = _unix_ms(eta)

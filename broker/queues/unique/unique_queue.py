@@ -30,6 +30,7 @@ from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.queue import Queue
 from broker.queues.ready_ids import ReadyIds
+from broker.queues.set_aside.waits import ASIDE_MS
 from broker.queues.unique.calls import Calls, UniqueCalls
 from broker.queues.waiting import WithdrawnMessage as Placement
 from broker.wire.keys import DEFAULT_KEY_SETTINGS
@@ -216,7 +217,9 @@ class UniqueQueue(KeyedQueue):
         attributes = self.attributes
         expires = None if attributes is None else attributes.expiries.due_of(anchor)
         if attributes is not None and (scheduled := attributes.due_of(anchor)) is not None:
-            return Placement(scheduled[0], 0, scheduled[1], expires)
+            # A copy that is set aside counts as ready, so that further calls leave it there.
+            due = scheduled[1] if scheduled[1] < ASIDE_MS else None
+            return Placement(scheduled[0], 0, due, expires)
         priority = next(p for p, ids in enumerate(self.by_priority) if ids and anchor in ids)
         return Placement(priority, self.counts.get(anchor, 0), None, expires)
 

@@ -1,0 +1,161 @@
+"""Moves a queue's messages aside and back. `waits.py` describes the state.
+
+A message is never delivered from its wait list. It is *released*, which makes it ready at its
+original position, so that priorities, fairness keys and limits apply as usual. If its turn comes
+while only consumers that have declined it are free, it is set aside again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final, Protocol
+
+from broker.queues.consumers import Rotation, Subscription
+from broker.queues.message_attributes import MessageAttributes
+from broker.queues.set_aside.waits import ASIDE_MS, LAST_DELIVERY, SetAsideTasks, Wait, version_of
+from broker.queues.waiting import WaitingMessages, WithdrawnMessage
+from broker.shard.contract import Context
+from broker.wire.set_aside import WaitCause
+
+RELEASED_MAX: Final = 200
+"""Maximum number of ready messages that were released one by one.
+
+They accumulate only if a limit or a hold blocks them. No more are released until one is delivered.
+"""
+BULK_MAX: Final = 1000
+"""Maximum number of messages that are released in bulk per log entry."""
+
+
+class ReleasingQueue(Protocol):
+    """The part of a queue's interface that this module uses."""
+
+    context: Context
+    rotation: Rotation
+    checked_out: dict[int, Subscription]
+
+    def ensure_attributes(self) -> MessageAttributes: ...
+
+    def withdraw(self, id: int) -> WithdrawnMessage | None: ...
+
+    def is_ready(self, id: int) -> bool: ...
+
+    def has_ready_below(self, id: int) -> bool: ...
+
+    def reinsert(self, id: int, gone: WithdrawnMessage, size: int) -> None: ...
+
+
+def set_aside(queue: ReleasingQueue, aside: SetAsideTasks, id: int, wait: Wait) -> None:
+    """Move a ready message to a wait list."""
+    size, gone = queue.ensure_attributes().size_of(id), queue.withdraw(id)
+    assert gone is not None and gone.due_ms is None
+    queue.reinsert(id, gone._replace(due_ms=aside.add(id, wait, gone.deliveries)), size)
+
+
+def _release(queue: ReleasingQueue, aside: SetAsideTasks, wait: Wait, most: int) -> list[int]:
+    """Make the first `most` messages of a wait list ready, and return their IDs."""
+    attributes, due_ms = queue.ensure_attributes(), aside.lists[wait].due_ms
+    ids: list[int] = []
+    for times in reversed(attributes.scheduled):
+        if times is not None and len(ids) < most:
+            ids += [id for due, id in times.page((due_ms, 0), most - len(ids)) if due == due_ms]
+    for id in ids:
+        size, gone = attributes.size_of(id), queue.withdraw(id)
+        assert gone is not None
+        queue.reinsert(id, gone._replace(due_ms=None), size)
+    return ids
+
+
+def release_in_bulk(queue: ReleasingQueue, aside: SetAsideTasks, most: int) -> int:
+    """Release up to `most` messages that any consumer may receive, and return the count."""
+    done, most = 0, min(most, BULK_MAX)
+    for wait in aside.groups.unrestricted:
+        if done >= most:
+            break
+        done += len(_release(queue, aside, wait, most - done))
+    return done
+
+
+def release_for_free_consumers(queue: ReleasingQueue, aside: SetAsideTasks) -> int:
+    """Release as many messages as the free consumers can take, and return the count."""
+    groups, now_ms, done = aside.groups, queue.context.now_ms, 0
+    waits = list(groups.restricted)
+    for wait in groups.orphaned:
+        if wait.until_ms > now_ms:
+            break
+        waits.append(wait)
+    if not waits:
+        return 0
+    free: Counter[int] = Counter()
+    for consumer in queue.rotation:
+        free[version_of(consumer)] += consumer.window - len(consumer.held)
+    # Start with a different list each time, so that a busy task name cannot starve the others.
+    first = (queue.context.index * 0x9E3779B1 >> 16) % len(waits)
+    for wait in (*waits[first:], *waits[:first]):
+        unusable = () if aside.is_orphaned(wait) else wait.declined_by
+        slots = free.total() - sum(free[version] for version in unusable) - done
+        count = min(slots, RELEASED_MAX - len(aside.released), aside.lists[wait].count)
+        if count > 0 and wait.cause == WaitCause.PAUSED:
+            count = aside.pauses[wait.task].take(count, now_ms)
+        if count > 0:
+            aside.released.update(dict.fromkeys(_release(queue, aside, wait, count), wait))
+            done += count
+    return done
+
+
+def choose_consumer(
+    queue: ReleasingQueue, aside: SetAsideTasks, wait: Wait
+) -> tuple[Subscription, Wait] | None:
+    """Return a released message's consumer and its delivery's mark, or None if none is free."""
+    if aside.is_orphaned(wait) and wait.until_ms <= queue.context.now_ms:
+        wait = LAST_DELIVERY
+    for consumer in queue.rotation:
+        if version_of(consumer) not in wait.declined_by:
+            return consumer, wait
+    return None
+
+
+def finish_resumes(queue: ReleasingQueue, aside: SetAsideTasks) -> None:
+    """End each gradual resume once the queue has no message from before it.
+
+    Such a message may be a call of the task that the leader has not identified yet.
+    """
+    for task in aside.groups.resuming:
+        before_id = aside.pauses[task].before_id
+        if not (
+            Wait(task) in aside.lists
+            or queue.has_ready_below(before_id)
+            or any(id < before_id for id in queue.checked_out)
+        ):
+            aside.finish_resume(task)
+
+
+def next_release_ms(queue: ReleasingQueue, aside: SetAsideTasks) -> int | None:
+    """Return when a message can next be released, or None if that depends on a consumer."""
+    groups = aside.groups
+    if groups.unrestricted:
+        return 0
+    if not queue.rotation.first or len(aside.released) >= RELEASED_MAX:
+        return None
+    times = [wait.until_ms for wait in groups.orphaned[:1]]
+    times += [
+        -(-aside.pauses[task].free_us // 1000)
+        for task in groups.resuming
+        if Wait(task) in aside.lists
+    ]
+    return min(times, default=None)
+
+
+def check_set_aside(queue: WaitingMessages, aside: SetAsideTasks) -> None:
+    """Assert that the wait lists match the queue's messages. This scans all of them."""
+    aside.check()
+    columns = () if queue.attributes is None else queue.attributes.scheduled
+    pairs = [
+        pair
+        for times in columns
+        if times is not None
+        for pair in times.page((ASIDE_MS, 0), len(times))
+    ]
+    counts = {each.due_ms: each.count for each in aside.lists.values()}
+    assert Counter(due for due, _ in pairs) == counts
+    assert aside.deliveries.keys() <= {id for _, id in pairs}
+    assert all(map(queue.is_ready, aside.released))

@@ -1,0 +1,60 @@
+"""Validates the operations that decline and pause tasks, and turns them into commands."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from broker.cluster.cluster import Cluster
+from broker.errors import Code
+from broker.queues.keys.limited_tasks import task_name_of
+from broker.wire import commands as c
+from broker.wire import plans
+from broker.wire import set_aside as wire
+from broker.wire.access import GUEST
+from broker.wire.base import convert_struct
+from broker.wire.features import Feature
+from broker.wire.key_limits import rate_of
+from broker.wire.rate_spellings import canonical_rate
+from broker.wire.task_ends import NAME_MAX
+
+
+def decline_command(
+    cluster: Cluster, caller: plans.Caller, operation: wire.DeclineMessage
+) -> c.Decline | c.Settle:
+    """Return the command for a `DeclineMessage`, or a release if some node lacks the feature."""
+    causes = ("cause", wire.WaitCause.UNREGISTERED.value, wire.WaitCause.ARGUMENTS.value)
+    bounds = (("wait_ms", 0, wire.WAIT_MS_MAX), causes)
+    plans.reject_if(plans.range_error(operation, bounds))
+    if cluster.use_feature(Feature.SET_ASIDE):
+        return convert_struct(c.Decline, operation, caller, task=operation.task[:NAME_MAX])
+    outcome = int(c.Outcome.RELEASE)
+    return convert_struct(
+        c.Settle, operation, caller, outcome=outcome, ids=(operation.id,), ends=()
+    )
+
+
+def plan_pause(cluster: Cluster, caller: plans.Caller, operation: wire.PauseTask) -> plans.Plan:
+    """Return the plan for pausing or resuming a task name."""
+    if not operation.name:
+        plans.reject_if("the task name must not be empty")
+    if operation.paused and operation.rate:
+        plans.reject_if("a rate applies only to resuming")
+    rate = rate_of(canonical_rate(operation.rate)) if operation.rate else None
+    if isinstance(rate, str):
+        raise plans.OperationRefused(Code.INVALID_ARGUMENT, f"rate {rate}")
+    if not cluster.use_feature(Feature.SET_ASIDE):
+        raise plans.OperationRefused(Code.PRECONDITION_FAILED, cluster.lacks(Feature.SET_ASIDE))
+    session = cluster.registry.get(caller.session)
+    by = "" if session is None or session.user == GUEST else session.user
+    command = convert_struct(c.TaskPause, operation, caller, rate=rate, by=by)
+    return [plans.Send(plans.TOPOLOGY, c.encode(command))]
+
+
+def with_paused_task(
+    paused: dict[str, wire.PausedTask], options: dict[str, Any] | None, payload: bytes
+) -> dict[str, Any] | None:
+    """Return a message's options, with its task name added if that name is paused."""
+    record = paused.get(task_name_of(payload))
+    if record is None or record.rate is not None:
+        return options
+    return {**(options or {}), wire.TASK_LOGGED: record.name}
