@@ -25,24 +25,20 @@ suspended until they are all removed.
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 
-from broker.queues.consumers import COUNT_SHIFT, Rotation, Subscription, delivery_count_of
-from broker.queues.deduplication import FirstCall
+from broker.queues.consumers import COUNT_SHIFT, Subscription, delivery_count_of
 from broker.queues.finalize.delivery import deliver_marked, deliver_removed, settle_removed
 from broker.queues.finalize.pending import (
     IN_FLIGHT_MAX,
-    MERGED_MAX,
     OVERTAKING_MAX,
     OVERTAKING_MS,
     MarkedMessage,
     PendingFinalizations,
-    ShardFinalizations,
     cause_at,
 )
-from broker.queues.pending_transfers import PendingTransfers
+from broker.queues.queue_base import LATEST_MS, QueueBase
 from broker.queues.ready_ids import ReadyIds
 from broker.queues.set_aside import release
 from broker.queues.set_aside.waits import SetAsideTasks, Wait
@@ -53,18 +49,14 @@ from broker.queues.waiting import (
     WaitingMessages,
     WithdrawnMessage,
 )
-from broker.shard.contract import Context
-from broker.structures.due_times import NEVER, QueueTimers
-from broker.wire.commands import Arguments, Outcome, QueueFlag
-from broker.wire.deduplication import RELEASED_WINDOW_MS, SECOND_WINDOW_MS, RelayIds
+from broker.wire.commands import Outcome
 from broker.wire.effects import Deliver, QueueExpired, TransferStarted
-from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, REMOVED, Ending, Reason, Transfer
+from broker.wire.queues import REMOVED, Ending, Reason, Transfer
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
 
 _ACK, _DROP, _RELEASE = int(Outcome.ACK), int(Outcome.DROP), int(Outcome.RELEASE)
 _REVOKED, _LOST = int(Ending.REVOKED), int(Ending.LOST)
 _UNDELIVERABLE = int(Ending.UNDELIVERABLE)
-_LATEST = NEVER - 1
 ENDING_BY_REASON = {Reason.EXPIRED: Ending.EXPIRED, Reason.MAXLEN: Ending.DROPPED}
 """Maps the dead-letter reasons that involve no worker to the `Ending` that the task gets."""
 REMOVALS_PER_STEP_MAX = 4_000
@@ -80,32 +72,9 @@ A pending transfer takes about 300 bytes, compared with 8 bytes for a ready mess
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Queue(WaitingMessages):
+class Queue(QueueBase):
     """A queue, either replicated on a shard or in a node's memory."""
 
-    id: int
-    flags: int
-    arguments: Arguments | None
-    settings: QueueSettings
-    context: Context  #: this and the next three fields are shared with the state machine
-    transfers: PendingTransfers
-    due_queues: QueueTimers
-    ends: ShardFinalizations
-    consumers: dict[tuple[int, int], Subscription] = field(default_factory=dict)
-    """Keyed by (session, consumer id). An exclusive consumer is always the only entry."""
-    checked_out: dict[int, Subscription] = field(default_factory=dict)
-    rotation: Rotation = field(default_factory=Rotation)
-    used: bool = False  #: the queue has had a consumer, which arms auto-delete
-    settings_index: int = 0  #: topology version that the settings come from
-    touched_ms: int = 0  #: time of the last use by a consumer, fetch or count
-    told: bool = False  #: `QueueExpired` has been emitted since the last use
-    retired: bool = False  #: the queue is about to be deleted and can no longer be used
-    ends_tasks: bool = (
-        False  #: Celery workers have consumed from the queue; see `ENDS_TASKS_LOGGED`
-    )
-    vhost: str = ""
-    name: str = ""
-    aside: SetAsideTasks | None = None  #: None: no task is paused or set aside
     plain: bool = True  #: fast path: new messages need no limit, TTL or priority checks
 
     def __post_init__(self) -> None:
@@ -135,7 +104,7 @@ class Queue(WaitingMessages):
             self.ensure_attributes().sizes.add(id, size)
         later = due_ms is not None and due_ms > start
         if due_ms is not None and later:
-            start = min(due_ms, _LATEST)
+            start = min(due_ms, LATEST_MS)
         expires = self._expiry(start, ttl_ms)
         if later:
             self._schedule(id, priority, start, expires)
@@ -148,7 +117,7 @@ class Queue(WaitingMessages):
         most = self.settings.ttl_ms
         if ttl_ms is None or (most is not None and most < ttl_ms):
             ttl_ms = most
-        return None if ttl_ms is None else min(start_ms + ttl_ms, _LATEST)
+        return None if ttl_ms is None else min(start_ms + ttl_ms, LATEST_MS)
 
     def overflow_error(self) -> str:
         """Return why the queue's length limits reject a new message, or "" if they allow it."""
@@ -160,55 +129,6 @@ class Queue(WaitingMessages):
         if settings.bytes_max is not None and (size := self.ready_bytes) >= settings.bytes_max:
             return f"{size} bytes are ready, and its max-length-bytes is {settings.bytes_max}"
         return ""
-
-    @property
-    def dedup_id_count(self) -> int:
-        """The number of deduplication ids that the queue tracks."""
-        return 0 if self.attributes is None else len(self.attributes.seen)
-
-    def is_duplicate(self, hash: int) -> bool:
-        """Return whether this deduplication id was seen and its window is still open."""
-        return self.attributes is not None and self.attributes.seen.is_duplicate(
-            hash, self.context.now_ms
-        )
-
-    def record_dedup_id(self, hash: int, window_ms: int | None, task_id: str = "") -> None:
-        """Record the incoming message's deduplication id and task id."""
-        window_ms = self.settings.dedup_ms if window_ms is None else window_ms
-        if window_ms:
-            first = FirstCall(self.context.id, task_id) if task_id else None
-            self.ensure_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
-
-    def was_relayed(self, relay: RelayIds) -> bool:
-        """Shorten the windows of the released IDs, and return whether the second ID was seen."""
-        if self.attributes is not None:
-            until = self.context.now_ms + RELEASED_WINDOW_MS
-            for digest in relay.released:
-                self.attributes.seen.shorten(int.from_bytes(digest, "little"), until)
-        second = relay.second
-        return second is not None and self.is_duplicate(int.from_bytes(second, "little"))
-
-    def record_relayed(self, relay: RelayIds) -> None:
-        """Record the second ID of a message that is accepted, or merged into an earlier one."""
-        if relay.second is not None:
-            self.record_dedup_id(int.from_bytes(relay.second, "little"), SECOND_WINDOW_MS)
-
-    def merge(self, hash: int, task_id: str, key: int) -> bool:
-        """Record that a duplicate task is merged into the first task with its deduplication id.
-
-        Return False if nothing was recorded, for example because the same task was published twice.
-        """
-        context, unended = self.context, self.pending_finalizations
-        if unended is not None and len(unended.merged) >= MERGED_MAX:
-            return False
-        most = context.limits.dedup_ids_per_queue_max
-        first = self.ensure_attributes().seen.merge(hash, task_id, key, most)
-        if first is None:
-            return False
-        unended = self.ends.get_or_create(self.vhost, self.name)
-        unended.merged[context.id] = first
-        unended.unsorted.add(context.id, cause_at(context.now_ms, Ending.MERGED))
-        return True
 
     @property
     def dead_letters_rejected(self) -> bool:
@@ -339,11 +259,6 @@ class Queue(WaitingMessages):
         """Return the (id, delivery count) to deliver for a dequeued message; see `UniqueQueue`."""
         return id, count
 
-    def holder_of(self, id: int, token: int) -> Subscription | None:
-        """Return the consumer of a delivery, or None if that delivery is no longer in flight."""
-        holder = self.checked_out.get(id)
-        return holder if holder is not None and holder.held[id] >> SINCE_SHIFT == token else None
-
     def settle(self, session: int, outcome: int, ids: Iterable[int]) -> None:
         """Settle the listed messages that are in flight to `session`. Call `deliver` afterward."""
         checked_out, attributes, aside = self.checked_out, self.attributes, self.aside
@@ -453,18 +368,6 @@ class Queue(WaitingMessages):
 
     # --- tasks that are set aside ---------------------------------------------------------
 
-    def ensure_aside(self) -> SetAsideTasks:
-        if self.aside is None:
-            self.aside = SetAsideTasks()
-            self.update_code_versions()
-        return self.aside
-
-    def update_code_versions(self) -> None:
-        """Record which consumers can receive declined tasks, after the consumers have changed."""
-        if self.aside is not None:
-            active = self.rotation.active
-            self.aside.set_consumers(self.consumers.values() if active is None else (active,))
-
     def apply_task_rules(self) -> None:
         """Pause and resume task names according to the settings. Call `deliver` afterward."""
         if self.settings.tasks or self.aside is not None:
@@ -527,11 +430,6 @@ class Queue(WaitingMessages):
     # --- finalization ---------------------------------------------------------------------
 
     @property
-    def pending_finalizations(self) -> PendingFinalizations | None:
-        """The pending finalizations, including those of a deleted queue with the same name."""
-        return self.ends.by_name.get((self.vhost, self.name))
-
-    @property
     def _reserves_voided_for_workers(self) -> bool:
         """Whether revoked and lost tasks are reserved for Celery workers, which finalize them.
 
@@ -563,7 +461,7 @@ class Queue(WaitingMessages):
         if not self.ends.is_on:
             return
         scheduled = () if self.attributes is None else self.attributes.scheduled
-        later = [ReadyIds(each.between(0, _LATEST)) for each in scheduled if each is not None]
+        later = [ReadyIds(each.between(0, LATEST_MS)) for each in scheduled if each is not None]
         cause = cause_at(self.context.now_ms, ending, by)
         for ids in (*self.by_priority, *later):
             if ids is not None:
@@ -680,7 +578,7 @@ class Queue(WaitingMessages):
         for _, id, size, gone in sorted(woken, key=lambda item: item[:2]):
             expires = gone.expires_ms
             if expires is not None and gone.due_ms is not None:
-                expires = min(self.context.now_ms + expires - gone.due_ms, _LATEST)
+                expires = min(self.context.now_ms + expires - gone.due_ms, LATEST_MS)
             if size:
                 attributes.sizes.add(id, size)
             # Reset the delivery count so that the message gets further attempts. A count of 1 keeps
@@ -844,22 +742,6 @@ class Queue(WaitingMessages):
             self.context.effects.append(QueueExpired(self.id))
         return done
 
-    def touch(self) -> None:
-        """Record that the queue was used, which restarts its idle expiry timer."""
-        self.touched_ms, self.told = self.context.now_ms, False
-        self.due_queues.schedule(self.id, self.expires_at())
-
-    @property
-    def is_expired(self) -> bool:
-        """Whether the queue has been idle for its entire expiry time."""
-        expires = self.expires_at()
-        return expires is not None and expires <= self.context.now_ms
-
-    @property
-    def is_unused(self) -> bool:
-        """Whether the queue has expired, or is auto-delete and has lost its last consumer."""
-        return self.is_expired or (self.used and self.auto_delete and not self.consumers)
-
     def retire(self) -> None:
         """Reject all further use of the queue, as if it had been deleted."""
         self.retired, self.plain = True, False
@@ -885,12 +767,6 @@ class Queue(WaitingMessages):
             retired=True,
             ends_tasks=self.ends_tasks,
         )
-
-    def expires_at(self) -> int | None:
-        """Return when the queue expires if it stays idle, or None if no expiry is pending."""
-        if self.settings.expires_ms is None or self.consumers or self.retired:
-            return None
-        return min(self.touched_ms + self.settings.expires_ms, _LATEST)
 
     def configure(self, settings: QueueSettings, index: int) -> None:
         """Change the settings. Call `deliver` afterward.
@@ -938,61 +814,7 @@ class Queue(WaitingMessages):
             return False
         return not self._fits_limits(0, 0)
 
-    # --- consumers ------------------------------------------------------------------------
-
-    @property
-    def auto_delete(self) -> bool:
-        return bool(self.flags & QueueFlag.AUTO_DELETE)
-
-    @property
-    def has_exclusive_consumer(self) -> bool:
-        """Whether the queue has an exclusive consumer."""
-        for first in self.consumers.values():
-            return first.exclusive  # an exclusive consumer is always the only consumer
-        return False
-
-    def add(self, consumer: Subscription) -> None:
-        """Add a consumer. Call `deliver` afterward."""
-        key = (consumer.session, consumer.id)
-        assert key not in self.consumers
-        assert not self.has_exclusive_consumer and not (consumer.exclusive and self.consumers)
-        self.consumers[key] = consumer
-        self.used = True
-        self.detect_worker(consumer)
-        self.touch()
-        rotation = self.rotation
-        if rotation.single and rotation.active is None:
-            rotation.choose_active_consumer(self.consumers.values())
-        else:
-            self.set_window(consumer, consumer.window)
-        self.update_code_versions()
-
-    def detect_worker(self, consumer: Subscription) -> None:
-        """Mark the queue as having Celery workers if this consumer can finalize tasks."""
-        said = consumer.arguments or {}
-        if said.get(ENDS_TASKS_LOGGED) or (self.ends.is_on and said.get(ENDS_REMOVED)):
-            self.ends_tasks = True
-
-    def set_window(self, consumer: Subscription, window: int) -> None:
-        """Change a consumer's prefetch window. Call `deliver` afterward.
-
-        Messages in excess of the new window stay in flight.
-        """
-        consumer.window = window
-        free = len(consumer.held) < window
-        if free and not consumer.waiting:
-            self.rotation.join(consumer)
-        elif consumer.waiting and not free:
-            self.rotation.leave(consumer)
-
-    def remove(self, consumer: Subscription) -> None:
-        """Unsubscribe a consumer, leaving its messages in flight. Call `deliver` afterward."""
-        del self.consumers[consumer.session, consumer.id]
-        consumer.window = 0
-        self.rotation.remove_consumer(consumer)
-        self.rotation.choose_active_consumer(self.consumers.values())
-        self.update_code_versions()
-        self.touch()
+    # --- closed sessions ------------------------------------------------------------------
 
     def reclaim_messages(self, holder: Subscription) -> None:
         """Take back all in-flight messages of a closed session's consumer.
@@ -1031,35 +853,7 @@ class Queue(WaitingMessages):
             attributes.voided[id] = _LOST
         self._requeue(id, packed & PRIORITY_MASK, delivery_count_of(packed), None)
 
-    def former_consumers(self) -> list[Subscription]:
-        """Return the unsubscribed consumers that have in-flight messages, by session and id."""
-        if sum(len(consumer.held) for consumer in self.consumers.values()) == len(self.checked_out):
-            return []  # avoids scanning what may be a million in-flight messages
-        seen = dict.fromkeys(self.checked_out.values())
-        found = [holder for holder in seen if (holder.session, holder.id) not in self.consumers]
-        return sorted(found, key=lambda holder: (holder.session, holder.id))
-
-    # --- waiting and in-flight messages --------------------------------------------------
-
-    def holds(self, id: int) -> bool:
-        """Return whether a message is waiting or in flight in this queue."""
-        return id in self.checked_out or self.is_waiting(id)
-
-    def messages(self) -> Iterator[int]:
-        """Yield the ids of all waiting and in-flight messages, in no particular order."""
-        yield from self.checked_out
-        yield from self.waiting()
-
-    def between(self, low: int, high: int, found: list[array[int]]) -> None:
-        """Append the waiting and in-flight ids in [low, high] to `found`, as sorted arrays."""
-        self.waiting_between(low, high, found)
-        if self.checked_out and (out := [id for id in self.checked_out if low <= id <= high]):
-            found.append(array("Q", sorted(out)))
-
-    def count_between(self, low: int, high: int) -> int:
-        """Return the number of waiting and in-flight messages with ids in [low, high]."""
-        out = sum(low <= id <= high for id in self.checked_out)
-        return out + self.count_waiting_between(low, high)
+    # --- invariants -----------------------------------------------------------------------
 
     def check(self) -> None:
         """Assert the invariants that hold between two commands. This scans all messages."""

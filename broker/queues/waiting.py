@@ -50,7 +50,7 @@ class WithdrawnMessage(NamedTuple):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class WaitingMessages:
-    """The waiting messages of a queue. `Queue` adds consumers and deliveries."""
+    """The waiting messages of a queue. Subclasses add consumers and deliveries."""
 
     by_priority: list[ReadyIds | None] = field(
         default_factory=_empty_priorities
