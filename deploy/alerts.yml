@@ -93,6 +93,31 @@ groups:
           advice: Check the machine's system log. If a deploy killed the worker, allow more time for shutdown.
           runbook: docs/operations/runbook.md#workers-are-lost
 
+      - alert: RaftMQTaskUnregistered
+        expr: max by (job, vhost, queue, task) (raftmq_set_aside_tasks{state="unregistered"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Calls of {{ $labels.task }} are waiting because no worker has registered this task.
+          advice: Deploy workers that have the task, or revoke its calls.
+          runbook: docs/operations/runbook.md#tasks-are-set-aside
+
+      - alert: RaftMQTaskArgumentsRejected
+        expr: max by (job, vhost, queue, task) (raftmq_set_aside_tasks{state="arguments"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Calls of {{ $labels.task }} are waiting because no worker accepts their arguments.
+          advice: Deploy workers whose version of the task accepts the arguments, or revoke the calls.
+          runbook: docs/operations/runbook.md#tasks-are-set-aside
+
+      - alert: RaftMQPausedTaskWaits
+        expr: max by (job, vhost, queue, task) (raftmq_set_aside_tasks{state="paused"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Calls of {{ $labels.task }} are waiting because this task is paused.
+          advice: Resume the task with `raftmq task resume`.
+          runbook: docs/operations/runbook.md#tasks-are-set-aside
+
       - alert: RaftMQShardWithoutLeader
         expr: max by (job, shard) (raftmq_raft_has_leader) == 0
         for: 10s

@@ -242,6 +242,12 @@ def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) ->
     ]
     head = ["queue", *(state_label(name).replace("_", " ") for name in counts)]
     rows = [[q["name"], *(q[name] for name in counts)] for q in seen]
+    if any(q.get("set_aside") for q in seen):
+        scheduled = head.index("scheduled")
+        head.append("set aside")
+        for row, queue in zip(rows, seen, strict=True):
+            row.append(sum(each["count"] for each in queue["set_aside"]))
+            row[scheduled] -= row[-1]
     if any(q["settings"].get("paused") for q in seen):
         head.append("paused")
         for row, queue in zip(rows, seen, strict=True):
@@ -311,8 +317,6 @@ def scheduled(
     **_: Any,
 ) -> None:
     """Show scheduled messages, earliest first."""
-    from broker.wire.unique import HELD_TEXT
-
     names = [queue["name"] for queue in _queues(client, queues)]
     found = _messages(client, names, "scheduled", limit, each=True, task=task)
     found = sorted(found, key=lambda m: m.due_ms or 0)[:limit]
@@ -323,7 +327,7 @@ def scheduled(
         found,
         ("due", "task", "task id", "queue", "arguments"),
         lambda m: (
-            HELD_TEXT if m.held else format_time(m.due_ms),
+            m.held_text if m.held else format_time(m.due_ms),
             m.task or "-",
             m.task_id or str(m.id),
             m.queue,

@@ -9,7 +9,6 @@ import msgspec
 from broker.tables import Cell, Columns, fields
 from broker.wire.queues import MessageView, Moment, state_label
 from broker.wire.status import age_text, printable, timestamp_text
-from broker.wire.unique import HELD_TEXT
 
 MESSAGES: Final[Columns] = {
     "ID": lambda message: message.id,
@@ -48,7 +47,7 @@ def message_text(message: MessageView) -> str:
         ("exchange", message.exchange or "(default)"),
         ("routing key", message.routing_key),
         ("bytes", message.bytes),
-        ("due", HELD_TEXT if message.held else _time(message.due_ms)),
+        ("due", message.held_text if message.held else _time(message.due_ms)),
         ("calls", message.calls if message.calls > 1 else None),
         ("newest arguments", message.newest_arguments or None),
         ("expires", _time(message.expires_ms)),
@@ -83,7 +82,7 @@ def note_of(message: MessageView) -> str:
 
 def _state_note(message: MessageView) -> str:
     if message.held:
-        return HELD_TEXT
+        return message.held_text
     if message.holder is not None:
         holder = message.holder
         verb = "running on" if message.running else "held by"

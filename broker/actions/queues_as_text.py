@@ -6,7 +6,8 @@ import msgspec
 
 from broker.actions.shell_words import command_line
 from broker.tables import fields, kind_text
-from broker.wire.status import QueueStatus, age_text, count_text
+from broker.wire.set_aside import WAIT_TEXTS
+from broker.wire.status import QueueStatus, age_text, count_text, printable
 
 
 def queue_text(seen: QueueStatus) -> str:
@@ -18,7 +19,7 @@ def queue_text(seen: QueueStatus) -> str:
         "shard": "none (local to its owner's node)" if seen.exclusive else str(seen.shard),
         "ready": f"{seen.ready:,}",
         "oldest": age_text(seen.oldest_age_s),
-        "scheduled": f"{seen.scheduled:,}",
+        "scheduled": f"{seen.scheduled_for_later:,}",
         "in flight": f"{seen.checked_out:,}",
         "dead letters": f"{seen.parked:,}",
         "being moved": f"{seen.departing:,}",
@@ -26,6 +27,8 @@ def queue_text(seen: QueueStatus) -> str:
         "per second": f"{seen.publish_rate:g} in, {seen.deliver_rate:g} out, "
         f"{seen.ack_rate:g} acked",
     }
+    if seen.set_aside:
+        words["set aside"] = f"{seen.set_aside_count:,}"
     if seen.unfinalized:
         words["pending finalization"] = f"{seen.unfinalized:,} removed or lost tasks"
     if seen.is_paused:
@@ -49,15 +52,22 @@ def _hints(seen: QueueStatus) -> list[str]:
         return f"`{command_line(f'queue {verb}', seen.name, **options)}`"
 
     hints = []
-    is_awaiting_worker = bool(seen.demand) and not seen.ready and not seen.consumers
+    is_awaiting_worker = bool(seen.demand) and not (seen.ready or seen.consumers)
     if seen.checked_out:
         hints.append(
             f"{count_text(seen.checked_out, 'message')} in flight: "
             f"run {command('browse', state='in-flight')} to see which consumers have them."
         )
-    if seen.scheduled and not seen.ready:
+    if seen.set_aside:
+        first = seen.set_aside[0]
         hints.append(
-            f"{count_text(seen.scheduled, 'message')} scheduled for later: "
+            f"{count_text(first.count, 'call')} of {printable(first.task)} set aside "
+            f"({WAIT_TEXTS.get(first.state, first.state)}): run `raftmq task paused` for all "
+            f"such tasks, or {command('browse', state='scheduled')} for their messages."
+        )
+    if seen.scheduled_for_later and not seen.ready:
+        hints.append(
+            f"{count_text(seen.scheduled_for_later, 'message')} scheduled for later: "
             f"run {command('browse', state='scheduled')} to see when they are due."
         )
     has_messages = seen.ready or seen.scheduled or seen.checked_out or seen.parked
@@ -75,7 +85,7 @@ def _hints(seen: QueueStatus) -> list[str]:
         )
     if seen.is_paused:
         hints.append(f"To resume delivery, run {command('resume')}.")
-    if seen.ready and not seen.consumers:
+    if (seen.ready and not seen.consumers) or (is_awaiting_worker and seen.set_aside):
         hints.append("This queue has no consumers: start a worker for it.")
     elif is_awaiting_worker:
         hints.append("Start a worker to record the final state of the removed or lost tasks.")

@@ -92,6 +92,13 @@ class UserDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
         return ""
 
 
+class PausedTaskDefinition(msgspec.Struct, frozen=True):
+    """A paused task name in a definitions file."""
+
+    vhost: str
+    name: str
+
+
 class Definitions(msgspec.Struct, frozen=True):
     """All entries of a definitions file, in the order in which an import creates them."""
 
@@ -102,6 +109,7 @@ class Definitions(msgspec.Struct, frozen=True):
     policies: list[PolicyDefinition] = []
     users: list[UserDefinition] = []
     schedules: list[ScheduleDefinition] = []
+    paused_tasks: list[PausedTaskDefinition] = []
 
 
 class FileContents(NamedTuple):
@@ -164,7 +172,7 @@ def read(text: str, vhost: str) -> FileContents:
 
 _PARTS: Final = (
     *("exchanges", "queues", "bindings", "policies"),
-    *("users", "limits", "schedules", "vhosts"),
+    *("users", "limits", "schedules", "paused_tasks", "vhosts"),
 )
 _T = TypeVar("_T")
 _OF_QUEUES: Final = frozenset(POLICY_SETTINGS)
@@ -216,6 +224,9 @@ class _Reader:
             policies=list(self._policies()),
             users=list(self._users()),
             schedules=list(self._schedules()),
+            paused_tasks=[
+                self._convert(PausedTaskDefinition, *each) for each in self._entries("paused_tasks")
+            ],
         )
         self._report_unsupported()
         return FileContents(definitions, self._left_out)

@@ -99,12 +99,14 @@ class QueueGroups:
     def scheduled(
         self, client: UserClient, limit: int = SCHEDULED, after: str = ""
     ) -> ScheduledView:
-        """List the scheduled messages of all queues, earliest first."""
+        """List the scheduled messages of all queues, earliest first, except those set aside."""
         vhost = client.address.vhost
         queues = [
-            q for q in self._cluster.visible_queues(client) if q.vhost == vhost and q.scheduled
+            q
+            for q in self._cluster.visible_queues(client)
+            if q.vhost == vhost and q.scheduled_for_later
         ]
-        queues.sort(key=lambda queue: queue.scheduled, reverse=True)
+        queues.sort(key=lambda queue: queue.scheduled_for_later, reverse=True)
         names = [queue.name for queue in queues[:QUEUES_MAX]]
         size = max(1, min(limit, 2 * limit // max(1, len(names))))
         begin = _cursor(after) if after else None
@@ -114,9 +116,9 @@ class QueueGroups:
 
         def read(name: str, place: tuple[int, ...] | None) -> None:
             page = client.browse(name, "scheduled", place, size, preview=0)
-            if page.messages:
-                first = page.messages[0]
-                heap.append((first.due_ms or 0, first.id, name, page.messages, page.next))
+            if messages := [each for each in page.messages if not each.set_aside]:
+                more = None if page.messages[-1].set_aside else page.next  # those come last
+                heap.append((messages[0].due_ms or 0, messages[0].id, name, messages, more))
 
         for name in names:
             read(name, begin)

@@ -54,6 +54,7 @@ class Sums(msgspec.Struct, frozen=True, kw_only=True):
     ack_rate: float = 0.0
     sessions: int = 0
     workers: int = 0  #: number of Celery worker sessions that report their status
+    set_aside: int = 0  #: the part of `scheduled` that is paused or waits for a suitable worker
 
 
 class QueueLoad(msgspec.Struct, frozen=True):
@@ -254,6 +255,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
             status,
             queues=[queue for queue in status.queues if is_visible(sees, queue.vhost)],
             sessions=[session for session in status.sessions if is_visible(sees, session.vhost)],
+            paused_tasks=[each for each in status.paused_tasks if is_visible(sees, each.vhost)],
             shards=[],
             peers=[],
             limits={},
@@ -286,8 +288,9 @@ def _sums(queues: list[QueueStatus], sessions: list[SessionStatus]) -> Sums:
     columns: dict[str, Any] = {
         name: sum(getattr(queue, name) for queue in kept)
         for name in Sums.__struct_fields__
-        if name in QueueStatus.__struct_fields__
+        if name in QueueStatus.__struct_fields__ and name != "set_aside"
     }
+    columns["set_aside"] = sum(queue.set_aside_count for queue in kept)
     rounded: dict[str, Any] = {
         name: round(value, 1) if isinstance(value, float) else value
         for name, value in columns.items()

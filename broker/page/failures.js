@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, hasRole, linkTo, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.js";
 import { Count, RequestStatus, Heading, Name, Time, exact, plural } from "./parts.js";
+import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
 import { FailureButtons, RetryFailuresDialog, countOf } from "./retry.js";
 import { NameTable, useTaskStats } from "./stats.js";
 import { HistoryRetention, StatsOnlyNotice, SPANS, TimeRangeSelector, Vhosts, nameLink, spanIn, useDeploys } from "./scope.js";
@@ -18,11 +19,15 @@ export const useCauses = (filters, view) =>
 export function Causes({ asked: { data, fault }, filters, most, empty, ...more }) {
   const [again, setAgain] = useState(null);
   const { vhost } = filters;
+  const waiting = useWaitingTasks(vhost);
+  const [pauseDialog, decidePause] = usePauseDialog();
   const of = ({ task, cause }) => ({ ...filters, task: "", exact_task: task, cause });
   const time = (name, field, rank) => ({ name, rank, number: true, by: (each) => each[field], cell: (each) => html`<${Time} ms=${each[field]} />` });
   // No filter matches exactly the runs of an aggregated row, so it links to a wider list and has no Retry.
   const listOf = (each) => (each.folded ? { ...filters, ...(each.error && { task: "", exact_task: each.task, error: each.error }) } : of(each));
-  const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${!each.folded && setAgain} />`;
+  const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${!each.folded && setAgain}>
+    <${PauseButton} vhost=${vhost} task=${each.cause !== OTHER_ERRORS && each.task} waiting=${waiting} decide=${decidePause} />
+  <//>`;
   const columns = [
     {
       name: "Cause",
@@ -47,6 +52,7 @@ export function Causes({ asked: { data, fault }, filters, most, empty, ...more }
     />`}</div>
     ${data?.length > most && html`<p class="more"><a href=${linkTo(["failures"], filters)}>All ${exact(data.length)} causes</a></p>`}
     ${again && html`<${RetryFailuresDialog} filters=${again} close=${() => setAgain(null)} />`}
+    ${pauseDialog}
   </div>`;
 }
 

@@ -5,6 +5,7 @@ import { hasRole, link, linkTo } from "./live.js";
 import { exact, plural } from "./parts.js";
 import { FailureButtons, RetryFailuresDialog } from "./retry.js";
 import { useCauses } from "./failures.js";
+import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
 import { SPANS, nameLink } from "./scope.js";
 
 /** Maps the first segment of an API path to the dashboard page that shows the same data. */
@@ -17,6 +18,7 @@ function linkOf({ link: path, name, about }) {
   if (path.startsWith("/schedule")) return `#${path}`;
   if (name === "RaftMQTasksLost") return "#/workers";
   if (about?.task) return nameLink(about.vhost, about.task);
+  if (path.startsWith("/paused?")) return `#/?${path.split("?")[1]}`;
   const [, first, vhost, queue] = path.split("?")[0].split("/");
   if (first === "queues" && queue) return `#/queues/${vhost}/${queue}`;
   return path === "/cluster/limits" ? "#/cluster?tab=limits" : `#/${SHOWN[first] ?? "cluster"}`;
@@ -53,21 +55,23 @@ function useStableFindings(findings) {
 
 const BUTTONS = 5; // maximum number of warnings with buttons; each one costs a history search
 
-function TaskFinding({ finding, hasButtons, decide }) {
+const DECLINED = ["RaftMQTaskUnregistered", "RaftMQTaskArgumentsRejected"];
+
+function TaskFinding({ finding, hasButtons, decide, pauseButton }) {
   const { about, name, severity, text } = finding;
-  const isWarning = ["RaftMQTasksSlower", "RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm"].includes(name);
+  const isWarning = ["RaftMQTasksSlower", "RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm", ...DECLINED].includes(name);
   const filters = hasButtons && !isWarning && about?.vhost && hasRole(about.vhost, "app") ? { ...about, task: "", exact_task: about.task } : null;
   const { data } = useCauses(filters, idOf(finding));
   return html`<li class=${`headline ${isWarning ? severity : "critical"}`}>
     <a href=${linkOf(finding)}><bdi>${text}</bdi></a>
     ${!filters || data?.length === 0
-      ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>View ${about?.task ? "statistics" : "workers"}</a></span>`
-      : html`<${FailureButtons} causes=${data} filters=${filters} decide=${decide} main />`}
+      ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>View ${DECLINED.includes(name) ? "details" : about?.task ? "statistics" : "workers"}</a>${!DECLINED.includes(name) && pauseButton(about)}</span>`
+      : html`<${FailureButtons} causes=${data} filters=${filters} decide=${decide} main>${pauseButton(about)}<//>`}
   </li>`;
 }
 
 /** Summarize the task statistics, including failures that are too few to trigger a health check. */
-function Summary({ numbers: { total }, causes, filters, since, decide }) {
+function Summary({ numbers: { total }, causes, filters, since, decide, pauseButton }) {
   const where = link.vhosts.length > 1 && html` in virtual host <bdi>${filters.vhost}</bdi>`;
   const { words } = SPANS[since];
   if (!total.failed) return html`<li class="headline good"><span>${plural(total.runs, "run")} finished ${words}${where}, with no failures.</span></li>`;
@@ -76,13 +80,19 @@ function Summary({ numbers: { total }, causes, filters, since, decide }) {
     <a href=${linkTo(["failures"], { vhost: filters.vhost, since })}>
       ${exact(total.failed)} of ${plural(total.runs, "run")} failed ${words}${where}${first && html`, ${exact(first.count)} of them in <bdi>${first.task}</bdi> with <bdi>${first.cause}</bdi>`}.
     </a>
-    <${FailureButtons} causes=${first && [first]} filters=${{ ...filters, task: "", exact_task: first?.task, cause: first?.cause }} decide=${!first?.folded && decide} main />
+    <${FailureButtons} causes=${first && [first]} filters=${{ ...filters, task: "", exact_task: first?.task, cause: first?.cause }} decide=${!first?.folded && decide} main>
+      ${pauseButton({ vhost: filters.vhost, task: !first?.folded && first?.task })}
+    <//>
   </li>`;
 }
 
 /** The health summary. of: the warnings from /overview. Other props go to `Summary`. */
 export function HealthSummary({ of, ...summary }) {
   const [again, setAgain] = useState(null);
+  const waiting = useWaitingTasks(summary.filters.vhost);
+  const [pauseDialog, decidePause] = usePauseDialog();
+  const pauseButton = (about) =>
+    about?.vhost === summary.filters.vhost && html`<${PauseButton} vhost=${about.vhost} task=${about.task} waiting=${waiting} decide=${decidePause} />`;
   const all = useStableFindings(of);
   const ofTasks = all.filter(isOfTasks);
   const others = all.filter((each) => !isOfTasks(each));
@@ -97,8 +107,8 @@ export function HealthSummary({ of, ...summary }) {
   const isExplained = ofTasks.some((each) => each.name === "RaftMQTasksFail" && each.about?.vhost === summary.filters.vhost);
   const hasSummary = hasRuns && (summary.numbers.total.failed ? !isExplained : !ofTasks.length);
   const tasks = html`<ul key="tasks" class="findings" hidden=${!ofTasks.length && !hasSummary}>
-    ${ofTasks.map((each, i) => html`<${TaskFinding} key=${idOf(each)} finding=${each} hasButtons=${i < BUTTONS} decide=${setAgain} />`)}
-    ${hasSummary && html`<${Summary} key="summary" ...${summary} decide=${setAgain} />`}
+    ${ofTasks.map((each, i) => html`<${TaskFinding} key=${idOf(each)} finding=${each} hasButtons=${i < BUTTONS} decide=${setAgain} pauseButton=${pauseButton} />`)}
+    ${hasSummary && html`<${Summary} key="summary" ...${summary} decide=${setAgain} pauseButton=${pauseButton} />`}
   </ul>`;
   const cluster = html`<div key="cluster">
     <p class=${`${critical || !(hasRuns || ofTasks.length) ? "sentence" : "aside"} ${isHealthy ? "well" : ""}`} aria-live="polite">${sentence}</p>
@@ -111,5 +121,6 @@ export function HealthSummary({ of, ...summary }) {
   return html`<section class="card news" aria-label="Health checks">
     ${critical ? [cluster, tasks] : [tasks, cluster]}
     ${again && html`<${RetryFailuresDialog} key="again" filters=${again} close=${() => setAgain(null)} />`}
+    ${pauseDialog}
   </section>`;
 }

@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { clusterClock, linkTo, pathOf, setFields, useRoute, useLive } from "./live.js";
 import { Count, RequestStatus, Field, Facts, Heading, Name, Time, ago, bytes, exact, span } from "./parts.js";
+import { WAIT_TEXTS, waitLabel } from "./paused_tasks.js";
 import { useHolders } from "./processes.js";
 import { textOf } from "./results.js";
 import { Table } from "./tables.js";
@@ -46,7 +47,7 @@ export function contentOf(message) {
 
 const ofState = (holderText) => ({
   ready: { name: "Age", cell: (m) => span(m.age_ms / 1000) },
-  scheduled: { get name() { return `Due${clusterClock()}`; }, cell: (m) => (m.held ? "After the previous run" : html`<${Time} ms=${m.due_ms} />`) },
+  scheduled: { get name() { return `Due${clusterClock()}`; }, cell: (m) => (m.set_aside ? waitLabel(m.set_aside) : m.held ? "After the previous run" : html`<${Time} ms=${m.due_ms} />`) },
   checked_out: {
     name: "Consumer",
     cell: (m) => m.holder && html`<${Name} of=${holderText(m.holder)} /> for ${ago(m.holder.since_ms)}`,
@@ -148,6 +149,7 @@ function stateText(message, holderText) {
     case "ready":
       return `This message has been waiting for a worker for ${span(message.age_ms / 1000)}.`;
     case "scheduled":
+      if (message.set_aside) return `This task is ${WAIT_TEXTS[message.set_aside] ?? "set aside"}.`;
       if (message.held) return "This unique task is waiting for its previous run to finish.";
       return html`This message is scheduled for <${Time} ms=${message.due_ms} />${clusterClock()}.`;
     case "checked_out":

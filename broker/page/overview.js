@@ -7,6 +7,7 @@ import { Count, Facts, RequestStatus, Heading, Rate, span } from "./parts.js";
 import { Causes, useCauses } from "./failures.js";
 import { HealthSummary } from "./health.js";
 import { Search } from "./history.js";
+import { WaitingTasks, useWaitingTasks } from "./paused_tasks.js";
 import { NameTable, RunsChart, useTaskStats } from "./stats.js";
 import { QueueTable } from "./queues.js";
 import { HistoryRetention, SPANS, TimeRangeSelector, Vhosts, spanIn, useDeploys } from "./scope.js";
@@ -20,6 +21,7 @@ export function Overview() {
   const { data: numbers, fault: noNumbers } = useTaskStats(vhost, since);
   const { data: overdue } = useLive(pathOf(["schedule", "overdue"], { vhost }), 30000);
   const deploys = useDeploys(vhost);
+  const waiting = useWaitingTasks(vhost);
   const may = hasRole(vhost, "app");
   const filters = { vhost, since: numbers?.since_ms }; // same range as the statistics, so that totals match
   const hasCauses = may && numbers?.total.failed > 0;
@@ -36,6 +38,7 @@ export function Overview() {
     ${heading}
     <${RequestStatus} fault=${fault} data=${data} />
     <${HealthSummary} of=${[...data.findings, ...late]} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
+    <${WaitingTasks} vhost=${vhost} waiting=${waiting} />
     <${RequestStatus} fault=${noNumbers} data=${numbers} />
     <div class="stack">
       ${numbers?.total.runs === 0 && html`<p class="empty">
@@ -65,7 +68,8 @@ function Messages({ data: { sums, hour, oldest }, deploys }) {
     <div class="card large"><${Facts}
       of=${[
         ["Ready", html`<${Count} of=${sums.ready} />`],
-        ["Scheduled", html`<${Count} of=${sums.scheduled} />`],
+        ["Scheduled", html`<${Count} of=${sums.scheduled - (sums.set_aside ?? 0)} />`],
+        ...(sums.set_aside ? [["Set aside", html`<${Count} of=${sums.set_aside} />`]] : []),
         ["In flight", html`<${Count} of=${sums.checked_out} />`],
         ["Dead", html`<a href="#/dead"><${Count} of=${sums.parked} /></a>`],
         ["In/s", html`<${Rate} of=${sums.publish_rate} />`],

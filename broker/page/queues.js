@@ -3,15 +3,18 @@
 import { html, useRef, useState } from "./vendor/preact.js";
 import { linkTo, hasRole, pathOf, setFields, useRoute, useLive } from "./live.js";
 import { Chart, useSamples } from "./charts.js";
-import { Count, Facts, RequestStatus, Field, Heading, Name, Rate, Tabs, span } from "./parts.js";
+import { Count, Facts, RequestStatus, Field, Heading, Name, Rate, Tabs, exact, span } from "./parts.js";
 import { useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
 import { DeleteQueue, PauseQueue } from "./confirm.js";
 import { Keys } from "./keys.js";
+import { WaitingTasks, setAsideCount, useWaitingTasks } from "./paused_tasks.js";
 import { Messages, STATES } from "./messages.js";
 
 /** Return whether a queue is temporary, like those for replies, events and remote control. */
 export const isTemporary = (queue) => queue.exclusive || (queue.auto_delete && !queue.durable);
+
+const scheduledCount = (queue) => queue.scheduled - setAsideCount(queue);
 
 const columns = (vhosts) =>
   [
@@ -20,11 +23,12 @@ const columns = (vhosts) =>
       name: "Queue",
       cell: (q) => html`<${Name} of=${q.name} href=${linkTo(["queues", q.vhost, q.name])} />
         ${q.settings.paused && html` <span class="word warning">paused</span>`}
+        ${setAsideCount(q) > 0 && html` <span class="word warning">${exact(setAsideCount(q))} set aside</span>`}
         ${q.ready > 0 && !q.consumers && html` <span class="word warning narrow">no consumers</span>`}`,
       by: (q) => q.name.toLowerCase(),
     },
     count("Ready", "ready"),
-    count("Scheduled", "scheduled", 2),
+    { name: "Scheduled", rank: 2, number: true, by: scheduledCount, cell: (q) => html`<${Count} of=${scheduledCount(q)} />` },
     count("In flight", "checked_out", 2),
     {
       name: "Dead",
@@ -98,11 +102,17 @@ export function Queue({ vhost, name }) {
   const first = useRef(null); // the first non-empty state; its tab stays selected after it empties
   const trail = useSamples(queue, (q) => [q.ready, q.publish_rate, q.ack_rate]);
   const deploys = useDeploys(vhost);
+  const everywhere = useWaitingTasks(vhost);
   const gone = fault?.status === 404;
   if (!queue || gone)
     return html`<${Heading} title=${name} /><${RequestStatus} fault=${fault} />`;
   first.current ??= (STATES.find(([id]) => queue[id]) ?? STATES[0])[0];
   const state = query.get("state") ?? first.current;
+  const waiting = (queue.set_aside ?? []).map((own) => ({
+    ...everywhere.find((each) => each.task === own.task && each.state === own.state),
+    ...own,
+    fails_ms: queue.consumers ? own.fails_ms : null,
+  }));
   const values = (i) => trail.rows.map((row) => row[i]);
   return html`
     <${Heading} title=${name}>
@@ -128,6 +138,7 @@ export function Queue({ vhost, name }) {
         ]}
       />
     </div>
+    <${WaitingTasks} vhost=${vhost} waiting=${waiting} />
     <div class="split charts">
       <div class="card"><${Chart} title="Ready messages" times=${trail.times} deploys=${deploys} lines=${[["ready", values(0)]]} height=${110} /></div>
       <div class="card">
@@ -137,7 +148,7 @@ export function Queue({ vhost, name }) {
     <${Tabs}
       label="Messages by state"
       of=${[
-        ...STATES.filter(([id]) => id !== "departing" || queue[id] || state === id).map(([id, text]) => [id, text, queue[id]]),
+        ...STATES.filter(([id]) => id !== "departing" || queue[id] || state === id).map(([id, text]) => [id, id === "scheduled" && setAsideCount(queue) ? "Scheduled or set aside" : text, queue[id]]),
         ...(queue.keys != null || state === "keys" ? [["keys", "Fairness keys", queue.keys ?? 0]] : []),
       ]}
       chosen=${state}

@@ -17,11 +17,12 @@ const SKIP_REASONS = {
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 
 /** causes: the causes matching `filters`, most frequent first. decide(filters): optional; opens `RetryFailuresDialog`. */
-export function FailureButtons({ causes, filters, decide, main }) {
+export function FailureButtons({ causes, filters, decide, main, children }) {
   if (!causes?.length) return html`<span class="buttons"></span>`;
   return html`<span class="buttons">
     <a class="button" href=${taskLink(filters.vhost, causes[0].example_id)}>View example</a>
     ${decide && html`<button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Retry ${exact(countOf(causes))}…</button>`}
+    ${children}
   </span>`;
 }
 

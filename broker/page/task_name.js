@@ -5,6 +5,7 @@ import { hasRole, linkTo } from "./live.js";
 import { Count, Facts, RequestStatus, Heading, duration } from "./parts.js";
 import { Causes, useCauses } from "./failures.js";
 import { Runs } from "./history.js";
+import { PauseButton, WaitingTasks, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
 import { Failed, NameTable, RunsChart, TimesChart, useTaskStats } from "./stats.js";
 import { HistoryRetention, StatsOnlyNotice, SPANS, TimeRangeSelector, useDeploys } from "./scope.js";
 
@@ -16,7 +17,18 @@ export function TaskName({ vhost, name, since }) {
   const may = hasRole(vhost, "app");
   const filters = { vhost, task: name, since: data?.since_ms };
   const causes = useCauses(data && may ? filters : null, `${vhost} ${since}`);
-  const heading = html`<${Heading} title=${name}><${TimeRangeSelector} since=${since} /><//><${RequestStatus} fault=${fault} data=${data} />`;
+  const waiting = useWaitingTasks(vhost).filter((each) => each.task === name || each.task.endsWith(`.${name}`));
+  const [dialog, decide] = usePauseDialog();
+  // A short name can stand for several tasks, each of which has its own page.
+  const names = new Set([...(data?.tasks ?? []), ...waiting].map((each) => each.task));
+  const task = names.has(name) || !names.size ? name : names.size === 1 && [...names][0];
+  const heading = html`<${Heading} title=${name}>
+      <${PauseButton} vhost=${vhost} task=${data && name !== OTHER_TASKS && task} waiting=${waiting} decide=${decide} />
+      <${TimeRangeSelector} since=${since} />
+    <//>
+    <${RequestStatus} fault=${fault} data=${data} />
+    <${WaitingTasks} vhost=${vhost} waiting=${waiting} />
+    ${dialog}`;
   if (!data) return heading;
   const { total } = data;
   return html`

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from heapq import nlargest
 from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -17,6 +18,9 @@ QUEUES_MAX = 1000
 
 The queues with the most messages are chosen. Only the number of the remaining queues is reported.
 """
+
+SET_ASIDE_MAX: Final = 1000
+"""Maximum number of time series for tasks that are set aside. The largest counts are chosen."""
 
 _HELP_TEXTS: Final = {
     "published": "Messages published by clients to the shards that this node leads.",
@@ -146,6 +150,7 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
             of_keys.add_metric([*labels, key.key, "ready"], key.ready)
             of_keys.add_metric([*labels, key.key, "running"], key.running)
     yield from (messages, consumers, oldest, rates, paused, unfinalized, keys, of_keys)
+    yield _set_aside_family(permanent)
     yield GaugeMetricFamily("raftmq_queues", "Number of queues.", value=len(queues))
     yield GaugeMetricFamily(
         "raftmq_queues_without_series",
@@ -163,6 +168,19 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
         "Messages in all temporary queues, such as Celery's events and control commands.",
         value=sum(map(_depth, temporary)),
     )
+
+
+def _set_aside_family(queues: list[QueueStatus]) -> Metric:
+    family = GaugeMetricFamily(
+        "raftmq_set_aside_tasks",
+        "Calls that are paused or wait for a suitable worker, which also count as scheduled "
+        "messages; omitted if 0.",
+        labels=["vhost", "queue", "task", "state"],
+    )
+    counts = ((queue, each) for queue in queues for each in queue.set_aside)
+    for queue, each in nlargest(SET_ASIDE_MAX, counts, key=lambda pair: pair[1].count):
+        family.add_metric([queue.vhost, queue.name, each.task, each.state], each.count)
+    return family
 
 
 def _is_temporary(queue: QueueStatus) -> bool:

@@ -123,4 +123,5 @@ class Inspector:
             status,
             queues=[each for each in status.queues if sees(session, each.vhost)],
             sessions=[each for each in status.sessions if sees(session, each.vhost)],
+            paused_tasks=[each for each in status.paused_tasks if sees(session, each.vhost)],
         )

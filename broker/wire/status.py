@@ -116,6 +116,16 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     set_aside: list[SetAsideCount] = []  #: paused and declined tasks, which count as scheduled
 
     @property
+    def set_aside_count(self) -> int:
+        """The number of `scheduled` messages that are set aside instead of waiting for a time."""
+        return sum(each.count for each in self.set_aside)
+
+    @property
+    def scheduled_for_later(self) -> int:
+        """The number of `scheduled` messages that are not set aside."""
+        return max(0, self.scheduled - self.set_aside_count)
+
+    @property
     def is_paused(self) -> bool:
         """Whether delivery is paused, either directly or by a policy."""
         return bool(self.settings.get("paused"))

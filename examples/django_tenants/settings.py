@@ -20,6 +20,8 @@ CELERY_BROKER_URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//"
 )
 CELERY_RESULT_BACKEND = CELERY_BROKER_URL
+# A task that no worker has registered yet waits an hour for the deploy instead of failing.
+CELERY_BROKER_TRANSPORT_OPTIONS = {"unknown_task_wait": 3600}
 CELERY_TASK_DEFAULT_QUEUE = "tenants"
 # These two settings keep waiting tasks in the broker, where they can be scheduled fairly.
 CELERY_TASK_ACKS_LATE = True

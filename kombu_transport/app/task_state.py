@@ -16,7 +16,6 @@ from celery import states
 from broker.client.tasks.lookup import TaskLookup
 from broker.client.tasks.status import Status
 from broker.wire.queues import removal_reason
-from broker.wire.unique import HELD_TEXT
 from kombu_transport.app.client import borrow_client
 
 QUEUED: Final = "QUEUED"
@@ -68,7 +67,7 @@ def task_state(app: Any, task_id: str) -> TaskState:
         return state if last is None else msgspec.structs.replace(state, name=last.task)
     worker, since_ms = found.worker, message.holder.since_ms if message.holder else None
     has_expired = found.status is Status.REVOKED and not message.revoked
-    reason = HELD_TEXT if message.held else message.reason
+    reason = message.held_text if message.held else message.reason
     if gone is not None and message.lost:
         worker, since_ms = gone.worker, gone.at_ms
     return msgspec.structs.replace(

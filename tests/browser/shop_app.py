@@ -12,6 +12,7 @@ from tests.support.celery_app import URL
 
 app = Celery("shop", broker=os.environ.get(URL), backend=os.environ.get(URL))
 app.conf.update(broker_connection_retry_on_startup=True, worker_prefetch_multiplier=1)
+app.conf.broker_transport_options = {"unknown_task_wait": 3600}
 
 ODD = "<img src=x onerror=\"document.title='run'\"> \u202e\U0001f355 50% #1?&=+/" + "w" * 120
 

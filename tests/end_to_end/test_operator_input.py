@@ -72,6 +72,8 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "queue delete": "q --yes",
             "task again": "--queue failing --yes",
             "task forget": "paid --yes",
+            "task pause": "pay",
+            "task resume": "pay --rate 10/s",
             "task revoke": "t --yes",
             "task history-limits": "--keep 30d --yes",
             "deploy mark": "v1",

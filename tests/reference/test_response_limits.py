@@ -20,7 +20,7 @@ from broker.http import message_groups
 from broker.metadata import nodes, users
 from broker.queues import metrics
 from broker.tasks import machine, statistics, views, workers
-from broker.wire import failure_folding, keys, locks, queues, tasks
+from broker.wire import failure_folding, keys, locks, queues, set_aside, tasks
 from broker.wire.task_counts import TaskCounts, pack_page
 from tests.broker.http.test_app import STATUS, View, ask, scrape
 
@@ -35,6 +35,7 @@ LIMITS = {
     "/history": [tasks.RECORDS_MAX],
     "/history/failures": [failure_folding.CAUSES_MAX, failure_folding.GROUPS_MAX],
     "/history/numbers": [statistics.NAMES_MAX, client_numbers.TASK_STEPS_MAX],
+    "/paused": [set_aside.PAUSES_PER_VHOST_MAX, set_aside.SUMMARIES_MAX],
     "/deploys": [machine.DEPLOYS_MAX],
     "/workers/gone": [workers.GONE_MAX, views.TASKS_SHOWN_MAX],
     "/tasks/{id}": [history_lookup.RUNS_MAX],
@@ -52,7 +53,7 @@ LIMITS = {
     "/locks/deadlocks": [locks.DEADLOCKS_MAX],
     "queue": [metrics.QUEUES_MAX],
     "key": [keys.TOP_KEYS],
-    "task": [statistics.NAMES_MAX, statistics.SHARD_NAMES_MAX],
+    "task": [statistics.NAMES_MAX, statistics.SHARD_NAMES_MAX, metrics.SET_ASIDE_MAX],
     "worker": [workers.GONE_MAX],
 }
 

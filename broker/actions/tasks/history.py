@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from difflib import get_close_matches
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from msgspec import Meta
@@ -14,6 +13,7 @@ from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, InCommand
 from broker.actions.progress import report_progress, report_search_progress
 from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks import history_as_text as as_text
+from broker.actions.tasks.pauses import similar_task_name
 from broker.actions.tasks.run_filters import RunFilters, Since, TaskName, Until, parse_period
 from broker.actions.times import check_not_split, check_time, now_ms, pin_deploy_name
 from broker.errors import ConfigError
@@ -66,12 +66,7 @@ def _similar_task(client: Client, name: str) -> str:
     """Return the name of a recently run task that `name` may be a misspelling of, or ""."""
     if not name or "*" in name:
         return ""
-    parts = name.count(".") + 1
-    tasks = client.tasks.numbers(None).tasks
-    by_end = {".".join(each.task.split(".")[-parts:]): each.task for each in tasks}
-    if name in by_end:
-        return ""
-    return next((by_end[end] for end in get_close_matches(name, by_end, 1, cutoff=0.7)), "")
+    return similar_task_name(name, [each.task for each in client.tasks.numbers(None).tasks])
 
 
 class ListRuns(_Search, kw_only=True):

@@ -79,7 +79,8 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[TaskRun] = []  #: from the history, newest first; requires the app role
     lost: TaskLoss | None = None  #: null unless the task was lost with a worker
     again_id: str = ""  #: ID of the task that was sent to retry this one
-    held: bool = False  #: a unique task that waits for its previous run, and so has no due time
+    held: bool = False  #: set aside, or a unique task that waits for its previous run; no due time
+    held_text: str = ""  #: what a held task is waiting for
 
 
 def lookup_task(
@@ -134,6 +135,7 @@ def view_of(found: TaskLookup) -> TaskView:
         lost=lost,
         again_id=found.past.again_id,
         held=message is not None and message.held,
+        held_text=message.held_text if message is not None and message.held else "",
     )
 
 

@@ -16,6 +16,7 @@ import click
 import msgspec
 
 from broker.actions.policy_effects import PolicyEffects, predict_effects
+from broker.actions.tasks.pauses import task_pauses
 from broker.cli.addresses import client_url
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, print_result, url_option
@@ -180,7 +181,7 @@ def plan_changes(
 ) -> tuple[list[EntryChange], int]:
     """Compare a file with the cluster, and return (changes, number of unchanged entries).
 
-    An import never resumes a paused queue or schedule entry, and never removes a role.
+    An import never resumes a paused queue, task or schedule entry, and never removes a role.
     """
     changes: list[EntryChange] = []
     there = {_key(kind, entry): entry for kind, entry in _entries(seen)}
@@ -235,6 +236,8 @@ def _key(kind: str, entry: Any) -> tuple[str, ...]:
 def _entries(seen: files.Definitions) -> Iterator[tuple[str, Any]]:
     for name, value in seen.limits.items():
         yield "limit", Limit(name, value)
+    for paused in seen.paused_tasks:
+        yield "paused task", paused
     for kind in ("exchange", "queue", "binding", "policy", "user", "schedule"):
         for entry in getattr(seen, PLURALS.get(kind, f"{kind}s")):
             yield kind, entry
@@ -310,6 +313,8 @@ class _Importer:
                 client.set_policy(
                     entry.name, entry.pattern, entry.definition, entry.apply_to, entry.priority
                 )
+            case files.PausedTaskDefinition():
+                client.pause_task(entry.name)
             case ScheduleDefinition():
                 _set_schedule(client, entry)
             case files.UserDefinition() if action == CREATE:
@@ -409,6 +414,11 @@ def _read_cluster(
             for each in policies
         ],
         users=_read_if_permitted("users", lambda: _users(client), []) if users else [],
+        paused_tasks=[
+            files.PausedTaskDefinition(each.vhost, each.name)
+            for each in task_pauses(client)
+            if each.rate is None
+        ],
     )
 
 

@@ -51,7 +51,8 @@ QUEUES: Final[Columns] = {
     "READY": lambda q: q.ready,
     "CONSUMERS": lambda q: q.consumers,
     "PAUSED": lambda q: q.is_paused,
-    "SCHEDULED": lambda q: q.scheduled,
+    "SCHEDULED": lambda q: q.scheduled_for_later,
+    "SET ASIDE": lambda q: q.set_aside_count,
     "IN FLIGHT": lambda q: q.checked_out,
     "DEAD": lambda q: q.parked,
     "OLDEST": lambda q: age_text(q.oldest_age_s),
@@ -107,7 +108,10 @@ def list_queues(all_of_them: bool, url: str, as_json: bool) -> None:
         seen = [q for q in seen if q.vhost == vhost and not q.exclusive]
         if hidden:
             echo(hidden, err=True)
-    print_result(seen, as_json, lambda: format_item_table(seen, QUEUES, kept=KEPT))
+    columns = dict(QUEUES)
+    if not any(q.set_aside for q in seen):
+        del columns["SET ASIDE"]
+    print_result(seen, as_json, lambda: format_item_table(seen, columns, kept=KEPT))
 
 
 @queue.command("bindings", cls=RepeatableCommand)
@@ -267,7 +271,7 @@ def requeue(name: str, **how: Any) -> None:
     """Make a queue's dead letters or scheduled messages ready for delivery now.
 
     Dead letters are selected by default. Use --state scheduled to select scheduled messages
-    instead.
+    instead. Calls of a paused task are set aside again when they reach a worker.
     """
     change_messages(name, "requeue", **how)
 
@@ -303,7 +307,8 @@ def _fetch_status(name: str, url: str) -> QueueStatus:
 def _ready_text(seen: QueueStatus) -> str:
     """Describe what an unfiltered purge would remove, based on the queue's message counts."""
     messages = "1 ready message" if seen.ready == 1 else f"{seen.ready:,} ready messages"
-    rest = f" ({seen.scheduled:,} scheduled for later will be kept)" if seen.scheduled else ""
+    kept = "scheduled or set aside" if seen.set_aside else "scheduled for later"
+    rest = f" ({seen.scheduled:,} {kept} will be kept)" if seen.scheduled else ""
     return f"{messages} in queue '{seen.name}'{rest}"
 
 

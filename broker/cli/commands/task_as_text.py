@@ -16,7 +16,6 @@ from broker.actions.tasks.history_as_text import (
 from broker.tables import Cell, Columns, fields, format_item_table
 from broker.wire.queues import state_label
 from broker.wire.status import printable, timestamp_text
-from broker.wire.unique import HELD_TEXT
 
 if TYPE_CHECKING:
     from broker.actions.tasks.show import TaskLoss, TaskResult, TaskView
@@ -48,7 +47,7 @@ def task_text(seen: TaskView) -> str:
     if state == "FAILURE" and run is not None and run.state == "revoked":
         state = "FAILURE: it was revoked while running"
     elif seen.held:
-        state += f": {HELD_TEXT}"
+        state += f": {seen.held_text}"
     elif result is not None and result.raftmq_unsent and state == result.status:
         state += ": it was never sent because an earlier task did not succeed"
     known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", state)]

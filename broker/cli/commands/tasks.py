@@ -42,7 +42,7 @@ SEARCHED_MAX: Final = 100
 
 @click.group("task", cls=Group)
 def task() -> None:
-    """List, inspect, retry, send and revoke Celery tasks."""
+    """List, inspect, retry, pause, send and revoke Celery tasks."""
 
 
 ids_argument = click.argument("ids", nargs=-1, required=True, metavar="TASK_ID...")

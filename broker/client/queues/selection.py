@@ -130,9 +130,15 @@ def apply_action(
         messages, cut = page.messages, False
         if limit is not None and total.matched + len(messages) > limit:
             messages, cut = messages[: limit - total.matched], True
+            if messages and messages[-1].set_aside and not chosen.ids:
+                # Its due time is a placeholder, so only the node can compute the cursor.
+                start = after if looked == 1 else total.next
+                page = next(pages(client, chosen, after=start, size=len(messages)))
+                messages = page.messages
         if messages:
             total.add(action(messages))
-            total.next = cursor_after(messages[-1]) if cut else page.next
+            is_computed = cut and not messages[-1].set_aside
+            total.next = cursor_after(messages[-1]) if is_computed else page.next
         else:
             total.next = page.next
         seen += page.looked

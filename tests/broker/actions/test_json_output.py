@@ -213,7 +213,10 @@ KEYS = {
         "running",
         "lost",
         "calls",
+        "call_ids",
+        "newest_arguments",
         "held",
+        "set_aside",
         "task",
         "task_id",
         "headers",
@@ -315,4 +318,5 @@ def test_every_action_has_expected_json_keys() -> None:
     # These need a real cluster; test_schedule_commands.py checks their keys.
     verbs = ("set", "show", "pause", "resume", "run", "delete", "overdue")
     checked = {" ".join(w.split()[:2]) for w in KEYS} | {f"schedule {verb}" for verb in verbs}
+    checked |= {"task pause", "task resume", "task paused"}  # and test_task_pauses.py
     assert {action.command for action in CLIENT_ACTIONS} == checked

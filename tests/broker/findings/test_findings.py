@@ -12,6 +12,7 @@ from broker.findings import ALERTS, DoctorMeasurements, NodePair, Severity, run_
 from broker.server.file_limit import file_limit_warning
 from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge
+from broker.wire.set_aside import PausedTask, SetAsideCount
 from broker.wire.status import (
     LostWorker,
     NodeStatus,
@@ -19,6 +20,7 @@ from broker.wire.status import (
     QueueStatus,
     SessionStatus,
     ShardStatus,
+    ShardTasks,
     Signs,
 )
 
@@ -290,6 +292,31 @@ def test_file_limit_below_session_limit_causes_warning() -> None:
     assert file_limit_warning(10_199, 10_000) and not file_limit_warning(10_200, 10_000), (
         "the node's own warning uses the same threshold"
     )
+
+
+def test_paused_task_causes_warning_once_calls_have_waited() -> None:
+    def warnings_at(now_ms: int, *counts: SetAsideCount) -> list[str]:
+        status = replace(
+            HEALTHY,
+            queues=[replace(QUEUE, set_aside=list(counts))] * 2,
+            paused_tasks=[PausedTask("/", "pay", 1000, "ann")],
+            tasks={1: ShardTasks(now_ms=now_ms)},
+        )
+        return [each.text for each in run_health_checks(status)]
+
+    calls = SetAsideCount("pay", "paused", 3)
+    assert warnings_at(31_000, calls) == warnings_at(31_001) == []
+    assert warnings_at(31_001, calls) == [
+        "6 pay tasks are waiting; this task has been paused since 1970-01-01 00:00:01 UTC by ann."
+    ]
+
+
+def test_unregistered_task_warnings_are_capped_and_promise_no_failure_without_workers() -> None:
+    counts = [SetAsideCount(f"t{number}", "unregistered", 1, 5000) for number in range(7)]
+    status = replace(HEALTHY, queues=[replace(QUEUE, consumers=0, set_aside=counts)])
+    first, *others, last = (each.text for each in run_health_checks(status))
+    assert first == "1 t0 task is waiting; no worker has registered this task."
+    assert len(others) == 4 and last.startswith("2 more task names are waiting")
 
 
 def test_mixed_versions_cause_warning() -> None:

@@ -112,6 +112,8 @@ async def request_status(client: TestClient, route: Endpoint, auth: dict[str, st
         more = {
             "/tasks": {"task": "a"},
             "/tasks/revoke": {"task_ids": ["a"]},
+            "/tasks/pause": {"name": "a"},
+            "/tasks/resume": {"name": "a"},
             "/deploys": {"name": "v1"},
         }.get(path, {})
         body = {"vhost": "shop", **more}

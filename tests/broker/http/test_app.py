@@ -29,6 +29,7 @@ from broker.wire.access import Role
 from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge
 from broker.wire.queues import Reason
+from broker.wire.set_aside import SetAsideCount
 from broker.wire.status import (
     ClusterStatus,
     MemberStatus,
@@ -289,7 +290,8 @@ def test_metrics_used_in_alerts_dashboard_and_docs_exist(page: str) -> None:
     memory = Gauge(resource="memory", capacity=8, free=4, reserve=2)
     signs = Signs(files_open=5, files_max=10, resources=[memory], full_in_s=1.0)
     keys = {"keys": 1, "largest_keys": [KeyCount("acme", 1, 0)]}
-    queues = [msgspec.structs.replace(STATUS.queues[0], settings={"paused": True}, **keys)]
+    pauses = {"settings": {"paused": True}, "set_aside": [SetAsideCount("pay", "paused", 1)]}
+    queues = [msgspec.structs.replace(STATUS.queues[0], **pauses, **keys)]
     gone = GoneWorker(worker="w1", host="web1", pid="7", vhost="/", session=1, since_ms=0)
     task = TaskStatus(vhost="/", task="pay", states={"success": 1})
     tasks = {1: ShardTasks(now_ms=0, tasks=[task], workers=[gone])}

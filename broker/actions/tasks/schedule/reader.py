@@ -189,8 +189,8 @@ class ScheduleReader:
         return replace(line, traceback="", note=note)
 
     def _scheduled(self, limit: int) -> list[TaskLine]:
-        queues = sorted(self._now.queues.values(), key=lambda queue: -queue.scheduled)
-        names = [queue.name for queue in queues if queue.scheduled]
+        queues = sorted(self._now.queues.values(), key=lambda queue: -queue.scheduled_for_later)
+        names = [queue.name for queue in queues if queue.scheduled_for_later]
         if len(names) > QUEUES_MAX:
             self._limits.note_gap(
                 f"Scheduled tasks of {len(names) - QUEUES_MAX:,} queues are omitted."
@@ -202,23 +202,27 @@ class ScheduleReader:
         return [self._with_queue_note(self._now.trace(message).line) for message in first]
 
     def _scheduled_count(self) -> int:
-        """Count the scheduled messages, except unique tasks that wait for their previous run."""
+        """Count the scheduled messages, except those that are held and so have no due time."""
         queues = self._now.queues.values()
-        busy = [queue.name for queue in queues if queue.scheduled and queue.checked_out]
+        busy = [queue.name for queue in queues if queue.scheduled_for_later and queue.checked_out]
         last = (
             each for name in busy[:QUEUES_MAX] for each in self._messages(name, PAGE, (HELD_MS, 0))
         )
-        return max(0, sum(queue.scheduled for queue in queues) - sum(each.held for each in last))
+        total = sum(queue.scheduled_for_later for queue in queues)
+        return max(0, total - sum(each.held for each in last))
 
     def _messages(
         self, queue: str, size: int, after: tuple[int, ...] | None = None
     ) -> Iterator[MessageView]:
-        """Yield a queue's scheduled messages in order of their due time. Held ones come last."""
+        """Yield a queue's scheduled messages by due time, and then its held unique tasks.
+
+        The messages that are set aside would follow, and are skipped because there can be millions.
+        """
         with suppress(NotFound):  # the queue was deleted concurrently
             while True:
                 page = self._client.browse(queue, "scheduled", after, size, preview=0)
-                yield from page.messages
-                if (after := page.next) is None:
+                yield from (each for each in page.messages if not each.set_aside)
+                if (after := page.next) is None or any(each.set_aside for each in page.messages):
                     return
 
 

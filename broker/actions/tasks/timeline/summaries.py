@@ -107,7 +107,7 @@ def state_text(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
                 f"in {_queue(line.queue, obstacle)}{note}"
             )
         case views.SCHEDULED if line.due_ms is None:
-            return f"is {HELD_TEXT} in {_queue(line.queue, obstacle)}"
+            return f"is {line.note or HELD_TEXT} in {_queue(line.queue, obstacle)}"
         case views.SCHEDULED:
             return f"is {_due(line.due_ms, now_ms)} in {_queue(line.queue, obstacle)}"
         case views.DEAD:
@@ -224,8 +224,9 @@ def _queue_clauses(
         if others := sum(len(by_queue[name]) for name in names[NAMED_MAX:]):
             yield f"{_count_phrase(others, *verbs)} in other queues"
     scheduled = by_state.get(views.SCHEDULED, [])
-    if held := sum(part.due_ms is None for part in scheduled):
-        yield _count_phrase(held, f"is {HELD_TEXT}", f"are {HELD_TEXT}")
+    held = Counter(part.note or HELD_TEXT for part in scheduled if part.due_ms is None)
+    for reason, count in held.most_common():
+        yield _count_phrase(count, f"is {reason}", f"are {reason}")
     if parts := [part for part in scheduled if part.due_ms is not None]:
         due = _due(max(part.due_ms or 0 for part in parts), now_ms)
         yield _count_phrase(len(parts), f"is {due}", f"are scheduled, the last {due}")

@@ -30,7 +30,6 @@ from broker.wire.task_ends import (
 )
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import EndedTask
-from broker.wire.unique import HELD_TEXT
 
 _ORDER: Final = (views.DEAD, *views.UNSUCCESSFUL, views.IGNORED, *views.IN_PROGRESS)
 _LAST: Final = ("merged", "success")
@@ -83,7 +82,7 @@ def trace_of_message(
     )
     state, note = evidence.status.value, _note_for(message, evidence.status)
     if message.held and state == views.SCHEDULED:
-        note = HELD_TEXT
+        note = message.held_text
     if holder is not None and state in views.IN_PROGRESS:
         name = worker.name if worker else f"{holder.host or '?'}:{holder.pid or '?'}"
         if state != views.SCHEDULED:
