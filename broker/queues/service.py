@@ -63,7 +63,15 @@ class QueueService(Service):
         fx.Retired,
         fx.TransferStarted,
     )
-    commands = (c.Enqueue, c.Settle, c.Transferred, c.EndsSort, c.EndsWake, c.EndsForget)
+    commands = (
+        c.Enqueue,
+        c.Settle,
+        c.Transferred,
+        c.EndsSort,
+        c.EndsWake,
+        c.EndsForget,
+        c.SetAside,
+    )
 
     def __init__(self, host: Host) -> None:
         self._cluster = cluster = host.cluster
@@ -150,10 +158,12 @@ class QueueService(Service):
         message, is_stored = entry.message(effect.id), entry.shard != MEMORY_SHARD
         shard = self._cluster.shards[entry.shard] if is_stored else self._cluster.memory
         queues, may_decline = shard.machine[QueueMachine], self._know_declining and is_stored
-        if (aside := queues.set_aside_in(effect.queue)) is not None and isinstance(shard, Shard):
-            if self._paused_tasks.intercept(shard, aside, effect, message.payload):
+        aside, paused = queues.set_aside_in(effect.queue), self._paused_tasks
+        if (aside is not None or paused.withheld) and isinstance(shard, Shard):
+            if paused.intercept(shard, aside, effect, message.payload):
                 return 0
-            may_decline = may_decline and aside.in_flight.get(effect.id) != LAST_DELIVERY
+            if aside is not None and aside.in_flight.get(effect.id) == LAST_DELIVERY:
+                may_decline = False
         if (size := len(message.payload)) > size_max:
             return None
         self._count_delivery(entry.shard, effect)
@@ -215,6 +225,8 @@ class QueueService(Service):
                 counters.requeued += count
         elif type(command) is c.Transferred:
             counters.parked += len(command.unroutable)
+        elif type(command) is c.SetAside:
+            self._paused_tasks.on_applied(entry.shard, command)
         else:
             self._sorting.on_applied(entry.shard)
 
@@ -227,6 +239,7 @@ class QueueService(Service):
     def follow(self, number: int) -> None:
         self._sorting.follow(number)
         self._pacer.follow(number)
+        self._paused_tasks.follow(number)
         shard = self._cluster.shards.get(number)
         if shard is not None:  # count the messages that expired since the last tick
             self._counters.expired += shard.machine[QueueMachine].take_expired()

@@ -37,17 +37,29 @@ class PausedTaskFilter:
 
     def __init__(self) -> None:
         self._scans: dict[int, _Scan] = {}  #: by queue
+        self.withheld: set[tuple[int, int, int, int]] = set()
+        """(shard, queue, ID, token) of the deliveries whose `SetAside` has not been applied yet.
+
+        That command takes the message back even if the task has been resumed in the meantime, so
+        resending the delivery would run the task twice.
+        """
 
     def intercept(
-        self, shard: Shard, aside: SetAsideTasks, delivery: Deliver, payload: bytes
+        self, shard: Shard, aside: SetAsideTasks | None, delivery: Deliver, payload: bytes
     ) -> bool:
         """Return whether a delivery must not be sent, and if so propose to set it aside."""
-        task = "" if delivery.ending or not aside.pauses else task_name_of(payload)
+        key = shard.number, delivery.queue, delivery.id, delivery.token
+        if key in self.withheld:
+            return True
+        if aside is None or not aside.pauses or delivery.ending:
+            return False
+        task = task_name_of(payload)
         # A delivery from before the pause may have reached the worker, even if it is being resent.
         if not aside.withholds(task, delivery.id) or delivery.token < aside.pauses[task].since:
             return False
         self._scan_ahead(shard, aside, delivery)
         shard.submit(SetAside(delivery.queue, task, (delivery.id,), delivery.token))
+        self.withheld.add(key)
         return True
 
     def _scan_ahead(self, shard: Shard, aside: SetAsideTasks, delivery: Deliver) -> None:
@@ -68,6 +80,13 @@ class PausedTaskFilter:
                 break
         for task, ids in found.items():
             shard.submit(SetAside(queue, task, tuple(ids)))
+
+    def on_applied(self, number: int, command: SetAside) -> None:
+        self.withheld.discard((number, command.queue, command.ids[0], command.token))
+
+    def follow(self, number: int) -> None:
+        """Forget a shard's proposals, which the next leader has applied or will never apply."""
+        self.withheld = {key for key in self.withheld if key[0] != number}
 
     def forget(self, queue: int) -> None:
         self._scans.pop(queue, None)

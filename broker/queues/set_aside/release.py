@@ -78,7 +78,12 @@ def release_in_bulk(queue: ReleasingQueue, aside: SetAsideTasks, most: int) -> i
 def release_for_free_consumers(queue: ReleasingQueue, aside: SetAsideTasks) -> int:
     """Release as many messages as the free consumers can take, and return the count."""
     groups, now_ms, done = aside.groups, queue.context.now_ms, 0
-    waits = list(groups.restricted)
+    # This runs for every acknowledgement, so skip the resumes whose rate allows nothing now.
+    waits = [
+        wait
+        for wait in groups.restricted
+        if wait.cause != WaitCause.PAUSED or aside.pauses[wait.task].free_us <= now_ms * 1000
+    ]
     for wait in groups.orphaned:
         if wait.until_ms > now_ms:
             break
@@ -90,10 +95,14 @@ def release_for_free_consumers(queue: ReleasingQueue, aside: SetAsideTasks) -> i
         free[version_of(consumer)] += consumer.window - len(consumer.held)
     # Start with a different list each time, so that a busy task name cannot starve the others.
     first = (queue.context.index * 0x9E3779B1 >> 16) % len(waits)
+    usable: dict[tuple[int, ...], int] = {}  # many lists were declined by the same versions
     for wait in (*waits[first:], *waits[:first]):
-        unusable = () if aside.is_orphaned(wait) else wait.declined_by
-        slots = free.total() - sum(free[version] for version in unusable) - done
-        count = min(slots, RELEASED_MAX - len(aside.released), aside.lists[wait].count)
+        if (slots := usable.get(wait.declined_by)) is None:
+            unusable = () if aside.is_orphaned(wait) else wait.declined_by
+            slots = usable[wait.declined_by] = free.total() - sum(free[each] for each in unusable)
+        if slots <= done:
+            continue
+        count = min(slots - done, RELEASED_MAX - len(aside.released), aside.lists[wait].count)
         if count > 0 and wait.cause == WaitCause.PAUSED:
             count = aside.pauses[wait.task].take(count, now_ms)
         if count > 0:

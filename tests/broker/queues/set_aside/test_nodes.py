@@ -6,10 +6,14 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
+from broker.queues.service import QueueService
+from broker.sessions.notices import SessionNotifier
+from broker.shard.shard import Shard
 from broker.wire.features import Feature
-from broker.wire.set_aside import PAUSED_TASKS, PAUSES_PER_VHOST_MAX
+from broker.wire.set_aside import PAUSED_TASKS, PAUSES_PER_VHOST_MAX, SetAside
+from broker.wire.task_ends import DJANGO_RUNNER
 from tests.broker.queues.keys.test_limited_tasks import TaskQueue
-from tests.broker.three_nodes import hello
+from tests.broker.three_nodes import hello, service_of
 
 
 def tasks_in(queue, state):
@@ -51,6 +55,47 @@ def test_pause_applies_to_queue_that_is_declared_later():
     queue.ask(p.Consume, 1, "q", 10)
     queue.send_task("mail")
     assert tasks_in(queue, "scheduled") == ["mail"]
+
+
+def test_django_task_is_paused_by_name_of_its_function():
+    queue = TaskQueue()
+    queue.ask(p.PauseTask, "shop.mail")
+    queue.ask(p.Consume, 1, "q", 10)
+    queue.send_task(DJANGO_RUNNER, {"shadow": "shop.mail"})
+    queue.send_task(DJANGO_RUNNER, {"shadow": "shop.work"})
+    queue.send_task("work", {"shadow": "shop.mail"})
+    assert (len(tasks_in(queue, "scheduled")), len(tasks_in(queue, "checked_out"))) == (1, 2)
+
+
+def test_withheld_delivery_is_not_resent_after_resume_until_it_is_taken_back(monkeypatch):
+    queue, delayed, sent = TaskQueue(), [], []
+    submit, notify = Shard.submit, SessionNotifier.notify
+
+    def delay_set_aside(shard, command):
+        is_delayed = isinstance(command, SetAside)
+        delayed.append((shard, command)) if is_delayed else submit(shard, command)
+
+    def record_delivery(notifier, session, answer):
+        sent.extend([answer] * isinstance(answer, p.MessageDelivery))
+        notify(notifier, session, answer)
+
+    monkeypatch.setattr(Shard, "submit", delay_set_aside)
+    monkeypatch.setattr(SessionNotifier, "notify", record_delivery)
+    queue.send_task("mail")
+    queue.ask(p.PauseTask, "mail")
+    queue.three_nodes.run(8)
+    queue.ask(p.Consume, 1, "q", 1)
+    ((shard, command),) = delayed
+    queue.ask(p.PauseTask, "mail", False)
+    queue.three_nodes.run(8)
+    queue.ask(p.AttachSession, shard.number, (), (1,))
+    submit(shard, command)
+    assert tasks_in(queue, "checked_out") == ["mail"]
+    assert [each.token > command.token for each in sent] == [True]
+    assert not any(
+        service_of(each, QueueService)._paused_tasks.withheld
+        for each in queue.three_nodes.engines.values()
+    )
 
 
 def test_invalid_pauses_are_rejected():
