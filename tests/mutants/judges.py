@@ -171,6 +171,14 @@ UNIQUE_TESTS = Judge(
 UNIQUE = Judge("unique", lambda seed: LEVELS["unique"].run(seed, CHAOS_MS), seeds=40)
 """Cluster simulation with unique tasks, which checks that every call is followed by a run."""
 
+SET_ASIDE_TESTS = Judge(
+    "set-aside tests", lambda _: _run_tests("tests/broker/queues/set_aside"), seeds=1
+)
+"""Tests of paused and declined tasks, alone and with other queue features."""
+
+SET_ASIDE = Judge("set-aside", lambda seed: LEVELS["set-aside"].run(seed, CHAOS_MS), seeds=40)
+"""Cluster simulation with two code versions and a task that is paused and resumed."""
+
 LOCKS = Judge("locks", lambda seed: locks.run(seed, CHAOS_MS), seeds=40)
 """Cluster simulation with locks, which checks both the log and the clients' observations."""
 

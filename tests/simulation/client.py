@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Consumer, Delivery, QueueCheckouts
@@ -126,10 +127,14 @@ class SimClient:
         self.core.consuming.set_prefetch(window, self._prefetch)
         for number, queue in enumerate(self._queues, start=1):
             consumer = Consumer(number, queue, None, str(number), self._window_of(queue, window))
+            consumer.arguments = self._consumer_arguments()
             self._consumers.append(consumer)
             call = Call()
             call.waiters.append(_ConsumeCallback(self.history, queue, call))
             self.core.consuming.consume(call, consumer)
+
+    def _consumer_arguments(self) -> dict[str, Any] | None:
+        return None
 
     def _window_of(self, queue: str, shared: ChannelWindow) -> ChannelWindow:
         return shared

@@ -12,6 +12,7 @@ from tests.simulation.locks import scenario as locks
 from tests.simulation.raft import scenario as raft
 from tests.simulation.rules import scenario as rules
 from tests.simulation.schedule import Fault
+from tests.simulation.set_aside import scenario as set_aside
 from tests.simulation.unique import scenario as unique
 
 TraceSink = Callable[[str], None]
@@ -55,6 +56,7 @@ LEVELS: dict[str, Level] = {
     "rules": Level(rules.run, rules.draw, rules.CHAOS_MS),
     "keys": Level(keys.run, keys.draw, keys.CHAOS_MS),
     "unique": Level(unique.run, unique.draw, unique.CHAOS_MS),
+    "set-aside": Level(set_aside.run, set_aside.draw, set_aside.CHAOS_MS),
     "locks": Level(locks.run, locks.draw, locks.CHAOS_MS),
     "cache": Level(cache.run, cache.draw, cache.CHAOS_MS),
 }
