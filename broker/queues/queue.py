@@ -41,7 +41,7 @@ from broker.queues.finalize.pending import (
 from broker.queues.queue_base import LATEST_MS, QueueBase
 from broker.queues.ready_ids import ReadyIds
 from broker.queues.set_aside import release
-from broker.queues.set_aside.waits import SetAsideTasks, Wait
+from broker.queues.set_aside.waits import LAST_DELIVERY, SetAsideTasks, Wait
 from broker.queues.waiting import (
     PRIORITY_MASK,
     SINCE_SHIFT,
@@ -267,11 +267,13 @@ class Queue(QueueBase):
             if consumer is None or consumer.session != session:
                 continue
             del checked_out[id]
-            if aside is not None:
-                aside.in_flight.pop(id, None)
+            mark = None if aside is None else aside.in_flight.pop(id, None)
             packed = self._take_from(consumer, id)
             if outcome != _ACK:
                 self._requeue_or_dead_letter(id, packed, outcome)
+                # A client releases what it has read ahead, which must not restart the waiting time.
+                if mark == LAST_DELIVERY and outcome == _RELEASE and self.is_ready(id):
+                    self.ensure_aside().released[id] = LAST_DELIVERY
                 if outcome == _RELEASE and (unended := self.pending_finalizations) is not None:
                     unended.record_release(id, session)
             elif attributes is not None:

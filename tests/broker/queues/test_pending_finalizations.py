@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker import protocol as p
-from broker.queues import machine, queue
+from broker.queues import machine, queue_base
 from broker.queues.finalize import leader as end_sorting
 from broker.queues.finalize import pending as unended
 from broker.queues.finalize.pending import HOUR_MS, IN_FLIGHT_MAX, OVERTAKING_MAX
@@ -348,7 +348,7 @@ def test_merged_call_does_not_wait_for_parked_first_call() -> None:
 
 
 def test_call_is_merged_into_first_call_of_its_deduplication_window(monkeypatch) -> None:
-    monkeypatch.setattr(queue, "MERGED_MAX", 1)
+    monkeypatch.setattr(queue_base, "MERGED_MAX", 1)
     shop = RemovalCluster({"x-deduplication-window": 1000})
     shop.send("a", options=SAME)
     shop.cluster.advance_clock(2000)

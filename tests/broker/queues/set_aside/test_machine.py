@@ -92,6 +92,15 @@ def test_task_waits_for_deploy_until_deadline(queue):
     assert queue.running == [id] and queue.is_last_delivery(id)
 
 
+def test_released_last_delivery_does_not_restart_waiting_time(queue):
+    queue.worker(OLD)
+    (id,) = queue.send()
+    queue.decline(OLD, HOUR)
+    queue.wait(2 * HOUR)
+    queue.settle(c.Outcome.RELEASE)
+    assert queue.running == [id] and queue.is_last_delivery(id)
+
+
 def test_task_outlasts_deadline_while_queue_has_no_worker(queue):
     queue.worker(OLD)
     (id,) = queue.send()
