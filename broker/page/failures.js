@@ -26,7 +26,7 @@ export function Causes({ asked: { data, fault }, filters, most, empty, ...more }
   // No filter matches exactly the runs of an aggregated row, so it links to a wider list and has no Retry.
   const listOf = (each) => (each.folded ? { ...filters, ...(each.error && { task: "", exact_task: each.task, error: each.error }) } : of(each));
   const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${!each.folded && setAgain}>
-    <${PauseButton} vhost=${vhost} task=${each.cause !== OTHER_ERRORS && each.task} waiting=${waiting} decide=${decidePause} />
+    <${PauseButton} vhost=${vhost} task=${!each.folded && each.task} waiting=${waiting} decide=${decidePause} />
   <//>`;
   const columns = [
     {
