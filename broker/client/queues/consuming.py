@@ -60,6 +60,7 @@ ENDS_BYTES_MAX = 256 << 10
 
 _ACK, _REQUEUE, _RELEASE = int(Outcome.ACK), int(Outcome.REQUEUE), int(Outcome.RELEASE)
 _BEGUN, _ENDED = int(Outcome.BEGUN), int(Outcome.ENDED)
+_DECLINED = -1  #: stands in for an outcome in `QueueCheckouts.settling`
 
 
 class ConsumerManager(SessionComponent):
@@ -177,26 +178,31 @@ class ConsumerManager(SessionComponent):
 
     def hold(self, delivery: Delivery, hold_ms: int, has_begun: bool) -> None:
         """Release a message and put its fairness key on hold, in a single operation."""
-        identity = _delivery_identity(delivery)
-        self._release_with(lambda seq: p.HoldMessage(seq, *identity, hold_ms), delivery, has_begun)
-
-    def decline(self, delivery: Delivery, task: str, cause: int, wait_ms: int) -> None:
-        """Release a task that this worker cannot run, so that it goes to other workers."""
-        details = (*_delivery_identity(delivery), task, cause, wait_ms)
-        self._release_with(lambda seq: p.DeclineMessage(seq, *details), delivery, False)
-
-    def _release_with(
-        self, operation: Callable[[int], p.AnyOperation], delivery: Delivery, has_begun: bool
-    ) -> None:
-        """Account for a message as released, but send `operation` instead of a settlement."""
         self._flush_settlements()
         if not has_begun:
             self.settle((delivery,), _RELEASE)
         elif not delivery.checkouts.lost:
             self._release(delivery.checkouts, delivery.message)
+        self._send_instead(lambda seq: p.HoldMessage(seq, *_delivery_identity(delivery), hold_ms))
+
+    def decline(self, delivery: Delivery, task: str, cause: int, wait_ms: int) -> None:
+        """Return a task that this worker cannot run, so that it goes to other workers.
+
+        The task often comes straight back for its last delivery, which the token identifies. After
+        a release, that would suspend the shard's deliveries until the session had attached again.
+        """
+        self._flush_settlements()
+        self.settle((delivery,), _DECLINED)
         if self._settling:
-            (consumer, checkouts, _), ids = self._settling.popitem()
-            answered = self._settlement_callback(consumer, checkouts, _RELEASE, tuple(ids))
+            delivery.checkouts.settling[delivery.message.id] = (_DECLINED, delivery.token)
+        details = (*_delivery_identity(delivery), task, cause, wait_ms)
+        self._send_instead(lambda seq: p.DeclineMessage(seq, *details))
+
+    def _send_instead(self, operation: Callable[[int], p.AnyOperation]) -> None:
+        """Send `operation` in place of the only queued settlement, if there is one."""
+        if self._settling:
+            (consumer, checkouts, outcome), ids = self._settling.popitem()
+            answered = self._settlement_callback(consumer, checkouts, outcome, tuple(ids))
             self._sender.send(operation, answered, answered)
 
     def recover(self, window: ChannelWindow) -> None:
@@ -359,6 +365,8 @@ class ConsumerManager(SessionComponent):
         self, view: ShardView, checkouts: QueueCheckouts, message: p.MessageDelivery
     ) -> bool:
         outcome, count = checkouts.settling[message.id]
+        if outcome == _DECLINED:
+            return message.token > count
         if outcome == _RELEASE:
             checkouts.doubtful.add(message.id)
             view.gap = True  # `AttachSession` is sent once the release is confirmed

@@ -39,7 +39,7 @@ class QueueCheckouts:
     queue: int
     held: dict[int, Delivery] = field(default_factory=dict)  #: by message id
     settling: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Unconfirmed settlements, as message id -> (outcome, delivery count)."""
+    """Unconfirmed settlements, as message id -> (outcome, delivery count or declined token)."""
     doubtful: set[int] = field(default_factory=set)
     """Ids of messages that arrived again while being released, and so may be duplicates."""
     lost: bool = False  #: the queue's messages were lost when its node failed

@@ -250,6 +250,18 @@ def test_redelivery_of_released_message_makes_client_report_held_messages(
     assert scene.got() == [51, 52]
 
 
+def test_declined_message_can_return_without_suspending_deliveries(scene: CoreHarness) -> None:
+    scene.consumer()
+    scene.exchange(scene.deliver(50, token=59))
+    (delivery,) = scene.take_deliveries()
+    scene.core.consuming.decline(delivery, "new", 1, 0)
+    (decline,) = scene.exchange(scene.deliver(50, token=59))  # a duplicate
+    assert scene.got() == []
+    assert scene.exchange(scene.deliver(50, token=60), scene.deliver(51, token=60)) == []
+    assert scene.exchange(Confirmed((decline.seq,))) == []
+    assert (scene.got(), scene.window.unsettled) == ([50, 51], 2)
+
+
 def test_message_without_consumer_is_released(scene: CoreHarness) -> None:
     assert scene.exchange(scene.deliver(50)) == [SettleMessages(1, 3, 9, Outcome.RELEASE, (50,))]
 
