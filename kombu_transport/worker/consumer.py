@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from celery import states
 from celery.exceptions import InvalidTaskError
 from kombu import Consumer
 
@@ -122,11 +123,19 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
         except Exception:  # from a custom request class
             logger.exception("Cannot finalize task %s", message.headers["id"])
             return discard(*args)
+        settle: Callable[[], object] = partial(discard, *args)
         if (name := message.headers["task"]) in consumer.strategies:
             reason, error = Reason.UNREADABLE, InvalidTaskError(f"cannot read it: {cause}")
         else:
             reason, error = Reason.UNKNOWN, not_registered(name, consumer.raftmq.unknown_task_wait)
-        return consumer.raftmq.finalizer.finalize(request, reason, error, partial(discard, *args))
+            settle = partial(_discard_unknown, settle, request, error)
+        return consumer.raftmq.finalizer.finalize(request, reason, error, settle)
 
     vars(finalize_and_discard)["lifecycle"] = consumer.raftmq
     return finalize_and_discard
+
+
+def _discard_unknown(discard: Callable[[], object], request: Any, error: Exception) -> None:
+    """Have Celery discard an unregistered task, and restore the error that it overwrites."""
+    discard()
+    request.task.backend.store_result(request.id, error, states.FAILURE, request=request._context)
