@@ -10,6 +10,7 @@ from broker.client.session.calls import Call
 from broker.protocol import Content, PauseTask, encode_content, headers_of
 from broker.queues.machine import QueueMachine
 from broker.wire.set_aside import CODE_VERSION, WaitCause
+from broker.wire.settings import PRIORITY_MAX
 from tests.simulation.client import SimClient
 
 PAUSED = "mail"
@@ -32,12 +33,14 @@ class DeployClient(SimClient):
         super()._open_session()
 
     def _next_payload(self) -> bytes:
-        headers = {"task": self._chance.choice(TASKS)}
+        headers = {"task": self._task}
         return encode_content(Content({}, headers, super()._next_payload()))
 
     def publish(self, queue: str, priority: int = 0) -> bytes:
         if self.publishes_per_s and self._chance.random() < 0.02:
             self.set_paused(*self._chance.choice([(True, ""), (True, ""), (False, "20/s")]))
+        # The liveness probes have the highest priority, and must not be paused.
+        self._task = "work" if priority == PRIORITY_MAX else self._chance.choice(TASKS)
         return super().publish(queue, priority)
 
     def set_paused(self, paused: bool, rate: str = "") -> None:
