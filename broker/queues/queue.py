@@ -177,8 +177,9 @@ class Queue(QueueBase):
         unended = self.pending_finalizations if self.ends.by_name else None
         if unended is not None:
             self._deliver_with_finalizations(unended)
-        elif self.aside is None:
+        elif self.aside is None or self.aside.is_only_paused:
             self._deliver_ready()
+            return
         else:
             self._release_and_deliver()
         if (aside := self.aside) is not None:

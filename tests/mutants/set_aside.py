@@ -40,4 +40,4 @@ def task_fails_although_another_version_is_connected(patch: pytest.MonkeyPatch) 
 @mutant(SET_ASIDE_TESTS)
 def withheld_delivery_is_resent_after_resume(patch: pytest.MonkeyPatch) -> None:
     """A worker receives a delivery that the queue is about to take back, so the task runs twice."""
-    edit(patch, PausedTaskFilter, "intercept", "key in self.withheld", "False")
+    edit(patch, PausedTaskFilter, "intercept", "_key(shard, delivery) in self.withheld", "False")

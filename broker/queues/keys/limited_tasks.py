@@ -17,7 +17,6 @@ from broker.metadata.routing import Target
 from broker.wire.features import Feature
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import EXEMPT, KEY_LOGGED
-from broker.wire.task_ends import DJANGO_RUNNER
 
 MAINTENANCE_TASKS: Final = frozenset(
     {"celery.chord_unlock", "celery.accumulate", "celery.backend_cleanup"}
@@ -31,7 +30,6 @@ A chord may send `celery.chord_unlock` every second while it polls for its resul
 class _TaskHeaders(msgspec.Struct):
     task: str
     eta: Any = None
-    shadow: Any = None
 
 
 class _TaskContent(msgspec.Struct, array_like=True):
@@ -90,15 +88,6 @@ def _task_headers(payload: bytes) -> _TaskHeaders | None:
         return _decoder.decode(payload).headers
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
-
-
-def task_name_of(payload: bytes) -> str:
-    """Return the name under which the history lists a payload's task, or "" if it has none."""
-    headers = _task_headers(payload)
-    if headers is None:
-        return ""
-    is_django_task = headers.task == DJANGO_RUNNER and isinstance(headers.shadow, str)
-    return str(headers.shadow) if is_django_task else headers.task
 
 
 def hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:

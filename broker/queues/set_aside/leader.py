@@ -12,8 +12,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final
 
-from broker.queues.keys.limited_tasks import task_name_of
 from broker.queues.machine import QueueMachine
+from broker.queues.set_aside.task_names import find_task_name
 from broker.queues.set_aside.waits import SetAsideTasks
 from broker.shard.shard import Shard
 from broker.wire.effects import Deliver
@@ -48,18 +48,16 @@ class PausedTaskFilter:
         self, shard: Shard, aside: SetAsideTasks | None, delivery: Deliver, payload: bytes
     ) -> bool:
         """Return whether a delivery must not be sent, and if so propose to set it aside."""
-        key = shard.number, delivery.queue, delivery.id, delivery.token
-        if key in self.withheld:
+        if self.withheld and _key(shard, delivery) in self.withheld:
             return True
-        if aside is None or not aside.pauses or delivery.ending:
+        if aside is None or delivery.ending or not (task := find_task_name(payload, aside.pauses)):
             return False
-        task = task_name_of(payload)
         # A delivery from before the pause may have reached the worker, even if it is being resent.
         if not aside.withholds(task, delivery.id) or delivery.token < aside.pauses[task].since:
             return False
         self._scan_ahead(shard, aside, delivery)
         shard.submit(SetAside(delivery.queue, task, (delivery.id,), delivery.token))
-        self.withheld.add(key)
+        self.withheld.add(_key(shard, delivery))
         return True
 
     def _scan_ahead(self, shard: Shard, aside: SetAsideTasks, delivery: Deliver) -> None:
@@ -74,7 +72,7 @@ class PausedTaskFilter:
         for priority, id in shard.machine[QueueMachine].ready_after(queue, scan.after, SCAN_MAX):
             payload = shard.message(id).payload
             scan.after[priority], size = id, size + len(payload)
-            if aside.withholds(task := task_name_of(payload), id):
+            if aside.withholds(task := find_task_name(payload, aside.pauses), id):
                 found[task].append(id)
             if size >= SCAN_BYTES_MAX:
                 break
@@ -90,3 +88,7 @@ class PausedTaskFilter:
 
     def forget(self, queue: int) -> None:
         self._scans.pop(queue, None)
+
+
+def _key(shard: Shard, delivery: Deliver) -> tuple[int, int, int, int]:
+    return shard.number, delivery.queue, delivery.id, delivery.token

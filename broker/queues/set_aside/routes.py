@@ -6,11 +6,11 @@ from typing import Any
 
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
-from broker.queues.keys.limited_tasks import task_name_of
+from broker.queues.set_aside.task_names import find_task_name
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import set_aside as wire
-from broker.wire.access import GUEST
+from broker.wire.access import GUEST, NODE
 from broker.wire.base import convert_struct
 from broker.wire.features import Feature
 from broker.wire.key_limits import rate_of
@@ -45,7 +45,7 @@ def plan_pause(cluster: Cluster, caller: plans.Caller, operation: wire.PauseTask
     if not cluster.use_feature(Feature.SET_ASIDE):
         raise plans.OperationRefused(Code.PRECONDITION_FAILED, cluster.lacks(Feature.SET_ASIDE))
     session = cluster.registry.get(caller.session)
-    by = "" if session is None or session.user == GUEST else session.user
+    by = "" if session is None or session.user in (GUEST, NODE) else session.user
     command = convert_struct(c.TaskPause, operation, caller, rate=rate, by=by)
     return [plans.Send(plans.TOPOLOGY, c.encode(command))]
 
@@ -54,7 +54,7 @@ def with_paused_task(
     paused: dict[str, wire.PausedTask], options: dict[str, Any] | None, payload: bytes
 ) -> dict[str, Any] | None:
     """Return a message's options, with its task name added if that name is paused."""
-    record = paused.get(task_name_of(payload))
+    record = paused.get(find_task_name(payload, paused))
     if record is None or record.rate is not None:
         return options
     return {**(options or {}), wire.TASK_LOGGED: record.name}

@@ -177,6 +177,11 @@ class SetAsideTasks:
             self._groups = self._classify()
         return self._groups
 
+    @property
+    def is_only_paused(self) -> bool:
+        """Whether names are paused and nothing can be released, so that deliveries are as usual."""
+        return bool(self.pauses) and not any(self._groups or self.groups)
+
     def _classify(self) -> Groups:
         resuming = [task for task, pause in self.pauses.items() if pause.rate is not None]
         groups = Groups([], [], [], resuming)
