@@ -103,7 +103,10 @@ class PauseTask(Action):
             return TaskPaused(task, "")
         if "*" in self.name:
             raise NotFound(f"no task that has run in the last week matches '{self.name}'")
-        note = "no task with this name has run in the last week, so check that it is the full name"
+        note = (
+            "no task with this name has run in the last week, "
+            "so the pause has no effect unless it is the full name"
+        )
         return TaskPaused(self.name, note + _suggestion(self.name, known))
 
 
@@ -149,7 +152,8 @@ class ResumeTask(Action):
         return Report(f"resumed {self._text(answer)}", msgspec.structs.asdict(answer))
 
     def _text(self, found: TaskResumed) -> str:
-        pace = f" at {canonical_rate(self.rate)} per queue" if self.rate else ""
+        rate = canonical_rate(self.rate)
+        pace = f" at {rate}{'' if '/' in rate else '/s'} per queue" if rate else ""
         calls = count_text(found.calls, "call")
         return f"task '{printable(found.task)}'{pace}, with {calls} set aside"
 
