@@ -36,6 +36,7 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError, InvalidArgument
 from broker.wire.task_ends import DJANGO_RUNNER
 from kombu_transport.app.client import address_of_app
+from kombu_transport.contrib.django_source import source_version
 from kombu_transport.contrib.django_task_records import (
     KEY,
     TaskRecord,
@@ -47,6 +48,8 @@ from kombu_transport.contrib.django_task_records import (
     unstored_record,
 )
 from kombu_transport.results.backend import RaftMQBackend as ResultBackend
+from kombu_transport.worker.declining import UnknownFunction
+from kombu_transport.worker.signatures import CallCheck, signature_check
 
 try:
     from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus
@@ -274,8 +277,27 @@ def _to_django_time(stored: str | datetime | None) -> datetime | None:
     return moment if settings.USE_TZ else django_time.make_naive(moment)
 
 
+def _check_call(data: Any) -> None:
+    """Raise `UnknownFunction` or `TypeError` if this release cannot run a Django task."""
+    try:
+        record = msgspec.convert(data, TaskRecord)
+        task = import_string(record.task)
+    except ImportError as error:
+        raise UnknownFunction(str(error)) from None
+    except Exception:  # noqa: BLE001  from the task's module; the run will report it
+        return
+    if not isinstance(task, Task):
+        raise UnknownFunction(f"{record.task} is not a Django task")
+    context = [None] if task.takes_context else []
+    signature_check(task.func).check(*context, *record.args, **record.kwargs)
+
+
 @shared_task(  # type: ignore[untyped-decorator]
-    bind=True, name=RUN, ignore_result=False, store_eager_result=True
+    bind=True,
+    name=RUN,
+    ignore_result=False,
+    store_eager_result=True,
+    raftmq_call_check=lambda _: CallCheck(_check_call, source_version()),
 )
 def run(self: Any, data: dict[str, Any]) -> Any:
     """Run a Django task in a Celery worker and return its result as JSON-compatible data."""

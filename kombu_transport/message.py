@@ -243,10 +243,10 @@ class Message(KombuMessage):
         self._state, self._has_ended = "REQUEUED", True
         self.channel.hold(self.delivery_tag, self._begun, seconds)
 
-    def decline(self, cause: WaitCause, wait: float) -> None:
+    def decline(self, name: str, cause: WaitCause, wait: float) -> None:
         """Return the task to its queue, where it waits for a worker with other code."""
         self._state = "REQUEUED"
-        self.channel.decline(self.delivery_tag, self.headers["task"], cause, wait)
+        self.channel.decline(self.delivery_tag, name, cause, wait)
 
     def is_redelivered_as(self, again: Message) -> bool:
         """Return whether `again` is a redelivery of this running task after a lost session."""

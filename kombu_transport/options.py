@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from datetime import timedelta
 from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
@@ -112,6 +113,16 @@ def parse(options: Mapping[str, Any] | None) -> Options:
     return parsed
 
 
+def with_seconds(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of transport options in which RaftMQ's durations are numbers."""
+    return {
+        name: value.total_seconds()
+        if isinstance(value, timedelta) and name in Options.__struct_fields__
+        else value
+        for name, value in options.items()
+    }
+
+
 @cache  # warn once per name, not once per connection
 def _warn_if_mistyped(name: str) -> None:
     if name in _REDIS_PRIORITY_OPTIONS:
@@ -187,12 +198,14 @@ def parse_struct(options: Mapping[str, Any] | None, kind: type[T]) -> T:
 
 
 def _validate_option(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> Any:
+    is_duration = kind is float
+    if is_duration and isinstance(value, timedelta):
+        value = value.total_seconds()
     try:
         value = msgspec.convert(plain(value), kind)
     except msgspec.ValidationError as error:
-        raise ConfigError(
-            f"option {name!r} must be of type {kind.__name__}, not {value!r}"
-        ) from error
+        wanted = "a number of seconds or a timedelta" if is_duration else f"of type {kind.__name__}"
+        raise ConfigError(f"option {name!r} must be {wanted}, not {value!r}") from error
     if kind not in (int, float):
         return value
     if may_be_zero:

@@ -104,6 +104,8 @@ class Transport(base.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         url.tidy(client)
+        # `celery inspect stats` serializes the options, which fails for a timedelta.
+        client.transport_options = options.with_seconds(client.transport_options or {})
         install_for_apps()
         install(InstallPhase.TRANSPORT)
 

@@ -161,11 +161,9 @@ def build_run_record(
     """Build a run record, without error details, from unvalidated Celery message headers."""
     get = headers.get
     id, root_id, retries = sanitize_name(get("id")), get("root_id"), get("retries")
-    name, shadow = sanitize_name(get("task")), get("shadow")
+    name, shadow = listed_task_name(headers), get("shadow")
     arguments = _arguments(get("argsrepr"), get("kwargsrepr"))
-    if shadow and name == DJANGO_RUNNER:
-        name = sanitize_name(shadow)
-    elif shadow and shadow != name:
+    if shadow and shadow != name and get("task") != DJANGO_RUNNER:
         # Celery's `shadow` name often differs for each call, so statistics cannot group by it.
         label = f" [{sanitize_name(shadow)}]"
         arguments = (truncate_text(arguments, ARGUMENTS_MAX - len(label)) + label).lstrip()
@@ -185,6 +183,12 @@ def build_run_record(
         sanitize_name(get("x-key")),
         group_index=sanitize_group_index(get("group_index")),
     )
+
+
+def listed_task_name(headers: Mapping[str, Any]) -> str:
+    """Return the name under which a task is listed. For a Django task, it is the function's."""
+    name, shadow = headers.get("task"), headers.get("shadow")
+    return sanitize_name(shadow if shadow and name == DJANGO_RUNNER else name)
 
 
 def sanitize_group_index(value: object) -> int:

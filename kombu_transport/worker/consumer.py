@@ -12,8 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from celery import states
-from celery.exceptions import InvalidTaskError
+from celery.exceptions import InvalidTaskError, NotRegistered
 from kombu import Consumer
 
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
@@ -21,11 +20,17 @@ from broker.wire.set_aside import CODE_VERSION
 from kombu_transport.declaring import declare_for_worker
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import Message
-from kombu_transport.worker.declining import code_version, decline, not_registered
+from kombu_transport.worker.declining import (
+    UnfitCall,
+    decline,
+    explain_unregistered,
+    seconds_until_expiry,
+)
 from kombu_transport.worker.finalizer import Reason, reason_for
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.report import report_running
 from kombu_transport.worker.request import extend_requests, request_to_finalize
+from kombu_transport.worker.signatures import code_version
 
 logger = logging.getLogger(__name__)
 
@@ -116,26 +121,24 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
         message, cause = args[-2:]
         if not (isinstance(message, Message) and message.lifecycle and message.is_task):
             return discard(*args)
-        if decline(message, cause):
+        name = message.headers["task"]
+        is_unreadable = name in consumer.strategies and not isinstance(cause, UnfitCall)
+        has_expired = not is_unreadable and seconds_until_expiry(message) <= 0
+        if not has_expired and decline(message, cause):
             return None
         try:
             request = request_to_finalize(message)
         except Exception:  # from a custom request class
             logger.exception("Cannot finalize task %s", message.headers["id"])
             return discard(*args)
-        settle: Callable[[], object] = partial(discard, *args)
-        if (name := message.headers["task"]) in consumer.strategies:
-            reason, error = Reason.UNREADABLE, InvalidTaskError(f"cannot read it: {cause}")
-        else:
-            reason, error = Reason.UNKNOWN, not_registered(name, consumer.raftmq.unknown_task_wait)
-            settle = partial(_discard_unknown, settle, request, error)
-        return consumer.raftmq.finalizer.finalize(request, reason, error, settle)
+        finalize, settle = consumer.raftmq.finalizer.finalize, partial(discard, *args)
+        if has_expired:
+            return finalize(request, Reason.EXPIRED)
+        if is_unreadable:
+            error = InvalidTaskError(f"cannot read it: {cause}")
+            return finalize(request, Reason.UNREADABLE, error, settle)
+        explanation = explain_unregistered(name, consumer.raftmq.unknown_task_wait)
+        return finalize(request, Reason.UNKNOWN, NotRegistered(name), settle, explanation)
 
     vars(finalize_and_discard)["lifecycle"] = consumer.raftmq
     return finalize_and_discard
-
-
-def _discard_unknown(discard: Callable[[], object], request: Any, error: Exception) -> None:
-    """Have Celery discard an unregistered task, and restore the error that it overwrites."""
-    discard()
-    request.task.backend.store_result(request.id, error, states.FAILURE, request=request._context)

@@ -2,47 +2,40 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
-from hashlib import blake2b
-from typing import Any, Final
+import math
+from datetime import datetime, timezone
+from typing import Any
 
-from celery.exceptions import InvalidTaskError, NotRegistered
+from celery.exceptions import InvalidTaskError
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from broker.wire.set_aside import WaitCause
+from broker.wire.task_ends import listed_task_name
+from kombu_transport.worker.signatures import call_check
 
 logger = logging.getLogger(__name__)
 
-_DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
 
-
-class UnfitArguments(InvalidTaskError):
+class UnfitCall(InvalidTaskError):
     """Raised while building a request, so that Celery does not pass the task to the pool."""
 
 
-def code_version(app: Any) -> int:
-    """Return a hash that is equal for workers that accept the same calls."""
-    tasks = sorted(
-        (name, str(inspect.signature(check)) if (check := _argument_check(task)) else "")
-        for name, task in app.tasks.items()
-    )
-    digest = blake2b(repr(tasks).encode(), digest_size=6).digest()
-    return int.from_bytes(digest, "little") + 1
+class UnfitArguments(UnfitCall):
+    """The arguments do not fit the task's signature."""
 
 
-def _argument_check(task: Any) -> Any:
-    """Return the function with which `apply_async` checks a task's arguments, or None."""
-    is_checked = task.typing and task.Strategy == _DEFAULT_STRATEGY
-    return getattr(task, "__header__", None) if is_checked else None
+class UnknownFunction(UnfitCall):
+    """The task dispatches to a function that does not exist."""
 
 
 def check_arguments(request: Any) -> None:
-    """Raise `UnfitArguments` if a request's arguments do not fit its task."""
-    if (check := _argument_check(request.task)) is not None:
-        try:
-            check(*request.args, **request.kwargs)
-        except TypeError as error:
-            raise UnfitArguments(str(error)) from None
+    """Raise `UnfitCall` if this worker's code cannot run a request."""
+    check = call_check(request.task).check
+    try:
+        check(*request.args, **request.kwargs)
+    except TypeError as error:
+        raise UnfitArguments(str(error)) from None
 
 
 def decline(message: Any, error: BaseException) -> bool:
@@ -50,24 +43,44 @@ def decline(message: Any, error: BaseException) -> bool:
 
     The result is false if the task must fail here instead.
     """
-    lifecycle, name = message.lifecycle, message.headers["task"]
+    lifecycle, headers = message.lifecycle, message.headers
     if isinstance(error, UnfitArguments):
         cause, why = WaitCause.ARGUMENTS, f"does not accept its arguments ({error})"
-    elif name not in lifecycle.consumer.strategies and message.may_decline:
+    elif isinstance(error, UnknownFunction):
+        cause, why = WaitCause.UNREGISTERED, f"cannot import it ({error})"
+    elif headers["task"] not in lifecycle.consumer.strategies and message.may_decline:
         cause, why = WaitCause.UNREGISTERED, "has not registered it"
     else:
         return False
-    logger.info(
-        "Task %s[%s] was returned to the queue: this worker %s", name, message.headers["id"], why
-    )
-    message.decline(cause, lifecycle.unknown_task_wait)
+    name, wait_s = listed_task_name(headers), lifecycle.unknown_task_wait
+    if (left_s := seconds_until_expiry(message)) < wait_s:
+        # Only a worker reports an expiry, so the queue must deliver the task again by then. Powers
+        # of two keep the number of the queue's wait lists small.
+        wait_s = min(wait_s, 2 ** math.ceil(math.log2(max(left_s, 1))))
+    logger.info("Task %s[%s] was returned to the queue: this worker %s", name, headers["id"], why)
+    message.decline(name, cause, wait_s)
     return True
 
 
-def not_registered(name: str, wait_s: float) -> NotRegistered:
-    """Return the error for a task that no connected worker has registered."""
+def seconds_until_expiry(message: Any) -> float:
+    """Return the time until a task's `expires`, or infinity if it has no valid one."""
+    if message.delivery.message.is_unique:  # a later call may have extended it
+        return math.inf
+    try:
+        expires = maybe_iso8601(message.headers.get("expires"))
+        if expires is None:
+            return math.inf
+        aware: datetime = maybe_make_aware(expires, message.lifecycle.consumer.app.timezone)
+        return (aware - datetime.now(timezone.utc)).total_seconds()
+    except (AttributeError, TypeError, ValueError, OverflowError):
+        return math.inf
+
+
+def explain_unregistered(name: str, wait_s: float) -> str:
+    """Explain the failure of a task that no connected worker has registered."""
     if wait_s:
-        advice = f"no worker registered it within unknown_task_wait ({wait_s:g} s)"
-    else:
-        advice = "set the transport option unknown_task_wait to let such tasks wait for a deploy"
-    return NotRegistered(name, advice)
+        return f"no worker registered {name} within unknown_task_wait ({wait_s:g} s)"
+    return (
+        f"no worker has registered {name}; "
+        "set the transport option unknown_task_wait to let such tasks wait for a deploy"
+    )

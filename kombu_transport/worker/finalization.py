@@ -44,6 +44,7 @@ class Finalization:
     calls_errbacks: bool
     signal: Signal
     discard: Callable[[], object] | None = None  #: called instead of acknowledging the message
+    explanation: str = ""  #: replaces the error's message in the log and the task history
     traceback: str | None = None
     #: functions that send the callbacks and chain steps that are still unsent
     unsent: list[Callable[[], object]] | None = None

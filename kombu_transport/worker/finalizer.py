@@ -158,6 +158,7 @@ class Finalizer:
         reason: Reason,
         error: BaseException | None = None,
         discard: Callable[[], object] | None = None,
+        explanation: str = "",
     ) -> None:
         """Finalize a task and settle its message, now or in the background. Never raises.
 
@@ -166,6 +167,7 @@ class Finalizer:
             reason: Why the task is being finalized.
             error: The exception to store instead of the reason's default.
             discard: Called to settle the message instead of acknowledging it.
+            explanation: The text for the log and the task history, instead of the error's.
         """
         rule, message = reason.value, request.message
         if error is None:
@@ -175,6 +177,7 @@ class Finalizer:
             error = WorkerLostError(repr(error))
         request.is_finalized = True
         job = Finalization(request, rule.state, error, rule.calls_errbacks, rule.signal, discard)
+        job.explanation = explanation
         deadline = time.monotonic() + GIVE_UP_S
         # Defer the work if it could block: an unavailable backend can stall each call for many
         # seconds.
@@ -274,13 +277,14 @@ def _announce(job: Finalization, reason: Reason) -> None:
     Each step runs once, even if an earlier step fails.
     """
     request, rule = job.request, reason.value
-    level = logging.ERROR if rule.outcome is EndState.LOST else logging.INFO
+    level = logging.ERROR if rule.outcome is EndState.LOST or job.explanation else logging.INFO
     logger.log(
         level, "Task %s[%s] is %s: %s", request.name, request.id, job.state, _describe_result(job)
     )
     if rule.outcome is not None and request.message.ending < REMOVED:  # the broker records removals
-        is_revoked = rule.outcome is EndState.REVOKED
-        record_run(request, rule.outcome, error=rule.text if is_revoked else job.result)
+        error = rule.text if rule.outcome is EndState.REVOKED else job.explanation or job.result
+        name = type(job.result).__name__ if job.explanation else ""
+        record_run(request, rule.outcome, error=error, error_name=name)
     if rule.dead_letter is DeadLetter.WITH_KEEP_FAILED and keeps_failed(request.app):
         keep(request.app, request.message)
     with _logging_errors(request):
@@ -298,9 +302,9 @@ def _announce(job: Finalization, reason: Reason) -> None:
 
 
 def _describe_result(job: Finalization) -> str:
-    return (
-        "result copied from the original call" if job.state == states.SUCCESS else repr(job.result)
-    )
+    if job.state == states.SUCCESS:
+        return "result copied from the original call"
+    return job.explanation or repr(job.result)
 
 
 def _send_failure(request: Any, error: BaseException) -> None:

@@ -14,6 +14,7 @@ from celery import Celery, chain, chord
 from celery.exceptions import ChordError, NotRegistered
 
 from broker.client import Client
+from tests.end_to_end.test_operator_input import run
 from tests.kombu_transport.worker import deploy_app
 from tests.support import celery_worker
 from tests.support.celery_worker import Worker
@@ -187,8 +188,12 @@ def test_tasks_fail_after_waiting_time_and_leave_prefetch_window_intact(site, po
     assert worker.log().count("was returned to the queue") == len(results)
     site.send("old")
     site.assert_all_succeed()
-    stored = site.app.backend.get_task_meta(results[0].id, cache=False)
-    assert "within unknown_task_wait (0.5 s)" in str(stored["result"])
+    error = site.app.backend.get_task_meta(results[0].id, cache=False)["result"]
+    assert repr(error) == repr(NotRegistered("added"))
+    explanation = "no worker registered added within unknown_task_wait (0.5 s)"
+    assert f"is FAILURE: {explanation}" in worker.log()
+    for command in (f"task show {results[0].id}", f"task history --queue {site.queue} --json"):
+        assert explanation in run(site.cluster, command)
 
 
 def check_pause_and_gradual_resume(site, start_worker):

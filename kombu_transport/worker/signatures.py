@@ -1,0 +1,81 @@
+"""Determines which calls a worker's code accepts, without running a task."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from hashlib import blake2b
+from types import MethodType
+from typing import Any, Final, NamedTuple
+
+from celery.app.trace import task_has_custom
+
+_DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
+_CACHED: Final = "_raftmq_call_check"
+
+
+class CallCheck(NamedTuple):
+    """The calls that a task accepts.
+
+    A task that dispatches to other functions provides its own from a `raftmq_call_check` method.
+    """
+
+    check: Callable[..., object]  #: raises `TypeError` if its arguments do not fit the task
+    version: str  #: equal in workers whose task accepts the same calls
+
+
+def code_version(app: Any) -> int:
+    """Return a hash that is equal for workers that accept the same calls."""
+    tasks = sorted((name, call_check(task).version) for name, task in app.tasks.items())
+    digest = blake2b(repr(tasks).encode(), digest_size=6).digest()
+    return int.from_bytes(digest, "little") + 1
+
+
+def call_check(task: Any) -> CallCheck:
+    """Return a task's check, which accepts every call if the signature is not known."""
+    found: CallCheck | None = vars(task).get(_CACHED)
+    if found is None:
+        found = vars(task)[_CACHED] = _build_check(task)
+    return found
+
+
+def signature_check(function: Any) -> CallCheck:
+    """Return the check for a function. Decorators are not unwrapped, as they may add arguments."""
+    try:
+        signature = inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):  # some compiled functions have no signature
+        return _UNCHECKED
+    return CallCheck(signature.bind, _describe(signature))
+
+
+def _build_check(task: Any) -> CallCheck:
+    if hasattr(task, "raftmq_call_check"):
+        own: CallCheck = task.raftmq_call_check()
+        return own
+    if not task.typing or task.Strategy != _DEFAULT_STRATEGY:
+        return _UNCHECKED
+    run = getattr(task, "_orig_run", task.run)  # `autoretry_for` replaces `run`
+    validated = _unwrap_pydantic(run)
+    if validated is None and (header := getattr(task, "__header__", None)) is not None:
+        # `apply_async` has made the same check, which is faster than binding a signature.
+        return CallCheck(header, signature_check(header).version)
+    if task_has_custom(task, "__call__"):  # it may pass other arguments to `run`
+        return signature_check(task.__call__)
+    return signature_check(validated or run)
+
+
+def _unwrap_pydantic(run: Any) -> Any:
+    """Return the function behind the wrapper for `pydantic=True`, or None for other tasks."""
+    is_from_celery = getattr(run, "__globals__", {}).get("__name__") == "celery.app.base"
+    if not is_from_celery or (function := getattr(run, "__wrapped__", None)) is None:
+        return None
+    return MethodType(function, run.__self__) if inspect.ismethod(run) else function
+
+
+def _describe(signature: inspect.Signature) -> str:
+    """Describe a signature without its default values, whose `repr` can differ by process."""
+    parameters = signature.parameters.values()
+    return repr([(each.name, each.kind.name, each.default is each.empty) for each in parameters])
+
+
+_UNCHECKED: Final = CallCheck(lambda *_args, **_kwargs: None, "")
