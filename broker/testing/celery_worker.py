@@ -98,6 +98,8 @@ def _reset_connection_pools(app: Any) -> None:
     """Discard the application's connection pools so that it reconnects, as after a fork."""
     app._pool = None
     app.amqp._producer_pool = None
+    if "control" in vars(app):  # a reply to a control command caches the producer pool
+        vars(app.control.mailbox).pop("producer_pool", None)
     forget_app_links(app)
     reset_app_caches(app)
 
