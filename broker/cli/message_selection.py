@@ -9,6 +9,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from broker.actions.tasks.pauses import set_aside_hint
 from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
@@ -149,10 +150,12 @@ def change_messages(
 
 
 def suggest_task_names(client: Client, chosen: list[Selection]) -> None:
-    """Suggest full task names from the queue, in case the --task value is only part of a name."""
+    """Explain why --task matched nothing: its calls are set aside, or it is only part of a name."""
     word = (chosen[0].task or "").lower()
     if not word:
         return
+    if hint := set_aside_hint(client, [chosen[0].task or ""], chosen[0].queue):
+        echo(hint, err=True)
     names: dict[str, None] = {}
     for state in dict.fromkeys(each.state for each in chosen):
         page = client.browse(chosen[0].queue, state, limit=LIMIT_MAX, preview=0)

@@ -162,7 +162,8 @@ class Group(click.Group):
         if is_unknown and not ctx.resilient_parsing:
             # click's own suggestions would include hidden commands.
             known = self.suggestions()
-            close = dict.fromkeys(known[name] for name in get_close_matches(args[0], known))
+            typed = "resume" if args[0] == "unpause" else args[0]  # not its opposite, "pause"
+            close = dict.fromkeys(known[name] for name in get_close_matches(typed, known))
             hint = f" Did you mean {' or '.join(map(repr, close))}?" if close else ""
             ctx.fail(f"No such command {args[0]!r}.{hint}")
         name, command, rest = super().resolve_command(ctx, args)

@@ -353,7 +353,9 @@ def _decode_body(body: Body, data: bytes) -> Any:
         # Extract the field name from msgspec's error message, if it has one.
         found = re.search(r"\$\.([a-z_]+)|field `([a-z_]+)`", str(fault))
         name = found[1] or found[2] if found else "body"
-        raise BadRequest(f"{body.needed or name}: {fault}") from fault
+        # The hint lists the required fields, so it would mislead if another field is invalid.
+        subject = name if found and "$." in str(fault) else body.needed or name
+        raise BadRequest(f"{subject}: {fault}") from fault
     except RecursionError as fault:
         raise BadRequest("body: the JSON is nested too deeply") from fault
 

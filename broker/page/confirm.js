@@ -179,7 +179,7 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
     <p>
       From queue <b><bdi>${queue.name}</bdi></b>${filter.task && html`, task <b><bdi>${filter.task}</bdi></b>`}.
       ${verb === "redrive" && " Each message returns to the queue that dead-lettered it."}
-      ${verb === "requeue" && state === "scheduled" && queue.set_aside?.length > 0 && " Paused tasks, and those that no worker can run, are set aside again."}
+      ${verb === "requeue" && state === "scheduled" && queue.set_aside?.length > 0 && " Paused tasks, and those that no worker can run, are skipped."}
       ${verb === "delete" && " This cannot be undone."}
     </p>
     ${note && html`<p class="warning note">${note}</p>`}

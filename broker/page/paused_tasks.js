@@ -10,7 +10,7 @@ import { Table } from "./tables.js";
 /** Why a task is set aside, as a phrase that can follow "the task is". */
 export const WAIT_TEXTS = {
   paused: "paused",
-  resuming: "waiting to be resumed",
+  resuming: "being resumed at a limited rate",
   routing: "waiting for a worker with other code",
   unregistered: "waiting for a worker that has registered it",
   arguments: "waiting for a worker that accepts its arguments",
@@ -42,7 +42,7 @@ export function usePauseDialog() {
 
 function PauseTask({ vhost, task, close }) {
   const work = async () => {
-    const done = await request("tasks/pause", { method: "POST", body: { vhost, name: task } });
+    const done = await request("tasks/pause", { method: "POST", body: { vhost, name: task, force: true } });
     return { text: `Task ${done.task} was paused.`, ...(done.note && { warnings: [done.note] }) };
   };
   return html`<${Confirm} title="Pause this task?" button="Pause task" atOnce work=${work} close=${close}>

@@ -631,7 +631,8 @@ class QueueMachine(Machine):
                     id, call, priority, due_ms=options.due_ms, ttl_ms=ttl_ms, size=size
                 )
             elif options.task and _is_paused_now(options, queue, id):
-                queue.enqueue_paused(id, priority, options.task, ttl_ms, size)
+                # Workers normally apply a task's `expires`, but none receives a paused call.
+                queue.enqueue_paused(id, priority, options.task, _shortest_ttl_ms(options), size)
             elif queue.plain and options.due_ms is None and ttl_ms is None:
                 queue.put(id, priority)
             else:
@@ -983,9 +984,11 @@ def _ttl_ms(options: MessageOptions, queue: Queue) -> int | None:
     """Return the message's own time to live in this queue, or None if it has none."""
     if options.dead_ttl_ms is None or queue.settings.dead_exchange is None:
         return options.ttl_ms
-    return (
-        options.dead_ttl_ms if options.ttl_ms is None else min(options.ttl_ms, options.dead_ttl_ms)
-    )
+    return _shortest_ttl_ms(options)
+
+
+def _shortest_ttl_ms(options: MessageOptions) -> int | None:
+    return min((ms for ms in (options.ttl_ms, options.dead_ttl_ms) if ms is not None), default=None)
 
 
 def _is_paused_now(options: MessageOptions, queue: Queue, id: int) -> bool:

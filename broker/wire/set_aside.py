@@ -49,7 +49,7 @@ ARGUMENTS: Final = "arguments"
 
 WAIT_TEXTS: Final = {
     PAUSED: "paused",
-    RESUMING: "waiting to be resumed",
+    RESUMING: "being resumed at a limited rate",
     ROUTING: "waiting for a worker with other code",
     UNREGISTERED: "waiting for a worker that has registered it",
     ARGUMENTS: "waiting for a worker that accepts its arguments",

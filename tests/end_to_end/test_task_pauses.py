@@ -85,6 +85,7 @@ def test_paused_calls_are_explained_and_resumed_at_rate(cluster, shop):
     assert resumed == {"task": CONFIRM, "calls": 4, "dry_run": False}
     wait_until(cluster, {(CONFIRM, "resuming"): 3})
     assert "1/h" in run(cluster, "task paused")
+    assert "is being resumed" in run(cluster, f"task show {ids[-1]}")
     done(cluster.nodes[0], "POST", "/tasks/resume", {"name": "confirm", "rate": "1000/s"})
     shop.wait_for(runs + 4)
     wait_until(cluster, {})
@@ -93,7 +94,13 @@ def test_paused_calls_are_explained_and_resumed_at_rate(cluster, shop):
 
 
 def test_mistyped_and_ambiguous_names_are_reported(cluster, shop):
-    assert "did you mean 'shop.mail.confirm'?" in run(cluster, "task pause confrim")
+    assert "'shop.mail.confirm'? To pause it anyway" in error_of(cluster, "task pause confrim")
+    assert call(cluster.nodes[0], "POST", "/tasks/pause", {"name": "confrim"})[0] == 404
+    assert waiting(cluster) == {}
+    assert "did you mean 'shop.mail.confirm'?" in run(cluster, "task pause confrim --force")
+    assert "Did you mean 'resume'" in error_of(cluster, "task unpause confrim")
+    refused = call(cluster.nodes[0], "POST", "/tasks/resume", {"name": "confrim", "rate": 10})
+    assert "rate: Expected `str`" in str(refused) and "send name" not in str(refused)
     assert waiting(cluster) == {("confrim", "paused"): 0}
     assert "did you mean 'confrim'?" in error_of(cluster, "task resume confirm")
     assert "shop.orders.pack, shop.orders.pay" in error_of(cluster, "task pause 'orders.*'")
@@ -102,6 +109,51 @@ def test_mistyped_and_ambiguous_names_are_reported(cluster, shop):
     assert call(cluster.nodes[0], "POST", "/tasks/pause", {"name": " "})[0] == 400
     assert call(cluster.nodes[0], "POST", "/tasks/resume", {"name": "pay"})[0] == 404
     assert waiting(cluster) == {("confrim", "paused"): 0}
+
+
+def test_short_name_of_queued_task_is_resolved_before_its_first_run(cluster, shop):
+    run(cluster, "queue create unserved")
+    shop.send("shop.first.ready", queue="unserved")
+    shop.send("shop.first.later", countdown=3600)
+    for name in ("ready", "later"):
+        assert f"task 'shop.first.{name}' is paused" in run(cluster, f"task pause {name}")
+
+
+def test_discard_removes_only_set_aside_calls_of_one_task(cluster, shop):
+    run(cluster, "task pause confirm")
+    discarded = [shop.send(name) for name in ("shop.new", "shop.new", CONFIRM)]
+    kept = {shop.send("shop.new", countdown=3600), shop.send("shop.other")}
+    others = {("shop.other", "unregistered"): 1}
+    before = {("shop.new", "unregistered"): 2, (CONFIRM, "paused"): 1, **others}
+    wait_until(cluster, before)
+    hint = "run `raftmq task discard shop.new"
+    assert hint in error_of(cluster, "task revoke shop.new")
+    assert hint in error_of(cluster, "task resume new")
+    purge = ["queue", "purge", "celery", "--task", "shop.new", "--dry-run", "--url", cluster.url]
+    assert hint in CliRunner().invoke(cli, purge).output
+    assert "would discard 2 waiting calls" in run(cluster, "task discard new --dry-run")
+    body = {"name": "confirm", "dry_run": True}
+    assert done(cluster.nodes[0], "POST", "/tasks/discard", body)["calls"] == 1
+    assert waiting(cluster) == before
+
+    answer = json.loads(run(cluster, "task discard new --yes --json"))
+    assert answer == {"task": "shop.new", "calls": 2, "remaining": 0, "dry_run": False}
+    eventually(lambda: audit_log(cluster)[0]["did"] == "delete messages", 20, "the audit record")
+    done(cluster.nodes[0], "POST", "/tasks/discard", {"name": "confirm"})
+    assert waiting(cluster) == {(CONFIRM, "paused"): 0, **others}
+    assert {each.task_id for each in shop.client.browse("celery", "scheduled").messages} == kept
+    wait_until_revoked(shop, discarded)
+
+
+def wait_until_revoked(shop, ids):
+    results = [shop.app.AsyncResult(id) for id in ids]
+    eventually(lambda: {each.state for each in results} == {"REVOKED"}, 20, "the final states")
+
+
+def test_calls_expire_while_set_aside(cluster, shop):
+    run(cluster, "task pause confirm")
+    ids = [shop.send(name, expires=0.3) for name in (CONFIRM, "shop.new", "shop.report")]
+    wait_until_revoked(shop, ids)
 
 
 def test_declined_tasks_raise_warnings_and_metrics(cluster, shop):
@@ -140,7 +192,8 @@ def test_paused_calls_can_be_moved_and_are_not_run_by_requeue(cluster, shop):
     run(cluster, "task pause confirm")
     id = shop.send(CONFIRM, expires=3600)
     wait_until(cluster, {(CONFIRM, "paused"): 1})
-    run(cluster, "queue requeue celery --state scheduled --yes")
+    requeued = run(cluster, "queue requeue celery --state scheduled --yes")
+    assert "requeued 0 messages" in requeued and "skipped 1 message" in requeued
     wait_until(cluster, {(CONFIRM, "paused"): 1})
     run(cluster, "queue create elsewhere")
     run(cluster, "queue move celery --state scheduled --to elsewhere --yes")

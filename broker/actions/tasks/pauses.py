@@ -1,8 +1,9 @@
-"""Actions that pause and resume task names, and list the names whose calls are set aside."""
+"""Actions that pause and resume task names, and list and discard the calls that are set aside."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
@@ -18,9 +19,11 @@ from broker.findings.set_aside import WaitingTask, waiting_tasks
 from broker.tables import Columns, format_item_table
 from broker.wire.access import Role
 from broker.wire.key_limits import rate_of
+from broker.wire.queues import LIMIT_MAX, MessageView
 from broker.wire.rate_spellings import canonical_rate
 from broker.wire.set_aside import PAUSED, WAIT_TEXTS, PausedTask
 from broker.wire.status import QueueStatus, count_text, printable, timestamp_text
+from broker.wire.task_ends import listed_task_name
 from broker.wire.tasks import matches_task_name
 
 if TYPE_CHECKING:
@@ -29,6 +32,10 @@ if TYPE_CHECKING:
 KNOWN_MS: Final = 7 * 86_400_000
 """A name is known if its task has run within this period, which is all that statistics cover."""
 NAMES_MAX: Final = 5
+SAMPLED_MAX: Final = 20
+"""Maximum number of pages of queued messages that are searched for a task name."""
+DISCARDED_MAX: Final = 100_000
+"""Number of calls after which a discard stops, so that its request does not time out."""
 
 TaskName = Annotated[str, Meta(description="The full or short task name.")]
 
@@ -58,12 +65,20 @@ class TaskResumed(msgspec.Struct, frozen=True):
     calls: int  #: number of calls that were set aside
 
 
+class TaskDiscarded(msgspec.Struct, frozen=True):
+    """The result of discarding the calls of a task name that are set aside."""
+
+    task: str  #: the full name
+    calls: int  #: number of calls that were removed, or that a dry run would remove
+    remaining: int  #: number of calls that are still set aside; repeat the request to remove them
+
+
 class PauseTask(Action):
     """Pause a task name in all queues, while other tasks continue.
 
     Its calls are accepted and set aside until you run `raftmq task resume`. Workers still run the
-    calls that they have already received. NAME is the full or short name. A name that has not run
-    in the last week is paused as typed, with a warning.
+    calls that they have already received. NAME is the full or short name of a task that has run in
+    the last week or is queued. To pause any other task, give its full name and --force.
     """
 
     command = "task pause"
@@ -73,6 +88,7 @@ class PauseTask(Action):
     recorded: ClassVar[dict[str, bool]] = {"paused": True}
 
     name: TaskName
+    force: Annotated[bool, Meta(description="Pause the name even if it is unknown.")] = False
     vhost: Annotated[str, ONLY_HTTP] = "/"
     dry_run: Annotated[bool, ONLY_HTTP] = False
 
@@ -99,15 +115,19 @@ class PauseTask(Action):
     def _resolve(self, client: Client) -> TaskPaused:
         known = {each.task for each in client.tasks.numbers(now_ms() - KNOWN_MS).tasks}
         known |= {each.task for each in _waiting_tasks(client) if each.count}
+        if self.name not in known:
+            known |= _queued_task_names(client)
         if task := _full_name(self.name, known):
             return TaskPaused(task, "")
         if "*" in self.name:
             raise NotFound(f"no task that has run in the last week matches '{self.name}'")
-        note = (
-            "no task with this name has run in the last week, "
-            "so the pause has no effect unless it is the full name"
-        )
-        return TaskPaused(self.name, note + _suggestion(self.name, known))
+        unknown = f"no task named '{self.name}' has run in the last week or was found in a queue"
+        meant = _suggestion(self.name, known)
+        if not self.force:
+            advice = "To pause it anyway, give its full name and use --force (`force` over HTTP)"
+            raise NotFound(printable(f"{unknown}{meant or '.'} {advice}"))
+        note = f"{unknown}, so the pause has no effect unless that is its full name{meant}"
+        return TaskPaused(self.name, note)
 
 
 class ResumeTask(Action):
@@ -159,10 +179,73 @@ class ResumeTask(Action):
 
     def _resolve(self, client: Client) -> TaskResumed:
         names = {each.name for each in task_pauses(client) if each.vhost == client.address.vhost}
-        if not (task := _full_name(self.name, names)):
-            raise NotFound(f"task '{self.name}' is not paused{_suggestion(self.name, names)}")
         waiting = _waiting_tasks(client)
+        if not (task := _full_name(self.name, names)):
+            detail = _suggestion(self.name, names)
+            for each in waiting:
+                if matches_task_name(each.task, self.name):
+                    state = WAIT_TEXTS.get(each.state, each.state)
+                    command = command_line("task discard", each.task)
+                    detail = f"; it is {state}. Deploy such a worker, or run `{command}`"
+            raise NotFound(printable(f"task '{self.name}' is not paused{detail}"))
         return TaskResumed(task, sum(e.count for e in waiting if e.task == task and e.since_ms))
+
+
+class DiscardTask(Action):
+    """Remove the calls of a task that are paused or wait for a suitable worker, from all queues.
+
+    These are the calls that `raftmq task paused` counts, and they end as revoked. Calls that are
+    ready, running or waiting for their ETA are kept, and a paused task stays paused.
+    """
+
+    command = "task discard"
+    method = "POST"
+    path = "/tasks/discard"
+    role = Role.OPERATOR
+    asks = True
+    record = "delete messages"
+    counted = ("calls",)
+
+    name: TaskName
+    vhost: Annotated[str, ONLY_HTTP] = "/"
+    dry_run: Annotated[bool, ONLY_HTTP] = False
+
+    def __post_init__(self) -> None:
+        self.name = _checked_name(self.name)
+
+    def plan(self, client: Client) -> Plan:
+        found, _ = self._resolve(client)
+        shown, calls = msgspec.structs.asdict(found), _calls_text(found)
+        if not found.calls:
+            return Plan(f"nothing to discard: there are {calls}", shown, is_noop=True)
+        return Plan(f"discard {calls}", shown)
+
+    def act(self, client: Client) -> TaskDiscarded:
+        found, queues = self._resolve(client)
+        if self.dry_run:
+            return found
+        done = 0
+        for queue, ids in _set_aside_ids(client, found.task, queues):
+            done += client.remove_messages(queue, ids)
+            if done >= DISCARDED_MAX:
+                break
+        remaining = sum(each.count for each in _waiting_tasks(client) if each.task == found.task)
+        return TaskDiscarded(found.task, done, remaining)
+
+    def report(self, client: Client, answer: TaskDiscarded) -> Report:
+        rest = f"; repeat the command for {answer.remaining:,} more" if answer.remaining else ""
+        return Report(f"discarded {_calls_text(answer)}{rest}", msgspec.structs.asdict(answer))
+
+    def _resolve(self, client: Client) -> tuple[TaskDiscarded, list[str]]:
+        """Return the result of a dry run, and the queues that have such calls."""
+        waiting = _waiting_tasks(client)
+        names = {each.task for each in waiting}
+        if not (task := _full_name(self.name, names)):
+            state = "is neither paused nor waiting for a suitable worker"
+            raise NotFound(printable(f"task '{self.name}' {state}{_suggestion(self.name, names)}"))
+        own = [each for each in waiting if each.task == task]
+        queues = sorted({queue for each in own for queue in each.queues})
+        return TaskDiscarded(task, sum(each.count for each in own), 0), queues
 
 
 class ListPausedTasks(ReadAction):
@@ -187,7 +270,25 @@ class ListPausedTasks(ReadAction):
 
     def note(self, client: Client, answer: list[WaitingTask]) -> str:
         paused = next((each.task for each in answer if each.state == PAUSED), "")
-        return paused and f"to resume a task, run `{command_line('task resume', paused)}`"
+        waiting = next((each.task for each in answer if each.count), "")
+        notes = (
+            paused and f"to resume a task, run `{command_line('task resume', paused)}`",
+            waiting and f"to remove a task's calls, run `{command_line('task discard', waiting)}`",
+        )
+        return "\n".join(filter(None, notes))
+
+
+def set_aside_hint(client: Client, names: Collection[str], queue: str = "") -> str:
+    """Return how to discard the calls of one of `names` that are set aside, or "" without any."""
+    for each in _waiting_tasks(client):
+        is_here = queue in each.queues if queue else each.count
+        if is_here and any(matches_task_name(each.task, name) for name in names):
+            calls, state = count_text(each.count, "call"), WAIT_TEXTS.get(each.state, each.state)
+            command = command_line("task discard", each.task)
+            return printable(
+                f"Task '{each.task}' is {state}; to remove its {calls}, run `{command}`"
+            )
+    return ""
 
 
 def task_pauses(client: Client) -> list[PausedTask]:
@@ -199,9 +300,47 @@ def task_pauses(client: Client) -> list[PausedTask]:
 
 
 def _waiting_tasks(client: Client) -> list[WaitingTask]:
-    queues = msgspec.convert(client.inspect("queues"), list[QueueStatus])
-    every = waiting_tasks(queues, task_pauses(client))
+    every = waiting_tasks(_queues(client), task_pauses(client))
     return [each for each in every if each.vhost == client.address.vhost]
+
+
+def _queues(client: Client) -> list[QueueStatus]:
+    queues = msgspec.convert(client.inspect("queues"), list[QueueStatus])
+    return [each for each in queues if each.vhost == client.address.vhost]
+
+
+def _queued_task_names(client: Client) -> set[str]:
+    """Return the task names at the front of the longest queues, which may never have run."""
+    sizes = [
+        (getattr(queue, state), queue.name, state)
+        for queue in _queues(client)
+        for state in ("ready", "scheduled", "checked_out")
+        if getattr(queue, state) and not queue.exclusive
+    ]
+    names: set[str] = set()
+    for _, queue, state in sorted(sizes, reverse=True)[:SAMPLED_MAX]:
+        with suppress(NotFound):  # the queue was deleted in the meantime
+            page = client.browse(queue, state, limit=LIMIT_MAX, preview=0)
+            names.update(_name_of(each) for each in page.messages if each.task)
+    return names
+
+
+def _set_aside_ids(client: Client, task: str, queues: list[str]) -> Iterator[tuple[str, list[int]]]:
+    """Yield (queue, message IDs) for the calls of a task that are set aside, page by page."""
+    from broker.client.queues.selection import Selection, pages
+
+    for queue in queues:
+        for page in pages(client, Selection(queue, "scheduled")):
+            if ids := [e.id for e in page.messages if e.set_aside and _name_of(e) == task]:
+                yield queue, ids
+
+
+def _name_of(message: MessageView) -> str:
+    return listed_task_name({**message.headers, "task": message.task})
+
+
+def _calls_text(found: TaskDiscarded) -> str:
+    return f"{count_text(found.calls, 'waiting call')} of task '{printable(found.task)}'"
 
 
 def _checked_name(name: str) -> str:
@@ -235,4 +374,4 @@ def similar_task_name(name: str, known: Collection[str]) -> str:
     return next((by_end[end] for end in get_close_matches(name, by_end, 1, cutoff=0.7)), "")
 
 
-ACTIONS: Final = (PauseTask, ResumeTask, ListPausedTasks)
+ACTIONS: Final = (PauseTask, ResumeTask, DiscardTask, ListPausedTasks)

@@ -8,6 +8,7 @@ import msgspec
 
 from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
+from broker.actions.tasks.pauses import set_aside_hint
 from broker.errors import NotFound
 from broker.wire.access import Role
 from broker.wire.status import count_text
@@ -51,6 +52,8 @@ class RevokeTasks(Action):
 
         seen = preview_revoke(client, self.task_ids)
         if not any(seen):
+            if hint := set_aside_hint(client, self.task_ids):
+                raise NotFound(f"`raftmq task revoke` takes task IDs, not names. {hint}")
             nothing = "nothing to revoke: these tasks have no queued or in-flight messages"
             return Plan(nothing, seen._asdict(), is_noop=True)
         tasks = "1 task" if len(self.task_ids) == 1 else f"{len(self.task_ids):,} tasks"

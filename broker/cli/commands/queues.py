@@ -271,7 +271,7 @@ def requeue(name: str, **how: Any) -> None:
     """Make a queue's dead letters or scheduled messages ready for delivery now.
 
     Dead letters are selected by default. Use --state scheduled to select scheduled messages
-    instead. Calls of a paused task are set aside again when they reach a worker.
+    instead. Calls that are paused or wait for a suitable worker are skipped.
     """
     change_messages(name, "requeue", **how)
 

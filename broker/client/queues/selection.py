@@ -195,7 +195,9 @@ def remove(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
 
 def wake(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
     """Return an action that makes scheduled or parked messages ready."""
-    return _make_action(partial(client.wake_messages, queue), _skip_if_ready, dry_run=dry_run)
+    return _make_action(
+        partial(client.wake_messages, queue), _skip_unless_wakeable, dry_run=dry_run
+    )
 
 
 def move(
@@ -302,7 +304,9 @@ def _skip_if_busy(message: MessageView) -> str:
     return _BUSY_REASONS.get(message.state, "")
 
 
-def _skip_if_ready(message: MessageView) -> str:
+def _skip_unless_wakeable(message: MessageView) -> str:
+    if message.set_aside:
+        return "the task is paused or waits for a suitable worker"
     return (
         "the message is already ready for delivery"
         if message.state == "ready"

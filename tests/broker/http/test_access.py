@@ -113,6 +113,7 @@ async def request_status(client: TestClient, route: Endpoint, auth: dict[str, st
             "/tasks": {"task": "a"},
             "/tasks/revoke": {"task_ids": ["a"]},
             "/tasks/pause": {"name": "a"},
+            "/tasks/discard": {"name": "a"},
             "/tasks/resume": {"name": "a"},
             "/deploys": {"name": "v1"},
         }.get(path, {})

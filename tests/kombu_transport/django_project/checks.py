@@ -7,16 +7,20 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
+from pathlib import Path
 from typing import Any
 
 import pytest
 from billiard.exceptions import WorkerLostError
 from celery.exceptions import TaskRevokedError
 
+from broker.actions.tasks.pauses import DiscardTask, ListPausedTasks
 from broker.client import Client
 from broker.testing.celery_worker import use_test_broker
 from kombu_transport.contrib import django_task_records
+from kombu_transport.contrib.django_source import source_version
 from kombu_transport.django_tasks import (
+    RUN,
     TaskResultDoesNotExist,
     TaskResultStatus,
     broker_priority,
@@ -24,6 +28,7 @@ from kombu_transport.django_tasks import (
     task_finished,
     task_started,
 )
+from kombu_transport.worker.signatures import code_version
 from tests.kombu_transport.django_project import jobs
 from tests.kombu_transport.django_project.celery_app import app
 from tests.kombu_transport.lifecycle.support import lose_next_task
@@ -75,6 +80,48 @@ def test_successful_task_stores_return_value(worker: None) -> None:
     found = jobs.add.get_result(result.id)
     assert (found.return_value, found.task, found.args) == (5, jobs.add, [2])
     assert "kombu_transport.outbox" not in sys.modules
+
+
+def test_calls_from_another_release_wait_under_their_function_names(
+    configure: Callable[..., None],
+    raftmq_worker: Callable[..., Any],
+    raftmq_url: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    configure(broker_transport_options={"unknown_task_wait": timedelta(hours=1)})
+    raftmq_worker(app)
+    jobs.add.enqueue(1, 2, z=3)
+    with monkeypatch.context() as patch:
+        patch.setattr(jobs.length.func, "__qualname__", "added")
+        jobs.length.enqueue("a")
+    assert ended(jobs.add.enqueue(1, 2)).return_value == 3
+    assert app.control.inspect(limit=1, timeout=SOON_S).stats()  # it includes the timedelta
+    added = f"{jobs.__name__}.added"
+    with Client(raftmq_url) as client:
+
+        def waiting() -> set[tuple[str, str]]:
+            return {(each.task, each.state) for each in ListPausedTasks().act(client)}
+
+        expected = {(jobs.add.module_path, "arguments"), (added, "unregistered")}
+        eventually(lambda: waiting() == expected, SOON_S, "both calls are set aside")
+        for name in ("add", "added"):
+            assert DiscardTask(name=name).act(client).calls == 1
+
+
+def test_code_version_follows_source_of_project(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.modules["tests"], "__path__", [str(tmp_path)])
+
+    def version_with(file: str, text: str) -> int:
+        (tmp_path / file).write_text(text)
+        source_version.cache_clear()
+        vars(app.tasks[RUN]).pop("_raftmq_call_check", None)
+        return code_version(app)
+
+    old = version_with("jobs.py", "def pay(order): ...")
+    assert version_with("local_settings.py", "HOST = 'a'") == old
+    assert version_with("jobs.py", "def pay(order, currency): ...") != old
 
 
 def test_failed_task_stores_error(worker: None) -> None:
