@@ -211,6 +211,14 @@ class Config:
     audit_ms: int = setting(
         60_000, "Interval between consistency audits of a shard's replicas; 0 disables them."
     )
+    webhook_check_ms: int = setting(
+        15_000,
+        "Interval between health checks for the webhook. The delays of its messages, retries and "
+        "heartbeats change in proportion.",
+    )
+    webhook_timeout_ms: int = setting(
+        10_000, "Time after which a request to the webhook or heartbeat URL counts as failed."
+    )
 
     # --- limits on client requests ---------------------------------------------------------
     # A request that exceeds a limit is rejected, but the connection stays open. Limits defined with

@@ -37,6 +37,10 @@ from broker.wire.set_aside import DeclineMessage as DeclineMessage
 from broker.wire.set_aside import PauseTask as PauseTask
 from broker.wire.set_aside import SetAsideOperation
 from broker.wire.tasks import *
+from broker.wire.webhooks import ProbeWebhook as ProbeWebhook
+from broker.wire.webhooks import RemoveWebhook as RemoveWebhook
+from broker.wire.webhooks import SetWebhook as SetWebhook
+from broker.wire.webhooks import WebhookOperation
 
 VERSION = 1
 _VERSION_BYTE = bytes([VERSION])
@@ -69,7 +73,7 @@ class ProtocolError(ValueError):
 
 _OnQueues: TypeAlias = QueueOperation | KeyOperation | SetAsideOperation | TaskOperation
 ServiceOperation: TypeAlias = _OnQueues | ResultOperation | LocksOperation | CacheOperation
-AnyOperation: TypeAlias = MetadataOperation | AccessOperation | ServiceOperation
+AnyOperation: TypeAlias = MetadataOperation | AccessOperation | WebhookOperation | ServiceOperation
 
 
 __all__ = [

@@ -98,7 +98,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Calls of {{ $labels.task }} are waiting because no worker has registered this task.
-          advice: Deploy workers that have the task, or revoke its calls.
+          advice: Deploy workers that have the task, or run `raftmq task discard NAME`.
           runbook: docs/operations/runbook.md#tasks-are-set-aside
 
       - alert: RaftMQTaskArgumentsRejected
@@ -106,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Calls of {{ $labels.task }} are waiting because no worker accepts their arguments.
-          advice: Deploy workers whose version of the task accepts the arguments, or revoke the calls.
+          advice: Deploy workers whose version of the task fits the calls, or run `raftmq task discard NAME`.
           runbook: docs/operations/runbook.md#tasks-are-set-aside
 
       - alert: RaftMQPausedTaskWaits

@@ -111,6 +111,7 @@ class Action(ActionDefinition, kw_only=True):
     asks_for_vhost: ClassVar[bool] = False  #: the virtual host is in the query instead of the path
     asks: ClassVar[bool] = False  #: the command prompts for confirmation and accepts --yes
     asks_scripts: ClassVar[bool] = True  #: if false, --yes is not required without a terminal
+    is_secret: ClassVar[bool] = False  #: the request body must not be sent unencrypted
     body_name: ClassVar[str] = ""  #: OpenAPI name of the request body; "" uses the class name
 
     def plan(self, client: Client) -> Plan | None:

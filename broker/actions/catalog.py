@@ -16,6 +16,7 @@ from broker.actions import (
     queues,
     sessions,
     users,
+    webhooks,
 )
 from broker.actions.action import Action, ActionDefinition
 from broker.actions.tasks import (
@@ -50,6 +51,7 @@ CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
     *caches.ACTIONS,
     *sessions.ACTIONS,
     *users.ACTIONS,
+    *webhooks.ACTIONS,
 )
 ALL: Final[tuple[type[ActionDefinition], ...]] = (*CLIENT_ACTIONS, *nodes.ACTIONS)
 

@@ -46,7 +46,7 @@ from broker.wire.plans import TOPOLOGY
 
 WHY_CLOSED: Final = "the cluster was restored from a backup"
 _state = msgspec.msgpack.Decoder(MachineState)
-_NO_NODES: Final = msgspec.Raw(b"\x90")
+_EMPTY: Final = msgspec.Raw(b"\x90")
 
 
 @dataclass(slots=True)
@@ -65,6 +65,7 @@ class RestoredCluster(NamedTuple):
 
     shards: list[RestoredShard]  #: ordered by shard number
     is_secured: bool  #: whether clients must log in
+    had_webhooks: bool = False  #: the backup has a webhook or heartbeat URL, which is not restored
 
 
 @dataclass(slots=True)
@@ -102,7 +103,8 @@ def rebuild_cluster(backup: Backup) -> RestoredCluster:
         )
         for number, replay in enumerate(replays)
     ]
-    return RestoredCluster(shards, replays[TOPOLOGY].machine[MetadataMachine].access.on)
+    metadata = replays[TOPOLOGY].machine[MetadataMachine]
+    return RestoredCluster(shards, metadata.access.on, any(metadata.webhooks))
 
 
 def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
@@ -163,6 +165,9 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
 def _snapshot_for_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> bytes:
     """Remove the old members from a snapshot, and reconcile its inter-shard sessions.
 
+    The webhook and heartbeat URLs are removed too. Otherwise a restore drill would send the
+    original cluster's heartbeat, and could hide its outage.
+
     Args:
         transfers: The sequence numbers of each shard's outstanding transfers, keyed by the
             session ID that the shard uses on other shards.
@@ -172,7 +177,9 @@ def _snapshot_for_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> b
         _reconcile_session(session, transfers[session.id]) if session.id in transfers else session
         for session in state.sessions
     ]
-    return msgspec.msgpack.encode(replace(state, sessions=sessions, members=_NO_NODES))
+    return msgspec.msgpack.encode(
+        replace(state, sessions=sessions, members=_EMPTY, webhooks=_EMPTY)
+    )
 
 
 def _reconcile_session(session: SessionState, outstanding: range) -> SessionState:

@@ -33,6 +33,7 @@ from broker.cli.commands.status import status
 from broker.cli.commands.tasks import task
 from broker.cli.commands.top import top
 from broker.cli.commands.users import user
+from broker.cli.commands.webhooks import webhook
 from broker.cli.commands.workers import worker
 from broker.cli.contexts import context
 from broker.cli.dev.command import dev
@@ -57,7 +58,7 @@ SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
     "Get started": (demo, dev, manual, context, completion),
     "Tasks and workers": (task, worker, schedule, deploy),
     "Queues and messages": (queue, message, publish, get, exchange, key, policy, definitions),
-    "Monitoring": (status, top, doctor, session, bench),
+    "Monitoring": (status, top, doctor, webhook, session, bench),
     "Cluster operations": (node, cluster, backup, restore),
     "Security": (user, security),
     "Locks and cache": (lock, cache),

@@ -125,6 +125,7 @@ class Cluster:
         metadata = self.shard_zero.machine[MetadataMachine]
         self.topology, self.registry = metadata.topology, metadata.registry
         self.members, self.access = metadata.members, metadata.access
+        self.webhooks = metadata.webhooks
         self.first_nodes = tuple(first_nodes) or config.cluster_nodes
         self._founding = tuple(
             NodeRecord(peer.id, peer.host, peer.peer_port, NodeState.MEMBER, founder=True)

@@ -16,7 +16,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from broker.findings import availability, cluster, nodes, queues, schedules, set_aside, tasks, usage
+from broker.findings import (
+    availability,
+    cluster,
+    nodes,
+    queues,
+    schedules,
+    set_aside,
+    tasks,
+    usage,
+    webhooks,
+)
 from broker.findings.rules import (
     CRITICAL,
     REGISTERED,
@@ -43,7 +53,17 @@ __all__ = [
 
 ALERTS: Final = [
     alert
-    for subject in (availability, tasks, set_aside, schedules, nodes, queues, usage, cluster)
+    for subject in (
+        availability,
+        tasks,
+        set_aside,
+        schedules,
+        nodes,
+        queues,
+        usage,
+        cluster,
+        webhooks,
+    )
     for alert in REGISTERED
     if alert.check.__module__ == subject.__name__
 ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.findings.rules import CRITICAL, CheckInput, CheckResults, rule
+from broker.findings.rules import CRITICAL, CheckInput, CheckResults, Scope, rule
 
 _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"
 """PromQL that selects the nodes that Prometheus cannot scrape.
@@ -60,6 +60,7 @@ def _check_readiness(seen: CheckInput) -> CheckResults:
     "== 1",
     "{{ $labels.instance }} is full and rejecting messages; run `raftmq status` for the cause.",
     severity=CRITICAL,
+    scope=Scope.NODE,
 )
 def _check_full(seen: CheckInput) -> CheckResults:
     for signs in seen.signs.values():

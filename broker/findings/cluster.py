@@ -10,6 +10,7 @@ from broker.findings.rules import (
     WARNING,
     CheckInput,
     CheckResults,
+    Scope,
     rule,
 )
 
@@ -22,6 +23,7 @@ from broker.findings.rules import (
     "> 1",
     "Nodes of {{ $labels.job }} have been running different versions for a day.",
     lasts="1d",
+    scope=Scope.ALL_NODES,
 )
 def _check_versions(seen: CheckInput) -> CheckResults:
     versions = {node: signs.version for node, signs in seen.signs.items() if signs.version}
@@ -33,6 +35,7 @@ def _check_versions(seen: CheckInput) -> CheckResults:
 @rule(
     "operations/upgrades.md#roll-back-an-upgrade",
     "Run `raftmq cluster finalize` to keep this version.",
+    scope=Scope.ALL_NODES,
 )
 def _check_finalized(seen: CheckInput) -> CheckResults:
     if any(signs.awaits_finalization for signs in seen.signs.values()):

@@ -16,6 +16,7 @@ from broker.findings.rules import (
     WRITE_MS,
     CheckInput,
     CheckResults,
+    Scope,
     Severity,
     rule,
 )
@@ -48,6 +49,7 @@ def _check_leaders(seen: CheckInput) -> CheckResults:
     "== 0",
     "{{ $labels.instance }} cannot reach {{ $labels.peer }}; one more failure may cause an outage.",
     lasts="1m",
+    scope=Scope.ALL_NODES,
 )
 def _check_peers(seen: CheckInput) -> CheckResults:
     peers = seen.status.peers
@@ -72,6 +74,7 @@ def _check_peers(seen: CheckInput) -> CheckResults:
     f"> {COMMIT_MS / 1000:g}",
     "Disk writes on {{ $labels.instance }} are slow, which can delay publisher confirms.",
     lasts="5m",
+    scope=Scope.NODE,
 )
 def _check_disk_latency(seen: CheckInput) -> CheckResults:
     mean_ms, last_ms = (ONE_MACHINE_MS,) * 2 if seen.is_on_one_machine else (COMMIT_MS, WRITE_MS)
@@ -104,6 +107,7 @@ def _check_disk_latency(seen: CheckInput) -> CheckResults:
     "A disk write on {{ $labels.instance }} has stalled, so the node is treated as down.",
     lasts="10s",
     severity=CRITICAL,
+    scope=Scope.NODE,
 )
 def _check_disk_stalls(seen: CheckInput) -> CheckResults:
     for node, signs in {**seen.signs, seen.status.node: seen.status.signs}.items():
@@ -120,6 +124,7 @@ def _check_disk_stalls(seen: CheckInput) -> CheckResults:
     f">= {ELECTIONS} + count by (job) ({HAS_LEADER}) "
     "and on (job) min by (job) (raftmq_peer_connected) == 1",
     "Shards of {{ $labels.job }} keep changing leaders even though all nodes are up.",
+    scope=Scope.ALL_NODES,
 )
 def _check_elections(seen: CheckInput) -> CheckResults:
     # A node that is down also causes elections, but another check reports that.
@@ -138,6 +143,7 @@ def _check_elections(seen: CheckInput) -> CheckResults:
     "> 0",
     "The data directory of {{ $labels.instance }} contains damaged records.",
     severity=CRITICAL,
+    scope=Scope.NODE,
 )
 def _check_damaged_records(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -154,6 +160,7 @@ def _check_damaged_records(seen: CheckInput) -> CheckResults:
     "> 0",
     "Replicas of a shard have diverged; see the log of {{ $labels.instance }} for details.",
     severity=CRITICAL,
+    scope=Scope.NODE,
 )
 def _check_replica_divergence(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -174,6 +181,7 @@ def _severity_for_free_space(free: float) -> Severity:
     f"< {DISK_FREE:g}",
     "The disk of {{ $labels.instance }} is nearly full; new messages will be rejected.",
     lasts="5m",
+    scope=Scope.NODE,
 )
 def _check_disk_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -190,6 +198,7 @@ def _check_disk_space(seen: CheckInput) -> CheckResults:
     f"< {DISK_FREE:g}",
     "The data file of {{ $labels.instance }} has nearly reached `--store-bytes-max`.",
     lasts="5m",
+    scope=Scope.NODE,
 )
 def _check_store_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -207,6 +216,7 @@ def _check_store_space(seen: CheckInput) -> CheckResults:
     f"< {FULL_SOON_S}",
     f"{{{{ $labels.instance }}}} will be full within {FULL_SOON_S // 3600} hours at this rate.",
     lasts="15m",
+    scope=Scope.NODE,
 )
 def _check_growth(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -227,6 +237,7 @@ def _check_growth(seen: CheckInput) -> CheckResults:
     f"> {THROTTLED:g}",
     "{{ $labels.instance }} is being throttled by a CPU limit, which increases latency.",
     lasts="5m",
+    scope=Scope.NODE,
 )
 def _check_cpu_throttling(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -244,6 +255,7 @@ def _check_cpu_throttling(seen: CheckInput) -> CheckResults:
     "== 1",
     "{{ $labels.instance }} is low on memory; new messages will be rejected.",
     lasts="5m",
+    scope=Scope.NODE,
 )
 def _check_memory(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -261,6 +273,7 @@ def _check_memory(seen: CheckInput) -> CheckResults:
     f"> {FILES:g}",
     "{{ $labels.instance }} is close to its file descriptor limit.",
     lasts="5m",
+    scope=Scope.NODE,
 )
 def _check_open_files(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():

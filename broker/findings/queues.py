@@ -12,6 +12,7 @@ from broker.findings.rules import (
     WARNING,
     CheckInput,
     CheckResults,
+    Scope,
     rule,
 )
 from broker.findings.text import is_or_are, queue_link, queue_names
@@ -27,6 +28,7 @@ from broker.wire.status import age_text, count_text
     f"> {WAITS_S}",
     "Messages have been waiting in queue {{ $labels.queue }} for more than an hour.",
     lasts="5m",
+    scope=Scope.QUEUE,
 )
 def _check_message_age(seen: CheckInput) -> CheckResults:
     late = [
@@ -53,6 +55,7 @@ def _check_message_age(seen: CheckInput) -> CheckResults:
     f"> 0 and {OF_QUEUE} (raftmq_queue_consumers) == 0",
     "There are no consumers for the ready messages in queue {{ $labels.queue }}.",
     lasts="5m",
+    scope=Scope.QUEUE,
 )
 def _check_consumers(seen: CheckInput) -> CheckResults:
     queues = [
@@ -63,7 +66,9 @@ def _check_consumers(seen: CheckInput) -> CheckResults:
         and not queue.is_paused
         and not (queue.exclusive or queue.auto_delete)
         and queue.name != FAILED_TASKS  # this queue is handled by operators, not workers
-        and UNCONSUMED_S < (queue.oldest_age_s or 0.0) <= WAITS_S
+        and (queue.oldest_age_s or 0.0) > UNCONSUMED_S
+        # `_check_message_age` takes over, but the webhook must not report this as resolved.
+        and (seen.for_webhook or (queue.oldest_age_s or 0.0) <= WAITS_S)
     ]
     if queues:
         count = count_text(sum(queue.ready for queue in queues), "message")
@@ -82,6 +87,7 @@ def _check_consumers(seen: CheckInput) -> CheckResults:
     f'== 1 and {OF_QUEUE} (raftmq_queue_messages{{state="ready"}}) > 0',
     "Messages are waiting in queue {{ $labels.queue }} because it is paused.",
     lasts="1h",
+    scope=Scope.QUEUE,
 )
 def _check_paused(seen: CheckInput) -> CheckResults:
     queues = [
@@ -107,6 +113,7 @@ def _check_paused(seen: CheckInput) -> CheckResults:
     f'{FLOOD_SHARE:g} * {OF_QUEUE} (raftmq_queue_messages{{state="ready"}})',
     "Key {{ $labels.key }} accounts for most of the messages in queue {{ $labels.queue }}.",
     lasts="15m",
+    scope=Scope.QUEUE,
 )
 def _check_key_floods(seen: CheckInput) -> CheckResults:
     for queue in seen.status.queues:
@@ -114,7 +121,8 @@ def _check_key_floods(seen: CheckInput) -> CheckResults:
             is_flood = key.key and key.ready >= max(FLOOD, FLOOD_SHARE * queue.ready)
             if is_flood and queue.consumers and (queue.oldest_age_s or 0.0) > UNCONSUMED_S:
                 share = f"{100 * key.ready // queue.ready}% of the {queue.ready:,} ready messages"
-                text = f"Fairness key '{key.key}' has {share} in {queue_names([queue])}."
+                who = "One fairness key" if seen.for_webhook else f"Fairness key '{key.key}'"
+                text = f"{who} has {share} in {queue_names([queue])}."
                 yield WARNING, text, queue_link([queue])
 
 
@@ -125,6 +133,7 @@ def _check_key_floods(seen: CheckInput) -> CheckResults:
     f'{OF_QUEUE} (raftmq_queue_messages{{state="parked"}})',
     "> 0",
     "There are dead letters in queue {{ $labels.queue }} that no dead-letter exchange received.",
+    scope=Scope.QUEUE,
 )
 def _check_dead_letters(seen: CheckInput) -> CheckResults:
     queues = [queue for queue in seen.status.queues if queue.parked]
@@ -141,6 +150,7 @@ def _check_dead_letters(seen: CheckInput) -> CheckResults:
     f"> 0 and on (job) min by (job) ({HAS_LEADER}) == 0",
     "Messages cannot leave queue {{ $labels.queue }}: their destination shard has no leader.",
     lasts="1m",
+    scope=Scope.QUEUE,
 )
 def _check_stuck_transfers(seen: CheckInput) -> CheckResults:
     queues = [queue for queue in seen.status.queues if queue.departing]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from enum import Enum
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,6 +20,17 @@ class Severity(str, Enum):
 
     def __str__(self) -> str:
         return self.value
+
+
+class Scope(Enum):
+    """What a check's warnings are about, which determines how the webhook tells them apart."""
+
+    CLUSTER = auto()  #: the cluster, or the task and virtual host in `Finding.about`
+    ALL_NODES = auto()  #: the cluster, judged by the reports of all nodes
+    NODE = auto()
+    QUEUE = auto()
+    LIMIT = auto()
+    SCHEDULE = auto()
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +119,8 @@ class CheckInput(NamedTuple):
     status: NodeStatus
     signs: Mapping[str, Signs]  #: by node name
     measured: DoctorMeasurements
+    for_webhook: bool = False
+    """Whether to report every affected task, and to omit text that may be personal data."""
 
     @property
     def tasks(self) -> dict[int, ShardTasks]:
@@ -151,6 +164,7 @@ class AlertRule(NamedTuple):
     lasts: str  #: how long the condition must hold, for example `5m`; empty to fire immediately
     severity: Severity  #: severity of the alert
     check: HealthCheck
+    scope: Scope = Scope.CLUSTER
 
 
 REGISTERED: Final[list[AlertRule]] = []
@@ -166,12 +180,13 @@ def rule(
     *,
     lasts: str = "",
     severity: Severity = WARNING,
+    scope: Scope = Scope.CLUSTER,
 ) -> Callable[[HealthCheck], HealthCheck]:
     """Register the decorated function as a health check. See `AlertRule` for the arguments."""
 
     def add(look: HealthCheck) -> HealthCheck:
         REGISTERED.append(
-            AlertRule(help, advice, name, figure, limit, summary, lasts, severity, look)
+            AlertRule(help, advice, name, figure, limit, summary, lasts, severity, look, scope)
         )
         return look
 

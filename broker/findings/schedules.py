@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.findings.rules import WARNING, CheckInput, CheckResults, rule
+from broker.findings.rules import WARNING, CheckInput, CheckResults, Scope, rule
 from broker.wire.status import excerpt
 
 OVERDUE_S: Final = 60.0
@@ -18,7 +18,11 @@ def overdue_text(application: str, is_active: bool) -> str:
     return f"Periodic tasks of {excerpt(application)} are more than a minute overdue, {why}."
 
 
-@rule("operations/runbook.md#periodic-tasks-are-overdue", ADVICE)
+@rule(
+    "operations/runbook.md#periodic-tasks-are-overdue",
+    ADVICE,
+    scope=Scope.SCHEDULE,
+)
 def _check_overdue_schedules(seen: CheckInput) -> CheckResults:
     for text in seen.measured.overdue_schedules:
         yield WARNING, text, "/schedule"

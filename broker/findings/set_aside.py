@@ -77,7 +77,7 @@ def waiting_tasks(queues: Iterable[QueueStatus], pauses: Iterable[PausedTask]) -
 
 @rule(
     _RUNBOOK,
-    "Deploy workers that have the task, or revoke its calls.",
+    "Deploy workers that have the task, or run `raftmq task discard NAME`.",
     "RaftMQTaskUnregistered",
     _CALLS.format(UNREGISTERED),
     "> 0",
@@ -89,7 +89,7 @@ def _check_unregistered(seen: CheckInput) -> CheckResults:
 
 @rule(
     _RUNBOOK,
-    "Deploy workers whose version of the task accepts the arguments, or revoke the calls.",
+    "Deploy workers whose version of the task fits the calls, or run `raftmq task discard NAME`.",
     "RaftMQTaskArgumentsRejected",
     _CALLS.format(ARGUMENTS),
     "> 0",
@@ -115,26 +115,28 @@ def _check_paused(seen: CheckInput) -> CheckResults:
         for each in _in_state(seen, PAUSED)
         if each.since_ms and not 0 < now_ms <= each.since_ms + UNCONSUMED_S * 1000
     ]
-    for each in found[:WARNINGS_MAX]:
+    most = len(found) if seen.for_webhook else WARNINGS_MAX
+    for each in found[:most]:
         since = timestamp_text(each.since_ms or 0) + (f" by {each.by}" if each.by else "")
         text = f"{_waiting_text(each)}; this task has been paused since {since}."
         yield WARNING, text, _link(each), {"vhost": each.vhost, "task": each.task}
-    yield from _warn_rest(found, "paused")
+    yield from _warn_rest(found[most:], "paused")
 
 
 def _warn_declined(seen: CheckInput, state: str, reason: str) -> CheckResults:
     found = _in_state(seen, state)
-    for each in found[:WARNINGS_MAX]:
+    most = len(found) if seen.for_webhook else WARNINGS_MAX
+    for each in found[:most]:
         text = f"{_waiting_text(each)}; {reason}."
         if each.fails_ms:
             subject = "It" if each.count == 1 else "The first"
             text += f" {subject} will fail at {timestamp_text(each.fails_ms)}."
         yield WARNING, text, _link(each), {"vhost": each.vhost, "task": each.task}
-    yield from _warn_rest(found, "waiting for a suitable worker")
+    yield from _warn_rest(found[most:], "waiting for a suitable worker")
 
 
-def _warn_rest(found: list[WaitingTask], state: str) -> CheckResults:
-    if rest := found[WARNINGS_MAX:]:
+def _warn_rest(rest: list[WaitingTask], state: str) -> CheckResults:
+    if rest:
         names = count_text(len(rest), "more task name")
         text = f"{names} {is_or_are(names)} {state}; see `raftmq task paused`."
         yield WARNING, text, _link(rest[0])

@@ -81,18 +81,20 @@ def retry_storm_size(task: TaskStatus) -> int:
     return task.retried if task.retried >= max(RETRIES_LEAST, RETRIES_PER_END * task.ended) else 0
 
 
-def crash_loops(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
+def crash_loops(
+    shards: Mapping[int, ShardTasks], *, for_webhook: bool = False
+) -> list[TaskWarning]:
     """Return warnings for tasks that keep crashing their process, worst first."""
-    return _repeated_event_warnings(
-        shards, crash_loop_size, "has crashed", "crashed", "keep crashing"
-    )
+    troubles = _repeated_event_warnings(shards, crash_loop_size, "has crashed", "crashed")
+    return troubles if for_webhook else _truncate_warnings(troubles, "keep crashing")
 
 
-def retry_storms(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
+def retry_storms(
+    shards: Mapping[int, ShardTasks], *, for_webhook: bool = False
+) -> list[TaskWarning]:
     """Return warnings for tasks that retry far more often than they finish, worst first."""
-    return _repeated_event_warnings(
-        shards, retry_storm_size, "was retried", "retry", "keep retrying"
-    )
+    troubles = _repeated_event_warnings(shards, retry_storm_size, "was retried", "retry")
+    return troubles if for_webhook else _truncate_warnings(troubles, "keep retrying")
 
 
 def _repeated_event_warnings(
@@ -100,7 +102,6 @@ def _repeated_event_warnings(
     size_of: Callable[[TaskStatus], int],
     predicate: str,
     state: str,
-    plural_verb: str,
 ) -> list[TaskWarning]:
     since, troubles = str(_now_ms(shards) - RECENT_MS), []
     tasks = _merge_shards(task for task in _tasks(shards) if size_of(task))
@@ -108,10 +109,12 @@ def _repeated_event_warnings(
         count = f"{size_of(task):,} times in the last {RECENT_MS // 60_000} minutes"
         about = {"vhost": task.vhost, "task": task.task, "since": since, "state": state}
         troubles.append(TaskWarning(f"{_name(task)} {predicate} {count}.", about))
-    return _truncate_warnings(troubles, plural_verb)
+    return troubles
 
 
-def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
+def failing_tasks(
+    shards: Mapping[int, ShardTasks], *, for_webhook: bool = False
+) -> list[TaskWarning]:
     """Return warnings for failing tasks, ordered by number of failures."""
     now_ms = _now_ms(shards)
     # Filter before merging, because a task can be healthy in one queue and failing in another.
@@ -129,14 +132,15 @@ def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
             when, share = f", starting {age_text((now_ms - since_ms) / 1000)} ago", ""
         if deploy is not None:
             when, since_ms = f" since deploy {excerpt(deploy.name)}", min(since_ms, deploy.at_ms)
-        error = excerpt(f"{task.error} {task.message.partition(chr(10))[0]}".strip(), 120)
+        message = "" if for_webhook else task.message.partition("\n")[0]
+        error = excerpt(f"{task.error} {message}".strip(), 120)
         about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms), "state": "failed"}
         period = "" if error.endswith(".") else "."  # a truncated excerpt already ends with dots
         troubles.append(TaskWarning(f"{what}{when}{share}: {error}{period}", about))
-    return _truncate_warnings(troubles, "are failing")
+    return troubles if for_webhook else _truncate_warnings(troubles, "are failing")
 
 
-def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
+def slow_tasks(shards: Mapping[int, ShardTasks], *, for_webhook: bool = False) -> list[TaskWarning]:
     """Return warnings for tasks that have slowed down, largest slowdown first."""
     now_ms, troubles = _now_ms(shards), []
     tasks = _merge_shards(task for task in _tasks(shards) if slowdown(task))
@@ -148,7 +152,7 @@ def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[TaskWarning]:
         text = f"{_name(task)} {takes}."
         about = {"vhost": task.vhost, "task": task.task, "since": str(now_ms - RECENT_MS)}
         troubles.append(TaskWarning(text, about))
-    return _truncate_warnings(troubles, "are slow")
+    return troubles if for_webhook else _truncate_warnings(troubles, "are slow")
 
 
 def gone_workers(shards: Mapping[int, ShardTasks]) -> list[GoneWorker]:

@@ -27,7 +27,7 @@ from broker.wire.status import count_text, excerpt
     lasts="1m",
 )
 def _check_failing_tasks(seen: CheckInput) -> CheckResults:
-    for text, about in failing_tasks(seen.tasks):
+    for text, about in failing_tasks(seen.tasks, for_webhook=seen.for_webhook):
         yield WARNING, text, f"/history/failures?{urlencode(about)}", about
 
 
@@ -41,7 +41,7 @@ def _check_failing_tasks(seen: CheckInput) -> CheckResults:
     lasts="1m",
 )
 def _check_crash_loops(seen: CheckInput) -> CheckResults:
-    for text, about in crash_loops(seen.tasks):
+    for text, about in crash_loops(seen.tasks, for_webhook=seen.for_webhook):
         yield WARNING, text, f"/history?{urlencode(about)}", about
 
 
@@ -55,7 +55,7 @@ def _check_crash_loops(seen: CheckInput) -> CheckResults:
     lasts="5m",
 )
 def _check_retry_storms(seen: CheckInput) -> CheckResults:
-    for text, about in retry_storms(seen.tasks):
+    for text, about in retry_storms(seen.tasks, for_webhook=seen.for_webhook):
         yield WARNING, text, f"/history?{urlencode(about)}", about
 
 
@@ -69,7 +69,7 @@ def _check_retry_storms(seen: CheckInput) -> CheckResults:
     lasts="5m",
 )
 def _check_slow_tasks(seen: CheckInput) -> CheckResults:
-    for text, about in slow_tasks(seen.tasks):
+    for text, about in slow_tasks(seen.tasks, for_webhook=seen.for_webhook):
         yield WARNING, text, f"/history?{urlencode(about)}", about
 
 

@@ -15,6 +15,7 @@ from broker.findings.rules import (
     WARNING,
     CheckInput,
     CheckResults,
+    Scope,
     rule,
 )
 from broker.wire.status import NodeStatus, age_text, count_text
@@ -44,6 +45,7 @@ def _check_disconnected_clients(seen: CheckInput) -> CheckResults:
     "raftmq_certificate_expires_seconds",
     f"< {CERTIFICATE_DAYS} * 86400",
     "The certificate of {{ $labels.instance }} expires in less than two weeks.",
+    scope=Scope.NODE,
 )
 def _check_certificates(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -75,6 +77,7 @@ def _check_security(seen: CheckInput) -> CheckResults:
     "increase(raftmq_snapshots_failed_total[1h])",
     f">= {SNAPSHOTS}",
     "Snapshot transfers from {{ $labels.instance }} are failing.",
+    scope=Scope.NODE,
 )
 def _check_snapshots(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
@@ -120,6 +123,7 @@ def _limit_usage_expression() -> str:
     f">= {LIMIT_WARNING_RATIO:g}",
     "{{ $labels.job }} has nearly reached the limit {{ $labels.limit }}.",
     lasts="5m",
+    scope=Scope.LIMIT,
 )
 def _check_limits(seen: CheckInput) -> CheckResults:
     status, used = seen.status, limit_usage(seen.status)
@@ -140,6 +144,7 @@ def _check_limits(seen: CheckInput) -> CheckResults:
     "sum by (job) (raftmq_lock_waiters) - sum by (job) (raftmq_lock_waiters offset 5m)",
     f">= {WAITERS}",
     "A growing number of clients are waiting for locks in {{ $labels.job }}.",
+    scope=Scope.ALL_NODES,
 )
 def _check_lock_waiters(seen: CheckInput) -> CheckResults:
     more = sum(signs.lock_waiters_more for signs in seen.signs.values())
@@ -154,6 +159,7 @@ def _check_lock_waiters(seen: CheckInput) -> CheckResults:
     "sum by (job) (increase(raftmq_cache_lapses_total[5m]))",
     f">= {LAPSES}",
     "Cache writes in {{ $labels.job }} are being delayed by unresponsive clients.",
+    scope=Scope.ALL_NODES,
 )
 def _check_cache_lapses(seen: CheckInput) -> CheckResults:
     count = sum(signs.cache_lapses for signs in seen.signs.values())

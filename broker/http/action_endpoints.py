@@ -90,7 +90,12 @@ def endpoint(
         query |= {each.encode_name: _query_field(each) for each in sent}
     elif sent:
         filters = FILTER_NAMES if issubclass(action, RunFilters) else ()
-        body = Body(_body_type(action, sent), needed=_required_fields_hint(sent), filters=filters)
+        body = Body(
+            _body_type(action, sent),
+            needed=_required_fields_hint(sent),
+            filters=filters,
+            is_secret=action.is_secret,
+        )
     answer = answer or (act if issubclass(action, ReadAction) else after(act))
     return Endpoint(
         action.method,

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from urllib.parse import quote
+from functools import partial
 
 from aiohttp import web
 
@@ -32,7 +32,7 @@ from broker.http.access import (
     require_login,
 )
 from broker.http.auditing import ACCEPTED_FIELDS, AcceptedFields
-from broker.http.client_pool import ClientPool
+from broker.http.client_pool import ClientPool, own_url
 from broker.http.dashboard import Handler, add_dashboard, serve_dashboard
 from broker.http.dot_segments import unescape_dot_segments
 from broker.http.endpoints import BODY_BYTES_MAX, OPEN
@@ -86,13 +86,8 @@ async def start_web(
     Raises:
         OSError: The address cannot be bound.
     """
-    scheme, query = ("raftmq", "") if ca is None else ("raftmqs", f"?ca={quote(ca)}" if ca else "")
     own_key = users.own_key if users is not None else b""
-    made_by = (
-        ClientPool(lambda vhost: f"{scheme}://{clients}/{vhost}{query}", own_key)
-        if clients
-        else None
-    )
+    made_by = ClientPool(partial(own_url, clients, ca), own_key) if clients else None
     app = application(engine_view, hosts, made_by, users)
     runner = web.AppRunner(
         app, access_log=None, shutdown_timeout=SHUTDOWN_S, logger=requests_logger()

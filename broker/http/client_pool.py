@@ -83,6 +83,12 @@ class UserClient(Client):
             self.login = lambda: data
 
 
+def own_url(address: str, ca: str | None, vhost: str) -> str:
+    """Return the node's own client URL for a percent-encoded virtual host. See `start_web`."""
+    scheme, query = ("raftmq", "") if ca is None else ("raftmqs", f"?ca={quote(ca)}" if ca else "")
+    return f"{scheme}://{address}/{vhost}{query}"
+
+
 class ClientPool:
     """A pool of cluster clients, keyed by virtual host and user."""
 

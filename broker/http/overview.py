@@ -259,6 +259,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
             shards=[],
             peers=[],
             limits={},
+            webhook_failures={},
             tasks=filter_by_vhosts(status.tasks, sees),
             open_to_everybody="",
         )

@@ -147,6 +147,7 @@ def routes(node: node_handlers.NodeHandlers, cluster: ClusterHandlers) -> tuple[
         *_node_routes(node),
         *_cluster_routes(cluster),
         *_user_routes(cluster),
+        *_action_routes(cluster, "webhook"),
         *_queue_routes(node, cluster),
         *_task_routes(cluster),
         *_lock_routes(node, cluster),

@@ -35,6 +35,7 @@ from broker.metadata.records import QueueRecord, TopologyState
 from broker.metadata.sessions import Registry, SessionRecord
 from broker.metadata.topology import Topology
 from broker.metadata.users import Access, AccessState
+from broker.metadata.webhooks import WebhookRecord, Webhooks
 from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal
 from broker.shard.sessions import CachedResponse as Remembered
 from broker.wire import commands as c
@@ -47,13 +48,14 @@ _topology = msgspec.msgpack.Decoder(TopologyState)
 _registry = msgspec.msgpack.Decoder(list[SessionRecord])
 _members = msgspec.msgpack.Decoder(MembersState)
 _access = msgspec.msgpack.Decoder(AccessState)
+_webhooks = msgspec.msgpack.Decoder(list[WebhookRecord])
 
 
 class MetadataMachine(Machine):
     """The cluster's metadata, stored in shard 0.
 
-    `topology`, `registry`, `members` and `access` are never replaced, so callers may keep
-    references to them.
+    `topology`, `registry`, `members`, `access` and `webhooks` are never replaced, so callers may
+    keep references to them.
     """
 
     def __init__(self, context: Context) -> None:
@@ -62,6 +64,7 @@ class MetadataMachine(Machine):
         self.registry = Registry(context)
         self.members = Members()
         self.access = access = Access(context)
+        self.webhooks = Webhooks(context)
         topology = self.topology
         self._declarations: dict[type[Command], Callable[[str, Any], Declared]] = {
             c.ExchangeDeclare: topology.declare_exchange,
@@ -105,6 +108,7 @@ class MetadataMachine(Machine):
             c.QueueRemove: self._remove_queue,
             **dict.fromkeys(self._declarations, self._declare),
             **dict.fromkeys(self._permissions, self._apply_access_command),
+            **self.webhooks.commands(),
         }
 
     # --- sessions -------------------------------------------------------------------------
@@ -190,6 +194,7 @@ class MetadataMachine(Machine):
             "registry": self.registry.state(),
             "members": self.members.state(),
             "access": self.access.state(),
+            "webhooks": list(self.webhooks),
         }
 
     def load(self, saved: MachineState) -> None:
@@ -197,3 +202,4 @@ class MetadataMachine(Machine):
         self.registry.load(_registry.decode(saved.registry))
         self.members.load(_members.decode(saved.members))
         self.access.load(_access.decode(saved.access))
+        self.webhooks.load(_webhooks.decode(saved.webhooks))

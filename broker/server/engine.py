@@ -61,6 +61,8 @@ from broker.shard.memory import MemoryShard
 from broker.shard.opening import new_machine, open_shard, open_shards
 from broker.shard.shard import Shard
 from broker.wire.access import PasswordHash
+from broker.wire.base import Command
+from broker.wire.commands import encode
 from broker.wire.features import Feature
 from broker.wire.peers import Leads
 from broker.wire.plans import TOPOLOGY
@@ -141,6 +143,7 @@ class Engine:
         )
         cluster.unsent_bytes = unsent_bytes
         self.counters = cluster.counters
+        self.webhooks = cluster.webhooks
         self.disk = cluster.disk_speed
         self.record_write = self.disk.record_write
         """Records the duration of a disk write in microseconds. Call it after each write."""
@@ -469,6 +472,18 @@ class Engine:
         The change has taken effect once `limits` returns the new values.
         """
         return self._limiter.change(changes)
+
+    @property
+    def metadata_term(self) -> int:
+        """The Raft term of shard 0 if this node serves it as leader and is not stopping, else 0."""
+        zero = self._cluster.shard_zero
+        return zero.raft.term if zero.in_service and not self._cluster.leaving else 0
+
+    def submit_metadata(self, command: Command) -> None:
+        """Send a command to the leader of shard 0. It may be lost, so the caller must retry."""
+        self._cluster.idle = False
+        self._cluster.submit(TOPOLOGY, encode(command))
+        self._wake()
 
     def members(self) -> ClusterStatus:
         """Return the status of the cluster's nodes."""

@@ -204,12 +204,14 @@ class Node:
         self._timer = loop.call_soon(self._tick)
         web: AppRunner | None = None
         looking = loop.create_task(self._detect_other_cluster())
+        monitoring = loop.create_task(self._monitor_health())
         try:
             web = await self._start_web()
             self._log_startup()
             return await self._exit
         finally:
             looking.cancel()
+            monitoring.cancel()
             if self._http_port is not None:
                 self._http_port.close()
             if web is not None:
@@ -254,20 +256,37 @@ class Node:
         imports, and peers may be waiting for this node's vote.
         """
         config = self.config
-        host = "127.0.0.1" if config.host in WILDCARDS else config.host
         http = await self._loop.run_in_executor(None, _import_http)
         web: AppRunner = await http.start_web(
             self.engine,
             config.http_host,
             config.http_port,
-            join_address(host, config.port),
+            self._own_address,
             http.known_hosts(config, socket.gethostname(), self.engine.members),
             self._listen_http,
-            config.tls_ca if self._certificates is not None else None,
+            self._own_ca,
             self._web_users,
         )
         _tune_garbage_collector()
         return web
+
+    @property
+    def _own_address(self) -> str:
+        """The address at which the node's internal clients connect."""
+        config = self.config
+        return join_address("127.0.0.1" if config.host in WILDCARDS else config.host, config.port)
+
+    @property
+    def _own_ca(self) -> str | None:
+        return self.config.tls_ca if self._certificates is not None else None
+
+    async def _monitor_health(self) -> None:
+        """Run the webhook's health monitor, which is not even imported until a URL is set."""
+        while self._http_port is None or not any(self.engine.webhooks):  # noqa: ASYNC110 - sans-I/O state
+            await asyncio.sleep(min(1.0, self.config.webhook_check_ms / 1000))
+        module = await self._loop.run_in_executor(None, _import_monitor)
+        place = self._own_address, self._own_ca, self._auth.own_key
+        await module.HealthMonitor(self.config, self.engine, *place).run()
 
     def _listen_http(self, serve: Callable[[], asyncio.BaseProtocol]) -> None:
         tls = self._certificates.server if self._certificates is not None else None
@@ -641,6 +660,12 @@ def _import_http() -> ModuleType:
     from broker.http import app
 
     return app
+
+
+def _import_monitor() -> ModuleType:
+    from broker.server.webhooks import monitor
+
+    return monitor
 
 
 def _unix_ms() -> int:

@@ -33,6 +33,9 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.SetUser: "set user",
     p.DeleteUser: "delete user",
     p.SetSecurity: "set security",
+    p.SetWebhook: "set webhook",
+    p.ProbeWebhook: "test webhook",
+    p.RemoveWebhook: "remove webhook",
     p.EndSession: "end session",
     p.SetPolicy: "set policy",
     p.DeletePolicy: "delete policy",
@@ -201,6 +204,8 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
 
     Passwords are redacted, lists are replaced with their length, and long strings are truncated.
     """
+    if isinstance(operation, p.SetWebhook):
+        return {"heartbeat": operation.heartbeat}  # the URL is a secret
     if isinstance(operation, p.DeleteResult):
         return displayable_table({"id": operation.key.removeprefix(RESULT_KEY)})
     if isinstance(operation, p.PutCached) and operation.purpose is not None:

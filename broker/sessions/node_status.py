@@ -96,6 +96,7 @@ class StatusReporter:
             queues=[],
             client_address=cluster.address,
             tls=bool(cluster.config.tls_cert),
+            webhook_failures=cluster.webhooks.failures(),
         )
 
         def make() -> NodeStatus:

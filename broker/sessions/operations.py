@@ -47,6 +47,7 @@ from broker.wire.plans import (
     SkippableSend,
     Stale,
 )
+from broker.wire.webhooks import WEBHOOKS
 
 ARRAY_16: Final = 0xDC
 """The msgpack marker that starts an encoded command with 16 or more fields.
@@ -110,7 +111,7 @@ class Operations:
                 local.caller.session, what
             ):
                 self._respond(local, p.RefusedAnswer(seq, Code.ACCESS_REFUSED, fault))
-            case p.Inspect(what=what) if what in FILTERS or what == USERS:
+            case p.Inspect(what=what) if what in FILTERS or what in (USERS, WEBHOOKS):
                 self._route(local, operation, fresh=False)
             case p.Inspect():
                 self._inspector.inspect(local, operation)

@@ -19,6 +19,7 @@ from broker.wire.access import ALL_VHOSTS, LEGACY_COST, NODE, AccessOperation, R
 from broker.wire.commands import command_for, encode
 from broker.wire.features import Feature
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send
+from broker.wire.webhooks import WEBHOOK_CHANGES, WEBHOOKS
 
 MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     # Regular application and worker operations, unless overridden below.
@@ -61,10 +62,11 @@ MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     p.DeleteUser: Role.ADMIN,
     p.SetSecurity: Role.ADMIN,
     p.KeepHistory: Role.ADMIN,
+    **dict.fromkeys(WEBHOOK_CHANGES, Role.ADMIN),
 }
 """The minimum role that each operation requires."""
 
-ADMIN_INSPECT_KINDS: Final = ("users", "security")
+ADMIN_INSPECT_KINDS: Final = ("users", "security", WEBHOOKS)
 """`Inspect` kinds that are restricted to admins."""
 
 CLUSTER_INSPECT_KINDS: Final = ("status",)

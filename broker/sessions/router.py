@@ -39,6 +39,7 @@ from broker.wire.plans import (
 )
 from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.settings import unknown_setting_error
+from broker.wire.webhooks import WEBHOOK_CHANGES, WEBHOOKS, WebhookOperation, url_error
 
 
 class Router:
@@ -50,6 +51,7 @@ class Router:
         self._routes: dict[type, Route] = {
             **dict.fromkeys((*METADATA_CHANGES, p.Inspect), self._plan),
             **dict.fromkeys(ACCESS_CHANGES, access.plan),
+            **dict.fromkeys(WEBHOOK_CHANGES, self._plan_webhook),
             **services.route,
         }
 
@@ -106,15 +108,24 @@ class Router:
             raise OperationRefused(Code.PRECONDITION_FAILED, self._cluster.lacks(Feature.KEYS))
         return [Send(TOPOLOGY, encode(command_for(operation, caller, has_limits=True)))]
 
+    def _plan_webhook(self, caller: Caller, operation: WebhookOperation, fresh: bool) -> Plan:
+        if isinstance(operation, p.SetWebhook) and (fault := url_error(operation.url)):
+            raise OperationRefused(Code.INVALID_ARGUMENT, fault)
+        if not self._cluster.use_feature(Feature.WEBHOOKS):
+            raise OperationRefused(Code.PRECONDITION_FAILED, self._cluster.lacks(Feature.WEBHOOKS))
+        return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
+
     def _plan_listing(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:
         """Plan a listing. It waits for the latest topology, so a client sees its own changes."""
         seq, what, arguments = operation.seq, operation.what, operation.arguments
-        if what != USERS and (wrong := filter_fault(what, arguments)):
+        if what not in (USERS, WEBHOOKS) and (wrong := filter_fault(what, arguments)):
             return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, wrong)
         if not fresh:
             return STALE
         if what == USERS:
             return p.Replied(seq, self._access.users())
+        if what == WEBHOOKS:
+            return p.Replied(seq, msgspec.to_builtins(self._cluster.webhooks.views()))
         rows = listed(self._topology, what, arguments)
         return p.Replied(
             seq, [row for row in rows if self._access.can_view(caller.session, row["vhost"])]

@@ -192,6 +192,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     tasks: msgspec.Raw = _NOTHING
     features: int = 0
     ends: msgspec.Raw = _NOTHING
+    webhooks: msgspec.Raw = _NOTHING
 
 
 class Machine(Protocol):

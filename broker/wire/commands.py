@@ -41,15 +41,19 @@ from broker.wire.set_aside import SetAside as SetAside
 from broker.wire.set_aside import SetAsideCommand
 from broker.wire.set_aside import TaskPause as TaskPause
 from broker.wire.tasks import *
+from broker.wire.webhooks import WEBHOOK_CHANGES, WebhookCommand
 
 QueueCommand: TypeAlias = MessageCommand | KeyCommand | UpkeepCommand
 _MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
 _ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
-AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultUpkeep | SetAsideCommand
+AnyCommand: TypeAlias = (
+    _ServiceCommand | _MetadataCommand | ResultUpkeep | SetAsideCommand | WebhookCommand
+)
 
 COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
     **METADATA_CHANGES,
     **ACCESS_CHANGES,
+    **WEBHOOK_CHANGES,
     **QUEUE_CHANGES,
     **RESULT_CHANGES,
     **LOCK_CHANGES,

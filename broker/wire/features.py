@@ -34,6 +34,7 @@ class Feature(IntEnum):
     UNIQUE_TASKS = 21  #: `unique.UNIQUE_LOGGED`
     RELAY_IDS = 22  #: `deduplication.RELAY_LOGGED`
     SET_ASIDE = 23  #: the commands of `set_aside.py`
+    WEBHOOKS = 24  #: the commands of `webhooks.py`
 
 
 NEWEST = max(Feature)

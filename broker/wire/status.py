@@ -344,6 +344,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     limits: dict[str, int] = {}  #: cluster limits; {}: an older version that does not report them
     tasks: dict[int, ShardTasks] = {}  #: for each shard that this node hosts
     paused_tasks: list[PausedTask] = []
+    webhook_failures: dict[str, str] = {}  #: why requests to the webhook or heartbeat URL fail
 
 
 _decoder = msgspec.json.Decoder(NodeStatus)

@@ -23,6 +23,7 @@ from tests.mutants import (
     task_ends,
     transfers,
     unique,
+    webhooks,
 )
 from tests.mutants.mutant import MUTANTS
 
@@ -42,6 +43,7 @@ PARTS = (
     keys,
     unique,
     set_aside,
+    webhooks,
     graces,
     service,
     transfers,

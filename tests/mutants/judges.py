@@ -176,6 +176,11 @@ SET_ASIDE_TESTS = Judge(
 )
 """Tests of paused and declined tasks, alone and with other queue features."""
 
+WEBHOOK_TESTS = Judge(
+    "webhook tests", lambda _: _run_tests("tests/broker/findings/test_announcements.py"), seeds=1
+)
+"""Tests of which warnings the webhook is sent."""
+
 SET_ASIDE = Judge("set-aside", lambda seed: LEVELS["set-aside"].run(seed, CHAOS_MS), seeds=40)
 """Cluster simulation with two code versions and a task that is paused and resumed."""
 

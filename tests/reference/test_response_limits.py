@@ -25,7 +25,7 @@ from broker.wire.task_counts import TaskCounts, pack_page
 from tests.broker.http.test_app import STATUS, View, ask, scrape
 
 DOCS = Path(__file__).parents[2] / "docs"
-CONSTANT_SIZE = {"/", "/cluster/limits"}
+CONSTANT_SIZE = {"/webhooks", "/", "/cluster/limits"}
 """Paths whose lists depend only on the release."""
 CONSTANT_LABELS = {"shard", "state", "reason", "what", "why", "was", "is", "le", "limit"}
 CONSTANT_LABELS |= {"resource", "owner"}

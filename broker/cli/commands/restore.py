@@ -54,7 +54,8 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
     try:
         with directory_errors(), Backup(file) as backup:
             _check_compatible(config, backup)
-            restore_data_directory(config, id, backup, rebuild_cluster(backup), say)
+            restored = rebuild_cluster(backup)
+            restore_data_directory(config, id, backup, restored, say)
             header, until_ms = backup.header, backup.end.until_ms
     except OSError as error:
         where = error.filename or file  # the error may concern the data directory
@@ -70,6 +71,11 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
         f"'{config.cluster_name}', with the data of '{printable(header.cluster)}' as of "
         f"{timestamp_text(until_ms)}"
     )
+    if restored.had_webhooks:
+        click.echo(
+            "The webhook and heartbeat URLs were not restored. Unless this is a drill, set them "
+            "again with `raftmq webhook set`."
+        )
     others = [peer.id for peer in config.cluster_nodes if peer.id != config.node_id]
     if others and not cluster_id:
         click.echo(

@@ -40,6 +40,7 @@ from broker.wire.features import Feature
 from broker.wire.keys import HoldKey, ListKeys, SetKey
 from broker.wire.set_aside import PauseTask
 from broker.wire.tasks import RecordRun, TaskOperation
+from broker.wire.webhooks import WebhookOperation
 
 _LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FRAME)
 """Rejection codes that end only the current connection. The session can resume on another node."""
@@ -47,6 +48,7 @@ _LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FR
 _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys(get_args(TaskOperation), Feature.TASK_RECORDS),
     **dict.fromkeys((ListKeys, SetKey, HoldKey), Feature.KEYS),
+    **dict.fromkeys(get_args(WebhookOperation), Feature.WEBHOOKS),
     PauseTask: Feature.SET_ASIDE,
     RecordRun: Feature.RECORDED_RUNS,
 }

@@ -275,6 +275,9 @@ class Cluster:
     def find_tasks(self, ids: Iterable[str]) -> dict[str, list[Found]]:
         return {id: [] if id == "gone" else [Found("q", 7, "ready")] for id in ids}
 
+    def paused_tasks(self) -> list[Any]:
+        return []
+
     def revoke_tasks(self, ids: Iterable[str]) -> Revoked:
         return Revoked(1, 0)
 
@@ -318,5 +321,6 @@ def test_every_action_has_expected_json_keys() -> None:
     # These need a real cluster; test_schedule_commands.py checks their keys.
     verbs = ("set", "show", "pause", "resume", "run", "delete", "overdue")
     checked = {" ".join(w.split()[:2]) for w in KEYS} | {f"schedule {verb}" for verb in verbs}
-    checked |= {"task pause", "task resume", "task paused"}  # and test_task_pauses.py
+    checked |= {"task pause", "task resume", "task paused", "task discard"}  # test_task_pauses.py
+    checked |= {f"webhook {verb}" for verb in ("set", "show", "test", "remove")}  # test_webhooks.py
     assert {action.command for action in CLIENT_ACTIONS} == checked

@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["ed20125886ef8405f56fcd69df2e1e03", "67d53a492b5d1be127ad72d6e1c96ee7"]
+HASHES = ["7ad11bd6ba3800eeb2e1de4ddc952137", "91790f494b3e36cd004b2acecc6c861e"]
 
 
 class AnotherGroup(MemoryGroup):
@@ -217,4 +217,4 @@ def test_state_hash_is_stable() -> None:
     topology.apply(2, 2000, [QueueDeclare(session.id, 1, 1, "q", 1, False, {"x-a": 1})])
     topology.apply(3, 3000, [Bind(session.id, 2, 1, "q", "amq.topic", "a.*", None)])
     hashes = [machine.state_hash().hex() for machine in (queues, topology)]
-    assert (machines.HASH_FORMAT, hashes) == (16, HASHES)
+    assert (machines.HASH_FORMAT, hashes) == (17, HASHES)

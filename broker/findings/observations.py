@@ -1,0 +1,106 @@
+"""Runs the health checks for the webhook, which needs a stable identity for each warning."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from broker.findings import ALERTS
+from broker.findings.rules import CRITICAL, AlertRule, CheckInput, DoctorMeasurements, Scope
+from broker.wire.status import NodeStatus, Signs, excerpt
+from broker.wire.webhooks import WarningEvent, WarningKey
+
+TEXT_LENGTH_MAX: Final = 400
+
+
+def check_name(rule: AlertRule) -> str:
+    """Return the name of a rule's alert or, if it has none, of its check function."""
+    return rule.name or rule.check.__name__.removeprefix("_check_")
+
+
+RULES_BY_NAME: Final = {check_name(rule): rule for rule in ALERTS}
+OverdueSchedules = Mapping[tuple[str, str], str]
+"""The warning for each (application, virtual host) with overdue schedule entries."""
+
+
+class Observation(NamedTuple):
+    """The warnings that one run of the health checks found, and how complete its input was."""
+
+    warnings: Mapping[WarningKey, WarningEvent]
+    has_all_shards: bool = True  #: the leader of every shard has reported
+    unknown_nodes: frozenset[str] = frozenset()  #: members whose health indicators are incomplete
+    has_schedules: bool = True
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether every shard has a leader and no warning is critical."""
+        severities = {each.severity for each in self.warnings.values()}
+        return self.has_all_shards and CRITICAL.value not in severities
+
+    def rules_out(self, key: WarningKey) -> bool:
+        """Return whether a warning is absent, and not just because data is missing."""
+        if key in self.warnings:
+            return False
+        match RULES_BY_NAME[key.check].scope if key.check in RULES_BY_NAME else Scope.ALL_NODES:
+            case Scope.NODE:
+                return key.subject not in self.unknown_nodes
+            case Scope.ALL_NODES:
+                return self.has_all_shards and not self.unknown_nodes
+            case Scope.SCHEDULE:
+                return self.has_schedules
+            case _:
+                return self.has_all_shards
+
+
+def observe(
+    status: NodeStatus, signs: Mapping[str, Signs], shards: int, overdue: OverdueSchedules | None
+) -> Observation:
+    """Run all health checks, with a separate warning for each node, queue, task and limit.
+
+    Args:
+        status: The combined status of the cluster.
+        signs: The health indicators of the nodes that responded.
+        shards: The number of shards in the cluster.
+        overdue: None if the schedules could not be read.
+    """
+    seen = CheckInput(status, signs, DoctorMeasurements(), for_webhook=True)
+    warnings: dict[WarningKey, WarningEvent] = {}
+    for name, rule in RULES_BY_NAME.items():
+        for subject, vhost, part in _split_input(rule, seen, overdue or {}):
+            for severity, text, _, *more in rule.check(part):
+                about = more[0] if more else {}
+                key = WarningKey(name, about.get("task", subject), about.get("vhost", vhost))
+                warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))
+    members = {status.node, *(peer.node for peer in status.peers)}
+    # The checks omit a node's lesser problems while it is full or stalled.
+    known = {node for node, each in signs.items() if not (each.no_room or each.stalled_s)}
+    led = {shard for each in signs.values() for shard in each.behind}
+    return Observation(
+        warnings, len(led) == shards, frozenset(members - known), overdue is not None
+    )
+
+
+def _split_input(
+    rule: AlertRule, seen: CheckInput, overdue: OverdueSchedules
+) -> Iterator[tuple[str, str, CheckInput]]:
+    """Yield each subject of a rule with its virtual host and the input that concerns only it."""
+    status = seen.status
+    match rule.scope:
+        case Scope.NODE:
+            for node, signs in seen.signs.items():
+                own = replace(status, node=node, signs=signs)
+                yield node, "", seen._replace(status=own, signs={node: signs})
+        case Scope.QUEUE:
+            for queue in status.queues if any(rule.check(seen)) else ():
+                yield queue.name, queue.vhost, seen._replace(status=replace(status, queues=[queue]))
+        case Scope.LIMIT:
+            for name, limit in status.limits.items():
+                yield name, "", seen._replace(status=replace(status, limits={name: limit}))
+        case Scope.SCHEDULE:
+            for (application, vhost), text in overdue.items():
+                measured = DoctorMeasurements(overdue_schedules=[text])
+                yield application, vhost, seen._replace(measured=measured)
+        case _:
+            yield "", "", seen

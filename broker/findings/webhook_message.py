@@ -1,0 +1,79 @@
+"""Formats webhook messages as JSON that Slack, Mattermost and programs can all read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from broker.findings.observations import RULES_BY_NAME
+from broker.wire.status import excerpt, printable
+from broker.wire.webhooks import WarningEvent
+
+_INERT: Final = str.maketrans({"`": "'", "<": "\u2039", ">": "\u203a", "@": "@\u200b"})
+
+
+class EventView(msgspec.Struct, frozen=True, kw_only=True):
+    """One event of a message. Its strings are not escaped."""
+
+    id: str
+    state: str  #: firing or resolved
+    name: str
+    subject: str
+    vhost: str
+    severity: str
+    summary: str
+    advice: str
+    help: str
+
+
+class WebhookMessage(msgspec.Struct, frozen=True, kw_only=True):
+    """The body of a request to the webhook."""
+
+    text: str
+    id: str
+    cluster: str
+    at_ms: int
+    events: list[EventView]
+    parse: str = "none"  #: stops Slack from turning names that resemble domains into links
+
+
+def encode_message(cluster: str, id: str, at_ms: int, events: Sequence[WarningEvent]) -> bytes:
+    """Return the JSON of a message. One without events is a test message."""
+    views = [_view(f"{id}-{number}", event) for number, event in enumerate(events, 1)]
+    lines = [_line(view) for view in views] or ["This is a test message."]
+    text = "\n".join([f"RaftMQ cluster {_literal(excerpt(cluster))}", *lines])
+    message = WebhookMessage(text=text, id=id, cluster=cluster, at_ms=at_ms, events=views)
+    return msgspec.json.encode(message)
+
+
+def _view(id: str, event: WarningEvent) -> EventView:
+    rule = RULES_BY_NAME.get(event.key.check)  # another version may have announced the warning
+    return EventView(
+        id=id,
+        state="resolved" if event.is_resolved else "firing",
+        name=event.key.check,
+        subject=event.key.subject,
+        vhost=event.key.vhost,
+        severity=event.severity,
+        summary=event.text,
+        advice=rule.advice if rule else "",
+        help=f"raftmq manual {rule.help}" if rule else "",
+    )
+
+
+def _line(event: EventView) -> str:
+    if event.state == "resolved":
+        return f"Resolved: {_literal(event.summary)}"
+    return f"{event.severity.capitalize()}: {_literal(event.summary)} {event.advice}"
+
+
+def _literal(text: str) -> str:
+    """Format untrusted text so that it cannot contain mentions, links or markup.
+
+    Slack and Mattermost have different escapes, but both display a code span literally. Slack still
+    interprets angle brackets and URLs in it, so those are defused too.
+    """
+    inert = printable(text).translate(_INERT).replace("://", ":\u200b//")
+    return f"`{inert}`"

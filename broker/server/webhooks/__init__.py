@@ -1,0 +1,1 @@
+"""Sends health warnings to a webhook, and calls the heartbeat URL."""

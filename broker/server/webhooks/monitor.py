@@ -1,0 +1,121 @@
+"""Runs the health checks on the leader of shard 0 while a webhook or heartbeat URL is set.
+
+The event loop only schedules the work. Checks, schedule scans and requests run in threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final, NoReturn
+from urllib.parse import quote
+
+from broker.actions.tasks.schedule.overdue import overdue_applications
+from broker.client import Client
+from broker.config import Config
+from broker.errors import RaftMQError
+from broker.findings.announcements import MINUTE, WarningTracker
+from broker.findings.observations import Observation, OverdueSchedules, observe
+from broker.http.client_pool import ANONYMOUS_ADMIN, UserClient, own_url
+from broker.server.engine import Engine
+from broker.server.webhooks.sender import WebhookSender
+from broker.server.webhooks.threads import in_daemon_thread
+from broker.sessions.combined_status import GatheredStatus
+from broker.wire.webhooks import WebhookAnnounce
+
+POLL_S: Final = 0.5
+"""Longest interval at which a sender checks for a message or a requested test."""
+SCHEDULE_VHOSTS_MAX: Final = 100
+"""Maximum number of virtual hosts, in order of name, whose schedules are checked."""
+
+log = logging.getLogger("raftmq.node")
+
+
+class HealthMonitor:
+    """Announces health warnings and sends heartbeats."""
+
+    def __init__(
+        self, config: Config, engine: Engine, address: str, ca: str | None, key: bytes
+    ) -> None:
+        """`address`, `ca` and `key` let the monitor connect to its own node as a client."""
+        self._config, self._engine, self._key = config, engine, key
+        self._url = partial(own_url, address, ca)
+        self._check_s = config.webhook_check_ms / 1000
+        self._webhook = WebhookSender(config, engine, heartbeat=False)
+        self._heartbeat = WebhookSender(config, engine, heartbeat=True)
+        self._tracker = WarningTracker()
+        self._tracked = (0, 0)  #: the term and the webhook ID that `_tracker` belongs to
+        self._vhosts: Sequence[str] | None = None
+        self._overdue: OverdueSchedules | None = None
+        self._client: Client | None = None
+
+    async def run(self) -> None:
+        """Run until canceled."""
+        poll_s = min(POLL_S, self._check_s)
+        try:
+            await asyncio.gather(
+                _repeat(self._check_health, self._check_s),
+                _repeat(self._check_schedules, MINUTE * self._check_s),
+                _repeat(self._webhook.send_due, poll_s),
+                _repeat(self._heartbeat.send_due, poll_s),
+            )
+        finally:
+            if (client := self._client) is not None:
+                client.collect()  # the stopping node would not confirm a regular close
+
+    async def _check_health(self) -> None:
+        engine = self._engine
+        term = engine.metadata_term
+        if not term or not any(engine.webhooks):
+            self._vhosts = self._overdue = None
+            return
+        gathered: asyncio.Future[GatheredStatus] = asyncio.Future()
+        engine.gather("status", lambda got: None if gathered.done() else gathered.set_result(got))
+        reports = await gathered
+        seen, self._vhosts = await in_daemon_thread(lambda: self._observe(reports))
+        if engine.metadata_term != term:
+            return
+        valid_s = 2 * self._check_s
+        self._heartbeat.healthy_until = time.monotonic() + valid_s if seen.is_healthy else 0.0
+        if (record := engine.webhooks.get(heartbeat=False)) is None:
+            return
+        if self._tracked != (term, record.id):
+            self._tracked, self._tracker = (term, record.id), WarningTracker()
+        if events := self._tracker.update(seen, record.announced, can_send=not record.undelivered):
+            engine.submit_metadata(WebhookAnnounce(record.id, record.messages + 1, events))
+
+    def _observe(self, reports: GatheredStatus) -> tuple[Observation, list[str]]:
+        status = reports.status()
+        seen = observe(status, reports.known.signs, self._config.shards, self._overdue)
+        return seen, sorted({"/", *(queue.vhost for queue in status.queues)})[:SCHEDULE_VHOSTS_MAX]
+
+    async def _check_schedules(self) -> None:
+        if (vhosts := self._vhosts) and self._engine.webhooks.get(heartbeat=False):
+            self._overdue = await in_daemon_thread(lambda: self._find_overdue(vhosts))
+
+    def _find_overdue(self, vhosts: Sequence[str]) -> OverdueSchedules | None:
+        found = {}
+        try:
+            for vhost in vhosts:
+                url = self._url(quote(vhost, safe=""))
+                self._client = client = UserClient(url, ANONYMOUS_ADMIN, self._key)
+                with client:
+                    for each in overdue_applications(client):
+                        found[each.app, vhost] = each.text
+        except RaftMQError:
+            return None  # other checks report that the cluster is unavailable or at a limit
+        finally:
+            self._client = None
+        return found
+
+
+async def _repeat(step: Callable[[], Awaitable[None]], interval_s: float) -> NoReturn:
+    while True:
+        await asyncio.sleep(interval_s)
+        try:
+            await step()
+        except Exception:  # a bug here must stop neither the node nor later notifications
+            log.exception("internal error in the webhook's health monitor")
