@@ -167,6 +167,12 @@ PATCHES: Final = (
         "worker.request:observing_runs",
         "Thread and green pools report a killed task as a success, and do not report some errors.",
     ),
+    Patch(
+        InstallPhase.CONSUMER,
+        "consumer:pool.flush",
+        "worker.shutdown:keeping_sent_jobs",
+        "A warm shutdown can run a task without acknowledging it, and then takes 30 s longer.",
+    ),
     *(
         Patch(
             InstallPhase.CONSUMER,

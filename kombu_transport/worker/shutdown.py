@@ -16,6 +16,8 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Callable
+from typing import Any
 
 from amqp.exceptions import IrrecoverableConnectionError
 
@@ -60,6 +62,30 @@ def abort_if_shutting_down() -> None:
         if not _ShutdownState.has_begun:
             _ShutdownState.has_begun = True
             raise
+
+
+def keeping_sent_jobs(flush: Callable[[], None] | None, _: object) -> Callable[[], None]:
+    """Wrap the prefork pool's `flush` so that a warm shutdown waits for every task that runs.
+
+    Celery forgets a job that a pool process has been sent but has not accepted yet. The process
+    runs it anyway and waits 30 s for its result to be read, and the task is then redelivered.
+    """
+
+    def flush_unsent() -> None:
+        state, pool = sys.modules["celery.worker.state"], getattr(flush, "__self__", None)
+        is_warm = state.should_stop is not None and state.should_terminate is None
+        jobs: list[Any] = list(getattr(pool, "_cache", {}).values()) if is_warm else []
+        sent = [job for job in jobs if job._write_to is not None and not job._accepted]
+        for job in sent:
+            job._accepted = True
+        try:
+            if flush is not None:
+                flush()
+        finally:
+            for job in sent:
+                job._accepted = job._time_accepted is not None
+
+    return flush_unsent
 
 
 def is_handling_signal() -> bool:
