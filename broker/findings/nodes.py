@@ -49,21 +49,26 @@ def _check_leaders(seen: CheckInput) -> CheckResults:
     "== 0",
     "{{ $labels.instance }} cannot reach {{ $labels.peer }}; one more failure may cause an outage.",
     lasts="1m",
-    scope=Scope.ALL_NODES,
+    scope=Scope.PEER,
 )
 def _check_peers(seen: CheckInput) -> CheckResults:
     peers = seen.status.peers
     away = [peer for peer in peers if not peer.connected]
-    if away:
-        heard = [peer.last_heard_ms for peer in away if peer.last_heard_ms is not None]
+    if not away:
+        return
+    nodes_left, majority = len(peers) + 1 - len(away), (len(peers) + 1) // 2 + 1
+    # With a single warning, the downtimes of a rolling restart would add up to the webhook's delay.
+    for group in [[peer] for peer in away] if seen.for_webhook else [away]:
+        heard = [peer.last_heard_ms for peer in group if peer.last_heard_ms is not None]
         since = f" for {age_text(max(heard) / 1000)}" if heard else ""
-        nodes = list_text("node", [peer.node for peer in away])
+        nodes = list_text("node", [peer.node for peer in group])
         text = f"node {seen.status.node} has had no contact with {nodes}{since}."
-        nodes_left, majority = len(peers) + 1 - len(away), (len(peers) + 1) // 2 + 1
+        about = {"node": group[0].node} if seen.for_webhook else {}
         if nodes_left == majority:
-            yield CRITICAL, f"One more failure will stop the cluster: {text}", "/cluster/members"
+            text = f"One more failure will stop the cluster: {text}"
+            yield CRITICAL, text, "/cluster/members", about
         else:
-            yield WARNING, f"N{text[1:]}", "/cluster/members"
+            yield WARNING, f"N{text[1:]}", "/cluster/members", about
 
 
 @rule(

@@ -46,6 +46,8 @@ class Observation(NamedTuple):
         match RULES_BY_NAME[key.check].scope if key.check in RULES_BY_NAME else Scope.ALL_NODES:
             case Scope.NODE:
                 return key.subject not in self.unknown_nodes
+            case Scope.PEER:
+                return True
             case Scope.ALL_NODES:
                 return self.has_all_shards and not self.unknown_nodes
             case Scope.SCHEDULE:
@@ -71,7 +73,8 @@ def observe(
         for subject, vhost, part in _split_input(rule, seen, overdue or {}):
             for severity, text, _, *more in rule.check(part):
                 about = more[0] if more else {}
-                key = WarningKey(name, about.get("task", subject), about.get("vhost", vhost))
+                own = about.get("node" if rule.scope is Scope.PEER else "task", subject)
+                key = WarningKey(name, own, about.get("vhost", vhost))
                 warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))
     members = {status.node, *(peer.node for peer in status.peers)}
     # The checks omit a node's lesser problems while it is full or stalled.

@@ -28,6 +28,7 @@ class Scope(Enum):
     CLUSTER = auto()  #: the cluster, or the task and virtual host in `Finding.about`
     ALL_NODES = auto()  #: the cluster, judged by the reports of all nodes
     NODE = auto()
+    PEER = auto()  #: the node in `Finding.about`, judged by the leader's own connection to it
     QUEUE = auto()
     LIMIT = auto()
     SCHEDULE = auto()
@@ -120,7 +121,7 @@ class CheckInput(NamedTuple):
     signs: Mapping[str, Signs]  #: by node name
     measured: DoctorMeasurements
     for_webhook: bool = False
-    """Whether to report every affected task, and to omit text that may be personal data."""
+    """Whether to report every task and peer separately, and to omit possible personal data."""
 
     @property
     def tasks(self) -> dict[int, ShardTasks]:

@@ -24,7 +24,7 @@ def queue(name, vhost="/", **counts):
     return QueueStatus(vhost=vhost, name=name, shard=1, **flags, **counts)
 
 
-def cluster(*queues, tasks=(), reporting=("n1", "n2", "n3"), overdue=(), **signs_of_n3):
+def cluster(*queues, tasks=(), reporting=("n1", "n2", "n3"), overdue=(), away=(), **signs_of_n3):
     """Observe a cluster in which n1 leads shard 0 and n2 leads shard 1."""
     status = NodeStatus(
         version="1",
@@ -33,7 +33,7 @@ def cluster(*queues, tasks=(), reporting=("n1", "n2", "n3"), overdue=(), **signs
         cluster="c",
         ready=True,
         reason="",
-        peers=[PeerStatus(node=node, connected=True) for node in ("n2", "n3")],
+        peers=[PeerStatus(node=node, connected=node not in away) for node in ("n2", "n3")],
         shards=[],
         sessions=[],
         queues=list(queues),
@@ -110,6 +110,14 @@ def test_brief_warnings_are_ignored_but_an_intermittent_one_is_not():
 def test_delay_follows_the_alert_rule_up_to_a_cap(seen, minutes):
     leader = Leader()
     assert (len(leader.run(seen, minutes * MINUTE)), len(leader.run(seen, 1))) == (0, 1)
+
+
+def test_each_unreachable_node_has_its_own_delay_and_warning():
+    leader = Leader()
+    n2, n3 = cluster(away=["n2"]), cluster(away=["n3"], reporting=("n1", "n2"))
+    assert leader.run(n2, MINUTE) + leader.run(n3, MINUTE) + leader.run(HEALTHY, 2 * MINUTE) == []
+    assert leader.run(n2, MINUTE + 1) == [("n2", "critical")]
+    assert leader.run(n3, 3 * MINUTE) == [("n3", "critical"), ("n2", "resolved")]
 
 
 def test_only_a_rise_in_severity_is_announced():
