@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 
 import pytest
 from click.testing import CliRunner
 
 from broker.cli import cli
 from broker.client import Client
+from broker.errors import ResourceExhausted
 from tests.end_to_end.test_backup import restored
 from tests.end_to_end.test_http_clients import call, done
 from tests.end_to_end.test_web_users import ask, basic, client_of
@@ -20,6 +22,7 @@ from tests.support.receiver import SECRET, Receiver
 pytestmark = pytest.mark.slow
 
 FAST = {"RAFTMQ_WEBHOOK_CHECK_MS": "30", "no_proxy": "*"}
+STORE_BYTES, BODY_BYTES = 16 << 20, 256 << 10
 
 
 def raftmq(cluster, *words, input=None):
@@ -58,7 +61,11 @@ def wait_until_recorded(cluster, receiver):
 
 @pytest.fixture(scope="module")
 def single_node(tmp_path_factory):
-    settings = {**FAST, "RAFTMQ_WEBHOOK_TIMEOUT_MS": "400"}
+    settings = {
+        **FAST,
+        "RAFTMQ_WEBHOOK_TIMEOUT_MS": "400",
+        "RAFTMQ_STORE_BYTES_MAX": str(STORE_BYTES),
+    }
     with Cluster(tmp_path_factory.mktemp("webhooks"), nodes=1, settings=settings) as cluster:
         cluster.wait_ready()
         yield cluster
@@ -73,8 +80,12 @@ def cluster(single_node):
     assert "Traceback" not in single_node.nodes[0].log()
 
 
-def test_warning_is_reported_once_across_failover_and_restart(tmp_path):
-    with Receiver() as receiver, Receiver() as pulse, Cluster(tmp_path, settings=FAST) as cluster:
+@pytest.mark.parametrize("restart", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_warning_is_reported_once_across_failover_and_restart(tmp_path, restart):
+    # Each health check waits a second for a killed node, until its link counts as lost.
+    settings = FAST | {"RAFTMQ_BEAT_MS": "250", "RAFTMQ_LINK_LOST_MS": "1000"}
+    nodes = Cluster(tmp_path, shards=2, settings=settings)
+    with Receiver() as receiver, Receiver() as pulse, nodes as cluster:
         cluster.wait_ready()
         set_url(cluster, receiver)
         set_url(cluster, pulse, "--heartbeat")
@@ -87,15 +98,20 @@ def test_warning_is_reported_once_across_failover_and_restart(tmp_path):
         park_message(cluster, "second")
         eventually(lambda: receiver.requests[-1].behavior == "hang", 30, "a request in progress")
         interrupted = receiver.requests[-1].message
-        cluster.kill(cluster.leader_of(0))
+        cluster.kill(killed := cluster.leader_of(0))
         receiver.behavior = 200
         wait_for(receiver, "second", "firing")
         assert [each.message for each in receiver.requests].count(interrupted) == 2
-        is_critical = lambda: any("One more failure" in e["summary"] for e in receiver.events(""))  # noqa: E731
-        eventually(is_critical, 30, "the warning about the killed node")
-        beats = len(pulse.requests)
         park_message(cluster, "third")
         wait_for(receiver, "third", "firing")
+        assert receiver.states("first") == receiver.states("second") == ["firing"]
+        if not restart:
+            return
+
+        wait_for(receiver, killed.id, "firing")
+        beats = len(pulse.requests)
+        park_message(cluster, "degraded")
+        wait_for(receiver, "degraded", "firing")
         wait_until_recorded(cluster, receiver)
         assert len(pulse.requests) == beats
 
@@ -137,6 +153,7 @@ def test_failing_receiver_is_retried_and_reported_while_the_node_serves(cluster)
         eventually(lambda: not cluster.status(node).webhook_failures, 30, "the warning to clear")
 
 
+@pytest.mark.long
 def test_secured_node_requires_admin_and_reports_overdue_schedule(tmp_path):
     settings = FAST | secured_by(Authority(tmp_path / "ca").issue("node", "127.0.0.1"))
     with Receiver() as receiver, Cluster(tmp_path, nodes=1, settings=settings) as cluster:
@@ -153,8 +170,47 @@ def test_secured_node_requires_admin_and_reports_overdue_schedule(tmp_path):
         assert SECRET not in node.log() + str(node.http("/audit"))
 
 
-def test_url_is_never_shown_exported_or_restored(cluster, tmp_path):
-    node, file, backup = cluster.nodes[0], tmp_path / "url", tmp_path / "backup"
+def test_full_node_accepts_a_url_and_reports_that_it_is_full(cluster):
+    with Receiver() as receiver, Client(cluster.url) as client:
+        client.declare_queue("backlog")
+
+        def fill():
+            with suppress(ResourceExhausted):
+                for _ in range(STORE_BYTES // BODY_BYTES):
+                    client.publish(bytes(BODY_BYTES), routing_key="backlog")
+            return cluster.nodes[0].metric("raftmq_no_room")
+
+        def reported():
+            fill()  # unwritten commands also count as used space, so a rejection may be brief
+            return "RaftMQNoRoom" in [each["name"] for each in receiver.events("n1")]
+
+        eventually(fill, 30, "the node to be full")
+        set_url(cluster, receiver)
+        eventually(reported, 30, "the warning")
+        client.delete_queue("backlog")
+        eventually(lambda: not cluster.nodes[0].metric("raftmq_no_room"), 30, "free space")
+
+
+def test_receiver_is_not_mistaken_for_the_cluster():
+    with Receiver() as receiver:
+        result = CliRunner().invoke(cli, ["webhook", "set", "--url", receiver.url], receiver.url)
+        assert "--url selects the cluster" in f"{result.output}{result.exception}"
+        assert receiver.requests == []
+
+
+@pytest.mark.long
+def test_url_is_not_restored(cluster, tmp_path):
+    with Receiver() as receiver:
+        set_url(cluster, receiver)
+        assert raftmq(cluster, "backup", tmp_path / "backup")[0] == 0
+        assert raftmq(cluster, "backup", "--verify", tmp_path / "backup")[0] == 0
+        with restored(tmp_path / "backup", tmp_path / "drill", 1) as drill:
+            drill.wait_ready()
+            assert done(drill.nodes[0], "GET", "/webhooks") == []
+
+
+def test_url_is_never_shown_or_exported(cluster, tmp_path):
+    node, file = cluster.nodes[0], tmp_path / "url"
     assert "no webhook is set" in raftmq(cluster, "webhook", "test")[1]
     assert "readable file" in raftmq(cluster, "webhook", "set", f"127.0.0.1/{SECRET}")[1]
     assert call(node, "PUT", "/webhooks", {"url": f"127.0.0.1/{SECRET}"})[0] == 400
@@ -173,7 +229,3 @@ def test_url_is_never_shown_exported_or_restored(cluster, tmp_path):
         for path in ("/webhooks", "/status", "/overview", "/metrics", "/audit"):
             status, body = node.http(path)
             assert status == 200 and SECRET.encode() not in body
-        assert raftmq(cluster, "backup", backup)[0] == 0
-        with restored(backup, tmp_path / "drill", 1) as drill:
-            drill.wait_ready()
-            assert done(drill.nodes[0], "GET", "/webhooks") == []

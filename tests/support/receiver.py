@@ -73,7 +73,8 @@ class _Handler(BaseHTTPRequestHandler):
             for header in self.server.headers.items():
                 self.send_header(*header)
             self.end_headers()
-            self.wfile.write(b"ok" if behavior == 200 else f"Cannot POST {self.path}".encode())
+            error = f"Cannot POST {self.path} {self.headers.get('Authorization', '')}"
+            self.wfile.write(b"ok" if behavior == 200 else error.encode())
         elif behavior == "hang":
             closing.wait()
         else:

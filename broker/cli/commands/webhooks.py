@@ -27,6 +27,9 @@ def webhook() -> None:
 @options(url_option, json_option)
 def set_webhook(source: str, heartbeat: bool, url: str, as_json: bool) -> None:
     action = SetWebhook(url=_read_url(source), heartbeat=heartbeat)
+    if action.url.rstrip("/") == url.rstrip("/"):
+        # Otherwise the receiver would be contacted as if it were a node, with the admin's login.
+        raise ConfigError("--url selects the cluster; give the receiver's URL without that option")
     run_action(action, url, as_json, dry_run=False, yes=False)
 
 

@@ -50,8 +50,10 @@ def send_request(url: str, body: bytes | None, timeout_s: float) -> RequestOutco
             opener = urllib.request.OpenerDirector()
             opener.add_handler(urllib.request.ProxyHandler())
             opener.add_handler(DeadlineHandler(deadline, cleanup))
-            with opener.open(_build_request(url, body), timeout=timeout_s) as response:
-                return _read_response(response, url)
+            request = _build_request(url, body)
+            login = request.get_header("Authorization", "").removeprefix("Basic ")
+            with opener.open(request, timeout=timeout_s) as response:
+                return _read_response(response, f"{url} {unquote(url)} {login}")
     except (OSError, HTTPException, ValueError) as error:
         if time.monotonic() >= deadline:
             return timed_out(timeout_s)
@@ -110,12 +112,12 @@ def _build_request(url: str, body: bytes | None) -> urllib.request.Request:
     return urllib.request.Request(address.geturl(), body, headers)
 
 
-def _read_response(response: HTTPResponse, url: str) -> RequestOutcome:
+def _read_response(response: HTTPResponse, secret_text: str) -> RequestOutcome:
     status, text = response.status, ""
     with suppress(OSError, HTTPException):  # the status alone decides the outcome
         text = response.read(RESPONSE_BYTES_MAX).decode(errors="replace")
-    # Error pages often quote the path.
-    secrets = {*re.findall(r"[\w-]{4,}", f"{url} {unquote(url)}")} - {"http", "https"}
+    # Error pages often quote the path, and echo services the headers.
+    secrets = {*re.findall(r"[\w-]{4,}", secret_text)} - {"http", "https"}
     for secret in sorted(secrets, key=len, reverse=True):
         text = re.sub(re.escape(secret), "***", text, flags=re.IGNORECASE)
     note = " (redirects are not followed)" if 300 <= status < 400 else ""

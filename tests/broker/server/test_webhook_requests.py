@@ -44,6 +44,12 @@ def test_redirect_is_a_failure_and_its_body_does_not_reveal_the_url(receiver, st
     assert len(receiver.requests) == 1
 
 
+def test_response_does_not_reveal_encoded_credentials(receiver):
+    receiver.behavior = 401
+    outcome = send_request(receiver.url.replace("//", "//ann:pass1@"), None, 5)
+    assert outcome.body == "Cannot POST /***/*** Basic ***"
+
+
 def test_retry_after_is_parsed_and_capped(receiver):
     receiver.behavior = 429
     date = formatdate(time.time() + 600, usegmt=True)
