@@ -93,6 +93,14 @@ groups:
           advice: Check the machine's system log. If a deploy killed the worker, allow more time for shutdown.
           runbook: docs/operations/runbook.md#workers-are-lost
 
+      - alert: RaftMQTaskHung
+        expr: sum by (job, vhost, task) (raftmq_hung_tasks) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A task has been running far longer than usual: {{ $labels.task }}."
+          advice: Find where it is stuck with `raftmq task stack ID`, then run `raftmq task terminate ID`.
+          runbook: docs/operations/runbook.md#a-task-hangs
+
       - alert: RaftMQTaskUnregistered
         expr: max by (job, vhost, queue, task) (raftmq_set_aside_tasks{state="unregistered"}) > 0
         labels: {severity: warning}

@@ -315,7 +315,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
 
 
 def _on_pool_process_init(**_: Any) -> None:
-    import_module("kombu_transport.worker.startup").prepare_spawned_process()
+    import_module("kombu_transport.worker.startup").prepare_pool_process()
 
 
 def install_with_first_app() -> None:

@@ -81,11 +81,16 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     its arguments. It then fails. At most 31 days.
     """
 
+    hung_task_after: float = 60.0
+    """Shortest run of a Celery task that is reported as hung. The run must also have taken 20 times
+    the task's usual p95. 0 disables the warning.
+    """
+
     connection_name: str = ""
     """Name that identifies the connection in the management tools."""
 
 
-_MAY_BE_ZERO = frozenset({"eta_lead", "crash_limit"})
+_MAY_BE_ZERO = frozenset({"eta_lead", "crash_limit", "hung_task_after"})
 """Options that accept 0, in addition to those that default to 0."""
 
 _FOREIGN_OPTIONS = frozenset({"connect_timeout", "ssl"})

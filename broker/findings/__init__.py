@@ -19,6 +19,7 @@ from typing import Final
 from broker.findings import (
     availability,
     cluster,
+    hung_tasks,
     nodes,
     queues,
     schedules,
@@ -56,6 +57,7 @@ ALERTS: Final = [
     for subject in (
         availability,
         tasks,
+        hung_tasks,
         set_aside,
         schedules,
         nodes,

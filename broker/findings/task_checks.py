@@ -148,7 +148,8 @@ def slow_tasks(shards: Mapping[int, ShardTasks], *, for_webhook: bool = False) -
         deploy = _deploy_before(shards, task.vhost, now_ms)
         when = "recently" if deploy is None else f"since deploy {excerpt(deploy.name)}"
         mean_s, usual_s = task.ran_s / task.timed, task.usual_ran_s / task.usual_timed
-        takes = f"has averaged {_seconds(mean_s)} {when}, up from the usual {_seconds(usual_s)}"
+        mean, usual = seconds_text(mean_s), seconds_text(usual_s)
+        takes = f"has averaged {mean} {when}, up from the usual {usual}"
         text = f"{_name(task)} {takes}."
         about = {"vhost": task.vhost, "task": task.task, "since": str(now_ms - RECENT_MS)}
         troubles.append(TaskWarning(text, about))
@@ -220,7 +221,8 @@ def _name(task: TaskStatus) -> str:
     return name if task.vhost == "/" else f"{name} in virtual host '{excerpt(task.vhost)}'"
 
 
-def _seconds(seconds: float) -> str:
+def seconds_text(seconds: float) -> str:
+    """Format a run time with two significant digits, or in whole seconds from 10 s."""
     return f"{seconds:,.0f} s" if seconds >= 10 else f"{max(seconds, 0.001):.2g} s"
 
 

@@ -6,6 +6,7 @@ import { exact, plural } from "./parts.js";
 import { FailureButtons, RetryFailuresDialog } from "./retry.js";
 import { useCauses } from "./failures.js";
 import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
+import { stackLink } from "./running.js";
 import { SPANS, nameLink } from "./scope.js";
 
 /** Maps the first segment of an API path to the dashboard page that shows the same data. */
@@ -13,9 +14,12 @@ const SHOWN = {
   queues: "queues", dead: "dead", sessions: "workers", caches: "locks?tab=caches", locks: "locks?tab=waits",
 };
 
+const HUNG = "RaftMQTaskHung";
+
 function linkOf({ link: path, name, about }) {
   if (path.startsWith("/workers/gone?")) return `#/workers?${path.split("?")[1]}`;
   if (path.startsWith("/schedule")) return `#${path}`;
+  if (name === HUNG) return stackLink(about.vhost, decodeURIComponent(path.split("?")[0].split("/")[2]));
   if (name === "RaftMQTasksLost") return "#/workers";
   if (about?.task) return nameLink(about.vhost, about.task);
   if (path.startsWith("/paused?")) return `#/?${path.split("?")[1]}`;
@@ -59,13 +63,14 @@ const DECLINED = ["RaftMQTaskUnregistered", "RaftMQTaskArgumentsRejected"];
 
 function TaskFinding({ finding, hasButtons, decide, pauseButton }) {
   const { about, name, severity, text } = finding;
-  const isWarning = ["RaftMQTasksSlower", "RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm", ...DECLINED].includes(name);
+  const isWarning = ["RaftMQTasksSlower", "RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm", HUNG, ...DECLINED].includes(name);
   const filters = hasButtons && !isWarning && about?.vhost && hasRole(about.vhost, "app") ? { ...about, task: "", exact_task: about.task } : null;
   const { data } = useCauses(filters, idOf(finding));
+  const subject = DECLINED.includes(name) ? "details" : about?.task ? "statistics" : "workers";
   return html`<li class=${`headline ${isWarning ? severity : "critical"}`}>
     <a href=${linkOf(finding)}><bdi>${text}</bdi></a>
     ${!filters || data?.length === 0
-      ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>View ${DECLINED.includes(name) ? "details" : about?.task ? "statistics" : "workers"}</a>${!DECLINED.includes(name) && pauseButton(about)}</span>`
+      ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>${name === HUNG ? "Show stack" : `View ${subject}`}</a>${!DECLINED.includes(name) && pauseButton(about)}</span>`
       : html`<${FailureButtons} causes=${data} filters=${filters} decide=${decide} main>${pauseButton(about)}<//>`}
   </li>`;
 }

@@ -6,6 +6,7 @@ import { Facts, RequestStatus, Heading, Name, Time } from "./parts.js";
 import { Result } from "./results.js";
 import { Confirm } from "./confirm.js";
 import { History } from "./history.js";
+import { Stack, TerminateTask } from "./running.js";
 import { Schedule } from "./schedule.js";
 import { StatsOnlyNotice, Vhosts, nameLink, spanIn, taskLink } from "./scope.js";
 import { Timeline } from "./timeline.js";
@@ -32,6 +33,8 @@ export function Scheduled() {
 // --- Task detail -----------------------------------------------------------------------------
 
 const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED", "LOST"];
+// A running task is STARTED or has a custom state.
+const NOT_RUNNING = ["SCHEDULED", "QUEUED", "CHECKED_OUT", "RETRY", "CRASHED", "MERGED", "DEAD", "UNKNOWN"];
 
 /** The detail page of a task or group. */
 function OneTask({ id, vhost }) {
@@ -40,6 +43,8 @@ function OneTask({ id, vhost }) {
   const { data } = useLive(may ? pathOf(["tasks", id], { vhost }) : null, 3000);
   const name = data?.task || data?.result?.name;
   const ended = ENDED.includes(data?.state);
+  const isRunning = data?.found.length > 0 && !ended && !NOT_RUNNING.includes(data.state);
+  const wantsStack = useRoute().query.has("stack");
   const close = () => setDecision(null);
   return html`
     <${Heading} title=${name || "Task"}>
@@ -49,15 +54,17 @@ function OneTask({ id, vhost }) {
         ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
         ${ended && html`<button key="again" class="main" onClick=${() => setDecision("again")}>Retry…</button>`}
         ${data?.found.length > 0 && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
+        ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
       </div>
     <//>
     ${may
-      ? html`<${Timeline} vhost=${vhost} id=${id}>
+      ? html`<${Timeline} vhost=${vhost} id=${id} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
           <p class="note" hidden=${!data?.again_id}>This task was retried as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
           <div class="result">${data?.result && !data.result.traceback && html`<${Result} result=${data.result} ended=${ended} />`}</div>
         <//>`
       : html`<${StatsOnlyNotice} />`}
     ${decision === "again" && html`<${RetryTaskDialog} task=${data} vhost=${vhost} close=${close} />`}
+    ${decision === "terminate" && html`<${TerminateTask} id=${id} vhost=${vhost} close=${close} />`}
     ${decision === "revoke" && html`<${Revoke} id=${id} vhost=${vhost} close=${close} />`}
   `;
 }
@@ -106,6 +113,6 @@ function Revoke({ id, vhost, close }) {
     return { text };
   };
   return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>
-    <p>This removes the task's message from its queue. If a worker is already running the task, it will finish.</p>
+    <p>This removes the task's message from its queue. If a worker is already running the task, it continues unless you terminate it.</p>
   <//>`;
 }

@@ -22,8 +22,8 @@ export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });
 /** Notes about data that the node could not retrieve. */
 export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap} class="note">${gap}</li>`)}</ul>`;
 
-/** The timeline page. children: extra content for the first card. */
-export function Timeline({ vhost, id, children }) {
+/** The timeline page. children: extra content for the first card. stack: a card to follow it. */
+export function Timeline({ vhost, id, stack, children }) {
   const [limit, setLimit] = useState(LISTED);
   const { data, fault } = useLive(pathOf(["tasks", id, "story"], { vhost, limit }), 3000, { view: `${vhost} ${id}` });
   if (!data && fault?.status === 404 && !fault.isUnsupportedByNode) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
@@ -52,6 +52,7 @@ export function Timeline({ vhost, id, children }) {
       ]} />`}
       ${children}
     </section>
+    ${stack || html`<section hidden></section>`}
     <${Gaps} of=${data.gaps} />
     ${data.events.length > 0 && html`<section class="card" aria-label="Timeline">
       <h2>Timeline</h2>

@@ -35,6 +35,7 @@ export function Workers() {
     ? html`<div class="lines" style=${{ "--lines": Math.min(info.slots ?? 1, TASKS + 1) }}>
         ${(info.tasks ?? []).slice(0, TASKS).map(([id, name, since]) => html`<div key=${id}>
           <${Name} of=${name} href=${linkTo(["tasks"], { id, vhost })} /> <span class="faint">for ${ago(since)}</span>
+          ${info.hung?.some?.((run) => run?.task_id === id) && html`${" "}<span class="word warning">may be hung</span>`}
         </div>`)}
         ${info.running > TASKS && html`<span class="faint">and ${exact(info.running - TASKS)} more</span>`}
         ${!info.running && html`<span class="faint">idle</span>`}

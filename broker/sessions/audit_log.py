@@ -27,6 +27,7 @@ from broker.wire.access import (
     Role,
 )
 from broker.wire.base import displayable_table
+from broker.wire.running_tasks import AUDIT_NAMES, INBOX_KEY, decode_request
 from broker.wire.task_ends import RESULT_KEY
 
 ADMIN_ACTIONS: Final[Mapping[type, str]] = {
@@ -93,7 +94,7 @@ class AuditLog:
         record = self._record(
             registered.user if registered is not None else "",
             self._auth.origin(local.link.identity).address if local.link is not None else "",
-            AUDITED.get(type(operation)) or SCHEDULE_ACTIONS[operation.purpose.verb],
+            _action_name(operation),
             {"vhost": local.caller.vhost, **_fields(operation)},
         )
         self.waiting.setdefault(session, {})[operation.seq] = record
@@ -102,6 +103,8 @@ class AuditLog:
         kind = type(operation)
         if kind in ADMIN_ACTIONS:
             return kind not in DRY_RUN_OPERATIONS or bool(operation.ids)
+        if kind is p.PutResult:
+            return operation.key.startswith(INBOX_KEY) and bool(_action_name(operation))
         if kind is p.PutCached:
             if operation.purpose is None or operation.purpose.verb not in SCHEDULE_ACTIONS:
                 return False
@@ -199,6 +202,14 @@ def _is_http_session(local: LocalSession) -> bool:
     return local.link is not None and local.link.is_own
 
 
+def _action_name(operation: Any) -> str:
+    """Return the name under which an operation is recorded, or "" for a worker's dry run."""
+    if isinstance(operation, p.PutResult):
+        request = decode_request(operation.value)
+        return AUDIT_NAMES.get(request.verb, "") if request else ""
+    return AUDITED.get(type(operation)) or SCHEDULE_ACTIONS[operation.purpose.verb]
+
+
 def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     """Return an operation's fields for the audit log.
 
@@ -206,6 +217,8 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     """
     if isinstance(operation, p.SetWebhook):
         return {"heartbeat": operation.heartbeat}  # the URL is a secret
+    if isinstance(operation, p.PutResult) and (request := decode_request(operation.value)):
+        return displayable_table({"id": request.task_id})
     if isinstance(operation, p.DeleteResult):
         return displayable_table({"id": operation.key.removeprefix(RESULT_KEY)})
     if isinstance(operation, p.PutCached) and operation.purpose is not None:

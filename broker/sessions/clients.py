@@ -33,6 +33,7 @@ from broker.sessions.sessions import LocalSession, LocalSessions
 from broker.sessions.topology_reads import TopologyReads
 from broker.wire.access import Role
 from broker.wire.plans import Caller
+from broker.wire.running_tasks import INBOX_KEY
 
 
 class Clients:
@@ -110,7 +111,11 @@ class Clients:
                 else:
                     local.repeated.add(seq)
             kind = type(operation)
-            if kind in AUDITED or (type(operation) is p.PutCached and operation.purpose):
+            if (
+                kind in AUDITED
+                or (type(operation) is p.PutCached and operation.purpose)
+                or (type(operation) is p.PutResult and operation.key.startswith(INBOX_KEY))
+            ):
                 self.audit.track_operation(local, operation)
             if local.role < least[kind]:
                 self._refuse(local, operation)

@@ -50,6 +50,11 @@ def reentrant_lock() -> AbstractContextManager[Any]:
     return _original("RLock")()  # type: ignore[no-any-return]
 
 
+def thread_ids() -> tuple[int, int]:
+    """Return the IDs that Python and the kernel use for the calling native thread."""
+    return _original("get_ident")(), _original("get_native_id")()
+
+
 def _original(name: str) -> Any:
     """Return the unpatched attribute `name` of the `_thread` module."""
     match green_library():

@@ -11,6 +11,7 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from broker.findings.hung_tasks import hung_by_name
 from broker.findings.task_checks import crash_loop_size, failing_share, retry_storm_size, slowdown
 from broker.structures.metrics import with_samples
 from broker.wire.plans import TOPOLOGY
@@ -64,6 +65,11 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
     yield with_samples(
         GaugeMetricFamily("raftmq_task_recent_retries", text, labels=_OF_TASK),
         ((labels, retry_storm_size(task)) for labels, task, _ in tasks),
+    )
+    text = "Runs that have taken far longer than usual. Reported by the node of their worker."
+    yield with_samples(
+        GaugeMetricFamily("raftmq_hung_tasks", text, labels=["vhost", "task"]),
+        ((list(labels), len(runs)) for labels, runs in hung_by_name(status.sessions).items()),
     )
     text = "Unexpected disconnections of a worker in the last hour."
     gone = Counter(

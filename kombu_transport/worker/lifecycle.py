@@ -12,6 +12,7 @@ from kombu_transport.message import RunId
 from kombu_transport.options import parse
 from kombu_transport.worker.crash_limit import CrashCounter
 from kombu_transport.worker.finalizer import Finalizer
+from kombu_transport.worker.task_monitor import TaskMonitor
 
 RECENT_RUNS_MAX: Final = 10_000
 
@@ -24,6 +25,7 @@ class Lifecycle:
         options = parse(consumer.app.conf.broker_transport_options)
         self.crashes = CrashCounter(options.crash_limit)
         self.unknown_task_wait = options.unknown_task_wait
+        self.monitor = TaskMonitor(consumer, options.hung_task_after)
         self.runs_in_process = isinstance(pool, solo.TaskPool | thread.TaskPool) or pool.is_green
         """Whether the pool calls `on_accepted` and then runs the task in the same thread."""
         self.recent_runs: deque[tuple[RunId, EndState]] = deque(maxlen=RECENT_RUNS_MAX)

@@ -193,8 +193,9 @@ def worker_info(consumer: Any) -> dict[str, Any]:
     tasks          [id, name, start time in Unix ms] of the oldest running tasks
     pid, children  process ids of the worker and its pool
     orphans        a hash of every run that started in an earlier session; never truncated
+    inbox, hung    where the worker accepts requests, and its hung runs; see `task_monitor`
     """
-    active = list(state.active_requests)
+    active, lifecycle = active_requests(), getattr(consumer, "raftmq", None)
     slots = getattr(consumer.pool, "num_processes", None) or 1
     tasks = sorted((int((r.time_start or 0) * 1000), str(r.id), str(r.name)) for r in active)
     orphans = [_orphan_key(r.message) for r in active if _is_orphan(r.message)]
@@ -210,7 +211,15 @@ def worker_info(consumer: Any) -> dict[str, Any]:
         "pid": os.getpid(),
         "children": _children(consumer.pool),
         "orphans": sorted(orphans),
+        **({} if lifecycle is None else lifecycle.monitor.report_fields()),
     }
+
+
+def active_requests() -> list[Any]:
+    """Return the requests of this process's running tasks. Callable from any thread."""
+    while True:
+        with contextlib.suppress(RuntimeError):  # another thread changed the set
+            return list(state.active_requests)
 
 
 def _is_orphan(message: Any) -> bool:

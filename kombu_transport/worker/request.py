@@ -65,6 +65,7 @@ class TrackedRequest(Request):
     _already_revoked: bool
     _failure: BaseException | None = None
     signum: Any = None  #: the signal that terminated the run
+    killed_with: int | None = None  #: the signal that `TaskMonitor` sent to the run's process
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.lifecycle = getattr(message, "lifecycle", None)
@@ -157,6 +158,8 @@ class TrackedRequest(Request):
         """
         if self.is_finalized:
             return None
+        if self.killed_with is not None and not return_ok:
+            return self._announce_revoked("terminated", True, self.killed_with, False)
         error, handle = unwrap_error(exc_info), super().on_failure
         if keeps_failed(self.app) and has_failed_permanently(self.task, self.message, error):
             keep(self.app, self.message)

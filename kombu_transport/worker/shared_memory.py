@@ -18,7 +18,9 @@ logger = logging.getLogger(__name__)
 
 REVOKED_BYTES: Final = 32 << 10
 RESULT_SLOTS: Final = 1 << 18
-_SIZE: Final = REVOKED_BYTES + 4 * RESULT_SLOTS + 1
+STACK_BYTES: Final = 256 << 10
+_STACKS_AT: Final = REVOKED_BYTES + 4 * RESULT_SLOTS
+_SIZE: Final = _STACKS_AT + STACK_BYTES + 1
 _PATH_VARIABLE: Final = "_RAFTMQ_WORKER_MEMORY"
 
 
@@ -29,8 +31,10 @@ class WorkerMemory:
         """The ring buffer of revoked tasks, which occupies the first `REVOKED_BYTES`. This refers
         to the whole mapping, because `cancellation` needs `mmap.find`.
         """
-        self.result_pids = memoryview(mapping)[REVOKED_BYTES:-1].cast("I")
+        self.result_pids = memoryview(mapping)[REVOKED_BYTES:_STACKS_AT].cast("I")
         """For each slot, the id of the process that has an unconfirmed result, or 0."""
+        self.stacks = memoryview(mapping)[_STACKS_AT:-1]
+        """The area through which `stacks` reads the stack of a pool process."""
         self.stop_flag = memoryview(mapping)[-1:]
         """The shutdown flag, used by `shutdown`."""
 

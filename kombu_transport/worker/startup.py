@@ -6,6 +6,7 @@ Workers on other brokers also load this module, so `broker` is imported only for
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from typing import Any, Final
 
@@ -56,14 +57,20 @@ def _spawns_processes(worker: Any) -> bool:
     return is_prefork and methods != {"fork"} and sys.platform != "win32"
 
 
-def prepare_spawned_process() -> None:
-    """Set up a spawned pool process with the state that a forked one would inherit."""
-    if shared_memory.attach():
+def prepare_pool_process() -> None:
+    """Set up a new pool process. A spawned one also gets the state that a forked one inherits."""
+    app, is_spawned = celery.current_app._get_current_object(), shared_memory.attach()
+    if is_spawned:
         add_is_cancelled_method()
-        app = celery.current_app._get_current_object()
         if is_raftmq_app(app):
             install(InstallPhase.TRANSPORT)
             install(InstallPhase.WORKER, app=app)
+    memory = shared_memory.current
+    # The solo pool sends the same signal in the worker's own process.
+    if memory is not None and (is_spawned or memory.pid != os.getpid()) and is_raftmq_app(app):
+        from kombu_transport.worker.stacks import serve_stacks
+
+        serve_stacks(memory)
 
 
 def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
@@ -121,6 +128,8 @@ class ExtendWorker(bootsteps.StartStopStep):
         connection.is_worker = True
         try:
             connection.broker.io_thread().part(Revocations).on_revoked = mark_keys_revoked
+            if hasattr(consumer, "raftmq"):
+                consumer.raftmq.monitor.attach(connection.broker)
         except RaftMQError as error:  # the consumer hits the same error and reconnects
             logger.debug("cannot subscribe to revocations: %s", error)
 
@@ -133,3 +142,5 @@ class ExtendWorker(bootsteps.StartStopStep):
         """Wait for pending results before the worker closes its connection."""
         self.stop(consumer)
         wait_for_pending()
+        if hasattr(consumer, "raftmq"):
+            consumer.raftmq.monitor.stop()

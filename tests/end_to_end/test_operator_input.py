@@ -96,7 +96,8 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             for action in CLIENT_ACTIONS
             if not issubclass(action, ReadAction) and not action.is_routine
         }
-        assert set(arguments) == set(actions)
+        of_workers = {"task stack", "task terminate"}  # see test_hung_tasks.py
+        assert set(arguments) == set(actions) - of_workers
         del arguments["task discard"]  # it needs waiting calls; see test_task_pauses.py
         for command, words in arguments.items():
             before = audit_log(cluster)

@@ -30,7 +30,7 @@ class RevokeTasks(Action):
     """Revoke tasks by removing their waiting messages from all queues.
 
     A task that is already on a worker continues, but is dropped if it is requeued. To stop a
-    running task, use `celery control revoke --terminate`.
+    running task, use `raftmq task terminate`.
     """
 
     command = "task revoke"

@@ -15,7 +15,14 @@ from broker.cli.http_client import access_error
 from broker.cli.output import RepeatableCommand, json_option, print_result
 from broker.findings import Finding, run_health_checks
 from broker.tables import table
-from broker.wire.status import NodeStatus, ShardStatus, Signs, decode_status, printable
+from broker.wire.status import (
+    NodeStatus,
+    SessionStatus,
+    ShardStatus,
+    Signs,
+    decode_status,
+    printable,
+)
 
 DEFAULT_URLS = ("http://127.0.0.1:7652", "http://127.0.0.1:7850")
 """The default HTTP ports of `raftmq node` and of the first node of `raftmq dev`."""
@@ -49,7 +56,8 @@ def status(urls: tuple[str, ...], as_json: bool) -> None:
     if seen is None:
         raise click.ClickException(refused) if refused else NoResponse(search.fault)
     signs = _fetch_signs(search.last_endpoint) if seen.peers else {}
-    print_result(seen, as_json, lambda: describe(seen, signs))
+    node = search.last_endpoint
+    print_result(seen, as_json, lambda: describe(_with_all_reports(seen, node), signs))
     sys.exit(0 if seen.ready and not _rejects_messages(seen, signs) else 1)
 
 
@@ -75,6 +83,20 @@ def _fetch_signs(node: HttpEndpoint | None) -> dict[str, Signs]:
         return msgspec.json.decode(node.request("/cluster/nodes")[1], type=_Nodes).nodes
     except (OSError, NotReachable, msgspec.DecodeError):
         return {}
+
+
+def _with_all_reports(seen: NodeStatus, node: HttpEndpoint | None) -> NodeStatus:
+    """Add the reports of the workers that are connected to other nodes, if they are available."""
+    if node is None or not seen.peers:
+        return seen
+    try:
+        sessions = msgspec.json.decode(node.request("/sessions")[1], type=list[SessionStatus])
+    except (OSError, NotReachable, msgspec.DecodeError):
+        return seen
+    infos, replace = {each.id: each.info for each in sessions}, msgspec.structs.replace
+    return replace(
+        seen, sessions=[replace(each, info=infos.get(each.id, {})) for each in seen.sessions]
+    )
 
 
 def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:

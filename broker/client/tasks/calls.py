@@ -225,16 +225,26 @@ class Tasks:
         # Skip intervals that start before the oldest slice, because they would be incomplete.
         oldest_ms = now_ms - SPANS_MS[slice_ms] - slice_ms
         since_ms = max(since_ms - since_ms % step_ms, oldest_ms + -oldest_ms % step_ms)
+        pages, now_ms = self.read_slices(slice_ms, since_ms, timeout=timeout)
+        return aggregate_stats(
+            pages, since_ms=since_ms, until_ms=until_ms, now_ms=now_ms, step_ms=step_ms, task=task
+        )
+
+    def read_slices(
+        self, slice_ms: int, since_ms: int, *, timeout: float | None = None
+    ) -> tuple[list[bytes], int]:
+        """Return the packed counters from which `numbers` is computed, and the cluster's time.
+
+        `slice_ms` is 10 s or 5 minutes. The pages may include slices from before `since_ms`.
+        """
         pages: list[bytes] = []
         after: tuple[int, ...] | None = ()
         while after is not None:
             value = self._call(_builder(wire.CountTasks, slice_ms, since_ms, after), timeout)
             found = msgspec.convert(value, wire.FoundSlices)
             pages += found.pages
-            after, now_ms = found.next, found.now_ms
-        return aggregate_stats(
-            pages, since_ms=since_ms, until_ms=until_ms, now_ms=now_ms, step_ms=step_ms, task=task
-        )
+            after = found.next
+        return pages, found.now_ms
 
     # --- workers and deploys --------------------------------------------------------------
 

@@ -322,5 +322,6 @@ def test_every_action_has_expected_json_keys() -> None:
     verbs = ("set", "show", "pause", "resume", "run", "delete", "overdue")
     checked = {" ".join(w.split()[:2]) for w in KEYS} | {f"schedule {verb}" for verb in verbs}
     checked |= {"task pause", "task resume", "task paused", "task discard"}  # test_task_pauses.py
+    checked |= {"task stack", "task terminate"}  # test_hung_tasks.py
     checked |= {f"webhook {verb}" for verb in ("set", "show", "test", "remove")}  # test_webhooks.py
     assert {action.command for action in CLIENT_ACTIONS} == checked

@@ -298,7 +298,9 @@ def test_metrics_used_in_alerts_dashboard_and_docs_exist(page: str) -> None:
     shown = msgspec.structs.replace(
         STATUS, shards=shards, signs=signs, queues=queues, limits={"a": 1}, tasks=tasks
     )
-    view = View(shown=shown)
+    hung = {"hung": [{"task_id": "1", "task": "pay", "ran_s": 60}]}
+    sessions = [msgspec.structs.replace(STATUS.sessions[0], info=hung)]
+    view = View(shown=msgspec.structs.replace(shown, sessions=sessions))
     view.counters.certificate_left_s, view.counters.disk_free = 86_400.0, 0.5
     view.counters.store_free = 0.5
     seen = {name.removesuffix("_bucket") for name, _ in scrape(view)}

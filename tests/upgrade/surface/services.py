@@ -129,6 +129,8 @@ def _metrics() -> Iterator[str]:
     for shard in getattr(status, "tasks", {}).values():
         for worker in shard.workers:
             worker.goodbye = False  # only lost workers export a series
+    for session in status.sessions:  # only hung runs export a series
+        session.info["hung"] = [{"task_id": "1", "task": "t", "ran_s": 60}]
     counters = defined("Counters")()
     for field in dataclasses.fields(counters):
         if field.default is None:  # only some nodes report this value

@@ -1,0 +1,221 @@
+"""Actions that show the stack of a running task, and terminate it."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+
+from broker.actions.action import Action, Plan, Report
+from broker.actions.fields import ONLY_HTTP, InCommand
+from broker.errors import NotFound, PreconditionFailed
+from broker.wire import running_tasks as wire
+from broker.wire.access import Role
+from broker.wire.running_tasks import FRAMES_MAX, TEXT_MAX, Frame, WorkerReply, WorkerRequest
+from broker.wire.status import SessionStatus, age_text, count_text, excerpt, printable
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+REPLY_S: Final = {wire.STACK: 5.0, wire.CHECK: 5.0, wire.TERMINATE: 10.0}
+"""Seconds to wait for a worker's reply to each kind of request."""
+
+
+class RunningTaskView(msgspec.Struct, frozen=True, kw_only=True):
+    """A running task, as reported by its worker."""
+
+    task_id: str
+    task: str
+    worker: str
+    pool: str
+    pid: int  #: the process that runs the task
+    ran_s: float
+
+
+class StackView(RunningTaskView, frozen=True, kw_only=True):
+    """The current stack of a running task."""
+
+    frames: list[Frame]  #: from the task's function to the innermost call
+    omitted: int  #: number of frames omitted after the first 30
+    note: str
+
+
+class TerminationView(RunningTaskView, frozen=True, kw_only=True):
+    """The result of terminating a task."""
+
+    effect: str  #: how the worker's pool terminates the task
+    dry_run: bool
+
+
+class _TaskWorker:
+    """The worker that has received a task."""
+
+    def __init__(self, client: Client, task_id: str) -> None:
+        """Find the worker. Raise `NotFound` or `PreconditionFailed` if none can be asked."""
+        self._client, self._task_id = client, task_id
+        session = _find_session(client, task_id)
+        self._info = info = session.info
+        self._name = str(info.get("worker") or session.client.get("hostname", "?"))
+        worker = f"worker {excerpt(self._name)}"
+        if not session.connected:
+            raise PreconditionFailed(f"{worker} has the task, but is disconnected")
+        if not isinstance(info.get("inbox"), str):
+            raise PreconditionFailed(
+                f"{worker} does not accept this request: it runs an earlier version of RaftMQ, "
+                "or has only just connected"
+            )
+
+    def ask(self, verb: str) -> WorkerReply:
+        """Send a request, and raise `PreconditionFailed` unless the worker carries it out."""
+        results, request = (
+            self._client.results,
+            WorkerRequest(uuid.uuid4().hex, verb, self._task_id),
+        )
+        inbox, worker = wire.INBOX_KEY + self._info["inbox"], f"worker {excerpt(self._name)}"
+        with closing(results.watcher()) as watcher:
+            watcher.add([wire.REPLY_KEY + request.id])
+            results.put(inbox, msgspec.json.encode(request), ttl=wire.KEPT_MS / 1000)
+            stored = watcher.next(REPLY_S[verb])
+        if stored is None:
+            late = "; it may still terminate the task" if verb == wire.TERMINATE else ""
+            raise PreconditionFailed(
+                f"{worker} did not respond within {REPLY_S[verb]:g} s. It is unreachable or "
+                f"suspended, or C code in its main process holds the GIL{late}"
+            )
+        try:
+            reply = msgspec.json.decode(stored[1], type=WorkerReply)
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise PreconditionFailed(f"{worker} sent an invalid reply: {error}") from None
+        if reply.error:
+            raise PreconditionFailed(f"{worker}: {excerpt(reply.error, 500)}")
+        return reply
+
+    def ask_running(self, verb: str) -> WorkerReply:
+        """Call `ask`, and raise `NotFound` if the task is not running."""
+        reply = self.ask(verb)
+        if not reply.is_running:
+            raise NotFound(
+                f"task '{excerpt(self._task_id)}' is not running: worker {excerpt(self._name)} "
+                "has not started it yet, or has just finished it"
+            )
+        return reply
+
+    def describe(self, reply: WorkerReply) -> RunningTaskView:
+        return RunningTaskView(
+            task_id=self._task_id,
+            task=reply.task,
+            worker=self._name,
+            pool=str(self._info.get("pool", "")),
+            pid=reply.pid,
+            ran_s=reply.ran_s,
+        )
+
+
+def _find_session(client: Client, task_id: str) -> SessionStatus:
+    from broker.client.tasks.lookup import started_tasks
+
+    places = client.find_tasks([task_id])[task_id]
+    held = (client.message(p.queue, p.id, preview=0) for p in places if p.state == "checked_out")
+    holders = {each.holder.session for each in held if each is not None and each.holder}
+    sessions = msgspec.convert(client.inspect("sessions"), list[SessionStatus])
+    # A run that began before its worker reconnected is known only from the worker's report.
+    ranks = {
+        (each.connected, task_id in started_tasks(each.info), each.id in holders): each
+        for each in sessions
+        if each.vhost == client.address.vhost
+    }
+    if found := [rank for rank in ranks if any(rank[1:])]:
+        return ranks[max(found)]
+    where = f": it is in queue '{excerpt(places[0].queue)}'" if places else ""
+    raise NotFound(f"task '{excerpt(task_id)}' is not running{where}; see `raftmq task show`")
+
+
+def _run_text(run: RunningTaskView) -> str:
+    return (
+        f"{excerpt(run.task, 120)} on {excerpt(run.worker)} ({excerpt(run.pool)} pool, "
+        f"process {run.pid}, running for {age_text(run.ran_s)})"
+    )
+
+
+class ShowStack(Action):
+    """Show where a running task is in its code, without interrupting it.
+
+    The stack lists the calls from the task's function inward, without local variables.
+    """
+
+    command = "task stack"
+    method = "POST"
+    path = "/tasks/{id}/stack"
+    role = Role.APP
+    operation_name = "getTaskStack"
+    asks_for_vhost = True
+    record = wire.AUDIT_NAMES[wire.STACK]
+
+    id: Annotated[str, InCommand(name="task_id")]
+
+    def act(self, client: Client) -> StackView:
+        worker = _TaskWorker(client, self.id)
+        reply = worker.ask_running(wire.STACK)
+        run = msgspec.structs.asdict(worker.describe(reply))
+        frames = reply.frames[:FRAMES_MAX]
+        return StackView(**run, frames=frames, omitted=reply.omitted, note=reply.note)
+
+    def report(self, client: Client, answer: StackView) -> Report:
+        lines = [f"{_run_text(answer)}, most recent call last:"]
+        for number, frame in enumerate(answer.frames):
+            if answer.omitted and number == FRAMES_MAX // 2:
+                lines.append(f"  ({count_text(answer.omitted, 'frame')} omitted)")
+            lines.append(f'  File "{frame.file}", line {frame.line}, in {frame.function}')
+            lines += [f"    {frame.source}"] if frame.source else []
+        lines += [answer.note] if answer.note else []
+        text = "\n".join(printable(line[: 3 * TEXT_MAX]) for line in lines)
+        return Report(text, msgspec.to_builtins(answer))
+
+
+class TerminateTask(Action):
+    """Stop a running task and mark it as revoked, so that it is not redelivered.
+
+    The prefork pool kills and replaces the task's process, and gevent and eventlet kill its
+    greenlet. The threads and solo pools cannot stop a task, so the request is rejected.
+    """
+
+    command = "task terminate"
+    method = "POST"
+    path = "/tasks/{id}/terminate"
+    role = Role.APP
+    asks = True
+    body_name = "Termination"
+    record = wire.AUDIT_NAMES[wire.TERMINATE]
+
+    id: Annotated[str, InCommand(name="task_id")]
+    vhost: Annotated[str, ONLY_HTTP] = "/"
+    dry_run: Annotated[bool, ONLY_HTTP] = False
+
+    def plan(self, client: Client) -> Plan:
+        seen = self._terminate(client, dry_run=True)
+        text = f"terminate {_run_text(seen)} by {excerpt(seen.effect, TEXT_MAX)}"
+        return Plan(text, msgspec.to_builtins(seen))
+
+    def act(self, client: Client) -> TerminationView:
+        return self._terminate(client, dry_run=self.dry_run)
+
+    def report(self, client: Client, answer: TerminationView) -> Report:
+        text = f"terminated {_run_text(answer)} by {excerpt(answer.effect, TEXT_MAX)}"
+        return Report(text, msgspec.to_builtins(answer))
+
+    def _terminate(self, client: Client, *, dry_run: bool) -> TerminationView:
+        worker = _TaskWorker(client, self.id)
+        reply = worker.ask_running(wire.CHECK)
+        effect = reply.note
+        if not dry_run:
+            # Revoke first, so that the task is not redelivered if its worker is lost meanwhile.
+            client.revoke_tasks([self.id])
+            done = worker.ask(wire.TERMINATE)
+            effect = done.note if done.is_running else "revoking it, after which it ended by itself"
+        run = msgspec.structs.asdict(worker.describe(reply))
+        return TerminationView(**run, effect=effect, dry_run=dry_run)
+
+
+ACTIONS: Final = (ShowStack, TerminateTask)

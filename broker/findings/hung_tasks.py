@@ -1,0 +1,57 @@
+"""The health check for hung tasks, which workers detect and list in their reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+from urllib.parse import quote, urlencode
+
+from broker.findings.rules import WARNING, CheckInput, CheckResults, rule
+from broker.findings.task_checks import seconds_text
+from broker.wire.running_tasks import HungRun, hung_runs
+from broker.wire.status import SessionStatus, age_text, count_text, excerpt
+
+WARNINGS_MAX: Final = 5
+"""Maximum number of task names that are reported. The last warning counts the others."""
+
+
+def hung_by_name(
+    sessions: Iterable[SessionStatus],
+) -> dict[tuple[str, str], list[tuple[HungRun, str]]]:
+    """Group hung runs and their workers' names by virtual host and task name, longest first."""
+    runs = [(run, each) for each in sessions if each.connected for run in hung_runs(each.info)]
+    found: dict[tuple[str, str], list[tuple[HungRun, str]]] = {}
+    for run, session in sorted(runs, key=lambda each: (-each[0].ran_s, each[0].task_id)):
+        worker = str(session.info.get("worker", "?"))
+        found.setdefault((session.vhost, run.task), []).append((run, worker))
+    return found
+
+
+@rule(
+    "operations/runbook.md#a-task-hangs",
+    "Find where it is stuck with `raftmq task stack ID`, then run `raftmq task terminate ID`.",
+    "RaftMQTaskHung",
+    "sum by (job, vhost, task) (raftmq_hung_tasks)",
+    "> 0",
+    "A task has been running far longer than usual: {{ $labels.task }}.",
+)
+def _check_hung_tasks(seen: CheckInput) -> CheckResults:
+    # A node's own status has only the reports of its own clients.
+    statuses = (*seen.measured.nodes.values(), seen.status)
+    sessions = {each.id: each for status in statuses for each in status.sessions if each.info}
+    found = list(hung_by_name(sessions.values()).items())
+    shown = found if seen.for_webhook else found[:WARNINGS_MAX]
+    for number, ((vhost, task), runs) in enumerate(shown, 1):
+        run, worker = runs[0]
+        where = "" if vhost == "/" else f" in virtual host '{excerpt(vhost)}'"
+        usual = "" if run.p95_s is None else f" (usual p95: {seconds_text(run.p95_s)})"
+        text = (
+            f"{excerpt(task, 120)}{where} may be hung: task {excerpt(run.task_id)} has been "
+            f"running on {excerpt(worker)} for {age_text(run.ran_s)}{usual}."
+        )
+        if len(runs) > 1:
+            text += f" {count_text(len(runs) - 1, 'more run')} may also be hung."
+        if number == len(shown) < len(found):
+            text += f" Other tasks that may be hung: {len(found) - number}."
+        link = f"/tasks/{quote(run.task_id, safe='')}?{urlencode({'vhost': vhost})}"
+        yield WARNING, text, link, {"vhost": vhost, "task": task}

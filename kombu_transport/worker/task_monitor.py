@@ -1,0 +1,301 @@
+"""A worker's native thread that detects hung tasks, and serves stack and termination requests.
+
+It uses neither Celery's timers nor its control commands, because those stop while a task blocks a
+solo, gevent or eventlet worker, and during a warm shutdown. Run times come from the worker's
+monotonic clock, starting when the pool accepts the task. The statistics that define a task's limit
+are read only after one of its runs has lasted `hung_task_after` seconds.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import time
+import uuid
+from _queue import Empty, SimpleQueue  # gevent and eventlet replace those in `queue`
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import msgspec
+from celery.concurrency.base import BasePool
+
+from broker.client import Client
+from broker.client.result_watches import Watches
+from broker.client.session.calls import Call
+from broker.client.session.checks import check_sendable
+from broker.client.session.io_thread import IoThread, raise_copy
+from broker.client.session.sender import Build
+from broker.client.session.waiting import greenlet_spawner
+from broker.client.tasks.calls import Tasks
+from broker.errors import DeadlineExceeded, RaftMQError
+from broker.protocol import Describe, PutResult
+from broker.system.native_threads import green_library, lock, start_thread
+from broker.wire import running_tasks as wire
+from broker.wire.running_tasks import HungRun, WorkerReply, WorkerRequest
+from broker.wire.task_ends import sanitize_name
+from kombu_transport.worker import shared_memory
+from kombu_transport.worker.hang_limits import Usual, read_usual
+from kombu_transport.worker.report import (
+    INTERVAL_S,
+    REPORTED_TASKS_MAX,
+    active_requests,
+    worker_info,
+)
+from kombu_transport.worker.stacks import pause, stack_in_pool_process, stack_in_worker
+
+logger = logging.getLogger(__name__)
+
+USUAL_KEPT: Final = 30
+"""Time for which a task's usual run time is cached, as a multiple of `hung_task_after`."""
+QUERY_S: Final = 3.0
+STOP_S: Final = 3.0
+"""Time that a task gets to end after each attempt to terminate it."""
+REQUESTS_MAX: Final = 20
+"""Maximum number of waiting requests. Further ones are dropped, and their senders time out."""
+
+_RESTART: Final = "Run `raftmq task revoke` so that it is not redelivered, then kill the worker"
+
+
+class _NativeWaiter:
+    """Lets a native thread wait for a `Call`, even in a monkey-patched process."""
+
+    def __init__(self) -> None:
+        self.lock = lock()
+        self.lock.acquire()
+
+    def set(self) -> None:
+        self.lock.release()
+
+
+def _send(io: IoThread, build: Build, call: Call | None = None) -> None:
+    check_sendable(build(0))
+    io.submit(io.core.request, call or Call(), build)
+
+
+def _call(io: IoThread, build: Build, timeout: float | None) -> Any:
+    call, waiter = Call(), _NativeWaiter()
+    call.waiters.append(waiter)
+    _send(io, build, call)
+    if not waiter.lock.acquire(timeout=timeout or QUERY_S):
+        raise DeadlineExceeded("the cluster did not respond")
+    if call.error is not None:
+        raise_copy(call.error)
+    return call.value
+
+
+def _has_exited(pid: int) -> bool:
+    """Return whether a child process has exited, and leave it for the pool to reap."""
+    try:
+        return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    except ChildProcessError:
+        return True
+    except AttributeError:  # macOS has `waitid` only since Python 3.13
+        return False
+
+
+class TaskMonitor:
+    """Monitors the running tasks of one Celery consumer, across its connections."""
+
+    def __init__(self, consumer: Any, hung_after_s: float) -> None:
+        """`hung_after_s` is the shortest run that counts as hung, or 0 to report none."""
+        self._consumer, self._hung_after_s = consumer, hung_after_s
+        self._interval_s = min(INTERVAL_S, hung_after_s / 2 or INTERVAL_S)
+        self._inbox = uuid.uuid4().hex
+        self._io: IoThread | None = None
+        self._requests: SimpleQueue[WorkerRequest | None] = SimpleQueue()
+        self._seen: deque[str] = deque(maxlen=REQUESTS_MAX)
+        self._started: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+        self._checked_at = time.monotonic()
+        self._usual: dict[str, tuple[float, Usual]] = {}  #: by task name, with its expiry time
+        self._hung: list[HungRun] = []
+        self._had_long_runs = False
+        self._spawn: Any = None  #: starts a greenlet in the worker's main thread
+
+    def attach(self, client: Client) -> None:
+        """Use a new connection, and start the thread if necessary. Call it in the main thread."""
+        is_first, self._io = self._io is None, client.io_thread()
+        self._io.submit(self._io.part(Watches).add, self, [wire.INBOX_KEY + self._inbox])
+        if is_first:
+            library = green_library()
+            self._spawn = greenlet_spawner(library) if library else None
+            start_thread(self._run, "raftmq-task-monitor")
+
+    def stop(self) -> None:
+        """End the thread."""
+        if self._io is not None:
+            self._io = None
+            self._requests.put(None)
+
+    def report_fields(self) -> dict[str, Any]:
+        """Return the monitor's part of the worker's report."""
+        if not self._hung:
+            return {"inbox": self._inbox}
+        running = {request.id for request in self._running()}
+        hung = [each for each in self._hung if each.task_id in running]
+        return {"inbox": self._inbox, "hung": msgspec.to_builtins(hung)}
+
+    # --- called by the I/O thread ---------------------------------------------------------
+
+    def on_value(self, key: str, value: bytes) -> None:
+        request = wire.decode_request(value)
+        # The inbox's last value is reported again after a reconnect.
+        if request and request.id not in self._seen and self._requests.qsize() < REQUESTS_MAX:
+            self._seen.append(request.id)
+            self._requests.put(request)
+
+    def on_rejected(self, error: RaftMQError) -> None:
+        """Ignore a rejected watch. Requests then time out, but hung tasks are still reported."""
+
+    # --- the monitor's thread -------------------------------------------------------------
+
+    def _run(self) -> None:
+        while True:
+            try:
+                due_in_s = self._checked_at + self._interval_s - time.monotonic()
+                if due_in_s <= 0:
+                    self._check()
+                elif (request := self._requests.get(timeout=due_in_s)) is None:
+                    return
+                else:
+                    self._respond(request)
+            except Empty:
+                pass
+            except Exception:  # a bug here must not end the monitoring
+                logger.exception("cannot monitor the running tasks")
+
+    def _running(self) -> list[Any]:
+        lifecycle = self._consumer.raftmq  # workers in threads share Celery's state
+        return [r for r in active_requests() if getattr(r, "lifecycle", None) is lifecycle]
+
+    def _ran_s(self, request: Any) -> float:
+        now = time.monotonic()
+        if request not in self._started:
+            # It started after the last check, which limits the effect of a wall clock change.
+            by_wall_clock = max(0.0, time.time() - (request.time_start or time.time()))
+            self._started[request] = max(now - by_wall_clock, self._checked_at)
+        return now - self._started[request]
+
+    def _check(self) -> None:
+        now = time.monotonic()
+        runs = [(self._ran_s(request), request) for request in self._running()]
+        self._checked_at = now
+        if (io := self._io) is None or io.error is not None:
+            return
+        hung = []
+        for ran_s, request in sorted(runs, key=lambda each: -each[0]):
+            if 0 < self._hung_after_s <= ran_s:
+                usual = self._usual_of(io, request.task.name)
+                if usual is not None and ran_s >= usual.limit_s(self._hung_after_s):
+                    name = sanitize_name(request.task.name)
+                    hung.append(HungRun(request.id, name, int(ran_s), usual.p95_s))
+        self._hung = hung[:REPORTED_TASKS_MAX]
+        has_long_runs = any(ran_s >= self._interval_s for ran_s, _ in runs)
+        if has_long_runs or self._had_long_runs:  # they may be blocking the regular reports
+            info = worker_info(self._consumer)
+            _send(io, lambda seq: Describe(seq, info))
+        self._had_long_runs = has_long_runs
+
+    def _usual_of(self, io: IoThread, name: str) -> Usual | None:
+        """Return a task's usual run time, or None if it could not be read yet."""
+        now = time.monotonic()
+        expires, usual = self._usual.get(name, (now, None))
+        if expires <= now and io.core.in_service and io.core.feature is not None:
+            try:
+                usual = read_usual(Tasks(partial(_call, io)), name)
+            except RaftMQError:
+                return usual
+            self._usual[name] = now + USUAL_KEPT * self._hung_after_s, usual
+        return usual
+
+    def _respond(self, asked: WorkerRequest) -> None:
+        request = next((each for each in self._running() if each.id == asked.task_id), None)
+        if request is None:
+            reply = WorkerReply(is_running=False)
+        else:
+            ran_s, in_process = self._ran_s(request), self._consumer.raftmq.runs_in_process
+            reply = msgspec.structs.replace(
+                self._carry_out(asked.verb, request),
+                task=sanitize_name(request.task.name),
+                ran_s=round(ran_s, 1),
+                pid=os.getpid() if in_process else request.worker_pid or 0,
+            )
+        if (io := self._io) is not None:
+            key, value = wire.REPLY_KEY + asked.id, msgspec.json.encode(reply)
+            _send(io, lambda seq: PutResult(seq, key, value, wire.KEPT_MS))
+
+    def _carry_out(self, verb: str, request: Any) -> WorkerReply:
+        pool = self._consumer.pool
+        if verb == wire.STACK:
+            return self._read_stack(request)
+        if verb not in (wire.CHECK, wire.TERMINATE):
+            return WorkerReply(error="it does not support this request; upgrade RaftMQ there")
+        is_unpatched = pool.is_green and self._spawn is None
+        if is_unpatched or getattr(pool.terminate_job, "__func__", None) is BasePool.terminate_job:
+            name = type(pool).__module__.rpartition(".")[2]
+            error = f"the {name} pool cannot terminate a task. {_RESTART} (process {os.getpid()})"
+            return WorkerReply(error=error)
+        if pool.is_green:
+            return self._kill_greenlet(request, dry_run=verb == wire.CHECK)
+        if verb == wire.CHECK:
+            return WorkerReply(note=f"sending its process SIGTERM, and SIGKILL after {STOP_S:g} s")
+        return self._kill_process(request)
+
+    def _read_stack(self, request: Any) -> WorkerReply:
+        memory, stack = shared_memory.current, None
+        if self._consumer.raftmq.runs_in_process:
+            stack = stack_in_worker(self._consumer.pool, request.id)
+        elif memory is not None and request.worker_pid:
+            stack = stack_in_pool_process(memory, request.worker_pid)
+        if request not in self._running():  # the stack may belong to the next task
+            return WorkerReply(is_running=False)
+        if stack is None:
+            return WorkerReply(
+                error=f"cannot read the stack in process {request.worker_pid}. The process is "
+                "suspended, or C code holds the GIL; try `py-spy dump` on the worker's machine"
+            )
+        return WorkerReply(frames=stack.frames(), omitted=stack.omitted, note=stack.note)
+
+    def _kill_process(self, request: Any) -> WorkerReply:
+        for signum in (signal.SIGTERM, getattr(signal, "SIGKILL", signal.SIGTERM)):
+            # `Request.terminate` is not thread-safe, so the main thread stores the final state
+            # when the pool reports the lost process.
+            request.killed_with = signum
+            with suppress(ProcessLookupError):
+                self._consumer.pool.terminate_job(request.worker_pid, signum)
+            if self._ends(request):
+                return WorkerReply(note=f"sending its process {signum.name}")
+        return WorkerReply(error="the task was revoked, but its process has not exited yet")
+
+    def _kill_greenlet(self, request: Any, *, dry_run: bool) -> WorkerReply:
+        blocked = f"a task is blocking its event loop, so no greenlet can be killed. {_RESTART}"
+        turns: SimpleQueue[None] = SimpleQueue()
+
+        def kill() -> None:
+            turns.put(None)
+            if not dry_run and request in self._running():
+                request.terminate(self._consumer.pool)
+
+        try:
+            self._spawn(kill)
+            turns.get(timeout=STOP_S)
+        except Empty:
+            return WorkerReply(error=f"{blocked} (process {os.getpid()})")
+        if not dry_run and not self._ends(request):
+            return WorkerReply(error="the task was revoked, but continues after `GreenletExit`")
+        return WorkerReply(note="killing its greenlet")
+
+    def _ends(self, request: Any) -> bool:
+        """Wait up to `STOP_S` for a run to end, and return whether it did."""
+        deadline = time.monotonic() + STOP_S
+        while request in self._running():
+            # The pool can take seconds to notice that a process has exited.
+            if request.killed_with is not None and _has_exited(request.worker_pid):
+                break
+            if time.monotonic() >= deadline:
+                return False
+            pause(0.02)
+        return True

@@ -1,0 +1,199 @@
+"""Tests of how operators find a hung task, read its stack and terminate it, with real workers."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import urllib.request
+
+import celery
+import pytest
+from celery.exceptions import TaskRevokedError
+from click.testing import CliRunner
+
+from broker.cli import cli
+from broker.client import Client, TaskFilter
+from broker.wire.running_tasks import FRAMES_MAX
+from tests.end_to_end.test_operator_input import audit_log, run
+from tests.end_to_end.test_task_pauses import error_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.hanging import TASK, HangingShop
+
+pytestmark = pytest.mark.slow
+
+LINES = {
+    "read_socket": "ours.recv(1)  # raftmq://shop:***@db/ <b>",
+    "take_lock": "lock.acquire()",
+    "sleep": "time.sleep(3600)",
+    "wait_for_child": "child.wait()",
+    "hold_gil": "ctypes.PyDLL(None).pause()",
+    "spin": "",
+}
+BLOCKING = ("read_socket", "take_lock", "sleep", "wait_for_child")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("hung"), nodes=1) as cluster:
+        cluster.wait_ready()
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def shop(cluster, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("shop")
+    with HangingShop(cluster.url, directory) as shop, shop.pool_worker("prefork"):
+        shop.run_normally("prefork")
+        yield shop
+
+
+def get(cluster, path):
+    with urllib.request.urlopen(cluster.nodes[0].http_url + path) as response:
+        return response.read().decode()
+
+
+def warnings(cluster):
+    found = json.loads(get(cluster, "/overview"))["findings"]
+    return " ".join(each["text"] for each in found if each["name"] == "RaftMQTaskHung")
+
+
+def wait_for_warning(cluster, id):
+    eventually(lambda: id in warnings(cluster), 30, "a warning about the task")
+
+
+def check_stack(cluster, id, how):
+    def frames():
+        found = json.loads(run(cluster, f"task stack {id} --json"))["frames"]
+        return found if len(found) > 1 and LINES[how] in found[1]["source"] else None
+
+    eventually(frames, 20, f"the task to reach the blocking line of {how}")
+    text = run(cluster, f"task stack {id}").splitlines()
+    assert text[1].endswith("in sync") and text[3].endswith(f"in {how}")
+
+
+def terminate(cluster, shop, id):
+    said = run(cluster, f"task terminate {id} --yes")
+    with pytest.raises(TaskRevokedError):
+        shop.app.AsyncResult(id).get(timeout=30)
+    states = lambda: [each.state for each in shop.client.tasks.runs(TaskFilter(task_id=id))]  # noqa: E731
+    eventually(lambda: states() == ["revoked"], 20, "one revoked run in the history")
+    return said
+
+
+def test_hung_task_is_reported_inspected_and_terminated(cluster, shop):
+    id = shop.hang("prefork", "read_socket")
+    prefetched = shop.send(TASK, queue="prefork")
+    wait_for_warning(cluster, id)
+    assert "more run" not in warnings(cluster)
+    assert f"{TASK} may be hung" in status_of(cluster.nodes[0])
+    assert f'raftmq_hung_tasks{{task="{TASK}",vhost="/"}} 1.0' in get(cluster, "/metrics")
+    assert "has not started it yet" in error_of(cluster, f"task stack {prefetched}")
+
+    assert "would terminate" in run(cluster, f"task terminate {id} --dry-run")
+    assert "terminate task" not in [each["did"] for each in audit_log(cluster)]
+    check_stack(cluster, id, "read_socket")
+    assert terminate(cluster, shop, id).startswith(f"terminated {TASK} on prefork@test")
+
+    shop.app.AsyncResult(prefetched).get(timeout=30)
+    eventually(lambda: not warnings(cluster), 20, "the warning to clear")
+    recorded = {each["did"] for each in audit_log(cluster) if each["what"].get("id") == id}
+    assert recorded == {"show task stack", "terminate task"}
+    assert "is not running" in error_of(cluster, f"task terminate {id} --yes")
+
+
+def status_of(node):
+    return CliRunner().invoke(cli, ["status", "--url", node.http_url]).output
+
+
+def test_solo_worker_responds_while_its_task_blocks_it(cluster, shop):
+    with shop.pool_worker("solo") as worker:
+        id = shop.hang("solo", "sleep")
+        wait_for_warning(cluster, id)
+        check_stack(cluster, id, "sleep")
+        assert "solo pool cannot terminate" in error_of(cluster, f"task terminate {id} --yes")
+        worker.kill()
+
+
+def test_worker_of_earlier_release_is_named_without_waiting(cluster):
+    with Client(cluster.url) as earlier:
+        earlier.describe({"worker": "old@host", "tasks": [["7", TASK, 0]], "hung": "?"})
+        assert "old@host does not accept this request" in error_of(cluster, "task stack 7")
+        assert "old@host" not in warnings(cluster)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pool", ["prefork", "spawn"])
+def test_pool_processes_show_every_kind_of_hang(cluster, shop, pool):
+    """Each task after the first runs in a process that replaces a terminated one."""
+    if pool == "spawn" and celery.VERSION[:2] < (5, 7):
+        pytest.skip("Celery can spawn pool processes only since 5.7")
+    with shop.pool_worker("spawn" if pool == "spawn" else "processes", task_acks_late=True):
+        for how in LINES:
+            id = shop.hang("spawn" if pool == "spawn" else "processes", how)
+            check_stack(cluster, id, how)
+            assert "SIGKILL" in terminate(cluster, shop, id) or how != "hold_gil"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pool", ["threads", "gevent", "eventlet"])
+def test_concurrent_tasks_show_their_own_stacks(cluster, shop, pool):
+    with shop.pool_worker(pool, concurrency=5, task_acks_late=True) as worker:
+        ids = {how: shop.hang(pool, how) for how in BLOCKING}
+        for how, id in ids.items():
+            check_stack(cluster, id, how)
+        if pool != "threads":
+            assert "greenlet" in terminate(cluster, shop, ids["read_socket"])
+        spinning = shop.hang(pool, "spin")
+        check_stack(cluster, spinning, "spin")
+        check_stack(cluster, ids["sleep"], "sleep")
+        count = 4 if pool == "threads" else 3
+        eventually(lambda: f"{count} more runs" in warnings(cluster), 30, "all runs to be hung")
+        why = "cannot terminate" if pool == "threads" else "blocking its event loop"
+        assert why in error_of(cluster, f"task terminate {spinning} --yes")
+        run(cluster, f"task revoke {spinning} {' '.join(ids.values())} --yes")  # as advised
+        worker.kill()
+    with shop.pool_worker(pool), pytest.raises(TaskRevokedError):
+        shop.app.AsyncResult(spinning).get(timeout=60)
+    eventually(lambda: not warnings(cluster), 30, "the warning to clear")
+
+
+@pytest.mark.long
+def test_deep_stack_is_shortened_in_the_middle(cluster, shop):
+    id = shop.hang("prefork", "recurse")
+    stack = json.loads(run(cluster, f"task stack {id} --json"))
+    names = [each["function"] for each in stack["frames"]]
+    assert (names[0], names[-1], len(names)) == ("sync", "sleep", FRAMES_MAX)
+    assert stack["omitted"] == 203 - FRAMES_MAX
+    terminate(cluster, shop, id)
+
+
+@pytest.mark.long
+def test_task_that_blocks_warm_shutdown_is_terminated(cluster, shop):
+    with shop.pool_worker("processes", task_acks_late=True) as worker:
+        id = shop.hang("processes", "sleep")
+        os.kill(worker.process.pid, signal.SIGSTOP)
+        error = error_of(cluster, f"task stack {id}")
+        os.kill(worker.process.pid, signal.SIGCONT)
+        assert "did not respond" in error or "is disconnected" in error
+        worker.kill()
+    eventually(lambda: not warnings(cluster), 30, "the worker's session to end")
+    with shop.pool_worker("processes", concurrency=2, task_acks_late=True) as worker:
+        wait_for_warning(cluster, id)
+        worker.process.terminate()
+        eventually(lambda: "Warm shutdown" in worker.log(), 20, "the shutdown to begin")
+        check_stack(cluster, id, "sleep")
+        terminate(cluster, shop, id)
+        worker.process.wait(30)
+
+
+@pytest.mark.long
+def test_status_of_every_node_reports_hung_task(tmp_path):
+    with Cluster(tmp_path, nodes=3) as cluster:
+        cluster.wait_ready()
+        with HangingShop(cluster.url, tmp_path) as shop, shop.pool_worker("prefork"):
+            shop.run_normally("prefork")
+            id = shop.hang("prefork", "sleep")
+            for node in cluster.nodes:
+                eventually(lambda node=node: id in status_of(node), 30, "a warning")
+            terminate(cluster, shop, id)

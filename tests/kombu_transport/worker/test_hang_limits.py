@@ -1,0 +1,39 @@
+"""Tests of how long a run may take before it is reported as hung."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.wire.task_counts import TaskCounts
+from broker.wire.task_ends import UNKNOWN, EndState, build_run_record
+from kombu_transport.worker.hang_limits import Usual, usual_of
+
+
+@pytest.mark.parametrize(
+    ("succeeded", "p95_s", "limit_s"),
+    [
+        (20, 0.01, 60),
+        (20, 30.0, 600),
+        (19, 0.01, 600),
+        (5, 0.01, 600),
+        (4, 0.01, 6 * 3600),
+        (0, None, 6 * 3600),
+        (1, 7200.0, 40 * 3600),
+    ],
+)
+def test_limit_is_higher_for_task_with_few_successful_runs(succeeded, p95_s, limit_s):
+    assert Usual(succeeded, p95_s).limit_s(60) == limit_s
+
+
+def test_usual_run_time_ignores_terminated_and_unstarted_runs():
+    counts = TaskCounts()
+    for times, state, ran_us in (
+        (18, EndState.SUCCESS, 1_000),
+        (2, EndState.SUCCESS, 1_000_000),
+        (5, EndState.REVOKED, 600_000_000),
+        (50, EndState.REVOKED, UNKNOWN),
+    ):
+        for _ in range(times):
+            counts.count(build_run_record({"id": "1", "task": "t"}, state, 1, "w", ran_us), 1)
+    assert usual_of(counts) == (20, pytest.approx(1, rel=0.125))
+    assert usual_of(TaskCounts()) == (0, None)
