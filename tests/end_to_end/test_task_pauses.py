@@ -136,13 +136,20 @@ def test_discard_removes_only_set_aside_calls_of_one_task(cluster, shop):
     assert done(cluster.nodes[0], "POST", "/tasks/discard", body)["calls"] == 1
     assert waiting(cluster) == before
 
+    deleted = audited_deletions(cluster)
     answer = json.loads(run(cluster, "task discard new --yes --json"))
     assert answer == {"task": "shop.new", "calls": 2, "remaining": 0, "dry_run": False}
-    eventually(lambda: audit_log(cluster)[0]["did"] == "delete messages", 20, "the audit record")
+    eventually(lambda: audited_deletions(cluster) == deleted + 2, 20, "the audit record")
     done(cluster.nodes[0], "POST", "/tasks/discard", {"name": "confirm"})
     assert waiting(cluster) == {(CONFIRM, "paused"): 0, **others}
     assert {each.task_id for each in shop.client.browse("celery", "scheduled").messages} == kept
     wait_until_revoked(shop, discarded)
+
+
+def audited_deletions(cluster):
+    """Return the number of deleted messages. The audit log merges repeated deletions."""
+    records = [each for each in audit_log(cluster) if each["did"] == "delete messages"]
+    return sum(each["what"]["ids"] for each in records)
 
 
 def wait_until_revoked(shop, ids):

@@ -13,6 +13,7 @@ from broker.queues.keys.rate_slots import RateSlots
 from broker.queues.keys.routes import KeyPlanner
 from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.queue import Queue
+from broker.queues.queue_base import QueueBase
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import KEY_TESTS, KEYS
 from tests.mutants.mutant import mutant
@@ -127,7 +128,7 @@ def ending_waits_for_the_limits(patch: pytest.MonkeyPatch) -> None:
 @mutant(KEY_TESTS)
 def late_start_counts_for_the_next_delivery(patch: pytest.MonkeyPatch) -> None:
     """A duplicate start report opens the rate window for a redelivery that has not started."""
-    edit(patch, KeyCommands, "_queue_of", "== command.token", "> 0")
+    edit(patch, QueueBase, "holder_of", "== token", "> 0")
 
 
 @mutant(KEY_TESTS)
