@@ -15,11 +15,12 @@ from typing import Any
 
 def green_library() -> str:
     """Return the library that has monkey-patched threading: "gevent", "eventlet" or ""."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
+    # A module lacks its function while another thread is still importing it.
+    by_gevent = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
+    if by_gevent is not None and by_gevent("threading"):
         return "gevent"
-    patcher = sys.modules.get("eventlet.patcher")
-    if patcher is not None and patcher.is_monkey_patched("thread"):
+    by_eventlet = getattr(sys.modules.get("eventlet.patcher"), "is_monkey_patched", None)
+    if by_eventlet is not None and by_eventlet("thread"):
         return "eventlet"
     return ""
 

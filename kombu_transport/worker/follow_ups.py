@@ -12,6 +12,7 @@ kind of message:
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, TypeVar
@@ -21,6 +22,7 @@ from kombu.exceptions import OperationalError
 
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries, temporary_errors
 from kombu_transport.publishing.stream import BLOCK
+from kombu_transport.worker.cancellation import is_cancelled
 
 T = TypeVar("T")
 
@@ -60,6 +62,7 @@ def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., 
     def send(self: Any, *args: Any, **options: Any) -> Any:
         if self.request.called_directly or self.request.is_eager:
             return method(self, *args, **options)
+        _reraise_termination()
         try:
             return send_follow_up(self.app, method, self, *args, **options)
         except (Reject, OperationalError) as error:
@@ -70,6 +73,17 @@ def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., 
             raise
 
     return send
+
+
+def _reraise_termination() -> None:
+    """Stop a terminated task that has caught its pool's exception, for example in a bare `except`.
+
+    Its retry would be a new message, to which the revocation does not apply.
+    """
+    error = sys.exc_info()[1]
+    is_exit = type(error).__name__ in ("SystemExit", "GreenletExit")  # greenlet is optional
+    if error is not None and is_exit and is_cancelled():
+        raise error
 
 
 def send_follow_up(app: Any, publish: Callable[..., T], *args: Any, **options: Any) -> T:

@@ -18,6 +18,9 @@ FLOORS_S: Final = ((RUNS_ENOUGH, 0.0), (5, 600.0), (0, 6 * 3600.0))
 
 A few runs predict little, and a task that has only failed has never done its real work.
 """
+KEPT: Final = 30
+KEPT_IF_NORMAL: Final = 360
+"""Times for which a usual run time is cached, as multiples of `hung_task_after`."""
 _COMPLETED: Final = (EndState.SUCCESS, EndState.FAILURE, EndState.RETRY, EndState.IGNORED)
 
 
@@ -31,6 +34,15 @@ class Usual(NamedTuple):
         """Return the run time from which the task counts as hung, which is at least `least_s`."""
         floor_s = next(floor_s for runs, floor_s in FLOORS_S if self.succeeded >= runs)
         return max(least_s, floor_s, FACTOR * (self.p95_s or 0.0))
+
+    def kept_s(self, ran_s: float, least_s: float) -> float:
+        """Return how long this value may be used to judge a run that has lasted `ran_s`.
+
+        A read transfers the statistics of all tasks, which can be megabytes for every worker. It is
+        therefore repeated early only for a warning, or while the task has too few runs.
+        """
+        is_normal = self.succeeded >= RUNS_ENOUGH and ran_s < self.limit_s(least_s)
+        return (KEPT_IF_NORMAL if is_normal else KEPT) * least_s
 
 
 def usual_of(counts: TaskCounts) -> Usual:

@@ -18,7 +18,7 @@ import signal
 import struct
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -143,7 +143,21 @@ def serve_stacks(memory: WorkerMemory) -> None:
         with suppress(OSError, AttributeError):  # only Linux has `memfd_create`
             dump = os.memfd_create("raftmq-stack")
             faulthandler.register(_SIGNAL, dump, all_threads=True)
-    start_thread(partial(_poll, memory.stacks, thread_ids()[0], dump), "raftmq-stack")
+    with _signals_blocked():  # otherwise the thread would receive the signals that a task blocks
+        start_thread(partial(_poll, memory.stacks, thread_ids()[0], dump), "raftmq-stack")
+
+
+@contextmanager
+def _signals_blocked() -> Iterator[None]:
+    """Block all signals except `_SIGNAL`. A thread that starts meanwhile keeps them blocked."""
+    if sys.platform == "win32":
+        yield
+        return
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {_SIGNAL})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def _poll(area: memoryview, task_thread: int, dump: int) -> None:

@@ -38,6 +38,7 @@ from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import HungRun, WorkerReply, WorkerRequest
 from broker.wire.task_ends import sanitize_name
 from kombu_transport.worker import shared_memory
+from kombu_transport.worker.cancellation import mark_revoked
 from kombu_transport.worker.hang_limits import Usual, read_usual
 from kombu_transport.worker.report import (
     INTERVAL_S,
@@ -49,8 +50,6 @@ from kombu_transport.worker.stacks import pause, stack_in_pool_process, stack_in
 
 logger = logging.getLogger(__name__)
 
-USUAL_KEPT: Final = 30
-"""Time for which a task's usual run time is cached, as a multiple of `hung_task_after`."""
 QUERY_S: Final = 3.0
 STOP_S: Final = 3.0
 """Time that a task gets to end after each attempt to terminate it."""
@@ -110,7 +109,8 @@ class TaskMonitor:
         self._seen: deque[str] = deque(maxlen=REQUESTS_MAX)
         self._started: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
         self._checked_at = time.monotonic()
-        self._usual: dict[str, tuple[float, Usual]] = {}  #: by task name, with its expiry time
+        self._usual: dict[str, tuple[float, Usual]] = {}  #: by task name, with the time of reading
+        self._retry_at = 0.0  #: no statistics are read before this time, because a read failed
         self._hung: list[HungRun] = []
         self._had_long_runs = False
         self._spawn: Any = None  #: starts a greenlet in the worker's main thread
@@ -188,7 +188,7 @@ class TaskMonitor:
         hung = []
         for ran_s, request in sorted(runs, key=lambda each: -each[0]):
             if 0 < self._hung_after_s <= ran_s:
-                usual = self._usual_of(io, request.task.name)
+                usual = self._usual_of(io, request.task.name, ran_s)
                 if usual is not None and ran_s >= usual.limit_s(self._hung_after_s):
                     name = sanitize_name(request.task.name)
                     hung.append(HungRun(request.id, name, int(ran_s), usual.p95_s))
@@ -199,16 +199,19 @@ class TaskMonitor:
             _send(io, lambda seq: Describe(seq, info))
         self._had_long_runs = has_long_runs
 
-    def _usual_of(self, io: IoThread, name: str) -> Usual | None:
+    def _usual_of(self, io: IoThread, name: str, ran_s: float) -> Usual | None:
         """Return a task's usual run time, or None if it could not be read yet."""
         now = time.monotonic()
-        expires, usual = self._usual.get(name, (now, None))
-        if expires <= now and io.core.in_service and io.core.feature is not None:
+        read_at, usual = self._usual.get(name, (now, None))
+        if usual is not None and now - read_at < usual.kept_s(ran_s, self._hung_after_s):
+            return usual
+        if self._retry_at <= now and io.core.in_service and io.core.feature is not None:
             try:
                 usual = read_usual(Tasks(partial(_call, io)), name)
-            except RaftMQError:
+            except RaftMQError:  # repeating it for every run would add to a node's overload
+                self._retry_at = time.monotonic() + self._hung_after_s
                 return usual
-            self._usual[name] = now + USUAL_KEPT * self._hung_after_s, usual
+            self._usual[name] = now, usual
         return usual
 
     def _respond(self, asked: WorkerRequest) -> None:
@@ -238,6 +241,8 @@ class TaskMonitor:
             name = type(pool).__module__.rpartition(".")[2]
             error = f"the {name} pool cannot terminate a task. {_RESTART} (process {os.getpid()})"
             return WorkerReply(error=error)
+        if verb == wire.TERMINATE:
+            mark_revoked(request.id)  # the broker's notification may arrive later
         if pool.is_green:
             return self._kill_greenlet(request, dry_run=verb == wire.CHECK)
         if verb == wire.CHECK:

@@ -29,6 +29,7 @@ LINES = {
     "wait_for_child": "child.wait()",
     "hold_gil": "ctypes.PyDLL(None).pause()",
     "spin": "",
+    "retry_after_anything": "sleep()",
 }
 BLOCKING = ("read_socket", "take_lock", "sleep", "wait_for_child")
 
@@ -72,12 +73,15 @@ def check_stack(cluster, id, how):
     assert text[1].endswith("in sync") and text[3].endswith(f"in {how}")
 
 
+def states_of(shop, id):
+    return [each.state for each in shop.client.tasks.runs(TaskFilter(task_id=id))]
+
+
 def terminate(cluster, shop, id):
     said = run(cluster, f"task terminate {id} --yes")
     with pytest.raises(TaskRevokedError):
         shop.app.AsyncResult(id).get(timeout=30)
-    states = lambda: [each.state for each in shop.client.tasks.runs(TaskFilter(task_id=id))]  # noqa: E731
-    eventually(lambda: states() == ["revoked"], 20, "one revoked run in the history")
+    eventually(lambda: states_of(shop, id) == ["revoked"], 20, "one revoked run in the history")
     return said
 
 
@@ -106,6 +110,7 @@ def status_of(node):
     return CliRunner().invoke(cli, ["status", "--url", node.http_url]).output
 
 
+@pytest.mark.long
 def test_solo_worker_responds_while_its_task_blocks_it(cluster, shop):
     with shop.pool_worker("solo") as worker:
         id = shop.hang("solo", "sleep")
@@ -156,6 +161,30 @@ def test_concurrent_tasks_show_their_own_stacks(cluster, shop, pool):
     with shop.pool_worker(pool), pytest.raises(TaskRevokedError):
         shop.app.AsyncResult(spinning).get(timeout=60)
     eventually(lambda: not warnings(cluster), 30, "the warning to clear")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("acks_late", [False, True])
+@pytest.mark.parametrize("pool", ["processes", "gevent"])
+def test_terminated_task_cannot_retry_itself(cluster, shop, pool, acks_late):
+    with shop.pool_worker(pool, task_acks_late=acks_late) as worker:
+        try:
+            id = shop.hang(pool, "retry_after_anything")
+            check_stack(cluster, id, "retry_after_anything")
+            terminate(cluster, shop, id)
+            shop.app.AsyncResult(shop.send(TASK, queue=pool)).get(timeout=30)
+            assert not shop.client.find_tasks([id])[id]
+        except BaseException:
+            worker.kill()  # the retry would block a warm shutdown
+            raise
+
+
+@pytest.mark.long
+def test_stack_thread_does_not_receive_signals_of_task(shop, tmp_path):
+    with shop.pool_worker("processes", task_ignore_result=True):
+        id = shop.send(TASK, "wait_for_signal", str(tmp_path / "started"), queue="processes")
+        eventually(lambda: states_of(shop, id), 30, "the run to end")
+        assert states_of(shop, id) == ["success"]
 
 
 @pytest.mark.long

@@ -54,6 +54,20 @@ def hold_gil() -> None:
     ctypes.PyDLL(None).pause()
 
 
+def retry_after_anything() -> None:
+    try:
+        sleep()
+    except BaseException as error:  # like a bare `except`
+        raise sync.retry(exc=error, countdown=0) from error
+
+
+def wait_for_signal() -> None:
+    """Return normally, unless another thread of the process receives the signal."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGALRM})
+    os.kill(os.getpid(), signal.SIGALRM)
+    signal.sigwait({signal.SIGALRM})
+
+
 def recurse(depth: int = 200) -> None:
     return recurse(depth - 1) if depth else sleep()
 

@@ -25,6 +25,14 @@ def test_limit_is_higher_for_task_with_few_successful_runs(succeeded, p95_s, lim
     assert Usual(succeeded, p95_s).limit_s(60) == limit_s
 
 
+@pytest.mark.parametrize(
+    ("succeeded", "ran_s", "kept_s"),
+    [(20, 599, 6 * 3600), (20, 600, 1800), (19, 599, 1800)],
+)
+def test_statistics_are_reread_rarely_for_normal_run_of_frequent_task(succeeded, ran_s, kept_s):
+    assert Usual(succeeded, 30.0).kept_s(ran_s, 60) == kept_s
+
+
 def test_usual_run_time_ignores_terminated_and_unstarted_runs():
     counts = TaskCounts()
     for times, state, ran_us in (
