@@ -20,7 +20,7 @@ from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
 from kombu_transport.worker.dead_letters import retries_on_worker_lost
 from kombu_transport.worker.finalization import Action, Finalization, exception_info
-from kombu_transport.worker.records import record_run
+from kombu_transport.worker.records import outcome_of_result, record_run
 from kombu_transport.worker.report import reports_run
 from kombu_transport.worker.workflows import counts_parts_once, is_readable
 
@@ -72,7 +72,7 @@ def check_own_result(job: Finalization) -> Action:
         meta = own_result(request)  # the retry may have finished in the meantime
     if meta is not None and meta["status"] in states.READY_STATES:
         logger.info("Task %s[%s] already finished as %s", request.name, request.id, meta["status"])
-        outcome = EndState[meta["status"]]
+        outcome = outcome_of_result(meta)
         if not message.delivery.end:
             record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
         count_in_chord(request, meta)

@@ -66,6 +66,12 @@ def record_failure(request: Any, info: Any) -> EndState:
     return state
 
 
+def outcome_of_result(meta: dict[str, Any]) -> EndState:
+    """Return the outcome of a run for which only the final state in the result backend is known."""
+    is_lost = isinstance(meta["result"], WorkerLostError)  # its pool process died
+    return EndState.LOST if is_lost else EndState[meta["status"]]
+
+
 def record_run(
     request: Any,
     state: EndState,

@@ -39,7 +39,12 @@ from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.pending_results import when_stored
-from kombu_transport.worker.records import record_failure, record_run, unwrap_error
+from kombu_transport.worker.records import (
+    outcome_of_result,
+    record_failure,
+    record_run,
+    unwrap_error,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -258,7 +263,7 @@ class TrackedRequest(Request):
             return
         if meta is not None and meta["status"] in states.READY_STATES:
             error = "" if meta["status"] == states.SUCCESS else meta["result"]
-            record_run(self, EndState[meta["status"]], error=error)
+            record_run(self, outcome_of_result(meta), error=error)
 
     def reject(self, requeue: bool = False) -> None:
         lifecycle, message = self.lifecycle, self.message

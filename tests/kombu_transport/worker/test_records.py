@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from billiard.exceptions import WorkerLostError
 from celery import Celery
 from celery.worker.request import Request
 
@@ -14,7 +15,7 @@ from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import decode_content
 from broker.wire.task_ends import EndState
 from kombu_transport import task_state
-from kombu_transport.worker.records import record_run
+from kombu_transport.worker.records import outcome_of_result, record_run
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed, python_path
@@ -157,3 +158,18 @@ def test_run_is_counted_even_if_full_record_cannot_be_built(app: Celery, client:
         record_run(request, EndState.SUCCESS)
         got[0].ack()
     assert ended(client, queue, 1)[sent.id][0].state == "success"
+
+
+@pytest.mark.parametrize(
+    ("state", "result", "outcome"),
+    [
+        ("SUCCESS", 1, EndState.SUCCESS),
+        ("FAILURE", KeyError("a"), EndState.FAILURE),
+        ("FAILURE", WorkerLostError("signal 9"), EndState.LOST),
+    ],
+)
+def test_outcome_is_derived_from_result_if_record_was_lost(app, single, state, result, outcome):
+    with Celery(backend=single.url, set_as_current=False) as reader:
+        reader.backend.store_result(outcome.name, result, state)
+        meta = reader.backend.get_task_meta(outcome.name, cache=False)
+    assert outcome_of_result(meta) is outcome
