@@ -11,7 +11,6 @@ import msgspec
 
 from broker.findings.rules import UNCONSUMED_S, WARNING, CheckInput, CheckResults, rule
 from broker.findings.text import is_or_are
-from broker.wire.access import NODE
 from broker.wire.set_aside import (
     ARGUMENTS,
     PAUSED,
@@ -69,7 +68,7 @@ def waiting_tasks(queues: Iterable[QueueStatus], pauses: Iterable[PausedTask]) -
                 fails_ms=min(deadlines, default=None),
                 rate=str(record.rate or "") if record else "",
                 since_ms=record.since_ms if record else None,
-                by=record.by if record and record.by != NODE else "",
+                by=record.by if record else "",
             )
         )
     return sorted(found, key=lambda each: -each.count)

@@ -10,10 +10,9 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, Final
 
-import msgspec
-
 from broker.cluster.cluster import Cluster
 from broker.metadata.routing import Target
+from broker.queues.task_headers import task_headers
 from broker.wire.features import Feature
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import EXEMPT, KEY_LOGGED
@@ -25,19 +24,6 @@ MAINTENANCE_TASKS: Final = frozenset(
 
 A chord may send `celery.chord_unlock` every second while it polls for its results.
 """
-
-
-class _TaskHeaders(msgspec.Struct):
-    task: str
-    eta: Any = None
-
-
-class _TaskContent(msgspec.Struct, array_like=True):
-    properties: msgspec.Raw
-    headers: _TaskHeaders
-
-
-_decoder = msgspec.msgpack.Decoder(_TaskContent)
 
 
 class LimitedTaskAdjuster:
@@ -58,7 +44,7 @@ class LimitedTaskAdjuster:
         # Hot path: without limits and fairness keys, the headers are not decoded. A fairness key
         # can have a hold or limits of its own, which only the queue's shard tracks.
         limits = self._limits_of(targets) if self._topology.has_limits else ()
-        headers = _task_headers(payload) if limits or KEY_LOGGED in options else None
+        headers = task_headers(payload) if limits or KEY_LOGGED in options else None
         if headers is None:
             return options
         if headers.task in MAINTENANCE_TASKS and self._cluster.use_feature(Feature.EXEMPT_TASKS):
@@ -80,14 +66,6 @@ class LimitedTaskAdjuster:
             ):
                 found.append(limits)
         return found
-
-
-def _task_headers(payload: bytes) -> _TaskHeaders | None:
-    """Decode a Celery task's headers. Return None if the payload is not a task."""
-    try:
-        return _decoder.decode(payload).headers
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return None
 
 
 def hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:

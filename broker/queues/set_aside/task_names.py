@@ -3,27 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, Final
+from typing import Final
 
-import msgspec
-
+from broker.queues.task_headers import task_headers
 from broker.wire.task_ends import DJANGO_RUNNER
 
 SEARCHED_BYTES_MAX: Final = 8192
 """Searching a payload for each name is faster than decoding it, up to this many bytes in total."""
-
-
-class _Headers(msgspec.Struct):
-    task: str
-    shadow: Any = None
-
-
-class _Content(msgspec.Struct, array_like=True):
-    properties: msgspec.Raw
-    headers: _Headers
-
-
-_decoder = msgspec.msgpack.Decoder(_Content)
 
 
 def find_task_name(payload: bytes, names: Collection[str]) -> str:
@@ -34,9 +20,7 @@ def find_task_name(payload: bytes, names: Collection[str]) -> str:
                 break
         else:
             return ""
-    try:
-        headers = _decoder.decode(payload).headers
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    if (headers := task_headers(payload)) is None:
         return ""
     is_django_task = headers.task == DJANGO_RUNNER and isinstance(headers.shadow, str)
     name = str(headers.shadow) if is_django_task else headers.task

@@ -1,0 +1,29 @@
+"""Decodes the few Celery headers that a node reads outside the state machine."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+
+class TaskHeaders(msgspec.Struct):
+    task: str
+    eta: Any = None
+    shadow: Any = None
+
+
+class _TaskContent(msgspec.Struct, array_like=True):
+    properties: msgspec.Raw
+    headers: TaskHeaders
+
+
+_decoder = msgspec.msgpack.Decoder(_TaskContent)
+
+
+def task_headers(payload: bytes) -> TaskHeaders | None:
+    """Decode a Celery task's headers. Return None if the payload is not a task."""
+    try:
+        return _decoder.decode(payload).headers
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
