@@ -130,6 +130,12 @@ class RawNode:
         return self._raft.log.stable
 
     @property
+    def durable_commit(self) -> int:
+        """Index of the last committed entry that is durable, or 0 while a snapshot is pending."""
+        log = self._raft.log
+        return min(log.committed, log.stable) if log.snapshot is None else 0
+
+    @property
     def is_term_durable(self) -> bool:
         """Whether the current term has been persisted. No vote is sent before that."""
         return self._raft.durable_term == self._raft.term

@@ -53,6 +53,7 @@ from broker.server.net.http_port import HttpPort
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.transport import Transport
 from broker.server.network_disk import remote_file_system
+from broker.server.offline_replay import save_commit_indexes, save_initial_limits
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.resident_memory import ResidentMemory
@@ -219,8 +220,19 @@ class Node:
             self._transport.close()
             if not self._thread.close(LAST_WRITE_S):
                 self._exit_during_write()
+            self._save_commit_indexes()
             self._store.close()
             self._audit.close()
+
+    def _save_commit_indexes(self) -> None:
+        """After a graceful shutdown, store the commit indexes for offline commands."""
+        done = self._exit
+        is_graceful = (
+            done is not None and done.done() and not done.cancelled() and not done.result()
+        )
+        if is_graceful and self._store.is_writable:
+            with contextlib.suppress(StoreError):  # a restart does not need them
+                save_commit_indexes(self._store, self.engine.shards.values())
 
     def _exit_during_write(self) -> NoReturn:
         """Exit without closing the store, which an unfinished write is still using."""
@@ -639,6 +651,7 @@ def _open_store(config: Config, charter: ClusterIdentity) -> LmdbStore:
         charter.check(config)
         if store.read_meta(NAME) is None:
             store.write_meta(NAME, encode_identity(charter))
+        save_initial_limits(store, config)
     except BaseException:
         store.close()
         raise

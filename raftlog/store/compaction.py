@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import os
 import shutil
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,11 +36,13 @@ from raftlog.store.environment import (
 from raftlog.store.journal import JOURNAL_FILE
 from raftlog.store.offline_journal import make_journal_of_copy, merge_directory_journal
 from raftlog.store.permissions import DIRECTORY_MODE, restrict_permissions
-from raftlog.store.records import Records
+from raftlog.store.records import DATABASES, Records, Txn
 from raftlog.store.verify import Report, verify_locked
 from raftlog.store_errors import CORRUPTION_HINT, StoreCorrupt, StoreFailed
 
 COPY_DIRECTORY = "compacted"
+COPY_BATCH_KEYS = 4096
+"""Keys per transaction of a copy by record. A value is at most one page long."""
 
 
 class Sizes(NamedTuple):
@@ -48,10 +52,12 @@ class Sizes(NamedTuple):
     after: int
 
 
-def compact_directory(path: Path) -> Sizes:
+def compact_directory(path: Path, *, by_record: bool = False) -> Sizes:
     """Replace a stopped node's LMDB file with a copy that has no free pages.
 
-    The data is unchanged if an exception is raised.
+    The data is unchanged if an exception is raised. With `by_record`, the copy is built from the
+    records instead of the pages. That is slower, but LMDB reuses page buffers without clearing
+    them, so the unused end of a page can contain parts of deleted records.
 
     Raises:
         StoreLocked: Another process is using the directory.
@@ -63,14 +69,14 @@ def compact_directory(path: Path) -> Sizes:
     lock = lock_existing_directory(path)
     copy = path / COPY_DIRECTORY
     try:
-        report = _verify_intact(path)
+        report = verify_intact(path)
         merge_directory_journal(path)  # transaction IDs restart at 1 in the copy
         before = (path / DATA_FILE).stat().st_size
         shutil.rmtree(copy, ignore_errors=True)
         copy.mkdir(DIRECTORY_MODE)
-        _copy(path, copy)
+        _copy(path, copy, by_record=by_record)
         make_journal_of_copy(path, copy)
-        if _verify_intact(copy) != report:
+        if verify_intact(copy) != report:
             raise StoreFailed(
                 f"the compacted copy of {path} is incomplete, so it was deleted and the original "
                 "was kept"
@@ -93,7 +99,7 @@ def compact_directory(path: Path) -> Sizes:
         os.close(lock)
 
 
-def _verify_intact(path: Path) -> Report:
+def verify_intact(path: Path) -> Report:
     """Verify a directory and return the report. Raise `StoreCorrupt` on any corruption."""
     report = verify_locked(path)
     if report.damages:
@@ -104,7 +110,7 @@ def _verify_intact(path: Path) -> Report:
     return report
 
 
-def _copy(path: Path, copy: Path) -> None:
+def _copy(path: Path, copy: Path, *, by_record: bool) -> None:
     with open_readonly(path) as env:
         records = Records(path)
         records.open_existing(env)
@@ -116,7 +122,10 @@ def _copy(path: Path, copy: Path) -> None:
                 f"compacting {path} needs about {needed} bytes of disk space, but only "
                 f"{free_bytes(path)} are free: free some space first"
             )
-        env.copy(str(copy), compact=True)
+        if by_record:
+            _copy_records(env, records, copy, 2 * needed + OFFLINE_SPARE_BYTES)
+        else:
+            env.copy(str(copy), compact=True)
     size = (copy / DATA_FILE).stat().st_size
     with open_environment(copy, size + OFFLINE_SPARE_BYTES) as env:
         # Transaction IDs restart at 1 in the copy, and each meta page must refer to a root page
@@ -124,6 +133,22 @@ def _copy(path: Path, copy: Path) -> None:
         for _ in range(2):
             commit(env, lambda txn: None)
     check_file_meta_pages(copy / DATA_FILE)
+
+
+def _copy_records(source: lmdb.Environment, records: Records, copy: Path, map_bytes: int) -> None:
+    """Append all records to a new LMDB file, in transactions of `COPY_BATCH_KEYS` keys."""
+    copied = Records(copy)
+    with open_environment(copy, map_bytes) as env, source.begin() as reading:
+        commit(env, partial(copied.create, env))
+        for name in DATABASES:
+            items = iter(reading.cursor(db=getattr(records, name)))
+            while batch := list(islice(items, COPY_BATCH_KEYS)):
+                commit(env, partial(_append, getattr(copied, name), batch))
+
+
+def _append(db: lmdb._Database, items: list[tuple[bytes, bytes]], txn: Txn) -> None:
+    with txn.cursor(db=db) as cursor:
+        cursor.putmulti(items, append=True)
 
 
 def _sync_file(path: Path) -> None:

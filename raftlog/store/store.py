@@ -209,7 +209,7 @@ class LmdbStore:
         No `PendingWrite.sync` call may be in progress.
         """
         if self._lock is not None:
-            if self._failure is None and not self._is_writing:
+            if self.is_writable:
                 with suppress(StoreFailed):  # the data is already durable in the journal
                     self.merge_journal()
             self.journal.close()
@@ -235,6 +235,11 @@ class LmdbStore:
         """16 random bytes generated when the directory was created."""
         assert self._disk_id is not None
         return self._disk_id
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether no write has failed and none is in progress."""
+        return self._failure is None and not self._is_writing
 
     @property
     def groups(self) -> list[int]:

@@ -12,4 +12,5 @@ needed in memory. Blocks are stored like message bodies, so snapshots, backups a
     index.py      the index from key to block, which each node derives from the blocks
     sealing.py    construction of the next block on the leader
     archiver.py   integration with a shard's commands and queries
+    erasure.py    offline removal of dead values from the blocks
 """
