@@ -26,6 +26,9 @@ from broker.wire.access import *
 from broker.wire.base import *
 from broker.wire.cache import *
 from broker.wire.commands import AnyAnswer as AnyAnswer
+from broker.wire.erasure import EraseRuns as EraseRuns
+from broker.wire.erasure import ErasureOperation
+from broker.wire.erasure import FindErasable as FindErasable
 from broker.wire.keys import *
 from broker.wire.locks import *
 from broker.wire.metadata import *
@@ -71,7 +74,8 @@ class ProtocolError(ValueError):
     """The data is not a valid frame in this protocol version."""
 
 
-_OnQueues: TypeAlias = QueueOperation | KeyOperation | SetAsideOperation | TaskOperation
+_OnTasks: TypeAlias = TaskOperation | ErasureOperation
+_OnQueues: TypeAlias = QueueOperation | KeyOperation | SetAsideOperation | _OnTasks
 ServiceOperation: TypeAlias = _OnQueues | ResultOperation | LocksOperation | CacheOperation
 AnyOperation: TypeAlias = MetadataOperation | AccessOperation | WebhookOperation | ServiceOperation
 

@@ -83,6 +83,7 @@ class ActionDefinition(msgspec.Struct, kw_only=True):
     record: ClassVar[str] = ""
     recorded: ClassVar[Mapping[str, Any]] = {}  #: extra values for the audit record
     unrecorded: ClassVar[tuple[str, ...]] = ()  #: request fields that the audit record omits
+    masked: ClassVar[tuple[str, ...]] = ()  #: request fields that are recorded without their value
     counted: ClassVar[tuple[str, ...]] = ()  #: result fields that the audit log sums
     #: applications do this routinely, so it is left out of the audit log
     is_routine: ClassVar[bool] = False

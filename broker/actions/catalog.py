@@ -21,6 +21,7 @@ from broker.actions import (
 from broker.actions.action import Action, ActionDefinition
 from broker.actions.tasks import (
     deploys,
+    erase,
     history,
     list_schedules,
     pauses,
@@ -44,6 +45,7 @@ CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
     *pauses.ACTIONS,
     *history.ACTIONS,
     *retry_many.ACTIONS,
+    *erase.ACTIONS,
     *deploys.ACTIONS,
     *workers.ACTIONS,
     *show_timeline.ACTIONS,

@@ -32,6 +32,7 @@ from broker.client.result_watches import Watcher
 from broker.client.results import Asked, ChordProgress, Results
 from broker.client.session.url import Address, parse_url
 from broker.client.tasks.again import run_again
+from broker.client.tasks.erase import erase_runs
 from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content
 from broker.wire.commands import Outcome
@@ -73,6 +74,7 @@ __all__ = [
     "TaskFilter",
     "TaskRun",
     "Watcher",
+    "erase_runs",
     "parse_url",
     "run_again",
 ]

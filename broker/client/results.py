@@ -191,6 +191,11 @@ class Results:
         check_key("key", key)
         return bool(self._call(lambda seq: p.DeleteResult(seq, key), timeout))
 
+    def erase_nowait(self, key: str) -> Asked[bool]:
+        """Start a `delete` that is part of an erasure, and return a future for its result."""
+        check_key("key", key)
+        return self._submit(_Request(lambda seq: p.DeleteResult(seq, key, True), bool, None))
+
     def increment(
         self, key: str, by: int = 1, *, ttl: float = 0.0, timeout: float | None = None
     ) -> int:

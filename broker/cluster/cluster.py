@@ -23,7 +23,7 @@ from broker.wire.commands import FeaturesReach, decode, encode
 from broker.wire.features import NEVER_HELD, NEWEST, Feature
 from broker.wire.placement import replicas_of, succession, zoned_placement
 from broker.wire.plans import TOPOLOGY, Place
-from broker.wire.pressure import Gauge
+from broker.wire.pressure import MEMORY, Gauge, Level
 from raftlog.node import RawNode
 from raftlog.ready import Role
 
@@ -327,6 +327,11 @@ class Cluster:
 
     def live_gauges(self) -> list[tuple[str, NodePressure, Gauge]]:
         return self.pressure.gauges_of(self.live_nodes())
+
+    def is_disk_critical(self) -> bool:
+        """Return whether a connected node's disk is too full for work that can wait."""
+        gauges = self.live_gauges()
+        return any(each.level >= Level.CRITICAL and each.resource != MEMORY for *_, each in gauges)
 
     def live_nodes(self) -> list[str]:
         """Return the names of this node and its connected peers."""

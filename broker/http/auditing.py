@@ -24,6 +24,7 @@ from aiohttp import web
 from broker.actions.action import ReadAction
 from broker.actions.catalog import ALL
 from broker.system.text_files import as_utf_8
+from broker.wire.redaction import MASK
 
 
 class AuditSpec(NamedTuple):
@@ -35,6 +36,7 @@ class AuditSpec(NamedTuple):
     counts: tuple[str, ...] = ()  #: response fields that count the affected items
     is_routine: bool = False  #: recorded only if access is denied
     omitted: tuple[str, ...] = ()  #: body fields that are never recorded, such as task arguments
+    masked: tuple[str, ...] = ()  #: body fields that may contain personal data, such as a search
 
 
 class AcceptedFields(NamedTuple):
@@ -65,6 +67,7 @@ RECORDS: Final[Mapping[tuple[str, str], AuditSpec]] = {
             counts=each.counted,
             is_routine=each.is_routine,
             omitted=each.unrecorded,
+            masked=each.masked,
         )
         for each in ALL
         if not issubclass(each, ReadAction)
@@ -185,6 +188,8 @@ async def _fields(request: web.Request, action: AuditSpec) -> dict[str, Any]:
     for name, value in (await _body_fields(request)).items():
         if "password" in name:
             value = "changed"
+        elif name in action.masked:
+            value = MASK
         elif name in _COUNTED and isinstance(value, list):
             value = len(value)
         if name not in (*_PAGING, *action.omitted) and value is not None:
@@ -200,6 +205,10 @@ def _outcome(action: AuditSpec, answer: web.StreamResponse) -> str:
             told = msgspec.json.decode(answer.body, type=dict[str, Any])
     if answer.status >= 400:
         word = "refused" if answer.status < 500 else "not answered"
-        return f"{word}: {answer.status} {told.get('error', '')}"
+        # An error message may repeat a value from the request.
+        is_masked = action.masked and answer.status == web.HTTPBadRequest.status_code
+        return (
+            f"{word}: {answer.status} {'invalid request' if is_masked else told.get('error', '')}"
+        )
     counts = [told[name] for name in action.counts if type(told.get(name)) is int]
     return f"done: {sum(counts)}" if counts else "done"

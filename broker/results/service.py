@@ -8,19 +8,20 @@ from typing import Any, Final, get_args
 
 from broker.results import routes
 from broker.results.archive.archiver import Archiver
+from broker.results.erasable import find_erasable
 from broker.results.machine import Progress, ResultMachine
 from broker.results.records import ENDED
 from broker.results.watchers import Watchers, WatchingSession
-from broker.sessions.queries import DeferredAnswer, QueryDispatcher, View
+from broker.sessions.queries import WEIGHT_PER_ITERATION, DeferredAnswer, QueryDispatcher, View
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.contract import Refusal
 from broker.shard.shard import Shard
 from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
+from broker.wire.erasure import FIND_RESULTS, ErasableQuestion, ErasableStep
 from broker.wire.features import Feature
 from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, bulk_kind
-from broker.wire.pressure import MEMORY, Level
 from broker.wire.results import ResultCommand, ResultOperation, ResultsSeal
 
 # --- Result queries, served by the shard's leader ---
@@ -149,23 +150,19 @@ class ResultService(Service):
                 return
 
     def _seal(self) -> None:
-        """Perform one step of building an archive block, and schedule the next step."""
+        """Perform one step of building an archive block, and schedule the next step.
+
+        A block needs space before the sweeper frees the values that it replaces, so archiving waits
+        while a disk is nearly full.
+        """
         due = [each for each in self._current_archivers() if each.can_seal]
         if (
             due
-            and not self._is_disk_critical()
+            and not self._cluster.is_disk_critical()
             and self._cluster.use_feature(Feature.RESULT_ARCHIVE)
         ):
             max(due, key=lambda each: each.backlog).seal_step()
             self._cluster.defer(self._seal)
-
-    def _is_disk_critical(self) -> bool:
-        """Return whether disk space is too low to write a block.
-
-        A block needs space before the sweeper frees the values that it replaces.
-        """
-        gauges = self._cluster.live_gauges()
-        return any(each.level >= Level.CRITICAL and each.resource != MEMORY for *_, each in gauges)
 
     def _current_archivers(self) -> list[Archiver]:
         shards, archivers = self._cluster.shards, self._archivers.values()
@@ -206,6 +203,10 @@ class ResultService(Service):
             )
         chord_values = partial(self._run_when_indexed, self._chord_values)
         questions.register(routes.CHORD_VALUES, routes.ChordQuestion, chord_values, 32)
+        questions.register(FIND_RESULTS, ErasableQuestion, self._erasable, WEIGHT_PER_ITERATION)
+
+    def _erasable(self, view: View, question: ErasableQuestion) -> ErasableStep:
+        return find_erasable(self._cluster.shards[view.shard], question)
 
     def _run_when_indexed(
         self, handler: Callable[[View, Any], object], view: View, question: Any

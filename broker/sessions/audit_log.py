@@ -27,6 +27,7 @@ from broker.wire.access import (
     Role,
 )
 from broker.wire.base import displayable_table
+from broker.wire.redaction import MASK
 from broker.wire.running_tasks import AUDIT_NAMES, INBOX_KEY, decode_request
 from broker.wire.task_ends import RESULT_KEY
 
@@ -54,6 +55,7 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.BreakLock: "break lock",
     p.FlushCache: "flush cache",
     p.KeepHistory: "keep history",
+    p.EraseRuns: "erase runs",
     p.AnnounceAgain: "run tasks again",
     p.MarkDeploy: "mark deploy",
 }
@@ -108,7 +110,7 @@ class AuditLog:
         if kind is p.PutCached:
             if operation.purpose is None or operation.purpose.verb not in SCHEDULE_ACTIONS:
                 return False
-        elif kind is not p.DeleteResult or not operation.key.startswith(RESULT_KEY):
+        elif kind is not p.DeleteResult or not _forgets_task(operation):
             return False
         session = self._cluster.registry.get(local.caller.session)
         return session is not None and session.client.get("name") == COMMAND_NAME
@@ -193,6 +195,11 @@ class AuditLog:
         self._auth.audit(record)
 
 
+def _forgets_task(operation: p.DeleteResult) -> bool:
+    # An erasure is recorded once, as `EraseRuns`, and without the IDs of its tasks.
+    return operation.key.startswith(RESULT_KEY) and not operation.is_erasure
+
+
 def _is_http_session(local: LocalSession) -> bool:
     """Return whether a session belongs to this node's HTTP server.
 
@@ -232,6 +239,8 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
             value = "changed"
         elif isinstance(value, tuple):
             value = len(value)
+        elif name == "chosen" and "text" in value:
+            value = {**value, "text": MASK}  # a search may be for personal data
         elif name == "grants":
             value = {vhost: Role(role).name.lower() for vhost, role in value.items()}
         fields[name] = value

@@ -55,6 +55,8 @@ MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     p.PauseTask: Role.OPERATOR,
     p.SetKey: Role.OPERATOR,
     p.HoldKey: Role.OPERATOR,
+    p.FindErasable: Role.OPERATOR,
+    p.EraseRuns: Role.OPERATOR,
     p.BreakLock: Role.OPERATOR,
     p.EndSession: Role.OPERATOR,
     # Users and security.

@@ -50,13 +50,13 @@ from broker.wire.effects import Confirm, Effect, MessageFetched, Misrouted, Refu
 MISROUTED: Final = Misrouted(0, 0)
 """The result of an operation on a queue that is not, or is no longer, in this shard."""
 
-FORMAT = 2
+FORMAT = 3
 """The newest checkpoint format version.
 
 A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
 that uses no new features can still be downgraded.
 """
-HASH_FORMAT = 17
+HASH_FORMAT = 18
 """Version of the state layout that `state_hash` covers. Increment it whenever that changes.
 
 Hashes are compared only between equal versions. Otherwise nodes running different releases would

@@ -46,7 +46,8 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_rows = msgspec.msgpack.Decoder(list[EndedTask]).decode
+decode_rows: Final = msgspec.msgpack.Decoder(list[EndedTask]).decode
+_decode_raw_rows = msgspec.msgpack.Decoder(list[tuple[int, str, str, msgspec.Raw]]).decode
 decode_summary: Final = msgspec.msgpack.Decoder(Summary).decode
 decode_causes: Final = msgspec.msgpack.Decoder(list[tuple[Kind, FailureCause]]).decode
 
@@ -99,20 +100,25 @@ def _joined(rows: Iterable[Row]) -> bytes:
 
 def decode_open_rows(rows: Iterable[Row]) -> list[EndedTask]:
     """Decode in-memory rows into the same form that `decode_block` returns for a block."""
-    return _decode_rows(_joined(rows))
+    return decode_rows(_joined(rows))
 
 
 def decode_block(value: bytes) -> list[EndedTask]:
     """Decode the rows of a block, oldest first."""
-    return _decode_rows(zlib.decompress(value))
+    return decode_rows(zlib.decompress(value))
 
 
-def seal_command(first: int, rows: list[Row]) -> HistorySeal:
+def decode_encoded_rows(value: bytes) -> list[Row]:
+    """Return a block's rows as they were packed, with any fields that a later version added."""
+    rows = _decode_raw_rows(zlib.decompress(value))
+    return [(at_ms, vhost, queue, bytes(end)) for at_ms, vhost, queue, end in rows]
+
+
+def seal_command(first: int, rows: list[Row], revision: int = 0) -> HistorySeal:
     """Build the command that replaces rows with a block. `first` is the first row's number."""
     data = _joined(rows)
-    return HistorySeal(
-        first, len(rows), _encode(_summary(_decode_rows(data))), zlib.compress(data, 1)
-    )
+    summary = _encode(_summary(decode_rows(data)))
+    return HistorySeal(first, len(rows), summary, zlib.compress(data, 1), revision)
 
 
 def _summary(rows: list[EndedTask]) -> Summary:

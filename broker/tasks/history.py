@@ -5,19 +5,22 @@
                   HistoryTrim ^                  HistorySeal ^
 
 Blocks are stored in the log. The state holds only 40 bytes per block: its log position, first row
-number, time range and size.
+number, time range and size. An erased row stays as an empty placeholder, so that row numbers never
+change.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.structures.sorted_ids import pack_numbers, unpack_numbers
+from broker.structures.sorted_ids import SortedIds, pack_numbers, unpack_numbers
+from broker.wire.task_ends import EndState, TaskEnd, encode_end
 
 Row: TypeAlias = tuple[int, str, str, bytes]
 """One finished run in the history: an `EndedTask` whose `TaskEnd` is still encoded."""
@@ -30,6 +33,9 @@ OPEN_BYTES_MAX: Final = 64 << 20
 Beyond it, runs are counted in the statistics but not added to the history. A leader normally packs
 rows long before this limit is reached.
 """
+ERASED_VHOST: Final = "\0"
+"""The virtual host of an erased row, which no search matches."""
+_ERASED_END: Final = encode_end(TaskEnd("", "", EndState.IGNORED))
 
 
 class HistoryState(msgspec.Struct, frozen=True, array_like=True):
@@ -41,6 +47,7 @@ class HistoryState(msgspec.Struct, frozen=True, array_like=True):
     bytes_before: int = 0
     is_off: bool = False
     limits_index: int = 0
+    erased: dict[int, int] = {}
 
 
 def _column() -> array[int]:
@@ -63,6 +70,18 @@ class ShardHistory:
     is_off: bool = False  #: whether the task history is disabled
     #: log index, in the metadata shard, of the retention limits that were last applied
     limits_index: int = 0
+    #: number of erased rows in the blocks that have any, keyed by the block's first row number
+    erased: dict[int, int] = field(default_factory=dict)
+    #: `ids` in log order, which differs from history order once a block has been replaced
+    sorted_ids: SortedIds = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.sorted_ids = SortedIds(pack_numbers([array("Q", sorted(self.ids))]))
+
+    @property
+    def run_count(self) -> int:
+        """The number of retained rows that have not been erased."""
+        return self.next - self.lowest - sum(self.erased.values()) - _count_erased(self.rows)
 
     @property
     def next(self) -> int:
@@ -97,6 +116,10 @@ class ShardHistory:
         at = bisect_left(self.newest_ms, at_ms)
         return self.firsts[at] if at < len(self.firsts) else self.first
 
+    def block_index(self, number: int) -> int | None:
+        """Return the index of the block that contains a row, or None if no block does."""
+        return bisect_right(self.firsts, number) - 1 if self.lowest <= number < self.first else None
+
     def add(self, row: Row) -> None:
         if not self.is_off and self.open_bytes < OPEN_BYTES_MAX:
             self.rows.append(row)
@@ -111,10 +134,38 @@ class ShardHistory:
             return
         self.ends.append((self.ends[-1] if self.ends else self.bytes_before) + size)
         self.ids.append(id)
+        self.sorted_ids.add(id)
+        if erased := _count_erased(self.rows[:count]):
+            self.erased[first] = erased
         self.firsts.append(first)
         self.oldest_ms.append(self.rows[0][0])
         self.newest_ms.append(self.rows[count - 1][0])
         self._drop_rows(count)
+
+    def erase_open_rows(self, vhost: str, numbers: Iterable[int]) -> None:
+        """Erase those of a virtual host's rows that are still in memory."""
+        for number in numbers:
+            if (
+                self.first <= number < self.next
+                and (row := self.rows[number - self.first])[1] == vhost
+            ):
+                self.rows[number - self.first] = erased_row(row)
+                self.open_bytes += len(_ERASED_END) - len(row[3])
+
+    def replace_block(self, old_id: int, id: int, first: int, size: int, erased: int) -> int:
+        """Replace a block with a copy in which rows are erased. Return the old block's size.
+
+        Do nothing if the block has been trimmed.
+        """
+        at = self.block_index(first)
+        if at is None or self.ids[at] != old_id:
+            return 0
+        old_size = self.ends[at] - (self.ends[at - 1] if at else self.bytes_before)
+        self.ends[at:] = array("Q", map((size - old_size).__add__, self.ends[at:]))
+        self.ids[at], self.erased[first] = id, erased
+        self.sorted_ids.discard(old_id)
+        self.sorted_ids.add(id)
+        return old_size
 
     def trim(self, before: int) -> int:
         """Delete the rows numbered below `before`, in whole blocks. Return the bytes freed."""
@@ -122,6 +173,9 @@ class ShardHistory:
         freed = 0
         if gone > 0:
             freed, self.bytes_before = self.ends[gone - 1] - self.bytes_before, self.ends[gone - 1]
+            for id, first in zip(self.ids[:gone], self.firsts[:gone], strict=True):
+                self.sorted_ids.discard(id)
+                self.erased.pop(first, None)
             for column in self._columns():
                 del column[:gone]
         if before > self.first:
@@ -134,7 +188,7 @@ class ShardHistory:
         self.first += count
 
     def ids_between(self, low: int, high: int) -> array[int]:
-        return self.ids[bisect_left(self.ids, low) : bisect_right(self.ids, high)]
+        return self.sorted_ids.between(low, high)
 
     def _columns(self) -> tuple[array[int], ...]:
         return self.ids, self.firsts, self.oldest_ms, self.newest_ms, self.ends
@@ -142,14 +196,25 @@ class ShardHistory:
     def state(self) -> HistoryState:
         columns = [pack_numbers([column]) for column in self._columns()] if self.ids else []
         return HistoryState(
-            self.first, self.rows, columns, self.bytes_before, self.is_off, self.limits_index
+            *(self.first, self.rows, columns, self.bytes_before),
+            *(self.is_off, self.limits_index, self.erased),
         )
 
     def check(self) -> None:
         assert self.open_bytes == size_of(self.rows)
-        for column in self._columns():
+        assert list(self.sorted_ids) == sorted(self.ids) and self.erased.keys() <= set(self.firsts)
+        for column in self._columns()[1:]:
             assert len(column) == len(self.ids) and list(column) == sorted(column)
         assert not self.firsts or self.firsts[-1] < self.first
+
+
+def erased_row(row: Row) -> Row:
+    """Return the placeholder for an erased row."""
+    return row[0], ERASED_VHOST, "", _ERASED_END
+
+
+def _count_erased(rows: list[Row]) -> int:
+    return [row[1] for row in rows].count(ERASED_VHOST)
 
 
 def size_of(rows: list[Row]) -> int:
@@ -162,5 +227,5 @@ def history_from(state: HistoryState) -> ShardHistory:
     ids, firsts, oldest_ms, newest_ms, ends = map(unpack_numbers, state.columns or 5 * [b""])
     return ShardHistory(
         *(state.first, state.rows, size_of(state.rows), ids, firsts, oldest_ms, newest_ms, ends),
-        *(state.bytes_before, state.is_off, state.limits_index),
+        *(state.bytes_before, state.is_off, state.limits_index, state.erased),
     )

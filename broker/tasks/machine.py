@@ -13,21 +13,25 @@ from typing import Any, Final
 
 import msgspec
 
+from broker.errors import Code
 from broker.shard.contract import (
     Apply,
     Context,
     InFlightMessage,
     Machine,
     MachineState,
+    Refusal,
     SpaceOwner,
     TaskLedger,
 )
+from broker.tasks import erasure
 from broker.tasks.history import HistoryState, ShardHistory, history_from
 from broker.tasks.recent_retries import RecentRetries
 from broker.tasks.statistics import ShardNumbers
 from broker.tasks.workers import ShardWorkers, WorkersState
 from broker.wire import tasks as wire
 from broker.wire.base import Command
+from broker.wire.erasure import ErasureFinish, RunsErase
 from broker.wire.features import Feature
 from broker.wire.pressure import HISTORY
 from broker.wire.task_ends import EndState, decode_end, encode_end
@@ -60,6 +64,7 @@ class TasksState(msgspec.Struct, frozen=True, array_like=True):
     workers: WorkersState = msgspec.field(default_factory=WorkersState)
     deploys: list[wire.Deploy] = []
     limits: HistoryLimits = HistoryLimits()
+    erasures: erasure.Erasures = msgspec.field(default_factory=erasure.Erasures)
 
 
 _decoder = msgspec.msgpack.Decoder(TasksState)
@@ -79,6 +84,7 @@ class TaskMachine(Machine, TaskLedger):
         self.workers = ShardWorkers()
         self.deploys: list[wire.Deploy] = []  #: sorted by time
         self.limits = HistoryLimits()
+        self.erasures = erasure.Erasures()
         self.recent_retries = RecentRetries()
 
     @property
@@ -98,6 +104,8 @@ class TaskMachine(Machine, TaskLedger):
             wire.HistoryKeep: self._keep,
             wire.DeployMark: self._mark,
             wire.RunRecord: self._record,
+            RunsErase: self._erase,
+            ErasureFinish: self._finish_erasure,
         }
 
     # --- events from the queues -----------------------------------------------------------
@@ -146,12 +154,38 @@ class TaskMachine(Machine, TaskLedger):
         self.record_run_end(command.vhost, command.queue, NO_MESSAGE, command.end)
 
     def _seal_history(self, command: wire.HistorySeal) -> None:
-        size = len(command.summary) + len(command.value)
-        self.history.seal(self._context.id, command.first, command.count, size)
+        context, size = self._context, len(command.summary) + len(command.value)
+        if command.replaces:
+            context.freed_bytes += self.history.replace_block(
+                command.replaces, context.id, command.first, size, command.erased
+            )
+            context.release((command.replaces,))
+        elif command.revision == self.erasures.revision:
+            self.history.seal(context.id, command.first, command.count, size)
 
     def _seal_numbers(self, command: wire.NumbersSeal) -> None:
         slices = self.numbers.of_step(command.step_ms)
-        slices.seal(self._context.id, command.first_ms, command.count)
+        if command.replaces:
+            slices.replace_page(command.replaces, self._context.id)
+        elif command.revision == self.erasures.revision:
+            slices.seal(self._context.id, command.first_ms, command.count)
+
+    def _erase(self, command: RunsErase) -> Refusal | None:
+        erasures, vhost = self.erasures, command.vhost
+        if len(erasures.pending) >= erasure.PENDING_MAX:
+            text = f"{len(erasures.pending)} erasures are pending, which is the limit: retry later"
+            return Refusal(Code.RESOURCE_EXHAUSTED, text)
+        erasures.revision += 1
+        self.history.erase_open_rows(vhost, command.numbers)
+        erasure.clear_recent_errors(self.numbers, vhost, erasure.failures_to_clear(command.errors))
+        in_blocks = tuple(number for number in command.numbers if number < self.history.first)
+        erasures.pending.append(
+            erasure.PendingErasure(self._context.id, vhost, in_blocks, command.errors)
+        )
+        return None
+
+    def _finish_erasure(self, command: ErasureFinish) -> None:
+        self.erasures.pending = [each for each in self.erasures.pending if each.id != command.id]
 
     def _trim(self, command: wire.HistoryTrim) -> None:
         context, history = self._context, self.history
@@ -215,12 +249,14 @@ class TaskMachine(Machine, TaskLedger):
 
     def save(self) -> dict[str, Any]:
         history, workers = self.history.state(), self.workers.state()
-        return {"tasks": TasksState(self.numbers, history, workers, self.deploys, self.limits)}
+        state = TasksState(self.numbers, history, workers, self.deploys, self.limits, self.erasures)
+        # Earlier releases assume that blocks are in log order, and would delete replaced ones.
+        return {"tasks": state, **({"format": 3} if self.erasures.revision else {})}
 
     def load(self, state: MachineState) -> None:
         saved = _decoder.decode(state.tasks)
         self.numbers, self.deploys, self.limits = saved.numbers, saved.deploys, saved.limits
-        self.history = history_from(saved.history)
+        self.history, self.erasures = history_from(saved.history), saved.erasures
         self.workers = ShardWorkers(saved.workers.present, saved.workers.gone)
 
     def check(self) -> None:

@@ -52,23 +52,25 @@ class Sealer:
         first = max(self._sealed, history.first)
         start = first - history.first
         if count := blocks.block_length(history.rows, start):
-            self._shard.submit(blocks.seal_command(first, history.rows[start : start + count]))
+            rows = history.rows[start : start + count]
+            self._shard.submit(blocks.seal_command(first, rows, self._machine.erasures.revision))
             self._sealed = first + count
         return count > 0
 
-    def on_trim(self) -> None:
-        """Restart packing at the oldest row, since a trim can invalidate proposed blocks."""
+    def restart(self) -> None:
+        """Restart at the oldest data, after a trim or an erasure has invalidated proposals."""
         self._sealed = 0
+        self._paged_ms.clear()
 
     def seal_slices(self) -> None:
         """Propose a page of statistics if there are enough completed time slices to fill one."""
-        numbers = self._machine.numbers
+        numbers, revision = self._machine.numbers, self._machine.erasures.revision
         for slices in (numbers.fine, numbers.coarse):
             closed = _page_of(slices)
             if closed and self._paged_ms.get(slices.step_ms) != closed[0][0]:
                 self._paged_ms[slices.step_ms] = first_ms = closed[0][0]
                 self._shard.submit(
-                    NumbersSeal(slices.step_ms, first_ms, len(closed), _packed(closed))
+                    NumbersSeal(slices.step_ms, first_ms, len(closed), _packed(closed), revision)
                 )
                 return
 

@@ -12,7 +12,7 @@ from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.tasks.search import NEWEST, HistoryQuestion, Step
 from broker.tasks.views import NumbersQuestion, VhostQuestion
-from broker.wire import plans
+from broker.wire import erasure, plans
 from broker.wire import tasks as wire
 from broker.wire.base import Confirmed, Replied, convert_struct
 from broker.wire.commands import encode
@@ -26,6 +26,8 @@ NUMBERS: Final = "task.numbers"
 WORKERS: Final = "task.workers"
 DEPLOYS: Final = "task.deploys"
 SIZE: Final = "task.size"
+ERASABLE_RUNS: Final = "task.erasable"
+ERASABLE_ERRORS: Final = "task.errors"
 """The kinds of queries sent to shards."""
 
 AHEAD_MS_MAX: Final = 60_000
@@ -52,9 +54,11 @@ class TaskRoutes:
         self._cluster = cluster
         self._shards = range(1, cluster.config.shards)
 
-    def plan(self, caller: plans.Caller, operation: wire.TaskOperation) -> plans.Plan:
+    def plan(
+        self, caller: plans.Caller, operation: wire.TaskOperation | erasure.ErasureOperation
+    ) -> plans.Plan:
         """Validate an operation, and return the command or the shard queries that carry it out."""
-        if isinstance(operation, wire.SearchHistory | wire.ListFailures):
+        if isinstance(operation, wire.SearchHistory | wire.ListFailures | erasure.FindErasable):
             operation = replace(operation, filter=_with_recorded_ids(operation.filter))
             if is_fold_label(operation.filter.cause):
                 plans.reject_if(
@@ -71,6 +75,10 @@ class TaskRoutes:
                 return self._search(caller, operation)
             case wire.ListFailures():
                 return self._failures(caller, operation)
+            case erasure.FindErasable():
+                return self._find_erasable(caller, operation)
+            case erasure.EraseRuns():
+                return self._erase(caller, operation)
             case wire.CountTasks():
                 return self._numbers(caller, operation)
             case wire.ListGoneWorkers():
@@ -104,12 +112,52 @@ class TaskRoutes:
         cluster = self._cluster
         if decode_end(operation.end) is None:
             plans.reject_if("`end` is not a valid run record or exceeds a limit")
-        if not cluster.use_feature(Feature.RECORDED_RUNS):
-            why = cluster.lacks(Feature.RECORDED_RUNS)
-            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
+        self._require(Feature.RECORDED_RUNS)
         queue = cluster.topology.queue_named(caller.vhost, operation.queue)
         shard = queue.shard if queue and queue.shard in self._shards else self._shards[0]
         return [plans.Send(shard, encode(convert_struct(wire.RunRecord, operation, caller)))]
+
+    def _require(self, feature: Feature) -> None:
+        if not self._cluster.use_feature(feature):
+            raise plans.OperationRefused(Code.PRECONDITION_FAILED, self._cluster.lacks(feature))
+
+    def _find_erasable(self, caller: plans.Caller, operation: erasure.FindErasable) -> plans.Plan:
+        def join(steps: dict[int, erasure.ErasableStep]) -> erasure.FoundErasable:
+            return erasure.FoundErasable(
+                [each for step in steps.values() for each in step.found],
+                self._next({shard: step.before for shard, step in steps.items()}),
+                sum(step.left for step in steps.values()),
+            )
+
+        if why := self._cluster.lacks(Feature.ERASURE):
+            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
+        if operation.source is erasure.Source.RESULTS and not operation.filter.text.strip():
+            plans.reject_if("a search of the results requires `text`")
+        asked = {
+            shard: erasure.ErasableQuestion(caller.vhost, operation.filter, before)
+            for shard, before in self._cursors(operation.after).items()
+        }
+        kind = (ERASABLE_RUNS, ERASABLE_ERRORS, erasure.FIND_RESULTS)[operation.source]
+        return _gather(operation.seq, kind, asked, erasure.ErasableStep, join)
+
+    def _erase(self, caller: plans.Caller, operation: erasure.EraseRuns) -> plans.Plan:
+        shards = sorted(
+            {each[0] for each in operation.runs} | {of for of, _, _ in operation.errors}
+        )
+        if unknown := [shard for shard in shards if shard not in self._shards]:
+            plans.reject_if(f"shard {unknown[0]} has no task history")
+        self._require(Feature.ERASURE)
+
+        def command(shard: int) -> bytes:
+            numbers = tuple(number for of, number in operation.runs if of == shard)
+            errors = tuple((task, at_ms) for of, task, at_ms in operation.errors if of == shard)
+            return encode(
+                convert_struct(erasure.RunsErase, operation, caller, numbers=numbers, errors=errors)
+            )
+
+        return [plans.Send(shard, command(shard)) for shard in shards] or Confirmed(
+            (operation.seq,)
+        )
 
     def _cursors(self, after: tuple[int, ...]) -> dict[int, int]:
         """Return the position at which to resume the search, for each shard that has more rows."""
@@ -230,5 +278,6 @@ def _joined_sizes(answers: dict[int, wire.HistorySize]) -> wire.HistorySize:
         answers[plans.TOPOLOGY],
         tasks=sum(each.tasks for each in sizes),
         bytes=sum(each.bytes for each in sizes),
+        erasures_pending=sum(each.erasures_pending for each in sizes),
         oldest_ms=min((each.oldest_ms for each in sizes if each.oldest_ms), default=None),
     )

@@ -10,6 +10,8 @@ from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.shard import Shard
 from broker.tasks import routes
+from broker.tasks.erasable import ErasableSearch
+from broker.tasks.eraser import Eraser
 from broker.tasks.machine import TaskMachine
 from broker.tasks.maintenance import Sealer, trim
 from broker.tasks.search import HistoryQuestion, Search
@@ -19,8 +21,17 @@ from broker.tasks.views import NumbersQuestion, TaskViews, VhostQuestion
 from broker.wire import tasks as wire
 from broker.wire.commands import Revoke, Settle, command_id, last_id
 from broker.wire.effects import Reply
+from broker.wire.erasure import (
+    ErasableQuestion,
+    ErasableStep,
+    ErasureFinish,
+    ErasureOperation,
+    RunsErase,
+)
 from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY, Caller, Plan
+
+_SEALS = (wire.HistorySeal, wire.NumbersSeal)
 
 
 class _LeaderState(NamedTuple):
@@ -29,14 +40,18 @@ class _LeaderState(NamedTuple):
     shard: Shard
     sealing: Sealer
     summaries: SummaryCache
+    eraser: Eraser
 
 
 class TaskService(Service):
     """Tracks task outcomes and disconnected workers as messages are acknowledged or rejected."""
 
     machine = TaskMachine
-    operations = get_args(wire.TaskOperation)
-    commands = (Settle, Revoke, wire.RunRecord, wire.HistorySeal, wire.HistoryTrim)
+    operations = get_args(wire.TaskOperation | ErasureOperation)
+    commands = (
+        *(Settle, Revoke, wire.RunRecord, wire.HistorySeal, wire.NumbersSeal, wire.HistoryTrim),
+        *(RunsErase, ErasureFinish),
+    )
 
     def __init__(self, host: Host) -> None:
         self._cluster = cluster = host.cluster
@@ -56,20 +71,35 @@ class TaskService(Service):
         questions.register(
             routes.CAUSES, HistoryQuestion, lambda *asked: self._search(*asked).causes(), heavy
         )
+        questions.register(routes.ERASABLE_RUNS, ErasableQuestion, self._erasable_runs, heavy)
+        questions.register(routes.ERASABLE_ERRORS, ErasableQuestion, self._erasable_errors, heavy)
         questions.register(routes.NUMBERS, NumbersQuestion, views.numbers, heavy)
         questions.register(routes.WORKERS, VhostQuestion, views.workers, heavy // 2)
         questions.register(routes.DEPLOYS, VhostQuestion, views.deploys, heavy // 4)
         questions.register(routes.SIZE, VhostQuestion, views.size)
 
     def _search(self, view: View, question: HistoryQuestion) -> Search:
-        cluster, led = self._cluster, self._led.get(view.shard)
+        cluster, summaries = self._cluster, self._summaries(view)
         keep_ms = cluster.shard_zero.machine[TaskMachine].limits.keep_ms
-        summaries = SummaryCache() if led is None else led.summaries
         return Search(cluster.shards[view.shard], summaries, question, cluster.unix_ms - keep_ms)
+
+    def _erasable_runs(self, view: View, question: ErasableQuestion) -> ErasableStep:
+        return ErasableSearch(self._cluster.shards[view.shard], question).runs(
+            self._summaries(view)
+        )
+
+    def _erasable_errors(self, view: View, question: ErasableQuestion) -> ErasableStep:
+        return ErasableSearch(self._cluster.shards[view.shard], question).last_errors()
+
+    def _summaries(self, view: View) -> SummaryCache:
+        led = self._led.get(view.shard)
+        return SummaryCache() if led is None else led.summaries
 
     def lead(self, shard: Shard) -> None:
         if shard.number != TOPOLOGY:
-            self._led[shard.number] = _LeaderState(shard, Sealer(shard), SummaryCache())
+            self._led[shard.number] = _LeaderState(
+                shard, Sealer(shard), SummaryCache(), Eraser(shard)
+            )
 
     def follow(self, number: int) -> None:
         self._led.pop(number, None)
@@ -88,9 +118,17 @@ class TaskService(Service):
             self._notify_workers(led.shard, entry, command)
         elif type(command) is wire.HistorySeal:
             self._cache_summaries(led, entry)
-        else:
-            led.sealing.on_trim()
+            led.summaries.evict(command.replaces)
+        elif type(command) is RunsErase:
+            led.sealing.restart()
+            self._cluster.defer(self._erase)
+        elif type(command) is wire.HistoryTrim:
+            led.sealing.restart()
             led.summaries.evict_trimmed(led.shard)
+        is_replacement = isinstance(command, _SEALS) and command.replaces != 0
+        if is_replacement or type(command) is ErasureFinish:
+            led.eraser.on_applied()
+            self._cluster.defer(self._erase)
 
     def _notify_workers(self, shard: Shard, entry: AppliedEntry, command: Revoke) -> None:
         """Notify workers that tasks were revoked.
@@ -120,6 +158,17 @@ class TaskService(Service):
             if led.sealing.is_due() and led.sealing.seal_rows():
                 self._cluster.defer(self._seal)
                 return
+
+    def _erase(self) -> None:
+        """Perform one step of an erasure, and check for more in the next loop iteration.
+
+        A replacement needs space before the sweeper frees the original, so erasures wait while a
+        disk is nearly full.
+        """
+        due = [led.eraser for led in self._serving() if led.eraser.has_work]
+        if due and not self._cluster.is_disk_critical():
+            due[0].step()
+            self._cluster.defer(self._erase)
 
     def _serving(self) -> list[_LeaderState]:
         return [led for led in self._led.values() if led.shard.in_service]
@@ -153,6 +202,7 @@ class TaskService(Service):
         for led in self._serving():
             led.sealing.seal_slices()
         self._seal()
+        self._erase()
         cluster = self._cluster
         for shard in cluster.shards.values():
             if shard.in_service and shard.machine[TaskMachine].is_used:

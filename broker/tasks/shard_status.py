@@ -41,7 +41,7 @@ def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
             for each in machine.workers.since(now_ms - GONE_MS)
             if each.lost or (each.reason and not each.goodbye)
         ],
-        history_tasks=history.next - history.lowest,
+        history_tasks=history.run_count,
         history_bytes=history.bytes_since(0) + history.open_bytes,
     )
 

@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import Final, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.tasks.trends import Trend
 from broker.wire.task_counts import TaskCounts, add_counts
@@ -84,6 +85,10 @@ class Slices(msgspec.Struct, array_like=True):
         if 0 < count <= len(self.closed) and self.closed[0][0] == first_ms:
             self.pages.append(SealedPage(first_ms, self.closed[count - 1][0], id))
             del self.closed[:count]
+
+    def replace_page(self, old_id: int, id: int) -> None:
+        """Replace a page with a copy in which last errors are erased, unless it has expired."""
+        self.pages = [replace(each, id=id) if each.id == old_id else each for each in self.pages]
 
 
 def encode_counts_by_vhost(counts: dict[str, ByName]) -> dict[str, bytes]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from typing import Final
 
 from broker.shard.shard import Shard
@@ -85,8 +84,8 @@ class SummaryCache:
         """
         if not self._unread:
             return False
-        ids = shard.machine[TaskMachine].history.ids
-        end = bisect_left(ids, self._unread)
+        ids = shard.machine[TaskMachine].history.ids_between(0, self._unread - 1)
+        end = len(ids)
         for id in reversed(ids[max(0, end - READ_AHEAD) : end]):
             if id not in self.known:
                 self.add(id, block_of(shard, id))
@@ -95,9 +94,10 @@ class SummaryCache:
 
     def evict_trimmed(self, shard: Shard) -> None:
         """Evict the summaries of blocks that have been trimmed from the history."""
-        ids = shard.machine[TaskMachine].history.ids
-        lowest = ids[0] if ids else 1 << 63
-        for id in [id for id in self.known if id < lowest]:
-            del self.known[id]
-            for cache in self._derived.values():
-                cache.pop(id, None)
+        for id in self.known.keys() - shard.machine[TaskMachine].history.ids:
+            self.evict(id)
+
+    def evict(self, id: int) -> None:
+        self.known.pop(id, None)
+        for cache in self._derived.values():
+            cache.pop(id, None)

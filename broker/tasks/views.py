@@ -13,6 +13,7 @@ from broker.tasks.maintenance import page_for
 from broker.tasks.search import NEWEST
 from broker.tasks.statistics import encode_counts_by_vhost
 from broker.wire import tasks as wire
+from broker.wire.task_counts import decode_pages
 
 PAGES_MAX: Final = 24
 """Maximum number of statistics pages read per step."""
@@ -33,9 +34,6 @@ class NumbersQuestion(msgspec.Struct, frozen=True, array_like=True):
     step_ms: int
     since_ms: int
     before_ms: int  #: only pages that start earlier; `NEWEST` also includes in-memory slices
-
-
-_decode_pages = msgspec.msgpack.Decoder(dict[str, bytes]).decode
 
 
 class TaskViews:
@@ -68,7 +66,7 @@ class TaskViews:
         ]
         shard = self._cluster.shards[view.shard]
         read = (
-            _decode_pages(shard.read_value_command(page.id).value) for page in wanted[:PAGES_MAX]
+            decode_pages(shard.read_value_command(page.id).value) for page in wanted[:PAGES_MAX]
         )
         found += [pages[vhost] for pages in read if vhost in pages]
         return found, wanted[PAGES_MAX - 1].first_ms if len(wanted) > PAGES_MAX else 0
@@ -99,7 +97,8 @@ class TaskViews:
         return wire.HistorySize(
             keep_ms=limits.keep_ms,
             bytes_max=limits.bytes_max,
-            tasks=history.next - history.lowest,
+            tasks=history.run_count,
             bytes=history.bytes_since(0) + history.open_bytes,
             oldest_ms=history.since_ms,
+            erasures_pending=sum(each.vhost == question.vhost for each in machine.erasures.pending),
         )

@@ -31,6 +31,7 @@ import msgspec
 from broker.wire.access import *
 from broker.wire.base import *
 from broker.wire.cache import *
+from broker.wire.erasure import ErasureCommand
 from broker.wire.keys import *
 from broker.wire.locks import *
 from broker.wire.metadata import *
@@ -46,9 +47,8 @@ from broker.wire.webhooks import WEBHOOK_CHANGES, WebhookCommand
 QueueCommand: TypeAlias = MessageCommand | KeyCommand | UpkeepCommand
 _MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
 _ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
-AnyCommand: TypeAlias = (
-    _ServiceCommand | _MetadataCommand | ResultUpkeep | SetAsideCommand | WebhookCommand
-)
+_OperatorCommand: TypeAlias = SetAsideCommand | WebhookCommand | ErasureCommand
+AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultUpkeep | _OperatorCommand
 
 COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
     **METADATA_CHANGES,

@@ -35,6 +35,7 @@ class Feature(IntEnum):
     RELAY_IDS = 22  #: `deduplication.RELAY_LOGGED`
     SET_ASIDE = 23  #: the commands of `set_aside.py`
     WEBHOOKS = 24  #: the commands of `webhooks.py`
+    ERASURE = 25  #: the commands of `erasure.py`, and checkpoint format 3
 
 
 NEWEST = max(Feature)

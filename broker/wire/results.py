@@ -52,6 +52,7 @@ class DeleteResult(OnResult, frozen=True, tag=31):
     """Delete the value of a key. Reply: whether the value existed."""
 
     key: str
+    is_erasure: bool = False  #: part of an erasure, which has its own audit record
 
 
 class ResultDelete(ToResults, ClientCommand, frozen=True, tag=111):

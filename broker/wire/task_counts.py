@@ -99,6 +99,8 @@ def quantile(buckets: Mapping[int, int], share: float) -> float | None:
 
 
 decode_counts: Final = msgspec.msgpack.Decoder(dict[str, TaskCounts]).decode
+decode_pages: Final = msgspec.msgpack.Decoder(dict[str, bytes]).decode
+"""Decodes `NumbersSeal.value` into the page of each virtual host."""
 _decode_page: Final = msgspec.msgpack.Decoder(list[tuple[int, dict[str, TaskCounts]]]).decode
 
 

@@ -38,7 +38,7 @@ SPANS_MS: Final = {FINE_MS: 3_600_000, COARSE_MS: 7 * DAY_MS}
 OTHER_TASKS: Final = "(other tasks)"
 """Name under which tasks are counted once a shard has too many distinct task names."""
 
-_Cursor = Annotated[tuple[Annotated[int, Meta(ge=0)], ...], Meta(max_length=4096)]
+Cursor = Annotated[tuple[Annotated[int, Meta(ge=0)], ...], Meta(max_length=4096)]
 
 
 # --- task history -------------------------------------------------------------------------
@@ -86,7 +86,7 @@ class SearchHistory(ClientOperation, frozen=True, tag=100):
     """Search the virtual host's finished tasks, newest first. Reply: a `FoundTasks`."""
 
     filter: TaskFilter
-    after: _Cursor = ()  #: `next` from the previous response
+    after: Cursor = ()  #: `next` from the previous response
     limit: int = 100
     tracebacks: bool = False
     messages: bool = False  #: if false, the payload of each `KeptMessage` is empty
@@ -135,7 +135,7 @@ class ListFailures(ClientOperation, frozen=True, tag=101):
     """Count the virtual host's failed tasks by cause. Reply: a `FoundCauses`."""
 
     filter: TaskFilter
-    after: _Cursor = ()
+    after: Cursor = ()
     fold: bool = False  #: allow shards to combine rare causes, because there are too many
 
 
@@ -150,13 +150,17 @@ class FoundCauses(msgspec.Struct, frozen=True, array_like=True):
 class HistorySeal(Command, frozen=True, tag=130):
     """Replace a shard's oldest in-memory history rows with a block that is stored in the log.
 
-    The command is ignored unless `first` is the number of the oldest row.
+    The command is ignored unless `first` is the number of the oldest row, and no erasure has been
+    applied since the block was packed.
     """
 
     first: int
     count: int
     summary: bytes  #: lets a search skip the block; see `tasks/blocks.py`
     value: bytes  #: the rows, compressed
+    revision: int = 0  #: number of erasures that the shard had applied when the block was packed
+    replaces: int = 0  #: if set, the command id of the block that this one replaces instead
+    erased: int = 0  #: number of erased rows in a replacement
 
 
 class HistoryTrim(Command, frozen=True, tag=131):
@@ -197,6 +201,7 @@ class HistorySize(msgspec.Struct, frozen=True, kw_only=True):
     tasks: int = 0
     bytes: int = 0
     oldest_ms: int | None = None  #: when the oldest recorded task finished
+    erasures_pending: int = 0  #: unfinished batches of `raftmq task erase` in this virtual host
 
 
 class AnnounceAgain(ClientOperation, frozen=True, tag=108):
@@ -233,7 +238,7 @@ class CountTasks(ClientOperation, frozen=True, tag=104):
 
     step_ms: int  #: one of `SPANS_MS`
     since_ms: int = 0
-    after: _Cursor = ()
+    after: Cursor = ()
 
 
 class FoundSlices(msgspec.Struct, frozen=True, array_like=True):
@@ -257,6 +262,8 @@ class NumbersSeal(Command, frozen=True, tag=133):
     first_ms: int
     count: int
     value: bytes  #: a map from virtual hosts to their `pages`, as in `FoundSlices`
+    revision: int = 0  #: as in `HistorySeal`
+    replaces: int = 0  #: if set, the command id of the page that this one replaces instead
 
 
 # --- departed workers -----------------------------------------------------------------------

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from broker.client import Client, Delivery, EndState, Outcome, TaskFilter
+from broker.client import Client, Delivery, EndState, Outcome, TaskFilter, erase_runs
 from broker.wire.task_ends import KeptMessage, TaskEnd, encode_end
 from tests.bench.depth import disk_mb, memory
 from tests.bench.optimized_python import describe_python, run_optimized
@@ -136,6 +136,16 @@ def search(client: Client) -> None:
         print(f"{name:<34}{'':25}{statistics.median(timed_ms(call) for _ in range(3)):21.0f}")
 
 
+def erase(client: Client) -> None:
+    for name, wanted in {
+        "order 4711": TaskFilter(text="4711"),
+        "all failures, in every block": TaskFilter(states=(EndState.FAILURE,)),
+    }.items():
+        began = time.perf_counter()
+        runs = erase_runs(client, wanted).runs
+        print(f"erasing {name}: {runs:,} runs in {time.perf_counter() - began:.1f} s")
+
+
 def publishing(urls: list[str]) -> float:
     """Return the ratio of the first cluster's confirmed publish latency to the second's."""
     with ExitStack() as stack:
@@ -186,6 +196,9 @@ def main() -> None:
             began = time.time()
             search(client)
             turns(cluster, "with searches", began)
+            began = time.time()
+            erase(client)
+            turns(cluster, "with erasures", began)
             other = stack.enter_context(running(TimedCluster(Path(folder) / "empty", shards=8)))
             with steady(other.url, 0, recorded=False):
                 ratio = publishing([cluster.url, other.url])

@@ -72,6 +72,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "policy delete": "p --yes",
             "queue delete": "q --yes",
             "task again": "--queue failing --yes",
+            "task erase": "--queue failing --yes",
             "task forget": "paid --yes",
             "task pause": "pay --force",
             "task discard": "pay --yes",

@@ -42,7 +42,8 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     sent: int  #: retried; with `dry_run`, would be retried
     already: int  #: skipped: retried before, or the same ID has run again or is queued
     succeeded: int  #: skipped: a task with the same ID has since succeeded
-    without_message: int  #: skipped: the message was too large for the history, or never sent
+    without_message: int  #: skipped: the message was too large, not kept, or never sent
+    not_kept: int = 0  #: the part of `without_message` that is due to `keep_arguments=False`
     without_queue: int  #: skipped: the queue no longer exists
     lost: int  #: retried tasks that were lost with a worker and may have partly run
     names: dict[str, int]  #: number of retried tasks, by task name
@@ -74,6 +75,7 @@ class RunAgain(RunFilters, kw_only=True):
     body_name = "RerunChoice"
     record = "run tasks again"
     counted = ("sent",)
+    masked = ("text",)
 
     vhost: Annotated[str, ONLY_HTTP] = "/"
     dry_run: Annotated[bool, ONLY_HTTP] = False
@@ -142,6 +144,7 @@ def _view(chosen: Selection, *, dry_run: bool) -> RerunView:
     sent = chosen.runs(Verdict.SENT)
     return RerunView(
         **chosen.counts(),
+        not_kept=sum(not run.keeps_arguments for run in chosen.runs(Verdict.WITHOUT_MESSAGE)),
         lost=sum(run.is_lost for run in sent),
         names=dict(Counter(run.task for run in sent).most_common()),
         tasks=[RerunTask(run.task_id, run.new_id) for run in sent[:LISTED_MAX]],
@@ -155,7 +158,11 @@ def _skipped_text(seen: RerunView) -> str:
     reasons = (
         (seen.already, "already retried"),
         (seen.succeeded, "since succeeded"),
-        (seen.without_message, "without a message in the history (too large, or a chord's body)"),
+        (seen.not_kept, "whose arguments were not kept (keep_arguments=False)"),
+        (
+            seen.without_message - seen.not_kept,
+            "without a message in the history (too large, or a chord's body)",
+        ),
         (seen.without_queue, "whose queue no longer exists"),
     )
     return ", ".join(f"{count:,} {why}" for count, why in reasons if count)

@@ -34,6 +34,7 @@ from broker.client.tasks.retry_message import build_retry_message, decode_kept_m
 from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
+from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import FAILED, RESULT_KEY, STATE_NAMES, EndState
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
@@ -83,6 +84,7 @@ class FailedRun(NamedTuple):
     is_lost: bool
     has_message: bool
     long_id: str = ""  #: the full task id, if the history truncated it to `task_id`
+    keeps_arguments: bool = True  #: false if `keep_arguments=False` applied to the run
 
     @classmethod
     def from_run(
@@ -92,9 +94,8 @@ class FailedRun(NamedTuple):
         id = None if content is None else content.headers["id"]
         long_id = id if isinstance(id, str) and id != run.task_id else ""
         new_id, is_lost = retry_id(run), run.state == "lost"
-        return cls(
-            run.task_id, run.task, run.queue, run.ended_ms, new_id, is_lost, has_message, long_id
-        )
+        known = run.task_id, run.task, run.queue, run.ended_ms
+        return cls(*known, new_id, is_lost, has_message, long_id, run.arguments != NOT_KEPT)
 
     @property
     def full_id(self) -> str:
@@ -198,12 +199,12 @@ def assign_verdicts(
     """
     verdicts = chosen.verdicts = dict.fromkeys(runs, Verdict.SENT)
     # Check the queues before the history, so that a task that finishes in between is not missed.
-    for at, some in enumerate(_batches(verdicts)):
+    for at, some in enumerate(batches(verdicts)):
         say(f"checking {at * BATCH:,} of {len(verdicts):,} failed runs")
         notes = client.results.get_many(SENT_KEY + run.new_id for run in some)
-        successful = _succeeded_ids(client, [run.full_id for run in some])
+        successful = succeeded_ids(client, [run.full_id for run in some])
         places = client.find_tasks(id for run in some for id in (run.full_id, run.new_id) if id)
-        letters = _dead_letters(client, some, places)
+        letters = find_dead_letters(client, some, places)
         for run, note in zip(some, notes, strict=True):
             own = places.get(run.full_id, [])
             if run.full_id in successful:
@@ -231,7 +232,7 @@ class _StoredState(msgspec.Struct):
     status: str
 
 
-def _succeeded_ids(client: Client, task_ids: Iterable[str]) -> set[str]:
+def succeeded_ids(client: Client, task_ids: Iterable[str]) -> set[str]:
     """Return the task ids whose stored result is a success.
 
     Ids that are too long for a result store key are skipped.
@@ -248,7 +249,7 @@ def _is_success(result: bytes | None) -> bool:
         return False
 
 
-def _dead_letters(
+def find_dead_letters(
     client: Client, runs: Iterable[FailedRun], places: Mapping[str, list[Found]]
 ) -> set[Found]:
     """Return the failed runs' dead letters, except those that a worker will receive anyway.
@@ -267,7 +268,7 @@ def _dead_letters(
     for queue, found in elsewhere.items():
         with suppress(NotFound, ResourceLocked):
             if not client.declare_queue(queue, passive=True).consumers:
-                for ids in _batches(found):
+                for ids in batches(found):
                     seen = client.browse(queue, ids=ids, limit=BATCH, preview=0).messages
                     if any(each.expires_ms for each in seen) and _forwards_expired(client, queue):
                         seen = [each for each in seen if each.expires_ms is None]
@@ -369,7 +370,7 @@ def send_retries(
             if not left:
                 return
 
-    for some in _batches(messages() if left else ()):
+    for some in batches(messages() if left else ()):
         try:
             send_retry_batch(client, chosen, some)
         except Refused as error:
@@ -420,7 +421,7 @@ def send_retry_batch(
             note = msgspec.json.encode(Note(run.new_id, queues[run.new_id]))
             notes[run] = results.put_nowait(SENT_KEY + run.new_id, note, ttl=ttl, final=True)
     chosen.verdicts |= {run: Verdict.ALREADY for run, put in notes.items() if not put.wait()}
-    _remove_dead_letters(
+    remove_dead_letters(
         client, [place for run in notes for place in chosen.letters.get(run.task_id, ())]
     )
     if refusal is not None:
@@ -459,8 +460,8 @@ def _claim_queues(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
     return queues
 
 
-def _remove_dead_letters(client: Client, letters: Collection[Found]) -> None:
-    """Remove the dead letters of retried tasks, so that a redrive cannot run them again."""
+def remove_dead_letters(client: Client, letters: Collection[Found]) -> None:
+    """Remove dead letters, so that a redrive cannot run their tasks again."""
     for queue in {place.queue for place in letters}:
         with suppress(NotFound):
             client.remove_messages(queue, [place.id for place in letters if place.queue == queue])
@@ -475,7 +476,7 @@ def record_retry(client: Client, run: FailedRun, queue: str, new_id: str) -> Non
     """Record that a failed run was retried under a caller-chosen id, and drop its dead letters."""
     note, ttl = msgspec.json.encode(Note(new_id, queue)), _note_ttl(client)
     client.results.put(SENT_KEY + run.new_id, note, ttl=ttl, final=True, unless_final=False)
-    _remove_dead_letters(client, _dead_letters(client, [run], client.find_tasks([run.full_id])))
+    remove_dead_letters(client, find_dead_letters(client, [run], client.find_tasks([run.full_id])))
 
 
 def read_retry_note(client: Client, new_id: str) -> Note | None:
@@ -487,7 +488,7 @@ def read_retry_note(client: Client, new_id: str) -> Note | None:
         return None
 
 
-def _batches(items: Iterable[T]) -> Iterator[list[T]]:
+def batches(items: Iterable[T]) -> Iterator[list[T]]:
     rest = iter(items)
     while some := list(islice(rest, BATCH)):
         yield some

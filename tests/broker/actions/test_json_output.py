@@ -137,7 +137,14 @@ KEYS = {
     "task numbers": {
         *("since_ms", "now_ms", "step_ms", "total", "tasks", "steps", "tasks_without_steps"),
     },
-    "task history-size": {"keep_ms", "bytes_max", "tasks", "bytes", "oldest_ms"},
+    "task history-size": {
+        "keep_ms",
+        "bytes_max",
+        "tasks",
+        "bytes",
+        "oldest_ms",
+        "erasures_pending",
+    },
     "task history-limits --keep 1d": {"keep_ms", "bytes_max", "dry_run"},
     "task again --since 1h --dry-run": {
         *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
@@ -323,5 +330,6 @@ def test_every_action_has_expected_json_keys() -> None:
     checked = {" ".join(w.split()[:2]) for w in KEYS} | {f"schedule {verb}" for verb in verbs}
     checked |= {"task pause", "task resume", "task paused", "task discard"}  # test_task_pauses.py
     checked |= {"task stack", "task terminate"}  # test_hung_tasks.py
+    checked |= {"task erase"}  # test_erasure.py
     checked |= {f"webhook {verb}" for verb in ("set", "show", "test", "remove")}  # test_webhooks.py
     assert {action.command for action in CLIENT_ACTIONS} == checked

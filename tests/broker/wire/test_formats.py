@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["7ad11bd6ba3800eeb2e1de4ddc952137", "91790f494b3e36cd004b2acecc6c861e"]
+HASHES = ["3d8c3517138ea755c1289b33fea91c12", "731c7605ffb5a4ffb9af0caafa519cbc"]
 
 
 class AnotherGroup(MemoryGroup):
@@ -217,4 +217,4 @@ def test_state_hash_is_stable() -> None:
     topology.apply(2, 2000, [QueueDeclare(session.id, 1, 1, "q", 1, False, {"x-a": 1})])
     topology.apply(3, 3000, [Bind(session.id, 2, 1, "q", "amq.topic", "a.*", None)])
     hashes = [machine.state_hash().hex() for machine in (queues, topology)]
-    assert (machines.HASH_FORMAT, hashes) == (17, HASHES)
+    assert (machines.HASH_FORMAT, hashes) == (18, HASHES)

@@ -1,0 +1,123 @@
+"""The action that erases runs from the task history."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+
+from broker.actions.action import Plan, Report
+from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP
+from broker.actions.progress import report_progress
+from broker.actions.tasks.run_filters import RunFilters
+from broker.actions.times import check_not_split
+from broker.errors import ConfigError
+from broker.wire.access import Role
+from broker.wire.status import count_text, printable
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+NAMES_SHOWN: Final = 3
+
+
+class ErasureView(msgspec.Struct, frozen=True, kw_only=True):
+    """The amount of data that was erased or, with `dry_run`, would be erased."""
+
+    runs: int  #: runs in the task history, with their arguments, errors and stored messages
+    results: int
+    dead_letters: int
+    last_errors: int  #: error messages in the task statistics that match on their own
+    names: dict[str, int]  #: number of runs, by task name
+    dry_run: bool
+
+
+class EraseRuns(RunFilters, kw_only=True):
+    """Permanently delete task runs from the history, with their results and dead letters.
+
+    Select runs with a phrase such as an email address, with the filters of `raftmq task list`, or
+    with both. WORDS and --text must occur as one phrase, which may also be in a traceback or a
+    stored message. Without other filters, every result that contains the phrase is deleted too.
+
+    Matching last errors are removed from the statistics, but run counts are kept. Tasks that have
+    not finished are not affected. To remove the deleted bytes from a node's files, run `raftmq node
+    compact --erase-deleted` afterward.
+    """
+
+    command = "task erase"
+    method = "POST"
+    path = "/history/erase"
+    role = Role.OPERATOR
+    asks = True
+    operation_name = "eraseRuns"
+    body_name = "ErasureChoice"
+    record = "erase runs"
+    counted = ("runs",)
+    masked = ("text", "cause", "key", "task_id", "root_id", "group_id")
+
+    words: Annotated[tuple[str, ...], ONLY_COMMAND] = ()
+    vhost: Annotated[str, ONLY_HTTP] = "/"
+    dry_run: Annotated[bool, ONLY_HTTP] = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not all(word.strip() for word in self.words):
+            raise ConfigError("the phrase is blank: specify a value or omit it")
+        check_not_split("since", self.since, self.words)
+        check_not_split("until", self.until, self.words)
+        if self.words and self.containing:
+            raise ConfigError("specify the phrase either as WORDS or with --text")
+        self.containing, self.words = self.containing or " ".join(self.words), ()
+        if not self.filters():
+            raise ConfigError(
+                "select runs with a phrase or a filter such as task or until; until 0s selects the "
+                "whole history"
+            )
+
+    def _erase(self, client: Client, *, dry_run: bool) -> ErasureView:
+        from broker.client.tasks.erase import erase_runs
+
+        erased = erase_runs(
+            client,
+            self.task_filter(client),
+            dry_run=dry_run,
+            selects_task=self.selects_task,
+            progress=report_progress,
+        )
+        erased.names = dict(Counter(erased.names).most_common())
+        return ErasureView(**msgspec.structs.asdict(erased), dry_run=dry_run)
+
+    def plan(self, client: Client) -> Plan:
+        seen = self._erase(client, dry_run=True)
+        shown, amounts = msgspec.structs.asdict(seen), _amounts_text(seen)
+        if not amounts:
+            return Plan(
+                "nothing to erase: no run, result or last error matches", shown, is_noop=True
+            )
+        return Plan(f"erase {amounts}", shown)
+
+    def act(self, client: Client) -> ErasureView:
+        return self._erase(client, dry_run=self.dry_run)
+
+    def report(self, client: Client, answer: ErasureView) -> Report:
+        text = (
+            f"erased {_amounts_text(answer) or 'nothing'}\nto remove the bytes from disk too, see "
+            "`raftmq manual personal-data`"
+        )
+        return Report(text, msgspec.structs.asdict(answer))
+
+
+def _amounts_text(seen: ErasureView) -> str:
+    names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
+    listed = ", ".join(names[:NAMES_SHOWN]) + (", ..." if names[NAMES_SHOWN:] else "")
+    others = (
+        (seen.results, "result"),
+        (seen.dead_letters, "dead letter"),
+        (seen.last_errors, "last error"),
+    )
+    parts = [f"{count_text(seen.runs, 'run')} ({listed})"] if seen.runs else []
+    return ", ".join([*parts, *(count_text(count, noun) for count, noun in others if count)])
+
+
+ACTIONS: Final = (EraseRuns,)

@@ -1,0 +1,190 @@
+"""Erases runs from the task history, with their last errors, results and dead letters.
+
+A run is erased after its result and dead letters, because it is the only reference to them.
+Repeating an interrupted erasure therefore completes it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import asdict
+
+from broker.client.session.checks import KEY_BYTES_MAX, check_sendable
+from broker.client.tasks.again import (
+    FailedRun,
+    ProgressReporter,
+    batches,
+    find_dead_letters,
+    remove_dead_letters,
+    succeeded_ids,
+)
+from broker.errors import DeadlineExceeded, InvalidArgument
+from broker.wire import erasure as wire
+from broker.wire.erasure import ERASED_MAX, Erasable, Source
+from broker.wire.task_ends import FAILED, EndState
+from broker.wire.tasks import TaskFilter
+
+if TYPE_CHECKING:
+    from broker.client.client import Client
+
+STALLED_S: Final = 120.0
+"""Maximum time to wait for the cluster to complete one batch."""
+
+
+class Erased(msgspec.Struct, kw_only=True):
+    """The amount of data that an erasure deleted, or would delete."""
+
+    runs: int = 0
+    results: int = 0
+    dead_letters: int = 0
+    last_errors: int = 0  #: error messages in the task statistics that match on their own
+    names: dict[str, int] = {}  #: number of runs, by task name
+
+
+def erase_runs(
+    client: Client,
+    wanted: TaskFilter,
+    *,
+    dry_run: bool = False,
+    selects_task: Callable[[str], bool] = lambda name: True,
+    progress: ProgressReporter = lambda text: None,
+) -> Erased:
+    """Delete the runs that match a filter, with their last errors, results and dead letters.
+
+    This requires the operator role. It is idempotent: after an error, repeat the call.
+
+    Args:
+        client: The client to use.
+        wanted: Selects the runs. `text` must occur as a phrase, which may also be in a traceback
+            or a stored message. If it is the only filter, all results that contain it are deleted.
+        dry_run: Count the matches without deleting anything.
+        selects_task: Restricts the erasure to some task names.
+        progress: Receives a status message after each step.
+
+    Raises:
+        InvalidArgument: The filter is empty.
+        PreconditionFailed: A node's version does not support erasure.
+        DeadlineExceeded: The cluster has stored a part of the erasure, but cannot complete it yet.
+    """
+    filters = [name for name, value in asdict(wanted).items() if value]
+    if not filters:
+        raise InvalidArgument("the filter is empty: to erase all runs, set until_ms to now")
+    if wanted.text and not any(map(str.isalnum, wanted.text)):
+        raise InvalidArgument("text must contain a letter or a digit")
+    erasure = _Erasure(client, ",".join(filters), dry_run=dry_run)
+    if filters == ["text"]:
+        for found in _search(client, Source.RESULTS, wanted, progress):
+            erasure.add_results(found)
+    for source, add in ((Source.LAST_ERRORS, erasure.add_errors), (Source.RUNS, erasure.add_runs)):
+        for found in _search(client, source, wanted, progress):
+            add([each for each in found if selects_task(each.task)])
+    erasure.flush()
+    return erasure.erased
+
+
+def _search(
+    client: Client, source: Source, wanted: TaskFilter, progress: ProgressReporter
+) -> Iterator[list[Erasable]]:
+    after: tuple[int, ...] | None = ()
+    while after is not None:
+        build = partial(wire.FindErasable, source=source, filter=wanted, after=after)
+        check_sendable(build(0))
+        step = msgspec.convert(client.call(build, None), wire.FoundErasable)
+        what = source.name.lower().replace("_", " ")
+        progress(f"searching {what}" + (f": {step.left:,} left" if step.left else ""))
+        yield step.found
+        after = step.next
+
+
+class _Erasure:
+    """Counts the matches, and deletes them in batches unless this is a dry run."""
+
+    def __init__(self, client: Client, filters: str, *, dry_run: bool) -> None:
+        self._client, self._filters, self._dry_run = client, filters, dry_run
+        self.erased = Erased()
+        self._runs: list[tuple[int, int]] = []
+        self._errors: dict[tuple[int, str, int], None] = {}
+        self._counted_errors: set[tuple[int, str, int]] = set()
+        self._counted_results: set[str] = set()  #: task IDs from the search of the results
+        self._is_unrecorded = False  #: data has been deleted since the last audit record
+
+    def add_results(self, found: Sequence[Erasable]) -> None:
+        ids = {each.task_id for each in found}
+        self._delete_results(ids)
+        self._counted_results |= ids
+
+    def add_errors(self, found: Sequence[Erasable]) -> None:
+        for each in found:
+            self._add_error(each)
+            self._counted_errors.add((each.shard, each.task, each.ended_ms))
+        self.erased.last_errors = len(self._counted_errors)
+
+    def add_runs(self, found: Sequence[Erasable]) -> None:
+        erased = self.erased
+        for some in batches(found):
+            self._delete_leftovers(some)
+            for each in some:
+                erased.runs += 1
+                erased.names[each.task] = erased.names.get(each.task, 0) + 1
+                if each.state in FAILED:
+                    self._add_error(each)
+                if len(self._runs) == ERASED_MAX:
+                    self.flush()
+                self._runs.append((each.shard, each.number))
+
+    def _add_error(self, failure: Erasable) -> None:
+        if len(self._errors) == ERASED_MAX:
+            self.flush()
+        self._errors[failure.shard, failure.task, failure.ended_ms] = None
+
+    def _delete_leftovers(self, runs: Sequence[Erasable]) -> None:
+        """Delete the results and dead letters of these runs, but not those of other runs."""
+        client = self._client
+        failed = [
+            FailedRun(run.task_id, run.task, run.queue, run.ended_ms, "", False, False, run.long_id)
+            for run in runs
+            if run.state in FAILED
+        ]
+        ids = {run.full_id for run in failed if run.full_id}
+        letters = find_dead_letters(client, failed, client.find_tasks(ids)) if ids else set()
+        self.erased.dead_letters += len(letters)
+        if not self._dry_run:
+            remove_dead_letters(client, letters)
+        ids -= succeeded_ids(client, ids)
+        ids |= {run.task_id for run in runs if run.state not in (*FAILED, EndState.RETRY)}
+        self._delete_results(ids)
+
+    def _delete_results(self, ids: set[str]) -> None:
+        results = self._client.results
+        keys = [prefix + id for id in ids - self._counted_results for prefix in wire.RESULT_KEYS]
+        keys = [key for key in keys if len(key.encode()) <= KEY_BYTES_MAX]
+        values = results.get_many(keys)
+        keys = [key for key, value in zip(keys, values, strict=True) if value is not None]
+        self.erased.results += len(keys)
+        if keys and not self._dry_run:
+            self._is_unrecorded = True
+            for deletion in [results.erase_nowait(key) for key in keys]:
+                deletion.wait()
+
+    def flush(self) -> None:
+        """Erase the collected runs and last errors, and wait until that is complete."""
+        runs, errors = tuple(self._runs), tuple(self._errors)
+        self._runs.clear()
+        self._errors.clear()
+        if self._dry_run or not (runs or errors or self._is_unrecorded):
+            return
+        self._client.call(lambda seq: wire.EraseRuns(seq, runs, errors, self._filters), None)
+        self._is_unrecorded = False
+        deadline = time.monotonic() + STALLED_S
+        while self._client.tasks.size().erasures_pending:
+            if time.monotonic() > deadline:
+                raise DeadlineExceeded(
+                    "the erasure is incomplete, probably because a disk is nearly full: run "
+                    "`raftmq doctor`, and then repeat the erasure"
+                )
+            time.sleep(0.02)

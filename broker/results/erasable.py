@@ -1,0 +1,74 @@
+"""Searches a shard's task results for a phrase, so that an erasure can delete them.
+
+The store knows only the digest of each key. A result contains its task's ID, however, so the key is
+found by hashing the IDs in the value. This also restricts the search to one virtual host.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from broker.results.archive.pages import BlockReader
+from broker.results.machine import ResultMachine
+from broker.results.records import IS_NUMBER, KEY_BYTES, split
+from broker.results.routes import key_digest
+from broker.shard.shard import Shard
+from broker.wire import commands as c
+from broker.wire.erasure import RESULT_KEYS, Erasable, ErasableQuestion, ErasableStep
+from broker.wire.phrases import Phrase
+
+STEP_RESULTS: Final = 256
+STEP_BYTES: Final = 1 << 20
+"""Limits of one search step: the number of commands, and the approximate bytes read."""
+
+_JSON_ID: Final = re.compile(rb'"(?:task_)?id": ?("(?:[^"\\]|\\.)+")')
+_UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+def find_erasable(shard: Shard, question: ErasableQuestion) -> ErasableStep:
+    """Return the task IDs of the next batch of matching results, oldest first.
+
+    Results move forward in the log when they are archived, so this order cannot miss one. The
+    cursor is the distance from the next command ID to the highest possible one.
+    """
+    machine, phrase = shard.machine[ResultMachine], Phrase(question.filter.text.strip())
+    highest, end = (1 << 63) - 1, c.last_id(shard.applied)
+    low, high = highest - question.before, end
+    while machine.count_between(low, high) > STEP_RESULTS:
+        high = (low + high) // 2
+    found: list[Erasable] = []
+    read_max, size = shard.bytes_read + STEP_BYTES, 0
+    for id in machine.ids_between(low, high):
+        if size > STEP_BYTES or shard.bytes_read > read_max:
+            return ErasableStep(found, highest - id)
+        for key, value in _values(shard, id):
+            size += len(value)
+            if phrase.is_in_serialized(value) and (task_id := _task_id(question.vhost, key, value)):
+                found.append(Erasable(shard.number, task_id))
+    return ErasableStep(found, highest - high - 1 if high < end else 0)
+
+
+def _values(shard: Shard, id: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key digest and the value of each live result that a command contains."""
+    command: object = shard.read_value_command(id)
+    if isinstance(command, c.ResultPut | c.ResultRecall):
+        yield command.key, command.value
+    elif isinstance(command, c.ResultsSeal):
+        block, reader = shard.machine[ResultMachine].blocks.by_id[id], BlockReader(id, command)
+        for slot, key in enumerate(split(command.keys, KEY_BYTES)):
+            if not block.is_vacant(slot) and not reader.record(slot).flags & IS_NUMBER:
+                yield key, reader.value(slot)
+
+
+def _task_id(vhost: str, key: bytes, value: bytes) -> str:
+    """Return the ID of the task that a result belongs to, or "" if it is not a task's result."""
+    ids = [each.decode() for each in _UUID.findall(value)]
+    for text in _JSON_ID.findall(value):
+        with suppress(ValueError):
+            ids.append(json.loads(text).encode().decode())  # rejects lone surrogates
+    keys = ((id, prefix + id) for id in ids for prefix in RESULT_KEYS)
+    return next((id for id, name in keys if key_digest(vhost, name) == key), "")

@@ -1,0 +1,153 @@
+"""Searches a shard for the runs and last errors that an erasure would delete.
+
+A history search finds words by their fingerprints, which do not cover tracebacks and stored
+messages. An erasure must not miss those, so a search for text reads every block instead.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.protocol import ProtocolError, decode_content
+from broker.shard.shard import Shard
+from broker.tasks.blocks import BLOCK_ROWS, decode_open_rows, decode_rows, searchable_text
+from broker.tasks.erasure import recent_counts
+from broker.tasks.filters import RowFilter
+from broker.tasks.machine import TaskMachine
+from broker.tasks.search import NEWEST, UNITS_MAX
+from broker.tasks.statistics import ByName
+from broker.tasks.summaries import SummaryCache, block_of
+from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep
+from broker.wire.phrases import Phrase
+from broker.wire.task_counts import decode_pages, unpack_page
+from broker.wire.task_ends import FAILED, NAME_MAX, EndState, KeptMessage, TaskEnd
+from broker.wire.tasks import COARSE_MS, EndedTask
+
+PAGES_PER_STEP: Final = 2
+
+
+class ErasableSearch:
+    """Executes one search step in a shard that this node leads."""
+
+    def __init__(self, shard: Shard, question: ErasableQuestion) -> None:
+        self._shard, self._machine, self._question = shard, shard.machine[TaskMachine], question
+        text = question.filter.text.strip()
+        self._phrase = Phrase(text) if text else None
+        # Expired runs are included, because blocks may still contain them.
+        self._filter = RowFilter(question.vhost, replace(question.filter, text=""), 0)
+
+    def runs(self, summaries: SummaryCache) -> ErasableStep:
+        """Return the next batch of matching runs, newest first."""
+        history, found, units = self._machine.history, list[Erasable](), 0
+        lowest = history.first_since(self._filter.since_ms)
+        before = min(self._question.before, history.next)
+        while before > lowest and units < UNITS_MAX:
+            if before > history.first:
+                first = max(history.first, before - BLOCK_ROWS)
+                rows = decode_open_rows(
+                    history.rows[first - history.first : before - history.first]
+                )
+            else:
+                at = bisect_left(history.firsts, before) - 1
+                first = history.firsts[at]
+                rows, cost = self._candidates_in_block(at, summaries)
+                units += cost
+            numbered = reversed(list(enumerate(rows[: before - first], first)))
+            found += [self._erasable(row, number) for number, row in numbered if self._matches(row)]
+            units += 5 * len(rows)
+            before = first
+        return ErasableStep(found, before if before > lowest else 0, max(0, before - lowest))
+
+    def _candidates_in_block(self, at: int, summaries: SummaryCache) -> tuple[list[EndedTask], int]:
+        """Return a block's rows, or [] if none can match, and the units of work that this took."""
+        history = self._machine.history
+        id = history.ids[at]
+        summary = summaries.known.get(id)
+        if history.oldest_ms[at] >= self._filter.until_ms or (
+            summary is not None and not self._filter.may_match_block(summary)
+        ):
+            return [], 3
+        data = zlib.decompress(block_of(self._shard, id).value)
+        may_match = self._phrase is None or self._phrase.may_be_in(data)
+        return decode_rows(data) if may_match else [], 100 + len(data) // 100
+
+    def last_errors(self) -> ErasableStep:
+        """Return the next batch of matching last errors: those in memory, then the newest pages.
+
+        A last error outlives its run in the history, so it is matched by its own fields. It has no
+        queue, worker or key, and does not match a filter on those.
+        """
+        numbers, vhost, before = self._machine.numbers, self._question.vhost, self._question.before
+        rows: list[EndedTask] = []
+        if before == NEWEST:
+            rows += self._failures_in(recent_counts(numbers, vhost))
+            known = {(row.end.task, row.ended_ms) for row in rows}
+            rows += [
+                self._failure(name, "", trend.failed_ms, trend.error, trend.message)
+                for (of, name), trend in numbers.trends.items()
+                if of == vhost and trend.message and (name, trend.failed_ms) not in known
+            ]
+        # Page times are multiples of 10 s, so the last digit can tell the two resolutions apart.
+        pages = sorted(
+            (position, page.id)
+            for slices in (numbers.fine, numbers.coarse)
+            for page in slices.pages
+            if (position := page.first_ms + 1 + (slices.step_ms == COARSE_MS)) < before
+        )
+        for _, id in pages[-PAGES_PER_STEP:]:
+            if page := decode_pages(self._shard.read_value_command(id).value).get(vhost):
+                rows += self._failures_in(counts for _, counts in unpack_page(page))
+        states = self._question.filter.states
+        wanted = replace(self._question.filter, text="", states=())
+        self._filter = RowFilter(vhost, wanted, 0)
+        is_wanted = not states or set(FAILED) <= set(states)  # the exact state is not stored
+        found = [self._erasable(row) for row in rows if is_wanted and self._matches(row)]
+        return ErasableStep(found, pages[-PAGES_PER_STEP][0] if len(pages) > PAGES_PER_STEP else 0)
+
+    def _failures_in(self, slices: Iterable[ByName]) -> Iterator[EndedTask]:
+        for counts in slices:
+            for name, each in counts.items():
+                if each.message:
+                    yield self._failure(
+                        name, each.failed_id, each.failed_ms, each.error, each.message
+                    )
+
+    def _failure(self, task: str, id: str, failed_ms: int, error: str, message: str) -> EndedTask:
+        end = TaskEnd(task, id, EndState.FAILURE, error=error, message=message)
+        return EndedTask(failed_ms, self._question.vhost, "", end)
+
+    def _matches(self, row: EndedTask) -> bool:
+        return self._filter.matches(row) and (self._phrase is None or _has(row.end, self._phrase))
+
+    def _erasable(self, row: EndedTask, number: int = 0) -> Erasable:
+        end = row.end
+        long_id = _stored_id(end.kept) if end.kept and len(end.task_id) == NAME_MAX else ""
+        shard = self._shard.number
+        return Erasable(
+            shard, end.task_id, end.task, row.ended_ms, end.state, row.queue, number, long_id
+        )
+
+
+def _has(end: TaskEnd, phrase: Phrase) -> bool:
+    ids = f"{end.task_id} {end.parent_id} {end.root_id} {end.group_id}"
+    if phrase.is_in(f"{searchable_text(end)} {ids} {end.traceback}"):
+        return True
+    if end.kept is None or not phrase.may_be_in(end.kept.payload):
+        return False
+    try:
+        content = decode_content(end.kept.payload)
+    except ProtocolError:
+        return True
+    return phrase.is_in(str(content.headers)) or phrase.is_in_serialized(content.body)
+
+
+def _stored_id(kept: KeptMessage) -> str:
+    try:
+        return str(decode_content(kept.payload).headers.get("id", ""))
+    except ProtocolError:
+        return ""

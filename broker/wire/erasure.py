@@ -1,0 +1,118 @@
+"""Protocol for erasing runs from the task history, and last errors from the statistics.
+
+1. `FindErasable` returns the positions of the matching data. It is a query, so the search
+   text never reaches a log.
+2. `EraseRuns` becomes a `RunsErase` in each shard, which clears the matches that are in memory
+   and queues the others.
+3. The leader replaces each affected block and page with a `HistorySeal` or `NumbersSeal`, and
+   then logs `ErasureFinish`. After a failover, the new leader continues with the queue.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+from msgspec import Meta
+
+from broker.wire.base import ClientCommand, ClientOperation, Command
+from broker.wire.task_ends import NAME_MAX, RESULT_KEY, EndState
+from broker.wire.tasks import Cursor, TaskFilter
+
+ERASED_MAX: Final = 1000
+"""Maximum number of runs, and of last errors, in one `EraseRuns`."""
+RESULT_KEYS: Final = (RESULT_KEY, "django-task-")
+"""The prefixes that precede a task id in the key of a Celery result or a `django.tasks` record."""
+FIND_RESULTS: Final = "result.erasable"
+"""The query that searches a shard's results. The result service responds to it."""
+
+_Position = Annotated[int, Meta(ge=0, le=1 << 53)]
+_Name = Annotated[str, Meta(max_length=NAME_MAX)]
+
+
+class Source(IntEnum):
+    """A kind of stored data that can contain a task's arguments or errors."""
+
+    RUNS = 0
+    LAST_ERRORS = 1
+    RESULTS = 2  #: only `TaskFilter.text` applies
+
+
+class FindErasable(ClientOperation, frozen=True, tag=121):
+    """Find the virtual host's data that an erasure would delete. Reply: a `FoundErasable`.
+
+    `filter.text` must occur as a phrase, which may also be in a traceback or a stored message.
+    """
+
+    source: Source
+    filter: TaskFilter
+    after: Cursor = ()
+
+
+class Erasable(msgspec.Struct, frozen=True, array_like=True):
+    """A run, last error or result that matches a `FindErasable`."""
+
+    shard: int
+    task_id: str
+    task: str = ""
+    ended_ms: int = 0
+    state: EndState = EndState.FAILURE
+    queue: str = ""
+    number: int = 0  #: the row number of a run
+    long_id: str = ""  #: the full task id, if `task_id` was shortened and the message is stored
+
+
+class FoundErasable(msgspec.Struct, frozen=True, array_like=True):
+    """The results of one search step. A last error or result can occur in several steps."""
+
+    found: list[Erasable]
+    next: tuple[int, ...] | None
+    left: int = 0  #: number of runs still to be scanned
+
+
+class ErasableQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """The per-shard query for `FindErasable`."""
+
+    vhost: str
+    filter: TaskFilter
+    before: int
+
+
+class ErasableStep(msgspec.Struct, frozen=True, array_like=True):
+    """A shard's response to an `ErasableQuestion`."""
+
+    found: list[Erasable]
+    before: int  #: cursor for the next step; 0 if the search is complete
+    left: int = 0
+
+
+class EraseRuns(ClientOperation, frozen=True, tag=122):
+    """Erase runs and last errors of the virtual host. Confirmed once the erasure is stored.
+
+    It is complete when `HistorySize.erasures_pending` is 0.
+    """
+
+    #: (shard, row number)
+    runs: Annotated[tuple[tuple[_Position, _Position], ...], Meta(max_length=ERASED_MAX)]
+    #: (shard, task name, time of the failure)
+    errors: Annotated[tuple[tuple[_Position, _Name, _Position], ...], Meta(max_length=ERASED_MAX)]
+    filters: _Name = ""  #: the names of the filters that were used, for the audit log
+
+
+class RunsErase(ClientCommand, frozen=True, tag=136):
+    """Erase a virtual host's history rows and last errors in one shard."""
+
+    vhost: str
+    numbers: tuple[int, ...]
+    errors: tuple[tuple[str, int], ...]  #: (task name, time of the failure)
+
+
+class ErasureFinish(Command, frozen=True, tag=137):
+    """Record that the blocks and pages of the oldest pending `RunsErase` have been replaced."""
+
+    id: int  #: command id of the `RunsErase`
+
+
+ErasureOperation: TypeAlias = FindErasable | EraseRuns
+ErasureCommand: TypeAlias = RunsErase | ErasureFinish

@@ -1,0 +1,205 @@
+"""Tests of `raftmq task erase` with real nodes and workers."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import urllib.request
+import uuid
+
+import pytest
+
+from broker.actions.action import ReadAction
+from broker.actions.catalog import CLIENT_ACTIONS
+from broker.client import Client, TaskFilter, erase_runs
+from broker.errors import InvalidArgument
+from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
+from broker.wire.tasks import AnnounceAgain
+from tests.browser.shop import Shop
+from tests.end_to_end.test_erase_deleted import erase, places_of
+from tests.end_to_end.test_http_clients import call, done
+from tests.end_to_end.test_operator_input import audit_log, run
+from tests.end_to_end.test_task_pauses import error_of
+from tests.support.cluster import Cluster, eventually
+
+pytestmark = pytest.mark.slow
+
+SETTINGS = {"RAFTMQ_RECENT_RESULTS": "8"}
+ANN, BOB = "ann@example.com", "bob@example.com"
+PAY, PACK, CONFIRM = "shop.orders.pay", "shop.orders.pack", "shop.mail.confirm"
+
+
+def everything_shown(cluster, task_ids) -> str:
+    """Return the responses of all routes that need no parameters, and those for these tasks."""
+    actions = [each for each in CLIENT_ACTIONS if issubclass(each, ReadAction)]
+    paths = [
+        each.path for each in actions if each.path.startswith("/history") and "{" not in each.path
+    ]
+    paths += ["/history?tracebacks=true", "/metrics", "/status", "/overview", "/audit"]
+    texts = []
+    for node in cluster.nodes:
+        for path in paths:
+            with urllib.request.urlopen(node.http_url + path) as response:
+                texts.append(response.read().decode())
+        texts += [str(call(node, "GET", f"/tasks/{id}")) for id in task_ids]
+        texts.append(node.log())
+    texts.append(run(cluster, "queue browse celery --state dead --json"))
+    return " ".join(texts)
+
+
+def test_erased_address_is_in_no_route_and_no_file_of_any_node(tmp_path):
+    with Cluster(tmp_path / "cluster", shards=3, settings=SETTINGS) as cluster:
+        cluster.wait_ready()
+        with Shop(cluster.url, tmp_path) as shop, shop.worker():
+            calls = [(PACK, ANN), (PAY, ANN, "EUR"), (PAY, BOB, "EUR"), (PAY, BOB)]
+            ids = shop.run(*calls, *[(CONFIRM, "x" * 1000)] * 100, (CONFIRM, {"to": ANN}))
+            ids.append(shop.send(PAY, ANN, "EUR", argsrepr="(...)"))  # only its result has it
+            shop.wait_for(len(ids))
+            assert shop.client.tasks.size().tasks == 106
+        assert "nothing to retry" in run(cluster, f"task retry --text {ANN} --task pay --yes")
+        assert "would retry 1 task" in run(cluster, f"task retry --text {ANN} --dry-run")
+        assert ANN in everything_shown(cluster, ids[:2])
+
+        planned = json.loads(run(cluster, f"task erase {ANN} --dry-run --json"))
+        names = {CONFIRM: 1, PAY: 1, PACK: 1}
+        expected = {"runs": 3, "results": 4, "dead_letters": 0, "last_errors": 1, "names": names}
+        assert planned == {**expected, "dry_run": True}
+        erased = json.loads(run(cluster, f"task erase {ANN} --yes --json"))
+        assert erased == {**expected, "dry_run": False}
+        assert "nothing to erase" in run(cluster, f"task erase {ANN} --yes")
+        shown = [*ids[:4], *ids[-2:]]
+        eventually(lambda: ANN not in everything_shown(cluster, shown), 10, "cached responses")
+        (record,) = audit_log(cluster)
+        assert (record["did"], record["outcome"]) == ("erase runs", "done")
+        assert record["what"] == {"vhost": "/", "runs": 3, "errors": 1, "filters": "text"}
+
+        for node in cluster.nodes:
+            cluster.wait_caught_up()
+            assert cluster.terminate(node) == 0
+            assert places_of(ANN.encode(), node.data_dir)
+            erase(node.data_dir)
+            assert not places_of(ANN.encode(), node.data_dir)
+            cluster.restart(node)
+            cluster.wait_ready()
+        with Client(cluster.url, timeout=30) as client:
+            assert len(list(client.tasks.runs())) == client.tasks.size().tasks == 103
+            assert [run.task_id for run in client.tasks.runs(TaskFilter(text="bob"))] in (
+                ids[2:4],
+                ids[2:4][::-1],
+            )
+            assert BOB.encode() in client.results.get(RESULT_KEY + ids[2])
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("erasure"), nodes=1, settings=SETTINGS) as cluster:
+        cluster.wait_ready()
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster):
+    with Client(cluster.url) as client:
+        yield client
+
+
+def test_dead_letters_are_erased_and_waiting_tasks_are_not(cluster, client, tmp_path):
+    with Shop(cluster.url, tmp_path) as shop:
+        run(cluster, "queue create doomed --argument x-delivery-limit=1")
+        failed = done(
+            cluster.nodes[0], "POST", "/tasks", {"task": "doomed", "args": [ANN], "queue": "doomed"}
+        )["task_id"]
+        waiting = shop.send(PACK, ANN, countdown=3600)
+    while (delivery := client.channel().get("doomed")) is not None:
+        delivery.requeue()
+        client.flush()
+    assert [place.state for place in client.find_tasks([failed])[failed]] == ["parked"]
+    client.tasks.record("doomed", TaskEnd("doomed", failed, EndState.LOST, arguments=ANN))
+    assert "erased 1 run (1 doomed), 1 dead letter\n" in run(cluster, f"task erase {ANN} --yes")
+    places = client.find_tasks([failed, waiting])
+    assert not places[failed] and places[waiting]
+    assert not list(client.tasks.runs(TaskFilter(task="doomed")))
+
+
+def test_result_of_a_run_that_was_not_selected_is_kept(cluster, client):
+    for id, state in (("retried", EndState.RETRY), ("resent", EndState.FAILURE)):
+        client.tasks.record("q", TaskEnd("flaky", id, state))
+        client.tasks.record("q", TaskEnd("flaky", id, EndState.SUCCESS))
+        client.results.put(RESULT_KEY + id, b'{"status": "SUCCESS"}')
+    client.tasks.record("q", TaskEnd("other.flaky", "similar", EndState.RETRY))
+    words = "task erase --exact-task flaky --state retry,failed --yes"
+    assert run(cluster, words).startswith("erased 2 runs (2 flaky)\n")
+    assert all(client.results.get_many(RESULT_KEY + id for id in ("retried", "resent")))
+    assert len(list(client.tasks.runs(TaskFilter(task="flaky")))) == 3
+
+
+def test_results_are_searched_in_own_virtual_host_only(cluster, client):
+    ids = [str(uuid.uuid4()) for _ in range(600)] + ['custom "é"']
+    with Client(cluster.url.rstrip("/") + "/other") as other:
+        for at, id in enumerate(ids):
+            value = {"result": "carol@example.com" if at % 3 == 0 else BOB, "task_id": id}
+            data = pickle.dumps(value) if at % 2 else json.dumps(value).encode()
+            for each in (client, other):
+                each.results.put_nowait(RESULT_KEY + id, data, final=True)
+        client.results.put("django-task-d", b'{"id":"d","args":["carol@example.com"]}')
+        eventually(
+            lambda: all(other.results.get_many(RESULT_KEY + id for id in ids)), 10, "results"
+        )
+        eventually(
+            lambda: all(client.results.get_many(RESULT_KEY + id for id in ids)), 10, "results"
+        )
+        eventually(
+            lambda: sum(each.results_archived for each in cluster.status("n1").shards) > 100,
+            10,
+            "archived results",
+        )
+        assert erase_runs(client, TaskFilter(text="carol@example.com", task="x")).results == 0
+        assert erase_runs(client, TaskFilter(text="carol@example.com")).results == 202
+        left = client.results.get_many(RESULT_KEY + id for id in ids)
+        assert [value is None for value in left] == [at % 3 == 0 for at in range(len(ids))]
+        assert all(other.results.get_many(RESULT_KEY + id for id in ids))
+
+
+def test_more_runs_than_one_batch_are_erased(cluster, client, monkeypatch):
+    monkeypatch.setattr("broker.client.tasks.erase.ERASED_MAX", 4)
+    for number in range(11):
+        client.tasks.record("q", TaskEnd("many", f"m{number}", EndState.FAILURE, message="no"))
+    assert erase_runs(client, TaskFilter(task="many")).runs == 11
+    assert not list(client.tasks.runs(TaskFilter(task="many")))
+
+
+def test_audit_records_do_not_repeat_the_search(cluster, client):
+    node, secret = cluster.nodes[0], "dora@example.com"
+    client.tasks.record("q", TaskEnd("mail", "dora", EndState.SUCCESS, arguments=secret))
+    assert done(node, "POST", "/history/erase", {"text": secret, "dry_run": True})["runs"] == 1
+    assert done(node, "POST", "/history/erase", {"text": secret, "task": "mail"})["runs"] == 1
+    record = audit_log(cluster)[0]
+    assert (record["did"], record["outcome"]) == ("erase runs", "done: 1")
+    assert record["what"] == {"text": "***", "task": "mail"}
+    done(node, "POST", "/history/again", {"text": secret})
+    client.call(lambda seq: AnnounceAgain(seq, {"text": secret}, 1), None)
+    assert secret not in json.dumps(audit_log(cluster))
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("", "select runs with a phrase or a filter"),
+        ("' '", "the phrase is blank"),
+        ("@", "must contain a letter or a digit"),
+        ("a --text b", "either as WORDS or with --text"),
+        ("--until 30 days", "until"),
+        ("x" * 501, "at most 500"),
+    ],
+)
+def test_invalid_erasure_is_rejected(cluster, words, message):
+    assert message in error_of(cluster, f"task erase {words} --yes")
+
+
+def test_whole_history_is_erased_only_on_request(cluster, client):
+    client.tasks.record("q", TaskEnd("last", "last", EndState.FAILURE, message="gone"))
+    with pytest.raises(InvalidArgument, match="the filter is empty"):
+        erase_runs(client, TaskFilter())
+    assert "--yes" in error_of(cluster, "task erase --until 0s")
+    run(cluster, "task erase --until 0s --yes")
+    assert client.tasks.size().tasks == 0 and "gone" not in run(cluster, "task stats --json")
