@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Mapping
 from datetime import datetime, timezone
-from functools import cached_property
+from functools import cached_property, lru_cache, partial
 from traceback import format_exception
 from typing import Any, Final
 
@@ -35,6 +35,7 @@ from django.utils.module_loading import import_string
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError, InvalidArgument
 from broker.wire.task_ends import DJANGO_RUNNER
+from kombu_transport.app.argument_policy import ArgumentPolicy, app_policy, check_keep_arguments
 from kombu_transport.app.client import address_of_app
 from kombu_transport.contrib.django_source import source_version
 from kombu_transport.contrib.django_task_records import (
@@ -126,6 +127,7 @@ class RaftMQBackend(BaseTaskBackend):
             enqueued_at=django_time.now(),
         )
         id, app = uuid(), self.app
+        check_keep_arguments(record.task, getattr(task.func, "keep_arguments", None))
         is_eager = app.conf.task_always_eager
         uses_outbox = _is_in_outbox_block() and not is_eager
         if not uses_outbox:
@@ -292,12 +294,30 @@ def _check_call(data: Any) -> None:
     signature_check(task.func).check(*context, *record.args, **record.kwargs)
 
 
+def _resolve_call(runner: Any, args: Any) -> tuple[ArgumentPolicy, Any, Any] | None:
+    """Return the policy and arguments of the Django task in a call, or None if it is unknown."""
+    try:
+        (data,) = args
+        path, args, kwargs = data["task"], data["args"], data["kwargs"]
+        return _policy_of(runner.app, path), args, kwargs
+    except Exception:  # noqa: BLE001  from the task's module; the run will report it
+        return None
+
+
+@lru_cache(maxsize=4096)
+def _policy_of(app: Any, path: str) -> ArgumentPolicy:
+    task = import_string(path)
+    function = partial(task.func, None) if task.takes_context else task.func
+    return app_policy(app).for_function(function, path, getattr(task.func, "keep_arguments", None))
+
+
 @shared_task(  # type: ignore[untyped-decorator]
     bind=True,
     name=RUN,
     ignore_result=False,
     store_eager_result=True,
     raftmq_call_check=lambda _: CallCheck(_check_call, source_version()),
+    raftmq_resolve_call=_resolve_call,
 )
 def run(self: Any, data: dict[str, Any]) -> Any:
     """Run a Django task in a Celery worker and return its result as JSON-compatible data."""

@@ -76,6 +76,12 @@ PATCHES: Final = (
         "Publish a group as one batch instead of waiting for a commit per task.",
     ),
     Patch(
+        InstallPhase.FIRST_APP,
+        "celery.app.amqp:AMQP.as_task_v2",
+        "publishing.celery_wrappers:redacting_arguments",
+        "Secret arguments must not appear in queue listings, events or the runs that nodes record.",
+    ),
+    Patch(
         InstallPhase.COMMAND_LINE,
         "celery.app.utils:maybe_sanitize_url",
         "app.masked_urls:masking_all_nodes",

@@ -20,6 +20,7 @@ import msgspec
 from broker.client.session.url import Address
 from broker.errors import ConfigError
 from broker.wire.plain_values import plain
+from broker.wire.secret_arguments import SECRET_NAMES, words_of
 from broker.wire.set_aside import WAIT_MS_MAX
 
 logger = logging.getLogger(__name__)
@@ -86,6 +87,14 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     the task's usual p95. 0 disables the warning.
     """
 
+    secret_names: tuple[str, ...] = SECRET_NAMES
+    """Arguments and dictionary keys whose names contain one of these as whole words are masked."""
+
+    keep_arguments: bool = True
+    """Whether the task history keeps arguments, error messages and the messages of failed tasks. A
+    task's `keep_arguments` attribute takes precedence.
+    """
+
     connection_name: str = ""
     """Name that identifies the connection in the management tools."""
 
@@ -115,6 +124,9 @@ def parse(options: Mapping[str, Any] | None) -> Options:
         raise ConfigError(
             f"option 'unknown_task_wait' must be at most {most} seconds, not {wait:g}"
         )
+    for name in parsed.secret_names:
+        if not words_of(name):
+            raise ConfigError(f"option 'secret_names': {name!r} has no letters or digits")
     return parsed
 
 
@@ -210,6 +222,8 @@ def _validate_option(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> 
         value = msgspec.convert(plain(value), kind)
     except msgspec.ValidationError as error:
         wanted = "a number of seconds or a timedelta" if is_duration else f"of type {kind.__name__}"
+        if kind == tuple[str, ...]:
+            wanted = "a list of strings"
         raise ConfigError(f"option {name!r} must be {wanted}, not {value!r}") from error
     if kind not in (int, float):
         return value

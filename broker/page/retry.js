@@ -10,6 +10,7 @@ const LISTED = 5; // maximum number of causes listed in the dialog
 const SKIP_REASONS = {
   already: "already retried",
   succeeded: "that later succeeded",
+  not_kept: "whose arguments were not kept (keep_arguments=False)",
   without_message: "with no stored message (too large, or the callback of a failed chord)",
   without_queue: "whose queue no longer exists",
 };
@@ -36,7 +37,7 @@ async function dryRun(filters, signal) {
   const last = causes.reduce((ms, each) => Math.max(ms, each.last_ms), 0);
   const body = { ...given(filters), since: String(first), until: String(last + 1) };
   const reply = await request("history/again", { method: "POST", body: { ...body, dry_run: true }, signal, within: LONG_MS });
-  return { ...reply, causes, first, last, body };
+  return { ...reply, without_message: reply.without_message - (reply.not_kept ?? 0), causes, first, last, body };
 }
 
 export function RetryFailuresDialog({ filters, close }) {

@@ -27,6 +27,16 @@ _QUERY_PASSWORD: Final = re.compile(
     r"([?&;][\w-]{0,32}(?:password|passwd|pwd|secret|token|api[_-]?key)=)[^\s&#'\"]+", re.IGNORECASE
 )
 
+_PART_ERROR: Final = re.compile(r"(Dependency \S+ raised \w+)\(.*", re.DOTALL)
+
+
+def without_part_error(text: str) -> str:
+    """Reduce the failed part's exception in a `ChordError` message to its class name.
+
+    The exception may repeat the part's secret arguments, which are known only to its own worker.
+    """
+    return _PART_ERROR.sub(r"\1", text)
+
 
 def redact(text: str) -> str:
     """Mask passwords in URLs and remove the arguments from `MaxRetriesExceededError` messages.

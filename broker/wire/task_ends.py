@@ -13,6 +13,8 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES, NOT_KEPT
+
 NAME_MAX: Final = 255
 """Maximum length of a name or id, in characters."""
 ARGUMENTS_MAX: Final = 1024
@@ -157,13 +159,21 @@ def build_run_record(
     worker: str = "",
     ran_us: int = UNKNOWN,
     waited_ms: int = UNKNOWN,
+    *,
+    is_redacted: bool = False,
 ) -> TaskEnd:
-    """Build a run record, without error details, from unvalidated Celery message headers."""
+    """Build a run record, without error details, from unvalidated Celery message headers.
+
+    Arguments with the default secret names are masked, unless `is_redacted` indicates that the
+    application's own rules have been applied to the headers.
+    """
     get = headers.get
     id, root_id, retries = sanitize_name(get("id")), get("root_id"), get("retries")
     name, shadow = listed_task_name(headers), get("shadow")
     arguments = _arguments(get("argsrepr"), get("kwargsrepr"))
-    if shadow and shadow != name and get("task") != DJANGO_RUNNER:
+    if not is_redacted:
+        arguments = truncate_text(DEFAULT_SECRET_NAMES.mask_named(arguments), ARGUMENTS_MAX)
+    if shadow and shadow != name and get("task") != DJANGO_RUNNER and arguments != NOT_KEPT:
         # Celery's `shadow` name often differs for each call, so statistics cannot group by it.
         label = f" [{sanitize_name(shadow)}]"
         arguments = (truncate_text(arguments, ARGUMENTS_MAX - len(label)) + label).lstrip()

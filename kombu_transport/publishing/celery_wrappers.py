@@ -1,4 +1,4 @@
-"""Wrappers for the Celery methods that send groups and retries. See `install` for the reasons.
+"""Wrappers for the Celery methods that send tasks and groups. See `install` for the reasons.
 
 Applications on other brokers call these wrappers too, so the rest of RaftMQ is imported only for
 RaftMQ connections and tasks.
@@ -10,7 +10,10 @@ from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any, Final
 
+from kombu_transport.app.which_broker import is_raftmq_app
+
 DRIVER: Final = "raftmq"
+_REDACT: Final = "_raftmq_redact"
 
 
 def publishing_in_batch(apply_tasks: Callable[..., Iterator[Any]], _: object) -> Callable[..., Any]:
@@ -29,6 +32,33 @@ def publishing_in_batch(apply_tasks: Callable[..., Iterator[Any]], _: object) ->
             yield from results
 
     return apply_in_batch
+
+
+def redacting_arguments(as_task_v2: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(as_task_v2)
+    def as_redacted_task(self: Any, task_id: str, name: str, *args: Any, **options: Any) -> Any:
+        message = as_task_v2(self, task_id, name, *args, **options)
+        if _REDACT not in vars(self):
+            vars(self)[_REDACT] = _redaction_for(self.app)
+        if (redact := vars(self)[_REDACT]) is not None:
+            # `app.tasks` would finalize the application, which `send_task` must not do.
+            task, headers = self.app._tasks.get(name), message.headers
+            if redact(self.app, task, headers, *message.body[:2]) and message.sent_event:
+                message.sent_event.update(args=headers["argsrepr"], kwargs=headers["kwargsrepr"])
+        return message
+
+    return as_redacted_task
+
+
+def _redaction_for(app: Any) -> Callable[..., bool] | None:
+    try:
+        if not is_raftmq_app(app):
+            return None
+    except Exception:  # noqa: BLE001  from another transport, which the sender may not be using
+        return None
+    from kombu_transport.app.argument_policy import redact_headers
+
+    return redact_headers
 
 
 def keeping_arguments_hidden(

@@ -17,6 +17,7 @@ from kombu import Consumer
 
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
 from broker.wire.set_aside import CODE_VERSION
+from kombu_transport.app.argument_policy import task_policy
 from kombu_transport.declaring import declare_for_worker
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import Message
@@ -41,6 +42,8 @@ def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Cal
 
     def prepare_and_update() -> None:
         extend_requests(consumer.app)
+        for task in consumer.app.tasks.values():
+            task_policy(task)  # rejects an invalid `keep_arguments` before a message arrives
         # Reinstall the patches, because a bootstep may have replaced a patched method.
         install(InstallPhase.CONSUMER, app=consumer.app, consumer=consumer)
         if not lifecycle.has_connected:

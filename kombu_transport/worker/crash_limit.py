@@ -21,8 +21,10 @@ from typing import Final
 
 from broker.errors import PreconditionFailed, RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, EndState, build_run_record
+from kombu_transport.app.argument_policy import redact_headers
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import Message
+from kombu_transport.worker.run_privacy import arguments_of
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +114,11 @@ def _add(message: Message, amount: int) -> int:
 def _record_lost_run(message: Message) -> None:
     """Record in the task history that an unknown worker crashed during the previous run."""
     _add(message, -UNREPORTED)
-    end = build_run_record(message.headers, EndState.RETRY, message.delivery.message.sent_ms)
+    assert message.lifecycle is not None
+    app, headers = message.lifecycle.consumer.app, dict(message.headers)
+    redact_headers(app, app.tasks.get(headers["task"]), headers, *arguments_of(message))
+    sent_ms = message.delivery.message.sent_ms
+    end = build_run_record(headers, EndState.RETRY, sent_ms, is_redacted=True)
     end.error, end.message = CRASH_ERROR, "The worker crashed or was disconnected during this run."
     with suppress(PreconditionFailed):  # a rolling upgrade is in progress
         message.client.tasks.record(message.delivery.queue, end, timeout=TIMEOUT_S)

@@ -1,25 +1,25 @@
 """Builds the task history records that a worker sends when it settles a message.
 
 Arguments are taken from Celery's `argsrepr` and `kwargsrepr`, so secrets that an application hides
-there are also hidden in the history. Error messages and tracebacks are redacted before they leave
-the worker.
+there are also hidden in the history. The request has already applied the task's `ArgumentPolicy` to
+them. Error messages and tracebacks are redacted here, before they leave the worker.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from typing import Any
+from typing import Any, Final
 
 from billiard.einfo import ExceptionWithTraceback
-from billiard.exceptions import Terminated, WorkerLostError
+from billiard.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 from celery.utils.serialization import UnpickleableExceptionWrapper, get_pickled_exception
 from kombu.utils.encoding import safe_str
 
-from broker.client import Delivery
 from broker.wire.followers import followers_in
 from broker.wire.redaction import redact
+from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import (
     FAILED,
     KEPT_BYTES_MAX,
@@ -34,6 +34,8 @@ from broker.wire.task_ends import (
     sanitize_name,
     truncate_text,
 )
+from kombu_transport.app.secret_values import mask_values
+from kombu_transport.worker.run_privacy import carries_unkept_call, frames_only, secrets_of
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +46,8 @@ _STATES: tuple[tuple[Any, EndState], ...] = (
     ((Terminated, TaskRevokedError), EndState.REVOKED),
     ((WorkerLostError, SystemExit, KeyboardInterrupt), EndState.LOST),
 )
+_WITHOUT_ARGUMENTS: Final = (str, WorkerLostError, TimeLimitExceeded, Terminated)
+"""Errors whose text comes from RaftMQ or the pool, and so cannot repeat a task's arguments."""
 
 
 def unwrap_error(info: Any) -> BaseException:
@@ -97,8 +101,7 @@ def record_run(
     try:
         end = _build_record(request, delivery.message.sent_ms, state, ran_s)
         if isinstance(error, BaseException) or error:  # an exception object can be falsy
-            end = _with_error(end, delivery, error, traceback)
-            end.error = sanitize_name(error_name) or end.error
+            end = _with_error(end, request, error, traceback, error_name)
         delivery.end = encode_end(end)
     # An application object may raise here, but Celery must still settle the message.
     except Exception:
@@ -117,14 +120,16 @@ def _build_record(request: Any, sent_ms: int, state: EndState, ran_s: float | No
             ran_s = time.time() - begun
     ran_us = UNKNOWN if ran_s is None else max(0, int(ran_s * 1_000_000))
     worker = request.hostname if begun or state is EndState.REJECTED else ""
-    end = build_run_record(request.request_dict, state, sent_ms, worker, ran_us, waited_ms)
+    end = build_run_record(
+        request.request_dict, state, sent_ms, worker, ran_us, waited_ms, is_redacted=True
+    )
     _, _, links = request._payload
     end.followers = followers_in(links, end.group_id)
     return end
 
 
 def _with_error(
-    end: TaskEnd, delivery: Delivery, error: BaseException | str, traceback: str
+    end: TaskEnd, request: Any, error: BaseException | str, traceback: str, error_name: str
 ) -> TaskEnd:
     """Add an error to a task history record.
 
@@ -139,13 +144,22 @@ def _with_error(
         end.error = sanitize_name(
             vars(error)["exc_cls_name"] if is_wrapped else type(error).__name__
         )
-    end.message = truncate_text(redact(_error_message(error)), MESSAGE_MAX)
-    if end.state in FAILED:
-        traceback = redact(traceback)
+    end.error = sanitize_name(error_name) or end.error
+    message, has_failed = _error_message(error), end.state in FAILED
+    if has_failed and carries_unkept_call(request):
+        end.arguments = NOT_KEPT
+    is_kept = end.arguments != NOT_KEPT
+    if not is_kept:
+        message = message if isinstance(error, _WITHOUT_ARGUMENTS) else ""
+        traceback = frames_only(traceback, end.error)
+    secrets = secrets_of(request)
+    end.message = truncate_text(redact(mask_values(message, secrets)), MESSAGE_MAX)
+    if has_failed:
+        traceback = redact(mask_values(traceback, secrets))
         # Keep the end of the traceback, which has the innermost frames and the error.
         end.traceback = truncate_text(traceback, 10 * len(traceback))[-TRACEBACK_MAX:]
-        sent = delivery.message
-        if len(sent.payload) <= KEPT_BYTES_MAX:
+        sent = request.message.delivery.message
+        if is_kept and len(sent.payload) <= KEPT_BYTES_MAX:
             end.kept = KeptMessage(sent.exchange, sent.routing_key, sent.priority, sent.payload)
     return end
 

@@ -26,6 +26,7 @@ from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
 from broker.wire.task_ends import CRASH_ERROR, EndState
+from kombu_transport.app.argument_policy import redact_headers
 from kombu_transport.worker.dead_letters import has_failed_permanently, keep, keeps_failed
 from kombu_transport.worker.declining import check_arguments
 from kombu_transport.worker.evidence import (
@@ -75,8 +76,12 @@ class TrackedRequest(Request):
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.lifecycle = getattr(message, "lifecycle", None)
         super().__init__(message, *args, **kwargs)
-        if self.lifecycle is not None and message.may_decline:
-            check_arguments(self)
+        if self.lifecycle is not None:
+            if message.may_decline:
+                check_arguments(self)
+            shown = self.request_dict
+            if redact_headers(self.task.app, self.task, shown, self.args, self.kwargs):
+                self._argsrepr, self._kwargsrepr = shown.get("argsrepr"), shown.get("kwargsrepr")
         if self._is_overdue_unique_task() and (self.id, message.run_id) in _returned:
             # The queue delivered it again, so it runs for an older call that has not expired. A
             # first delivery proves nothing: it may have waited in the prefetch buffer, and an idle

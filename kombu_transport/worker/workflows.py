@@ -23,7 +23,7 @@ from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from kombu.utils.functional import maybe_list
 
-from broker.wire.redaction import redact
+from broker.wire.redaction import redact, without_part_error
 from broker.wire.task_ends import (
     CHORD_ERROR,
     MESSAGE_MAX,
@@ -219,7 +219,8 @@ def _record_body(app: Any, body: Mapping[str, Any], error: BaseException) -> Non
     headers |= {"task": body["task"], "id": options["task_id"], "group": group_id}
     try:
         end = build_run_record(headers, EndState.FAILURE, sent_ms=0)
-        end.error, end.message = CHORD_ERROR, truncate_text(redact(str(error)), MESSAGE_MAX)
+        cause = redact(without_part_error(str(error)))
+        end.error, end.message = CHORD_ERROR, truncate_text(cause, MESSAGE_MAX)
         with borrow_client(app) as client:
             client.tasks.record(_queue_of(app, body), end, timeout=RECORD_TIMEOUT_S)
     except Exception as problem:  # noqa: BLE001  routers can raise; the chord must still fail

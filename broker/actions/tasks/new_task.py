@@ -18,6 +18,7 @@ from broker.client import Content
 from broker.errors import Code, ConfigError, Refused
 from broker.metadata.topics import matches, words_of
 from broker.protocol import task_key
+from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
 from broker.wire.task_json import encode_task_json
 from broker.wire.unique import unique_headers
 
@@ -200,5 +201,5 @@ def _iso(unix_ms: int | None) -> str | None:
 
 
 def _repr(value: Any) -> str:
-    text = repr(value)
+    text = DEFAULT_SECRET_NAMES.mask_named(repr(value))
     return text if len(text) <= REPR_CHARS_MAX else f"{text[:REPR_CHARS_MAX]}..."

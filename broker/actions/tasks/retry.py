@@ -32,6 +32,7 @@ from broker.client.tasks.retry_message import build_retry_message, decode_kept_m
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
 from broker.wire.plain_values import escape_surrogates
+from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX, RESULT_KEY, is_failed_body
 
 if TYPE_CHECKING:
@@ -40,6 +41,10 @@ if TYPE_CHECKING:
 FORCE: Final = "use force to retry it anyway"
 NOT_SHOWN: Final = "(...)"
 """Displayed instead of the arguments if the original sender may have hidden them."""
+_NOT_KEPT: Final = (
+    "cannot be retried, because keep_arguments=False applies to it or to a later task in its "
+    "workflow, so the history has no arguments; send it again from the application"
+)
 
 
 class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -118,6 +123,8 @@ def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int
             f"the history did not store this task's message (the limit is {KEPT_BYTES_MAX >> 10} "
             "KiB)"
         )
+        if run.arguments == NOT_KEPT:
+            raise PreconditionFailed(f"task '{run.task_id}' {_NOT_KEPT}") from error
         raise PreconditionFailed(f"{why}; {error}") from error
     _, content, _ = build_task_message(msgspec.structs.replace(task, task_id=run.task_id), origin)
     content.headers |= _displayed_arguments(result, run)
@@ -147,6 +154,8 @@ def _from_result(
     try:
         task = task_from_result(id, result)
     except Refused as error:
+        if past.end is not None and past.end.arguments == NOT_KEPT:
+            raise PreconditionFailed(f"task '{id}' {_NOT_KEPT}") from error
         if result is not None and past.end is None:
             raise
         why = "the history has no failed run of this task"

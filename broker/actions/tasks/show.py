@@ -15,7 +15,8 @@ from broker.client.tasks.status import Status, is_custom
 from broker.errors import AccessRefused
 from broker.wire.plain_values import map_strings
 from broker.wire.redaction import redact
-from broker.wire.task_ends import RESULT_KEY, EndState, build_run_record
+from broker.wire.secret_arguments import is_redacted
+from broker.wire.task_ends import CHORD_ERROR, RESULT_KEY, EndState, build_run_record
 from broker.wire.task_json import UNREADABLE, decode_task_json
 
 RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
@@ -128,7 +129,7 @@ def view_of(found: TaskLookup) -> TaskView:
         worker=next(filter(None, workers), ""),
         since_ms=None if holder is None else holder.since_ms,
         due_ms=None if message is None or message.held else message.due_ms,
-        result=result,
+        result=result and _displayed(result, arguments, last),
         task=task,
         arguments=arguments,
         runs=list(found.past.runs),
@@ -149,6 +150,26 @@ def result_of(data: bytes | None, *, exact: bool = False) -> TaskResult | None:
         return _redacted(decode_task_json(data, TaskResult, exact=exact)) if data else None
     except UNREADABLE:
         return TaskResult(status="UNREADABLE")
+
+
+def _displayed(result: TaskResult, arguments: str, last: TaskRun | None) -> TaskResult:
+    """Remove secrets from a result, which has the real arguments and the original exception.
+
+    The worker masked only the error in the history, so that one is shown. A task that was never
+    sent has another task's exception, which is shown with that task.
+    """
+    is_chord_error = (
+        isinstance(result.result, dict) and result.result.get("exc_type") == CHORD_ERROR
+    )
+    is_unsent = result.raftmq_unsent or is_chord_error
+    if not (is_unsent or is_redacted(arguments) or is_redacted(result.argsrepr or "")):
+        return result
+    result = msgspec.structs.replace(result, args=None, kwargs=None)
+    if result.status not in RAISED or not isinstance(result.result, dict):
+        return result
+    message, traceback = ("", "") if last is None else (last.message, last.traceback)
+    error = {**result.result, "exc_message": [message] if message else []}
+    return msgspec.structs.replace(result, result=error, traceback=traceback or None)
 
 
 def _redacted(result: TaskResult) -> TaskResult:

@@ -15,7 +15,7 @@ from billiard.exceptions import WorkerLostError
 from celery.exceptions import TaskRevokedError
 
 from broker.actions.tasks.pauses import DiscardTask, ListPausedTasks
-from broker.client import Client
+from broker.client import Client, TaskFilter
 from broker.testing.celery_worker import use_test_broker
 from kombu_transport.contrib import django_task_records
 from kombu_transport.contrib.django_source import source_version
@@ -331,3 +331,16 @@ def test_standard_celery_worker_runs_django_tasks(
     finally:
         process.terminate()
         process.wait(SOON_S)
+
+
+def test_history_hides_secret_and_unkept_arguments(worker: None, raftmq_url: str) -> None:
+    results = jobs.sign_in.enqueue("ann", "hunter2"), jobs.diagnose.enqueue("Ann")
+    with Client(raftmq_url) as client:
+
+        def shown(id: str) -> list[tuple[str, str]]:
+            runs = client.tasks.runs(TaskFilter(task_id=id))
+            return [(run.arguments, run.message) for run in runs]
+
+        eventually(lambda: all(shown(each.id) for each in results), SOON_S, "both runs")
+        assert shown(results[0].id) == [("('ann', '***')", "*** is wrong")]
+        assert shown(results[1].id) == [("(not kept)", "")]

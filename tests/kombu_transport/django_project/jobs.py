@@ -74,3 +74,16 @@ def describe(context: Any, *, to: str) -> dict[str, Any]:
 @task
 def give_back_a_set() -> Any:
     return {1, 2}
+
+
+@task(takes_context=True)
+def sign_in(context: Any, user: str, password: str) -> None:
+    raise ValueError(f"{password} is wrong")
+
+
+@task
+def diagnose(patient: str) -> None:
+    raise ValueError(patient)
+
+
+diagnose.func.keep_arguments = False

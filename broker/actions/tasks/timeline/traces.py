@@ -17,6 +17,7 @@ from broker.wire.followers import followers_in
 from broker.wire.queues import FAILED_TASKS, MessageView
 from broker.wire.redaction import redact
 from broker.wire.task_ends import (
+    CHORD_ERROR,
     MESSAGE_MAX,
     TRACEBACK_MAX,
     EndState,
@@ -153,6 +154,9 @@ def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
         return None
     error = stored.get("result") if state != "success" else None
     error = error if isinstance(error, dict) else {}
+    # The exception of an unsent task is another task's, and may repeat that task's secrets.
+    if stored.get(status.UNSENT_FIELD) or error.get("exc_type") == CHORD_ERROR:
+        error, stored = {**error, "exc_message": ""}, {**stored, "traceback": ""}
     said = error.get("exc_message") or ""
     message = " ".join(map(str, said)) if isinstance(said, list) else str(said)
     line = TaskLine(

@@ -1,0 +1,33 @@
+"""Tasks with secret arguments, and tasks that keep no arguments."""
+
+from __future__ import annotations
+
+import os
+import signal
+from typing import Any
+
+from tests.support.results_app import app
+
+
+@app.task(bind=True, name="login", max_retries=1, default_retry_delay=0, autoretry_for=(OSError,))  # type: ignore[untyped-decorator]
+def login(self: Any, how: str, password: str, options: dict[str, str] | None = None) -> str:
+    if how == "retry":
+        raise OSError(f"cannot use {password}")
+    if how == "pop" and options:
+        raise ValueError(options.pop("apiKey"))
+    if how == "die":
+        os.killpg(0, signal.SIGKILL)
+    if how == "fail":
+        raise ValueError(f"{password!r} is wrong")
+    return "fail"
+
+
+@app.task(name="private", keep_arguments=False)  # type: ignore[untyped-decorator]
+def private(how: str, record: str) -> None:
+    if how == "fail":
+        raise ValueError(record)
+
+
+@app.task(name="public", keep_arguments=True)  # type: ignore[untyped-decorator]
+def public(record: str) -> None:
+    raise ValueError(record)

@@ -1,0 +1,210 @@
+"""Tests that secret and unkept arguments stay out of the task history, with real workers.
+
+The caller has none of the tasks, so positional secrets are left to the worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery, chord
+
+from broker.actions.tasks.retry import Again, retry_task
+from broker.actions.tasks.retry_many import RunAgain
+from broker.client import Client, TaskFilter, TaskRun
+from broker.errors import ConfigError, PreconditionFailed
+from kombu_transport.options import parse
+from tests.end_to_end.queries import read
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import entry_points_installed, python_path
+
+pytestmark = pytest.mark.slow
+
+SECRET = "hunter2-xyz"
+
+
+@pytest.fixture(scope="module")
+def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        Celery("caller", broker=single.url, backend=single.url, set_as_current=False) as app,
+    ):
+        yield app
+
+
+@pytest.fixture(scope="module")
+def client(single: Cluster) -> Iterator[Client]:
+    with Client(single.url) as client:
+        yield client
+
+
+def worker_of(cluster: Cluster, folder: Path, name: str, pool: str, **settings: Any) -> Worker:
+    return Worker(
+        cluster.url,
+        folder,
+        name=name,
+        queue=name.rstrip("12"),
+        pool=pool,
+        application="tests.kombu_transport.worker.private_app",
+        configuration={"result_extended": False, **settings},
+        environment=python_path(folder / "installed"),
+    )
+
+
+@pytest.fixture(scope="module", params=["prefork", "threads"])
+def queue(
+    request: pytest.FixtureRequest, single: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[str]:
+    pool, folder = request.param, tmp_path_factory.mktemp("worker")
+    settings = {"task_acks_late": pool == "prefork", "task_default_queue": pool}
+    with worker_of(single, folder, pool, pool, **settings) as worker:
+        worker.wait_ready()
+        yield pool
+
+
+def runs_of(client: Client, id: str, count: int = 1) -> list[TaskRun]:
+    def find() -> list[TaskRun]:
+        runs = list(client.tasks.runs(TaskFilter(task_id=id), tracebacks=True))
+        return runs if len(runs) >= count else []
+
+    return eventually(find, 30, f"{count} runs of task {id}")
+
+
+def assert_absent(cluster: Cluster, client: Client, *ids: str) -> None:
+    assert not list(client.tasks.runs(TaskFilter(text=SECRET)))
+    assert SECRET not in repr(list(client.tasks.runs(TaskFilter(), tracebacks=True)))
+    paths = [f"/tasks/{id}{view}" for id in ids for view in ("", "/story")]
+    for path in ("/history/failures", "/history/numbers", *paths):
+        assert SECRET not in str(read(cluster.nodes[0], path)), path
+
+
+def test_secret_is_masked_in_retries_and_task_can_be_rerun(
+    app: Celery, client: Client, single: Cluster, queue: str
+) -> None:
+    id = app.send_task("login", ("retry", SECRET), queue=queue).id
+    runs = runs_of(client, id, 2)
+    assert {(run.arguments, run.message) for run in runs} == {
+        ("('retry', '***')", "cannot use ***")
+    }
+    new_id = retry_task(client, id, Again(), "test").task_id
+    runs_of(client, new_id, 2)
+    assert SECRET in str(app.AsyncResult(new_id).get(timeout=30, propagate=False))
+    assert_absent(single, client, id, new_id)
+
+
+def test_nested_secret_is_masked_after_task_removes_it(
+    app: Celery, client: Client, single: Cluster, queue: str
+) -> None:
+    id = app.send_task("login", ("pop", "", {"apiKey": SECRET, "max_tokens": 9}), queue=queue).id
+    (run,) = runs_of(client, id)
+    assert run.arguments == "('pop', '***', {'apiKey': '***', 'max_tokens': 9})"
+    assert run.traceback.rstrip().endswith("ValueError: ***")
+    assert_absent(single, client, id)
+
+
+def test_arguments_hidden_by_sender_stay_hidden(app: Celery, client: Client, queue: str) -> None:
+    id = app.send_task("login", ("fail", SECRET), argsrepr="hidden", queue=queue).id
+    (run,) = runs_of(client, id)
+    assert (run.arguments, run.message) == ("hidden", "'***' is wrong")
+
+
+def test_secret_is_masked_in_chain_and_chord(
+    app: Celery, client: Client, single: Cluster, queue: str
+) -> None:
+    def login(*args: str) -> Any:
+        return app.signature("login", args, queue=queue)
+
+    last = (login("pass", SECRET) | login(SECRET) | login(SECRET)).delay()
+    assert runs_of(client, last.parent.id)[0].arguments == "('fail', '***')"
+    body = chord([login("fail", SECRET), login("pass", SECRET)], login(SECRET), app=app).delay()
+    assert runs_of(client, body.id)[0].message.endswith("raised ValueError")
+    for result in (last, body):
+        result.get(timeout=30, propagate=False)
+    runs_of(client, body.parent[0].id)
+    assert_absent(single, client, last.id, last.parent.id, last.parent.parent.id, body.id)
+
+
+def test_unkept_task_has_no_arguments_and_cannot_be_retried(
+    app: Celery, client: Client, single: Cluster, queue: str
+) -> None:
+    id = app.send_task("private", ("fail", SECRET), shadow=SECRET, queue=queue).id
+    (run,) = runs_of(client, id)
+    assert (run.arguments, run.error, run.message) == ("(not kept)", "ValueError", "")
+    assert run.traceback.endswith("raise ValueError(record)\nValueError\n")
+    assert not run.can_run_again
+    passed = app.send_task("private", ("pass", SECRET), queue=queue).id
+    steps = app.signature("login", ("fail", "abcd"), queue=queue) | app.signature(
+        "private", (SECRET,)
+    )
+    before = steps.delay().parent.id
+    for each in (id, passed, before):
+        assert not runs_of(client, each)[0].can_run_again
+        with pytest.raises(PreconditionFailed, match="keep_arguments=False"):
+            retry_task(client, each, Again(), "test")
+    plan = RunAgain(task="private", queue=queue).plan(client)
+    assert "1 whose arguments were not kept (keep_arguments=False)" in str(plan)
+    assert_absent(single, client, id, passed)
+
+
+def test_other_worker_masks_lost_task(
+    app: Celery, client: Client, single: Cluster, tmp_path: Path
+) -> None:
+    options = {"session_grace": 0.5}
+    early = {"task_acks_late": False, "task_reject_on_worker_lost": False}
+    with worker_of(
+        single, tmp_path, "lost1", "solo", broker_transport_options=options, **early
+    ) as first:
+        id = app.send_task("login", ("die", SECRET), queue="lost").id
+        eventually(lambda: first.process and first.process.poll() is not None, 30, "the crash")
+    with worker_of(single, tmp_path, "lost2", "solo", **early):
+        (run,) = runs_of(client, id)
+    assert (run.state, run.arguments) == ("lost", "('die', '***')")
+    assert_absent(single, client, id)
+
+
+def test_task_overrides_application_option(
+    app: Celery, client: Client, single: Cluster, tmp_path: Path
+) -> None:
+    options = {"keep_arguments": False}
+    with worker_of(single, tmp_path, "strict", "solo", broker_transport_options=options):
+        kept = app.send_task("public", ("visible",), queue="strict").id
+        others = [app.send_task(name, (SECRET, ""), queue="strict").id for name in ("login", "no")]
+        (run,) = runs_of(client, kept)
+        assert (run.arguments, run.message, run.can_run_again) == ("('visible',)", "visible", True)
+        assert [runs_of(client, id)[0].arguments for id in others] == ["(not kept)"] * 2
+
+
+def test_sender_masks_tasks_that_never_reach_worker(
+    app: Celery, client: Client, single: Cluster
+) -> None:
+    with Celery(broker=single.url, set_as_current=False) as sender:
+        sender.conf.broker_transport_options = {"secret_names": ["iban", "pins"]}
+
+        def pay(token: str, iban: str, *pins: int, link: str = "") -> None:
+            pass
+
+        link = f"/pay/{SECRET}"
+        tasks = (
+            sender.task(pay, shared=False),
+            sender.task(pay, name="b", keep_arguments=False, shared=False),
+        )
+        ids = [
+            task.apply_async(("t", SECRET, 1, 2), {"link": link}, queue="idle").id for task in tasks
+        ]
+        client.revoke_tasks(ids)
+        assert [runs_of(client, id)[0].arguments for id in ids] == [
+            "('t', '***', '***', '***') {'link': '/pay/***'}",
+            "(not kept)",
+        ]
+        with pytest.raises(ConfigError, match="keep_arguments must be True or False, not 'no'"):
+            sender.task(pay, name="c", keep_arguments="no", shared=False).delay("t", "i")
+
+
+@pytest.mark.parametrize("names", ["password", [1], ["_"]])
+def test_invalid_secret_names_are_rejected(names: object) -> None:
+    with pytest.raises(ConfigError, match=r"secret_names.*(list of strings|no letters)"):
+        parse({"secret_names": names})
