@@ -148,7 +148,7 @@ KEYS = {
     "task history-limits --keep 1d": {"keep_ms", "bytes_max", "dry_run"},
     "task again --since 1h --dry-run": {
         *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
-        *("tasks", "since_ms", "until_ms", "dry_run"),
+        *("not_kept", "tasks", "since_ms", "until_ms", "dry_run"),
     },
     "deploy mark v1": {"name", "at_ms"},
     "deploy list": {"name", "at_ms", "vhost", "note"},

@@ -165,7 +165,7 @@ def test_generated_client_may_send_all_defaults(party: AuthCluster) -> None:
         for route in TABLE
         if route.body and route.body.filters
     ]
-    assert [status for _, status, _ in send_all(party, requests)] == [200] * 6
+    assert [status for _, status, _ in send_all(party, requests)] == [200] * 7
 
 
 def test_client_generated_from_the_last_release_may_send_all_defaults(party: AuthCluster) -> None:

@@ -49,6 +49,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "kombu_transport.django_tasks": ("RaftMQBackend",),
     "kombu_transport.dogpile_cache": ("RaftMQBackend", "SharedInvalidation"),
     "kombu_transport.errors": ("ResultsUnavailable", "StorageFull"),
+    "kombu_transport.options": ("SECRET_NAMES",),
     "kombu_transport.plugin": ("raftmq",),
     "kombu_transport.register": ("register", "serializer"),
     "kombu_transport.results": ("RaftMQBackend",),
