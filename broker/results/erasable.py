@@ -19,13 +19,15 @@ from broker.results.routes import key_digest
 from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.erasure import RESULT_KEYS, Erasable, ErasableQuestion, ErasableStep
-from broker.wire.phrases import Phrase
+from broker.wire.phrases import Phrase, string_at
 
 STEP_RESULTS: Final = 256
 STEP_BYTES: Final = 1 << 20
 """Limits of one search step: the number of commands, and the approximate bytes read."""
 
 _JSON_ID: Final = re.compile(rb'"(?:task_)?id": ?("(?:[^"\\]|\\.)+")')
+_BINARY_ID: Final = re.compile(rb"(?:\x8c\x07task_id\x94|\xa7task_id)(?=.)", re.DOTALL)
+"""The key that precedes the ID in a pickled or msgpack result."""
 _UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
@@ -66,9 +68,15 @@ def _values(shard: Shard, id: int) -> Iterator[tuple[bytes, bytes]]:
 
 def _task_id(vhost: str, key: bytes, value: bytes) -> str:
     """Return the ID of the task that a result belongs to, or "" if it is not a task's result."""
-    ids = [each.decode() for each in _UUID.findall(value)]
-    for text in _JSON_ID.findall(value):
-        with suppress(ValueError):
-            ids.append(json.loads(text).encode().decode())  # rejects lone surrogates
-    keys = ((id, prefix + id) for id in ids for prefix in RESULT_KEYS)
+    keys = ((id, prefix + id) for id in _possible_ids(value) for prefix in RESULT_KEYS)
     return next((id for id, name in keys if key_digest(vhost, name) == key), "")
+
+
+def _possible_ids(value: bytes) -> Iterator[str]:
+    """Yield the most likely IDs first. Celery stores the ID after the task's return value."""
+    for text in reversed(_JSON_ID.findall(value)):
+        with suppress(ValueError):
+            yield json.loads(text).encode().decode()  # rejects lone surrogates
+    for found in _BINARY_ID.finditer(value):
+        yield string_at(value, found.end()).decode(errors="replace")
+    yield from (each.decode() for each in reversed(_UUID.findall(value)))

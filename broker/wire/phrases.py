@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 from urllib.parse import quote, quote_plus
 
@@ -16,6 +17,21 @@ _GENERATED: Final = re.compile(
 """UUIDs and timestamps, whose parts equal a short number by chance."""
 _AFTER_ESCAPE: Final = r"(?<=\\[nrt])|(?<=%[0-9a-f]{2})|(?<=\\x[0-9a-f]{2})|(?<=\\u[0-9a-f]{4})"
 """An escaped separator ends with a letter or digit, as in `Dear\\nAnn` and `to%3Dann`."""
+_ESCAPED_LETTERS: Final = (
+    r"\\u0(?:0[c-f]|[1-4][0-9a-f])[0-9a-f]",
+    r"%(?:c[3-9a-f]|d[0-3])%[89ab][0-9a-f]",
+    r"\\x(?:c[3-9a-f]|d[0-3])\\x[89ab][0-9a-f]",
+)
+"""A Latin, Greek or Cyrillic letter as JSON, a URL and the `repr` of bytes escape it."""
+_WORD_START: Final = rf"(?:(?<!{_LETTER})|{_AFTER_ESCAPE})" + "".join(
+    f"(?<!{each})" for each in _ESCAPED_LETTERS
+)
+_WORD_END: Final = rf"(?!{_LETTER}|\\?(?:{'|'.join(_ESCAPED_LETTERS)}))"
+_GENERATED_CHARS_MAX: Final = 36
+_STRING_HEADER: Final = re.compile(rb"[\xa0-\xbf\x8c\xd9\xda]")
+"""The type byte of a msgpack string of up to 64 KiB, or of a short pickled string."""
+_STRING_BYTES: Final = 255
+_WINDOW_BYTES: Final = 4096
 
 
 class Phrase:
@@ -26,23 +42,24 @@ class Phrase:
     """
 
     def __init__(self, text: str) -> None:
-        cases = dict.fromkeys((text, text.lower(), text.upper(), text.title()))
-        escapes = (str, _as_json, _as_repr, quote, quote_plus)
-        self._forms = tuple({escape(each).lower(): None for each in cases for escape in escapes})
-        start = rf"(?<!{_LETTER})" if re.match(_LETTER, text[:1]) else ""
-        end = rf"(?!{_LETTER})" if re.match(_LETTER, text[-1:]) else ""
+        cases = dict.fromkeys((text, text.lower(), text.upper(), text.title(), text.capitalize()))
+        self._forms = tuple({form.lower(): None for each in cases for form in _escaped(each)})
+        self._start = _WORD_START if re.match(_LETTER, text[:1]) else ""
+        self._end = _WORD_END if re.match(_LETTER, text[-1:]) else ""
         self._is_generated = _GENERATED.search(text.lower()) is not None
         if "@" in text:
-            start += r"(?<!\w[._+-])" if start else ""
-            end += r"(?![.-]\w)" if end else ""
-        forms = "|".join(map(re.escape, self._forms))
-        self._search = re.compile(rf"(?:{start}|{_AFTER_ESCAPE})(?:{forms}){end}").search
+            self._start += r"(?<!\w[._+-])(?<!\w%2b)" if self._start else ""
+            self._end += r"(?![.-]\w)" if self._end else ""
 
     def is_in(self, text: str) -> bool:
         text = text.lower()
-        if not any(form in text for form in self._forms):
-            return False
-        return self._search(text if self._is_generated else _GENERATED.sub(" ", text)) is not None
+        for form in filter(text.__contains__, self._forms):
+            # A pattern that starts with a literal is found much faster than one that looks behind.
+            pattern = f"{re.escape(form)}(?<={self._start}(?s:.){{{len(form)}}}){self._end}"
+            for found in re.finditer(pattern, text):
+                if self._is_generated or not _is_part_of_generated(text, *found.span()):
+                    return True
+        return False
 
     def may_be_in(self, data: bytes) -> bool:
         """Return whether serialized data contains the phrase, perhaps as part of a longer word."""
@@ -60,15 +77,43 @@ class Phrase:
         try:
             return self.is_in(data.decode())
         except UnicodeDecodeError:
-            texts = (data, *_short_strings(data))
+            texts = chain((data,), self._strings_near_phrase(data))
             return any(self.is_in(each.decode(errors="replace")) for each in texts)
 
+    def _strings_near_phrase(self, data: bytes) -> Iterator[bytes]:
+        """Skip the windows without the phrase, because splitting megabytes would stall the node."""
+        for low in range(0, len(data), _WINDOW_BYTES):
+            high = low + _WINDOW_BYTES
+            if self.may_be_in(data[low : high + _STRING_BYTES]):
+                for header in _STRING_HEADER.finditer(data, max(0, low - _STRING_BYTES - 3), high):
+                    yield string_at(data, header.start())
 
-def _short_strings(data: bytes) -> Iterator[bytes]:
-    """Yield everything that may be a pickled or msgpack string of up to 255 bytes."""
-    for found in re.finditer(rb"[\xa0-\xbf]|[\x8c\xd9](?=(.))", data, re.DOTALL):
-        start = found.end() + (found[1] is not None)
-        yield data[start : start + (found[1][0] if found[1] else found[0][0] - 0xA0)]
+
+def string_at(data: bytes, at: int) -> bytes:
+    """Return the pickled or msgpack string whose type byte is at an index, or b"" if there is none.
+
+    A longer string is cut after 255 bytes, and a letter is added so that the cut ends no word.
+    """
+    kind = data[at]
+    if 0xA0 <= kind <= 0xBF:
+        return data[at + 1 : at + 1 + kind - 0xA0]
+    if kind in (0x8C, 0xD9):
+        return data[at + 2 : at + 2 + int.from_bytes(data[at + 1 : at + 2], "big")]
+    return data[at + 3 : at + 3 + _STRING_BYTES] + b"x" if kind == 0xDA else b""
+
+
+def _is_part_of_generated(text: str, start: int, end: int) -> bool:
+    near = _GENERATED.finditer(
+        text, max(0, start - _GENERATED_CHARS_MAX), end + _GENERATED_CHARS_MAX
+    )
+    return any(each.start() < end and start < each.end() for each in near)
+
+
+def _escaped(text: str) -> tuple[str, ...]:
+    """Return a string as it is, and as JSON, JSON within JSON, a `repr` and a URL contain it."""
+    in_json, in_bytes = _as_json(text), repr(text.encode())[2:-1]
+    in_urls = quote(text), quote(text, ""), quote_plus(text)
+    return text, in_json, _as_json(in_json), _as_repr(text), in_bytes, _as_json(in_bytes), *in_urls
 
 
 def _as_json(text: str) -> str:

@@ -7,6 +7,7 @@ import pickle
 import urllib.request
 import uuid
 
+import msgspec
 import pytest
 
 from broker.actions.action import ReadAction
@@ -158,6 +159,14 @@ def test_results_are_searched_in_own_virtual_host_only(cluster, client):
         left = client.results.get_many(RESULT_KEY + id for id in ids)
         assert [value is None for value in left] == [at % 3 == 0 for at in range(len(ids))]
         assert all(other.results.get_many(RESULT_KEY + id for id in ids))
+
+
+@pytest.mark.parametrize("dump", [pickle.dumps, msgspec.msgpack.encode])
+@pytest.mark.parametrize("id", ["order-7", "order-" + "7" * 40])
+def test_binary_result_with_custom_task_id_is_erased(client, dump, id):
+    client.results.put(RESULT_KEY + id, dump({"result": "eve@example.com", "task_id": id}))
+    assert erase_runs(client, TaskFilter(text="eve@example.com")).results == 1
+    assert client.results.get(RESULT_KEY + id) is None
 
 
 def test_more_runs_than_one_batch_are_erased(cluster, client, monkeypatch):

@@ -19,6 +19,7 @@ from broker.wire.features import Feature
 from broker.wire.task_ends import FAILED, EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, TaskFilter
 from tests.broker.tasks.task_cluster import TaskCluster, end
+from tests.broker.tasks.test_backup import restore_cluster, take_backup
 from tests.broker.tasks.test_machine import assert_replicas_agree, ids
 
 ANN = "ann@example.com"
@@ -221,6 +222,24 @@ def test_new_leader_completes_erasure(monkeypatch):
     cluster.run(100)
     assert not has_ann(cluster) and ids(worker) == others
     assert_replicas_agree(cluster)
+
+
+def test_restored_backup_keeps_replaced_blocks_and_completes_pending_erasure(monkeypatch, tmp_path):
+    old = TaskCluster(replay_commands_max=200, log_bytes_max=5000)
+    worker = old.worker()
+    others = fill(old, worker)
+    erase(old, worker, task_id="0-0")
+    others.remove("0-0")
+    with monkeypatch.context() as patch:
+        patch.setattr(Eraser, "has_work", False)
+        start_erasure(worker, text=ANN)
+        assert has_ann(old)
+        take_backup(old, tmp_path / "backup")
+    new = restore_cluster(tmp_path / "backup")
+    worker = new.worker()
+    new.run_until(lambda: not worker.tasks.size().erasures_pending)
+    assert not has_ann(new) and ids(worker) == others
+    assert_replicas_agree(new)
 
 
 def test_erasures_wait_while_disk_is_nearly_full_and_are_limited(monkeypatch):

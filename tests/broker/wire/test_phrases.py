@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import random
 
 import msgspec
 import pytest
@@ -24,6 +25,13 @@ ANN = "ann@example.com"
         ("Jürgen Groß", json.dumps("Herr JÜRGEN GROSS")),
         ("Jürgen Groß", json.dumps("Jürgen Groß")),
         ("jürgen groß", "q=J%C3%BCrgen+Gro%C3%9F"),
+        ("Jürgen", json.dumps(json.dumps({"name": "Jürgen"}))),
+        ("Jürgen", repr("Jürgen".encode())),
+        ("özlem ünal", json.dumps("Özlem ünal")),
+        ("12/345 6", "tax=12%2F345%206"),
+        (ANN, json.dumps("\u201cann@example.com\u201d")),
+        (ANN, "%C2%A0ann%40example.com%C2%A0"),
+        ("4711", "0b6f4c1e-4711-4d2a-9c1b-6f1f6c7a0b11 4711"),
         ("O'Brien", repr('"O\'Brien"')),
         ("+49 170 1", "tel+49 170 1"),
         ("田中太郎", "こんにちは田中太郎さん"),
@@ -45,6 +53,12 @@ def test_phrase_is_found(phrase, text):
         ("4711", "47110 14711"),
         ("4711", "0b6f4c1e-4711-4d2a-9c1b-6f1f6c7a0b11"),
         ("4711", "2030-01-31T08:00:00.4711"),
+        (ANN, json.dumps("jöann@example.com")),
+        (ANN, "mary%2Bann%40example.com"),
+        ("Ren", json.dumps("René")),
+        ("Jos", "Jos%C3%A9"),
+        ("rgen", repr("Jürgen".encode())),
+        ("Иван", json.dumps("Иванов")),
         ("Ann Lee", "Lee, Ann"),
         ("a.c", "abc"),
     ],
@@ -59,3 +73,21 @@ def test_phrase_is_found_in_serialized_strings_of_any_length(dump):
         assert Phrase(ANN).is_in_serialized(dump([f"{ANN} {'x' * length}"[: 15 + length], 100]))
         assert Phrase(ANN).is_in_serialized(dump([f"{'x' * length} {ANN}", 100]))
         assert not Phrase(ANN).is_in_serialized(dump([f"jo{ANN} {'x' * length}", 100]))
+
+
+def test_large_binary_value_is_split_into_strings_only_near_the_phrase(monkeypatch):
+    noise, searched, is_in = random.Random(1).randbytes(200_000), [], Phrase.is_in
+    monkeypatch.setattr(Phrase, "is_in", lambda *args: searched.append(1) or is_in(*args))
+    assert not Phrase(ANN).is_in_serialized(pickle.dumps([noise, f"jo{ANN}"]))
+    assert len(searched) < 2000
+
+
+def test_phrase_is_found_at_start_of_long_msgpack_string():
+    for length in range(240, 380):
+        assert Phrase(ANN).is_in_serialized(msgspec.msgpack.encode([f"{ANN} {'x' * length}"]))
+
+
+def test_phrase_is_found_at_any_offset_in_binary_value():
+    for offset in range(3950, 4120):
+        value = msgspec.msgpack.encode([bytes(offset), f"{'x' * 90} {ANN}", 100])
+        assert Phrase(ANN).is_in_serialized(value)
