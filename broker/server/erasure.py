@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from broker.queues.machine import QueueMachine
 from broker.results.archive.erasure import block_rewrites
 from broker.server.joining import stored_owner
 from broker.server.offline_replay import replay_committed
@@ -128,8 +129,11 @@ def _require_space(path: Path, wanted: int, free: int) -> None:
 def _find_remainder(shard: Shard) -> Remainder:
     storage, last = shard.storage, last_id(shard.applied)
     tail = range(shard.applied + 1, storage.last_index() + 1)
+    pending = shard.machine[QueueMachine].pending_finalizations.values()
+    # `removed_between` has only the tasks that wait for a worker.
+    others = sum(len(each.unsorted) + len(each.out) for each in pending)
     return Remainder(
         uncommitted_entries=sum(has_commands(storage.entry(index)) for index in tail),
         has_partial_snapshot=bool(storage.body_ids(last + 1, 1)),
-        removed_tasks=len(shard.machine.removed_between(0, last)),
+        removed_tasks=len(shard.machine.removed_between(0, last)) + others,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import zlib
@@ -15,16 +16,19 @@ from msgspec.structs import replace
 
 from broker.cli.node.compact import compact
 from broker.client import Client, Delivery
+from broker.protocol import Content, encode_content, task_key
 from broker.server import erasure
 from broker.server.joining import stored_owner
 from broker.server.offline_replay import replay_committed
 from broker.wire.commands import Tick, command_id, encode, encode_batch, last_id
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import EndState, TaskEnd
 from raftlog.membership import Change, Step, StepKind, encode_change
 from raftlog.messages import Entry, EntryKind
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.store_errors import StoreFailed
 from raftlog.write import GroupWrite
+from tests.end_to_end.test_disk_full import small
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -235,6 +239,45 @@ def test_erase_on_full_disk_fails_and_loses_nothing(
     with pytest.raises(StoreFailed, match="free some space and run the command again"):
         erasure.erase_deleted(directory, lambda text: None)
     assert contents(directory) == before
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    yield from small(tmp_path / "small", 64 << 20)
+
+
+def test_erase_on_real_full_disk_loses_nothing_and_succeeds_with_more_space(
+    directory: Path, small_disk: Path
+) -> None:
+    before, path = contents(directory), shutil.copytree(directory, small_disk / "data")
+    filler, failures = small_disk / "filler", []
+    filler.write_bytes(bytes(shutil.disk_usage(small_disk).free))
+    arguments = ["--data-dir", str(path), "--erase-deleted"]
+    while (done := CliRunner().invoke(compact, arguments)).exit_code:
+        assert isinstance(done.exception, SystemExit) and "space" in done.output, done.output
+        failures.append(done.output)
+        os.truncate(filler, filler.stat().st_size - (len(failures) << 19))
+    filler.unlink()
+    assert len(failures) > 1 and ERASED in done.output
+    assert places_of(SECRET, path) == set()
+    assert contents(path) == before
+
+
+def test_erase_keeps_and_reports_removed_task_that_is_not_finalized(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, shards=SHARDS) as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as worker:
+            worker.declare_queue("q")
+            worker.channel().consume("q", arguments={ENDS_TASKS: True, ENDS_REMOVED: True})
+        with Client(cluster.url) as client:
+            task = Content({}, {"id": "t1", "task": "shop.pay"}, SECRET)
+            client.publish(encode_content(task), routing_key="q", options={"key": task_key("t1")})
+            client.purge_queue("q")
+        assert cluster.terminate("n1") == 0
+    path = cluster.nodes[0].data_dir
+    output = erase(path).output
+    assert "not finalized yet were kept (1)" in output and ERASED not in output
+    assert places_of(SECRET, path) == {"plain"}
 
 
 def test_nodes_erased_in_turn_rejoin_and_agree(tmp_path: Path) -> None:
