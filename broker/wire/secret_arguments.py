@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable
 from functools import lru_cache
 from typing import Final
 
-from broker.wire.redaction import MASK
+from broker.wire.redaction import MASK, redact
 
 SECRET_NAMES: Final = (
     *("password", "passwords", "passwd", "pwd", "passphrase", "secret", "secrets", "token"),
@@ -69,7 +69,11 @@ class SecretNames:
         )
 
     def mask_named(self, text: str) -> str:
-        """Mask the values of secret keys and fields, at any depth, in the `repr` of arguments."""
+        """Mask secret keys and fields at any depth, and secrets in URLs, in a `repr`."""
+        text = self._mask_fields(text)
+        return redact(text) if "://" in text or "?" in text else text
+
+    def _mask_fields(self, text: str) -> str:
         if not self._may_have_secret(text):
             return text
         parts, done = [], 0
@@ -126,4 +130,5 @@ def _end_of_value(text: str, start: int) -> int:
 
 def is_redacted(arguments: str) -> bool:
     """Return whether displayed arguments were masked or left out."""
-    return MASKED in arguments or arguments.startswith(NOT_KEPT)
+    masks = MASKED, f":{MASK}@", f"={MASK}"
+    return any(mask in arguments for mask in masks) or arguments.startswith(NOT_KEPT)

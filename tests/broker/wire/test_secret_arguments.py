@@ -7,7 +7,7 @@ from celery.utils.saferepr import saferepr
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES, mask_positions
+from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES, is_redacted, mask_positions
 from broker.wire.task_ends import EndState, build_run_record
 
 
@@ -34,6 +34,26 @@ def test_other_name_does_not_match(name: object) -> None:
 )
 def test_nested_secret_is_masked(text: str, masked: str) -> None:
     assert DEFAULT_SECRET_NAMES.mask_named(text) == masked
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "('postgres://app:%s@db/shop', 'ann@example.org')",
+        "('ann@example.org', 'https://example.org/reset?token=%s&next=1')",
+        "{'link': '/reset?user=7&reset_token=%s', 'a': 1}",
+    ],
+)
+def test_secret_in_url_is_masked(text: str) -> None:
+    masked = DEFAULT_SECRET_NAMES.mask_named(text % "f3a9c1")
+    assert masked == text % "***" == DEFAULT_SECRET_NAMES.mask_named(masked)
+    assert is_redacted(masked)
+
+
+def test_url_without_secret_is_unchanged() -> None:
+    text = "('https://example.org:8443/?page=2', 'ann@example.org')"
+    assert DEFAULT_SECRET_NAMES.mask_named(text) == text
+    assert not is_redacted(text)
 
 
 @pytest.mark.parametrize(
