@@ -4,6 +4,7 @@ import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { request, loadUser, updateConnection, hasRole, here, learnVhosts, linkTo, useRoute, useConnection, useLive } from "./live.js";
 import { revealBidiControls } from "./bidi.js";
 import { Dialog, Heading, Time, ago } from "./parts.js";
+import { SectionPages, Sections } from "./navigation.js";
 import { Overview } from "./overview.js";
 import { Queue, Queues } from "./queues.js";
 import { Message } from "./messages.js";
@@ -14,17 +15,23 @@ import { Workers } from "./workers.js";
 import { Locks } from "./locks.js";
 import { Cluster } from "./cluster.js";
 
-const PAGES = [
-  ["", "Overview", Overview],
-  ["tasks", "Tasks", Tasks],
-  ["failures", "Failures", Failures],
-  ["schedule", "Schedule", Scheduled],
-  ["workers", "Workers", Workers],
-  ["queues", "Queues", Queues],
-  ["dead", "Dead letters", Dead],
-  ["locks", "Locks and caches", Locks],
-  ["cluster", "Cluster", Cluster],
+/** The navigation. Each page is [path, name, component], and a section opens its first page. */
+const SECTIONS = [
+  { name: "Overview", icon: "overview", pages: [["", "Overview", Overview]] },
+  {
+    name: "Tasks",
+    icon: "tasks",
+    pages: [
+      ["tasks", "Task list", Tasks],
+      ["failures", "Failures", Failures],
+      ["schedule", "Schedule", Scheduled],
+    ],
+  },
+  { name: "Queues", icon: "queues", pages: [["queues", "All queues", Queues], ["dead", "Dead letters", Dead]] },
+  { name: "Workers", icon: "workers", pages: [["workers", "Workers", Workers]] },
+  { name: "Cluster", icon: "cluster", pages: [["cluster", "Nodes and settings", Cluster], ["locks", "Locks and caches", Locks]] },
 ];
+const PAGES = SECTIONS.flatMap((section) => section.pages);
 
 function Page({ parts }) {
   const [first = "", vhost, name, id] = parts;
@@ -62,29 +69,23 @@ function App() {
       document.removeEventListener("keydown", press);
     };
   }, []);
-  useEffect(() => document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest" }), [parts[0]]);
   useEffect(() => window.scrollTo(0, 0), [parts.join(), query.get("id"), query.get("name")]);
   const { data: cluster } = useLive(known && !link.login && hasRole("*", "monitor") ? "cluster/members" : null, 10000);
   const logOut = async () => {
     await request("logout", { method: "POST", body: {} });
     updateConnection({ me: null, login: true });
   };
+  const place = { sections: SECTIONS, path: parts[0] ?? "", vhost };
   return html`
     <header>
       <div>
         <a class="brand" href="#/"><img src="page/icon.svg" alt="" />RaftMQ</a>
-        <nav aria-label="Pages">
-          ${PAGES.map(([path, text]) => html`<a
-            key=${path}
-            href=${linkTo([path], { vhost })}
-            aria-current=${path === (parts[0] ?? "") ? "page" : undefined}
-            data-text=${text}
-          >${text}</a>`)}
-        </nav>
+        <${Sections} ...${place} />
         ${link.me?.security && html`<span class="faint"><bdi>${link.me.user}</bdi> <button onClick=${logOut}>Log out</button></span>`}
       </div>
       ${link.since > 0 && html`<${Lost} since=${link.since} nodes=${cluster?.nodes ?? []} />`}
     </header>
+    <${SectionPages} ...${place} />
     <main class=${link.since ? "stale" : ""}>
       ${link.login ? html`<${Login} />` : known && html`<${Page} parts=${parts} />`}
     </main>

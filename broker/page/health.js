@@ -123,7 +123,7 @@ export function HealthSummary({ of, ...summary }) {
       </li>`)}
     </ul>`}
   </div>`;
-  return html`<section class="card news" aria-label="Health checks">
+  return html`<section class="news" aria-label="Health checks">
     ${critical ? [cluster, tasks] : [tasks, cluster]}
     ${again && html`<${RetryFailuresDialog} key="again" filters=${again} close=${() => setAgain(null)} />`}
     ${pauseDialog}

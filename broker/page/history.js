@@ -6,6 +6,7 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { request, hasRole, linkTo, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.js";
 import { RequestStatus, Field, Heading, Name, Time, duration, errorText, exact, plural } from "./parts.js";
+import { StateBadge } from "./icons.js";
 import { RetryFailuresDialog } from "./retry.js";
 import { STATES } from "./stats.js";
 import { HistoryRetention, StatsOnlyNotice, TimeRangeSelector, Vhosts, taskLink, useDeploys } from "./scope.js";
@@ -47,10 +48,7 @@ function useSearch(filters, rows) {
   return { ...(found.path === path ? found : INITIAL_SEARCH), more: () => search(found), stop, refresh };
 }
 
-const stateOf = ({ state }) => {
-  const [color, word] = STATES[state] ?? ["plain", state];
-  return html`<span class=${`word ${color}`}>${word}</span>`;
-};
+const stateOf = ({ state }) => html`<${StateBadge} of=${state}>${STATES[state] ?? state}<//>`;
 
 /** A table of matching runs. rows: the page size. children: extra buttons. empty: text for no matches. */
 export function Runs({ filters, rows = 50, empty, children }) {
@@ -96,7 +94,7 @@ export function Runs({ filters, rows = 50, empty, children }) {
 const FIELDS = { task: "Task", queue: "Queue", worker: "Worker", error: "Error" };
 /** Filters that are set only by links from other pages. */
 const LINKED = { exact_task: "Task", cause: "Cause", key: "Fairness key", task_id: "ID", root_id: "Workflow", group_id: "Group" };
-const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES).map(([id, [, word]]) => [id, word])];
+const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES)];
 const FAILED = /^((failed|failure|rejected|lost),?)+$/;
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 

@@ -110,18 +110,19 @@ export function Facts({ of }) {
   </dl>`;
 }
 
+/** of: [id, text, count, icon] for each tab; the count and the icon element are optional. */
 export function Tabs({ of, chosen, choose, label }) {
   const place = useRef(null);
   useEffect(() => place.current.querySelector("[aria-selected=true]")?.scrollIntoView({ block: "nearest", inline: "nearest" }), [chosen]);
   return html`<div class="tabs" role="tablist" aria-label=${label} ref=${place}>
     ${of.map(
-      ([id, text, count]) => html`<button
+      ([id, text, count, icon]) => html`<button
         key=${id}
         role="tab"
         aria-selected=${id === chosen}
         onClick=${() => choose(id)}
       >
-        <span data-text=${text}>${text}</span>${count !== undefined && html`<span class="count"><${Count} of=${count} /></span>`}
+        ${icon}<span data-text=${text}>${text}</span>${count !== undefined && html`<span class="count"><${Count} of=${count} /></span>`}
       </button>`,
     )}
   </div>`;

@@ -25,16 +25,17 @@ function stepsOf(numbers) {
   return { steps: starts.map((ms) => known.get(ms)), frame };
 }
 
+/** The word for each final state. */
 export const STATES = {
-  success: ["good", "succeeded"],
-  failure: ["critical", "failed"],
-  retry: ["warning", "retried"],
-  crashed: ["critical", "crashed"],
-  rejected: ["critical", "rejected"],
-  lost: ["critical", "lost"],
-  revoked: ["plain", "revoked"],
-  ignored: ["plain", "ignored"],
-  merged: ["plain", "merged"],
+  success: "succeeded",
+  failure: "failed",
+  retry: "retried",
+  crashed: "crashed",
+  rejected: "rejected",
+  lost: "lost",
+  revoked: "revoked",
+  ignored: "ignored",
+  merged: "merged",
 };
 
 export function RunsChart({ numbers, since, deploys, vhost, task }) {
@@ -48,7 +49,7 @@ export function RunsChart({ numbers, since, deploys, vhost, task }) {
   ];
   const tooltipRows = (i) =>
     steps[i]
-      ? Object.entries(steps[i].states).map(([state, count]) => [STATES[state]?.[1] ?? state, exact(count)])
+      ? Object.entries(steps[i].states).map(([state, count]) => [STATES[state] ?? state, exact(count)])
       : [["runs", "none"]];
   const open = (i) => {
     const begin = numbers.since_ms + i * numbers.step_ms;

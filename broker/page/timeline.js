@@ -3,20 +3,16 @@
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
 import { Facts, RequestStatus, Name, Time, duration, errorText, exact } from "./parts.js";
+import { StateBadge, lookOf } from "./icons.js";
 import { Traceback } from "./results.js";
 import { Table } from "./tables.js";
 
 const LISTED = 200;
 const LISTED_MAX = 10000;
-const COLORS = {
-  success: "good", running: "chosen", held: "chosen", retry: "warning", revoked: "warning", ignored: "warning",
-  failure: "critical", crashed: "critical", rejected: "critical", lost: "critical", dead: "critical",
-};
 const UNFINISHED = ["waiting", "scheduled", "held", "running"];
 
-const colorOf = (state) => COLORS[state] ?? "plain";
+const colorOf = (state) => lookOf(state)[0];
 const wordOf = (state) => state.replace("_", " ");
-export const State = ({ of }) => html`<span class=${`word ${colorOf(of)}`}>${wordOf(of)}</span>`;
 export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });
 
 /** Notes about data that the node could not retrieve. */
@@ -38,12 +34,12 @@ export function Timeline({ vhost, id, stack, children }) {
       <p class="sentence">${data.sentence}</p>
       ${data.parents.length > 0 && html`<ol class="ancestry" aria-label="Parent tasks, root first">
         ${data.parents.map((parent) => html`<li key=${parent.task_id}>
-          <${Name} of=${parent.task || parent.task_id} href=${taskLink(parent.task_id, vhost)} /> <${State} of=${parent.state} />
+          <${Name} of=${parent.task || parent.task_id} href=${taskLink(parent.task_id, vhost)} /> <${StateBadge} of=${parent.state} />
         </li>`)}
         <li>${task ? html`<${Name} of=${task.task || "this task"} />` : "this group"}</li>
       </ol>`}
       ${task && html`<${Facts} of=${[
-        ["State", html`<${State} of=${task.state} />`],
+        ["State", html`<${StateBadge} of=${task.state} />`],
         ["Queue", task.queue && html`<${Name} of=${task.queue} href=${linkTo(["queues", vhost, task.queue])} />`],
         ["Message", task.message_id && html`<a href=${linkTo(["queues", vhost, task.queue, String(task.message_id)])}>${task.message_id}</a>`],
         ["Worker", task.worker && html`<${Name} of=${task.worker} href=${linkTo(["workers"], { filter: task.worker })} />`],
@@ -80,7 +76,7 @@ function Group({ title, group, said, ...shared }) {
     <progress max=${group.size} value=${group.ended} aria-label="Finished tasks"></progress>
     <${Facts} of=${[
       group.group_id !== id && ["Group", html`<${Name} of=${group.group_id} href=${taskLink(group.group_id, vhost)} />`],
-      body && body.task_id !== id && ["Callback", html`<${Name} of=${body.task || body.task_id} href=${taskLink(body.task_id, vhost)} /> <${State} of=${body.state} />`],
+      body && body.task_id !== id && ["Callback", html`<${Name} of=${body.task || body.task_id} href=${taskLink(body.task_id, vhost)} /> <${StateBadge} of=${body.state} />`],
     ]} />
   <//>`;
 }
@@ -99,7 +95,7 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
         <code class="faint" title=${line.arguments}><bdi>${line.arguments}</bdi></code>
       </div>`,
     },
-    { name: "State", cell: (line) => html`<${State} of=${line.state} />` },
+    { name: "State", cell: (line) => html`<${StateBadge} of=${line.state} />` },
     { name: "Location", rank: 2, cell: (line) => (line.worker || line.queue) && html`<${Name} of=${line.worker || `queue ${line.queue}`} />` },
     { name: "Wait and run", rank: 3, cell: (line) => html`<${Bar} line=${line} range=${range} now=${now} />` },
     { name: "Run time", number: true, rank: 3, cell: (line) => (line.begun_ms && line.state !== "held" ? duration(((line.ended_ms ?? now) - line.begun_ms) / 1000) : "") },

@@ -76,7 +76,7 @@ def test_headline_names_failing_task_and_links_to_traceback(open_page: Open, sho
 
 
 def test_failure_causes_can_be_filtered_by_deploy(open_page: Open, shop: Shop) -> None:
-    page = open_page()
+    page = open_page("#/tasks")
     page.get_by_role("link", name="Failures", exact=True).click()
     causes = rows(page, "Failures by cause")
     page.get_by_text("14 runs failed, with 2 causes.").wait_for()

@@ -73,7 +73,9 @@ def test_rows_do_not_move_under_pointer(open_page: Open, client: Client) -> None
 
 def test_menu_position_is_same_on_all_pages(open_page: Open) -> None:
     page = open_page()
-    places = "[...document.querySelectorAll('nav a')].map((link) => link.getBoundingClientRect().x)"
+    places = (
+        "[...document.querySelectorAll('header a')].map((link) => link.getBoundingClientRect().x)"
+    )
     settle(page)
     first = page.evaluate(places)
     for place in ("#/queues", "#/dead", "#/cluster?tab=limits"):

@@ -211,7 +211,7 @@ def test_queue_page_supports_run_now_pause_resume_and_delete(
     assert client.declare_queue("later", passive=True)[1] == 2
     page.get_by_role("button", name="Pause…").click()
     confirm(page, "Pause queue")
-    page.get_by_role("link", name="Queues").click()
+    page.get_by_role("link", name="Queues", exact=True).click()
     page.locator("tr").filter(has_text="later").get_by_text("paused").wait_for()
     page.get_by_role("link", name="later", exact=True).click()
     page.get_by_role("button", name="Resume…").click()
