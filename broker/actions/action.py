@@ -65,6 +65,7 @@ class Plan(NamedTuple):
     report: Report | None = None
     is_harmless: bool = False  #: no data is lost, so the command skips the prompt
     is_noop: bool = False  #: there is nothing to do; `text` gives the reason
+    notes: tuple[str, ...] = ()  #: lines that follow `text` in a dry run, or if `is_noop`
 
 
 class ActionDefinition(msgspec.Struct, kw_only=True):

@@ -108,10 +108,11 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
         with progress_of_actions():
             plan = action.plan(client)
         if plan is not None and plan.is_noop:
-            print_result({**plan.shown, "dry_run": dry_run}, as_json, plan.text)
+            text = "\n".join((plan.text, *plan.notes))
+            print_result({**plan.shown, "dry_run": dry_run}, as_json, text)
             return
         if plan is not None and dry_run:
-            text = f"would {plan.text}; nothing was changed"
+            text = "\n".join((f"would {plan.text}; nothing was changed", *plan.notes))
             print_result({**plan.shown, "dry_run": True}, as_json, text)
             return
         if plan is not None and action.asks and not plan.is_harmless:

@@ -1,7 +1,8 @@
 """Searches a shard's task results for a phrase, so that an erasure can delete them.
 
 The store knows only the digest of each key. A result contains its task's ID, however, so the key is
-found by hashing the IDs in the value. This also restricts the search to one virtual host.
+found by hashing the IDs in the value. This also restricts the search to one virtual host. Chord
+data names its own key instead.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ from typing import Final
 from broker.results.archive.pages import BlockReader
 from broker.results.machine import ResultMachine
 from broker.results.records import IS_NUMBER, KEY_BYTES, split
-from broker.results.routes import key_digest
+from broker.results.routes import group_digest, key_digest
 from broker.shard.shard import Shard
 from broker.wire import commands as c
-from broker.wire.erasure import RESULT_KEYS, Erasable, ErasableQuestion, ErasableStep
+from broker.wire.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
+from broker.wire.erasure import RESULT_KEYS, ChordCopy, Erasable, ErasableQuestion, ErasableStep
 from broker.wire.phrases import Phrase, string_at
 
 STEP_RESULTS: Final = 256
@@ -28,6 +30,10 @@ STEP_BYTES: Final = 1 << 20
 _JSON_ID: Final = re.compile(rb'"(?:task_)?id": ?("(?:[^"\\]|\\.)+")')
 _BINARY_ID: Final = re.compile(rb"(?:\x8c\x07task_id\x94|\xa7task_id)(?=.)", re.DOTALL)
 """The key that precedes the ID in a pickled or msgpack result."""
+_KEY_FIELD: Final = re.compile(
+    KEY_FIELD.encode()
+    + rb'(?:": ?(?P<json>"(?:[^"\\]|\\.)+")|: (?P<yaml>[\w-]+)|\x94?(?=[\x8c\xa0-\xbf\xd9]))'
+)
 _UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
@@ -49,21 +55,51 @@ def find_erasable(shard: Shard, question: ErasableQuestion) -> ErasableStep:
             return ErasableStep(found, highest - id)
         for key, value in _values(shard, id):
             size += len(value)
-            if phrase.is_in_serialized(value) and (task_id := _task_id(question.vhost, key, value)):
+            if not phrase.is_in_serialized(value):
+                continue
+            if chord := _chord_copy(question.vhost, key, value):
+                found.append(Erasable(shard.number, "", copy=chord[0], key=chord[1]))
+            elif task_id := _task_id(question.vhost, key, value):
                 found.append(Erasable(shard.number, task_id))
     return ErasableStep(found, highest - high - 1 if high < end else 0)
 
 
 def _values(shard: Shard, id: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key digest and the value of each live result that a command contains."""
+    """Yield the key digest and the value of each live result or chord part in a command."""
     command: object = shard.read_value_command(id)
     if isinstance(command, c.ResultPut | c.ResultRecall):
         yield command.key, command.value
+    elif isinstance(command, c.ChordPart):
+        yield command.group, command.value
     elif isinstance(command, c.ResultsSeal):
         block, reader = shard.machine[ResultMachine].blocks.by_id[id], BlockReader(id, command)
         for slot, key in enumerate(split(command.keys, KEY_BYTES)):
             if not block.is_vacant(slot) and not reader.record(slot).flags & IS_NUMBER:
                 yield key, reader.value(slot)
+
+
+def _chord_copy(vhost: str, key: bytes, value: bytes) -> tuple[ChordCopy, str] | None:
+    """Return the kind and key of a value that belongs to a chord in this virtual host."""
+    for name in _named_keys(value):
+        if key_digest(vhost, name) == key:
+            if REPAIR + OFFER in name:
+                return ChordCopy.OFFER, name
+            return ChordCopy.REPAIR, name.removesuffix(BODY)
+        # Parts and offers are copied into the repair chord unchanged.
+        chord = name.partition(REPAIR + OFFER)[0]
+        for copy, group in ((ChordCopy.PART, chord), (ChordCopy.REPAIR, chord + REPAIR)):
+            if group_digest(vhost, group) == key:
+                return copy, group
+    return None
+
+
+def _named_keys(value: bytes) -> Iterator[str]:
+    for found in _KEY_FIELD.finditer(value):
+        with suppress(ValueError):
+            if found["json"]:
+                yield json.loads(found["json"]).encode().decode()  # rejects lone surrogates
+            else:
+                yield (found["yaml"] or string_at(value, found.end())).decode()
 
 
 def _task_id(vhost: str, key: bytes, value: bytes) -> str:

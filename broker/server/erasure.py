@@ -11,13 +11,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
+
 from broker.queues.machine import QueueMachine
 from broker.results.archive.erasure import block_rewrites
 from broker.server.joining import stored_owner
 from broker.server.offline_replay import replay_committed
 from broker.shard.erasure import erasing_writes
 from broker.shard.shard import Shard, has_commands
-from broker.wire.commands import last_id
+from broker.wire import commands as c
+from raftlog.messages import Entry
 from raftlog.store.compaction import Sizes, compact_directory, verify_intact
 from raftlog.store.environment import (
     DATA_FILE,
@@ -40,12 +43,21 @@ FREE_SPACE_FACTOR: Final = 2
 
 Copied bodies fill pages less densely than log entries, so the file can grow before it is copied.
 """
+_BOOKKEEPING: Final = (
+    c.SessionOpen,
+    c.SessionResume,
+    c.SessionClose,
+    c.SessionDown,
+    c.Tick,
+    c.Audit,
+)
+"""Commands that are never part of an erasure. Even an idle cluster's log often ends with them."""
 
 
 class Remainder(NamedTuple):
     """The data of one shard that had to be kept although it may have been deleted."""
 
-    uncommitted_entries: int  #: entries with commands beyond the known commit index
+    uncommitted_entries: int  #: beyond the known commit index, excluding bookkeeping
     has_partial_snapshot: bool
     removed_tasks: int  #: removed tasks whose messages are needed to finalize them
 
@@ -126,14 +138,22 @@ def _require_space(path: Path, wanted: int, free: int) -> None:
         )
 
 
+def _may_delete_data(entry: Entry) -> bool:
+    try:
+        commands = c.Batch(entry.data).commands() if has_commands(entry) else []
+    except (c.BatchError, msgspec.DecodeError):  # written by a newer version
+        return True
+    return not all(isinstance(command, _BOOKKEEPING) for command in commands)
+
+
 def _find_remainder(shard: Shard) -> Remainder:
-    storage, last = shard.storage, last_id(shard.applied)
+    storage, last = shard.storage, c.last_id(shard.applied)
     tail = range(shard.applied + 1, storage.last_index() + 1)
     pending = shard.machine[QueueMachine].pending_finalizations.values()
     # `removed_between` has only the tasks that wait for a worker.
     others = sum(len(each.unsorted) + len(each.out) for each in pending)
     return Remainder(
-        uncommitted_entries=sum(has_commands(storage.entry(index)) for index in tail),
+        uncommitted_entries=sum(_may_delete_data(storage.entry(index)) for index in tail),
         has_partial_snapshot=bool(storage.body_ids(last + 1, 1)),
         removed_tasks=len(shard.machine.removed_between(0, last)) + others,
     )

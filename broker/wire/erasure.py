@@ -39,6 +39,15 @@ class Source(IntEnum):
     RESULTS = 2  #: only `TaskFilter.text` applies
 
 
+class ChordCopy(IntEnum):
+    """A chord's copy of a result or of arguments. See `broker.wire.chord_keys`."""
+
+    NONE = 0
+    PART = 1  #: a part of a running chord
+    REPAIR = 2  #: a part or the body of a failed chord
+    OFFER = 3  #: the result of a retried part
+
+
 class FindErasable(ClientOperation, frozen=True, tag=121):
     """Find the virtual host's data that an erasure would delete. Reply: a `FoundErasable`.
 
@@ -61,6 +70,8 @@ class Erasable(msgspec.Struct, frozen=True, array_like=True):
     queue: str = ""
     number: int = 0  #: the row number of a run
     long_id: str = ""  #: the full task id, if `task_id` was shortened and the message is stored
+    copy: ChordCopy = ChordCopy.NONE  #: set for chord data, which has no `task_id`
+    key: str = ""  #: the key of that chord, repair chord or offer
 
 
 class FoundErasable(msgspec.Struct, frozen=True, array_like=True):

@@ -27,6 +27,8 @@ _WORD_START: Final = rf"(?:(?<!{_LETTER})|{_AFTER_ESCAPE})" + "".join(
     f"(?<!{each})" for each in _ESCAPED_LETTERS
 )
 _WORD_END: Final = rf"(?!{_LETTER}|\\?(?:{'|'.join(_ESCAPED_LETTERS)}))"
+_ADDRESS_START: Final = r"(?<!\w[._+-])(?<!\w%2b)(?<!\b[dlo]['\u2019])"
+"""An apostrophe continues only names such as O'Ann, because elsewhere it may open a `repr`."""
 _GENERATED_CHARS_MAX: Final = 36
 _STRING_HEADER: Final = re.compile(rb"[\xa0-\xbf\x8c\xd9\xda]")
 """The type byte of a msgpack string of up to 64 KiB, or of a short pickled string."""
@@ -48,7 +50,7 @@ class Phrase:
         self._end = _WORD_END if re.match(_LETTER, text[-1:]) else ""
         self._is_generated = _GENERATED.search(text.lower()) is not None
         if "@" in text:
-            self._start += r"(?<!\w[._+-])(?<!\w%2b)" if self._start else ""
+            self._start += _ADDRESS_START if self._start else ""
             self._end += r"(?![.-]\w)" if self._end else ""
 
     def is_in(self, text: str) -> bool:

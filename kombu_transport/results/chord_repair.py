@@ -19,6 +19,7 @@ from celery import states
 from kombu.utils.encoding import str_to_bytes
 
 from broker.errors import PreconditionFailed
+from broker.wire.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
 
 KEEP_S: Final = 86_400.0
 """Seconds for which a failed chord can be repaired if results never expire.
@@ -32,7 +33,8 @@ class ChordRepair:
 
     def __init__(self, backend: Any, group_id: str) -> None:
         self._backend = backend
-        self.key = f"{backend.get_key_for_chord(group_id)}-repair"
+        self.key = f"{backend.get_key_for_chord(group_id)}{REPAIR}"
+        self._body_key = self.key + BODY
 
     def prepare(
         self, body: Any, parts: Sequence[bytes], ttl: float
@@ -62,7 +64,8 @@ class ChordRepair:
 
         def store(results: Any) -> None:
             results.chord_start(self.key, len(parts), ttl)
-            results.put(f"{self.key}-body", self._encoded(dict(body)), ttl=ttl)
+            named = {**body, KEY_FIELD: self._body_key}
+            results.put(self._body_key, self._encoded(named), ttl=ttl)
             writes = [
                 results.chord_part_nowait(self.key, str(position), part, index=position)
                 for position, part in enumerate(parts)
@@ -86,8 +89,10 @@ class ChordRepair:
 
         self._backend.ensured(end)
 
-    def offer(self, part_id: str, part: bytes, ttl: float) -> None:
+    def offer(self, part_id: str, result: object, ttl: float) -> None:
+        """Store the serializable result of a successful retry."""
         key = self._offer_key(part_id)
+        part = self._encoded([{KEY_FIELD: key}, part_id, states.SUCCESS, result])
         self._backend.ensured(lambda results: results.put(key, part, ttl=ttl or KEEP_S))
 
     def offers(self, part_ids: list[str]) -> dict[str, bytes]:
@@ -105,10 +110,13 @@ class ChordRepair:
 
     def body(self) -> Any:
         """Return the signature of the chord body, or None if the chord cannot be repaired."""
-        return self._read(f"{self.key}-body")
+        body = self._read(self._body_key)
+        if body is not None:
+            body.pop(KEY_FIELD, None)
+        return body
 
     def _offer_key(self, part_id: str) -> str:
-        return f"{self.key}-offer-{part_id}"
+        return f"{self.key}{OFFER}{part_id}"
 
     def _read(self, key: str) -> Any:
         data = self._backend.ensured(lambda results: results.get(key))

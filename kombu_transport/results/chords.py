@@ -26,6 +26,7 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
 from broker.client.tasks.retry_message import REPAIRS_PART
+from broker.wire.chord_keys import KEY_FIELD
 from broker.wire.queues import DEATHS
 from kombu_transport.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import ChordRepair
@@ -115,9 +116,9 @@ class ChordMixin:
         if not task_id or not group_id:
             return
         part = f"{task_id}:{index}"  # a header can contain the same task id twice
-        value = self.encode([1, task_id, state, self.encode_result(result, state)])
-        data: bytes = str_to_bytes(value)
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
+        value = self.encode([{KEY_FIELD: key}, task_id, state, self.encode_result(result, state)])
+        data: bytes = str_to_bytes(value)
 
         def bring(results: Any) -> Any:
             return results.chord_part(key, part, data, index=index, ttl=ttl)
@@ -155,9 +156,8 @@ class ChordMixin:
                 group_id, part_id = request.group, request.id  # a redriven dead letter
             case _:
                 return
-        state = states.SUCCESS
-        part = str_to_bytes(self.encode([1, part_id, state, self.encode_result(result, state)]))
-        ChordRepair(self, group_id).offer(part_id, part, self._chord_ttl())
+        encoded = self.encode_result(result, states.SUCCESS)
+        ChordRepair(self, group_id).offer(part_id, encoded, self._chord_ttl())
         self._fill_gaps(group_id, [part_id])
 
     def _fill_gaps(self, group_id: Any, part_ids: list[str]) -> None:
@@ -165,8 +165,17 @@ class ChordMixin:
         repair = ChordRepair(self, group_id)
         for part_id, part in repair.offers(part_ids).items():
             positions, body = repair.gap_of(part_id), repair.body()
-            if not positions or body is None:
+            if not positions:
                 # The chord has not failed yet. When it does, it will use the stored result.
+                continue
+            if body is None:
+                logger.error(
+                    "chord %r: the retry of task %s succeeded, but the body will not run, because "
+                    "the chord's data was erased or has expired. Send the chord again",
+                    group_id,
+                    part_id,
+                )
+                repair.withdraw([part_id])
                 continue
             for task in tasks_in(body):  # any enclosing chord has failed too
                 if (options := task["options"]).get("chord"):

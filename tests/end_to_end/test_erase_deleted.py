@@ -20,7 +20,7 @@ from broker.protocol import Content, encode_content, task_key
 from broker.server import erasure
 from broker.server.joining import stored_owner
 from broker.server.offline_replay import replay_committed
-from broker.wire.commands import Tick, command_id, encode, encode_batch, last_id
+from broker.wire.commands import ResultDelete, Tick, command_id, encode, encode_batch, last_id
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import EndState, TaskEnd
 from raftlog.membership import Change, Step, StepKind, encode_change
@@ -127,7 +127,8 @@ def contents(path: Path) -> list[tuple[bytes, list[int]]]:
 
 def erase(path: Path) -> Result:
     done = CliRunner().invoke(compact, ["--data-dir", str(path), "--erase-deleted"])
-    assert done.exit_code == 0, (done.output, done.exception)
+    is_kept = "run this command again" in done.output
+    assert done.exit_code == (3 if is_kept else 0), (done.output, done.exception)
     return done
 
 
@@ -213,12 +214,15 @@ def test_erase_interrupted_after_every_write_loses_nothing(
 def test_erase_keeps_and_reports_uncommitted_entry_and_partial_snapshot(directory: Path) -> None:
     with open_store(directory) as store:
         last = store.group(1).last_index()
-        data = encode_batch(1, [encode(Tick())])
+        data = encode_batch(
+            1, [encode(Tick()), encode(ResultDelete(session=1, seq=1, floor=0, key=b"k"))]
+        )
         entry = Entry(
             index=last + 1, term=store.group(1).term(last), kind=EntryKind.NORMAL, data=data
         )
+        harmless = replace(entry, index=last + 2, data=encode_batch(1, [encode(Tick())]))
         ahead = command_id(last + 9, 0)
-        store.write([GroupWrite(1, entries=[entry], bodies=[(ahead, b"ahead")])])
+        store.write([GroupWrite(1, entries=[entry, harmless], bodies=[(ahead, b"ahead")])])
     output = erase(directory).output
     assert "not known to be committed were kept (1)" in output
     assert "receiving a snapshot" in output and ERASED not in output

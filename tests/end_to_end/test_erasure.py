@@ -9,13 +9,24 @@ import uuid
 
 import msgspec
 import pytest
+from celery import chord
+from click.testing import CliRunner
 
 from broker.actions.action import ReadAction
 from broker.actions.catalog import CLIENT_ACTIONS
+from broker.cli import cli
 from broker.client import Client, TaskFilter, erase_runs
+from broker.client.schedule_store import ScheduleStore
+from broker.client.schedules import Entry
+from broker.client.tasks.erase import Remaining
+from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.errors import InvalidArgument
+from broker.protocol import Content, encode_content, task_key
+from broker.wire.chord_keys import KEY_FIELD
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
 from broker.wire.tasks import AnnounceAgain
+from kombu_transport.results.chord_repair import ChordRepair
 from tests.browser.shop import Shop
 from tests.end_to_end.test_erase_deleted import erase, places_of
 from tests.end_to_end.test_http_clients import call, done
@@ -48,6 +59,23 @@ def everything_shown(cluster, task_ids) -> str:
     return " ".join(texts)
 
 
+def store_dead_letters(client: Client) -> None:
+    """Dead-letter messages that have no run: one is parked, and two go to another queue."""
+    client.declare_queue("failed")
+    client.declare_queue("parks", arguments={"x-delivery-limit": 1})
+    forwards = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}
+    client.declare_queue("forwards", arguments=forwards)
+    client.publish(encode_content(Content({}, {}, ANN.encode())), routing_key="parks")
+    while (delivery := client.channel().get("parks")) is not None:
+        delivery.requeue()
+        client.flush()
+    for address in (ANN, BOB):
+        body = pickle.dumps(address.ljust(ord("a")))  # its length looks like a letter
+        client.publish(encode_content(Content({}, {}, body)), routing_key="forwards")
+        client.channel().get("forwards").reject()
+    eventually(lambda: len(client.browse("failed").messages) == 2, 10, "dead letters")
+
+
 def test_erased_address_is_in_no_route_and_no_file_of_any_node(tmp_path):
     with Cluster(tmp_path / "cluster", shards=3, settings=SETTINGS) as cluster:
         cluster.wait_ready()
@@ -60,19 +88,33 @@ def test_erased_address_is_in_no_route_and_no_file_of_any_node(tmp_path):
         assert "nothing to retry" in run(cluster, f"task retry --text {ANN} --task pay --yes")
         assert "would retry 1 task" in run(cluster, f"task retry --text {ANN} --dry-run")
         assert ANN in everything_shown(cluster, ids[:2])
+        with Shop(cluster.url, tmp_path) as shop, shop.worker():
+            call_of = shop.app.signature
+            # The first chord stores the address in its body, and the second only in a part.
+            chord([call_of(PACK, (1,)), call_of(CONFIRM)])(call_of(CONFIRM, (ANN,)))
+            failing = call_of(PACK, (2,))
+            failed_id = failing.freeze().id
+            chord([failing, call_of(PAY, (ANN, "EUR"))])(call_of(CONFIRM))
+            shop.wait_for(106 + 6)
+            ChordRepair(shop.app.backend, "running").offer("part", ANN, 0)
+            store_dead_letters(shop.client)
 
         planned = json.loads(run(cluster, f"task erase {ANN} --dry-run --json"))
-        names = {CONFIRM: 1, PAY: 1, PACK: 1}
-        expected = {"runs": 3, "results": 4, "dead_letters": 0, "last_errors": 1, "names": names}
+        names = {CONFIRM: 1, PAY: 2, PACK: 2}
+        expected = {"runs": 5, "results": 7, "dead_letters": 2, "chords": 2, "names": names}
+        expected |= {"last_errors": planned["last_errors"]}  # depends on the time slices
+        expected |= {"remaining": msgspec.to_builtins(Remaining())}
         assert planned == {**expected, "dry_run": True}
         erased = json.loads(run(cluster, f"task erase {ANN} --yes --json"))
         assert erased == {**expected, "dry_run": False}
-        assert "nothing to erase" in run(cluster, f"task erase {ANN} --yes")
+        assert f"matches the phrase '{ANN}'" in run(cluster, f"task erase {ANN} --yes")
         shown = [*ids[:4], *ids[-2:]]
         eventually(lambda: ANN not in everything_shown(cluster, shown), 10, "cached responses")
-        (record,) = audit_log(cluster)
+        record, *deletions = audit_log(cluster)
+        assert [each["did"] for each in deletions] == ["delete messages"] * 2
         assert (record["did"], record["outcome"]) == ("erase runs", "done")
-        assert record["what"] == {"vhost": "/", "runs": 3, "errors": 1, "filters": "text"}
+        assert record["what"].pop("errors") >= 2
+        assert record["what"] == {"vhost": "/", "runs": 5, "filters": "text"}
 
         for node in cluster.nodes:
             cluster.wait_caught_up()
@@ -83,12 +125,17 @@ def test_erased_address_is_in_no_route_and_no_file_of_any_node(tmp_path):
             cluster.restart(node)
             cluster.wait_ready()
         with Client(cluster.url, timeout=30) as client:
-            assert len(list(client.tasks.runs())) == client.tasks.size().tasks == 103
+            assert len(list(client.tasks.runs())) == client.tasks.size().tasks == 107
+            assert len(client.browse("failed").messages) == 1
             assert [run.task_id for run in client.tasks.runs(TaskFilter(text="bob"))] in (
                 ids[2:4],
                 ids[2:4][::-1],
             )
             assert BOB.encode() in client.results.get(RESULT_KEY + ids[2])
+        with Shop(cluster.url, tmp_path) as shop, shop.worker() as worker:
+            group = shop.app.AsyncResult(failed_id)._get_task_meta()["group_id"]
+            shop.send(CONFIRM, headers={REPAIRS_PART: [group, failed_id]})
+            eventually(lambda: "data was erased" in worker.log(), 10, "the worker's error")
 
 
 @pytest.fixture(scope="module")
@@ -120,6 +167,41 @@ def test_dead_letters_are_erased_and_waiting_tasks_are_not(cluster, client, tmp_
     places = client.find_tasks([failed, waiting])
     assert not places[failed] and places[waiting]
     assert not list(client.tasks.runs(TaskFilter(task="doomed")))
+
+
+def test_unfinished_work_and_schedule_entries_are_reported_and_kept(cluster, monkeypatch):
+    url, fay = cluster.url.rstrip("/") + "/unfinished", "fay@example.com"
+    with Client(url) as worker:
+        worker.declare_queue("q")
+        worker.channel().consume("q", arguments={ENDS_TASKS: True, ENDS_REMOVED: True})
+    with Client(url) as client, Client(cluster.url) as other:
+        task = encode_content(Content({}, {"id": "t1", "task": PAY}, fay.encode()))
+        client.publish(task, routing_key="q", options={"key": task_key("t1")})
+        client.purge_queue("q")
+        delay = {"x-message-ttl": 1, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q"}
+        client.declare_queue("delay", arguments=delay)
+        for queue in ("q", "delay"):
+            client.publish(task, routing_key=queue)
+        eventually(lambda: len(client.browse("q").messages) == 2, 10, "the delayed message")
+        for at, dump in enumerate((pickle.dumps, msgspec.msgpack.encode, msgspec.json.encode)):
+            key = f"chord-unlock-{at}"
+            (client if at < 2 else other).results.chord_part(
+                key, "p", dump([{KEY_FIELD: key}, fay])
+            )
+        entries = {"hers": Entry(task=PAY, args=[fay], every=60), "his": Entry(task=PAY, every=60)}
+        ScheduleStore(client, "shop").set(entries)
+
+        output = CliRunner().invoke(cli, ["task", "erase", fay, "--yes", "--url", url]).output
+        for text in ("2 unfinished messages in 'q'", "2 running chords", "1 removed task"):
+            assert text in output
+        assert "entry 'hers' of application 'shop'" in output and "'his'" not in output
+        assert "cut short" not in output
+        monkeypatch.setattr("broker.client.tasks.erase_messages.PAGE_MESSAGES", 1)
+        monkeypatch.setattr("broker.client.tasks.erase_messages.LIVE_MESSAGES_MAX", 1)
+        remaining = erase_runs(client, TaskFilter(text=fay)).remaining
+        assert (remaining.messages, remaining.incomplete_queues) == ({"q": 1}, ["q"])
+        assert (remaining.running_chords, remaining.schedule_entries) == (2, 1)
+        erase_runs(client, TaskFilter(task=PAY))  # other tests count the runs of all virtual hosts
 
 
 def test_result_of_a_run_that_was_not_selected_is_kept(cluster, client):
@@ -195,7 +277,7 @@ def test_audit_records_do_not_repeat_the_search(cluster, client):
     [
         ("", "select runs with a phrase or a filter"),
         ("' '", "the phrase is blank"),
-        ("@", "must contain a letter or a digit"),
+        ("@", "the phrase must contain a letter or a digit"),
         ("a --text b", "either as WORDS or with --text"),
         ("--until 30 days", "until"),
         ("x" * 501, "at most 500"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -12,6 +13,7 @@ from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP
 from broker.actions.progress import report_progress
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import check_not_split
+from broker.client.tasks.erase import Remaining, erase_runs
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.status import count_text, printable
@@ -30,6 +32,8 @@ class ErasureView(msgspec.Struct, frozen=True, kw_only=True):
     dead_letters: int
     last_errors: int  #: error messages in the task statistics that match on their own
     names: dict[str, int]  #: number of runs, by task name
+    chords: int  #: failed chords, which can no longer be repaired
+    remaining: Remaining
     dry_run: bool
 
 
@@ -38,7 +42,8 @@ class EraseRuns(RunFilters, kw_only=True):
 
     Select runs with a phrase such as an email address, with the filters of `raftmq task list`, or
     with both. WORDS and --text must occur as one phrase, which may also be in a traceback or a
-    stored message. Without other filters, every result that contains the phrase is deleted too.
+    stored message. Without other filters, every result, dead letter and failed chord that contains
+    the phrase is deleted too, and matching queued messages and schedule entries are reported.
 
     Matching last errors are removed from the statistics, but run counts are kept. Tasks that have
     not finished are not affected. To remove the deleted bytes from a node's files, run `raftmq node
@@ -69,6 +74,8 @@ class EraseRuns(RunFilters, kw_only=True):
         if self.words and self.containing:
             raise ConfigError("specify the phrase either as WORDS or with --text")
         self.containing, self.words = self.containing or " ".join(self.words), ()
+        if self.containing and not any(map(str.isalnum, self.containing)):
+            raise ConfigError("the phrase must contain a letter or a digit")
         if not self.filters():
             raise ConfigError(
                 "select runs with a phrase or a filter such as task or until; until 0s selects the "
@@ -76,8 +83,6 @@ class EraseRuns(RunFilters, kw_only=True):
             )
 
     def _erase(self, client: Client, *, dry_run: bool) -> ErasureView:
-        from broker.client.tasks.erase import erase_runs
-
         erased = erase_runs(
             client,
             self.task_filter(client),
@@ -90,22 +95,68 @@ class EraseRuns(RunFilters, kw_only=True):
 
     def plan(self, client: Client) -> Plan:
         seen = self._erase(client, dry_run=True)
-        shown, amounts = msgspec.structs.asdict(seen), _amounts_text(seen)
-        if not amounts:
-            return Plan(
-                "nothing to erase: no run, result or last error matches", shown, is_noop=True
-            )
-        return Plan(f"erase {amounts}", shown)
+        shown, amounts = msgspec.to_builtins(seen), _amounts_text(seen)
+        notes = tuple(_describe_remaining(seen.remaining))
+        if amounts:
+            return Plan(f"erase {amounts}", shown, notes=notes)
+        text = "nothing to erase: no finished task matches"
+        if self.containing:
+            text += f" the phrase {self.containing!r} (one phrase, whole words, no wildcards)"
+        return Plan(text, shown, is_noop=True, notes=notes)
 
     def act(self, client: Client) -> ErasureView:
         return self._erase(client, dry_run=self.dry_run)
 
     def report(self, client: Client, answer: ErasureView) -> Report:
-        text = (
-            f"erased {_amounts_text(answer) or 'nothing'}\nto remove the bytes from disk too, see "
-            "`raftmq manual personal-data`"
+        lines = (
+            f"erased {_amounts_text(answer) or 'nothing'}",
+            *_describe_remaining(answer.remaining),
+            "to remove the bytes from disk too, see `raftmq manual personal-data`",
         )
-        return Report(text, msgspec.structs.asdict(answer))
+        return Report("\n".join(lines), msgspec.to_builtins(answer))
+
+
+def _describe_remaining(remaining: Remaining) -> Iterator[str]:
+    """Yield a line for each kind of data that is not erased, with the remedy."""
+    if remaining.messages:
+        yield (
+            f"not erased: {count_text(sum(remaining.messages.values()), 'unfinished message')} in "
+            f"{_names_text(list(remaining.messages))}. Wait for the tasks or revoke them, and "
+            "erase again"
+        )
+    if remaining.running_chords:
+        yield (
+            f"not erased: results in {count_text(remaining.running_chords, 'running chord')}. "
+            "Erase again when no part is left to run"
+        )
+    if remaining.unfinalized_tasks:
+        yield (
+            f"not searched: {count_text(remaining.unfinalized_tasks, 'removed task')} that no "
+            "worker has finalized yet. Let a worker finalize them, and erase again"
+        )
+    named = 0
+    for application, names in remaining.schedule_names.items():
+        named += len(names)
+        for name in names:
+            yield f"not erased: schedule entry {name!r} of application {application!r}"
+    if remaining.schedule_entries > named:
+        yield f"not erased: {remaining.schedule_entries - named:,} more in the schedule"
+    if named:
+        yield "change these entries with `raftmq schedule set`, or use `raftmq schedule delete`"
+    if remaining.incomplete_queues:
+        yield (
+            f"the search of {_names_text(remaining.incomplete_queues)} was cut short by too many, "
+            "too large or inaccessible messages. Check the rest with `raftmq queue browse`"
+        )
+    if remaining.incomplete_schedules:
+        yield (
+            f"not searched: unreadable schedule entries of "
+            f"{_names_text(remaining.incomplete_schedules)}. See `raftmq schedule list`"
+        )
+
+
+def _names_text(names: Sequence[str]) -> str:
+    return ", ".join(map(repr, names[:NAMES_SHOWN])) + (", ..." if names[NAMES_SHOWN:] else "")
 
 
 def _amounts_text(seen: ErasureView) -> str:
@@ -117,7 +168,10 @@ def _amounts_text(seen: ErasureView) -> str:
         (seen.last_errors, "last error"),
     )
     parts = [f"{count_text(seen.runs, 'run')} ({listed})"] if seen.runs else []
-    return ", ".join([*parts, *(count_text(count, noun) for count, noun in others if count)])
+    parts += [count_text(count, noun) for count, noun in others if count]
+    if seen.chords:
+        parts.append(f"{count_text(seen.chords, 'failed chord')} (no longer repairable by a retry)")
+    return ", ".join(parts)
 
 
 ACTIONS: Final = (EraseRuns,)

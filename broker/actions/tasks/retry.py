@@ -70,7 +70,7 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
         raise PreconditionFailed(
             f"task '{id}' is the body of a failed chord and was never sent. With RaftMQ's "
             "result backend, retrying the failed parts completes the chord, unless it contains "
-            "groups or a part was removed or revoked. "
+            "groups, a part was removed or revoked, or its data was erased. "
             f"Run `{command_line('task show', id)}` to see the cause"
         )
     sent = (run for run in past.runs if not is_failed_body(run.sent_ms, run.error))

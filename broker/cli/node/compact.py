@@ -1,14 +1,15 @@
 """The `raftmq node compact` command, which shrinks a stopped node's data file.
 
 Exit codes: 0 on success, 1 if the directory is damaged or a disk operation fails, 2 if the
-directory is currently unusable. No live data is changed in any case.
+directory is currently unusable, 3 if `--erase-deleted` had to keep deleted data. No live data is
+changed in any case.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -18,6 +19,8 @@ from broker.cli.progress import ProgressLine
 if TYPE_CHECKING:
     from broker.server.erasure import Remainder
 
+EXIT_DATA_KEPT: Final = 3
+
 
 @click.command("compact")
 @data_dir_option
@@ -26,7 +29,8 @@ if TYPE_CHECKING:
     is_flag=True,
     help="Also erase deleted messages, results and history from the node's files. Stop the node "
     "gracefully after it has caught up, and repeat on every node. Needs free disk space of "
-    "at least twice the stored data. Backups are not affected.",
+    "at least twice the stored data. Backups are not affected. Exits with 3 if some deleted "
+    "data had to be kept.",
 )
 def compact(data_dir: str, erase_deleted: bool) -> None:
     """Shrink the data file of a stopped node.
@@ -49,7 +53,9 @@ def compact(data_dir: str, erase_deleted: bool) -> None:
     click.echo(f"{data_dir}: {sizes.before} bytes before, {sizes.after} after")
     for warning in _describe_remainders(remainders):
         click.echo(f"raftmq: {warning}", err=True)
-    if erase_deleted and not remainders:
+    if remainders:
+        raise SystemExit(EXIT_DATA_KEPT)
+    if erase_deleted:
         click.echo("All deleted data was erased from this node's files.")
 
 

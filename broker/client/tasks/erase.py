@@ -14,6 +14,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import asdict
 
+from broker.client.queues.messages import Found
+from broker.client.schedule_store import ScheduleStore, applications
+from broker.client.schedules import Entry, encode_entry
 from broker.client.session.checks import KEY_BYTES_MAX, check_sendable
 from broker.client.tasks.again import (
     FailedRun,
@@ -23,9 +26,12 @@ from broker.client.tasks.again import (
     remove_dead_letters,
     succeeded_ids,
 )
-from broker.errors import DeadlineExceeded, InvalidArgument
+from broker.client.tasks.erase_messages import own_queues, search_queue
+from broker.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed
 from broker.wire import erasure as wire
-from broker.wire.erasure import ERASED_MAX, Erasable, Source
+from broker.wire.chord_keys import BODY
+from broker.wire.erasure import ERASED_MAX, ChordCopy, Erasable, Source
+from broker.wire.phrases import Phrase
 from broker.wire.task_ends import FAILED, EndState
 from broker.wire.tasks import TaskFilter
 
@@ -34,6 +40,22 @@ if TYPE_CHECKING:
 
 STALLED_S: Final = 120.0
 """Maximum time to wait for the cluster to complete one batch."""
+ENTRIES_NAMED_MAX: Final = 100
+
+
+class Remaining(msgspec.Struct, kw_only=True):
+    """Data that an erasure does not delete, and that can bring the erased data back.
+
+    Except for `unfinalized_tasks`, it is searched only if a phrase is the only filter.
+    """
+
+    unfinalized_tasks: int = 0  #: removed or lost tasks, whether or not they match
+    messages: dict[str, int] = {}  #: matching messages other than dead letters, by queue
+    running_chords: int = 0  #: unfinished chords with a matching part
+    schedule_entries: int = 0
+    schedule_names: dict[str, list[str]] = {}  #: up to 100 of those entries, by application
+    incomplete_queues: list[str] = []  #: not fully searched: too many or too large messages
+    incomplete_schedules: list[str] = []  #: applications with entries that cannot be read
 
 
 class Erased(msgspec.Struct, kw_only=True):
@@ -44,6 +66,8 @@ class Erased(msgspec.Struct, kw_only=True):
     dead_letters: int = 0
     last_errors: int = 0  #: error messages in the task statistics that match on their own
     names: dict[str, int] = {}  #: number of runs, by task name
+    chords: int = 0  #: failed chords, which can no longer be repaired
+    remaining: Remaining = msgspec.field(default_factory=Remaining)
 
 
 def erase_runs(
@@ -61,7 +85,8 @@ def erase_runs(
     Args:
         client: The client to use.
         wanted: Selects the runs. `text` must occur as a phrase, which may also be in a traceback
-            or a stored message. If it is the only filter, all results that contain it are deleted.
+            or a stored message. If it is the only filter, all results, dead letters and failed
+            chords that contain it are deleted.
         dry_run: Count the matches without deleting anything.
         selects_task: Restricts the erasure to some task names.
         progress: Receives a status message after each step.
@@ -77,14 +102,36 @@ def erase_runs(
     if wanted.text and not any(map(str.isalnum, wanted.text)):
         raise InvalidArgument("text must contain a letter or a digit")
     erasure = _Erasure(client, ",".join(filters), dry_run=dry_run)
+    remaining = erasure.erased.remaining
     if filters == ["text"]:
+        phrase = Phrase(wanted.text.strip())
+        erasure.add_queues(phrase, progress)
+        _find_schedule_entries(client, phrase, remaining)
         for found in _search(client, Source.RESULTS, wanted, progress):
             erasure.add_results(found)
     for source, add in ((Source.LAST_ERRORS, erasure.add_errors), (Source.RUNS, erasure.add_runs)):
         for found in _search(client, source, wanted, progress):
             add([each for each in found if selects_task(each.task)])
     erasure.flush()
+    remaining.unfinalized_tasks = sum(queue.unfinalized for queue in own_queues(client))
     return erasure.erased
+
+
+def _find_schedule_entries(client: Client, phrase: Phrase, remaining: Remaining) -> None:
+    for application in applications(client):
+        is_complete = True
+        try:
+            for name, entry in ScheduleStore(client, application).entries():
+                is_complete &= isinstance(entry, Entry)
+                text = encode_entry(entry).decode() if isinstance(entry, Entry) else ""
+                if phrase.is_in(f"{name} {text}"):
+                    remaining.schedule_entries += 1
+                    if remaining.schedule_entries <= ENTRIES_NAMED_MAX:
+                        remaining.schedule_names.setdefault(application, []).append(name)
+        except PreconditionFailed:  # a damaged schedule must not prevent the erasure
+            is_complete = False
+        if not is_complete:
+            remaining.incomplete_schedules.append(application)
 
 
 def _search(
@@ -111,12 +158,57 @@ class _Erasure:
         self._errors: dict[tuple[int, str, int], None] = {}
         self._counted_errors: set[tuple[int, str, int]] = set()
         self._counted_results: set[str] = set()  #: task IDs from the search of the results
+        self._counted_letters: set[Found] = set()  #: only in a dry run, which finds them again
+        self._counted_chord_keys: set[str] = set()
         self._is_unrecorded = False  #: data has been deleted since the last audit record
 
     def add_results(self, found: Sequence[Erasable]) -> None:
-        ids = {each.task_id for each in found}
+        ids = {each.task_id for each in found if not each.copy}
         self._delete_results(ids)
         self._counted_results |= ids
+        for each in found:
+            if each.copy and each.key not in self._counted_chord_keys:
+                self._counted_chord_keys.add(each.key)
+                self._add_chord_copy(each.copy, each.key)
+
+    def _add_chord_copy(self, copy: ChordCopy, key: str) -> None:
+        if copy is ChordCopy.PART:
+            self.erased.remaining.running_chords += 1
+        elif copy is ChordCopy.OFFER:
+            self._delete_keys([key])
+        elif self._dry_run:
+            self.erased.chords += 1
+        else:
+            self._is_unrecorded = True
+            self._client.results.erase_nowait(key + BODY).wait()
+            try:
+                self._client.results.chord_end(key)
+            except PreconditionFailed:  # a worker is sending the body right now
+                self.erased.remaining.running_chords += 1
+            else:
+                self.erased.chords += 1
+
+    def add_queues(self, phrase: Phrase, progress: ProgressReporter) -> None:
+        """Delete the dead letters that contain the phrase, and count the other such messages."""
+        remaining = self.erased.remaining
+        for queue in own_queues(self._client):
+            live, is_complete = 0, True
+            for page in search_queue(self._client, queue, phrase, progress):
+                self._delete_dead_letters(page.dead_letters)
+                live += page.live_messages
+                is_complete &= page.is_complete
+            if live:
+                remaining.messages[queue.name] = live
+            if not is_complete:
+                remaining.incomplete_queues.append(queue.name)
+
+    def _delete_dead_letters(self, letters: set[Found]) -> None:
+        self.erased.dead_letters += len(letters - self._counted_letters)
+        if self._dry_run:
+            self._counted_letters |= letters
+        elif letters:
+            self._is_unrecorded = True
+            remove_dead_letters(self._client, letters)
 
     def add_errors(self, found: Sequence[Erasable]) -> None:
         for each in found:
@@ -152,17 +244,17 @@ class _Erasure:
         ]
         ids = {run.full_id for run in failed if run.full_id}
         letters = find_dead_letters(client, failed, client.find_tasks(ids)) if ids else set()
-        self.erased.dead_letters += len(letters)
-        if not self._dry_run:
-            remove_dead_letters(client, letters)
+        self._delete_dead_letters(letters)
         ids -= succeeded_ids(client, ids)
         ids |= {run.task_id for run in runs if run.state not in (*FAILED, EndState.RETRY)}
         self._delete_results(ids)
 
     def _delete_results(self, ids: set[str]) -> None:
-        results = self._client.results
         keys = [prefix + id for id in ids - self._counted_results for prefix in wire.RESULT_KEYS]
-        keys = [key for key in keys if len(key.encode()) <= KEY_BYTES_MAX]
+        self._delete_keys([key for key in keys if len(key.encode()) <= KEY_BYTES_MAX])
+
+    def _delete_keys(self, keys: list[str]) -> None:
+        results = self._client.results
         values = results.get_many(keys)
         keys = [key for key, value in zip(keys, values, strict=True) if value is not None]
         self.erased.results += len(keys)

@@ -18,6 +18,8 @@ ANN = "ann@example.com"
         (ANN, "('Ann@Example.COM',)"),
         (ANN, "no such user: ann@example.com."),
         (ANN, "<ann@example.com>"),
+        (ANN, repr(ANN.encode())),
+        (ANN, json.dumps("to\n'ann@example.com'")),
         (ANN, repr("To:\nann@example.com")),
         (ANN, "/reset?next=to%3Dann%40example.com"),
         (ANN, "mailto:ann@example.com"),
@@ -45,6 +47,7 @@ def test_phrase_is_found(phrase, text):
     ("phrase", "text"),
     [
         (ANN, "joann@example.com"),
+        (ANN, "mary.O'Ann@example.com"),
         (ANN, "mary.ann@example.com"),
         (ANN, "mary_ann@example.com"),
         (ANN, "ann@example.com.au"),

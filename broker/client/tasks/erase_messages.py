@@ -1,0 +1,104 @@
+"""Searches the queues of a virtual host for a phrase, as part of an erasure.
+
+The client browses one page at a time and matches the phrase itself, so no node receives it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from broker.client.queues.messages import Found
+from broker.client.tasks.again import ProgressReporter
+from broker.errors import NotFound, ResourceLocked
+from broker.wire.phrases import Phrase
+from broker.wire.queues import MessageView
+from broker.wire.status import QueueStatus
+
+if TYPE_CHECKING:
+    from broker.client.client import Client
+
+LIVE_MESSAGES_MAX: Final = 10_000
+"""Number of messages, other than dead letters, at which the search of a queue stops."""
+BODY_CHARS_MAX: Final = 65_536
+PAGE_MESSAGES: Final = 100
+
+_STATES: Final = ("parked", "checked_out", "departing", "ready", "scheduled")
+_ESCAPED_BYTE: Final = re.compile(rb"\\x([89a-f][0-9a-f])")
+
+
+class PageMatches(NamedTuple):
+    """The messages on one page that contain the phrase."""
+
+    dead_letters: set[Found]
+    live_messages: int
+    is_complete: bool  #: false if a body was too long, or the rest of the queue is skipped
+
+
+def own_queues(client: Client) -> list[QueueStatus]:
+    """Return the queues of the client's virtual host."""
+    queues = msgspec.convert(client.inspect("queues"), list[QueueStatus])
+    return [queue for queue in queues if queue.vhost == client.address.vhost]
+
+
+def search_queue(
+    client: Client, queue: QueueStatus, phrase: Phrase, progress: ProgressReporter
+) -> Iterator[PageMatches]:
+    """Yield the matches of each page. The caller may delete them before it takes the next page."""
+    live = 0
+    try:
+        for messages in _pages(client, queue.name):
+            if live >= LIVE_MESSAGES_MAX:
+                yield PageMatches(set(), 0, is_complete=False)
+                return
+            progress(f"searching queue {queue.name!r}")
+            dead = {each.id for each in messages if _is_dead_letter(each, queue)}
+            live += len(messages) - len(dead)
+            found = {each.id: each.state for each in messages if _contains(each, phrase)}
+            letters = {Found(queue.name, id, found[id]) for id in dead & found.keys()}
+            is_complete = all(
+                each.id in found or each.body_bytes <= BODY_CHARS_MAX for each in messages
+            )
+            yield PageMatches(letters, len(found) - len(letters), is_complete)
+    except NotFound:
+        return  # deleted in the meantime
+    except ResourceLocked:
+        yield PageMatches(set(), 0, is_complete=False)
+
+
+def _pages(client: Client, queue: str) -> Iterator[list[MessageView]]:
+    for state in _STATES:
+        after = None
+        while True:
+            page = client.browse(queue, state, after, PAGE_MESSAGES, preview=BODY_CHARS_MAX)
+            if page.messages:
+                yield page.messages
+            if (after := page.next) is None:
+                break
+
+
+def _is_dead_letter(message: MessageView, queue: QueueStatus) -> bool:
+    """Return whether a message has failed and no worker will receive it.
+
+    Delay queues forward live tasks by expiring them, and a redriven message is back in the queue
+    where it failed, so a death alone is not sufficient.
+    """
+    if message.state == "parked":
+        return True
+    if message.state != "ready" or not message.deaths or queue.consumers:
+        return False
+    if message.expires_ms is not None and "dead-letter-exchange" in queue.settings:
+        return False
+    return message.deaths[0].get("reason") != "expired" and all(
+        death.get("queue") != queue.name for death in message.deaths
+    )
+
+
+def _contains(message: MessageView, phrase: Phrase) -> bool:
+    if phrase.is_in(f"{message.headers} {message.properties} {message.body}"):
+        return True
+    body = _ESCAPED_BYTE.sub(lambda byte: bytes([int(byte[1], 16)]), message.body.encode())
+    return phrase.is_in_serialized(body)

@@ -1,0 +1,17 @@
+"""Names of the keys under which the result backend stores a chord and its repair state.
+
+A node stores only the digest of a key, which also covers the virtual host. Each stored part and
+body therefore names its own key in a `KEY_FIELD`, so that an erasure can find and delete it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+KEY_FIELD: Final = "raftmq_key"
+REPAIR: Final = "-repair"
+"""Follows a chord's key in the key of its repair chord."""
+BODY: Final = "-body"
+"""Follows a repair chord's key in the key of the stored body."""
+OFFER: Final = "-offer-"
+"""Separates a repair chord's key from the ID of the part that a successful retry replaces."""
