@@ -8,7 +8,7 @@ If the end of a secret is uncertain, the rest of the string is masked with it.
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
@@ -31,7 +31,7 @@ NAME_CHARS_MAX: Final = 100
 
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\dA-Z_]+|\d+")
 _NAME: Final = re.compile(
-    rf"""['"]([\w. -]{{1,{NAME_CHARS_MAX}}})['"]: ?|(?<=[( ])(\w{{1,{NAME_CHARS_MAX}}})="""
+    rf"""['"]([^'"=(,]{{1,{NAME_CHARS_MAX}}})['"]: ?|(?<=[( ])(\w{{1,{NAME_CHARS_MAX}}})="""
 )
 """Matches a dictionary key, or a field in the `repr` of an object, up to the start of the value."""
 _TOKEN: Final = re.compile(r"""'(?:\\'|[^'])*'|"(?:\\"|[^"])*"|[][(){},'"]""")
@@ -58,6 +58,8 @@ class SecretNames:
 
     def matches(self, name: object) -> bool:
         """Return whether a parameter name or dictionary key denotes a secret."""
+        if isinstance(name, bytes):
+            name = name[: NAME_CHARS_MAX + 1].decode(errors="replace")
         return isinstance(name, str) and len(name) <= NAME_CHARS_MAX and self._matches(name)
 
     def _has_secret_words(self, name: str) -> bool:
@@ -72,6 +74,13 @@ class SecretNames:
         """Mask secret keys and fields at any depth, and secrets in URLs, in a `repr`."""
         text = self._mask_fields(text)
         return redact(text) if "://" in text or "?" in text else text
+
+    def find_values(self, text: str) -> Iterator[int]:
+        """Yield the index at which the value of each secret key or field in a text starts."""
+        if self._may_have_secret(text):
+            for found in _NAME.finditer(text):
+                if self.matches(found[1] or found[2]):
+                    yield found.end()
 
     def _mask_fields(self, text: str) -> str:
         if not self._may_have_secret(text):

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from broker.errors import ConfigError
 from broker.wire.secret_arguments import MASKED, NOT_KEPT, SecretNames, mask_positions
-from kombu_transport.app.secret_values import mask_values, secret_values
+from kombu_transport.app.secret_values import displayed_secret_values, mask_values, secret_values
 from kombu_transport.options import parse
 
 _CACHED: Final = "_raftmq_argument_policy"
@@ -63,21 +63,33 @@ class ArgumentPolicy:
             positional = self.names.mask_named(positional)
         if isinstance(named, str) and named != "{}":
             named = f"{{{MASKED}}}" if self.has_secret_kwargs else self.names.mask_named(named)
-        if (positional, named) == before:
+        # Truncation may have removed a secret argument, but not a copy of it in an earlier one.
+        if (positional, named) == before and not (
+            (self.positions and ", ..." in str(positional)) or (kwargs and ", ..." in str(named))
+        ):
             return False
-        values = self.secrets_in(args, kwargs)  # another argument, such as a link, may repeat one
+        secret = self._secret_arguments(args, kwargs)
+        if (positional, named) == before and not secret:
+            return False
+        # Another argument, such as a link, may repeat a secret.
+        values = displayed_secret_values(self.names, secret, [args, kwargs])
         for name, text in (("argsrepr", positional), ("kwargsrepr", named)):
             if isinstance(text, str):
                 headers[name] = mask_values(text, values)
-        return True
+        return (headers.get("argsrepr"), headers.get("kwargsrepr")) != before
 
     def secrets_in(self, args: Any, kwargs: Any) -> set[str]:
         """Return the secret values of a call, whose arguments are unvalidated."""
+        return secret_values(self.names, self._secret_arguments(args, kwargs), [args, kwargs])
+
+    def _secret_arguments(self, args: Any, kwargs: Any) -> list[Any]:
         items = args if isinstance(args, list | tuple) else ()
         secret = [value for index, value in enumerate(items) if index in self.positions]
         if self.has_secret_kwargs:
             secret.append(kwargs)
-        return secret_values(self.names, secret, [args, kwargs])
+        elif isinstance(kwargs, Mapping):
+            secret += [value for name, value in kwargs.items() if self.names.matches(name)]
+        return secret
 
 
 def check_keep_arguments(task_name: str, value: object) -> None:

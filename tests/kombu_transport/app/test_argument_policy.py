@@ -3,15 +3,73 @@
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote_plus
 
 import celery
 import pytest
 from celery import Celery
+from celery.utils.saferepr import saferepr
 
-from kombu_transport.app.argument_policy import task_policy
-from kombu_transport.app.secret_values import VALUES_MAX, mask_values
+from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
+from kombu_transport.app.argument_policy import ArgumentPolicy, task_policy
+from kombu_transport.app.secret_values import NODES_MAX, VALUES_MAX, mask_values
+
+SECRET = "hunter22-xyz"
+POLICY = ArgumentPolicy(DEFAULT_SECRET_NAMES, keeps_arguments=True)
+
+
+@dataclass(slots=True)
+class Login:
+    password: str
+
+
+def displayed(*args: Any, policy: ArgumentPolicy = POLICY, **kwargs: Any) -> str:
+    headers = {"argsrepr": saferepr(args, 1024), "kwargsrepr": saferepr(kwargs, 1024)}
+    policy.redact(headers, args, kwargs)
+    return " ".join(headers.values())
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        {"user[password]": SECRET},
+        {"auth:token": SECRET},
+        {b"password": SECRET},
+        Login(SECRET),
+        json.dumps({"a": 1, "password": SECRET}),
+        json.dumps({"token": "other", "secrets": [SECRET]}, indent=2),
+        json.dumps({"password": SECRET}).encode(),
+    ],
+)
+def test_nested_secret_is_masked_in_arguments_and_errors(argument: Any) -> None:
+    assert "hunter" not in displayed(f"/reset/{SECRET}", argument)
+    assert mask_values(f"bad {SECRET}", POLICY.secrets_in([argument], {})) == "bad ***"
+
+
+@pytest.mark.parametrize("secret", [SECRET, SECRET * 200], ids=["short", "long"])
+def test_truncated_copy_of_secret_is_masked(secret: str) -> None:
+    link = "x" * 1010 + secret
+    third = ArgumentPolicy(DEFAULT_SECRET_NAMES, True, positions=(2,))
+    assert "hunt" in displayed(link) and "hunt" in displayed(a=link)
+    assert "hunt" not in displayed(link, token=secret)
+    assert "hunt" not in displayed(a=link, b=1, token=secret)
+    assert "hunt" not in displayed(link, 1, secret, policy=third)
+
+
+def test_search_for_displayed_secrets_is_limited() -> None:
+    near, far = ([*[0] * (NODES_MAX + more), {"token": SECRET}] for more in (-10, 0))
+    assert SECRET not in displayed(SECRET, near, pwd="")
+    assert SECRET in displayed(SECRET, far, pwd="")
+    assert POLICY.secrets_in([far], {}) == {SECRET}
+
+
+def test_undisplayed_items_do_not_exhaust_search() -> None:
+    rows = [0] * 2 * NODES_MAX
+    assert SECRET not in displayed([[rows]], {"token": SECRET}, SECRET)
+    assert SECRET not in displayed(SECRET, rows, a={"token": SECRET})
+    assert SECRET not in displayed(SECRET, rows=rows, token=SECRET)
 
 
 @pytest.mark.skipif(celery.VERSION < (5, 5), reason="Pydantic tasks are new in Celery 5.5")

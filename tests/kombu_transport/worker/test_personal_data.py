@@ -17,7 +17,7 @@ from broker.actions.tasks.retry_many import RunAgain
 from broker.client import Client, TaskFilter, TaskRun
 from broker.errors import ConfigError, PreconditionFailed
 from kombu_transport.options import parse
-from tests.end_to_end.queries import read
+from tests.end_to_end.queries import raftmq, read
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed, python_path
@@ -91,7 +91,9 @@ def test_secret_is_masked_in_retries_and_task_can_be_rerun(
         ("('retry', '***')", "cannot use ***")
     }
     new_id = retry_task(client, id, Again(), "test").task_id
-    runs_of(client, new_id, 2)
+    assert {(run.arguments, run.message) for run in runs_of(client, new_id, 2)} == {
+        ("('retry', '***')", "cannot use ***")
+    }
     assert SECRET in str(app.AsyncResult(new_id).get(timeout=30, propagate=False))
     assert_absent(single, client, id, new_id)
 
@@ -148,6 +150,12 @@ def test_unkept_task_has_no_arguments_and_cannot_be_retried(
     plan = RunAgain(task="private", queue=queue).plan(client)
     assert "1 whose arguments were not kept (keep_arguments=False)" in str(plan)
     assert_absent(single, client, id, passed)
+    one = raftmq(single, "task", "retry", id, code=1, text=True)
+    assert "keep_arguments=False" in one and "send it again from the application" in one
+    bulk = raftmq(
+        single, "task", "retry", "--task", "private", "--queue", queue, "--yes", text=True
+    )
+    assert "1 whose arguments were not kept (keep_arguments=False)" in bulk
 
 
 def test_other_worker_masks_lost_task(
@@ -202,6 +210,22 @@ def test_sender_masks_tasks_that_never_reach_worker(
         ]
         with pytest.raises(ConfigError, match="keep_arguments must be True or False, not 'no'"):
             sender.task(pay, name="c", keep_arguments="no", shared=False).delay("t", "i")
+
+
+def test_other_broker_keeps_celery_message(app: Celery) -> None:
+    call = "id", "login", ({"password": SECRET},), {"token": SECRET}
+    assert SECRET not in str(app.amqp.as_task_v2(*call).headers)
+    with Celery(broker="memory://", set_as_current=False) as other:
+        other.conf.broker_transport_options = {"keep_arguments": False}
+        original = type(other.amqp).as_task_v2.__wrapped__(other.amqp, *call)
+        assert other.amqp.as_task_v2(*call) == original
+        other.send_task(*call[1:], queue="unmasked")
+        with other.connection() as connection, connection.SimpleQueue("unmasked") as received:
+            message = received.get(timeout=5)
+            message.ack()
+    assert message.headers["argsrepr"] == repr(call[2])
+    assert message.headers["kwargsrepr"] == repr(call[3])
+    assert message.payload[:2] == [list(call[2]), call[3]]
 
 
 @pytest.mark.parametrize("names", ["password", [1], ["_"]])
