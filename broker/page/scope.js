@@ -43,9 +43,9 @@ export function TimeRangeSelector({ since, until, deploy, all }) {
   const isOwn = Boolean(until) || !choices.some(([id]) => id === since);
   return html`<div class="buttons" role="group" aria-label="Time range">
     ${isOwn && html`<span key="own" class="word chosen">${until ? "From" : "Since"} ${time(since)}${until && html` to ${time(until)}`}</span>`}
-    ${choices.map(([id, text]) => html`<button
+    <div key="choices" class="segments">${choices.map(([id, text]) => html`<button
       key=${id} aria-pressed=${!isOwn && id === since} onClick=${() => setFields({ since: id, until: "" })}
-    >${text}</button>`)}
+    >${text}</button>`)}</div>
   </div>`;
 }
 
