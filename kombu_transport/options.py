@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client.session.url import Address
 from broker.errors import ConfigError
 from broker.wire.plain_values import plain

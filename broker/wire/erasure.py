@@ -127,3 +127,18 @@ class ErasureFinish(Command, frozen=True, tag=137):
 
 ErasureOperation: TypeAlias = FindErasable | EraseRuns
 ErasureCommand: TypeAlias = RunsErase | ErasureFinish
+
+
+class Remaining(msgspec.Struct, kw_only=True):
+    """Data that an erasure does not delete, and that can bring the erased data back.
+
+    Except for `unfinalized_tasks`, it is searched only if a phrase is the only filter.
+    """
+
+    unfinalized_tasks: int = 0  #: removed or lost tasks, whether or not they match
+    messages: dict[str, int] = {}  #: matching messages other than dead letters, by queue
+    running_chords: int = 0  #: unfinished chords with a matching part
+    schedule_entries: int = 0
+    schedule_names: dict[str, list[str]] = {}  #: up to 100 of those entries, by application
+    incomplete_queues: list[str] = []  #: not fully searched: too many or too large messages
+    incomplete_schedules: list[str] = []  #: applications with entries that cannot be read

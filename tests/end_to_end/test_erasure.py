@@ -18,11 +18,11 @@ from broker.cli import cli
 from broker.client import Client, TaskFilter, erase_runs
 from broker.client.schedule_store import ScheduleStore
 from broker.client.schedules import Entry
-from broker.client.tasks.erase import Remaining
 from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.errors import InvalidArgument
 from broker.protocol import Content, encode_content, task_key
 from broker.wire.chord_keys import KEY_FIELD
+from broker.wire.erasure import Remaining
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
 from broker.wire.tasks import AnnounceAgain

@@ -13,9 +13,9 @@ from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP
 from broker.actions.progress import report_progress
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import check_not_split
-from broker.client.tasks.erase import Remaining, erase_runs
 from broker.errors import ConfigError
 from broker.wire.access import Role
+from broker.wire.erasure import Remaining
 from broker.wire.status import count_text, printable
 
 if TYPE_CHECKING:
@@ -83,6 +83,8 @@ class EraseRuns(RunFilters, kw_only=True):
             )
 
     def _erase(self, client: Client, *, dry_run: bool) -> ErasureView:
+        from broker.client.tasks.erase import erase_runs
+
         erased = erase_runs(
             client,
             self.task_filter(client),

@@ -30,7 +30,7 @@ from broker.client.tasks.erase_messages import own_queues, search_queue
 from broker.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed
 from broker.wire import erasure as wire
 from broker.wire.chord_keys import BODY
-from broker.wire.erasure import ERASED_MAX, ChordCopy, Erasable, Source
+from broker.wire.erasure import ERASED_MAX, ChordCopy, Erasable, Remaining, Source
 from broker.wire.phrases import Phrase
 from broker.wire.task_ends import FAILED, EndState
 from broker.wire.tasks import TaskFilter
@@ -41,21 +41,6 @@ if TYPE_CHECKING:
 STALLED_S: Final = 120.0
 """Maximum time to wait for the cluster to complete one batch."""
 ENTRIES_NAMED_MAX: Final = 100
-
-
-class Remaining(msgspec.Struct, kw_only=True):
-    """Data that an erasure does not delete, and that can bring the erased data back.
-
-    Except for `unfinalized_tasks`, it is searched only if a phrase is the only filter.
-    """
-
-    unfinalized_tasks: int = 0  #: removed or lost tasks, whether or not they match
-    messages: dict[str, int] = {}  #: matching messages other than dead letters, by queue
-    running_chords: int = 0  #: unfinished chords with a matching part
-    schedule_entries: int = 0
-    schedule_names: dict[str, list[str]] = {}  #: up to 100 of those entries, by application
-    incomplete_queues: list[str] = []  #: not fully searched: too many or too large messages
-    incomplete_schedules: list[str] = []  #: applications with entries that cannot be read
 
 
 class Erased(msgspec.Struct, kw_only=True):
