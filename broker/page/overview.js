@@ -9,6 +9,8 @@ import { HealthSummary } from "./health.js";
 import { Search } from "./history.js";
 import { WaitingTasks, useWaitingTasks } from "./paused_tasks.js";
 import { NameTable, RunsChart, useTaskStats } from "./stats.js";
+import { StateTiles } from "./state_tiles.js";
+import { useTaskCounts } from "./task_counts.js";
 import { QueueTable } from "./queues.js";
 import { HistoryRetention, SPANS, TimeRangeSelector, Vhosts, spanIn, useDeploys } from "./scope.js";
 
@@ -20,6 +22,7 @@ export function Overview() {
   const { data, fault } = useLive("overview");
   const { data: numbers, fault: noNumbers } = useTaskStats(vhost, since);
   const { data: overdue } = useLive(pathOf(["schedule", "overdue"], { vhost }), 30000);
+  const counts = useTaskCounts(vhost, since);
   const deploys = useDeploys(vhost);
   const waiting = useWaitingTasks(vhost);
   const may = hasRole(vhost, "app");
@@ -38,6 +41,7 @@ export function Overview() {
     ${heading}
     <${RequestStatus} fault=${fault} data=${data} />
     <${HealthSummary} of=${[...data.findings, ...late]} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
+    <${StateTiles} counts=${counts} vhost=${vhost} since=${since} />
     <${WaitingTasks} vhost=${vhost} waiting=${waiting} />
     <${RequestStatus} fault=${noNumbers} data=${numbers} />
     <div class="stack">
