@@ -57,10 +57,17 @@ def _view(id: str, event: WarningEvent) -> EventView:
         subject=event.key.subject,
         vhost=event.key.vhost,
         severity=event.severity,
-        summary=event.text,
+        summary=_resolution(event) if event.is_resolved else event.text,
         advice=rule.advice if rule else "",
         help=f"raftmq manual {rule.help}" if rule else "",
     )
+
+
+def _resolution(event: WarningEvent) -> str:
+    """Describe the end of a warning. The event's text dates from when it was announced."""
+    check, subject = event.key.check, excerpt(event.key.subject, 120)
+    name = f"{check} for {subject}" if subject else check
+    return f"{name} has cleared. The earlier report was: {event.text}"
 
 
 def _line(event: EventView) -> str:

@@ -210,3 +210,12 @@ def test_user_text_cannot_mention_link_or_format():
         name,
         RULES_BY_NAME["RaftMQMessagesParked"].advice,
     )
+
+
+def test_resolved_event_does_not_present_old_figures_as_current():
+    key = wire.WarningKey("RaftMQTasksFail", "pay", "/")
+    event = wire.WarningEvent(key, "warning", "pay is failing (31% of runs).", is_resolved=True)
+    message = json.loads(encode_message("c", "id", 1, [event]))
+    summary = f"RaftMQTasksFail for pay has cleared. The earlier report was: {event.text}"
+    assert message["events"][0]["summary"] == summary
+    assert message["text"].endswith(f"\nResolved: `{summary}`")
