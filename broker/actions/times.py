@@ -100,6 +100,19 @@ def pin_deploy_name(client: Client, text: str) -> str:
     return next((f"{DEPLOY}:{each.name}" for each in client.tasks.deploys()), text)
 
 
+def parse_duration_ms(field: str, text: str) -> int:
+    """Parse a duration such as 15m into milliseconds, or raise `ConfigError`."""
+    # Imported late to keep startup fast for commands that do not need the client.
+    from broker.client.session.durations import parse_duration
+
+    try:
+        return round(parse_duration(text) * 1000)
+    except (ValueError, OverflowError):
+        raise ConfigError(
+            f"{field} '{excerpt(text)}' is not a valid duration, such as 90s, 15m, 2h or 30d"
+        ) from None
+
+
 def now_ms() -> int:
     return int(time.time() * 1000)
 

@@ -151,13 +151,14 @@ function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, de
 }
 
 const shortText = (value) => SHORT.format(value);
-const valueText = (value) => (value < 1 ? shortText(value) : exact(Math.round(10 * value) / 10));
+export const valueText = (value) => (value < 1 ? shortText(value) : exact(Math.round(10 * value) / 10));
 
 /**
  * A line chart. lines: [[label, values]]; the tooltip shows `gap` for null values.
- * format: formats a value with its unit. least: the minimum y-axis range. Other props go to `Plot`.
+ * format: formats a value with its unit. least: the minimum y-axis range.
+ * moreRows(i): returns further tooltip rows. Other props go to `Plot`.
  */
-export function Chart({ times, lines, format, least, gap = "no data", step = 0, height = 150, ...more }) {
+export function Chart({ times, lines, format, least, gap = "no data", moreRows = () => [], step = 0, height = 150, ...more }) {
   const top = topOf(lines, least);
   const path = (values, left) =>
     values.map((value, i) => {
@@ -172,7 +173,7 @@ export function Chart({ times, lines, format, least, gap = "no data", step = 0, 
     times=${times} step=${step} height=${height} top=${top} label=${format ?? shortText} bursts=${burstsOf(lines, top)}
     keys=${lines.length > 1 ? lines.map(([word], i) => [`line${i}`, word]) : []}
     draw=${(left) => lines.map(([word, values], i) => html`<path key=${word} class=${`line${i}`} d=${path(values, left)} />`)}
-    tooltipRows=${(i) => lines.map(([word, values]) => [word, values[i] === null ? gap : (format ?? valueText)(values[i])])}
+    tooltipRows=${(i) => [...lines.map(([word, values]) => [word, values[i] === null ? gap : (format ?? valueText)(values[i])]), ...moreRows(i)]}
   />`;
 }
 

@@ -48,6 +48,8 @@ class Rates:
     since_ms: int  #: start of the current slice, on a monotonic clock
     _now: dict[int, Row] = field(default_factory=dict)
     _past: deque[_Slice] = field(default_factory=lambda: deque(maxlen=SLICES))
+    _untaken: dict[int, Row] = field(default_factory=dict)
+    """The counts since the last `take_counts`, minus those of the current slice."""
 
     def row(self, queue: int) -> Row:
         """Return a queue's mutable counts for the current slice."""
@@ -60,7 +62,21 @@ class Rates:
         """Start a new time slice if the current slice is at least `SLICE_MS` old."""
         if now_ms - self.since_ms >= SLICE_MS:
             self._past.append(_Slice(now_ms - self.since_ms, self._now))
+            self._add_current_slice()
             self._now, self.since_ms = {}, now_ms
+
+    def take_counts(self) -> dict[int, Row]:
+        """Return the counts since the last call, for the queues that had any traffic."""
+        self._add_current_slice()
+        counts = {queue: row for queue, row in self._untaken.items() if any(row)}
+        self._untaken = {queue: [-count for count in row] for queue, row in self._now.items()}
+        return counts
+
+    def _add_current_slice(self) -> None:
+        untaken = self._untaken
+        for queue, (published, delivered, acked) in self._now.items():
+            before = untaken.get(queue, (0, 0, 0))
+            untaken[queue] = [before[0] + published, before[1] + delivered, before[2] + acked]
 
     def rate_of_queue(self, queue: int) -> Rate:
         """Return a queue's message rates over the last few seconds."""

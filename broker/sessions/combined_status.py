@@ -17,6 +17,7 @@ from broker.wire.base import displayable_table
 from broker.wire.cache import DirectoryView
 from broker.wire.commands import QueueFlag
 from broker.wire.keys import KeyCount
+from broker.wire.queue_history import ShardSample
 from broker.wire.set_aside import SetAsideCount
 from broker.wire.settings import settings_as_arguments
 from broker.wire.status import (
@@ -75,6 +76,7 @@ class NodeReport(msgspec.Struct, array_like=True):
     records: dict[str, list[AuditRecord]] = {}  #: recent audit records, by node name
     pauses: dict[str, list[PauseDecision]] = {}  #: by node: recent pauses and resumes
     tasks: dict[int, ShardTasks] = {}  #: by shard, for the shards that the node leads
+    samples: dict[int, ShardSample] = {}  #: by shard: the latest sample for the queue history
 
 
 def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Counts) -> QueueStatus:

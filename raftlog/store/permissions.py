@@ -19,7 +19,14 @@ DIRECTORY_MODE: Final = 0o700
 READ_WRITE_GROUP: Final = 0o060
 
 _FILES: Final = (DATA_FILE, "lock.mdb", LOCK_FILE, FAILED_FILE, "journal")
-_OTHERS: Final = ("journal.new", "compacted", "lost+found", "audit.log", "audit.new")
+_OTHERS: Final = (
+    "journal.new",
+    "compacted",
+    "lost+found",
+    "audit.log",
+    "audit.new",
+    "queue-history",
+)
 
 
 def restrict_permissions(path: Path) -> None:

@@ -45,3 +45,16 @@ def test_rate_uses_actual_duration_of_long_slice() -> None:
     count(rates, 7, 300)
     rates.tick(4 * SLICE_MS)
     assert rates.rate_of_queue(7).published == 100.0
+
+
+def test_taken_counts_end_within_a_slice_and_leave_rates_unchanged() -> None:
+    rates = Rates(0)
+    count(rates, 7, 3, 2, 1)
+    count(rates, 8, 1)
+    assert rates.take_counts() == {7: [3, 2, 1], 8: [1, 0, 0]}
+    count(rates, 7, 10)
+    rates.tick(SLICE_MS)
+    count(rates, 7, 100)
+    assert rates.take_counts() == {7: [110, 0, 0]}
+    assert rates.take_counts() == {}
+    assert rates.rate_of_queue(7) == Rate(13, 2, 1)
