@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, islice
 
 import msgspec
 
@@ -130,6 +130,15 @@ class ChordTable:
         for group, encoded in self._encoded.items():
             chord = self._decoded.get(group) or self._large.get(group)
             yield group, chord or chord_from(_state.decode(encoded))
+
+    def first_parts(self, start: int) -> Iterator[tuple[bytes, int | None]]:
+        """Yield each group digest from position `start`, and the command id of its first part."""
+        for group in islice(self._encoded, start, None):
+            if (chord := self._decoded.get(group) or self._large.get(group)) is not None:
+                place = next(iter(chord.parts.values()), b"")
+            else:
+                place = _state.decode(self._encoded.get(group) or b"").places[:PART_BYTES]
+            yield group, int.from_bytes(place[_INDEX_BYTES:], "big") if place else None
 
     def values(self) -> Iterator[Chord]:
         return (chord for _, chord in self.items())

@@ -80,7 +80,7 @@ def _values(shard: Shard, id: int) -> Iterator[tuple[bytes, bytes]]:
 
 def _chord_copy(vhost: str, key: bytes, value: bytes) -> tuple[ChordCopy, str] | None:
     """Return the kind and key of a value that belongs to a chord in this virtual host."""
-    for name in _named_keys(value):
+    for name in named_keys(value):
         if key_digest(vhost, name) == key:
             if REPAIR + OFFER in name:
                 return ChordCopy.OFFER, name
@@ -93,7 +93,8 @@ def _chord_copy(vhost: str, key: bytes, value: bytes) -> tuple[ChordCopy, str] |
     return None
 
 
-def _named_keys(value: bytes) -> Iterator[str]:
+def named_keys(value: bytes) -> Iterator[str]:
+    """Yield the keys that a serialized value names in a `KEY_FIELD`. They are unverified."""
     for found in _KEY_FIELD.finditer(value):
         with suppress(ValueError):
             if found["json"]:

@@ -168,6 +168,10 @@ class ResultMachine(Machine):
         chord = self._chord(group)
         return chord.ids() if chord is not None else []
 
+    def first_parts(self, start: int) -> Iterator[tuple[bytes, int | None]]:
+        """See `ChordTable.first_parts`. Chords that have only just expired are included."""
+        return self._chords.first_parts(start)
+
     def progress(self, group: bytes) -> Progress | None:
         """Return a chord's progress, or None if it does not exist. The claim flag is False."""
         if (ended := self._get(group)) is not None:

@@ -37,6 +37,7 @@ GET: Final = "result.get"
 WATCH: Final = "result.watch"
 UNWATCH: Final = "result.unwatch"
 CHORD_VALUES: Final = "chord.values"
+OPEN_CHORDS: Final = "chord.open"
 """Names of the result queries, whose arguments are defined below."""
 
 TTL_MS_MAX: Final = 1 << 40
@@ -56,6 +57,13 @@ class ChordQuestion(msgspec.Struct, frozen=True, array_like=True):
     group: bytes
     start: int
     progress: bool = False
+
+
+class OpenChordsQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """The request that `ListChords` sends to a shard."""
+
+    vhost: str
+    start: int
 
 
 class GetQuestion(msgspec.Struct, frozen=True, array_like=True):
@@ -141,6 +149,9 @@ def result_plan(
         case p.GetChordValues(group=name, start=start, progress=progress):
             question = ChordQuestion(group_digest(vhost, name), start, progress)
             return plans.make_query(result_shard(vhost, name, config), CHORD_VALUES, question)
+        case p.ListChords(shard=shard, start=start):
+            plans.reject_if(plans.range_error(operation, (("shard", 1, config.shards - 1),)))
+            return plans.make_query(shard, OPEN_CHORDS, OpenChordsQuestion(vhost, start))
         case p.StartChord(group=name) | p.EndChord(group=name):
             fields = {"group": group_digest(vhost, name)}
         case p.AddChordPart(group=name, part=part) | p.GrowChord(group=name, part=part):

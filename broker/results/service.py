@@ -10,6 +10,7 @@ from broker.results import routes
 from broker.results.archive.archiver import Archiver
 from broker.results.erasable import find_erasable
 from broker.results.machine import Progress, ResultMachine
+from broker.results.open_chords import find_open_chords
 from broker.results.records import ENDED
 from broker.results.watchers import Watchers, WatchingSession
 from broker.sessions.queries import WEIGHT_PER_ITERATION, DeferredAnswer, QueryDispatcher, View
@@ -22,7 +23,7 @@ from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.erasure import FIND_RESULTS, ErasableQuestion, ErasableStep
 from broker.wire.features import Feature
 from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, bulk_kind
-from broker.wire.results import ResultCommand, ResultOperation, ResultsSeal
+from broker.wire.results import FoundChords, ResultCommand, ResultOperation, ResultsSeal
 
 # --- Result queries, served by the shard's leader ---
 #
@@ -204,6 +205,13 @@ class ResultService(Service):
         chord_values = partial(self._run_when_indexed, self._chord_values)
         questions.register(routes.CHORD_VALUES, routes.ChordQuestion, chord_values, 32)
         questions.register(FIND_RESULTS, ErasableQuestion, self._erasable, WEIGHT_PER_ITERATION)
+        questions.register(
+            routes.OPEN_CHORDS, routes.OpenChordsQuestion, self._open_chords, WEIGHT_PER_ITERATION
+        )
+
+    def _open_chords(self, view: View, question: routes.OpenChordsQuestion) -> FoundChords:
+        cluster = self._cluster
+        return find_open_chords(cluster.shards[view.shard], question, cluster.config.shards - 1)
 
     def _erasable(self, view: View, question: ErasableQuestion) -> ErasableStep:
         return find_erasable(self._cluster.shards[view.shard], question)

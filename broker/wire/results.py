@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar, Final, TypeAlias
 
+import msgspec
+
 from broker.wire.base import Answer, ClientCommand, ClientOperation, Command, Keys
 
 
@@ -205,6 +207,21 @@ class GetChordValues(OnResult, frozen=True, tag=39):
     """
 
 
+class ListChords(OnResult, frozen=True, tag=135):
+    """List a page of one shard's open chords, oldest first. Reply: a `FoundChords`."""
+
+    shard: int = 1
+    start: int = 0  #: `next` from the previous response
+
+
+class FoundChords(msgspec.Struct, frozen=True, array_like=True):
+    """The virtual host's open chords that have a part. A page can be empty although more follow."""
+
+    keys: list[str]
+    next: int | None  #: a position, so a chord is skipped if an older one ends between two pages
+    shards: int  #: the shards numbered from 1 to this one store chords
+
+
 class EndChord(OnResult, frozen=True, tag=40):
     """End a chord and drop its values. Reply: None. A tombstone remains for the chord's TTL."""
 
@@ -252,7 +269,9 @@ class ResultRecall(ToResults, frozen=True, tag=142):
 ResultUpkeep: TypeAlias = ResultsEvict | ResultsSeal | ResultRecall
 _ValueOperation: TypeAlias = PutResult | DeleteResult | IncrementResult | ExpireResult | GetResults
 _ChordOperation: TypeAlias = StartChord | AddChordPart | GrowChord | GetChordValues | EndChord
-ResultOperation: TypeAlias = _ValueOperation | WatchResults | UnwatchResults | _ChordOperation
+ResultOperation: TypeAlias = (
+    _ValueOperation | WatchResults | UnwatchResults | _ChordOperation | ListChords
+)
 _ValueCommand: TypeAlias = ResultPut | ResultDelete | ResultIncrement | ResultExpire
 _ChordCommand: TypeAlias = ChordStart | ChordPart | ChordEnd | ChordGrow
 ResultCommand: TypeAlias = _ValueCommand | _ChordCommand
