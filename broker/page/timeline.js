@@ -2,13 +2,14 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
-import { Facts, RequestStatus, Name, Time, duration, errorText, exact } from "./parts.js";
-import { StateBadge, lookOf } from "./icons.js";
+import { Facts, RequestStatus, Name, Time, duration, errorText, exact, plural } from "./parts.js";
+import { Icon, StateBadge, StateIcon, lookOf } from "./icons.js";
 import { Traceback } from "./results.js";
 import { Table } from "./tables.js";
 
 const LISTED = 200;
 const LISTED_MAX = 10000;
+const MEMBERS = 4; // tasks of a later group that are shown before it is expanded
 const UNFINISHED = ["waiting", "scheduled", "held", "running"];
 
 const colorOf = (state) => lookOf(state)[0];
@@ -16,7 +17,7 @@ const wordOf = (state) => state.replace("_", " ");
 export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });
 
 /** Notes about data that the node could not retrieve. */
-export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap} class="note">${gap}</li>`)}</ul>`;
+export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap}><${Icon} of="warning" /> ${gap}</li>`)}</ul>`;
 
 /** The timeline page. children: extra content for the first card. stack: a card to follow it. */
 export function Timeline({ vhost, id, stack, children }) {
@@ -53,20 +54,59 @@ export function Timeline({ vhost, id, stack, children }) {
     ${data.events.length > 0 && html`<section class="card" aria-label="Timeline">
       <h2>Timeline</h2>
       <${Axis} lines=${data.runs} now=${now} />
-      <ol class="moments">
-        ${data.events.map((event, at) => html`<li key=${at} class=${`is-${colorOf(event.state)}`}>
+      <ol class="events">
+        ${data.events.map((event, at) => html`<li key=${at}>
+          <${StateIcon} of=${event.state} />
           <span class="faint">${event.at_ms ? html`<${Time} ms=${event.at_ms} />` : "now"}</span> <bdi>${event.text}</bdi>
         </li>`)}
       </ol>
     </section>`}
     ${traceback && html`<section class="card"><${Traceback} of=${traceback} /></section>`}
+    <${Remainder} of=${data.remainder} ...${shared} />
     <${Lines} title="Preceded by" tasks=${data.before} ...${shared} />
     ${header && html`<${Group} title="Chord header" group=${header} said=${data.sentence} ...${shared} />`}
     <${Lines} title="Child tasks" ...${data.children} ...${shared} />
-    <${Lines} title="Followed by" tasks=${data.after} ...${shared} />
+    <${Lines} title="Followed by" tasks=${data.remainder ? [] : data.after} ...${shared} />
     ${group && html`<${Group} title=${task ? "Group" : "Group members"} group=${group} said=${data.sentence} ...${shared} />`}
   </div>`;
 }
+
+const STEP_KINDS = { group: "Group", chord_header: "Chord header", chord_body: "Chord body" };
+
+/** The steps that follow a task, and the effect of a retry. Older nodes send only `after`. */
+function Remainder({ of: rest, vhost, more }) {
+  if (!rest) return html`<section hidden></section>`;
+  const { steps, retry_continues: continues } = rest;
+  const didNotRun = (line) => line.state === "not_sent" && rest.is_stopped && !rest.retried_as;
+  const omitted = rest.step_count - steps.length;
+  return html`<section class="card" aria-label="Followed by">
+    <div class="heading">
+      <h2>Followed by</h2>
+      ${continues !== null && html`<${StateBadge} of=${continues ? "success" : "failure"}>${continues ? "resumes on retry" : "does not resume"}<//>`}
+    </div>
+    <p class="faint" hidden=${continues === null}>${rest.sentence}</p>
+    <ol class="steps">
+      ${steps.map((step, at) => html`<li key=${at}>
+        ${step.kind !== "task" && html`<span class="faint">${STEP_KINDS[step.kind]}${step.size > 1 && `, ${plural(step.size, "task")}`}</span>`}
+        ${step.tasks.slice(0, MEMBERS).map((line, place) => html`<${StepTask} key=${place} line=${line} vhost=${vhost} didNotRun=${didNotRun(line)} />`)}
+        ${step.tasks.length > MEMBERS && html`<details>
+          <summary>${exact(step.size - MEMBERS)} more</summary>
+          ${step.tasks.slice(MEMBERS).map((line, place) => html`<${StepTask} key=${place} line=${line} vhost=${vhost} didNotRun=${didNotRun(line)} />`)}
+        </details>`}
+      </li>`)}
+    </ol>
+    ${(omitted > 0 || steps.some((step) => step.size > step.tasks.length)) && html`<p class="more">
+      Some are not shown. ${more && html`<button onClick=${more}>Show more</button>`}
+    </p>`}
+  </section>`;
+}
+
+/** A later task. It is linked once it has been sent. */
+const StepTask = ({ line, vhost, didNotRun }) => html`<div class="doing">
+  <${Name} of=${line.task || line.task_id} href=${line.state !== "not_sent" && taskLink(line.task_id, vhost)} />
+  <${StateBadge} of=${line.state}>${didNotRun ? "did not run" : wordOf(line.state)}<//>
+  <code class="faint" title=${line.arguments}><bdi>${line.arguments}</bdi></code>
+</div>`;
 
 function Group({ title, group, said, ...shared }) {
   const { id, vhost } = shared;
@@ -104,7 +144,7 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
   return html`<section aria-label=${title}>
     <div class="heading">
       <h2>${title}</h2>
-      <span>${Object.entries(states).map(([state, count]) => html`${" "}<span key=${state} class=${`word ${colorOf(state)}`}>${exact(count)} ${wordOf(state)}</span>`)}</span>
+      <span>${Object.entries(states).map(([state, count]) => html`${" "}<${StateBadge} key=${state} of=${state}>${exact(count)} ${wordOf(state)}<//>`)}</span>
     </div>
     ${children}
     <${Table} label=${title} columns=${columns} rows=${tasks} id=${(line) => line.task_id} empty="No tasks found." />

@@ -53,7 +53,7 @@ def test_chord_page_links_to_its_parts_and_updates_live(
     page.get_by_role("region", name="Current state").get_by_text(
         "shop.part has been waiting"
     ).wait_for()
-    assert page.get_by_role("table", name="Followed by").get_by_text("shop.total").is_visible()
+    assert page.get_by_role("region", name="Followed by").get_by_text("shop.total").is_visible()
     assert page.locator("main img").count() == 0
 
 

@@ -13,20 +13,28 @@ from tests.support.results_app import app
 
 
 @app.task(bind=True, name="shop.part", max_retries=1)
-def part(self: Any, *args: Any, how: str = "", gate: str = "") -> int:
-    """Wait for the file `gate`, if given, and then finish as `how` specifies."""
+def part(self: Any, *args: Any, how: str = "", gate: str = "", fixed: str = "", **_: Any) -> int:
+    """Wait for the file `gate`, if given, and then finish as `how` specifies.
+
+    With `fixed`, fail unless that file exists.
+    """
     while gate and not Path(gate).exists():
         time.sleep(0.02)
     if how in ("retry", "later") and not self.request.retries:
         countdown = 0 if how == "retry" else 3600
         raise self.retry(exc=TimeoutError("the bank is slow"), countdown=countdown)
-    if how in ("fail", "retry"):
+    if how in ("fail", "retry") or (fixed and not Path(fixed).exists()):
         raise KeyError("currency")
     if how == "ignore":
         raise Ignore
     if how == "reject":
         raise Reject
     return 1
+
+
+@app.task(name="shop.private", keep_arguments=False)
+def private(name: str) -> None:
+    """A task whose arguments are not kept."""
 
 
 @app.task(name="shop.total")

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from operator import itemgetter
 from textwrap import indent
 
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.summaries import duration_text, error_text
-from broker.actions.tasks.timeline.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
+from broker.actions.tasks.timeline.views import (
+    GroupStory,
+    Remainder,
+    Story,
+    StoryEvent,
+    TaskLine,
+    TaskList,
+)
 from broker.tables import Columns, fields, format_item_table
-from broker.wire.status import printable, timestamp_text
+from broker.wire.status import count_text, printable, timestamp_text
 
 
 def timeline_text(story: Story, *, with_details: bool = True) -> str:
@@ -34,7 +42,8 @@ def _sections(story: Story, with_details: bool) -> Iterator[str]:
     yield _table("Preceded by:", story.before, story.now_ms)
     yield _table("Parents, starting with the root:", story.parents, story.now_ms)
     yield _list("Children:", story.children, story.now_ms)
-    yield _table("Followed by:", story.after, story.now_ms)
+    if story.remainder is not None:
+        yield _remainder(story.remainder)
     if story.header is not None:
         yield _group("Chord header: group", story.header, story)
     if story.group is not None:
@@ -45,6 +54,28 @@ def _sections(story: Story, with_details: bool) -> Iterator[str]:
 def _event(event: StoryEvent) -> str:
     when = "now" if event.at_ms is None else timestamp_text(event.at_ms)
     return f"{when:<23}  {printable(event.text)}"
+
+
+def _remainder(rest: Remainder) -> str:
+    rows: list[tuple[object, ...]] = []
+    for number, step in enumerate(rest.steps, 1):
+        kind = step.kind.replace("_", " ")
+        for line in step.tasks:
+            did_not_run = line.state == views.NOT_SENT and rest.is_stopped and not rest.retried_as
+            state = "did not run" if did_not_run else task_state_label(line.state)
+            rows.append((number, kind, line.task, state, line.task_id, line.arguments[:60]))
+        if (more := step.size - len(step.tasks)) or not step.size:
+            rows.append((number, kind, f"... and {more:,} more" if more else None, None, None, ""))
+    names = ("STEP", "KIND", "TASK", "STATE", "TASK ID", "ARGUMENTS")
+    columns: Columns = {name: itemgetter(at) for at, name in enumerate(names)}
+    lines = ["Followed by:", format_item_table(rows, columns, kept=4)]
+    if more := rest.step_count - len(rest.steps):
+        lines.append(f"... and {count_text(more, 'more step')} (use --limit to see them)")
+    if rest.retried_as:
+        lines.append(f"The task was retried as {printable(rest.retried_as)}.")
+    elif rest.sentence:
+        lines.append(rest.sentence)
+    return "\n".join(lines)
 
 
 def _group(title: str, group: GroupStory, story: Story) -> str:

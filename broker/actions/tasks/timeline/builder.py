@@ -21,6 +21,7 @@ from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.groups import GROUP, UNLOCK, GroupCollector
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.queues import PREVIEW, PartialScan, QueueReader, Window
+from broker.actions.tasks.timeline.remainder import RemainderReader
 from broker.actions.tasks.timeline.summaries import events_of, task_sentence, unsent_sentence
 from broker.actions.tasks.timeline.traces import (
     Trace,
@@ -127,6 +128,9 @@ class TimelineBuilder:
             after=[]
             if task.state in views.FINAL_STATES
             else [unsent_line(each) for each in followers],
+            remainder=RemainderReader(self._client, self._past, self._now, self._limits).read(
+                task, runs, self._limit
+            ),
             children=self._children(lines),
             header=None if awaited is None else self._group(awaited.header_id, leads),
             group=self._group(group_id, runs),

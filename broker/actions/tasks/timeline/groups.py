@@ -19,7 +19,11 @@ from msgspec.structs import replace
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget, is_valid_result_key
 from broker.actions.tasks.timeline.queues import PREVIEW, PartialScan, QueueReader, Window
-from broker.actions.tasks.timeline.summaries import GroupProgress, group_sentence
+from broker.actions.tasks.timeline.summaries import (
+    GroupProgress,
+    group_sentence,
+    outstanding_sentence,
+)
 from broker.actions.tasks.timeline.traces import (
     Trace,
     age_key,
@@ -61,8 +65,15 @@ class GroupCollector:
     """Collects the available information about one group."""
 
     def __init__(
-        self, client: Client, past: HistoryReader, now: QueueReader, limits: SearchBudget, id: str
+        self,
+        client: Client,
+        past: HistoryReader,
+        now: QueueReader,
+        limits: SearchBudget,
+        id: str,
+        runs_max: int | None = None,
     ) -> None:
+        self._runs_max = runs_max or RUNS_MAX
         self._client, self._past, self._now, self._limits, self._id = client, past, now, limits, id
         self._traces: list[Trace] = []
         self._ids: list[str] = []  #: IDs of all group members, if a saved list was found
@@ -72,7 +83,12 @@ class GroupCollector:
         give a chord's body the group's ID.
         """
         self._unread: list[PartialScan] = []
-        self._has_all_runs = True
+        self._has_all_runs = self._has_all_failures = True
+        # Set by `collect`, for the list of open workflows.
+        self.is_chord_open = False  #: RaftMQ's result backend has the chord, which has not ended
+        self.is_ended_exact = False  #: no finished part was missed
+        self.is_failed_exact = False  #: no unsuccessful part was missed
+        self.outstanding = ""  #: what the group is waiting for
 
     def collect(self, known: Iterable[Trace], limit: int, now_ms: int) -> GroupStory | None:
         """Return the group's progress, or None if there is no evidence that it was sent.
@@ -101,6 +117,11 @@ class GroupCollector:
         if tally.unseen or not tally.is_size_exact:
             for each in self._unread:
                 self._limits.note_gap(each.text)
+        self.is_chord_open = progress is not None and not progress.ended
+        self.is_ended_exact = tally.is_ended_exact
+        is_recorded = tally.ended == sum(each.state in views.FINAL_STATES for each in parts)
+        self.is_failed_exact = is_recorded if self._has_all_runs else self._has_all_failures
+        self.outstanding = outstanding_sentence(tally, body, self._now.stall_reason, now_ms)
         return GroupStory(
             group_id=self._id,
             sentence=group_sentence(tally, body, self._now.stall_reason, now_ms),
@@ -140,13 +161,14 @@ class GroupCollector:
 
     def _read_history(self) -> int:
         """Read the group's finished runs, and return the start time for the next read."""
-        runs = self._past.runs(TaskFilter(leads_to=self._id), RUNS_MAX)
+        runs = self._past.runs(TaskFilter(leads_to=self._id), self._runs_max)
         self._add(runs.traces)
-        self._has_all_runs = runs.is_complete
+        self._has_all_runs = self._has_all_failures = runs.is_complete
         if runs.traces and not runs.is_complete:
             until_ms = (runs.traces[-1].line.ended_ms or 0) + 1
             wanted = TaskFilter(leads_to=self._id, states=_UNSUCCESSFUL, until_ms=until_ms)
-            self._add(self._past.runs(wanted, UNSUCCESSFUL_MAX).traces)
+            earlier, self._has_all_failures = self._past.runs(wanted, UNSUCCESSFUL_MAX)
+            self._add(earlier)
             self._limits.note_gap(
                 f"Only the latest {len(runs.traces):,} runs of group {self._id} were read, plus "
                 f"up to {UNSUCCESSFUL_MAX:,} earlier ones that did not succeed."

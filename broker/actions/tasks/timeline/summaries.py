@@ -172,19 +172,29 @@ def group_sentence(
     tally: GroupProgress, body: TaskLine | None, obstacle: StallReason, now_ms: int
 ) -> str:
     """Summarize a group's progress, what it is waiting for, and the effect on its chord."""
+    return outstanding_sentence(tally, body, obstacle, now_ms, with_progress=True)
+
+
+def outstanding_sentence(
+    tally: GroupProgress,
+    body: TaskLine | None,
+    obstacle: StallReason,
+    now_ms: int,
+    *,
+    with_progress: bool = False,
+) -> str:
+    """Summarize what a group is waiting for, and the effect on its chord."""
     by_state: dict[str, list[TaskLine]] = {}
     for part in tally.parts:
         by_state.setdefault(part.state, []).append(part)
     clauses = [
-        _ended_clause(tally, by_state),
+        *([_ended_clause(tally, by_state)] if with_progress else []),
         *_queue_clauses(by_state, obstacle, now_ms),
         *_worker_clauses(by_state, now_ms),
         *_missing_clauses(tally, by_state, obstacle),
     ]
-    text = "; ".join(clauses) + "."
-    return (
-        f"{text} {verdict}" if (verdict := _chord_outlook(tally, body, obstacle, now_ms)) else text
-    )
+    text = "; ".join(clauses) + "." if clauses else ""
+    return " ".join(filter(None, (text, _chord_outlook(tally, body, obstacle, now_ms))))
 
 
 def _count_phrase(count: int, one: str, several: str) -> str:

@@ -42,6 +42,7 @@ class Trace(NamedTuple):
     line: TaskLine
     followers: tuple[Follower, ...] = ()
     evidence: Evidence = status.NO_EVIDENCE
+    links: Any = None  #: the third element of a JSON message's body, not yet validated
 
 
 class WorkerReport(NamedTuple):
@@ -98,8 +99,8 @@ def trace_of_message(
         begun_ms=begun_ms,
         note=note,
     )
-    body = body_of(message)
-    return Trace(line, followers_in(body[2], end.group_id) if body else (), evidence)
+    _, _, links = body_of(message) or (None, None, None)
+    return Trace(line, followers_in(links, end.group_id), evidence, links)
 
 
 def _line(end: TaskEnd, **more: Any) -> TaskLine:

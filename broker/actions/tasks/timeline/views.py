@@ -26,6 +26,11 @@ UNSUCCESSFUL: Final = ("failure", "lost", "revoked", "rejected")
 IGNORED: Final = "ignored"
 """Celery does not count an ignored task toward its chord."""
 
+TASK_STEP: Final = "task"
+GROUP_STEP: Final = "group"
+HEADER_STEP: Final = "chord_header"
+BODY_STEP: Final = "chord_body"
+
 
 class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
     """One run or message of a task.
@@ -88,6 +93,29 @@ class GroupStory(msgspec.Struct, frozen=True, kw_only=True):
     parts: TaskList
 
 
+class Step(msgspec.Struct, frozen=True):
+    """A later step of a workflow."""
+
+    kind: str  #: task, group, chord_header or chord_body
+    tasks: list[TaskLine]  #: at most `limit`; a task has no arguments until it is sent
+    size: int  #: number of tasks, including those of nested workflows; 0 if unknown
+
+
+class Remainder(msgspec.Struct, frozen=True, kw_only=True):
+    """The steps of a workflow that follow an unfinished or unsuccessful task."""
+
+    steps: list[Step]  #: at most `limit`, in execution order
+    step_count: int
+    is_complete: bool  #: false if there may be more steps
+    is_stopped: bool  #: the task did not succeed, so the steps are not sent without a retry
+    retry_continues: bool | None
+    """Whether a successful retry leads to all of the steps. Null if that is unknown, or if the
+    task is unfinished or was already retried.
+    """
+    retried_as: str  #: ID of the task that was sent to retry this one, or ""
+    sentence: str  #: explains `retry_continues`
+
+
 class Story(msgspec.Struct, frozen=True, kw_only=True):
     """The timeline of a task or group, including what it is waiting for."""
 
@@ -104,3 +132,4 @@ class Story(msgspec.Struct, frozen=True, kw_only=True):
     header: GroupStory | None = None  #: for a chord body, the chord's header
     group: GroupStory | None = None  #: the group with this ID, or the group that contains the task
     gaps: list[str] = []  #: notes on information that is missing from this response
+    remainder: Remainder | None = None  #: like `after`, but complete, and also for a failed task

@@ -1,0 +1,118 @@
+"""Lays out the steps that follow a task, from the Celery signatures in the task's JSON message.
+
+Unlike a run's `followers`, the layout is complete, and includes the members of groups. It never
+includes arguments, because only the application has the rules for masking them: they depend on its
+settings and on each function's parameter names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+from broker.actions.tasks.timeline import views
+from broker.actions.tasks.timeline.groups import GROUP
+from broker.actions.tasks.timeline.views import TaskLine
+from broker.wire.task_ends import Follower, sanitize_name
+
+DEPTH_MAX: Final = 40
+"""Maximum nesting of signatures. A chain of chords nests two levels for each chord."""
+
+
+class Stage(NamedTuple):
+    """A task, or the tasks of a group, that Celery sends after the previous stage."""
+
+    kind: str  #: see `Step.kind`
+    tasks: list[TaskLine]
+
+
+class Layout:
+    """The stages that follow a task, in execution order."""
+
+    def __init__(self, links: Any) -> None:
+        """`links` is the third element of the task's message body, not yet validated."""
+        self.is_complete = True
+        self._seen: set[str] = set()
+        self.stages = list(self._linked(links, 0, None))
+
+    def _linked(self, links: Any, depth: int, bodies: list[Any] | None) -> Iterator[Stage]:
+        """Yield the stages of a signature's chain, and then those of its chord's body.
+
+        Every member of a group names the same body, so within a group it goes to `bodies` instead.
+        """
+        for signature in reversed(_items(_field(links, "chain"))):  # stored in reverse order
+            yield from self._stages(signature, views.TASK_STEP, depth + 1, bodies)
+        if body := _field(links, "chord"):
+            if bodies is None:
+                yield from self._stages(body, views.BODY_STEP, depth + 1, None)
+            else:
+                bodies.append(body)
+
+    def _stages(
+        self, signature: Any, kind: str, depth: int, bodies: list[Any] | None
+    ) -> Iterator[Stage]:
+        if not isinstance(signature, dict):
+            return
+        if depth > DEPTH_MAX:
+            self.is_complete = False
+            return
+        inner, options = signature.get("kwargs"), signature.get("options")
+        match signature.get("subtask_type"):
+            case "chain":
+                for at, step in enumerate(_items(_field(inner, "tasks"))):
+                    yield from self._stages(
+                        step, views.TASK_STEP if at else kind, depth + 1, bodies
+                    )
+            case "group":
+                yield from self._group(_field(inner, "tasks"), views.GROUP_STEP, depth, bodies)
+            case "chord":
+                # The header's members may name the chord's own body, which is laid out here.
+                yield from self._group(_field(inner, "header"), views.HEADER_STEP, depth, [])
+                yield from self._stages(_field(inner, "body"), views.BODY_STEP, depth + 1, bodies)
+            case _:
+                id = sanitize_name(_field(options, "task_id"))
+                if id and id in self._seen:
+                    return
+                self._seen.add(id)
+                yield Stage(kind, [_unsent(id, sanitize_name(signature.get("task")))])
+        yield from self._linked(options, depth, bodies)
+
+    def _group(
+        self, members: Any, kind: str, depth: int, bodies: list[Any] | None
+    ) -> Iterator[Stage]:
+        found: list[Any] = [] if bodies is None else bodies
+        tasks = [
+            task
+            for member in ([members] if isinstance(members, dict) else _items(members))
+            for stage in self._stages(member, kind, depth + 1, found)
+            for task in stage.tasks
+        ]
+        if tasks:
+            yield Stage(kind, tasks)
+        for body in found if bodies is None else ():
+            yield from self._stages(body, views.BODY_STEP, depth + 1, None)
+
+
+def stages_of_followers(followers: Iterable[Follower]) -> list[Stage]:
+    """Return the stages that a run's record names, for a task whose message is unreadable."""
+    return [
+        Stage(views.GROUP_STEP, [])
+        if each.task == GROUP
+        else Stage(
+            views.BODY_STEP if each.header_id else views.TASK_STEP,
+            [_unsent(each.task_id, each.task)],
+        )
+        for each in followers
+    ]
+
+
+def _unsent(id: str, name: str) -> TaskLine:
+    return TaskLine(task_id=id, task=name, state=views.NOT_SENT)
+
+
+def _field(value: Any, name: str) -> Any:
+    return value.get(name) if isinstance(value, dict) else None
+
+
+def _items(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else []
