@@ -12,12 +12,15 @@ from msgspec.structs import replace
 
 from broker.wire.status import (
     FAILING_SHARE,
+    GONE_MS,
     RECENT_MS,
     ShardTasks,
     TaskStatus,
     age_text,
     excerpt,
+    percent_text,
 )
+from broker.wire.task_ends import CRASH_ERROR
 from broker.wire.tasks import DAY_MS, FINE_MS, Deploy, GoneWorker, merged_workers
 
 FAILED_LEAST: Final = 5
@@ -34,6 +37,7 @@ SLOWER_S: Final = 1.0
 The task must also take at least `SLOWER` times as long as usual.
 """
 CRASHES_LEAST: Final = 5
+CRASHED_WORKERS_LEAST: Final = 3
 RETRIES_LEAST: Final = 100
 RETRIES_PER_END: Final = 3
 """Minimum number of retries per finished run for a task to be reported as a retry storm.
@@ -73,7 +77,8 @@ def slowdown(task: TaskStatus) -> float:
 
 def crash_loop_size(task: TaskStatus) -> int:
     """Return how many times a task crashed recently, or 0 if that does not warrant a warning."""
-    return task.crashed if task.crashed >= CRASHES_LEAST else 0
+    is_loop = task.crashed >= CRASHES_LEAST or task.crashed_workers >= CRASHED_WORKERS_LEAST
+    return max(task.crashed, task.crashed_workers) if is_loop else 0
 
 
 def retry_storm_size(task: TaskStatus) -> int:
@@ -84,8 +89,16 @@ def retry_storm_size(task: TaskStatus) -> int:
 def crash_loops(
     shards: Mapping[int, ShardTasks], *, for_webhook: bool = False
 ) -> list[TaskWarning]:
-    """Return warnings for tasks that keep crashing their process, worst first."""
-    troubles = _repeated_event_warnings(shards, crash_loop_size, "has crashed", "crashed")
+    """Return warnings for tasks that keep crashing their process or worker, worst first."""
+    now_ms, troubles = _now_ms(shards), []
+    for task in _worst_first(shards, crash_loop_size):
+        if task.crashed_workers >= max(task.crashed, CRASHED_WORKERS_LEAST):
+            what = f"may be crashing workers: {task.crashed_workers:,} were lost with it"
+            text, since_ms = f"{what} in the last hour", now_ms - GONE_MS
+        else:
+            text, since_ms = f"has crashed {_recent_times(task.crashed)}", now_ms - RECENT_MS
+        about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms)}
+        troubles.append(TaskWarning(f"{_name(task)} {text}.", {**about, "error": CRASH_ERROR}))
     return troubles if for_webhook else _truncate_warnings(troubles, "keep crashing")
 
 
@@ -93,23 +106,23 @@ def retry_storms(
     shards: Mapping[int, ShardTasks], *, for_webhook: bool = False
 ) -> list[TaskWarning]:
     """Return warnings for tasks that retry far more often than they finish, worst first."""
-    troubles = _repeated_event_warnings(shards, retry_storm_size, "was retried", "retry")
+    since, troubles = str(_now_ms(shards) - RECENT_MS), []
+    for task in _worst_first(shards, retry_storm_size):
+        about = {"vhost": task.vhost, "task": task.task, "since": since, "state": "retry"}
+        text = f"{_name(task)} was retried {_recent_times(task.retried)}."
+        troubles.append(TaskWarning(text, about))
     return troubles if for_webhook else _truncate_warnings(troubles, "keep retrying")
 
 
-def _repeated_event_warnings(
-    shards: Mapping[int, ShardTasks],
-    size_of: Callable[[TaskStatus], int],
-    predicate: str,
-    state: str,
-) -> list[TaskWarning]:
-    since, troubles = str(_now_ms(shards) - RECENT_MS), []
+def _worst_first(
+    shards: Mapping[int, ShardTasks], size_of: Callable[[TaskStatus], int]
+) -> list[TaskStatus]:
     tasks = _merge_shards(task for task in _tasks(shards) if size_of(task))
-    for task in sorted(tasks, key=lambda each: (-size_of(each), each.task)):
-        count = f"{size_of(task):,} times in the last {RECENT_MS // 60_000} minutes"
-        about = {"vhost": task.vhost, "task": task.task, "since": since, "state": state}
-        troubles.append(TaskWarning(f"{_name(task)} {predicate} {count}.", about))
-    return troubles
+    return sorted(tasks, key=lambda each: (-size_of(each), each.task))
+
+
+def _recent_times(count: int) -> str:
+    return f"{count:,} times in the last {RECENT_MS // 60_000} minutes"
 
 
 def failing_tasks(
@@ -126,14 +139,16 @@ def failing_tasks(
         if task.failed >= FAILED_LEAST:
             what = f"{name} has been failing"
             when = f" for {age_text((now_ms - since_ms) / 1000)}"
-            share = f" ({round(100 * task.failed / task.ended)}% of runs)"
+            share = f" ({percent_text(task.failed / task.ended)} of runs)"
         else:
             what = f"The last {task.failed_in_a_row} runs of {name} failed"
             when, share = f", starting {age_text((now_ms - since_ms) / 1000)} ago", ""
         if deploy is not None:
             when, since_ms = f" since deploy {excerpt(deploy.name)}", min(since_ms, deploy.at_ms)
-        message = "" if for_webhook else task.message.partition("\n")[0]
-        error = excerpt(f"{task.error} {message}".strip(), 120)
+        kind, _, message = task.cause.partition(": ")
+        if not task.cause:
+            kind, message = task.error, task.message.partition("\n")[0]
+        error = excerpt(kind if for_webhook else f"{kind} {message}".strip(), 120)
         about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms), "state": "failed"}
         period = "" if error.endswith(".") else "."  # a truncated excerpt already ends with dots
         troubles.append(TaskWarning(f"{what}{when}{share}: {error}{period}", about))
@@ -196,11 +211,15 @@ def _merge_shards(tasks: Iterable[TaskStatus]) -> list[TaskStatus]:
         "usual_timed",
         "usual_ran_s",
     )
-    summed += ("retried", "crashed")
+    summed += ("retried", "crashed", "crashed_workers")
     for task in sorted(tasks, key=lambda each: each.failed_ms or 0):
         if (other := known.get((task.vhost, task.task))) is not None:
             sums = {name: getattr(task, name) + getattr(other, name) for name in summed}
             begins = [each.failing_since_ms for each in (task, other) if each.failing_since_ms]
+            if task.cause == other.cause:
+                sums["cause_count"] = task.cause_count + other.cause_count
+            elif other.cause_count > task.cause_count:
+                task = replace(task, cause=other.cause, cause_count=other.cause_count)
             task = replace(task, failing_since_ms=min(begins, default=None), **sums)
         known[task.vhost, task.task] = task
     return list(known.values())

@@ -33,11 +33,11 @@ def _check_failing_tasks(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#a-task-crashes-or-keeps-retrying",
-    "Find the arguments with `raftmq task list --state crashed`, and check the worker's memory.",
+    "Run `raftmq task pause NAME`, then `raftmq task list --error WorkerLostError` for arguments.",
     "RaftMQTaskCrashLoop",
     f"{OF_TASK} (raftmq_task_recent_crashes)",
     "> 0",
-    "A task keeps crashing its process: {{ $labels.task }}.",
+    "A task keeps crashing its process or worker: {{ $labels.task }}.",
     lasts="1m",
 )
 def _check_crash_loops(seen: CheckInput) -> CheckResults:

@@ -25,7 +25,9 @@ from broker.shard.contract import (
     TaskLedger,
 )
 from broker.tasks import erasure
+from broker.tasks.crash_suspects import CrashSuspects
 from broker.tasks.history import HistoryState, ShardHistory, history_from
+from broker.tasks.recent_failures import RecentFailures
 from broker.tasks.recent_retries import RecentRetries
 from broker.tasks.statistics import ShardNumbers
 from broker.tasks.workers import ShardWorkers, WorkersState
@@ -34,7 +36,15 @@ from broker.wire.base import Command
 from broker.wire.erasure import ErasureFinish, RunsErase
 from broker.wire.features import Feature
 from broker.wire.pressure import HISTORY
-from broker.wire.task_ends import EndState, decode_end, encode_end
+from broker.wire.task_ends import (
+    FAILED,
+    EndState,
+    TaskEnd,
+    decode_end,
+    encode_end,
+    has_lost_process,
+    is_rerun,
+)
 
 DEPLOYS_MAX: Final = 2000
 """Maximum number of deploy markers per virtual host."""
@@ -86,6 +96,8 @@ class TaskMachine(Machine, TaskLedger):
         self.limits = HistoryLimits()
         self.erasures = erasure.Erasures()
         self.recent_retries = RecentRetries()
+        self.recent_failures = RecentFailures()
+        self.crash_suspects = CrashSuspects()
 
     @property
     def is_used(self) -> bool:
@@ -125,9 +137,17 @@ class TaskMachine(Machine, TaskLedger):
             record.worker = lost_with
             end = encode_end(record)
         self.numbers.count(vhost, record, now_ms, per_vhost=self._limits_per_vhost)
-        if record.state is EndState.RETRY:
-            self.recent_retries.count(vhost, record, now_ms)
+        if record.state is not EndState.SUCCESS:
+            self._count_unsuccessful(vhost, record, now_ms)
+        elif record.parent_id and is_rerun(record):
+            self.recent_failures.count_rerun(vhost, record.task)
         self.history.add((now_ms, vhost, queue, end))
+
+    def _count_unsuccessful(self, vhost: str, record: TaskEnd, now_ms: int) -> None:
+        if record.state is EndState.RETRY or has_lost_process(record):
+            self.recent_retries.count(vhost, record, now_ms)
+        if record.state in FAILED:
+            self.recent_failures.count_failure(vhost, record, now_ms)
 
     def record_worker_connected(
         self, session: int, vhost: str, worker: str, host: str, pid: str
@@ -152,6 +172,8 @@ class TaskMachine(Machine, TaskLedger):
 
     def _record(self, command: wire.RunRecord) -> None:
         self.record_run_end(command.vhost, command.queue, NO_MESSAGE, command.end)
+        if command.message and (record := decode_end(command.end)) is not None:
+            self.crash_suspects.add(command.queue, command.message, record.task)
 
     def _seal_history(self, command: wire.HistorySeal) -> None:
         context, size = self._context, len(command.summary) + len(command.value)
@@ -178,6 +200,7 @@ class TaskMachine(Machine, TaskLedger):
         erasures.revision += 1
         self.history.erase_open_rows(vhost, command.numbers)
         erasure.clear_recent_errors(self.numbers, vhost, erasure.failures_to_clear(command.errors))
+        self.recent_failures.erase_causes(vhost)
         in_blocks = tuple(number for number in command.numbers if number < self.history.first)
         erasures.pending.append(
             erasure.PendingErasure(self._context.id, vhost, in_blocks, command.errors)
@@ -258,6 +281,7 @@ class TaskMachine(Machine, TaskLedger):
         self.numbers, self.deploys, self.limits = saved.numbers, saved.deploys, saved.limits
         self.history, self.erasures = history_from(saved.history), saved.erasures
         self.workers = ShardWorkers(saved.workers.present, saved.workers.gone)
+        self.recent_failures = RecentFailures()  # a snapshot may skip an erasure
 
     def check(self) -> None:
         self.history.check()

@@ -56,7 +56,7 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
         GaugeMetricFamily("raftmq_task_slowdown_ratio", text, labels=_OF_TASK),
         ((labels, slowdown(task)) for labels, task, _ in tasks),
     )
-    text = "Process crashes of a task in the last few minutes; 0 if not significant."
+    text = "Recent process or worker crashes of a task; 0 if not significant."
     yield with_samples(
         GaugeMetricFamily("raftmq_task_recent_crashes", text, labels=_OF_TASK),
         ((labels, crash_loop_size(task)) for labels, task, _ in tasks),

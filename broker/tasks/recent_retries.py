@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from broker.tasks.statistics import SHARD_NAMES_MAX
 from broker.wire.status import RECENT_MS
-from broker.wire.task_ends import CRASHED, TaskEnd, outcome_of
+from broker.wire.task_ends import CRASHED, TaskEnd, has_lost_process, outcome_of
 
 MINUTE_MS: Final = 60_000
 
@@ -29,7 +29,8 @@ class RecentRetries:
         minute = now_ms // MINUTE_MS
         if minute not in self._minutes:
             self._minutes = {**self._recent(now_ms), minute: {}}
-        counts, key, is_crash = self._minutes[minute], (vhost, end.task), outcome_of(end) == CRASHED
+        counts, key = self._minutes[minute], (vhost, end.task)
+        is_crash = outcome_of(end) == CRASHED or has_lost_process(end)
         if key in counts or len(counts) < SHARD_NAMES_MAX:
             retried, crashed = counts.get(key, Retries())
             counts[key] = Retries(retried + (not is_crash), crashed + is_crash)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from broker.shard.shard import Shard
 from broker.tasks.machine import TaskMachine
+from broker.tasks.recent_failures import TaskFailures, most_frequent_cause
 from broker.tasks.recent_retries import Retries
 from broker.tasks.statistics import encode_counts_by_vhost, with_slice
 from broker.tasks.trends import Trend
@@ -21,6 +22,10 @@ from broker.wire.tasks import SPANS_MS, Deploy
 DEPLOYS_SHOWN: Final = 50
 VHOST_DEPLOYS_SHOWN: Final = 3
 """Number of deploy markers per virtual host that a status includes even beyond `DEPLOYS_SHOWN`."""
+CRASH_PAUSE_MS: Final = 600_000
+"""How long after a worker crash a task's crash loop is over. Kubernetes delays a restart by up to
+five minutes.
+"""
 
 
 def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
@@ -46,13 +51,22 @@ def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
     )
 
     deploys, retries = list(machine.deploys), machine.recent_retries.totals(now_ms)
+    failures = machine.recent_failures.snapshot(now_ms)
+    crashes = machine.crash_suspects.crash_times(machine.workers.since(now_ms - GONE_MS))
 
     def make() -> ShardTasks:
         counts = {vhost: decode_counts(names) for vhost, names in opened.items()}
         oldest_ms = now_ms - max(SPANS_MS.values())
         tasks = [
-            _status(vhost, task, trend, retries.get((vhost, task), Retries()), now_ms)
-            for (vhost, task), trend in with_slice(trends, counts, start_ms).items()
+            _status(
+                *key,
+                trend,
+                retries=retries.get(key, Retries()),
+                failures=failures.get(key, {}),
+                crashes=crashes.get(key, []),
+                now_ms=now_ms,
+            )
+            for key, trend in with_slice(trends, counts, start_ms).items()
             if trend.last_ms >= oldest_ms
         ]
         return replace(seen, tasks=tasks, deploys=_recent(deploys))
@@ -70,8 +84,19 @@ def _recent(deploys: list[Deploy]) -> list[Deploy]:
     return recent[::-1]
 
 
-def _status(vhost: str, task: str, trend: Trend, retries: Retries, now_ms: int) -> TaskStatus:
-    lately, failing = trend.recent(now_ms), trend.failing
+def _status(
+    vhost: str,
+    task: str,
+    trend: Trend,
+    *,
+    retries: Retries,
+    failures: dict[int, TaskFailures],
+    crashes: list[int],
+    now_ms: int,
+) -> TaskStatus:
+    reruns = failures[max(failures)].reruns if failures else 0
+    lately, failing = trend.recent(now_ms), None if trend.has_recovered(reruns) else trend.failing
+    cause, cause_count = most_frequent_cause(failures, failing.at_ms) if failing else ("", 0)
     # Including runs from before the failures started would understate the failure rate.
     counted = failing if failing and failing.at_ms > now_ms - RECENT_MS else lately
     return TaskStatus(
@@ -92,4 +117,7 @@ def _status(vhost: str, task: str, trend: Trend, retries: Retries, now_ms: int) 
         usual_ran_s=trend.usual.ran_us / 1e6,
         retried=retries.retried,
         crashed=retries.crashed,
+        crashed_workers=len(crashes) if crashes and crashes[-1] > now_ms - CRASH_PAUSE_MS else 0,
+        cause=cause,
+        cause_count=cause_count,
     )

@@ -2,7 +2,7 @@
 
 A task counts as failing from the first 10-second slice in which at least 10% of its runs fail. It
 is healthy again after 50 runs without a failure, or once few of its runs in the last few minutes
-have failed.
+have failed. Its warning may clear earlier; see `Trend.has_recovered`.
 
 Everything is derived from the 10-second slices using only integer arithmetic.
 """
@@ -23,6 +23,8 @@ from broker.wire.tasks import DAY_MS
 MINUTE_MS: Final = 60_000
 RECOVERY_RUNS: Final = 50
 """Number of consecutive successful runs after which a task is no longer failing."""
+RECOVERY_EVIDENCE: Final = 5
+"""Number of successful reruns, or of failures that were due but did not occur, that prove a fix."""
 
 
 class Runs(NamedTuple):
@@ -62,6 +64,19 @@ class Trend(msgspec.Struct, frozen=True, array_like=True):
     def recent(self, now_ms: int) -> Runs:
         """Return the totals for the last few minutes."""
         return _sum(each for each in self.minutes if each.at_ms + MINUTE_MS > now_ms - RECENT_MS)
+
+    def has_recovered(self, reruns: int) -> bool:
+        """Return whether a failing task works again, given its reruns since the last failure.
+
+        The higher the failure rate was, the fewer successes are needed: 5 at 100%, and 50 at 10%.
+        """
+        if self.failing is None:
+            return False
+        failed, earlier = self.failing.failed, self.failing.ended - self.well
+        return (
+            reruns >= min(failed, RECOVERY_EVIDENCE)
+            or self.well * failed >= RECOVERY_EVIDENCE * earlier
+        )
 
     def plus(self, counts: TaskCounts, start_ms: int) -> Trend:
         """Return this trend updated with the runs of one more slice."""

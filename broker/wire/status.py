@@ -307,7 +307,10 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True):
     usual_timed: int = 0  #: like `timed` for earlier runs, with a half-life of one day
     usual_ran_s: float = 0.0
     retried: int = 0  #: recent runs that requested a retry
-    crashed: int = 0  #: recent runs whose process died and whose task was rerun
+    crashed: int = 0  #: recent runs whose process died
+    crashed_workers: int = 0  #: workers lost with this task in the last hour, if one was recently
+    cause: str = ""  #: the most frequent cause of the recent failures; "": unknown
+    cause_count: int = 0
 
 
 class ShardTasks(msgspec.Struct, frozen=True, kw_only=True):
@@ -397,6 +400,14 @@ def process_text(pid: str, host: str) -> str:
 def count_text(count: int, noun: str) -> str:
     """Format a count with its noun, such as "1 message" or "2,000 messages"."""
     return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
+def percent_text(share: float) -> str:
+    """Format a share as a whole percentage, with "<1%" and ">99%" instead of 0% or 100%."""
+    percent = f"{share:.0%}"
+    if percent == "0%" and share > 0:
+        return "<1%"
+    return ">99%" if percent == "100%" and share < 1 else percent
 
 
 def age_text(seconds: float | None) -> str:

@@ -124,6 +124,16 @@ def outcome_of(end: TaskEnd) -> str:
     return CRASHED if is_crash else STATE_NAMES[end.state]
 
 
+def is_rerun(end: TaskEnd) -> bool:
+    """Return whether a run may be an operator's retry, whose ID is a version 5 UUID."""
+    return end.task_id[13:15] == "-5" and bool(end.parent_id)
+
+
+def has_lost_process(end: TaskEnd) -> bool:
+    """Return whether a task failed permanently because its pool process died."""
+    return end.state is EndState.LOST and end.message.startswith("Worker exited prematurely")
+
+
 encode_end: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(TaskEnd).decode
 END_BYTES_MAX: Final = 128 << 10

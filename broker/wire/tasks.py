@@ -65,6 +65,7 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     group_id: str = ""
     parent_id: str = ""  #: tasks sent by this task
     leads_to: str = ""  #: tasks that this id depends on, as their group or in `TaskEnd.followers`
+    reruns: bool = False  #: skip most tasks that `raftmq task retry` did not send; only a hint
 
 
 def matches_task_name(name: str, wanted: str) -> bool:
@@ -220,6 +221,7 @@ class RecordRun(ClientOperation, frozen=True, tag=109):
 
     queue: str
     end: bytes  #: an encoded `TaskEnd`
+    message: int = 0  #: for a run whose worker was lost, the ID of its message
 
 
 class RunRecord(ClientCommand, frozen=True, tag=135):
@@ -228,6 +230,7 @@ class RunRecord(ClientCommand, frozen=True, tag=135):
     vhost: str
     queue: str
     end: bytes
+    message: int = 0  #: does not affect the replicated state
 
 
 # --- task statistics ------------------------------------------------------------------------

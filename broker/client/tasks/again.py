@@ -56,7 +56,7 @@ SENT_KEY: Final = "raftmq-again-sent-"
 Each prefix is followed by the id of the new task.
 """
 
-_FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *FAILED)
+FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *FAILED)
 """The final states of a task."""
 
 T = TypeVar("T")
@@ -328,7 +328,7 @@ def _history_filters(
     done = 0
     for name, named in by_name.items():
         whole = TaskFilter(
-            since_ms=min(run.ended_ms for run in named), states=_FINAL_STATES, task=name
+            since_ms=min(run.ended_ms for run in named), states=FINAL_STATES, task=name
         )
         later = client.tasks.history(whole, limit=1, within=0).left
         if len(named) * (SEARCH_US + later * PASS_US) > later * READ_US:
@@ -481,7 +481,15 @@ def record_retry(client: Client, run: FailedRun, queue: str, new_id: str) -> Non
 
 def read_retry_note(client: Client, new_id: str) -> Note | None:
     """Return the record of a run's retry, or None. `new_id` comes from `retry_id`."""
-    note = client.results.get(SENT_KEY + new_id)
+    return _decode_note(client.results.get(SENT_KEY + new_id))
+
+
+def read_retry_notes(client: Client, new_ids: Iterable[str]) -> list[Note | None]:
+    """Return the result of `read_retry_note` for each ID."""
+    return [_decode_note(note) for note in client.results.get_many(SENT_KEY + id for id in new_ids)]
+
+
+def _decode_note(note: bytes | None) -> Note | None:
     try:
         return None if note is None else msgspec.json.decode(note, type=Note)
     except msgspec.DecodeError:

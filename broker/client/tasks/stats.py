@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.wire.task_counts import TaskCounts, quantile, unpack_page
-from broker.wire.task_ends import STATE_NAMES
+from broker.wire.task_ends import STATE_NAMES, EndState
 from broker.wire.tasks import matches_task_name
 
 TASK_STEPS_MAX: Final = 200_000
@@ -56,6 +56,8 @@ class TaskFigures(Figures, frozen=True, kw_only=True):
     task: str
     last_failure: LastFailure | None
     steps: list[tuple[int, int, int]]  #: (start, runs, failed) for each interval with runs
+    other_steps: list[tuple[int, int, int]] = []
+    """(start, retried, other) for each interval with runs that neither succeeded nor failed."""
 
 
 class TaskNumbers(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,7 +84,7 @@ def aggregate_stats(
     """
     names: dict[str, TaskCounts] = {}
     steps: dict[int, TaskCounts] = {}
-    lines: dict[str, dict[int, tuple[int, int]]] = {}
+    lines: dict[str, dict[int, tuple[int, int, int, int]]] = {}
     for start_ms, counted in (each for page in pages for each in unpack_page(page)):
         if start_ms < since_ms or 0 < until_ms <= start_ms:
             continue
@@ -93,8 +95,13 @@ def aggregate_stats(
             _add(names, name, counts)
             _add(steps, at_ms, counts)
             line = lines.setdefault(name, {})
-            runs, failed = line.get(at_ms, (0, 0))
-            line[at_ms] = runs + sum(counts.states), failed + counts.failed
+            runs, failed, retried, succeeded = line.get(at_ms, (0, 0, 0, 0))
+            line[at_ms] = (
+                runs + sum(counts.states),
+                failed + counts.failed,
+                retried + counts.states[EndState.RETRY],
+                succeeded + counts.states[EndState.SUCCESS],
+            )
     total = TaskCounts()
     for counts in names.values():
         total.add(counts)
@@ -106,7 +113,12 @@ def aggregate_stats(
             TaskFigures(
                 task=name,
                 last_failure=_last_failure(counts),
-                steps=[(at_ms, *point) for at_ms, point in points],
+                steps=[(at_ms, runs, failed) for at_ms, (runs, failed, _, _) in points],
+                other_steps=[
+                    (at_ms, retried, runs - failed - retried - succeeded)
+                    for at_ms, (runs, failed, retried, succeeded) in points
+                    if runs > failed + succeeded
+                ],
                 **_figures(counts),
             )
         )

@@ -1,0 +1,178 @@
+"""Determines which failed runs were retried and how the retries ended, for each failure cause.
+
+Nothing is stored for this purpose. A retry's ID is derived from the failed run, so its outcome is
+found in the history or, while it is pending, in the queues.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from enum import Enum
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import asdict, replace
+
+from broker.client.tasks.again import (
+    FINAL_STATES,
+    RUNS_MAX,
+    batches,
+    read_retry_notes,
+    succeeded_ids,
+)
+from broker.client.tasks.history_lookup import has_failed
+from broker.client.tasks.retry_message import retry_id
+from broker.client.tasks.runs import TaskRun
+from broker.wire.failure_causes import cause_from
+from broker.wire.retry_outcomes import CauseOutcome, RetryCounts
+from broker.wire.task_ends import FAILED
+from broker.wire.tasks import FailureCause, TaskFilter
+
+if TYPE_CHECKING:
+    from broker.client.client import Client
+
+CHECKED_MAX: Final = 10_000
+NOT_RETRIED_MAX: Final = 1000
+"""By default, the check ends after this many failed runs that were not retried, or `CHECKED_MAX`
+runs in total, because dashboards repeat it every few seconds.
+"""
+LOOKUPS_MAX: Final = 20
+"""Maximum number of retries that are searched for individually, as forced retries must be."""
+
+
+class Outcome(Enum):
+    """What became of a failed run. The values are the fields of `RetryCounts`."""
+
+    SUCCEEDED = "succeeded"
+    FAILED_AGAIN = "failed_again"
+    PENDING = "pending"
+    DROPPED = "dropped"
+    NOT_RETRIED = "not_retried"
+    UNCHECKED = "unchecked"
+
+
+def add_retry_outcomes(
+    client: Client, wanted: TaskFilter, causes: Sequence[FailureCause], *, check_all: bool = False
+) -> list[CauseOutcome]:
+    """Return the causes with the outcomes of their retries. The newest runs are checked first.
+
+    Args:
+        client: The client to use.
+        wanted: The filter with which `causes` were found.
+        causes: The result of `client.tasks.failures`.
+        check_all: Check as many runs as one bulk retry can cover.
+    """
+    listed = {(each.task, each.cause): each for each in causes if not each.folded}
+    if not listed or not set(wanted.states) <= set(FAILED):
+        return [CauseOutcome(**asdict(each)) for each in causes]
+    wanted = replace(
+        wanted,
+        states=wanted.states or FAILED,
+        since_ms=min(each.first_ms for each in listed.values()),
+        until_ms=max(each.last_ms for each in listed.values()) + 1,
+    )
+    most = RUNS_MAX if check_all else CHECKED_MAX
+    finder = _OutcomeFinder(client, wanted, most)
+    counts: dict[tuple[str, str], Counter[Outcome]] = {key: Counter() for key in listed}
+    fixed: Counter[tuple[str, str]] = Counter()
+    not_retried = 0
+    for runs in batches(islice(client.tasks.runs(wanted), most)):
+        for run, outcome in zip(runs, finder.outcomes_of(runs), strict=True):
+            key = run.task, cause_from(run.error or run.state, run.message)
+            not_retried += outcome is Outcome.NOT_RETRIED
+            if key in listed and run.ended_ms <= listed[key].last_ms:
+                counts[key][outcome] += 1
+                fixed[key] += finder.succeeded_later(run)
+        if not_retried >= NOT_RETRIED_MAX and not check_all:
+            break
+
+    def with_outcomes(cause: FailureCause) -> CauseOutcome:
+        key = cause.task, cause.cause
+        if cause.folded:
+            return CauseOutcome(**asdict(cause))
+        own = counts[key]
+        own[Outcome.UNCHECKED] += max(0, cause.count - own.total())
+        retries = RetryCounts(**{outcome.value: count for outcome, count in own.items()})
+        return CauseOutcome(**asdict(cause), retries=retries, resolved=fixed[key] >= cause.count)
+
+    return [with_outcomes(each) for each in causes]
+
+
+class _OutcomeFinder:
+    """Looks up the retries of the failed runs that match a filter."""
+
+    def __init__(self, client: Client, wanted: TaskFilter, most: int) -> None:
+        self._client, self._most = client, most
+        self._reruns = TaskFilter(
+            since_ms=wanted.since_ms, states=FINAL_STATES, task=wanted.task, reruns=True
+        )
+        self._ends: dict[str, TaskRun] = {}  #: the last run of each retry, by `retry_id`
+        self._succeeded: set[str] = set()  #: retries known to have succeeded from their results
+        self._lookups = 0
+        self._read_reruns()
+
+    def _read_reruns(self) -> None:
+        # A node of an earlier version ignores `reruns`, so the limit must count every run.
+        runs = list(islice(self._client.tasks.runs(self._reruns), 2 * self._most))
+        self._ends |= {run.task_id: run for run in reversed(runs)}
+        if runs:
+            self._reruns = replace(self._reruns, since_ms=runs[0].ended_ms)
+
+    def outcomes_of(self, runs: Sequence[TaskRun]) -> list[Outcome]:
+        new_ids = [retry_id(run) for run in runs]
+        others = {id: run for id, run in zip(new_ids, runs, strict=True) if id not in self._ends}
+        known = self._unfinished(others) if others else {}
+        return [known.get(id) or _outcome_of(self._ends.get(id)) for id in new_ids]
+
+    def succeeded_later(self, run: TaskRun) -> bool:
+        """Return whether the run's retry, or a retry of that retry, and so on, has succeeded.
+
+        Call `outcomes_of` for this run and all newer ones first.
+        """
+        while has_failed(run):
+            id = retry_id(run)
+            if id in self._succeeded or id not in self._ends:
+                return id in self._succeeded
+            run = self._ends[id]
+        return run.state == "success"
+
+    def _unfinished(self, runs: dict[str, TaskRun]) -> dict[str, Outcome]:
+        """Return the outcomes, by `retry_id`, of runs whose retries were not in the history.
+
+        A retry that is found in the history after all is added to `_ends` instead.
+        """
+        client, known, missing = self._client, {}, {}
+        notes = dict(zip(runs, read_retry_notes(client, runs), strict=True))
+        # A task runs again under its own ID if its dead letter is redriven.
+        ids = {id: note.task_id if (note := notes[id]) else run.task_id for id, run in runs.items()}
+        places = client.find_tasks(filter(None, ids.values()))
+        successful = succeeded_ids(client, ids.values())
+        for id, run in runs.items():
+            queue = note.queue if (note := notes[id]) else run.queue
+            if ids[id] in successful:
+                known[id] = Outcome.SUCCEEDED
+                self._succeeded.add(id)
+            elif any(e.queue == queue and e.state != "parked" for e in places.get(ids[id], ())):
+                known[id] = Outcome.PENDING
+            elif note is None:
+                known[id] = Outcome.NOT_RETRIED
+            else:
+                missing[id] = note.task_id
+        if missing:
+            self._read_reruns()  # they may have finished since the last search
+        for id, task_id in missing.items():
+            if id not in self._ends and self._lookups < LOOKUPS_MAX:
+                self._lookups += 1
+                own = TaskFilter(since_ms=runs[id].ended_ms, states=FINAL_STATES, task_id=task_id)
+                if (end := next(client.tasks.runs(own), None)) is not None:
+                    self._ends[id] = end
+        return known
+
+
+def _outcome_of(retry: TaskRun | None) -> Outcome:
+    if retry is None:
+        return Outcome.UNCHECKED
+    if retry.state == "success":
+        return Outcome.SUCCEEDED
+    return Outcome.FAILED_AGAIN if has_failed(retry) else Outcome.DROPPED

@@ -1,0 +1,97 @@
+"""Derives failure causes, which are error messages with their numbers and IDs masked."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from broker.wire.task_ends import STATE_NAMES, TaskEnd
+from broker.wire.tasks import EndedTask, FailureCause
+
+CAUSE_MAX: Final = 160
+"""Number of characters of an error message that contribute to its cause."""
+
+_VARYING: Final = re.compile(
+    r"(?P<status>\b(?:[Ss]tatus(?: code)?|HTTP(?: Error)?|Errno|[Ss]ignal|[Ee]xitcode):? \d{1,3}\b"
+    r"|^[45]\d\d(?= [A-Z]))"
+    r"|\b[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}\b"
+    r"|\b(?:0x[0-9a-fA-F]+|(?=[a-fA-F]*\d)[0-9a-fA-F]{8,})\b"
+    r"|[\w.+-]{1,64}@[\w-]+\.[\w.-]+"
+    r"|\d+(?:\.\d+)*"
+)
+"""Matches UUIDs, hex IDs, email addresses and numbers. Status and error codes are preserved."""
+
+_MIXED_TOKEN: Final = re.compile(r"(?<![A-Za-z#])(?=[A-Za-z#]{6})[A-Za-z#][a-z]*[A-Z#][A-Za-z#]*")
+"""Matches a possible random ID: six or more letters and `#` signs, with a later capital or `#`."""
+_PIECE: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|#")
+_PREFIX: Final = re.compile(r"(?<=[a-z]_)")
+_VOWELS: Final = frozenset("aeiouyAEIOUY")
+
+
+def cause_of(end: TaskEnd) -> str:
+    """Return a run's failure cause, such as `LookupError: there is no order #`."""
+    return mask_random_ids(plain_cause_of(end))
+
+
+def plain_cause_of(end: TaskEnd) -> str:
+    """Return a failure cause with random IDs unmasked, as earlier releases stored and showed it."""
+    return _plain_cause(end.error or STATE_NAMES[end.state], end.message)
+
+
+def cause_from(kind: str, message: str) -> str:
+    """Return the failure cause for a message. `kind` is the exception class, or else the state."""
+    return mask_random_ids(_plain_cause(kind, message))
+
+
+def _plain_cause(kind: str, message: str) -> str:
+    line = message[:CAUSE_MAX].partition("\n")[0]
+    text = _VARYING.sub(lambda found: found["status"] or "#", line).strip()
+    return f"{kind}: {text}" if text else kind
+
+
+def mask_random_ids(cause: str) -> str:
+    """Mask random IDs, as in `req_hKKb3Kks`. Numbers in `cause` must already be masked.
+
+    This is a separate pass so that it also works on causes in blocks from earlier releases.
+    """
+    kind, separator, text = cause.partition(": ")
+    return kind + separator + _MIXED_TOKEN.sub(_masked, text)
+
+
+def _masked(match: re.Match[str]) -> str:
+    """Return `#` if the matched token looks like a random ID, and otherwise the token itself.
+
+    When a random ID is split at changes of case, its pieces are short and few of them look like
+    words. This distinguishes it from identifiers such as `HTTPSConnectionPool`.
+    """
+    token = match[0]
+    pieces = _PIECE.findall(token)
+    nonwords = sum(piece != "#" and _is_nonword(piece) for piece in pieces)
+    numbers = pieces.count("#")
+    has_prefix = _PREFIX.match(match.string, match.start()) and not token.islower()
+    is_one_case = token.islower() or token.isupper()
+    is_random = (
+        (has_prefix and len(token) >= 7 and nonwords >= 1)
+        or (is_one_case and len(token) >= 12 and numbers >= 2)
+        or (len(pieces) >= 4 and len(token) < 3.5 * len(pieces) and (nonwords >= 2 or numbers >= 3))
+    )
+    return "#" if is_random else token
+
+
+def _is_nonword(piece: str) -> bool:
+    return len(piece) == 1 or _VOWELS.isdisjoint(piece)
+
+
+def failure_of(row: EndedTask) -> FailureCause:
+    """Return a `FailureCause` for a single run, to be merged with others of the same cause."""
+    end = row.end
+    return FailureCause(
+        task=end.task,
+        cause=cause_of(end),
+        error=end.error,
+        message=end.message,
+        count=1,
+        first_ms=row.ended_ms,
+        last_ms=row.ended_ms,
+        example_id=end.task_id,
+    )

@@ -1,0 +1,25 @@
+"""Failure causes with the outcomes of their retries, as the CLI and the HTTP API report them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from broker.wire.tasks import FailureCause
+
+
+class RetryCounts(msgspec.Struct, frozen=True, kw_only=True):
+    """The failed runs of one cause, by the outcome of their retry. Each run is counted once."""
+
+    succeeded: int = 0
+    failed_again: int = 0  #: each such retry is also listed as a failed run of its own
+    pending: int = 0  #: the retry is queued or running
+    dropped: int = 0  #: the retry was revoked, expired or raised `Ignore`
+    not_retried: int = 0
+    unchecked: int = 0  #: beyond the limit of the check, or the retry is not in the history
+
+
+class CauseOutcome(FailureCause, kw_only=True):
+    """A failure cause, and what became of its runs."""
+
+    retries: RetryCounts | None = None  #: null if the entry is folded or its runs are not failures
+    resolved: bool = False  #: every run has since succeeded, possibly after several retries
