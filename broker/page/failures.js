@@ -3,8 +3,9 @@
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, hasRole, linkTo, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.js";
 import { Count, RequestStatus, Heading, Name, Time, exact, plural } from "./parts.js";
-import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
-import { FailureButtons, RetryFailuresDialog, countOf } from "./retry.js";
+import { Icon, StateBadge } from "./icons.js";
+import { PauseButton, isPaused, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
+import { FailureButtons, RetryFailuresDialog, RetryOutcomes, countOf, retryCountOf } from "./retry.js";
 import { NameTable, useTaskStats } from "./stats.js";
 import { HistoryRetention, StatsOnlyNotice, SPANS, TimeRangeSelector, Vhosts, nameLink, spanIn, useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
@@ -12,11 +13,15 @@ import { Table } from "./tables.js";
 const OTHER_ERRORS = "(other errors)"; // the row that aggregates all remaining tasks
 
 /** Poll the failure causes that match `filters`, unless it is null. view: see `useLive`. */
-export const useCauses = (filters, view) =>
-  useLive(filters && pathOf(["history", "failures"], filters), SPANS[filters?.since]?.every ?? 5000, { view, within: LONG_MS });
+export function useCauses(filters, view = filters && pathOf([], filters)) {
+  const [checked, setChecked] = useState(null); // the view in which all retries are checked
+  const path = filters && pathOf(["history", "failures"], { ...filters, check_all: checked === view ? "true" : "" });
+  const asked = useLive(path, SPANS[filters?.since]?.every ?? 5000, { view, within: LONG_MS });
+  return { ...asked, checkAll: checked !== view && (() => setChecked(view)) };
+}
 
 /** A table of failure causes. asked: the result of `useCauses`. most: the maximum number of rows. */
-export function Causes({ asked: { data, fault }, filters, most, empty, ...more }) {
+export function Causes({ asked: { data, fault, checkAll }, filters, most, empty, ...more }) {
   const [again, setAgain] = useState(null);
   const { vhost } = filters;
   const waiting = useWaitingTasks(vhost);
@@ -26,19 +31,25 @@ export function Causes({ asked: { data, fault }, filters, most, empty, ...more }
   // No filter matches exactly the runs of an aggregated row, so it links to a wider list and has no Retry.
   const listOf = (each) => (each.folded ? { ...filters, ...(each.error && { task: "", exact_task: each.task, error: each.error }) } : of(each));
   const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${!each.folded && setAgain}>
-    <${PauseButton} vhost=${vhost} task=${!each.folded && each.task} waiting=${waiting} decide=${decidePause} />
+    <${PauseButton} vhost=${vhost} task=${!each.folded && (!each.resolved || isPaused(waiting, each.task)) && each.task} waiting=${waiting} decide=${decidePause} />
   <//>`;
+  const status = (each) => html`<div class="outcomes">
+    ${each.resolved && html`<b class="resolved"><${Icon} of="succeeded" /> Resolved</b>`}
+    ${each.retries?.not_retried === each.count && html`<span class="faint">Not retried</span>`}
+    <${RetryOutcomes} causes=${[each]} checkAll=${checkAll} />
+  </div>`;
   const columns = [
     {
       name: "Cause",
       wraps: true,
       by: (each) => each.cause,
       cell: (each) => html`<div class="cause">
-        <a class="error" href=${linkTo(["tasks"], { state: "failed", ...listOf(each) })} title=${each.message}><bdi>${each.cause}</bdi></a>
+        <a class=${each.resolved ? "faint" : "error"} href=${linkTo(["tasks"], { state: "failed", ...listOf(each) })} title=${each.message}><bdi>${each.cause}</bdi></a>
         <${Name} of=${each.task} href=${each.task && each.cause !== OTHER_ERRORS && nameLink(vhost, each.task)} />
-        <div class="narrow">${buttons(each)}</div>
+        <div class="narrow">${status(each)}${buttons(each)}</div>
       </div>`,
     },
+    { name: "Retries", rank: 2, cell: status },
     { name: "Count", number: true, by: (each) => each.count, cell: (each) => html`<${Count} of=${each.count} />` },
     time("First seen", "first_ms", 3),
     time("Last seen", "last_ms", 2),
@@ -47,7 +58,7 @@ export function Causes({ asked: { data, fault }, filters, most, empty, ...more }
   return html`<div>
     <${RequestStatus} fault=${fault} data=${data} />
     <div>${data && html`<${Table}
-      label="Failures by cause" columns=${columns} rows=${data.slice(0, most)} id=${(each) => JSON.stringify([each.task, each.cause])}
+      label="Failures by cause" columns=${columns} rows=${[...data].sort((a, b) => Boolean(a.resolved) - Boolean(b.resolved)).slice(0, most)} id=${(each) => JSON.stringify([each.task, each.cause])}
       empty=${empty} ...${more}
     />`}</div>
     ${data?.length > most && html`<p class="more"><a href=${linkTo(["failures"], filters)}>All ${exact(data.length)} causes</a></p>`}
@@ -69,12 +80,14 @@ function ByCause({ query, vhost }) {
   const filters = { vhost, since: since === "all" ? "" : since, until, task };
   const asked = useCauses(filters);
   const count = countOf(asked.data ?? []);
+  const resolved = asked.data?.filter((each) => each.resolved).length;
   return html`
     <${Heading} title="Failures"><${Vhosts} vhost=${vhost} /><${TimeRangeSelector} since=${since} until=${until} deploy=${deploy} all /><//>
     <div class="buttons summary">
       ${count > 0 && html`<span>${plural(count, "run")} failed, with ${asked.data.some((each) => each.folded) ? "too many causes to list them all" : plural(asked.data.length, "cause")}.</span>`}
+      ${resolved > 0 && html`<${StateBadge} of="succeeded">${exact(resolved)} resolved<//>`}
       ${task && html`<button onClick=${() => setFields({ task: "" })} title="Remove this filter">Task <${Name} of=${task} /> ×</button>`}
-      ${asked.data?.length > 1 && html`<button onClick=${() => setAgain(filters)}>Retry all…</button>`}
+      ${asked.data?.length > 1 && retryCountOf(asked.data) > 0 && html`<button onClick=${() => setAgain(filters)}>Retry all…</button>`}
     </div>
     <${Causes}
       asked=${asked} filters=${filters} empty="No failed runs in this time range."

@@ -3,10 +3,12 @@
 import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.js";
 import { hasRole, link, linkTo } from "./live.js";
 import { exact, plural } from "./parts.js";
-import { FailureButtons, RetryFailuresDialog } from "./retry.js";
+import { FailureButtons, RetryFailuresDialog, RetryOutcomes, countOf } from "./retry.js";
+import { RevokeCrashingDialog } from "./crashes.js";
+import { Icon } from "./icons.js";
 import { useCauses } from "./failures.js";
 import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
-import { stackLink } from "./running.js";
+import { TerminateTask, stackLink } from "./running.js";
 import { SPANS, nameLink } from "./scope.js";
 
 /** Maps the first segment of an API path to the dashboard page that shows the same data. */
@@ -15,12 +17,16 @@ const SHOWN = {
 };
 
 const HUNG = "RaftMQTaskHung";
+const CRASH_LOOP = "RaftMQTaskCrashLoop";
+
+const taskIdIn = (path) => decodeURIComponent(path.split("?")[0].split("/")[2]);
 
 function linkOf({ link: path, name, about }) {
   if (path.startsWith("/workers/gone?")) return `#/workers?${path.split("?")[1]}`;
   if (path.startsWith("/schedule")) return `#${path}`;
-  if (name === HUNG) return stackLink(about.vhost, decodeURIComponent(path.split("?")[0].split("/")[2]));
+  if (name === HUNG) return stackLink(about.vhost, taskIdIn(path));
   if (name === "RaftMQTasksLost") return "#/workers";
+  if (name === "RaftMQKeyFloods" && about?.key) return linkTo(["tenants"], about);
   if (about?.task) return nameLink(about.vhost, about.task);
   if (path.startsWith("/paused?")) return `#/?${path.split("?")[1]}`;
   const [, first, vhost, queue] = path.split("?")[0].split("/");
@@ -57,43 +63,107 @@ function useStableFindings(findings) {
   return shown.current;
 }
 
-const BUTTONS = 5; // maximum number of warnings with buttons; each one costs a history search
+const BUTTONS = 5; // maximum number of warnings with retry buttons; each one costs a history search
 
 const DECLINED = ["RaftMQTaskUnregistered", "RaftMQTaskArgumentsRejected"];
+const FAILURES = ["RaftMQTasksFail", "RaftMQTasksLost"];
 
-function TaskFinding({ finding, hasButtons, decide, pauseButton }) {
-  const { about, name, severity, text } = finding;
-  const isWarning = ["RaftMQTasksSlower", "RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm", HUNG, ...DECLINED].includes(name);
-  const filters = hasButtons && !isWarning && about?.vhost && hasRole(about.vhost, "app") ? { ...about, task: "", exact_task: about.task } : null;
+/** The label of a warning's link button, by the warning's name or else by the page that it opens. */
+const LABELS = {
+  [HUNG]: "Show stack",
+  RaftMQKeyFloods: "View tenant",
+  RaftMQLimitNear: "View limits",
+  RaftMQCacheWritesWait: "View caches",
+  ...Object.fromEntries(DECLINED.map((name) => [name, "View details"])),
+  tasks: "View statistics", queues: "View queues", dead: "View dead letters", workers: "View workers",
+  locks: "View locks", schedule: "View schedule", cluster: "View cluster",
+};
+
+const pageOf = (finding) => linkOf(finding).split(/[/?]/)[1];
+
+function LinkButton({ finding }) {
+  const href = linkOf(finding);
+  const label = LABELS[finding.name] ?? (href.startsWith("#/queues/") ? "View queue" : LABELS[pageOf(finding)]);
+  return html`<a class="button" href=${href}>${label ?? "View details"}</a>`;
+}
+
+const ICONS = { good: "succeeded", warning: "warning", critical: "failed" };
+
+/** One row of the summary. tone: a key of ICONS. detail: a second line. children: the buttons. */
+const Row = ({ tone, isHeadline, href, text, detail, children }) => html`<li class=${`${isHeadline ? "headline " : ""}${tone}`}>
+  <div class="problem">
+    <${Icon} of=${ICONS[tone]} />
+    <div>${href ? html`<a href=${href}>${text}</a>` : text}${detail}</div>
+  </div>
+  ${children}
+</li>`;
+
+/** Return a warning's text without a reference to a command, which its button replaces. */
+const textOf = ({ text, about }) => html`<bdi>${about?.task ? text : text.replace(/; see `raftmq [^`]+`\.$/, ".")}</bdi>`;
+
+function ClusterFinding({ finding, pauseButton }) {
+  const parts = (finding.advice ?? "").split("`");
+  // Commands stay only for nodes, which the dashboard cannot repair.
+  const hasAdvice = parts[0] && (parts.length === 1 || pageOf(finding) === "cluster");
+  const advice = hasAdvice && html`<div class="advice">${parts.map((part, i) => (i % 2 ? html`<code>${part}</code>` : part))}</div>`;
+  return html`<${Row} tone=${finding.severity} href=${linkOf(finding)} text=${textOf(finding)} detail=${advice}>
+    <span class="buttons"><${LinkButton} finding=${finding} />${pauseButton(finding.about)}</span>
+  <//>`;
+}
+
+/** open(Dialog, props): shows a dialog. */
+function TaskFinding({ finding, hasButtons, open, pauseButton }) {
+  const { about, name, severity } = finding;
+  const { vhost } = about ?? {};
+  const may = Boolean(vhost) && hasRole(vhost, "app");
+  const runs = { ...about, task: "", exact_task: about?.task };
+  const filters = hasButtons && may && FAILURES.includes(name) ? runs : null;
   const { data } = useCauses(filters, idOf(finding));
-  const subject = DECLINED.includes(name) ? "details" : about?.task ? "statistics" : "workers";
-  return html`<li class=${`headline ${isWarning ? severity : "critical"}`}>
-    <a href=${linkOf(finding)}><bdi>${text}</bdi></a>
-    ${!filters || data?.length === 0
-      ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>${name === HUNG ? "Show stack" : `View ${subject}`}</a>${!DECLINED.includes(name) && pauseButton(about)}</span>`
-      : html`<${FailureButtons} causes=${data} filters=${filters} decide=${decide} main>${pauseButton(about)}<//>`}
-  </li>`;
+  const row = {
+    tone: FAILURES.includes(name) ? "critical" : severity, isHeadline: true, href: linkOf(finding), text: textOf(finding),
+    detail: html`<${RetryOutcomes} causes=${data ?? []} />`,
+  };
+  if (filters && data?.length !== 0)
+    return html`<${Row} ...${row}>
+      <${FailureButtons} causes=${data} filters=${filters} decide=${() => open(RetryFailuresDialog, { filters })} main>${pauseButton(about)}<//>
+    <//>`;
+  const listed = may && { [CRASH_LOOP]: "View crashes", RaftMQTaskRetryStorm: "View retries" }[name];
+  return html`<${Row} ...${row}><span class="buttons">
+    ${listed ? html`<a class="button" href=${linkTo(["tasks"], runs)}>${listed}</a>` : html`<${LinkButton} finding=${finding} />`}
+    ${!DECLINED.includes(name) && pauseButton(about)}
+    ${may && name === CRASH_LOOP && html`<button class="danger" onClick=${() => open(RevokeCrashingDialog, { about })}>Revoke…</button>`}
+    ${may && name === HUNG && html`<button class="danger" onClick=${() => open(TerminateTask, { vhost, id: taskIdIn(finding.link) })}>Terminate…</button>`}
+  </span><//>`;
 }
 
 /** Summarize the task statistics, including failures that are too few to trigger a health check. */
-function Summary({ numbers: { total }, causes, filters, since, decide, pauseButton }) {
+function Summary({ numbers: { total }, causes, filters, since, open, pauseButton }) {
   const where = link.vhosts.length > 1 && html` in virtual host <bdi>${filters.vhost}</bdi>`;
   const { words } = SPANS[since];
-  if (!total.failed) return html`<li class="headline good"><span>${plural(total.runs, "run")} finished ${words}${where}, with no failures.</span></li>`;
-  const first = causes?.[0];
-  return html`<li class="headline warning">
-    <a href=${linkTo(["failures"], { vhost: filters.vhost, since })}>
-      ${exact(total.failed)} of ${plural(total.runs, "run")} failed ${words}${where}${first && html`, ${exact(first.count)} of them in <bdi>${first.task}</bdi> with <bdi>${first.cause}</bdi>`}.
-    </a>
-    <${FailureButtons} causes=${first && [first]} filters=${{ ...filters, task: "", exact_task: first?.task, cause: first?.cause }} decide=${!first?.folded && decide} main>
+  if (!total.failed) return html`<${Row} tone="good" isHeadline text=${html`${plural(total.runs, "run")} finished ${words}${where}, with no failures.`} />`;
+  const href = linkTo(["failures"], { vhost: filters.vhost, since });
+  if (areResolved(causes, total))
+    return html`<${Row} tone="good" isHeadline href=${href} text=${html`Resolved: ${plural(total.failed, "run")} failed ${words}${where}, and succeeded when retried.`}>
+      <span class="buttons"><a class="button" href=${href}>View failures</a></span>
+    <//>`;
+  const first = causes?.find((each) => !each.resolved);
+  const fixed = countOf(causes?.filter((each) => each.resolved) ?? []);
+  const own = { ...filters, task: "", exact_task: first?.task, cause: first?.cause };
+  const text = html`${exact(total.failed)} of ${plural(total.runs, "run")} failed ${words}${where}${fixed > 0 && ` (${exact(fixed)} resolved)`}${first && html`, ${exact(first.count)} of them in <bdi>${first.task}</bdi> with <bdi>${first.cause}</bdi>`}.`;
+  return html`<${Row} tone="warning" isHeadline href=${href} text=${text} detail=${html`<${RetryOutcomes} causes=${first ? [first] : []} />`}>
+    <${FailureButtons} causes=${first && [first]} filters=${own} decide=${!first?.folded && (() => open(RetryFailuresDialog, { filters: own }))} main>
       ${pauseButton({ vhost: filters.vhost, task: !first?.folded && first?.task })}
     <//>
-  </li>`;
+  <//>`;
 }
+
+/** Return whether every failure in the statistics has a resolved cause. The history may lack some. */
+const areResolved = (causes, total) => Boolean(causes?.every((each) => each.resolved)) && countOf(causes) >= total.failed;
 
 /** The health summary. of: the warnings from /overview. Other props go to `Summary`. */
 export function HealthSummary({ of, ...summary }) {
-  const [again, setAgain] = useState(null);
+  const [dialog, setDialog] = useState(null);
+  const open = (Dialog, props) => setDialog({ Dialog, props });
   const waiting = useWaitingTasks(summary.filters.vhost);
   const [pauseDialog, decidePause] = usePauseDialog();
   const pauseButton = (about) =>
@@ -103,7 +173,7 @@ export function HealthSummary({ of, ...summary }) {
   const others = all.filter((each) => !isOfTasks(each));
   const critical = others.filter((each) => each.severity === "critical").length;
   const hasRuns = summary.numbers?.total.runs > 0;
-  const isHealthy = !all.length && !summary.numbers?.total.failed;
+  const isHealthy = !all.length && (!summary.numbers?.total.failed || areResolved(summary.causes, summary.numbers.total));
   const sentence = critical
     ? `${plural(critical, "critical problem")} ${critical === 1 ? "needs" : "need"} immediate attention.`
     : others.length
@@ -112,20 +182,18 @@ export function HealthSummary({ of, ...summary }) {
   const isExplained = ofTasks.some((each) => each.name === "RaftMQTasksFail" && each.about?.vhost === summary.filters.vhost);
   const hasSummary = hasRuns && (summary.numbers.total.failed ? !isExplained : !ofTasks.length);
   const tasks = html`<ul key="tasks" class="findings" hidden=${!ofTasks.length && !hasSummary}>
-    ${ofTasks.map((each, i) => html`<${TaskFinding} key=${idOf(each)} finding=${each} hasButtons=${i < BUTTONS} decide=${setAgain} pauseButton=${pauseButton} />`)}
-    ${hasSummary && html`<${Summary} key="summary" ...${summary} decide=${setAgain} pauseButton=${pauseButton} />`}
+    ${ofTasks.map((each, i) => html`<${TaskFinding} key=${idOf(each)} finding=${each} hasButtons=${i < BUTTONS} open=${open} pauseButton=${pauseButton} />`)}
+    ${hasSummary && html`<${Summary} key="summary" ...${summary} open=${open} pauseButton=${pauseButton} />`}
   </ul>`;
   const cluster = html`<div key="cluster">
     <p class=${`${critical || !(hasRuns || ofTasks.length) ? "sentence" : "aside"} ${isHealthy ? "well" : ""}`} aria-live="polite">${sentence}</p>
     ${others.length > 0 && html`<ul class="findings">
-      ${others.map((each) => html`<li key=${each.text} class=${each.severity}>
-        <a href=${linkOf(each)}><bdi>${each.text}</bdi></a> ${each.advice}
-      </li>`)}
+      ${others.map((each) => html`<${ClusterFinding} key=${each.text} finding=${each} pauseButton=${pauseButton} />`)}
     </ul>`}
   </div>`;
   return html`<section class="news" aria-label="Health checks">
     ${critical ? [cluster, tasks] : [tasks, cluster]}
-    ${again && html`<${RetryFailuresDialog} key="again" filters=${again} close=${() => setAgain(null)} />`}
+    ${dialog && html`<${dialog.Dialog} key="dialog" ...${dialog.props} close=${() => setDialog(null)} />`}
     ${pauseDialog}
   </section>`;
 }

@@ -1,9 +1,10 @@
-// Buttons for failed runs: view an example, or retry them all after a dry run and confirmation.
+// Retries of failed runs: the buttons, the dialog with its dry run, and the outcomes.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { LONG_MS, request, pathOf } from "./live.js";
 import { Dialog, Time, exact, plural } from "./parts.js";
 import { Confirm } from "./confirm.js";
+import { StateBadge } from "./icons.js";
 import { taskLink } from "./scope.js";
 
 const LISTED = 5; // maximum number of causes listed in the dialog
@@ -17,12 +18,38 @@ const SKIP_REASONS = {
 
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 
+/** Count the runs that may still need a retry. Folded causes and older nodes report no retries. */
+export const retryCountOf = (causes) =>
+  causes.reduce((sum, { count, retries }) => sum + (retries ? retries.not_retried + retries.unchecked : count), 0);
+
+/** The state whose badge each outcome of a retry has, and its label. */
+const OUTCOMES = {
+  succeeded: ["succeeded", "succeeded"],
+  pending: ["running", "pending"],
+  failed_again: ["failed", "failed again"],
+  dropped: ["revoked", "dropped"],
+  not_retried: ["revoked", "not retried"],
+  unchecked: ["revoked", "not checked"],
+};
+
+/** Badges for the outcomes of the retries of these causes, unless none is known to have been retried. */
+export function RetryOutcomes({ causes, checkAll }) {
+  const sum = (field) => causes.reduce((total, each) => total + (each.retries?.[field] ?? 0), 0);
+  const fields = Object.keys(OUTCOMES).filter(sum);
+  const isShown = fields.some((field) => field !== "not_retried" && (checkAll || field !== "unchecked"));
+  return html`<span class="outcomes" hidden=${!isShown}>
+    ${isShown && fields.map((field) => html`<${StateBadge} key=${field} of=${OUTCOMES[field][0]}>${exact(sum(field))} ${OUTCOMES[field][1]}<//>`)}
+    ${checkAll && sum("unchecked") > 0 && html`<button key="all" onClick=${checkAll}>Check all</button>`}
+  </span>`;
+}
+
 /** causes: the causes matching `filters`, most frequent first. decide(filters): optional; opens `RetryFailuresDialog`. */
 export function FailureButtons({ causes, filters, decide, main, children }) {
   if (!causes?.length) return html`<span class="buttons"></span>`;
+  const [example, count] = [causes.find((each) => !each.resolved) ?? causes[0], retryCountOf(causes)];
   return html`<span class="buttons">
-    <a class="button" href=${taskLink(filters.vhost, causes[0].example_id)}>View example</a>
-    ${decide && html`<button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Retry ${exact(countOf(causes))}…</button>`}
+    <a class="button" href=${taskLink(filters.vhost, example.example_id)}>View example</a>
+    ${decide && count > 0 && html`<button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Retry ${exact(count)}…</button>`}
     ${children}
   </span>`;
 }
@@ -56,7 +83,7 @@ export function RetryFailuresDialog({ filters, close }) {
       ${leftOut}
       <div class="buttons"><button onClick=${close}>Close</button></div>
     <//>`;
-  const { causes, sent } = seen;
+  const [causes, { sent }] = [seen.causes.filter((each) => retryCountOf([each])), seen];
   const work = async () => {
     const reply = await request("history/again", { method: "POST", body: seen.body, within: LONG_MS });
     return { text: `${plural(reply.sent, "task")} ${reply.sent === 1 ? "was" : "were"} retried.` };
@@ -65,9 +92,9 @@ export function RetryFailuresDialog({ filters, close }) {
     <p>These runs failed between <${Time} ms=${seen.first} /> and <${Time} ms=${seen.last} />:</p>
     <ul>
       ${causes.slice(0, LISTED).map((each) => html`<li key=${`${each.task} ${each.cause}`}>
-        ${exact(each.count)} × <b><bdi>${each.task}</bdi></b> with <bdi>${each.cause}</bdi>
+        ${exact(retryCountOf([each]))} × <b><bdi>${each.task}</bdi></b> with <bdi>${each.cause}</bdi>
       </li>`)}
-      ${causes.length > LISTED && html`<li key="more">${exact(countOf(causes.slice(LISTED)))} with other causes</li>`}
+      ${causes.length > LISTED && html`<li key="more">${exact(retryCountOf(causes.slice(LISTED)))} with other causes</li>`}
     </ul>
     ${leftOut}
     ${seen.lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(seen.lost)}.</p>`}

@@ -72,12 +72,15 @@ export function TimesChart({ title, of, numbers, deploys }) {
 }
 
 /** A sparkline of one task's runs, scaled independently. */
-function Spark({ steps, starts }) {
-  const known = new Map(steps.map(([ms, ...counts]) => [ms, counts]));
-  const counts = starts.map((ms) => known.get(ms) ?? [0, 0]);
-  const parts = [["failed", "", counts.map(([, failed]) => failed)], ["succeeded", "", counts.map(([runs, failed]) => runs - failed)]];
+function Spark({ of: { steps, other_steps = [] }, starts }) {
+  const [known, others] = [steps, other_steps].map((list) => new Map(list.map(([ms, ...counts]) => [ms, counts])));
+  const counts = starts.map((ms) => {
+    const [[runs, failed], [retried, other]] = [known, others].map((each) => each.get(ms) ?? [0, 0]);
+    return { runs, failed, retried, other, succeeded: runs - failed - retried - other };
+  });
+  const parts = ["failed", "retried", "succeeded", "other"].map((kind) => [kind, "", counts.map((each) => each[kind])]);
   return html`<svg class="spark" viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true">
-    ${barsOf(parts, Math.max(1, ...counts.map(([runs]) => runs)), 8)}
+    ${barsOf(parts, Math.max(1, ...counts.map(({ runs }) => runs)), 8)}
   </svg>`;
 }
 
@@ -101,7 +104,7 @@ export function NameTable({ numbers, tasks = numbers.tasks, vhost, since, empty 
   </span>`;
   const columns = [
     { name: "Task", by: (each) => each.task, cell: ({ task }) => html`<${Name} of=${task} href=${task && nameLink(vhost, task, since)} />` },
-    { name: "Trend", rank: 4, cell: (each) => html`<${Spark} steps=${each.steps} starts=${starts} />` },
+    { name: "Trend", rank: 4, cell: (each) => html`<${Spark} of=${each} starts=${starts} />` },
     { name: "Runs", number: true, rank: 2, by: (each) => each.runs, cell: (each) => html`<${Count} of=${each.runs} />` },
     { name: "Failed", number: true, by: (each) => each.failed, cell: (each) => html`<${Failed} of=${each} />` },
     time("Run time", "ran_median_s", 1, "Median run time"),
