@@ -55,8 +55,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A task keeps crashing its process: {{ $labels.task }}."
-          advice: Find the arguments with `raftmq task list --state crashed`, and check the worker's memory.
+          summary: "A task keeps crashing its process or worker: {{ $labels.task }}."
+          advice: Run `raftmq task pause NAME`, then `raftmq task list --error WorkerLostError` for arguments.
           runbook: docs/operations/runbook.md#a-task-crashes-or-keeps-retrying
 
       - alert: RaftMQTaskRetryStorm
@@ -273,7 +273,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Key {{ $labels.key }} accounts for most of the messages in queue {{ $labels.queue }}.
-          advice: Inspect the key with `raftmq queue keys`. Other keys still get their fair share.
+          advice: Other keys still get their fair share. Add workers, or limit, hold or purge this key.
           runbook: docs/guides/fairness-and-rate-limits.md#inspect-keys
 
       - alert: RaftMQMessagesParked

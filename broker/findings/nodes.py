@@ -22,7 +22,7 @@ from broker.findings.rules import (
 )
 from broker.findings.text import list_text
 from broker.wire.pressure import MEMORY, Level, bytes_text, owner_text
-from broker.wire.status import age_text, count_text
+from broker.wire.status import age_text, count_text, percent_text
 
 
 @rule(
@@ -191,7 +191,7 @@ def _severity_for_free_space(free: float) -> Severity:
 def _check_disk_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.disk_free is not None and signs.disk_free < DISK_FREE:
-            text = f"Node {node} has {signs.disk_free:.0%} of its disk space free."
+            text = f"Node {node} has {percent_text(signs.disk_free)} of its disk space free."
             yield _severity_for_free_space(signs.disk_free), text, "/status"
 
 
@@ -209,7 +209,7 @@ def _check_store_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         free = signs.store_free
         if free is not None and free < DISK_FREE and not signs.no_room:
-            text = f"The data file of node {node} has {free:.0%} of store_bytes_max free."
+            text = f"The data file of node {node} has {percent_text(free)} of store_bytes_max free."
             yield _severity_for_free_space(free), text, "/status"
 
 
@@ -247,7 +247,7 @@ def _check_growth(seen: CheckInput) -> CheckResults:
 def _check_cpu_throttling(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.throttled > THROTTLED:
-            share = f"{signs.throttled:.0%} of the last minute"
+            share = f"{percent_text(signs.throttled)} of the last minute"
             text = f"A CPU limit throttled node {node} for {share}."
             yield WARNING, text, "/status"
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from urllib.parse import quote
+
 from broker.findings.rules import (
     FLOOD,
     FLOOD_SHARE,
@@ -17,7 +19,7 @@ from broker.findings.rules import (
 )
 from broker.findings.text import is_or_are, queue_link, queue_names
 from broker.wire.queues import FAILED_TASKS
-from broker.wire.status import age_text, count_text
+from broker.wire.status import age_text, count_text, percent_text
 
 
 @rule(
@@ -106,7 +108,7 @@ def _check_paused(seen: CheckInput) -> CheckResults:
 
 @rule(
     "guides/fairness-and-rate-limits.md#inspect-keys",
-    "Inspect the key with `raftmq queue keys`. Other keys still get their fair share.",
+    "Other keys still get their fair share. Add workers, or limit, hold or purge this key.",
     "RaftMQKeyFloods",
     'max by (job, vhost, queue, key) (raftmq_key_messages{state="ready", key!=""})',
     f">= {FLOOD} >= on (job, vhost, queue) group_left () "
@@ -120,10 +122,17 @@ def _check_key_floods(seen: CheckInput) -> CheckResults:
         for key in queue.largest_keys[:1]:
             is_flood = key.key and key.ready >= max(FLOOD, FLOOD_SHARE * queue.ready)
             if is_flood and queue.consumers and (queue.oldest_age_s or 0.0) > UNCONSUMED_S:
-                share = f"{100 * key.ready // queue.ready}% of the {queue.ready:,} ready messages"
+                part = percent_text(key.ready / queue.ready)
+                part = "all" if key.ready >= queue.ready else f"{part} of the"
+                share = f"{part} {queue.ready:,} ready messages"
                 who = "One fairness key" if seen.for_webhook else f"Fairness key '{key.key}'"
                 text = f"{who} has {share} in {queue_names([queue])}."
-                yield WARNING, text, queue_link([queue])
+                if seen.for_webhook:  # a key may identify a customer
+                    yield WARNING, text, queue_link([queue])
+                else:
+                    link = f"{queue_link([queue])}/keys?key={quote(key.key, safe='')}"
+                    about = {"vhost": queue.vhost, "queue": queue.name, "key": key.key}
+                    yield WARNING, text, link, about
 
 
 @rule(

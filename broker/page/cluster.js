@@ -2,7 +2,7 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { request, linkTo, hasRole, pathOf, setFields, useRoute, useLive } from "./live.js";
-import { Count, Entry, RequestStatus, Heading, Name, Tabs, exact, span } from "./parts.js";
+import { Count, Entry, RequestStatus, Heading, Name, Tabs, exact, share, span } from "./parts.js";
 import { Table } from "./tables.js";
 import { Confirm } from "./confirm.js";
 import { Limits } from "./limits.js";
@@ -92,7 +92,7 @@ function Nodes() {
   `;
 }
 
-const percent = (share) => (share == null ? "–" : `${Math.round(100 * share)}%`);
+const percent = (part) => (part == null ? "–" : share(part, 1));
 
 const CHANGES = {
   add: ["Add a node?", "Add", "Start the node with --join first. It receives shard replicas and can vote once you promote it."],

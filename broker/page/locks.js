@@ -151,7 +151,7 @@ function Caches({ vhost }) {
   ];
   return html`
     <div class="card"><${Facts} of=${[
-      ["Local hit rate", hits + misses > 0 && `${((100 * hits) / (hits + misses)).toFixed(1)}%`],
+      ["Local hit rate", hits + misses > 0 && `${(Math.floor((1000 * hits) / (hits + misses)) / 10).toFixed(1)}%`],
       ["Writes", html`<${Count} of=${data.totals.writes} />`],
       ["Client copies", html`<${Count} of=${data.totals.copies} />`],
       ["Clients", html`<${Count} of=${data.totals.sessions} />`],

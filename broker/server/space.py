@@ -27,6 +27,7 @@ from broker.tasks.maintenance import trim
 from broker.wire.commands import EndsForget, ResultsEvict
 from broker.wire.features import Feature
 from broker.wire.pressure import HISTORY, MEMORY, QUEUE, REMOVED, RESULTS, Gauge, Level, Usage
+from broker.wire.status import percent_text
 
 COST_PER_TICK: Final = 1000
 """Work that `estimate_usage` may do per tick, in its cost units. This takes about a millisecond."""
@@ -182,7 +183,7 @@ class SpaceService(Service):
             for shard in led:
                 _forget_removed(shard)
         what = " and ".join(
-            f"all {kind}" if kind == REMOVED else f"the oldest {share:.0%} of the {kind}"
+            f"all {kind}" if kind == REMOVED else f"the oldest {percent_text(share)} of the {kind}"
             for kind, share in shares.items()
         )
         cluster.log(f"node {node} is low on {gauge.resource} space: deleting {what}")

@@ -36,7 +36,13 @@ from broker.findings import DoctorMeasurements, Finding, NodePair, run_health_ch
 from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import table
 from broker.wire.pressure import Gauge, Level, bytes_text, owner_text
-from broker.wire.status import ClusterStatus, NodeStatus, decode_cluster, decode_status
+from broker.wire.status import (
+    ClusterStatus,
+    NodeStatus,
+    decode_cluster,
+    decode_status,
+    percent_text,
+)
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -211,7 +217,7 @@ def describe(seen: DoctorReport) -> str:
             name,
             status.version,
             f"{_sync_ms(status):.1f}" if _sync_ms(status) else None,
-            None if status.signs.disk_free is None else f"{status.signs.disk_free:.0%}",
+            None if status.signs.disk_free is None else percent_text(status.signs.disk_free),
             status.signs.files_open or None,
             status.signs.files_max or None,
         )

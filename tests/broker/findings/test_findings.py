@@ -22,6 +22,7 @@ from broker.wire.status import (
     ShardStatus,
     ShardTasks,
     Signs,
+    percent_text,
 )
 
 QUEUE = QueueStatus(
@@ -67,6 +68,22 @@ def with_queue(**changed: object) -> NodeStatus:
 @pytest.mark.parametrize("key", [KeyCount("", 5000, 3), KeyCount("acme", 3000, 3)])
 def test_long_queue_without_dominant_key_causes_no_warning(key: KeyCount) -> None:
     assert run_health_checks(with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[key])) == []
+
+
+@pytest.mark.parametrize(
+    ("ready", "share"), [(4950, "99% of the"), (4999, ">99% of the"), (5000, "all")]
+)
+def test_dominant_key_warning_states_true_share_and_links_to_key(ready: int, share: str) -> None:
+    flood = with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[KeyCount("a&b", ready, 3)])
+    (found,) = run_health_checks(flood)
+    assert f"'a&b' has {share} 5,000 ready messages" in found.text
+    assert found.link == "/queues/%2F/shop%2Fpay/keys?key=a%26b"
+    assert found.about == {"vhost": "/", "queue": "shop/pay", "key": "a&b"}
+
+
+def test_percentages_are_never_rounded_to_0_or_100() -> None:
+    shares = (0, 0.001, 0.006, 0.5, 0.994, 0.996, 1)
+    assert " ".join(map(percent_text, shares)) == "0% <1% 1% 50% 99% >99% 100%"
 
 
 def with_peers(**silent_ms: int) -> NodeStatus:
