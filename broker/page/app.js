@@ -9,8 +9,10 @@ import { Overview } from "./overview.js";
 import { Queue, Queues } from "./queues.js";
 import { Message } from "./messages.js";
 import { Dead } from "./dead_letters.js";
+import { Tenants } from "./keys.js";
 import { Failures } from "./failures.js";
 import { Scheduled, Tasks } from "./tasks.js";
+import { Workflows } from "./workflows.js";
 import { Workers } from "./workers.js";
 import { Locks } from "./locks.js";
 import { Cluster } from "./cluster.js";
@@ -24,10 +26,11 @@ const SECTIONS = [
     pages: [
       ["tasks", "Task list", Tasks],
       ["failures", "Failures", Failures],
+      ["workflows", "Workflows", Workflows],
       ["schedule", "Schedule", Scheduled],
     ],
   },
-  { name: "Queues", icon: "queues", pages: [["queues", "All queues", Queues], ["dead", "Dead letters", Dead]] },
+  { name: "Queues", icon: "queues", pages: [["queues", "All queues", Queues], ["tenants", "Tenants", Tenants], ["dead", "Dead letters", Dead]] },
   { name: "Workers", icon: "workers", pages: [["workers", "Workers", Workers]] },
   { name: "Cluster", icon: "cluster", pages: [["cluster", "Nodes and settings", Cluster], ["locks", "Locks and caches", Locks]] },
 ];
