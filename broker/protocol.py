@@ -29,11 +29,14 @@ from broker.wire.commands import AnyAnswer as AnyAnswer
 from broker.wire.erasure import EraseRuns as EraseRuns
 from broker.wire.erasure import ErasureOperation
 from broker.wire.erasure import FindErasable as FindErasable
+from broker.wire.key_runs import CountKeyRuns as CountKeyRuns
 from broker.wire.keys import *
+from broker.wire.live_tasks import ScanTasks as ScanTasks
 from broker.wire.locks import *
 from broker.wire.metadata import *
 from broker.wire.nesting import IS_UNLIMITED, LEVELS_MAX, check_nesting
 from broker.wire.plain_values import encode_subclass
+from broker.wire.queue_history import ReadQueueHistory as ReadQueueHistory
 from broker.wire.queues import *
 from broker.wire.results import *
 from broker.wire.set_aside import DeclineMessage as DeclineMessage
@@ -74,9 +77,10 @@ class ProtocolError(ValueError):
     """The data is not a valid frame in this protocol version."""
 
 
-_OnTasks: TypeAlias = TaskOperation | ErasureOperation
+_OnTasks: TypeAlias = ScanTasks | TaskOperation | ErasureOperation | CountKeyRuns
 _OnQueues: TypeAlias = QueueOperation | KeyOperation | SetAsideOperation | _OnTasks
-ServiceOperation: TypeAlias = _OnQueues | ResultOperation | LocksOperation | CacheOperation
+_OnOtherData: TypeAlias = ResultOperation | LocksOperation | CacheOperation
+ServiceOperation: TypeAlias = _OnQueues | ReadQueueHistory | _OnOtherData
 AnyOperation: TypeAlias = MetadataOperation | AccessOperation | WebhookOperation | ServiceOperation
 
 

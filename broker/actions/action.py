@@ -124,6 +124,10 @@ class Action(ActionDefinition, kw_only=True):
         """Perform the action and return the body of the HTTP response."""
         raise NotImplementedError
 
+    def act_for_cli(self, client: Client) -> Any:
+        """Run the action for the CLI, where it may take longer than an HTTP request should."""
+        return self.act(client)
+
     def report(self, client: Client, answer: Any) -> Report:
         """Return the command's output, or raise if the action did not have its intended effect."""
         raise NotImplementedError
@@ -151,10 +155,6 @@ class ReadAction(Action):
 
     If this is set, the response must not depend on the user.
     """
-
-    def act_for_cli(self, client: Client) -> Any:
-        """Run the action for the CLI, where it may take longer than an HTTP request should."""
-        return self.act(client)
 
     def text(self, answer: Any) -> str:
         """Format the result for a terminal."""

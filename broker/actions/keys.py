@@ -32,20 +32,22 @@ COLUMNS: Final[Columns] = {
     "READY": lambda each: each.ready,
     "RUNNING": lambda each: each.running,
     "OLDEST": lambda each: age_text(each.oldest_age_s),
-    "BLOCKED BY": lambda each: _blocked_by(each),
+    "BLOCKED BY": lambda each: blocked_by_text(each),
     "WEIGHT": lambda each: each.weight,
     "MAX RUNNING": lambda each: each.running_max or "-",
     "RATE": lambda each: each.rate or "-",
 }
 
 
-def _blocked_by(key: KeyView) -> str:
+def blocked_by_text(key: KeyView) -> str:
+    """Name the hold or limit that delays a key's ready messages."""
     if key.held_until_ms is not None:
         return f"on hold until {timestamp_text(key.held_until_ms)}"
     return key.waits_for or "-"
 
 
-def _key_text(key: str, queue: str) -> str:
+def key_text(key: str, queue: str) -> str:
+    """Name a fairness key and its queue."""
     whose = f"key '{printable(key)}'" if key else "the default key"
     return f"{whose} in queue '{queue}'"
 
@@ -77,7 +79,7 @@ class ListKeys(ReadAction):
         if answer.keys:
             lines = [format_item_table(answer.keys, COLUMNS)]
         elif self.key:
-            lines = [f"{_key_text(self.key, self.name)} has no messages and no settings"]
+            lines = [f"{key_text(self.key, self.name)} has no messages and no settings"]
         else:
             lines = [f"No messages in queue '{self.name}' have a fairness key (the x-key header)."]
         if not self.key and answer.total > len(answer.keys):
@@ -133,9 +135,9 @@ class SetKey(Action):
     def report(self, client: Client, answer: DoneView) -> Report:
         own = {"weight": self.weight, "running": self.running, "rate": self.rate}
         if tuple(own.values()) == (1, 0, ""):
-            return Report(f"{_key_text(self.key, self.name)} now uses the queue's defaults", own)
+            return Report(f"{key_text(self.key, self.name)} now uses the queue's defaults", own)
         given = pairs({name: value for name, value in own.items() if value})
-        return Report(f"updated {_key_text(self.key, self.name)}: {given}", own)
+        return Report(f"updated {key_text(self.key, self.name)}: {given}", own)
 
 
 class HoldKey(Action):
@@ -174,7 +176,7 @@ class HoldKey(Action):
         return DoneView()
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        whose, seconds = _key_text(self.key, self.name), self._seconds()
+        whose, seconds = key_text(self.key, self.name), self._seconds()
         if not seconds:
             return Report(f"{whose} is not on hold", {"seconds": 0})
         again = command_line("key hold", self.name, self.key, "0")

@@ -119,7 +119,7 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
             question = f"{plan.text[:1].upper()}{plan.text[1:]}?"
             confirm(question, yes=yes, alone=not action.asks_scripts)
         with progress_of_actions():
-            answer = action.act(client)
+            answer = action.act_for_cli(client)
         known = None if plan is None else plan.report
         report = known or action.report(client, answer)
     shown = report.shown if plan is None else {**plan.shown, **report.shown, "dry_run": False}

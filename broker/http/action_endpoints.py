@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import NoneType
-from typing import Any, Final, get_args, get_type_hints
+from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 from aiohttp import web
@@ -30,6 +30,7 @@ from broker.http.endpoints import (
     Endpoint,
     Field,
     number,
+    word,
 )
 from broker.http.node_handlers import NodeHandlers
 from broker.http.responses import or_not_found
@@ -115,6 +116,8 @@ def _query_field(field: msgspec.structs.FieldInfo) -> Field:
     kind, meta, _ = split_annotation(field.type)
     if kind is int:
         return number(int(meta.le or ID_MAX), int(meta.ge or 0))
+    if get_origin(kind) is Literal:
+        return word(*get_args(kind))
     return _MAY_BE_EMPTY.get(field.name) or _IN_QUERY[kind]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from itertools import chain, repeat
 from typing import Any
 
@@ -13,8 +13,9 @@ from broker.queues.finalize.pending import WAITING_MAX, PendingFinalizations, ca
 from broker.queues.keys.commands import TOO_MANY_KEYS, KeyCommands, can_track_key
 from broker.queues.keys.demand import demand_of
 from broker.queues.keys.keyed_queue import KeyedQueue
+from broker.queues.keys.purge import preview_step
 from broker.queues.keys.scheduler import FairScheduler
-from broker.queues.pages import browse, describe_message, in_flight_count, tally
+from broker.queues.pages import browse, describe_message, in_flight_count, oldest_ready_id, tally
 from broker.queues.queue import ENDING_BY_REASON, Queue
 from broker.queues.set_aside.commands import SetAsideCommands
 from broker.queues.set_aside.waits import SetAsideTasks
@@ -38,6 +39,7 @@ from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
 from broker.wire.features import Feature
+from broker.wire.keys import PurgeQuestion, PurgeStep
 from broker.wire.pressure import QUEUE
 from broker.wire.pressure import REMOVED as REMOVED_TASKS
 from broker.wire.queues import (
@@ -219,10 +221,25 @@ class QueueMachine(Machine):
             if (ending := unended.ending_of(id)) is not None
         ]
 
+    def all_queues(self) -> Iterator[Queue]:
+        """Return the shard's queues for reading."""
+        return iter(self._state.queues.values())
+
     def tally(self, queue: int) -> QueueTally:
         """Return a queue's message counts by state, or zeros if the queue is unknown."""
         found = self._state.queues.get(queue)
         return QueueTally() if found is None else tally(found)
+
+    def backlogs(self, also: Container[int]) -> list[tuple[int, int, int]]:
+        """Return (queue, ready, ID of the oldest ready message or 0) for the non-empty queues.
+
+        The queues in `also` are included even if they have no ready messages.
+        """
+        return [
+            (id, queue.ready, oldest_ready_id(queue) if queue.ready else 0)
+            for id, queue in self._state.queues.items()
+            if queue.ready or id in also
+        ]
 
     def demand(self, queue: int, now_ms: int) -> int:
         """Return how many more worker slots a queue could use, or 0 if it is unknown."""
@@ -235,6 +252,10 @@ class QueueMachine(Machine):
         if not isinstance(found, KeyedQueue):
             return None
         return None if isinstance(found, UniqueQueue) and not found.uses_keys else found.turns
+
+    def preview_key_purge(self, question: PurgeQuestion) -> PurgeStep:
+        """Count the messages that the next step of a fairness key's purge would remove."""
+        return preview_step(self._state.queues.get(question.queue), question.key, question.after)
 
     def set_aside_in(self, queue: int) -> SetAsideTasks | None:
         """Return a queue's paused and declined tasks for reading, or None if it has none."""
@@ -253,11 +274,16 @@ class QueueMachine(Machine):
         return found
 
     def browse(
-        self, queue: int, state: MessageState, after: tuple[int, ...] | None, limit: int
+        self,
+        queue: int,
+        state: MessageState,
+        after: tuple[int, ...] | None,
+        limit: int,
+        key: str = "",
     ) -> tuple[list[Seen], tuple[int, ...] | None]:
         """Return a page of a queue's messages and the next page's cursor; see `pages.py`."""
         found = self._state.queues.get(queue)
-        return ([], None) if found is None else browse(found, state, after, limit)
+        return ([], None) if found is None else browse(found, state, after, limit, key)
 
     def message_state(self, queue: int, id: int) -> Seen | None:
         """Return the state of a message, or None if it is not in this queue."""

@@ -20,6 +20,7 @@ from broker.queues.keys.routes import KeyPlanner
 from broker.queues.message_routes import MessageOperation, MessagePlanner, SelectionOperation
 from broker.queues.places import QueueLocator
 from broker.queues.set_aside.routes import decline_command, plan_pause
+from broker.queues.task_list.routes import plan_scan
 from broker.sessions.checks import check_fields
 from broker.sessions.queries import client_of
 from broker.sessions.service import Host
@@ -91,6 +92,8 @@ class QueueRoutes:
             ):
                 # Earlier operations of the session may still change the answer.
                 return self._declare(caller, operation)
+            case p.ScanTasks():
+                return plan_scan(self._cluster, caller, operation)
             case p.FindTasks():
                 return self._messages.find(caller, operation)
             case p.RevokeTasks():
@@ -119,6 +122,7 @@ class QueueRoutes:
         | p.SetKey
         | p.HoldKey
         | p.ListKeys
+        | p.PurgeKey
         | SelectionOperation,
         fresh: bool,
     ) -> plans.Plan:
@@ -160,6 +164,9 @@ class QueueRoutes:
                 return _delete(
                     plans.Send(place, encode(drop)), plans.Send(plans.TOPOLOGY, encode(remove)), seq
                 )
+            case p.PurgeKey():
+                by = self._caller_label(caller)
+                return self._keys.plan_purge(caller, operation, record.id, place, by)
             case p.PurgeQueue():
                 command = command_for(
                     operation, caller, queue=record.id, by=self._caller_label(caller)

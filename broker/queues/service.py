@@ -9,6 +9,8 @@ from broker import protocol as p
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
 from broker.queues.finalize.leader import FinalizationProposer
+from broker.queues.history.recorder import SAMPLES, HistoryRecorder
+from broker.queues.history.routes import HistoryRoutes
 from broker.queues.keys.routes import KeyPlanner
 from broker.queues.keys.views import largest_keys
 from broker.queues.machine import QueueMachine
@@ -24,7 +26,7 @@ from broker.queues.set_aside.waits import LAST_DELIVERY
 from broker.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
 from broker.queues.views import QueueViews
 from broker.sessions.combined_status import Counts, queue_status
-from broker.sessions.queries import QueryDispatcher
+from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.shard import Shard
@@ -33,7 +35,7 @@ from broker.wire import effects as fx
 from broker.wire.base import convert_struct
 from broker.wire.commands import command_id, decode
 from broker.wire.features import Feature
-from broker.wire.keys import KeyOperation
+from broker.wire.keys import PURGE_PREVIEW, KeyOperation, PurgeQuestion
 from broker.wire.plans import Caller, Place, Plan
 from broker.wire.queues import QueueOperation
 from broker.wire.set_aside import SetAsideOperation
@@ -52,6 +54,8 @@ class QueueService(Service):
         *get_args(QueueOperation | KeyOperation | SetAsideOperation),
         p.DeclareQueue,
         p.DeleteQueue,
+        p.ScanTasks,
+        p.ReadQueueHistory,
     )
     delayed = (c.Settle,)
     effects = (
@@ -91,6 +95,8 @@ class QueueService(Service):
         self._sorting = FinalizationProposer(cluster)
         self._pacer = DeliveryPacer(cluster, host.relay, self._deliver)
         self._rates = Rates(cluster.now_ms)
+        self.recorder = HistoryRecorder(host, self._rates)
+        self._history_routes = HistoryRoutes(cluster, self.recorder.history)
         self._know_ends = False  #: all nodes support `Outcome.BEGUN`
         self._know_keys = self._know_declining = False
         self._paused_tasks = PausedTaskFilter()
@@ -98,10 +104,19 @@ class QueueService(Service):
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         if type(operation) is p.Publish:
             return self._publishing.plan(caller, operation, fresh)
+        if type(operation) is p.ReadQueueHistory:
+            return self._history_routes.plan(caller, operation, fresh)
         return self._routes.plan(caller, operation, fresh)
 
     def register(self, questions: QueryDispatcher) -> None:
         self._views.register(questions)
+        self._history_routes.register(questions)
+        questions.register(
+            PURGE_PREVIEW,
+            PurgeQuestion,
+            lambda view, question: view.machine[QueueMachine].preview_key_purge(question),
+            WEIGHT_PER_ITERATION,
+        )
 
     def before_log(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
         """Delay an acknowledgement by a few milliseconds to batch it with other commands.
@@ -283,6 +298,7 @@ class QueueService(Service):
             self._counters.expired += shard.machine[QueueMachine].take_expired()
         self._counters.overflowed = self._cluster.memory.dropped
         self._rates.tick(self._cluster.now_ms)
+        self.recorder.tick()
         self._know_ends = not self._cluster.lacks(Feature.TASK_ENDS)
         self._know_keys = not self._cluster.lacks(Feature.KEYS)
         self._know_declining = not self._cluster.lacks(Feature.SET_ASIDE)
@@ -305,6 +321,7 @@ class QueueService(Service):
 
     def run_maintenance(self) -> None:
         self.queues.reconcile_all()
+        self.recorder.collect()
 
     # --- message counts by state ----------------------------------------------------------
 
@@ -319,6 +336,8 @@ class QueueService(Service):
 
     def build_report(self, what: str) -> dict[str, Any]:
         """Return the counts of the queues that this node leads or hosts in memory."""
+        if what == SAMPLES:
+            return {"samples": dict(self.recorder.samples)}
         if what not in ("queues", "status"):
             return {}
         records, decided = self._cluster.topology.queues(), self._places.led_shard_of

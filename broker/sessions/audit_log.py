@@ -18,6 +18,7 @@ import msgspec
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.sessions.logins import ClientAuth
+from broker.sessions.purge_records import CombinedSteps, PurgeRecords
 from broker.sessions.sessions import LocalSession, LocalSessions
 from broker.wire.access import (
     AUDIT_ACTIONS_KEPT,
@@ -27,6 +28,7 @@ from broker.wire.access import (
     Role,
 )
 from broker.wire.base import displayable_table
+from broker.wire.keys import PurgeStep
 from broker.wire.redaction import MASK
 from broker.wire.running_tasks import AUDIT_NAMES, INBOX_KEY, decode_request
 from broker.wire.task_ends import RESULT_KEY
@@ -48,6 +50,7 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.DeleteExchange: "delete exchange",
     p.DeleteQueue: "delete queue",
     p.PurgeQueue: "purge queue",
+    p.PurgeKey: "purge key",
     p.RemoveMessages: "delete messages",
     p.WakeMessages: "requeue messages",
     p.MoveMessages: "move messages",
@@ -86,6 +89,7 @@ class AuditLog:
         self.waiting: dict[int, dict[int, AuditRecord]] = {}
         """Audited operations that are awaiting a response: session -> seq -> record."""
         self._second = self._refusals = 0
+        self._purges = PurgeRecords()
 
     def track_operation(self, local: LocalSession, operation: Any) -> None:
         """Start tracking an audited operation. It is recorded once its outcome is known."""
@@ -103,6 +107,8 @@ class AuditLog:
 
     def _is_audited(self, local: LocalSession, operation: Any) -> bool:
         kind = type(operation)
+        if kind is p.PurgeKey:
+            return not operation.dry_run
         if kind in ADMIN_ACTIONS:
             return kind not in DRY_RUN_OPERATIONS or bool(operation.ids)
         if kind is p.PutResult:
@@ -129,6 +135,14 @@ class AuditLog:
                 ):
                     del asked[seq]  # the compare-and-set failed, and the client will repeat it
                     continue
+                case p.Replied(seq=seq, value=[_, _, _, _] as step) if (
+                    seq in asked and asked[seq].did == ADMIN_ACTIONS[p.PurgeKey]
+                ):
+                    session, now_ms = local.caller.session, self._cluster.now_ms
+                    self._write_purges(
+                        self._purges.add(session, asked.pop(seq), PurgeStep(*step), now_ms)
+                    )
+                    continue
                 case p.Replied(seq=seq, value=value):
                     outcomes = {seq: f"done: {value}" if type(value) is int else "done"}
                 case p.RefusedAnswer(seq=seq, code=code, text=text):
@@ -143,6 +157,7 @@ class AuditLog:
 
     def record_abandoned(self) -> None:
         """Record the operations whose client disconnected before the response was sent."""
+        self._write_purges(self._purges.pop_due(self._cluster.now_ms))
         for session, asked in list(self.waiting.items()):
             local = self._sessions.by_session.get(session)
             if local is None or local.link is None:
@@ -182,6 +197,10 @@ class AuditLog:
             did=did,
             what=what,
         )
+
+    def _write_purges(self, purges: Iterable[CombinedSteps]) -> None:
+        for steps in purges:
+            self._write(steps.record, f"done: {steps.removed}")
 
     def _write(self, record: AuditRecord, outcome: str) -> None:
         record = msgspec.structs.replace(record, outcome=outcome)
@@ -226,6 +245,8 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
         return {"heartbeat": operation.heartbeat}  # the URL is a secret
     if isinstance(operation, p.PutResult) and (request := decode_request(operation.value)):
         return displayable_table({"id": request.task_id})
+    if isinstance(operation, p.PurgeKey):
+        return displayable_table({"queue": operation.queue, "key": operation.key})
     if isinstance(operation, p.DeleteResult):
         return displayable_table({"id": operation.key.removeprefix(RESULT_KEY)})
     if isinstance(operation, p.PutCached) and operation.purpose is not None:

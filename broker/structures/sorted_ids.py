@@ -257,6 +257,11 @@ class SortedPairs:
         firsts, seconds = self._chunks[0]
         return firsts[0], seconds[0]
 
+    @property
+    def highest(self) -> Pair:
+        """The highest pair. The set must not be empty."""
+        return self._lasts[0][-1], self._lasts[1][-1]
+
     def second_of(self, first: int) -> int | None:
         """Return the lowest second element that is paired with `first`, or None."""
         at = bisect_left(self._lasts[0], first)

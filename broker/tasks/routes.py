@@ -18,10 +18,12 @@ from broker.wire.base import Confirmed, Replied, convert_struct
 from broker.wire.commands import encode
 from broker.wire.failure_folding import is_fold_label
 from broker.wire.features import Feature
+from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns, KeyRuns
 from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX, decode_end, sanitize_name
 
 ROWS: Final = "task.rows"
 CAUSES: Final = "task.causes"
+KEY_RUNS: Final = "task.keys"
 NUMBERS: Final = "task.numbers"
 WORKERS: Final = "task.workers"
 DEPLOYS: Final = "task.deploys"
@@ -217,6 +219,31 @@ class TaskRoutes:
             for shard, before in self._cursors(operation.after).items()
         }
         return _gather(operation.seq, CAUSES, asked, Step, join)
+
+    def plan_key_runs(self, caller: plans.Caller, operation: CountKeyRuns) -> plans.Gather:
+        """Validate a `CountKeyRuns`, and return its shard queries."""
+
+        def join(answers: dict[int, tuple[list[KeyRuns], Step]]) -> FoundKeyRuns:
+            return FoundKeyRuns(
+                [total for totals, _ in answers.values() for total in totals],
+                self._next({shard: step.before for shard, (_, step) in answers.items()}),
+                sum(step.left for _, step in answers.values()),
+            )
+
+        plans.reject_if(_fault(operation))
+        if why := self._cluster.lacks(Feature.TENANTS):
+            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
+        wanted = wire.TaskFilter(
+            since_ms=operation.since_ms,
+            until_ms=operation.until_ms,
+            queue=operation.queue,
+            key=operation.key,
+        )
+        asked = {
+            shard: HistoryQuestion(caller.vhost, wanted, before)
+            for shard, before in self._cursors(operation.after).items()
+        }
+        return _gather(operation.seq, KEY_RUNS, asked, tuple[list[KeyRuns], Step], join)
 
     def _numbers(self, caller: plans.Caller, operation: wire.CountTasks) -> plans.Gather:
         def join(answers: dict[int, tuple[list[bytes], int]]) -> wire.FoundSlices:

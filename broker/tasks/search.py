@@ -21,11 +21,12 @@ from broker.tasks.blocks import (
     decode_causes,
     decode_open_rows,
 )
-from broker.tasks.causes import failure_of
 from broker.tasks.filters import RowFilter
 from broker.tasks.machine import TaskMachine
 from broker.tasks.summaries import SummaryCache, block_of
-from broker.wire.task_ends import FAILED
+from broker.wire.failure_causes import failure_of
+from broker.wire.key_runs import KeyRuns
+from broker.wire.task_ends import FAILED, EndState
 from broker.wire.tasks import EndedTask, FailureCause, TaskFilter, add_causes
 
 UNITS_MAX: Final = 2500
@@ -35,7 +36,7 @@ NEWEST: Final = (1 << 63) - 1
 
 
 class HistoryQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The per-shard query for `SearchHistory` and `ListFailures`."""
+    """The per-shard query for `SearchHistory`, `ListFailures` and `CountKeyRuns`."""
 
     vhost: str
     filter: TaskFilter
@@ -93,6 +94,22 @@ class Search:
         for first, at in self._segments():
             add_causes(causes, self._failures(first, at))
         return self._step(Step(causes=list(causes.values())))
+
+    def key_runs(self) -> tuple[list[KeyRuns], Step]:
+        """Return the totals of the next batch of matching rows, by queue and fairness key."""
+        totals: dict[tuple[str, str], KeyRuns] = {}
+        for first, at in self._segments():
+            for _, row in self._matching_rows(first, at):
+                end = row.end
+                total = totals.get((row.queue, end.key))
+                if total is None:
+                    total = totals[row.queue, end.key] = KeyRuns(row.queue, end.key)
+                total.runs += 1
+                total.failed += end.state in FAILED
+                total.revoked += end.state is EndState.REVOKED
+                total.ran_us += max(0, end.ran_us)
+                self._units += 1
+        return list(totals.values()), self._step(Step())
 
     def _segments(self) -> Iterator[tuple[int, int | None]]:
         """Yield the segments that may contain matching rows, until the step's budget is spent.

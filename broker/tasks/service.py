@@ -29,6 +29,7 @@ from broker.wire.erasure import (
     RunsErase,
 )
 from broker.wire.features import Feature
+from broker.wire.key_runs import CountKeyRuns
 from broker.wire.plans import TOPOLOGY, Caller, Plan
 
 _SEALS = (wire.HistorySeal, wire.NumbersSeal)
@@ -47,7 +48,7 @@ class TaskService(Service):
     """Tracks task outcomes and disconnected workers as messages are acknowledged or rejected."""
 
     machine = TaskMachine
-    operations = get_args(wire.TaskOperation | ErasureOperation)
+    operations = get_args(wire.TaskOperation | ErasureOperation | CountKeyRuns)
     commands = (
         *(Settle, Revoke, wire.RunRecord, wire.HistorySeal, wire.NumbersSeal, wire.HistoryTrim),
         *(RunsErase, ErasureFinish),
@@ -60,6 +61,8 @@ class TaskService(Service):
         self._led: dict[int, _LeaderState] = {}
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
+        if type(operation) is CountKeyRuns:
+            return self._routes.plan_key_runs(caller, operation)
         return self._routes.plan(caller, operation)
 
     def register(self, questions: QueryDispatcher) -> None:
@@ -70,6 +73,9 @@ class TaskService(Service):
         )
         questions.register(
             routes.CAUSES, HistoryQuestion, lambda *asked: self._search(*asked).causes(), heavy
+        )
+        questions.register(
+            routes.KEY_RUNS, HistoryQuestion, lambda *asked: self._search(*asked).key_runs(), heavy
         )
         questions.register(routes.ERASABLE_RUNS, ErasableQuestion, self._erasable_runs, heavy)
         questions.register(routes.ERASABLE_ERRORS, ErasableQuestion, self._erasable_errors, heavy)

@@ -36,6 +36,10 @@ class Feature(IntEnum):
     SET_ASIDE = 23  #: the commands of `set_aside.py`
     WEBHOOKS = 24  #: the commands of `webhooks.py`
     ERASURE = 25  #: the commands of `erasure.py`, and checkpoint format 3
+    TENANTS = 26  #: `KeyPurge` and `CountKeyRuns`
+    OPEN_CHORDS = 27  #: `ListChords`
+    QUEUE_HISTORY = 28  #: `ReadQueueHistory`
+    TASK_LIST = 29  #: `ScanTasks`
 
 
 NEWEST = max(Feature)

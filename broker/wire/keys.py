@@ -9,7 +9,7 @@ The limits are defined in `key_limits.py`. The message option `key` is unrelated
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -46,6 +46,8 @@ KEYS_LISTED_MAX: Final = 1000
 
 KEYS: Final = "keys"
 """The name under which a `KeysQuestion` query is sent to a shard."""
+PURGE_PREVIEW: Final = "keys.preview"
+"""The name under which a `PurgeQuestion` query is sent to a shard."""
 
 
 def key_error(value: object) -> str:
@@ -144,6 +146,46 @@ class KeyChange(ClientCommand, frozen=True, tag=26):
     hold_ms: int | None = None
 
 
+_MessageId = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+PurgeCursor: TypeAlias = tuple[_MessageId, _MessageId]
+"""The position of a purge: (id of the last message examined, id of the last one to examine)."""
+
+
+class PurgeKey(ClientOperation, frozen=True, tag=127):
+    """Remove the next waiting messages of a fairness key. Reply: a `PurgeStep`."""
+
+    queue: str
+    key: str
+    after: PurgeCursor | None = None  #: `next` from the previous step
+    dry_run: bool = False
+
+
+class KeyPurge(ClientCommand, frozen=True, tag=149):
+    """Remove the next waiting messages of a fairness key. Returns a `PurgeStep`."""
+
+    queue: int
+    key: str
+    after: PurgeCursor | None
+    by: str = ""  #: as in `Purge`
+
+
+class PurgeQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """The query that a dry run of `PurgeKey` sends to the queue's shard."""
+
+    queue: int
+    key: str
+    after: PurgeCursor | None
+
+
+class PurgeStep(NamedTuple):
+    """The numbers of messages that one step of a key's purge removed, by state."""
+
+    ready: int = 0
+    scheduled: int = 0
+    set_aside: int = 0
+    next: tuple[int, int] | None = None  #: None: the purge is complete
+
+
 # --- inspection ---------------------------------------------------------------------------
 
 
@@ -197,5 +239,5 @@ class KeysView(msgspec.Struct, frozen=True, kw_only=True):
     limits: dict[str, int | str] = {}  #: the queue's limits, in the format of policy settings
 
 
-KeyOperation: TypeAlias = StartMessage | HoldMessage | SetKey | HoldKey | ListKeys
-KeyCommand: TypeAlias = Start | Hold | KeyChange
+KeyOperation: TypeAlias = StartMessage | HoldMessage | SetKey | HoldKey | ListKeys | PurgeKey
+KeyCommand: TypeAlias = Start | Hold | KeyChange | KeyPurge

@@ -17,6 +17,7 @@ from broker.cli import cli
 from broker.client import Client, TaskFilter
 from broker.wire.task_ends import EndState, KeptMessage, TaskEnd, encode_end
 from tests.end_to_end.test_http_clients import call, done
+from tests.end_to_end.test_keys import fill
 from tests.support.cluster import Cluster, eventually
 from tests.support.receiver import Receiver
 
@@ -49,7 +50,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
 
         client.results.put("celery-task-meta-paid", b"{}")
         record_failures(cluster, "failing", [("pay", "timeout")])
-        client.declare_queue("q")
+        fill(client, "q", {"k": 1})
         client.declare_exchange("e", "direct")
         client.add_user("ann", {"/": "app"}, "a long password")
         done(
@@ -67,6 +68,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "queue resume": "q",
             "key set": "q k --weight 2",
             "key hold": "q k 1m",
+            "key purge": "q k --yes",
             "exchange delete": "e --yes",
             "policy set": "p ^q$ max-length=9",
             "policy delete": "p --yes",

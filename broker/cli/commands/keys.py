@@ -10,7 +10,7 @@ from broker.cli.output import Group
 
 @click.group("key", cls=Group)
 def key() -> None:
-    """Set the weight and limits of a fairness key (tenant), or put it on hold."""
+    """Compare fairness keys (tenants), and limit, hold or purge one."""
 
 
 add_actions(key)

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
+from click.core import ParameterSource
 
+from broker.actions.key_purge import PurgeKey
 from broker.actions.messages_as_text import MESSAGES, PEEKED
 from broker.actions.queues import queue_status
 from broker.actions.shell_words import command_line, quoted
-from broker.cli.action_commands import add_actions
+from broker.cli.action_commands import add_actions, run_action
 from broker.cli.commands.completion import queue_names
 from broker.cli.commands.exchanges import (
     all_bindings_option,
@@ -154,6 +156,7 @@ def peek(name: str, count: int, url: str, as_json: bool) -> None:
 @queue_argument
 @state_option("ready")
 @filter_options
+@click.option("--key", metavar="KEY", help="Only messages with this fairness key.")
 @click.option(
     "--limit",
     default=BROWSED,
@@ -172,6 +175,7 @@ def browse(
     task: str | None,
     older_than: str | None,
     ids: tuple[str, ...],
+    key: str | None,
     limit: int,
     after: str | None,
     url: str,
@@ -194,6 +198,7 @@ def browse(
                     limit - len(messages),
                     task=each.task,
                     task_id=each.task_id,
+                    key=key,
                     older_than=each.older_than,
                     ids=each.ids,
                 )
@@ -226,13 +231,25 @@ def browse(
 @queue_argument
 @state_option("ready")
 @filter_options
+@click.option("--key", metavar="KEY", help="Remove all waiting messages with this fairness key.")
 @confirmation_options
-def purge(name: str, url: str, dry_run: bool, yes: bool, as_json: bool, **chosen: Any) -> None:
+def purge(
+    name: str, key: str | None, url: str, dry_run: bool, yes: bool, as_json: bool, **chosen: Any
+) -> None:
     """Remove the ready messages from a queue.
 
     To remove scheduled messages or dead letters instead, use --state scheduled or --state dead.
-    In-flight messages are never removed.
+    With --key, one tenant's ready, scheduled and set-aside messages are removed together. In-flight
+    messages are never removed.
     """
+    if key is not None:
+        source_of = click.get_current_context().get_parameter_source
+        if any(source_of(option) is ParameterSource.COMMANDLINE for option in chosen):
+            raise click.UsageError(
+                "--key cannot be combined with --state, --task, --older-than or --id"
+            )
+        run_action(PurgeKey(name=name, key=key), url, as_json, dry_run=dry_run, yes=yes)
+        return
     if chosen == {"state": "ready", "task": None, "older_than": None, "ids": ()}:
         seen = _fetch_status(name, url)
         what = _ready_text(seen)

@@ -1,6 +1,8 @@
-"""`Client` methods for inspecting fairness keys and setting their weights, limits and holds."""
+"""`Client` methods for inspecting and purging fairness keys, and for setting their limits."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 import msgspec
 
@@ -9,7 +11,7 @@ from broker.client.session.checks import check_name, check_sendable
 from broker.client.session.session import Session
 from broker.errors import InvalidArgument, PreconditionFailed
 from broker.wire.features import Feature
-from broker.wire.keys import HOLD_MS_MAX, TOP_KEYS, KeysView, key_error
+from broker.wire.keys import HOLD_MS_MAX, TOP_KEYS, KeysView, PurgeStep, key_error
 from broker.wire.plain_values import plain
 
 
@@ -77,8 +79,42 @@ class KeyCalls(Session):
             p.HoldKey(0, queue, _checked_key(key), checked_hold_ms(seconds)), timeout
         )
 
+    def purge_key(self, queue: str, key: str | int, *, timeout: float | None = None) -> int:
+        """Remove a fairness key's ready, scheduled and set-aside messages, and return the count.
+
+        The key must not be "". Messages that are published after the purge starts are kept. The
+        purge takes many requests if the backlog is large, and `timeout` applies to each.
+
+        Raises:
+            PreconditionFailed: A node's version does not support this operation.
+        """
+        steps = self.purge_key_steps(queue, key, timeout=timeout)
+        return sum(step.ready + step.scheduled + step.set_aside for step in steps)
+
+    def purge_key_steps(
+        self,
+        queue: str,
+        key: str | int,
+        *,
+        after: tuple[int, int] | None = None,
+        dry_run: bool = False,
+        timeout: float | None = None,
+    ) -> Iterator[PurgeStep]:
+        """Perform `purge_key` one request at a time, and yield the result of each.
+
+        Args:
+            after: The `next` of an earlier step, to continue an interrupted purge.
+            dry_run: Only count the messages.
+        """
+        while True:
+            asked = p.PurgeKey(0, queue, _checked_key(key), after, dry_run)
+            step = msgspec.convert(self._send_key_request(asked, timeout), PurgeStep)
+            yield step
+            if (after := step.next) is None:
+                return
+
     def _send_key_request(
-        self, operation: p.ListKeys | p.SetKey | p.HoldKey, timeout: float | None
+        self, operation: p.ListKeys | p.SetKey | p.HoldKey | p.PurgeKey, timeout: float | None
     ) -> object:
         check_name("queue", operation.queue)
         check_sendable(operation)

@@ -37,7 +37,11 @@ from broker.protocol import (
     Welcome,
 )
 from broker.wire.features import Feature
-from broker.wire.keys import HoldKey, ListKeys, SetKey
+from broker.wire.key_runs import CountKeyRuns
+from broker.wire.keys import HoldKey, ListKeys, PurgeKey, SetKey
+from broker.wire.live_tasks import ScanTasks
+from broker.wire.queue_history import ReadQueueHistory
+from broker.wire.results import ListChords
 from broker.wire.set_aside import PauseTask
 from broker.wire.tasks import RecordRun, TaskOperation
 from broker.wire.webhooks import WebhookOperation
@@ -48,9 +52,13 @@ _LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FR
 _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys(get_args(TaskOperation), Feature.TASK_RECORDS),
     **dict.fromkeys((ListKeys, SetKey, HoldKey), Feature.KEYS),
+    **dict.fromkeys((PurgeKey, CountKeyRuns), Feature.TENANTS),
     **dict.fromkeys(get_args(WebhookOperation), Feature.WEBHOOKS),
     PauseTask: Feature.SET_ASIDE,
+    ScanTasks: Feature.TASK_LIST,
     RecordRun: Feature.RECORDED_RUNS,
+    ReadQueueHistory: Feature.QUEUE_HISTORY,
+    ListChords: Feature.OPEN_CHORDS,
 }
 """The feature level that a node needs in order to decode each type of operation."""
 _NEWEST_REQUIRED_FEATURE: Final = max(_REQUIRED_FEATURE.values())

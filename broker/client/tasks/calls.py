@@ -15,6 +15,8 @@ from broker.client.tasks.stats import TaskNumbers, aggregate_stats
 from broker.errors import InvalidArgument
 from broker.wire import tasks as wire
 from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
+from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns
+from broker.wire.live_tasks import LiveFilter, ScannedTasks, ScanTasks, Stage
 from broker.wire.task_ends import KeptMessage, TaskEnd, encode_end
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
 
@@ -87,13 +89,17 @@ class Tasks:
         """
         return map(to_task_run, self._rows(wanted, tracebacks, False, progress, timeout))
 
-    def record(self, queue: str, end: TaskEnd, *, timeout: float | None = None) -> None:
+    def record(
+        self, queue: str, end: TaskEnd, *, message: int = 0, timeout: float | None = None
+    ) -> None:
         """Add a run to the history for a task that was never sent, such as a failed chord's body.
+
+        For a run whose worker crashed, `message` is the ID of the task's message in `queue`.
 
         Raises:
             PreconditionFailed: A node's version does not support this operation.
         """
-        self._call(_builder(wire.RecordRun, queue, encode_end(end)), timeout)
+        self._call(_builder(wire.RecordRun, queue, encode_end(end), message), timeout)
 
     def kept(
         self,
@@ -192,6 +198,28 @@ class Tasks:
         """
         self._call(_builder(wire.KeepHistory, keep_ms, bytes_max), timeout)
 
+    # --- unfinished tasks -----------------------------------------------------------------
+
+    def scan(
+        self,
+        stage: Stage,
+        wanted: LiveFilter,
+        *,
+        after: Sequence[int] = (),
+        limit: int = 50,
+        timeout: float | None = None,
+    ) -> ScannedTasks:
+        """Scan the queues for unfinished tasks, for a few milliseconds on each shard.
+
+        Args:
+            stage: The messages to scan.
+            wanted: The filter.
+            after: The `next` cursor of the previous step.
+            limit: Maximum number of tasks, at most 1,000. With 0, they are counted instead.
+        """
+        value = self._call(_builder(ScanTasks, stage, wanted, tuple(after), limit), timeout)
+        return msgspec.convert(value, ScannedTasks)
+
     # --- statistics -----------------------------------------------------------------------
 
     def numbers(
@@ -229,6 +257,29 @@ class Tasks:
         return aggregate_stats(
             pages, since_ms=since_ms, until_ms=until_ms, now_ms=now_ms, step_ms=step_ms, task=task
         )
+
+    def key_runs(
+        self,
+        since_ms: int = 0,
+        until_ms: int = 0,
+        queue: str = "",
+        key: str = "",
+        *,
+        timeout: float | None = None,
+    ) -> Iterator[FoundKeyRuns]:
+        """Count the runs in the history by queue and fairness key, and yield each step's totals.
+
+        The newest runs are counted first. The arguments are filters, as in `TaskFilter`.
+
+        Raises:
+            PreconditionFailed: A node's version does not support this operation.
+        """
+        after: tuple[int, ...] | None = ()
+        while after is not None:
+            build = _builder(CountKeyRuns, since_ms, until_ms, queue, key, after)
+            found = msgspec.convert(self._call(build, timeout), FoundKeyRuns)
+            yield found
+            after = found.next
 
     def read_slices(
         self, slice_ms: int, since_ms: int, *, timeout: float | None = None

@@ -6,6 +6,7 @@ from typing import Final
 
 from broker.errors import Code
 from broker.queues.keys.keyed_queue import KeyedQueue
+from broker.queues.keys.purge import purge_step
 from broker.queues.queue import Queue
 from broker.queues.state import ShardQueues
 from broker.shard.contract import Answer, Apply, Refusal
@@ -25,13 +26,18 @@ def can_track_key(queue: Queue, key: str) -> bool:
 
 
 class KeyCommands:
-    """The part of `QueueMachine` that applies `Start`, `Hold` and `KeyChange`."""
+    """The part of `QueueMachine` that applies `Start`, `Hold`, `KeyChange` and `KeyPurge`."""
 
     def __init__(self, state: ShardQueues) -> None:
         self._state = state
 
     def commands(self) -> dict[type[Command], Apply]:
-        return {c.Start: self._start, c.Hold: self._hold, c.KeyChange: self._change}
+        return {
+            c.Start: self._start,
+            c.Hold: self._hold,
+            c.KeyChange: self._change,
+            c.KeyPurge: self._purge,
+        }
 
     def _queue_of(self, command: c.Start | c.Hold) -> Queue | None:
         """Return the message's queue if this delivery is still in flight to the session."""
@@ -67,3 +73,11 @@ class KeyCommands:
         queue.change(command.key, command.settings, command.hold_ms)
         queue.deliver()
         return None
+
+    def _purge(self, command: c.KeyPurge) -> Answer:
+        queue = self._state.queues.get(command.queue)
+        if queue is None or queue.retired:
+            return MISROUTED
+        step = purge_step(queue, command.key, command.after, command.by)
+        queue.deliver()  # a message that blocked delivery may have been removed
+        return tuple(step)

@@ -180,6 +180,15 @@ class KeyedQueue(Queue):
             return super()._first_to_drop()
         return self.turns.oldest(key, (key.filled & -key.filled).bit_length() - 1)
 
+    def purge_messages(self, ids: Iterable[int], by: str) -> None:
+        """Remove messages, which must be ready or scheduled, in the way that `purge` does."""
+        for id in ids:
+            gone = self.withdraw(id)
+            assert gone is not None and gone.parked is None
+            if self.attributes is not None:
+                self.attributes.voided.pop(id, None)
+            self._schedule_finalization(id, Ending.PURGED, by)
+
     def clear(self, out: Collection[int]) -> int:
         count = super().clear(out)
         self.turns.keep_only(self._retained_ids(), self.context.now_ms)

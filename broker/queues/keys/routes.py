@@ -126,6 +126,21 @@ class KeyPlanner:
         self._require_support()
         return [plans.Send(place, encode(change))]
 
+    def plan_purge(
+        self, caller: plans.Caller, operation: p.PurgeKey, queue: int, place: plans.Place, by: str
+    ) -> plans.Plan:
+        """Return the plan for one step of a fairness key's purge, or of its dry run."""
+        if fault := wire.key_error(operation.key) if operation.key else "must not be empty":
+            plans.reject_if(f"key {fault}")
+        if not self._cluster.use_feature(Feature.TENANTS):
+            why = self._cluster.lacks(Feature.TENANTS)
+            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
+        if operation.dry_run:
+            question = convert_struct(wire.PurgeQuestion, operation, queue=queue)
+            return plans.make_query(place, wire.PURGE_PREVIEW, question)
+        command = convert_struct(c.KeyPurge, operation, caller, queue=queue, by=by)
+        return [plans.Send(place, encode(command))]
+
 
 def _settings(operation: p.SetKey) -> wire.KeySettings:
     bounds = (("weight", 1, wire.WEIGHT_MAX), ("running", 0, RUNNING_MAX))

@@ -343,6 +343,10 @@ class UniqueQueue(KeyedQueue):
             count += super().remove_waiting([self._detach(id)], by)
         return count
 
+    def purge_messages(self, ids: Iterable[int], by: str) -> None:
+        """Remove the listed calls. The other calls of their copies may belong to other keys."""
+        super().purge_messages(map(self._detach, ids), by)
+
     def _detach(self, id: int) -> int:
         """Turn a call into an ordinary waiting message, leaving the rest of its copy in place."""
         calls = self.calls

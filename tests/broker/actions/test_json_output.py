@@ -18,9 +18,9 @@ from broker.client.queues.messages import Found, Revoked
 from broker.client.queues.topology import Policy, QueueInfo
 from broker.client.tasks.runs import RunPage
 from broker.client.tasks.stats import aggregate_stats
-from broker.tasks.causes import failure_of
 from broker.wire.access import UserView
 from broker.wire.cache import CachedView, CacheView, DirectoryView
+from broker.wire.failure_causes import failure_of
 from broker.wire.keys import KeysView
 from broker.wire.locks import LockPage, LockView
 from broker.wire.queues import MessageView
@@ -124,6 +124,8 @@ KEYS = {
     "task forget t --dry-run": {"task_id", "dry_run"},
     "task history": {"runs", "next", "left"},
     "task failures": {
+        "retries",
+        "resolved",
         "task",
         "cause",
         "error",
@@ -263,6 +265,7 @@ class Cluster:
     tasks = SimpleNamespace(
         history=lambda wanted, **how: RunPage(runs=[], next=None),
         kept=lambda wanted, **how: [],
+        runs=lambda wanted, **how: [],
         failures=lambda wanted, **how: [failure_of(FAILURE)],
         numbers=lambda since_ms, **how: aggregate_stats([], since_ms=0, now_ms=0, **how),
         size=HistorySize,
@@ -330,6 +333,9 @@ def test_every_action_has_expected_json_keys() -> None:
     checked = {" ".join(w.split()[:2]) for w in KEYS} | {f"schedule {verb}" for verb in verbs}
     checked |= {"task pause", "task resume", "task paused", "task discard"}  # test_task_pauses.py
     checked |= {"task stack", "task terminate"}  # test_hung_tasks.py
+    checked |= {"task workflows"}  # test_workflows.py
+    checked |= {"key purge", "key stats"}  # test_tenants.py
+    checked |= {"task list", "task counts"}  # test_task_list.py
     checked |= {"task erase"}  # test_erasure.py
     checked |= {f"webhook {verb}" for verb in ("set", "show", "test", "remove")}  # test_webhooks.py
     assert {action.command for action in CLIENT_ACTIONS} == checked
