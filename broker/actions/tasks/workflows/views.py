@@ -1,0 +1,38 @@
+"""Response types for the list of open workflows. Times are Unix milliseconds."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+CHORD: Final = "chord"
+GROUP: Final = "group"
+CHAIN: Final = "chain"
+
+
+class Workflow(msgspec.Struct, frozen=True, kw_only=True):
+    """A chord whose body has not been sent, a group with unfinished tasks, or a chain with unsent
+    steps.
+    """
+
+    id: str  #: opens the timeline: the group's ID, or the task ID of a chain's current step
+    kind: str  #: chord, group or chain
+    name: str  #: a chord's body, a group's most frequent task, or a chain's last task; may be ""
+    started_ms: int | None  #: when the oldest task that was found was sent
+    finished: int  #: number of finished parts or steps, including the failed ones
+    failed: int  #: number of parts that failed or were lost, revoked or rejected
+    size: int  #: number of parts, or of steps; a group within a chain's remaining steps is one step
+    is_exact: bool  #: false if `finished` and `size` are lower bounds
+    is_failed_exact: bool = True  #: false if the outcome of some finished parts is unknown
+    state: str  #: state of the task that most needs attention, as in `TaskLine.state`
+    waits_for: str  #: human-readable explanation
+
+
+class OpenWorkflows(msgspec.Struct, frozen=True, kw_only=True):
+    """The oldest open workflows that were found."""
+
+    workflows: list[Workflow]  #: oldest first
+    has_more: bool  #: the search stopped at its limit, before it had checked every workflow found
+    now_ms: int
+    gaps: list[str]  #: notes on what this search had to skip

@@ -1,0 +1,61 @@
+// The list of open workflows: unfinished chords, groups and chains.
+
+import { html, useState } from "./vendor/preact.js";
+import { LONG_MS, hasRole, pathOf, useLive, useRoute, vhostIn } from "./live.js";
+import { Heading, Name, RequestStatus, exact, span } from "./parts.js";
+import { StateBadge } from "./icons.js";
+import { Vhosts, taskLink } from "./scope.js";
+import { Table } from "./tables.js";
+import { Gaps } from "./timeline.js";
+
+const LISTED = 20;
+const LISTED_MAX = 200;
+
+export function Workflows() {
+  const vhost = vhostIn(useRoute().query);
+  return html`
+    <${Heading} title="Open workflows"><${Vhosts} vhost=${vhost} /><//>
+    ${hasRole(vhost, "app")
+      ? html`<${WorkflowList} key=${vhost} vhost=${vhost} />`
+      : html`<p class="empty">Viewing workflows requires the app role.</p>`}
+  `;
+}
+
+function WorkflowList({ vhost }) {
+  const [limit, setLimit] = useState(LISTED);
+  const { data, fault } = useLive(pathOf(["workflows"], { vhost, limit }), 5000, { view: vhost, within: LONG_MS });
+  if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
+  const columns = [
+    {
+      name: "Workflow",
+      cell: (each) => html`<div class="workflow">
+        <${Name} of=${each.name || each.id} href=${taskLink(vhost, each.id)} />
+        <span class="faint">${each.kind}<span class="narrow-inline">, ${ageOf(each, data)}</span></span>
+      </div>`,
+    },
+    { name: "Age", number: true, rank: 2, cell: (each) => ageOf(each, data) },
+    { name: "Progress", cell: (each) => html`<${Progress} of=${each} />` },
+    { name: "State", rank: 3, cell: (each) => html`<${StateBadge} of=${each.state} />` },
+    { name: "Waiting for", wraps: true, cell: (each) => html`<bdi>${each.waits_for}</bdi>` },
+  ];
+  return html`<div class="story workflows">
+    <${RequestStatus} fault=${fault} data=${data} />
+    <${Table} label="Open workflows" columns=${columns} rows=${data.workflows} id=${(each) => each.id} empty="No open workflows were found." />
+    <p class="more" hidden=${!data.has_more}>
+      There may be more. ${limit < LISTED_MAX && html`<button onClick=${() => setLimit(Math.min(LISTED_MAX, 4 * limit))}>Show more</button>`}
+    </p>
+    <${Gaps} of=${data.gaps} />
+    <p class="more">A chord with no queued or running part is listed only with RaftMQ's result backend.</p>
+  </div>`;
+}
+
+const ageOf = ({ started_ms }, { now_ms }) => span(started_ms && (now_ms - started_ms) / 1000);
+
+function Progress({ of: { finished, failed, size, is_exact, is_failed_exact } }) {
+  const width = (count) => ({ width: `${(100 * count) / Math.max(1, size)}%` });
+  const bound = is_exact ? "" : "+";
+  return html`<div class="workflow" title=${is_exact && is_failed_exact ? undefined : "Some runs were not found, so more may have finished or failed."}>
+    <span>${exact(finished)} of ${exact(size)}${bound}${failed > 0 && html` <span class="error">${exact(failed)}${is_failed_exact ? "" : "+"} failed</span>`}</span>
+    <span class="meter" aria-hidden="true"><i class="is-good" style=${width(finished - failed)}></i><i class="is-critical" style=${width(failed)}></i></span>
+  </div>`;
+}
