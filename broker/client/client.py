@@ -19,6 +19,7 @@ from broker.client.queues.channel import Channel
 from broker.client.queues.consuming import ConsumerManager
 from broker.client.queues.deliveries import Delivery
 from broker.client.queues.events import Event
+from broker.client.queues.history import QueueHistoryCalls
 from broker.client.queues.keys import KeyCalls
 from broker.client.queues.messages import Messages
 from broker.client.queues.topology import TopologyCalls
@@ -33,7 +34,9 @@ from broker.protocol import Describe
 from broker.wire.features import Feature
 
 
-class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, AccessCalls):
+class Client(
+    Publishing, TopologyCalls, Messages, KeyCalls, QueueHistoryCalls, BlockingLocks, AccessCalls
+):
     """A synchronous client of a RaftMQ cluster. It connects lazily, on the first call.
 
     Any call may raise `ConnectFailed`, `SessionExpired` or `ClientClosed` (all subclasses of

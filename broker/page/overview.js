@@ -11,6 +11,7 @@ import { WaitingTasks, useWaitingTasks } from "./paused_tasks.js";
 import { NameTable, RunsChart, useTaskStats } from "./stats.js";
 import { StateTiles } from "./state_tiles.js";
 import { useTaskCounts } from "./task_counts.js";
+import { HistoryCharts, useQueueHistory } from "./queue_history.js";
 import { QueueTable } from "./queues.js";
 import { HistoryRetention, SPANS, TimeRangeSelector, Vhosts, spanIn, useDeploys } from "./scope.js";
 
@@ -59,12 +60,14 @@ export function Overview() {
         <${Causes} asked=${causes} filters=${filters} most=${CAUSES} empty="These failures are not in the task history." />
         <${HistoryRetention} vhost=${vhost} />`}
     </section>
-    <${Messages} data=${data} deploys=${deploys} />
+    <${Messages} data=${data} vhost=${vhost} since=${since} deploys=${deploys} />
   `;
 }
 
-function Messages({ data: { sums, hour, oldest }, deploys }) {
-  const times = hour && hour.ready.map((_, i) => hour.ends_ms / 1000 - (hour.ready.length - 1 - i) * hour.row_s);
+function Messages({ data: { sums, hour, oldest }, vhost, since, deploys }) {
+  const history = useQueueHistory(vhost, undefined, since);
+  // Until all nodes are upgraded, only the last hour is available.
+  const times = history.isMissing && hour?.ready.map((_, i) => hour.ends_ms / 1000 - (hour.ready.length - 1 - i) * hour.row_s);
   const title = (what) => `${what}${times.length ? `, last ${span(times.length * hour.row_s)}` : ""}`;
   const perSecond = (rows) => rows.map((count) => (count === null ? null : count / hour.row_s));
   return html`<section class="stack">
@@ -81,6 +84,7 @@ function Messages({ data: { sums, hour, oldest }, deploys }) {
         ["Workers", html`<a href="#/workers"><${Count} of=${sums.workers} /></a>`],
       ]}
     /></div>
+    ${!history.isMissing && html`<${HistoryCharts} history=${history} of=${link.vhosts.length > 1 ? vhost : ""} deploys=${deploys} />`}
     ${times && html`<div class="split charts">
       <div class="card"><${Chart}
         title=${title("Messages per second")} times=${times} deploys=${deploys}

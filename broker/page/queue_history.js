@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { pathOf, useLive } from "./live.js";
-import { Chart, useSamples, valueText } from "./charts.js";
+import { Chart, topOf, useSamples, valueText } from "./charts.js";
 import { RequestStatus, span } from "./parts.js";
 
 /** The step and the polling interval in ms for each key of SPANS. */
@@ -22,6 +22,16 @@ export function useQueueHistory(vhost, name, since) {
     : pathOf(["queues", vhost, name, "history"], { since, step });
   const { data, fault } = useLive(since && path, every);
   return { data, fault, isMissing: !since || isUnsupported(fault) };
+}
+
+/** The age of the oldest message. The values are scaled to a unit, so that the grid lines are round. */
+function AgeChart({ label, ages, ...more }) {
+  const top = topOf([[label, ages]]);
+  const unit = [86400, 3600, 60].find((seconds) => top >= 3 * seconds) ?? 1;
+  return html`<${Chart}
+    title="Age of the oldest message" ...${more} lines=${[[label, ages.map((age) => age && age / unit)]]}
+    format=${(age) => (age ? span(Math.round(10 * age * unit) / 10) : "0")} least=${3}
+  />`;
 }
 
 /** The charts. age: whether to include the age. of: a virtual host to name. Other props go to each `Chart`. */
@@ -44,9 +54,7 @@ export function HistoryCharts({ history: { data, fault }, age, of, ...more }) {
     ${fault && html`<${RequestStatus} fault=${fault} data=${data} />`}
     <div class=${`split charts ${age ? "three" : ""}`}>
       <div class="card"><${Chart} title=${title("Ready messages")} ...${frame} whole lines=${[[`${peak}ready`, line("ready_max")]]} /></div>
-      ${age && html`<div class="card">
-        <${Chart} title="Age of the oldest message" ...${frame} lines=${[[`${peak}age`, line("oldest_age_max_s")]]} format=${span} least=${3} />
-      </div>`}
+      ${age && html`<div class="card"><${AgeChart} label=${`${peak}age`} ages=${line("oldest_age_max_s")} ...${frame} /></div>`}
       <div class="card"><${Chart}
         title=${title("Messages per second")} ...${frame} lines=${[["in", line("publish_rate")], ["out", line("ack_rate")]]}
         moreRows=${(i) => [...peaks(i), ...coverage(i)]}

@@ -2,9 +2,9 @@
 
 import { html, useRef, useState } from "./vendor/preact.js";
 import { linkTo, hasRole, pathOf, setFields, useRoute, useLive } from "./live.js";
-import { Chart, useSamples } from "./charts.js";
 import { Count, Facts, RequestStatus, Field, Heading, Name, Rate, Tabs, exact, span } from "./parts.js";
-import { useDeploys } from "./scope.js";
+import { DepthSpark, HistoryCharts, SampledCharts, useQueueHistory } from "./queue_history.js";
+import { TimeRangeSelector, spanIn, useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
 import { DeleteQueue, PauseQueue } from "./confirm.js";
 import { Keys } from "./keys.js";
@@ -16,7 +16,9 @@ export const isTemporary = (queue) => queue.exclusive || (queue.auto_delete && !
 
 const scheduledCount = (queue) => queue.scheduled - setAsideCount(queue);
 
-const columns = (vhosts) =>
+const SPARKS_MAX = 25; // each needs a request, so longer lists have none
+
+const columns = (vhosts, sparks) =>
   [
     vhosts && { name: "Virtual host", cell: (q) => html`<${Name} of=${q.vhost} />`, by: (q) => q.vhost, rank: 2 },
     {
@@ -26,6 +28,10 @@ const columns = (vhosts) =>
         ${setAsideCount(q) > 0 && html` <span class="word warning">${exact(setAsideCount(q))} set aside</span>`}
         ${q.ready > 0 && !q.consumers && html` <span class="word warning narrow">no consumers</span>`}`,
       by: (q) => q.name.toLowerCase(),
+    },
+    sparks && {
+      name: "Last hour", title: "Ready messages in the last hour", rank: 4,
+      cell: (q) => !isTemporary(q) && html`<${DepthSpark} queue=${q} />`,
     },
     count("Ready", "ready"),
     { name: "Scheduled", rank: 2, number: true, by: scheduledCount, cell: (q) => html`<${Count} of=${scheduledCount(q)} />` },
@@ -61,7 +67,7 @@ const rate = (name, field) => ({
 
 export function QueueTable({ queues, ...more }) {
   const vhosts = new Set(queues.map((q) => q.vhost)).size > 1;
-  return html`<${Table} label="Queues" columns=${columns(vhosts)} rows=${queues} id=${(q) => JSON.stringify([q.vhost, q.name])} ...${more} />`;
+  return html`<${Table} label="Queues" columns=${columns(vhosts, queues.filter((q) => !isTemporary(q)).length <= SPARKS_MAX)} rows=${queues} id=${(q) => JSON.stringify([q.vhost, q.name])} ...${more} />`;
 }
 
 export function Queues() {
@@ -100,7 +106,8 @@ export function Queue({ vhost, name }) {
   const { data: queue, fault } = useLive(pathOf(["queues", vhost, name]));
   const [[Change], setChange] = useState([]); // wrapped in an array, because Preact would call a bare function
   const first = useRef(null); // the first non-empty state; its tab stays selected after it empties
-  const trail = useSamples(queue, (q) => [q.ready, q.publish_rate, q.ack_rate]);
+  const since = spanIn(query);
+  const history = useQueueHistory(vhost, name, queue && isTemporary(queue) ? null : since);
   const deploys = useDeploys(vhost);
   const everywhere = useWaitingTasks(vhost);
   const gone = fault?.status === 404;
@@ -113,10 +120,10 @@ export function Queue({ vhost, name }) {
     ...own,
     fails_ms: queue.consumers ? own.fails_ms : null,
   }));
-  const values = (i) => trail.rows.map((row) => row[i]);
   return html`
     <${Heading} title=${name}>
       ${queue.settings.paused && html`<span class="word warning">paused</span>`}
+      ${!history.isMissing && html`<${TimeRangeSelector} since=${since} />`}
       ${hasRole(vhost, "operator") && html`<button onClick=${() => setChange([PauseQueue])}>${queue.settings.paused ? "Resume…" : "Pause…"}</button>`}
       ${hasRole(vhost, "app") && html`<button class="danger" onClick=${() => setChange([DeleteQueue])}>Delete queue…</button>`}
     <//>
@@ -139,12 +146,9 @@ export function Queue({ vhost, name }) {
       />
     </div>
     <${WaitingTasks} vhost=${vhost} waiting=${waiting} />
-    <div class="split charts">
-      <div class="card"><${Chart} title="Ready messages" times=${trail.times} deploys=${deploys} lines=${[["ready", values(0)]]} height=${110} /></div>
-      <div class="card">
-        <${Chart} title="Messages per second" times=${trail.times} deploys=${deploys} lines=${[["in", values(1)], ["out", values(2)]]} height=${110} />
-      </div>
-    </div>
+    ${history.isMissing
+      ? html`<${SampledCharts} queue=${queue} deploys=${deploys} height=${120} />`
+      : html`<${HistoryCharts} history=${history} age deploys=${deploys} height=${120} />`}
     <${Tabs}
       label="Messages by state"
       of=${[

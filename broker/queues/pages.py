@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from broker.queues.consumers import (
     delivery_count_of,
 )
+from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.queue import Queue
 from broker.queues.unique.unique_queue import UniqueQueue
 from broker.queues.waiting import PRIORITY_MASK, SINCE_SHIFT
@@ -26,7 +27,7 @@ Cursor: TypeAlias = "tuple[int, ...] | None"
 
 
 def browse(
-    queue: Queue, state: MessageState, after: Cursor, limit: int
+    queue: Queue, state: MessageState, after: Cursor, limit: int, key: str = ""
 ) -> tuple[list[Seen], Cursor]:
     """Return up to `limit` messages in a state, and the next page's cursor or None.
 
@@ -34,16 +35,18 @@ def browse(
     ready         delivery order   (priority, id)
     scheduled     due time         (due_ms, id)
     all others    id               (id,)
+
+    With `key`, ready messages of other fairness keys are skipped if the queue tracks that key.
     """
     if limit <= 0:
         return [], None
     match state:
         case MessageState.READY:
-            ids = _ready(queue, after, limit)
+            ids = _ready(queue, after, limit, key)
         case MessageState.SCHEDULED:
             ids = _scheduled(queue, after, limit)
         case MessageState.CHECKED_OUT:
-            out = _removed_in_flight(queue)
+            out = removed_in_flight(queue)
             ids = _lowest((id for id in queue.checked_out if id not in out), after, limit)
         case MessageState.PARKED:
             ids = _lowest({} if queue.attributes is None else queue.attributes.parked, after, limit)
@@ -72,7 +75,7 @@ def describe_message(queue: Queue, id: int) -> Seen | None:
 def _describe(queue: Queue, id: int) -> Seen | None:
     attributes, transfers = queue.attributes, queue.transfers
     if (holder := queue.checked_out.get(id)) is not None:
-        if id in _removed_in_flight(queue):
+        if id in removed_in_flight(queue):
             return None
         packed = holder.held[id]
         return Seen(
@@ -135,7 +138,7 @@ def tally(queue: Queue) -> QueueTally:
         parked=queue.parked,
         departing=queue.transfers.count(queue.id),
         consumers=len(queue.consumers),
-        oldest_id=min((ready_ids.first for ready_ids in queue.by_priority if ready_ids), default=0),
+        oldest_id=oldest_ready_id(queue),
         ready_bytes=None if queue.settings.bytes_max is None else queue.ready_bytes,
         unended=0
         if queue.pending_finalizations is None
@@ -143,22 +146,34 @@ def tally(queue: Queue) -> QueueTally:
     )
 
 
+def oldest_ready_id(queue: Queue) -> int:
+    """Return the ID of the oldest ready message, or 0 if there is none."""
+    return min((ready_ids.first for ready_ids in queue.by_priority if ready_ids), default=0)
+
+
 def in_flight_count(queue: Queue) -> int:
     """Return the number of in-flight messages, excluding removed tasks being finalized."""
-    return len(queue.checked_out) - sum(id in queue.checked_out for id in _removed_in_flight(queue))
+    return len(queue.checked_out) - sum(id in queue.checked_out for id in removed_in_flight(queue))
 
 
-def _removed_in_flight(queue: Queue) -> Collection[int]:
+def removed_in_flight(queue: Queue) -> Collection[int]:
+    """Return the ids of removed tasks that are in flight only to be finalized."""
     return () if queue.pending_finalizations is None else queue.pending_finalizations.out
 
 
-def _ready(queue: Queue, after: Cursor, limit: int) -> list[int]:
+def _ready(queue: Queue, after: Cursor, limit: int, key_name: str) -> list[int]:
+    turns = queue.turns if key_name and isinstance(queue, KeyedQueue) else None
+    key = None if turns is None else turns.by_name.get(key_name)
     priority_max, above = after if after is not None and len(after) == 2 else (PRIORITY_MAX, -1)
     found: list[int] = []
     for priority in range(min(priority_max, PRIORITY_MAX), -1, -1):
         ready_ids = queue.by_priority[priority]
         if ready_ids is not None and len(found) < limit:
-            found += ready_ids.after(above if priority == priority_max else -1, limit - len(found))
+            start, most = above if priority == priority_max else -1, limit - len(found)
+            if turns is None or key is None:
+                found += ready_ids.after(start, most)
+            else:
+                found += turns.ready_after(key, priority, start, most)
     return found
 
 

@@ -42,6 +42,7 @@ from broker.config import Config, Peer
 from broker.metadata.users import UserRecord
 from broker.protocol import MEMORY_SHARD
 from broker.queues.machine import QueueMachine
+from broker.queues.service import QueueService
 from broker.server.fast_path import FollowerFastPath
 from broker.server.iteration import IterationRunner
 from broker.server.peer_frames import PeerDispatcher
@@ -148,6 +149,8 @@ class Engine:
         self.record_write = self.disk.record_write
         """Records the duration of a disk write in microseconds. Call it after each write."""
         self._clients = clients = Clients(cluster, homes, (*SERVICES, *OBSERVERS), auth)
+        (queues,) = (each for each in clients.services.all if isinstance(each, QueueService))
+        self.queue_history = queues.recorder
         self.backups = BackupQueries(clients.questions, config.shards, wake)
         self._peers = peers = PeerDispatcher(cluster, clients, self._open_group)
         self._sender, self._receiver = peers.sender, peers.receiver

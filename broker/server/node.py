@@ -56,6 +56,7 @@ from broker.server.network_disk import remote_file_system
 from broker.server.offline_replay import save_commit_indexes, save_initial_limits
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
+from broker.server.queue_history_files import QueueHistoryFiles
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL, install_startup_handler
@@ -63,6 +64,7 @@ from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
 from broker.wire.access import AuditRecord
+from broker.wire.pressure import DISK
 from raftlog.store.environment import DATA_FILE
 from raftlog.store.pending_write import PendingWrite
 from raftlog.store.scrub import Scrubber
@@ -149,6 +151,12 @@ class Node:
             wake=self._wake,
             unsent_bytes=self._transport.unsent_bytes,
         )
+        recorder = self.engine.queue_history
+        self._queue_history = QueueHistoryFiles(
+            Path(config.data_dir), recorder.history, self._has_spare_disk_space
+        )
+        self._queue_history.load(_unix_ms())
+        recorder.on_recorded = self._queue_history.request_save
         self._passwords = PasswordChecks(self.engine, self._wake)
         self._web_users = WebUsers(
             self.engine,
@@ -223,6 +231,11 @@ class Node:
             self._save_commit_indexes()
             self._store.close()
             self._audit.close()
+            self._queue_history.close()
+
+    def _has_spare_disk_space(self) -> bool:
+        gauges = self.engine.pressure.report.gauges
+        return not any(each.level for each in gauges if each.resource == DISK)
 
     def _save_commit_indexes(self) -> None:
         """After a graceful shutdown, store the commit indexes for offline commands."""

@@ -113,7 +113,7 @@ def test_chart_shows_values_on_hover_and_its_scale_ignores_short_bursts(open_pag
 
 
 def test_chart_has_gap_for_time_when_tab_was_hidden(open_page: Open, client: Client) -> None:
-    client.declare_queue("unseen")
+    client.declare_queue("unseen", durable=False, auto_delete=True)  # sampled by the browser
     page = open_page("#/queues/%2F/unseen")
     line = page.locator(".plot path").first
     sync_api.expect(line).to_have_attribute("d", re.compile("^M[^M]*L"), timeout=WAIT_MS)

@@ -23,6 +23,7 @@ from broker.wire.cache import CachedView, CacheView, DirectoryView
 from broker.wire.failure_causes import failure_of
 from broker.wire.keys import KeysView
 from broker.wire.locks import LockPage, LockView
+from broker.wire.queue_history import QueueHistory
 from broker.wire.queues import MessageView
 from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus, SessionStatus
 from broker.wire.task_ends import EndState, TaskEnd
@@ -92,6 +93,8 @@ KEYS = {
     "queue pause q --dry-run": {"paused", "dry_run"},
     "queue resume q": {"paused", "dry_run"},
     "queue resume q --dry-run": {"paused", "dry_run"},
+    "queue history q": {"step_ms", "until_ms", "steps"},
+    "queue totals": {"step_ms", "until_ms", "steps"},
     "queue keys q": {"keys", "total", "limits"},
     "key set q k --weight 2": {"weight", "running", "rate"},
     "key hold q k 5m": {"seconds"},
@@ -293,6 +296,9 @@ class Cluster:
 
     def message(self, queue: str, id: int, preview: int) -> MessageView:
         return MESSAGE
+
+    def queue_history(self, *given: Any, **named: Any) -> QueueHistory:
+        return QueueHistory(10_000, 0, [])
 
     def queue_keys(self, *which: Any, **how: Any) -> KeysView:
         return KeysView()
