@@ -110,7 +110,7 @@ export function Facts({ of }) {
   </dl>`;
 }
 
-/** of: [id, text, count, icon] for each tab; the count and the icon element are optional. */
+/** of: [id, text, count, icon] for each tab; the count (a number or an element) and the icon element are optional. */
 export function Tabs({ of, chosen, choose, label }) {
   const place = useRef(null);
   useEffect(() => place.current.querySelector("[aria-selected=true]")?.scrollIntoView({ block: "nearest", inline: "nearest" }), [chosen]);
@@ -122,7 +122,7 @@ export function Tabs({ of, chosen, choose, label }) {
         aria-selected=${id === chosen}
         onClick=${() => choose(id)}
       >
-        ${icon}<span data-text=${text}>${text}</span>${count !== undefined && html`<span class="count"><${Count} of=${count} /></span>`}
+        ${icon}<span data-text=${text}>${text}</span>${count !== undefined && html`<span class="count">${count?.props ? count : html`<${Count} of=${count} />`}</span>`}
       </button>`,
     )}
   </div>`;

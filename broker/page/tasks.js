@@ -1,15 +1,15 @@
-// Routing for the task pages (task by ID, task name, history and schedule), and the task detail page.
+// Routing for the task pages (task by ID, task name, task list and schedule), and the task detail page.
 
 import { html, useState } from "./vendor/preact.js";
-import { request, hasRole, linkTo, pathOf, useRoute, useLive, vhostIn } from "./live.js";
+import { hasRole, linkTo, pathOf, useRoute, useLive, vhostIn } from "./live.js";
 import { Facts, RequestStatus, Heading, Name, Time } from "./parts.js";
 import { Result } from "./results.js";
-import { Confirm } from "./confirm.js";
-import { History } from "./history.js";
 import { Stack, TerminateTask } from "./running.js";
 import { Schedule } from "./schedule.js";
 import { StatsOnlyNotice, Vhosts, nameLink, spanIn, taskLink } from "./scope.js";
 import { Timeline } from "./timeline.js";
+import { RetryTaskDialog, Revoke } from "./task_actions.js";
+import { TaskList } from "./task_list.js";
 import { TaskName } from "./task_name.js";
 
 export function Tasks() {
@@ -17,7 +17,7 @@ export function Tasks() {
   const [id, name, vhost] = [query.get("id")?.trim(), query.get("name"), vhostIn(query)];
   if (id) return html`<${OneTask} key=${`${vhost} ${id}`} id=${id} vhost=${vhost} />`;
   if (name) return html`<${TaskName} key=${`${vhost} ${name}`} name=${name} vhost=${vhost} since=${spanIn(query)} />`;
-  return html`<${History} />`;
+  return html`<${TaskList} />`;
 }
 
 export function Scheduled() {
@@ -85,34 +85,4 @@ export function StoredResult({ asked: { data, fault } }) {
     />
     <${Result} result=${result} ended=${ENDED.includes(result.status)} />
   </section></div>`;
-}
-
-/** The Retry dialog. A failed run is retried only once unless the user confirms a warning. */
-function RetryTaskDialog({ task, vhost, close }) {
-  const [wasSent] = useState(Boolean(task.again_id));
-  const [force, setForce] = useState(wasSent);
-  const work = async () => {
-    const sent = await request(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force } }).catch((why) => {
-      if (why.status === 409 && why.message.includes("force")) setForce(true);
-      throw why;
-    });
-    location.hash = taskLink(vhost, sent.task_id);
-    return { text: `The task was ${sent.already ? "already " : ""}retried with a new ID. Showing the new task.` };
-  };
-  return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} atOnce work=${work} close=${close}>
-    ${wasSent && html`<p class="warning note">This task has already been retried.</p>`}
-    <p>The new task runs from the start with the same name and arguments, so any side effects are repeated.</p>
-  <//>`;
-}
-
-function Revoke({ id, vhost, close }) {
-  const work = async () => {
-    const body = { task_ids: [id], vhost };
-    const { removed, marked } = await request("tasks/revoke", { method: "POST", body });
-    const text = removed ? "The task was revoked." : marked ? "A worker has already received the task. It will not be redelivered." : "The task had already finished.";
-    return { text };
-  };
-  return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>
-    <p>This removes the task's message from its queue. If a worker is already running the task, it continues unless you terminate it.</p>
-  <//>`;
 }

@@ -1,0 +1,49 @@
+// The dialogs that retry, revoke or immediately run one task.
+
+import { html, useState } from "./vendor/preact.js";
+import { request, pathOf } from "./live.js";
+import { Name } from "./parts.js";
+import { Confirm } from "./confirm.js";
+import { taskLink } from "./scope.js";
+
+/** The Retry dialog. A failed run is retried only once unless the user confirms a warning. */
+export function RetryTaskDialog({ task, vhost, close }) {
+  const [wasSent] = useState(Boolean(task.again_id));
+  const [force, setForce] = useState(wasSent);
+  const work = async () => {
+    const sent = await request(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force } }).catch((why) => {
+      if (why.status === 409 && why.message.includes("force")) setForce(true);
+      throw why;
+    });
+    location.hash = taskLink(vhost, sent.task_id);
+    return { text: `The task was ${sent.already ? "already " : ""}retried with a new ID. Showing the new task.` };
+  };
+  return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} atOnce work=${work} close=${close}>
+    ${wasSent && html`<p class="warning note">This task has already been retried.</p>`}
+    <p>The new task runs from the start with the same name and arguments, so any side effects are repeated.</p>
+  <//>`;
+}
+
+export function Revoke({ id, vhost, close }) {
+  const work = async () => {
+    const body = { task_ids: [id], vhost };
+    const { removed, marked } = await request("tasks/revoke", { method: "POST", body });
+    const text = removed ? "The task was revoked." : marked ? "A worker has already received the task. It will not be redelivered." : "The task had already finished.";
+    return { text };
+  };
+  return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>
+    <p>This removes the task's message from its queue. If a worker is already running the task, it continues unless you terminate it.</p>
+  <//>`;
+}
+
+/** task: a scheduled or retrying row of the task list. */
+export function RunNow({ task, vhost, close }) {
+  const work = async () => {
+    const body = { state: "scheduled", ids: [String(task.message_id)] };
+    const { done } = await request(pathOf(["queues", vhost, task.queue, "requeue"]), { method: "POST", body });
+    return { text: done ? "The task was queued for immediate delivery." : "The task is no longer scheduled." };
+  };
+  return html`<${Confirm} title="Run this task now?" button="Run now" atOnce work=${work} close=${close}>
+    <p><b><${Name} of=${task.task} /></b> is queued immediately, instead of at its due time.</p>
+  <//>`;
+}
