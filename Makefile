@@ -45,7 +45,7 @@ BENCHMARKS := report memory failover depth catch-up backup schedule results lock
 CHOSEN := $(if $(findstring command line,$(origin NAME)),$(NAME))
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all chaos venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-stored-schedules bench-outbox bench-paused-tasks bench-results bench-locks bench-cache bench-history bench-slow-disk bench-crowd bench-store bench-overload chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help help-all chaos venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-stored-schedules bench-outbox bench-paused-tasks bench-results bench-locks bench-cache bench-history bench-task-list bench-slow-disk bench-crowd bench-store bench-overload chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
 	@echo "make demo             run three nodes and a Celery worker, and kill a node"
@@ -235,6 +235,9 @@ bench-locks: $(STAMP)
 
 bench-cache: $(STAMP)
 	$(BIN)/python -m tests.bench.cache
+
+bench-task-list: $(STAMP)
+	$(BIN)/python -m tests.bench.task_list
 
 bench-history: $(STAMP)
 	$(BIN)/python -m tests.bench.history

@@ -76,6 +76,7 @@ PAGE: Final = {
     "limit": number(LIMIT_MAX, 1),
     "task": TEXT,
     "task_id": TEXT,
+    "key": TEXT,
     "older_than": SECONDS,
     "ids": IDS,
     "preview": number(PREVIEW_MAX),

@@ -47,9 +47,9 @@ class MessagePlanner:
         """Validate an operation's own fields. Return the first error message, or ""."""
         name_fault = partial(self._limits.length_error, limit="name_bytes_max")
         match operation:
-            case p.Browse(task=task, task_id=id):
+            case p.Browse(task=task, task_id=id, key=key):
                 fault = _browse_error(operation) or name_fault("task", task)
-                return fault or name_fault("task_id", id)
+                return fault or name_fault("task_id", id) or name_fault("key", key)
             case p.FindTasks(task_ids=ids):
                 return _too_many_error("task_ids", ids, wire.TASKS_MAX) or _too_long_error(ids)
             case p.RevokeTasks(keys=keys):

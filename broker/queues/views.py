@@ -16,6 +16,9 @@ from broker.errors import Code
 from broker.protocol import Content, ProtocolError, decode_content
 from broker.queues.keys.views import keys_view
 from broker.queues.machine import QueueMachine
+from broker.queues.task_list.headers import string_in
+from broker.queues.task_list.retry_index import RetryIndex
+from broker.queues.task_list.scan import TaskScan
 from broker.queues.timeline import timeline_of
 from broker.queues.waiting import WORKER_ID
 from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View, client_of
@@ -23,7 +26,8 @@ from broker.shard.contract import Refusal
 from broker.wire import queues as wire
 from broker.wire.base import convert_struct
 from broker.wire.commands import Enqueue, command_id
-from broker.wire.keys import KEYS, KeysQuestion, KeysView
+from broker.wire.keys import KEY, KEYS, KeysQuestion, KeysView
+from broker.wire.live_tasks import SCAN, ScanQuestion, ScanStep
 from broker.wire.queues import DEATHS
 from broker.wire.unique import HELD_MS
 
@@ -57,10 +61,11 @@ ELLIPSIS: Final = "…"
 
 
 class QueueViews:
-    """Answers `BrowseQuestion`, `FindQuestion`, `CountQuestion` and `KeysQuestion`."""
+    """Answers the queries about a shard's messages, unfinished tasks and fairness keys."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self._retries: dict[int, dict[int, RetryIndex]] = {}  # by shard and queue id
 
     def register(self, questions: QueryDispatcher) -> None:
         """Register the query handlers. Expensive queries are limited to one per loop iteration."""
@@ -68,6 +73,7 @@ class QueueViews:
         questions.register(wire.FIND, wire.FindQuestion, self.find, WEIGHT_PER_ITERATION)
         questions.register(wire.COUNT, wire.CountQuestion, self.count)
         questions.register(KEYS, KeysQuestion, self.keys, WEIGHT_PER_ITERATION)
+        questions.register(SCAN, ScanQuestion, self.scan, WEIGHT_PER_ITERATION)
 
     def browse(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         """Return a page of a queue's messages."""
@@ -80,7 +86,7 @@ class QueueViews:
             batch_max = BATCH if state in _ORDERED else wire.SCANNED_MAX
             count = min(batch_max, wire.SCANNED_MAX - page.looked)
             batch, following = view.machine[QueueMachine].browse(
-                question.queue, state, cursor, count
+                question.queue, state, cursor, count, question.key
             )
             for place, seen in enumerate(batch, start=1):
                 cursor = seen.cursor
@@ -90,6 +96,11 @@ class QueueViews:
                     return page.view(cursor if more else None)
             if following is None:
                 return page.view(None)
+
+    def scan(self, view: View, question: ScanQuestion) -> ScanStep:
+        """Return the next part of the list of unfinished tasks."""
+        indexes = self._retries.setdefault(view.shard, {})
+        return TaskScan(self._cluster, view, question, indexes).run()
 
     def find(self, view: View, question: wire.FindQuestion) -> list[tuple[int | str, ...]]:
         """Return (task key, queue, message id, state) for each message with a requested task key.
@@ -139,9 +150,9 @@ class QueueViews:
         command = view.message(seen.id)
         content = _content(command.payload)
         task, task_id = (_text(content.headers.get(key)) for key in ("task", "id"))
-        if (question.task and question.task != task) or (
-            question.task_id and question.task_id != task_id
-        ):
+        key = string_in(content.headers, KEY)
+        filters = ((question.task, task), (question.task_id, task_id), (question.key, key))
+        if any(wanted not in ("", value) for wanted, value in filters):
             return None
         room = _CharacterBudget(HEADER_BUDGET_BY_ID if question.ids else HEADER_BUDGET)
         deaths = _deaths(content, command, room)
@@ -161,6 +172,7 @@ class QueueViews:
             reason="" if seen.reason is None else seen.reason.value,
             task=task,
             task_id=task_id,
+            key=key,
             headers={
                 room.truncate(key): room.to_json(value)
                 for key, value in content.headers.items()

@@ -89,6 +89,17 @@ class DueTimes:
         """Return the number of ids in [low, high], without copying them."""
         return self._by_id.count_between(low, high)
 
+    def after(self, id: int) -> Iterator[tuple[int, int]]:
+        """Yield the (id, due time) pairs above `id`, ascending. The mapping must not change."""
+        last = id + 1, -1
+        while pairs := self._by_id.page(last, 64):
+            yield from pairs
+            last = pairs[-1]
+
+    def count_due_between(self, low: int, high: int) -> int:
+        """Return the number of ids whose due time is in [low, high]."""
+        return self._by_due.count_between(low, high)
+
     def page(self, after: tuple[int, int] | None, limit: int) -> list[tuple[int, int]]:
         """Return the first `limit` (due, id) pairs that sort after `after`."""
         return self._by_due.page(after, limit)

@@ -1,7 +1,7 @@
 """Packs task history rows into blocks, with summaries that let searches skip blocks.
 
     value     zlib of msgpack [EndedTask, ...]
-    summary   msgpack [kinds, prints, causes, masks_ids]
+    summary   msgpack [kinds, prints, causes, masks_ids, has_reruns]
       kinds   each distinct (virtual host, queue, task, state, error)
       prints  fingerprints: 3 bytes of the CRC-32 of each distinct word, ID, worker, key and cause
       causes  msgpack [(kind, FailureCause), ...] for the failed tasks
@@ -12,7 +12,6 @@ in one of several thousand blocks and cost only an unnecessary read.
 
 from __future__ import annotations
 
-import string
 import struct
 import zlib
 from collections.abc import Collection, Iterable, Mapping
@@ -20,10 +19,11 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.tasks.causes import failure_of, mask_random_ids, plain_cause_of
 from broker.tasks.history import ROW_BYTES, Row
+from broker.wire.failure_causes import failure_of, mask_random_ids, plain_cause_of
 from broker.wire.failure_folding import fold_causes
-from broker.wire.task_ends import FAILED, TaskEnd
+from broker.wire.search_words import words_of
+from broker.wire.task_ends import FAILED, is_rerun
 from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, add_causes
 
 BLOCK_ROWS: Final = 512
@@ -43,6 +43,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     causes: bytes
     #: whether random IDs in the causes are masked; false in blocks from earlier releases
     masks_ids: bool = False
+    has_reruns: bool = True  #: see `is_rerun`; true in blocks from earlier releases
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -50,19 +51,6 @@ decode_rows: Final = msgspec.msgpack.Decoder(list[EndedTask]).decode
 _decode_raw_rows = msgspec.msgpack.Decoder(list[tuple[int, str, str, msgspec.Raw]]).decode
 decode_summary: Final = msgspec.msgpack.Decoder(Summary).decode
 decode_causes: Final = msgspec.msgpack.Decoder(list[tuple[Kind, FailureCause]]).decode
-
-_SEPARATORS: Final = (string.punctuation + string.whitespace + "\0").encode()
-_SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
-
-
-def words_of(text: str) -> list[bytes]:
-    """Split a string into lowercase words at punctuation and whitespace."""
-    return text.lower().encode().translate(_SPACES).split()
-
-
-def searchable_text(end: TaskEnd) -> str:
-    """Return the searchable text of a run record."""
-    return f"{end.task} {end.arguments} {end.worker} {end.key} {end.error} {end.message}"
 
 
 def fingerprint(item: bytes) -> bytes:
@@ -135,7 +123,10 @@ def _summary(rows: list[EndedTask]) -> Summary:
     # Sorted, so that the same rows give the same block in every process.
     items = sorted({*words_of(" ".join(texts)), *map(str.encode, names)})
     kinds = tuple(dict.fromkeys(map(kind_of, rows)))
-    return Summary(kinds, _fingerprints(items), _causes(rows), masks_ids=True)
+    has_reruns = any(map(is_rerun, ends))
+    return Summary(
+        kinds, _fingerprints(items), _causes(rows), masks_ids=True, has_reruns=has_reruns
+    )
 
 
 def _causes(rows: list[EndedTask]) -> bytes:

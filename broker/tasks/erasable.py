@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from broker.protocol import ProtocolError, decode_content
 from broker.shard.shard import Shard
-from broker.tasks.blocks import BLOCK_ROWS, decode_open_rows, decode_rows, searchable_text
+from broker.tasks.blocks import BLOCK_ROWS, decode_open_rows, decode_rows
 from broker.tasks.erasure import recent_counts
 from broker.tasks.filters import RowFilter
 from broker.tasks.machine import TaskMachine
@@ -24,6 +24,7 @@ from broker.tasks.statistics import ByName
 from broker.tasks.summaries import SummaryCache, block_of
 from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep
 from broker.wire.phrases import Phrase
+from broker.wire.search_words import searchable_text
 from broker.wire.task_counts import decode_pages, unpack_page
 from broker.wire.task_ends import FAILED, NAME_MAX, EndState, KeptMessage, TaskEnd
 from broker.wire.tasks import COARSE_MS, EndedTask

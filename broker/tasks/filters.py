@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from functools import cache, partial
 
-from broker.tasks.blocks import Kind, Summary, fingerprint, kind_of, searchable_text, words_of
-from broker.tasks.causes import mask_random_ids, plain_cause_of
+from broker.tasks.blocks import Kind, Summary, fingerprint, kind_of
+from broker.wire.failure_causes import mask_random_ids, plain_cause_of
+from broker.wire.search_words import searchable_text, words_of
+from broker.wire.task_ends import is_rerun
 from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
 
 
@@ -36,7 +38,7 @@ class RowFilter:
         ids = (wanted.task_id, wanted.root_id, wanted.group_id, wanted.parent_id, wanted.leads_to)
         names = (wanted.worker, wanted.key, *ids)
         has_plain_cause = mask_random_ids(wanted.cause) != wanted.cause
-        self.needs_rows = any(names) or bool(self._text) or has_plain_cause
+        self.needs_rows = any(names) or bool(self._text) or has_plain_cause or wanted.reruns
         """Whether rows must be decoded, because a block's summary is not enough to apply the
         filter.
         """
@@ -49,7 +51,7 @@ class RowFilter:
     def may_match_block(self, summary: Summary) -> bool:
         """Return whether a block may contain a matching row, ignoring the time range."""
         has = summary.prints.__contains__
-        if not all(map(has, self._prints)):
+        if not all(map(has, self._prints)) or (self._wanted.reruns and not summary.has_reruns):
             return False
         cause = self._wanted.cause
         if cause and not has(self._cause_print) and (summary.masks_ids or "#" not in cause):
@@ -72,6 +74,7 @@ class RowFilter:
             return False
         return not self.needs_rows or (
             wanted.task_id in ("", end.task_id)
+            and (not wanted.reruns or is_rerun(end))
             and wanted.worker in ("", end.worker)
             and wanted.key in ("", end.key)
             and wanted.root_id in ("", end.root_id, end.task_id)

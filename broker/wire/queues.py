@@ -440,6 +440,7 @@ class Browse(ClientOperation, frozen=True, tag=26):
     older_ms: int = 0  #: only messages that are at least this old
     ids: Ids = ()  #: only these messages, regardless of their state
     preview: int = 200  #: number of body characters to include
+    key: str = ""  #: only messages with this fairness key; earlier nodes ignore it
 
 
 class FindTasks(ClientOperation, frozen=True, tag=27):
@@ -752,6 +753,7 @@ class MessageView(msgspec.Struct, frozen=True, kw_only=True):
     call_ids: tuple[int, ...] = ()  #: message IDs of up to 100 of several `calls`, newest first
     newest_arguments: str = ""  #: with several `calls`: the arguments that the run will have
     set_aside: str = ""  #: "", paused, resuming, routing, unregistered or arguments
+    key: str = ""  #: fairness key, from the `x-key` header
 
     @property
     def held_text(self) -> str:
@@ -785,6 +787,7 @@ class BrowseQuestion(msgspec.Struct, frozen=True, array_like=True):
     older_ms: int
     ids: tuple[int, ...]
     preview: int
+    key: str = ""
 
 
 class CountQuestion(msgspec.Struct, frozen=True, array_like=True):

@@ -15,13 +15,20 @@ from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks import history_as_text as as_text
 from broker.actions.tasks.pauses import similar_task_name
 from broker.actions.tasks.run_filters import RunFilters, Since, TaskName, Until, parse_period
-from broker.actions.times import check_not_split, check_time, now_ms, pin_deploy_name
+from broker.actions.times import (
+    check_not_split,
+    check_time,
+    now_ms,
+    parse_duration_ms,
+    pin_deploy_name,
+)
 from broker.errors import ConfigError
 from broker.wire import tasks as wire
 from broker.wire.access import Role
+from broker.wire.retry_outcomes import CauseOutcome
 from broker.wire.status import excerpt
 from broker.wire.task_ends import CHORD_ERROR
-from broker.wire.tasks import FailureCause, HistorySize, TaskFilter
+from broker.wire.tasks import HistorySize, TaskFilter
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -31,7 +38,7 @@ if TYPE_CHECKING:
 OFF: Final = "off"
 
 
-class _Search(RunFilters, ReadAction, kw_only=True):
+class RunSearch(RunFilters, ReadAction, kw_only=True):
     """Base class of history searches, whose commands also take search words as arguments."""
 
     role = Role.APP
@@ -69,14 +76,14 @@ def _similar_task(client: Client, name: str) -> str:
     return similar_task_name(name, [each.task for each in client.tasks.numbers(None).tasks])
 
 
-class ListRuns(_Search, kw_only=True):
+class ListRuns(RunSearch, kw_only=True):
     """List finished task runs from the task history, newest first.
 
     WORDS match an ID, or whole words in a task's name, arguments, worker or error. For example,
-    `raftmq task list 4711` shows what happened to order 4711.
+    `raftmq task history 4711` shows what happened to order 4711.
 
     For the details of one task, use `raftmq task show`. For tasks that have not finished yet, use
-    `raftmq queue browse`.
+    `raftmq task list`.
     """
 
     command = "task history"
@@ -131,12 +138,14 @@ class ListRuns(_Search, kw_only=True):
         return answer.runs
 
 
-class ListFailures(_Search, kw_only=True):
+class ListFailures(RunSearch, kw_only=True):
     """Count failed tasks by failure cause, most frequent first.
 
     A cause is the exception and its message, with numbers and IDs replaced by #. By default the
     states failure, rejected and lost are counted; use `--state retry` for the causes of retries.
     Causes beyond the 200 most frequent are grouped by task and exception class.
+
+    Each cause shows how the retries of its runs ended, and is resolved once all have succeeded.
     """
 
     command = "task failures"
@@ -149,24 +158,41 @@ class ListFailures(_Search, kw_only=True):
         Meta(ge=1, description="Maximum number of causes in the table. JSON includes all."),
         ONLY_COMMAND,
     ] = 20
+    check_all: Annotated[
+        bool,
+        Meta(
+            description="Check the retries of 200,000 runs, instead of stopping after 10,000, or "
+            "1,000 that were not retried."
+        ),
+    ] = False
 
-    def act(self, client: Client) -> list[FailureCause]:
-        causes = client.tasks.failures(self.task_filter(client), progress=report_search_progress)
-        return [cause for cause in causes if self.selects_task(cause.task)]
+    def act(self, client: Client) -> list[CauseOutcome]:
+        from broker.client.tasks.retry_outcomes import add_retry_outcomes
 
-    def act_for_cli(self, client: Client) -> list[FailureCause]:
+        wanted = self.task_filter(client)
+        found = client.tasks.failures(wanted, progress=report_search_progress)
+        causes = [cause for cause in found if self.selects_task(cause.task)]
+        report_progress("checking retries")
+        return add_retry_outcomes(client, wanted, causes, check_all=self.check_all)
+
+    def act_for_cli(self, client: Client) -> list[CauseOutcome]:
         # Replace `deploy` with the marker's name. The suggested commands are typically run after a
         # fix has been deployed, when `deploy` would refer to that newer deploy.
         self.since = pin_deploy_name(client, self.since)
         self.until = pin_deploy_name(client, self.until)
         return self.act(client)
 
-    def text(self, answer: list[FailureCause]) -> str:
+    def text(self, answer: list[CauseOutcome]) -> str:
         if not answer:
             return "No matching failures." if self.filters() else "No failed tasks."
-        first = answer[0]
+        lines = [as_text.causes_text(answer, self.limit), ""]
+        first = next((each for each in answer if not each.resolved), None)
+        if first is None:
+            return "\n".join([*lines, "All of these failures are resolved."])
+        if not self.check_all and any(each.retries and each.retries.unchecked for each in answer):
+            lines += ["Use --check-all to check the retries of more runs.", ""]
         same = {"task": "", "exact_task": first.task, "cause": first.cause}
-        lines = [as_text.causes_text(answer, self.limit), "", "For the most frequent cause:"]
+        lines.append(f"For the most frequent {'' if first is answer[0] else 'unresolved '}cause:")
         lines.append(f"  show an example  {command_line('task show', first.example_id)}")
         if first.folded:  # no filter selects exactly these runs
             return "\n".join(lines)
@@ -174,11 +200,11 @@ class ListFailures(_Search, kw_only=True):
         lines.append(f"  list the runs    {listing}")
         if first.error == CHORD_ERROR:  # a chord's body cannot be retried, but its parts can
             lines.append(f"  failed parts     {command_line('task show', first.example_id)}")
-        elif self.selects_only_failures():
+        elif first.retries and first.retries.not_retried + first.retries.unchecked:
             lines.append(f"  retry the tasks  {self.as_command('task retry', **same)}")
         return "\n".join(lines)
 
-    def note(self, client: Client, answer: list[FailureCause]) -> str:
+    def note(self, client: Client, answer: list[CauseOutcome]) -> str:
         return "" if answer else self._empty_result_hint(client)
 
 
@@ -223,7 +249,7 @@ class ShowTaskStats(ReadAction, kw_only=True):
     def _step_ms(self) -> int | None:
         if not self.step:
             return None
-        step_ms = _duration_ms("step", self.step)
+        step_ms = parse_duration_ms("step", self.step)
         if not 0 < step_ms <= wire.SPANS_MS[wire.COARSE_MS] or step_ms % wire.FINE_MS:
             raise ConfigError(
                 f"step '{excerpt(self.step)}' must be a multiple of 10s and at most 7d"
@@ -337,25 +363,13 @@ class SetHistoryLimits(Action):
         return Report(f"the history is kept {as_text.limits_text(answer)}")
 
 
-def _duration_ms(field: str, text: str) -> int:
-    # Imported late to keep startup fast for commands that do not need the client.
-    from broker.client.session.durations import parse_duration
-
-    try:
-        return round(parse_duration(text) * 1000)
-    except (ValueError, OverflowError):
-        raise ConfigError(
-            f"{field} '{excerpt(text)}' is not a valid duration, such as 90s, 15m, 2h or 30d"
-        ) from None
-
-
 def _keep_ms(text: str) -> int:
     if text.lower() in (OFF, "0"):
         return 0
     # A user who types 30 may mean days, but the number would be read as seconds.
     if text.replace(".", "").isdigit():
         raise ConfigError(f"keep '{excerpt(text)}' has no unit: use 12h, 30d or {OFF}")
-    keep_ms = _duration_ms("keep", text)
+    keep_ms = parse_duration_ms("keep", text)
     if keep_ms > wire.HISTORY_MS_MAX:
         raise ConfigError(f"keep '{excerpt(text)}' exceeds {wire.HISTORY_MS_MAX // wire.DAY_MS}d")
     return keep_ms

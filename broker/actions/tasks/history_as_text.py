@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import asdict
+
 from broker.actions.times import now_ms
 from broker.tables import Columns, fields, format_item_table
 from broker.wire.pressure import bytes_text
+from broker.wire.retry_outcomes import CauseOutcome
 from broker.wire.status import count_text, printable, timestamp_text
-from broker.wire.tasks import DAY_MS, FailureCause, HistorySize
+from broker.wire.tasks import DAY_MS, HistorySize
 
 if TYPE_CHECKING:
+    from broker.actions.tasks.task_list.views import ListedTask
     from broker.client.tasks.runs import TaskRun
     from broker.client.tasks.stats import Figures, TaskFigures, TaskNumbers
 
@@ -67,29 +71,40 @@ RUNS: Final[Columns] = {
 }
 
 
-def runs_text(runs: Sequence[TaskRun]) -> str:
+def runs_text(runs: Sequence[TaskRun | ListedTask], columns: Columns = RUNS) -> str:
     """Format a table of runs, followed by their tracebacks."""
-    lines = [format_item_table(runs, RUNS, kept=3)]
+    lines = [format_item_table(runs, columns, kept=3)]
     for run in runs:
         if run.traceback:
-            head = printable(f"{run.task} {run.task_id} at {timestamp_text(run.ended_ms)}:")
+            head = printable(f"{run.task} {run.task_id} at {timestamp_text(run.ended_ms or 0)}:")
             lines += ["", head, *traceback_lines(run.traceback)]
     return "\n".join(lines)
+
+
+def _retries_text(cause: CauseOutcome) -> str | None:
+    if cause.retries is None:
+        return None
+    if cause.retries.not_retried == cause.count:
+        return "not retried"
+    counts = asdict(cause.retries).items()
+    text = ", ".join(f"{count:,} {name.replace('_', ' ')}" for name, count in counts if count)
+    return f"resolved: {text}" if cause.resolved else text
 
 
 CAUSES: Final[Columns] = {
     "RUNS": lambda cause: cause.count,
     "TASK": lambda cause: cause.task,
     "CAUSE": lambda cause: cause.cause,
+    "RETRIES": _retries_text,
     "FIRST (UTC)": lambda cause: clock_text(cause.first_ms),
     "LAST": lambda cause: clock_text(cause.last_ms),
     "EXAMPLE": lambda cause: cause.example_id,
 }
 
 
-def causes_text(causes: Sequence[FailureCause], limit: int) -> str:
+def causes_text(causes: Sequence[CauseOutcome], limit: int) -> str:
     """Format a table of the first `limit` failure causes, and a count of the rest."""
-    text, rest = format_item_table(causes[:limit], CAUSES, kept=3), causes[limit:]
+    text, rest = format_item_table(causes[:limit], CAUSES, kept=4), causes[limit:]
     if not rest:
         return text
     runs = count_text(sum(cause.count for cause in rest), "run")

@@ -312,7 +312,7 @@ def _parse_json_option(option: str, text: str, kind: type[_T]) -> _T:
 
 
 add_actions(task)
-task.rename("history", "list")
+task.hide("history", replacement="list")
 task.rename("again", "retry")
 task.rename("numbers", "stats")
 task.hide("find", replacement="show")

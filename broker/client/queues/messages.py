@@ -17,6 +17,7 @@ from broker.client.session.checks import check_name, check_text, chunked
 from broker.client.session.session import Session
 from broker.errors import InvalidArgument
 from broker.protocol import task_key
+from broker.wire.keys import KEY
 from broker.wire.queues import REVOKED_MAX, SELECTED_MAX, TASKS_MAX, MessageView, PageView
 
 
@@ -74,6 +75,7 @@ class Messages(Session):
         *,
         task: str | None = None,
         task_id: str | None = None,
+        key: str | None = None,
         older_than: float | None = None,
         ids: Iterable[int] = (),
         preview: int = 200,
@@ -91,6 +93,7 @@ class Messages(Session):
             limit: Maximum number of messages, from 1 to 1,000.
             task: Match only Celery messages with this task name.
             task_id: Match only Celery messages with this task id.
+            key: Match only messages with this fairness key.
             older_than: Match only messages published at least this many seconds ago.
             ids: Match only these message ids, regardless of `state`.
             preview: Number of characters of each body to include, at most 65,536.
@@ -114,11 +117,16 @@ class Messages(Session):
                 older_ms,
                 chosen,
                 preview,
+                key or "",
             ),
             timeout,
         )
         page = msgspec.convert(value, PageView)
-        return Page(page.messages, page.next, page.looked)
+        # Nodes of earlier releases ignore `key`, and report it only among the headers.
+        found = [
+            m for m in page.messages if not key or key == (m.key or str(m.headers.get(KEY, "")))
+        ]
+        return Page(found, page.next, page.looked)
 
     def message(
         self, queue: str, id: int, *, preview: int = 200, timeout: float | None = None

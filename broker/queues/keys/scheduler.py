@@ -230,6 +230,16 @@ class FairScheduler:
         assert id is not None
         return id
 
+    def ready_after(self, key: FairnessKey, priority: int, id: int, limit: int) -> list[int]:
+        """Return the first `limit` ids above `id` of a key's ready messages of this priority."""
+        lane = key.number << _LANE_BITS | priority
+        return [found for of, found in self.lanes.page((lane, id), limit) if of == lane]
+
+    def ready_count(self, key: FairnessKey, priority: int) -> int:
+        """Return the number of a key's ready messages of this priority."""
+        lane = key.number << _LANE_BITS | priority
+        return self.lanes.count_between(lane, lane) if key.filled >> priority & 1 else 0
+
     def largest(self, most: int) -> Iterator[FairnessKey]:
         """Yield up to `most` keys, starting with the key that has the most ready messages."""
         return (self.by_number[size & _NUMBER] for size in islice(self.sizes, most))

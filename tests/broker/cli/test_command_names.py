@@ -24,7 +24,7 @@ from tests.support.entry_points import entry_points_installed, python_path
 
 PAY = "shop.orders.pay"
 BROKEN_ORDER = 4711
-RENAMED = {"history": "list", "again": "retry", "numbers": "stats"}
+RENAMED = {"again": "retry", "numbers": "stats"}
 HIDDEN = {
     "task history": "task list",
     "task again": "task retry",
@@ -148,8 +148,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 def test_task_list_stats_and_retry_commands_match_their_aliases(shop: Shop) -> None:
     id = shop.failed_task()
     listed = shop.json(f"task list --task-id {id}")
-    assert [run["task_id"] for run in listed["runs"]] == [id]
-    assert listed == shop.json(f"task history --task-id {id}")
+    assert [task["task_id"] for task in listed["tasks"]] == [id]
+    assert [run["task_id"] for run in shop.json(f"task history --task-id {id}")["runs"]] == [id]
     assert shop.json("task stats").keys() == shop.json("task numbers").keys()
     assert PAY in shop.text("task stats")
     assert shop.text("task stats --task nope").startswith("No tasks matching 'nope' have finished")

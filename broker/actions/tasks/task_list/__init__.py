@@ -1,0 +1,1 @@
+"""The task list: unfinished tasks from the queues, and finished runs from the history."""

@@ -1,0 +1,63 @@
+"""Terminal output for the task list."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from broker.actions.tasks.history_as_text import RUNS, clock_text, runs_text, seconds_text
+from broker.actions.tasks.task_list import views
+from broker.actions.tasks.task_list.views import ListedTask, TaskListCounts, TaskListPage
+from broker.tables import Columns, format_item_table
+from broker.wire.status import age_text
+
+
+def count_of(counts: TaskListCounts, state: str) -> str:
+    """Format a state's count, marking it if it is a bound."""
+    bound = (
+        "at least " if state in counts.at_least else "at most " if state in counts.at_most else ""
+    )
+    return f"{bound}{getattr(counts, state):,}"
+
+
+def counts_text(counts: TaskListCounts, since: str = "", until: str = "") -> str:
+    """Format the counts as one line."""
+    parts = [f"{count_of(counts, state)} {state}" for state in views.COUNTED_STATES]
+    period = "in that period" if since or until else "in the last week"
+    return f"{', '.join(parts[:4])}; {' and '.join(parts[4:])} {period}"
+
+
+def tasks_text(page: TaskListPage, state: str) -> str:
+    """Format the table of a page. `state` is its live state, or "" for finished runs."""
+    if not state:
+        columns = {**RUNS, "STATE": _state_text, "QUEUE": lambda task: task.queue}
+        return runs_text(page.tasks, {**columns, "KEY": lambda task: task.key or None})
+
+    def since(at_ms: int | None) -> str:
+        return age_text((page.now_ms - min(at_ms or 0, page.now_ms)) / 1000)
+
+    def run_time(task: ListedTask) -> str | None:
+        return seconds_text(task.ran_s) or f"up to {since(task.delivered_ms)}"
+
+    due: Columns = {"DUE (UTC)": lambda task: task.due_ms and clock_text(task.due_ms)}
+    first: Mapping[str, Columns] = {
+        views.RUNNING: {"RUN TIME": run_time},
+        views.QUEUED: {"AGE": lambda task: since(task.sent_ms)},
+    }
+    return format_item_table(page.tasks, {**first.get(state, due), **_LIVE}, kept=4)
+
+
+def _state_text(task: ListedTask) -> str:
+    return f"{task.state} ({task.detail})" if task.detail else task.state
+
+
+_LIVE: Final[Columns] = {
+    "TASK": lambda task: task.task or None,
+    "STATE": _state_text,
+    "TASK ID": lambda task: task.task_id or None,
+    "ARGUMENTS": RUNS["ARGUMENTS"],
+    "QUEUE": lambda task: task.queue,
+    "KEY": lambda task: task.key or None,
+    "WORKER": lambda task: task.worker or None,
+    "RETRIES": lambda task: task.retries,
+}

@@ -1,0 +1,1 @@
+"""Lists and counts unfinished tasks by reading the queues, without any replicated state."""

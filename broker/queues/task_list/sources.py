@@ -1,0 +1,101 @@
+"""Splits the messages of a queue into sorted sequences, which a scan merges across queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from heapq import nsmallest
+from itertools import islice
+from typing import Final, NamedTuple, TypeAlias
+
+from broker.queues.keys.scheduler import FairnessKey, FairScheduler
+from broker.queues.pages import in_flight_count, removed_in_flight
+from broker.queues.queue import Queue
+from broker.queues.set_aside.waits import ASIDE_MS
+from broker.structures.due_times import DueTimes
+from broker.wire.live_tasks import ROWS_MAX
+from broker.wire.unique import HELD_MS
+
+Pair: TypeAlias = tuple[int, int]
+"""A message's sort position: its due time if it is delayed, otherwise 0, and its id."""
+
+BATCH_MAX: Final = 256
+IN_FLIGHT_MAX: Final = 20_000
+"""Maximum number of a queue's in-flight messages that can be listed, earliest delivery first."""
+
+
+class Source(NamedTuple):
+    """A sorted sequence of messages from one queue."""
+
+    size: int
+    after: Callable[[Pair], Iterator[Pair]]  #: yields the positions after the given one
+    has_one_key: bool = False  #: it contains only the fairness key that was asked for
+
+
+def in_flight_sources(queue: Queue) -> Iterator[Source]:
+    """Yield the messages that a queue has delivered."""
+
+    def after(start: Pair) -> Iterator[Pair]:
+        # The ids are not stored in order, so select them once for a whole step.
+        removed = removed_in_flight(queue)
+        ids = (
+            id
+            for id in islice(queue.checked_out, IN_FLIGHT_MAX)
+            if id > start[1] and id not in removed
+        )
+        return ((0, id) for id in nsmallest(ROWS_MAX + 1, ids))
+
+    yield Source(in_flight_count(queue), after)
+
+
+def waiting_sources(
+    queue: Queue, turns: FairScheduler | None, key: FairnessKey | None
+) -> Iterator[Source]:
+    """Yield a queue's ready and set-aside messages. `key` restricts the ready ones to that key."""
+    for priority, ready in enumerate(queue.by_priority):
+        if not ready:
+            continue
+        if turns is None or key is None:
+            yield Source(len(ready), partial(_by_id, ready.after))
+        else:
+            page = partial(turns.ready_after, key, priority)
+            yield Source(turns.ready_count(key, priority), partial(_by_id, page), has_one_key=True)
+    for times in due_times_of(queue):
+        for due in (HELD_MS, *(() if queue.aside is None else queue.aside.by_due)):
+            page = partial(_ids_due_at, times, due)
+            yield Source(times.count_due_between(due, due), partial(_by_id, page))
+
+
+def delayed_sources(queue: Queue) -> Iterator[Source]:
+    """Yield the messages that wait for a real due time, unlike those that are set aside."""
+    for times in due_times_of(queue):
+        for low, high in ((0, HELD_MS - 1), (HELD_MS + 1, ASIDE_MS - 1)):
+            yield Source(times.count_due_between(low, high), partial(_by_due, times, low, high))
+
+
+def due_times_of(queue: Queue) -> list[DueTimes]:
+    """Return a queue's scheduled messages, for each priority that has any."""
+    return [each for each in (queue.attributes.scheduled if queue.attributes else ()) if each]
+
+
+def _ids_due_at(times: DueTimes, due: int, after: int, limit: int) -> list[int]:
+    return [id for at, id in times.page((due, after), limit) if at == due]
+
+
+def _by_id(page: Callable[[int, int], Sequence[int]], start: Pair) -> Iterator[Pair]:
+    # Batches start small, because a merge of many queues takes little from most of them.
+    last, size = start[1], 1
+    while ids := page(last, size):
+        for last in ids:
+            yield 0, last
+        size = min(4 * size, BATCH_MAX)
+
+
+def _by_due(times: DueTimes, low: int, high: int, start: Pair) -> Iterator[Pair]:
+    last, size = max(start, (low, 0)), 1
+    while pairs := times.page(last, size):
+        for last in pairs:
+            if last[0] > high:
+                return
+            yield last
+        size = min(4 * size, BATCH_MAX)
