@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker.shard.shard import Shard
 from broker.tasks.blocks import (
     Kind,
@@ -47,7 +49,7 @@ class SummaryCache:
             self._kinds.clear()
         kinds = tuple([self._kinds.setdefault(kind, kind) for kind in summary.kinds])
         causes = summary.causes if len(summary.causes) <= CAUSES_BYTES_MAX else ON_DISK
-        summary = self.known[id] = Summary(kinds, summary.prints, causes, summary.masks_ids)
+        summary = self.known[id] = replace(summary, kinds=kinds, causes=causes)
         return summary
 
     def causes(self, shard: Shard, id: int, *, fold: bool) -> tuple[bytes, int]:

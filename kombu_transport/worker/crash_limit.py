@@ -9,7 +9,7 @@ The counter also tracks runs whose outcome was never reported. The next worker t
 task records them in the task history as crashes.
 
 First deliveries are not counted, to keep them free of overhead, so a crash of the whole worker
-during the first run is missed.
+during the first run is missed. Health checks do count it; see `broker.tasks.crash_suspects`.
 """
 
 from __future__ import annotations
@@ -121,7 +121,8 @@ def _record_lost_run(message: Message) -> None:
     end = build_run_record(headers, EndState.RETRY, sent_ms, is_redacted=True)
     end.error, end.message = CRASH_ERROR, "The worker crashed or was disconnected during this run."
     with suppress(PreconditionFailed):  # a rolling upgrade is in progress
-        message.client.tasks.record(message.delivery.queue, end, timeout=TIMEOUT_S)
+        queue, id = message.delivery.queue, message.delivery.message.id
+        message.client.tasks.record(queue, end, message=id, timeout=TIMEOUT_S)
 
 
 def _has_delivery_limit(message: Message) -> bool:

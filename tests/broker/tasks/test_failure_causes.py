@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import Refused
-from broker.tasks import blocks, causes, search
+from broker.tasks import blocks, search
+from broker.wire import failure_causes as causes
 from broker.wire import failure_folding
 from broker.wire.failure_folding import CAUSES_MAX, EXACT_CAUSES_MAX, GROUPS_MAX, fold_causes
 from broker.wire.task_ends import EndState, TaskEnd

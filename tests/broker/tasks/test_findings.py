@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from uuid import NAMESPACE_OID, uuid4, uuid5
+
+import pytest
+
 from broker import protocol as p
 from broker.findings import DoctorMeasurements, run_health_checks
-from broker.findings.task_checks import filter_by_vhosts
+from broker.findings.task_checks import failing_tasks, filter_by_vhosts
+from broker.tasks.blocks import decode_summary
 from broker.tasks.metrics import task_families
+from broker.tasks.summaries import block_of
 from broker.wire.commands import Outcome
+from broker.wire.erasure import EraseRuns
 from broker.wire.task_ends import EndState
-from broker.wire.tasks import DAY_MS, FINE_MS
+from broker.wire.tasks import DAY_MS, FINE_MS, TaskFilter
 from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
 
 OF_TASKS = ("RaftMQTasksFail", "RaftMQTasksSlower", "RaftMQTasksLost", "RaftMQWorkerDied")
@@ -180,3 +187,93 @@ def test_retry_storm_is_reported_only_if_retries_far_outnumber_finished_runs() -
     assert metric(cluster, "raftmq_task_recent_retries") == [100]
     ann.run([end()])
     assert texts(cluster) == []
+
+
+def test_failure_report_names_most_frequent_cause_until_it_is_erased() -> None:
+    cluster = TaskCluster()
+    ann = cluster.worker()
+    unique = [end(state=EndState.FAILURE, error="OSError", message="x" * n) for n in range(1, 41)]
+    missing = [end(state=EndState.FAILURE, error="KeyError", message=f"id {n}") for n in range(9)]
+    ann.run([*unique[:-1], *missing, unique[-1]])
+    assert texts(cluster)[0].endswith("runs): KeyError id #.")
+    (announced,) = failing_tasks(cluster.engines["n1"].status().tasks, for_webhook=True)
+    assert announced.text.endswith("runs): KeyError.")
+    ann.call(lambda seq: EraseRuns(seq, runs=((1, 40),), errors=()))
+    assert "KeyError" not in texts(cluster)[0]
+
+
+def test_successful_reruns_clear_failure_report_until_next_failure() -> None:
+    cluster = TaskCluster()
+    ann = cluster.worker()
+    rerun = end(id=str(uuid5(NAMESPACE_OID, "")), parent_id="failed")
+    ann.run([end()] * 25 + [FAILURE] * 11 + [end(id=str(uuid4()), parent_id="other")] * 5)
+    ann.run([rerun] * 4)
+    assert len(texts(cluster)) == 1
+    ann.run([rerun])
+    assert texts(cluster) == [] and metric(cluster, "raftmq_task_failing_ratio") == [0]
+    ann.run([FAILURE])
+    assert len(texts(cluster)) == 1
+
+
+@pytest.mark.parametrize(("succeeded", "needed"), [(0, 5), (10, 10)])
+def test_higher_failure_rate_needs_fewer_successes_to_clear(succeeded: int, needed: int) -> None:
+    cluster = TaskCluster()
+    ann = cluster.worker()
+    work(cluster, ann, 1, [end()] * succeeded + [FAILURE] * 10)
+    ann.run([end()] * (needed - 1))
+    assert len(texts(cluster)) == 1
+    ann.run([end()])
+    assert texts(cluster) == []
+
+
+def test_process_crashes_with_early_acknowledgement_are_a_crash_loop() -> None:
+    cluster = TaskCluster()
+    ann = cluster.worker()
+    ann.run([end(state=EndState.LOST, error="WorkerLostError", message="Its worker is gone.")] * 5)
+    assert metric(cluster, "raftmq_task_recent_crashes") == [0]
+    message = "Worker exited prematurely: signal 9 (SIGKILL) Job: 375."
+    ann.run([end(state=EndState.LOST, error="WorkerLostError", message=message)] * 5)
+    assert "shop.pay has crashed 5 times in the last 5 minutes." in texts(cluster)
+
+
+def test_worker_crashes_are_attributed_to_task_that_had_started() -> None:
+    cluster = TaskCluster()
+    ann = cluster.worker()
+    ann.run([end("mail")])
+    poison, _prefetched = ann.get(2)
+    for number in (1, 2, 3):
+        assert not any(metric(cluster, "raftmq_task_recent_crashes"))
+        cluster.lose("n1", ann.identity)
+        cluster.run_until(lambda number=number: len(cluster.machine().workers.gone) == number)
+        ann = cluster.worker()
+        cluster.run_until(ann.deliveries)
+        if number == 2:  # only the crash of a redelivery is reported
+            crash = end(state=EndState.RETRY, error="WorkerLostError")
+            ann.tasks.record("q", crash, message=poison.id)
+    loops = [each for each in found(cluster) if each.name == "RaftMQTaskCrashLoop"]
+    assert [each.text for each in loops] == [
+        "shop.pay may be crashing workers: 3 were lost with it in the last hour."
+    ]
+    assert metric(cluster, "raftmq_task_recent_crashes", task="shop.pay") == [3]
+    cluster.advance_clock(10 * 60_000)
+    assert metric(cluster, "raftmq_task_recent_crashes", task="shop.pay") == [0]
+
+
+def test_statistics_separate_retries_from_successes_in_each_interval() -> None:
+    cluster = TaskCluster(hours_ago=0)
+    ann = cluster.worker()
+    work(cluster, ann, 1, [end()])
+    ann.run([end(), FAILURE, end(state=EndState.REVOKED)] + [end(state=EndState.RETRY)] * 3)
+    (task,) = ann.tasks.numbers(None, step_ms=FINE_MS).tasks
+    assert [each[1:] for each in task.steps] == [(1, 0), (6, 1)]
+    assert task.other_steps == [(task.steps[1][0], 3, 1)]
+
+
+def test_search_for_reruns_skips_other_runs_and_blocks() -> None:
+    cluster = TaskCluster()
+    ann, id = cluster.worker(), str(uuid5(NAMESPACE_OID, ""))
+    ann.run([end(id=id, parent_id="failed")] + [end(id=str(uuid4()), parent_id="other")] * 1100)
+    cluster.run_until(lambda: len(cluster.machine().history.ids) == 2)
+    assert [run.task_id for run in ann.tasks.runs(TaskFilter(reruns=True))] == [id]
+    blocks = (block_of(cluster.leader_replica(1), each) for each in cluster.machine().history.ids)
+    assert [decode_summary(each.summary).has_reruns for each in blocks] == [True, False]

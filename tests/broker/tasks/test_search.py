@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from broker.client.tasks.runs import TaskRun
 from broker.tasks import blocks, search, summaries
-from broker.tasks.causes import cause_of
+from broker.wire.failure_causes import cause_of
 from broker.wire.task_counts import bucket_midpoint, bucket_of
 from broker.wire.task_ends import (
     ARGUMENTS_MAX,

@@ -19,6 +19,14 @@ def crash(path: str, times: int = 1000) -> str:
     return "survived"
 
 
+@app.task(name="crash worker")
+def crash_worker(path: str) -> None:
+    """Kill a prefork worker's main process and this pool process, as a container's limit does."""
+    append(path, "run")
+    os.kill(os.getppid(), signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 @app.task(name="retried if lost", retry_on_worker_lost=True)
 def retried_if_lost() -> str:
     return "retried"

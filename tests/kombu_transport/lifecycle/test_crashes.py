@@ -6,6 +6,7 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery.exceptions import TaskRevokedError
 
+from broker.findings.task_checks import crash_loops
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport.options import Options
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
@@ -16,6 +17,7 @@ from tests.support.cluster import eventually
 pytestmark = pytest.mark.slow
 
 LIMIT = 2
+THREE_WORKERS = "may be crashing workers: 3 were lost with it in the last hour."
 
 
 def worker_for(url, folder, pool, crash_limit=LIMIT, environment=None, **settings):
@@ -32,15 +34,26 @@ def worker_for(url, folder, pool, crash_limit=LIMIT, environment=None, **setting
     )
 
 
-def restart_until_ready(worker, results):
-    """Restart the worker whenever it exits, until all results are ready."""
+def restart_until(worker, condition):
+    """Restart the worker whenever it exits, until the condition holds."""
 
-    def are_ready():
+    def holds():
         if worker.process.poll() is not None:
             worker.start()
-        return all(each.ready() for each in results)
+        return condition()
 
-    eventually(are_ready, 120, "final states")
+    eventually(holds, 120, "the end of the crashes")
+
+
+def restart_until_ready(worker, results):
+    restart_until(worker, lambda: all(each.ready() for each in results))
+
+
+def crash_warnings(single, client):
+    """Return the crash loop warnings of the client's virtual host, without the task's name."""
+    found = crash_loops(single.status(single.nodes[0]).tasks, for_webhook=True)
+    vhost = client.address.vhost
+    return [each.text.partition(f"'{vhost}' ")[2] for each in found if each.about["vhost"] == vhost]
 
 
 def test_default_limit_is_twenty_crashes():
@@ -64,7 +77,9 @@ def test_task_that_crashes_its_process_becomes_dead_letter(app, url, client, tmp
     assert [each.deaths[0]["reason"] for each in letters] == ["delivery_limit"] * 2
 
 
-def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(app, url, client, tmp_path):
+def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(
+    single, app, url, client, tmp_path
+):
     poison = app.send_task("crash", (str(tmp_path / "poison"),))
     innocent = app.send_task("requeue", (str(tmp_path / "innocent"), 0))
     with worker_for(url, tmp_path, "solo", worker_prefetch_multiplier=4) as worker:
@@ -74,6 +89,30 @@ def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(app, url, c
     assert isinstance(poison.result, WorkerLostError)
     assert len(lines_of(tmp_path / "poison")) == 1 + LIMIT  # the first delivery is not counted
     assert innocent.result == "done"
+    assert crash_warnings(single, client) == [THREE_WORKERS]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("pool", "acks_late"), [("prefork", True), ("threads", True), ("threads", False)]
+)
+def test_every_worker_crash_is_counted(single, app, url, client, tmp_path, pool, acks_late):
+    name, results = "crash worker" if pool == "prefork" else "crash", []
+    with worker_for(url, tmp_path, pool, task_acks_late=acks_late) as worker:
+        for _ in range(1 if acks_late else 3):
+            results.append(app.send_task(name, (str(tmp_path / "runs"),)))
+            restart_until_ready(worker, results)
+    assert len(lines_of(tmp_path / "runs")) == 3
+    assert crash_warnings(single, client) == [THREE_WORKERS]
+
+
+@pytest.mark.long
+def test_process_crashes_are_counted_with_early_acknowledgement(single, app, url, client, tmp_path):
+    for _ in range(5):
+        app.send_task("crash", (str(tmp_path / "runs"),))
+    with worker_for(url, tmp_path, "prefork", task_acks_late=False):
+        warnings = eventually(lambda: crash_warnings(single, client), 120, "the warning")
+    assert warnings == ["has crashed 5 times in the last 5 minutes."]
 
 
 @pytest.mark.parametrize("override", ["delivery limit", "disabled"])

@@ -1,0 +1,76 @@
+"""Tests that each failure cause reports how its retries ended, with a real node and worker."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.actions.tasks.history import ListFailures
+from broker.actions.tasks.retry import Again, retry_task
+from broker.client import TaskFilter, run_again
+from broker.client.tasks import retry_outcomes
+from broker.wire.retry_outcomes import RetryCounts
+from broker.wire.task_ends import EndState, TaskEnd
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+
+def wait_for(client, error, retries, **options):
+    """Wait until the cause with this error has these retry counts, and return it."""
+
+    def find():
+        causes = ListFailures(**options).act(client)
+        return next((e for e in causes if (e.error, e.retries) == (error, retries)), None)
+
+    return eventually(find, 20, f"{error} with {retries}")
+
+
+def text(client):
+    action = ListFailures()
+    return action.text(action.act(client))
+
+
+@pytest.mark.parametrize("has_backend", [True, False])
+def test_cause_is_resolved_once_all_retries_succeed(app, client, start_worker, has_backend):
+    broken = {1: KeyError, 2: KeyError, 3: KeyError, 4: OSError}
+
+    @app.task(name="pay", ignore_result=not has_backend, shared=False)
+    def pay(order):
+        if order in broken:
+            raise broken[order](order)
+
+    ids = [pay.delay(order).id for order in broken]
+    start_worker()
+    wait_for(client, "OSError", RetryCounts(not_retried=1))
+    assert "not retried" in text(client) and "retry the tasks" in text(client)
+
+    del broken[1], broken[2]
+    client.pause_queue("celery")
+    retry_task(client, ids[0], Again(force=True), "test")
+    wait_for(client, "KeyError", RetryCounts(pending=1, not_retried=2))
+    run_again(client, TaskFilter(error="KeyError"))
+    assert not wait_for(client, "KeyError", RetryCounts(pending=3)).resolved
+    assert "retry the tasks" not in text(client)
+    client.resume_queue("celery")
+    counts = RetryCounts(succeeded=2, failed_again=1, not_retried=1)
+    assert not wait_for(client, "KeyError", counts).resolved
+
+    broken.clear()
+    run_again(client, TaskFilter(error="KeyError"))
+    assert wait_for(client, "KeyError", RetryCounts(succeeded=3, failed_again=1)).resolved
+    assert "resolved: 3 succeeded, 1 failed again" in text(client)
+    assert "--cause 'OSError: #'" in text(client)
+    run_again(client, TaskFilter(error="OSError"))
+    wait_for(client, "OSError", RetryCounts(succeeded=1))
+    assert text(client).endswith("All of these failures are resolved.")
+
+
+def test_runs_beyond_limit_are_reported_as_unchecked(client, monkeypatch):
+    monkeypatch.setattr(retry_outcomes, "CHECKED_MAX", 2)
+    for id in "abc":
+        client.tasks.record("q", TaskEnd("pay", id, EndState.FAILURE, error="KeyError"))
+    client.tasks.record("q", TaskEnd("pay", "d", EndState.RETRY, error="OSError"))
+    assert not wait_for(client, "KeyError", RetryCounts(not_retried=2, unchecked=1)).resolved
+    assert "--check-all" in text(client)
+    wait_for(client, "KeyError", RetryCounts(not_retried=3), check_all=True)
+    wait_for(client, "OSError", None, state="retry")
