@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from broker.actions import key_stats
 from broker.actions.tasks import list_schedules
 from broker.actions.tasks import show_timeline as stories
 from broker.actions.tasks.schedule import overdue
@@ -45,6 +46,7 @@ LIMITS = {
     "/schedule/overdue": [overdue.REPORTED_MAX],
     "/dead": [message_groups.SCANNED_MAX],
     "/queues/{vhost}/{name}/keys": [keys.KEYS_LISTED_MAX],
+    "/keys": [key_stats.ROWS_MAX, key_stats.QUEUES_MAX],
     "/users": [users.USERS_MAX],
     "/cluster/members": [nodes.NODES_MAX],
     "/locks": [locks.LOCKS_MAX],
