@@ -169,9 +169,10 @@ def test_history_pages_continue_from_cursor(shop: Shop) -> None:
     after = ",".join(map(str, page["next"]))
     rest = shop.http("GET", f"/history?key=pages&after={after}")
     assert [run["task_id"] for run in page["runs"] + rest["runs"]] == newest_first
-    said = shop.cli_output("task", "list", "--key", "pages", "--limit", 2)
-    older = shop.json(*said.splitlines()[-1].partition("raftmq ")[2].split())
-    assert older["runs"] == rest["runs"]
+    for command, rows in (("history", "runs"), ("list", "tasks")):
+        said = shop.cli_output("task", command, "--key", "pages", "--limit", 2)
+        older = shop.json(*said.splitlines()[-1].partition("raftmq ")[2].split())
+        assert [run["task_id"] for run in older[rows]] == newest_first[2:]
 
 
 def test_task_show_lists_runs_without_stored_result(shop: Shop) -> None:

@@ -128,7 +128,7 @@ class ListRuns(RunSearch, kw_only=True):
         lines = [as_text.runs_text(answer.runs)]
         if answer.next is not None:
             after = ",".join(map(str, answer.next))
-            lines += ["", f"Older runs: {self.as_command('task list', after=after)}"]
+            lines += ["", f"Older runs: {self.as_command(self.command, after=after)}"]
         return "\n".join(lines)
 
     def note(self, client: Client, answer: RunPage) -> str:

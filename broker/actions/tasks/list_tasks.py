@@ -197,11 +197,12 @@ class ListTasks(RunSearch, kw_only=True):
             return f"a task may be hung: see where with `{stack}`, and stop it with `{end}`"
         if answer.tasks or self._live_state or not self.limit:
             return ""
+        hint = self._empty_result_hint(client)
         for state in () if self.state or answer.counts is None else views.LIVE_STATES:
             if getattr(answer.counts, state):
                 listing = self.as_command("task list", state=state, since="", until="")
-                return f"run `{listing}` to list the {state} tasks"
-        return self._empty_result_hint(client)
+                return f"{hint}\nrun `{listing}` to list the {state} tasks"
+        return hint
 
     def rows(self, answer: TaskListPage) -> Iterable[object]:
         return answer.tasks

@@ -13,6 +13,8 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.queues.views import READ_MAX
 from broker.wire.commands import Outcome
+from broker.wire.features import Feature
+from broker.wire.live_tasks import LiveFilter, ScannedTasks, Stage
 from broker.wire.queues import SCANNED_MAX, MessageView, PageView
 from tests.broker.three_nodes import ThreeNodes, hello
 
@@ -503,3 +505,18 @@ def test_queue_status_reports_counts_age_and_rates() -> None:
     shop.run(1 + 1000 // shop.configs["n1"].tick_ms)
     (queue,) = shop.ask(p.Inspect, "queues")
     assert 5 < queue["publish_rate"] < 20
+
+
+def test_scan_reaches_leaders_on_other_nodes() -> None:
+    shop = BrowsingCluster()
+    for name in "abcdef":
+        shop.ask(p.DeclareQueue, name)
+        shop.publish(payload(id=name), queue=name)
+    found = msgspec.convert(shop.ask(p.ScanTasks, Stage.WAITING, LiveFilter()), ScannedTasks)
+    assert sorted(row.task_id for row in found.rows) == list("abcdef")
+
+
+def test_scan_is_rejected_while_a_node_is_older(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.TASK_LIST - 1)
+    answer = BrowsingCluster().ask(p.ScanTasks, Stage.WAITING, LiveFilter())
+    assert answer.code == Code.PRECONDITION_FAILED and "cannot be listed yet" in answer.text
