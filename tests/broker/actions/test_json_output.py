@@ -163,7 +163,7 @@ KEYS = {
     },
     "task story t": {
         *("id", "sentence", "now_ms", "task", "runs", "events", "parents", "before", "after"),
-        *("children", "header", "group", "gaps"),
+        *("children", "header", "group", "gaps", "remainder"),
     },
     "schedule list": {
         "now_ms",
