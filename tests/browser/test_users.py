@@ -50,7 +50,7 @@ def test_monitor_role_sees_no_buttons_or_messages(open_page: Open) -> None:
     page.keyboard.press("Enter")
     page.get_by_text("requires the app role").wait_for()
     assert page.get_by_text(TASK).count() == 0
-    assert page.locator("main button:not([role=tab])").all_inner_texts() == []
+    assert page.locator("main button:not([role=tab], [aria-pressed])").all_inner_texts() == []
     by_hand = """fetch("queues/%2F/private/purge", {
         method: "POST", headers: {"Content-Type": "application/json"}, body: "{}",
     }).then((answer) => answer.status)"""

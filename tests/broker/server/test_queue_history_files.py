@@ -94,3 +94,18 @@ def test_failed_write_is_logged_once_and_repeated(
     shutil.rmtree(tmp_path / FOLDER)
     files.save()
     assert saved_starts(tmp_path) == [0, 10_000]
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
+def test_saving_continues_in_new_file_after_disk_was_full(tmp_path: Path) -> None:
+    history, files = start(tmp_path)
+    history.add(sample(0, 1))
+    files.save()
+    (path,) = (tmp_path / FOLDER).iterdir()
+    path.unlink()
+    path.symlink_to("/dev/full")
+    history.add(sample(10_000, 1))
+    files.save()
+    files.save()
+    path.unlink()
+    assert saved_starts(tmp_path) == [10_000]
