@@ -21,18 +21,19 @@ from broker.http import message_groups
 from broker.metadata import nodes, users
 from broker.queues import metrics
 from broker.tasks import machine, statistics, views, workers
-from broker.wire import failure_folding, keys, locks, queues, set_aside, tasks
+from broker.wire import failure_folding, keys, live_tasks, locks, queues, set_aside, tasks
 from broker.wire.task_counts import TaskCounts, pack_page
 from tests.broker.http.test_app import STATUS, View, ask, scrape
 
 DOCS = Path(__file__).parents[2] / "docs"
-CONSTANT_SIZE = {"/webhooks", "/", "/cluster/limits"}
+CONSTANT_SIZE = {"/webhooks", "/", "/cluster/limits", "/task-counts"}
 """Paths whose lists depend only on the release."""
 CONSTANT_LABELS = {"shard", "state", "reason", "what", "why", "was", "is", "le", "limit"}
 CONSTANT_LABELS |= {"resource", "owner"}
 NODE_LABELS = {"version", "node", "cluster", "peer"}
 
 LIMITS = {
+    "/tasks": [live_tasks.ROWS_MAX],
     "/history": [tasks.RECORDS_MAX],
     "/history/failures": [failure_folding.CAUSES_MAX, failure_folding.GROUPS_MAX],
     "/history/numbers": [statistics.NAMES_MAX, client_numbers.TASK_STEPS_MAX],

@@ -206,6 +206,7 @@ KEYS = {
         "free_at_ms",
     },
     "message show q 7": {
+        "key",
         "queue",
         "id",
         "state",

@@ -64,7 +64,7 @@ def test_suggestion_offers_new_name_instead_of_alias(old: str, new: str) -> None
     mistyped = invoke(f"{old}x")
     assert mistyped.exit_code == 2
     assert repr(new.partition(" ")[2]) in mistyped.output and repr(alias) not in mistyped.output
-    assert f"Did you mean `raftmq {new}`?" in invoke(alias).output
+    assert f"`raftmq {new}`?" in invoke(alias).output.partition("Did you mean")[2]
 
 
 def test_help_never_mentions_an_alias() -> None:
