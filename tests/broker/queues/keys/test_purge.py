@@ -85,11 +85,11 @@ def test_step_is_bounded_in_removed_and_examined_messages():
 def test_purge_finds_messages_that_become_due_and_keeps_later_ones():
     queue = PurgedShard()
     queue.send(4, **ACME)
-    queue.send(2, not_before_ms=2000, **ACME)
+    queue.send(not_before_ms=2000, **ACME)
     step = queue.step()
     later = queue.send(2, **ACME)
     queue.wait(5000)
-    assert totals(queue.step, step.next) == (3, 0, 0)
+    assert totals(queue.step, step.next) == (2, 0, 0)
     assert queue.messages == set(later)
 
 
