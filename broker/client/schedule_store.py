@@ -35,7 +35,8 @@ from broker.errors import Code, ContentTooLarge, DeadlineExceeded, refusal
 from broker.wire.cache import ScheduleEdit
 
 if TYPE_CHECKING:
-    from broker.client import Cache, Client
+    from broker.client.cache.cache import Cache
+    from broker.client.client import Client
 
 ENTRIES_CACHE: Final = "raftmq.schedules"
 RUNS_CACHE: Final = "raftmq.schedule-runs"
