@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.actions import key_stats
-from broker.actions.tasks import list_schedules
+from broker.actions.tasks import list_schedules, list_workflows
 from broker.actions.tasks import show_timeline as stories
 from broker.actions.tasks.schedule import overdue
 from broker.client.tasks import history_lookup
@@ -34,6 +34,7 @@ NODE_LABELS = {"version", "node", "cluster", "peer"}
 
 LIMITS = {
     "/tasks": [live_tasks.ROWS_MAX],
+    "/workflows": [list_workflows.LISTED_MAX],
     "/history": [tasks.RECORDS_MAX],
     "/history/failures": [failure_folding.CAUSES_MAX, failure_folding.GROUPS_MAX],
     "/history/numbers": [statistics.NAMES_MAX, client_numbers.TASK_STEPS_MAX],
