@@ -78,7 +78,7 @@ function Messages({ data: { sums, hour, oldest }, vhost, since, deploys }) {
         ["Scheduled", html`<${Count} of=${sums.scheduled - (sums.set_aside ?? 0)} />`],
         ...(sums.set_aside ? [["Set aside", html`<${Count} of=${sums.set_aside} />`]] : []),
         ["In flight", html`<${Count} of=${sums.checked_out} />`],
-        ["Dead", html`<a href="#/dead"><${Count} of=${sums.parked} /></a>`],
+        [html`<a href="#/dead">Dead letters</a>`, html`<a href="#/dead"><${Count} of=${sums.parked} /></a>`],
         ["In/s", html`<${Rate} of=${sums.publish_rate} />`],
         ["Out/s", html`<${Rate} of=${sums.ack_rate} />`],
         ["Workers", html`<a href="#/workers"><${Count} of=${sums.workers} /></a>`],

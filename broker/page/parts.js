@@ -106,7 +106,7 @@ export function Heading({ title, children }) {
 export function Facts({ of }) {
   const shown = of.filter((fact) => fact && fact[1] !== "" && fact[1] != null);
   return html`<dl class="facts">
-    ${shown.map(([word, value]) => html`<div key=${word}><dt>${word}</dt><dd>${value}</dd></div>`)}
+    ${shown.map(([word, value], at) => html`<div key=${typeof word === "string" ? word : at}><dt>${word}</dt><dd>${value}</dd></div>`)}
   </dl>`;
 }
 

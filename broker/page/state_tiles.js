@@ -3,8 +3,8 @@
 import { html } from "./vendor/preact.js";
 import { StateIcon } from "./icons.js";
 import { linkTo } from "./live.js";
-import { Count } from "./parts.js";
 import { SPANS } from "./scope.js";
+import { StateCount } from "./task_counts.js";
 
 const LIVE = ["running", "queued", "scheduled", "retrying"];
 const FINISHED = ["failed", "succeeded"];
@@ -13,7 +13,7 @@ const FINISHED = ["failed", "succeeded"];
 export function StateTiles({ counts: { data, fault }, vhost, since }) {
   const tile = (state, period, fields) => html`<a key=${state} href=${linkTo(["tasks"], { state, vhost, ...fields })}>
     <span class="label"><${StateIcon} of=${state} />${state}</span>
-    <strong class=${state === "failed" && data?.failed ? "error" : ""}><${Count} of=${data?.[state]} /></strong>
+    <strong class=${state === "failed" && data?.failed ? "error" : ""}><${StateCount} counts=${data} state=${state} /></strong>
     <small>${period}</small>
   </a>`;
   return html`<nav class="tiles" aria-label="Tasks by state" hidden=${!data && Boolean(fault?.status)}>
