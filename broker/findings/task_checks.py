@@ -37,7 +37,6 @@ SLOWER_S: Final = 1.0
 The task must also take at least `SLOWER` times as long as usual.
 """
 CRASHES_LEAST: Final = 5
-CRASHED_WORKERS_LEAST: Final = 3
 RETRIES_LEAST: Final = 100
 RETRIES_PER_END: Final = 3
 """Minimum number of retries per finished run for a task to be reported as a retry storm.
@@ -77,7 +76,7 @@ def slowdown(task: TaskStatus) -> float:
 
 def crash_loop_size(task: TaskStatus) -> int:
     """Return how many times a task crashed recently, or 0 if that does not warrant a warning."""
-    is_loop = task.crashed >= CRASHES_LEAST or task.crashed_workers >= CRASHED_WORKERS_LEAST
+    is_loop = task.crashed >= CRASHES_LEAST or task.crashed_workers > 0
     return max(task.crashed, task.crashed_workers) if is_loop else 0
 
 
@@ -92,7 +91,7 @@ def crash_loops(
     """Return warnings for tasks that keep crashing their process or worker, worst first."""
     now_ms, troubles = _now_ms(shards), []
     for task in _worst_first(shards, crash_loop_size):
-        if task.crashed_workers >= max(task.crashed, CRASHED_WORKERS_LEAST):
+        if task.crashed_workers >= task.crashed:
             what = f"may be crashing workers: {task.crashed_workers:,} were lost with it"
             text, since_ms = f"{what} in the last hour", now_ms - GONE_MS
         else:

@@ -140,7 +140,7 @@ class TaskMachine(Machine, TaskLedger):
         if record.state is not EndState.SUCCESS:
             self._count_unsuccessful(vhost, record, now_ms)
         elif record.parent_id and is_rerun(record):
-            self.recent_failures.count_rerun(vhost, record.task)
+            self.recent_failures.count_rerun(vhost, record)
         self.history.add((now_ms, vhost, queue, end))
 
     def _count_unsuccessful(self, vhost: str, record: TaskEnd, now_ms: int) -> None:
@@ -173,7 +173,7 @@ class TaskMachine(Machine, TaskLedger):
     def _record(self, command: wire.RunRecord) -> None:
         self.record_run_end(command.vhost, command.queue, NO_MESSAGE, command.end)
         if command.message and (record := decode_end(command.end)) is not None:
-            self.crash_suspects.add(command.queue, command.message, record.task)
+            self.crash_suspects.add(command.vhost, command.queue, command.message, record.task)
 
     def _seal_history(self, command: wire.HistorySeal) -> None:
         context, size = self._context, len(command.summary) + len(command.value)

@@ -6,7 +6,8 @@ names the last error instead of the most frequent cause, and needs more successe
 
 from __future__ import annotations
 
-from collections import Counter
+import zlib
+from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -23,6 +24,8 @@ CAUSES_MAX: Final = 16
 A further cause reduces all counts by one instead of being added (the Misra-Gries algorithm), so
 that unique messages cannot crowd out a frequent cause. The counts are then lower bounds.
 """
+FAILED_IDS_MAX: Final = 5000
+"""Number of a shard's latest failures whose reruns are recognized."""
 
 _Task = tuple[str, str]
 
@@ -40,9 +43,13 @@ class RecentFailures:
 
     def __init__(self) -> None:
         self._minutes: dict[int, dict[_Task, TaskFailures]] = {}  #: oldest first
+        self._failed: OrderedDict[int, None] = OrderedDict()  #: see `_digest`; oldest first
 
     def count_failure(self, vhost: str, end: TaskEnd, now_ms: int) -> None:
         """Count a run that failed permanently."""
+        self._failed[_digest(vhost, end.task, end.task_id)] = None
+        if len(self._failed) > FAILED_IDS_MAX:
+            self._failed.popitem(last=False)
         minute = now_ms // MINUTE_MS
         if minute not in self._minutes:
             self._minutes = {**self._recent(now_ms), minute: {}}
@@ -60,10 +67,15 @@ class RecentFailures:
         else:
             own.causes = {each: count - 1 for each, count in own.causes.items() if count > 1}
 
-    def count_rerun(self, vhost: str, task: str) -> None:
-        """Count a successful rerun of a failed task."""
+    def count_rerun(self, vhost: str, end: TaskEnd) -> None:
+        """Count a successful run that passes `is_rerun`, if its parent is a failed run of the task.
+
+        The ID alone is no proof, because applications derive version 5 UUIDs too.
+        """
+        if _digest(vhost, end.task, end.parent_id) not in self._failed:
+            return
         for tasks in reversed(self._minutes.values()):
-            if (own := tasks.get((vhost, task))) is not None:
+            if (own := tasks.get((vhost, end.task))) is not None:
                 own.reruns += 1
                 return
 
@@ -86,6 +98,11 @@ class RecentFailures:
     def _recent(self, now_ms: int) -> dict[int, dict[_Task, TaskFailures]]:
         first = (now_ms - RECENT_MS) // MINUTE_MS
         return {minute: tasks for minute, tasks in self._minutes.items() if minute >= first}
+
+
+def _digest(vhost: str, task: str, id: str) -> int:
+    """Return a number in place of a task's ID, which may be long or contain personal data."""
+    return zlib.crc32(f"{vhost} {task} {id}".encode())
 
 
 def most_frequent_cause(minutes: dict[int, TaskFailures], since_ms: int) -> tuple[str, int]:

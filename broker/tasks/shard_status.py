@@ -22,10 +22,6 @@ from broker.wire.tasks import SPANS_MS, Deploy
 DEPLOYS_SHOWN: Final = 50
 VHOST_DEPLOYS_SHOWN: Final = 3
 """Number of deploy markers per virtual host that a status includes even beyond `DEPLOYS_SHOWN`."""
-CRASH_PAUSE_MS: Final = 600_000
-"""How long after a worker crash a task's crash loop is over. Kubernetes delays a restart by up to
-five minutes.
-"""
 
 
 def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
@@ -52,7 +48,7 @@ def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
 
     deploys, retries = list(machine.deploys), machine.recent_retries.totals(now_ms)
     failures = machine.recent_failures.snapshot(now_ms)
-    crashes = machine.crash_suspects.crash_times(machine.workers.since(now_ms - GONE_MS))
+    crashes = machine.crash_suspects.crash_loops(machine.workers.since(now_ms - GONE_MS), now_ms)
 
     def make() -> ShardTasks:
         counts = {vhost: decode_counts(names) for vhost, names in opened.items()}
@@ -63,7 +59,7 @@ def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
                 trend,
                 retries=retries.get(key, Retries()),
                 failures=failures.get(key, {}),
-                crashes=crashes.get(key, []),
+                crashed_workers=crashes.get(key, 0),
                 now_ms=now_ms,
             )
             for key, trend in with_slice(trends, counts, start_ms).items()
@@ -91,7 +87,7 @@ def _status(
     *,
     retries: Retries,
     failures: dict[int, TaskFailures],
-    crashes: list[int],
+    crashed_workers: int,
     now_ms: int,
 ) -> TaskStatus:
     reruns = failures[max(failures)].reruns if failures else 0
@@ -117,7 +113,7 @@ def _status(
         usual_ran_s=trend.usual.ran_us / 1e6,
         retried=retries.retried,
         crashed=retries.crashed,
-        crashed_workers=len(crashes) if crashes and crashes[-1] > now_ms - CRASH_PAUSE_MS else 0,
+        crashed_workers=crashed_workers,
         cause=cause,
         cause_count=cause_count,
     )

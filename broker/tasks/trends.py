@@ -72,11 +72,11 @@ class Trend(msgspec.Struct, frozen=True, array_like=True):
         """
         if self.failing is None:
             return False
-        failed, earlier = self.failing.failed, self.failing.ended - self.well
-        return (
-            reruns >= min(failed, RECOVERY_EVIDENCE)
-            or self.well * failed >= RECOVERY_EVIDENCE * earlier
-        )
+        if reruns >= min(self.failing.failed, RECOVERY_EVIDENCE):
+            return True
+        # After a partial fix, the rate since the start would let a short lull pass for a recovery.
+        runs = self.failing if self.failing.at_ms >= self.minutes[0].at_ms else _sum(self.minutes)
+        return self.well * runs.failed >= RECOVERY_EVIDENCE * (runs.ended - self.well) > 0
 
     def plus(self, counts: TaskCounts, start_ms: int) -> Trend:
         """Return this trend updated with the runs of one more slice."""

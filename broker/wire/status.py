@@ -308,7 +308,7 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True):
     usual_ran_s: float = 0.0
     retried: int = 0  #: recent runs that requested a retry
     crashed: int = 0  #: recent runs whose process died
-    crashed_workers: int = 0  #: workers lost with this task in the last hour, if one was recently
+    crashed_workers: int = 0  #: workers lost with this task in the last hour, if they form a loop
     cause: str = ""  #: the most frequent cause of the recent failures; "": unknown
     cause_count: int = 0
 

@@ -16,7 +16,7 @@ from broker.wire.commands import Outcome
 from broker.wire.erasure import EraseRuns
 from broker.wire.task_ends import EndState
 from broker.wire.tasks import DAY_MS, FINE_MS, TaskFilter
-from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
+from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, Worker, end
 
 OF_TASKS = ("RaftMQTasksFail", "RaftMQTasksSlower", "RaftMQTasksLost", "RaftMQWorkerDied")
 OF_TASKS += ("RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm")
@@ -206,7 +206,10 @@ def test_successful_reruns_clear_failure_report_until_next_failure() -> None:
     cluster = TaskCluster()
     ann = cluster.worker()
     rerun = end(id=str(uuid5(NAMESPACE_OID, "")), parent_id="failed")
-    ann.run([end()] * 25 + [FAILURE] * 11 + [end(id=str(uuid4()), parent_id="other")] * 5)
+    failure = end(state=EndState.FAILURE, id="failed", error="KeyError")
+    # Neither an ID that the application derived nor a child of the failed task marks a rerun.
+    others = [end(id=rerun.task_id, parent_id="other"), end(id=str(uuid4()), parent_id="failed")]
+    ann.run([end()] * 25 + [failure] * 11 + others * 5)
     ann.run([rerun] * 4)
     assert len(texts(cluster)) == 1
     ann.run([rerun])
@@ -221,6 +224,20 @@ def test_higher_failure_rate_needs_fewer_successes_to_clear(succeeded: int, need
     ann = cluster.worker()
     work(cluster, ann, 1, [end()] * succeeded + [FAILURE] * 10)
     ann.run([end()] * (needed - 1))
+    assert len(texts(cluster)) == 1
+    ann.run([end()])
+    assert texts(cluster) == []
+
+
+def test_successes_needed_to_clear_follow_recent_failure_rate() -> None:
+    cluster = TaskCluster()
+    ann = cluster.worker()
+    work(cluster, ann, 1, [FAILURE] * 200)
+    for _ in range(7):  # a partial fix
+        cluster.advance_clock(60_000)
+        ann.run([end()] * 3 + [FAILURE])
+    cluster.advance_clock(FINE_MS)
+    ann.run([end()] * 19)
     assert len(texts(cluster)) == 1
     ann.run([end()])
     assert texts(cluster) == []
@@ -257,6 +274,33 @@ def test_worker_crashes_are_attributed_to_task_that_had_started() -> None:
     assert metric(cluster, "raftmq_task_recent_crashes", task="shop.pay") == [3]
     cluster.advance_clock(10 * 60_000)
     assert metric(cluster, "raftmq_task_recent_crashes", task="shop.pay") == [0]
+
+
+def lose_with_task(cluster: TaskCluster, worker: Worker, queue: str) -> None:
+    """Lose a worker while it runs an early-acknowledged task, and finalize that task."""
+    worker.settle(worker.get(1, queue), Outcome.BEGUN)
+    gone = len(cluster.machine().workers.gone)
+    cluster.lose("n1", worker.identity)
+    cluster.run_until(lambda: len(cluster.machine().workers.gone) > gone)
+    other = cluster.worker(queues=(queue,))
+    cluster.run_until(other.deliveries)
+    other.settle(other.deliveries(), Outcome.ACK, [end(state=EndState.LOST)])
+    other.send(p.Goodbye())
+    cluster.run(2)
+
+
+def test_workers_killed_by_deploy_are_a_crash_loop_only_if_their_successors_die_too() -> None:
+    cluster = TaskCluster()
+    workers = {queue: cluster.worker(queues=(queue,)) for queue in "abc"}
+    cluster.advance_clock(5 * 60_000)
+    for queue, worker in workers.items():
+        lose_with_task(cluster, worker, queue)
+    for _ in range(2):
+        assert metric(cluster, "raftmq_task_recent_crashes") == [0]
+        successor = cluster.worker()
+        cluster.advance_clock(5 * 60_000)
+        lose_with_task(cluster, successor, "q")
+    assert metric(cluster, "raftmq_task_recent_crashes") == [5]
 
 
 def test_statistics_separate_retries_from_successes_in_each_interval() -> None:
