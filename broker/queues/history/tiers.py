@@ -25,6 +25,11 @@ from broker.wire.queue_history import (
 
 TOTALS: Final = 0
 """Index of the table of totals by virtual host. Shard 0 has no queues, so its place is free."""
+REPEATED_MS_MAX: Final = 300_000
+"""If the clock is set back by up to this much, recording pauses until it has caught up.
+
+After a larger step, the slices that are now in the future are dropped instead.
+"""
 
 
 class HistorySlice(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -60,8 +65,10 @@ class HistoryTiers:
         self.tiers = tuple(Tier(step_ms) for step_ms in KEPT_MS)
 
     def add(self, sample: HistorySlice) -> None:
-        """Add a 10-second slice."""
-        self._close(0, sample)
+        """Add a 10-second slice, unless its time has only just been recorded."""
+        closed = self.tiers[0].closed
+        if not closed or not 0 <= closed[-1].start_ms - sample.start_ms <= REPEATED_MS_MAX:
+            self._close(0, sample)
 
     def restore(self, saved: Mapping[int, Iterable[HistorySlice]]) -> None:
         """Load the closed slices of each resolution, oldest first, and rebuild the open ones."""

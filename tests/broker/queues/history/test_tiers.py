@@ -62,6 +62,15 @@ def test_recording_continues_after_clock_is_set_back() -> None:
     assert read(history, 0, HOUR_MS, HOUR_MS)[0].samples == 2
 
 
+def test_clock_correction_across_full_hour_keeps_that_hour() -> None:
+    history = HistoryTiers(2)
+    before, after = range(0, HOUR_MS + 20_000, SAMPLE_MS), range(-20_000, 600_000, SAMPLE_MS)
+    for at_ms in (*before, *(HOUR_MS + each for each in after)):
+        history.add(sample(at_ms, 900 if at_ms == 60_000 else 1))
+    hours = read(history, 0, 2 * HOUR_MS, HOUR_MS)
+    assert [(each.samples, each.ready_max) for each in hours] == [(360, 900), (60, 1)]
+
+
 def test_queues_beyond_limit_have_gap_and_busiest_are_kept() -> None:
     rows = {1: row(5), 2: row(published=9), 3: row(1)}
     assert [find_row(pack_table(rows, 1, 3), id)[0] for id in (1, 2, 3, 4)] == [1, 1, 1, 1]
