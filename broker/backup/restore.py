@@ -23,6 +23,7 @@ from broker.config import Config
 from broker.errors import ConfigError
 from broker.server.exposure import OFF, ON, SECURED
 from broker.server.node import RESTORED
+from broker.server.queue_history_files import delete_queue_history
 from broker.shard.opening import voters
 from broker.wire.access import AuditRecord
 from broker.wire.status import timestamp_text
@@ -71,6 +72,7 @@ def restore_data_directory(
             store.write_meta(RESTORED, msgspec.json.encode(_record(config, backup)))
             store.write_meta(SECURED, ON if cluster.is_secured else OFF)
             store.write_meta(NAME, encode_identity(charter))
+        delete_queue_history(path)
         # The data file is moved last, because a directory without it counts as new.
         for name in ("journal", DATA_FILE):
             (partial / name).replace(path / name)

@@ -56,7 +56,7 @@ from broker.server.network_disk import remote_file_system
 from broker.server.offline_replay import save_commit_indexes, save_initial_limits
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
-from broker.server.queue_history_files import QueueHistoryFiles
+from broker.server.queue_history_files import QueueHistoryFiles, delete_queue_history
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL, install_startup_handler
@@ -151,6 +151,8 @@ class Node:
             wake=self._wake,
             unsent_bytes=self._transport.unsent_bytes,
         )
+        if self._is_new:
+            delete_queue_history(Path(config.data_dir))
         recorder = self.engine.queue_history
         self._queue_history = QueueHistoryFiles(
             Path(config.data_dir), recorder.history, self._has_spare_disk_space

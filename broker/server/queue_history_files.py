@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+import shutil
 import threading
 import zlib
 from collections.abc import Callable, Iterator
@@ -136,6 +137,11 @@ class QueueHistoryFiles:
         matches = filter(None, map(_NAME.fullmatch, names))
         files = ((int(each[1]), int(each[2]), self._folder / each[0]) for each in matches)
         return sorted(each for each in files if each[0] in KEPT_MS)
+
+
+def delete_queue_history(data_dir: Path) -> None:
+    """Delete the history of a directory's earlier node, whose queue IDs a new cluster reuses."""
+    shutil.rmtree(data_dir / FOLDER, ignore_errors=True)
 
 
 def _read_slices(path: Path) -> Iterator[HistorySlice]:

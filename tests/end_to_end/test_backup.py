@@ -56,8 +56,10 @@ def restored(file: Path, directory: Path, nodes: int) -> Cluster:
     for node in cluster.nodes:
         words = cluster.arguments(node)
         options = words[words.index("node") + 1 :]
+        (leftover := node.data_dir / "queue-history").mkdir(parents=True)  # of another cluster
         done = raftmq("restore", file, *options, *more, cwd=file.parent, timeout_s=60.0)
         assert done.returncode == 0, done.stderr
+        assert not leftover.exists()
         if nodes > 1 and not more:
             more = ["--cluster-id", done.stdout.split()[-1]]
     return cluster

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from broker.server.queue_history_files import FOLDER
+from broker.client import Client, Content
+from broker.queues.history.tiers import TOTALS, HistoryTiers
+from broker.server.queue_history_files import QueueHistoryFiles
 from tests.end_to_end.queries import raftmq
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, ClusterNode, eventually
 from tests.support.queue_history import PEAK, add_past_week
 
 pytestmark = pytest.mark.slow
@@ -61,16 +64,52 @@ def test_invalid_period_is_rejected(single: Cluster, query: str, words: str) -> 
     assert words in str(get(single, f"{HISTORY}?{query}", 400))
 
 
-@pytest.mark.long
-def test_sample_survives_killed_node(single: Cluster) -> None:
-    def newest_sample() -> Any:
-        steps = get(single, f"{HISTORY}?since=2m&step=10s")["steps"]
-        return next((each for each in steps if each["ready_max"] == 1), None)
+FAST_CLOCK = """
+import runpy, time
+from broker.server import node
+start = time.time()
+node._unix_ms = lambda: int(1000 * (start - 1200 + 5 * (time.time() - start)))
+runpy.run_module("broker.cli", run_name="__main__")
+"""
 
-    (node,) = single.nodes
-    sampled = eventually(newest_sample, 40, "a sample")
-    eventually(lambda: (node.data_dir / FOLDER / f"10000-{sampled['at_ms']}").stat(), 5, "a file")
-    single.kill(node)
-    single.restart(node)
-    single.wait_ready()
-    assert newest_sample() == sampled
+
+class FastCluster(Cluster):
+    """A node whose wall clock starts 20 minutes ago and runs five times as fast."""
+
+    is_fast = True
+
+    def arguments(self, node: ClusterNode) -> list[str]:
+        python, *words = super().arguments(node)
+        return [python, "-c", FAST_CLOCK, *words[2:]] if self.is_fast else [python, *words]
+
+
+def test_sample_survives_killed_node_but_not_new_cluster_in_its_directory(tmp_path: Path) -> None:
+    def depths() -> set[int | None]:
+        return {each["ready_max"] for each in get(cluster, f"{HISTORY}?since=30m")["steps"]}
+
+    def is_saved() -> bool:
+        history = HistoryTiers(cluster.shards)
+        QueueHistoryFiles(node.data_dir, history, lambda: True).load(1 << 53)
+        return any(each.tables[TOTALS].rows for each in history.tiers[0].closed)
+
+    with FastCluster(tmp_path, nodes=1) as cluster:
+        cluster.wait_ready()
+        (node,) = cluster.nodes
+        with Client(cluster.url) as client:
+            client.declare_queue("mail")
+            client.publish(Content({}, {}, b""), routing_key="mail")
+        eventually(is_saved, 40, "a saved sample")
+        cluster.kill(node)
+        cluster.is_fast = False
+        cluster.restart(node)
+        cluster.wait_ready()
+        assert 1 in depths()
+
+        cluster.kill(node)
+        for name in ("data.mdb", "journal"):
+            (node.data_dir / name).unlink()
+        cluster.restart(node)
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            client.declare_queue("mail")
+        assert 1 not in depths()
