@@ -130,8 +130,9 @@ class _OutcomeFinder:
 
         Call `outcomes_of` for this run and all newer ones first.
         """
-        while has_failed(run):
-            id = retry_id(run)
+        seen: set[str] = set()  # any client can write a retry's record, so they may form a cycle
+        while has_failed(run) and (id := retry_id(run)) not in seen:
+            seen.add(id)
             if id in self._succeeded or id not in self._ends:
                 return id in self._succeeded
             run = self._ends[id]

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from broker.actions.tasks.history import ListFailures
 from broker.actions.tasks.retry import Again, retry_task
 from broker.client import TaskFilter, run_again
 from broker.client.tasks import retry_outcomes
+from broker.client.tasks.again import SENT_KEY, Note
+from broker.client.tasks.retry_message import retry_id
 from broker.wire.retry_outcomes import RetryCounts
 from broker.wire.task_ends import EndState, TaskEnd
 from tests.support.cluster import eventually
@@ -74,3 +77,10 @@ def test_runs_beyond_limit_are_reported_as_unchecked(client, monkeypatch):
     assert "--check-all" in text(client)
     wait_for(client, "KeyError", RetryCounts(not_retried=3), check_all=True)
     wait_for(client, "OSError", None, state="retry")
+
+
+def test_retry_record_that_names_failed_run_itself_ends_the_check(client):
+    client.tasks.record("q", TaskEnd("pay", "a", EndState.FAILURE, error="KeyError"))
+    (run,) = client.tasks.runs(TaskFilter())
+    client.results.put(SENT_KEY + retry_id(run), msgspec.json.encode(Note("a", "q")))
+    assert not wait_for(client, "KeyError", RetryCounts(failed_again=1)).resolved
