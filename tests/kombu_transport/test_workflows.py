@@ -26,6 +26,7 @@ from broker.errors import InvalidArgument
 from broker.wire.chord_keys import KEY_FIELD
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
+from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.kombu_transport.test_timeline import Shop
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
@@ -286,3 +287,30 @@ def test_compressed_step_shows_the_steps_that_its_worker_recorded(shop: Shop, br
     assert story.remainder.retry_continues
     retry(shop, broken)
     eventually(lambda: states(shop, broken.id) == {"success"}, 20, "the later step")
+
+
+# --- another result backend ---------------------------------------------------------------
+
+
+def test_chord_with_redis_backend_is_listed_but_not_repaired(
+    single: Cluster, tmp_path: Path, idle: str, broken: Any
+) -> None:
+    with (
+        backend_settings("redis", single.url, tmp_path) as settings,
+        Shop(single, tmp_path, settings["result_backend"]) as shop,
+    ):
+        body = shop.chord([shop.part(), shop.part(idle), shop.part(idle)])
+        shop.story(body.id, "1 of 3 has finished")
+        assert list(map(progress, listed(shop).values())) == [("chord", TOTAL, 1, 3, 0)]
+        waiting = shop.client.browse(idle).messages
+        shop.client.move_messages(idle, [each.id for each in waiting], "", "celery")
+        shop.story(body.id, "shop.total succeeded")
+        assert not listed(shop)
+
+        step = shop.part(**broken.kwargs).set(task_id=broken.id)
+        shop.chord([shop.part(), step])
+        story = shop.story(step.id, "failed")
+        assert layout(story) == [("chord_body", [TOTAL])]
+        assert story.remainder.retry_continues is False
+        shop.story(retry(shop, step), "succeeded")
+        assert states(shop, step.id) == {"not_sent"}
