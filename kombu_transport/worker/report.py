@@ -205,7 +205,7 @@ def worker_info(consumer: Any) -> dict[str, Any]:
         "slots": slots,
         "free": max(0, slots - len(active)),
         "prefetch": consumer.qos.value if consumer.qos is not None else 0,
-        "reserved": max(0, len(state.reserved_requests) - len(active)),
+        "reserved": max(0, len(state.reserved_requests) - len(active)) + _rate_limited(consumer),
         "running": len(active),
         "tasks": [[id, name, begun] for begun, id, name in tasks[:REPORTED_TASKS_MAX]],
         "pid": os.getpid(),
@@ -213,6 +213,12 @@ def worker_info(consumer: Any) -> dict[str, Any]:
         "orphans": sorted(orphans),
         **({} if lifecycle is None else lifecycle.monitor.report_fields()),
     }
+
+
+def _rate_limited(consumer: Any) -> int:
+    """Return the number of tasks that wait for Celery's `rate_limit`, which it does not reserve."""
+    buckets = list(getattr(consumer, "task_buckets", {}).values())
+    return sum(len(bucket.contents) for bucket in buckets if bucket is not None)
 
 
 def active_requests() -> list[Any]:
