@@ -147,17 +147,17 @@ class ReadyIds:
     def _move_to_returned(self) -> None:
         """Move all of `ids` into `returned`.
 
-        If `returned` is empty, this is a bulk copy. Otherwise the ids of the smaller set are
-        inserted individually into the larger set.
+        The ids above all returned ones are copied in bulk, and the others are inserted
+        individually. If there are fewer returned ids than that, those are inserted instead.
         """
-        ids, before = self.ids[self.head :], self.returned
+        ids, head, before = self.ids, self.head, self.returned
         self.ids, self.head = _empty_ids(), 0
-        joint = self.returned = SortedIds(pack_numbers([ids]))
-        if before is None:
+        if before is not None and bisect_right(ids, before.last, head) - head <= len(before):
+            before.extend(ids, head)
             return
-        if len(before) > len(ids):
-            self.returned, before = before, joint
-        for id in before:
+        self.returned = SortedIds()
+        self.returned.extend(ids, head)
+        for id in before or ():
             self.returned.add(id)
 
 

@@ -172,6 +172,22 @@ class SortedIds(SortedKeys[int]):
         """Return the ids in order, 8 bytes each, little-endian."""
         return pack_numbers(self._chunks)
 
+    @property
+    def last(self) -> int:
+        """The highest id. The set must not be empty."""
+        id: int = self._lasts[-1]
+        return id
+
+    def extend(self, ids: array[int], start: int) -> None:
+        """Add the ascending `ids[start:]`. Those above the highest id are copied in bulk."""
+        above = bisect_right(ids, self.last, start) if self._length else start
+        for id in ids[start:above]:
+            self.add(id)
+        for at in range(above, len(ids), CHUNK):
+            self._chunks.append(chunk := ids[at : at + CHUNK])
+            self._lasts.append(chunk[-1])
+        self._length += len(ids) - above
+
     def between(self, low: int, high: int) -> array[int]:
         """Return a copy of the ids in [low, high], ascending."""
         found = array("Q")

@@ -4,10 +4,12 @@ import sys
 from array import array
 from bisect import insort
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.queues.ready_ids import ReadyIds, restore_ready_ids
+from broker.structures.sorted_ids import SortedIds
 
 STEPS = ["new", "take", "take", "return", "discard", "restore"]
 
@@ -75,3 +77,22 @@ def test_discarding_ids_from_front_frees_memory() -> None:
     for id in range(90_000):
         assert ready_ids.discard(id)
     assert sys.getsizeof(ready_ids.ids) < 8 * 30_000
+
+
+@pytest.mark.parametrize("returned", [(), (1,), (1, 20_001), (1, 999_999)])
+def test_discarding_from_middle_inserts_few_ids_individually(
+    returned: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Inserting a long queue's ids one at a time would stall the node."""
+    ready_ids, inside = ReadyIds(), set(returned)
+    ready_ids.returned = SortedIds(array("Q", returned).tobytes()) if returned else None
+    added, add = list[int](), SortedIds.add
+    monkeypatch.setattr(SortedIds, "add", lambda self, x: added.append(x) or add(self, x))
+    for first in (20_000, 2_000_000, 3_000_000):
+        ready_ids.ids.extend(new := range(first, first + 20_000, 2))
+        assert ready_ids.discard(first + 100)
+        inside |= set(new) - {first + 100}
+    assert len(added) <= len(returned)
+    assert ready_ids.returned is not None
+    ready_ids.returned.check()
+    assert ready_ids.packed() == array("Q", sorted(inside)).tobytes()
