@@ -110,27 +110,18 @@ def pack_page(slices: Iterable[tuple[int, bytes]]) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(listed), 1)
 
 
-class _StateCounts(msgspec.Struct, array_like=True, gc=False):
+class StateCounts(msgspec.Struct, array_like=True, gc=False):
     """The first field of `TaskCounts`. Skipping the others makes decoding several times faster."""
 
     states: list[int]
 
 
-_decode_states: Final = msgspec.msgpack.Decoder(list[tuple[int, dict[str, _StateCounts]]]).decode
+_decode_states: Final = msgspec.msgpack.Decoder(list[tuple[int, dict[str, StateCounts]]]).decode
 
 
-def count_states(pages: Iterable[bytes], since_ms: int, until_ms: int) -> dict[str, list[int]]:
-    """Return each task name's runs by `EndState`, in the slices that start within a period.
-
-    `until_ms` is exclusive, or 0 for no limit.
-    """
-    rows: dict[str, list[list[int]]] = {}
-    for page in pages:
-        for start_ms, counted in _decode_states(zlib.decompress(page)):
-            if start_ms >= since_ms and not 0 < until_ms <= start_ms:
-                for name, counts in counted.items():
-                    rows.setdefault(name, []).append(counts.states)
-    return {name: list(map(sum, zip(*slices, strict=False))) for name, slices in rows.items()}
+def unpack_states(page: bytes) -> list[tuple[int, dict[str, StateCounts]]]:
+    """Decode a page like `unpack_page`, but only the number of runs in each state."""
+    return _decode_states(zlib.decompress(page))
 
 
 def unpack_page(page: bytes) -> list[tuple[int, dict[str, TaskCounts]]]:

@@ -243,7 +243,7 @@ def test_long_queue_gives_partial_page_and_bounds(tasks: Tasks) -> None:
     assert ([each.task_id for each in browsed.messages], browsed.looked) == (["rare"], 1)
     assert not client.browse("a", "scheduled", key="rare").messages
 
-    first = CountTasks()._count(client, 0.0)
+    first = CountTasks()._count(client, 0.0, 60.0)
     assert (first.queued, first.scheduled, first.retrying) == (2001, 2001, 0)
     assert (first.at_least, first.at_most) == (["retrying"], ["scheduled"])
     whole = CountTasks().act_for_cli(client)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -39,10 +40,12 @@ if TYPE_CHECKING:
 PAGE_S: Final = 0.08
 COUNT_S: Final = 0.02
 """Seconds that an HTTP request spends on the search for a page, and on each scan for its counts."""
+STATISTICS_S: Final = 0.08
+"""Seconds that it spends on statistics that the node has not cached yet. A command reads all."""
 COMMAND_PAGE_S: Final = 60.0
 COMMAND_COUNT_S: Final = 0.05
 COUNTS_COMMAND_S: Final = 30.0
-"""The same for `task list`, and the time for each scan of `task counts`."""
+"""The times for a page and a scan of `task list`, and the time for each scan of `task counts`."""
 
 _ONLY_FINISHED: Final = ("error", "cause", "tracebacks")
 _RUN_STATES: Final = {
@@ -122,7 +125,9 @@ class ListTasks(RunSearch, kw_only=True):
             )
             page = self._finished_page(runs)
         if self.counts or not self.limit:
-            return replace(page, counts=self._count(client, live, COUNT_S))
+            return replace(
+                page, counts=self._count(live, TaskCounter(client, COUNT_S, STATISTICS_S))
+            )
         return page
 
     def act_for_cli(self, client: Client) -> TaskListPage:
@@ -134,7 +139,8 @@ class ListTasks(RunSearch, kw_only=True):
         if self.after and self.limit:
             return page
         try:
-            return replace(page, counts=self._count(client, live, COMMAND_COUNT_S))
+            counter = TaskCounter(client, COMMAND_COUNT_S, math.inf)
+            return replace(page, counts=self._count(live, counter))
         except Refused:
             if not self.limit:
                 raise
@@ -163,11 +169,10 @@ class ListTasks(RunSearch, kw_only=True):
         is_partial = page.next is not None and len(tasks) < self.limit
         return TaskListPage(tasks=tasks, next=page.next, partial=is_partial)
 
-    def _count(self, client: Client, live: LiveTasks, within_s: float) -> TaskListCounts:
-        counter = TaskCounter(client, within_s)
+    def _count(self, live: LiveTasks, counter: TaskCounter) -> TaskListCounts:
         if not (self.error or self.cause):  # an unfinished task has no error
             counter.count_live(live)
-        counter.count_finished(replace(self, state="").task_filter(client), self.exact_task)
+        counter.count_finished(replace(self, state="").task_filter(live.client), self.exact_task)
         return counter.result()
 
     def text(self, answer: TaskListPage) -> str:
@@ -251,14 +256,14 @@ class CountTasks(ReadAction, kw_only=True):
             raise ConfigError("task is blank: specify a value or omit it")
 
     def act(self, client: Client) -> TaskListCounts:
-        return self._count(client, 2 * COUNT_S)
+        return self._count(client, 2 * COUNT_S, 2 * STATISTICS_S)
 
     def act_for_cli(self, client: Client) -> TaskListCounts:
-        return self._count(client, COUNTS_COMMAND_S)
+        return self._count(client, COUNTS_COMMAND_S, math.inf)
 
-    def _count(self, client: Client, within_s: float) -> TaskListCounts:
+    def _count(self, client: Client, within_s: float, statistics_s: float) -> TaskListCounts:
         since_ms, until_ms = parse_period(client, self.since, self.until)
-        counter, task = TaskCounter(client, within_s), self.task.strip()
+        counter, task = TaskCounter(client, within_s, statistics_s), self.task.strip()
         counter.count_live(LiveTasks(client, LiveFilter(task=task)))
         counter.count_finished(TaskFilter(since_ms=since_ms or 0, until_ms=until_ms, task=task))
         return counter.result()

@@ -291,11 +291,17 @@ class Tasks:
         pages: list[bytes] = []
         after: tuple[int, ...] | None = ()
         while after is not None:
-            value = self._call(_builder(wire.CountTasks, slice_ms, since_ms, after), timeout)
-            found = msgspec.convert(value, wire.FoundSlices)
+            found = self.read_slices_step(slice_ms, since_ms, after, timeout=timeout)
             pages += found.pages
             after = found.next
         return pages, found.now_ms
+
+    def read_slices_step(
+        self, slice_ms: int, since_ms: int, after: Sequence[int], *, timeout: float | None = None
+    ) -> wire.FoundSlices:
+        """Perform one request of `read_slices`. `after` is the previous `next`, or empty."""
+        value = self._call(_builder(wire.CountTasks, slice_ms, since_ms, tuple(after)), timeout)
+        return msgspec.convert(value, wire.FoundSlices)
 
     # --- workers and deploys --------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -32,9 +33,13 @@ _ENDS: Final = {views.FAILED: FAILED, views.SUCCEEDED: (EndState.SUCCESS,)}
 class TaskCounter:
     """Collects the counts of one request."""
 
-    def __init__(self, client: Client, within_s: float) -> None:
-        """Start counting. Each of the up to four scans may take `within_s` seconds."""
-        self._client, self._within_s = client, within_s
+    def __init__(self, client: Client, within_s: float, statistics_s: float) -> None:
+        """Start counting.
+
+        Each of the up to four scans may take `within_s` seconds, and reading the statistics
+        `statistics_s`.
+        """
+        self._client, self._within_s, self._statistics_s = client, within_s, statistics_s
         self._counts: Counter[str] = Counter()
         self._at_least: set[str] = set()
         self._at_most: set[str] = set()
@@ -96,7 +101,16 @@ class TaskCounter:
                 self._at_least.add(state)
 
     def _read_statistics(self, wanted: TaskFilter, exact_task: str) -> None:
-        for name, runs in run_totals(self._client, wanted.since_ms, wanted.until_ms):
-            if exact_task in ("", name) and matches_task_name(name, wanted.task or "*"):
-                for state, ends in _ENDS.items():
-                    self._counts[state] += sum(runs[end] for end in ends)
+        @cache
+        def selects(name: str) -> bool:
+            return exact_task in ("", name) and matches_task_name(name, wanted.task or "*")
+
+        totals = run_totals(
+            self._client,
+            (wanted.since_ms, wanted.until_ms),
+            selects if exact_task or wanted.task else None,
+            self._statistics_s,
+        )
+        self._counts.update({views.FAILED: totals.failed, views.SUCCEEDED: totals.succeeded})
+        if not totals.is_complete:
+            self._at_least.update(_ENDS)
