@@ -5,7 +5,7 @@ A step is limited by counting units of work. One unit corresponds to about a mic
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
 from typing import Final
 
@@ -47,6 +47,12 @@ SAMPLES_MAX: Final = 200
 
 Further queues are assumed to contain tasks.
 """
+_MAY_HAVE: Final[Mapping[Stage, Callable[[Queue], object]]] = {
+    Stage.IN_FLIGHT: lambda queue: queue.checked_out,
+    Stage.WAITING: lambda queue: queue.filled or queue.attributes,
+    Stage.DELAYED: lambda queue: queue.attributes,
+}
+"""Cheap tests that rule out most queues, because every step visits all of a shard's queues."""
 
 
 class TaskScan:
@@ -93,7 +99,7 @@ class TaskScan:
         counts_unread = (
             not question.limit and question.stage is Stage.WAITING and self._filter.is_only_key
         )
-        for queue in self._machine.all_queues():
+        for queue in filter(_MAY_HAVE[question.stage], self._machine.all_queues()):
             unread = []
             for source in self._sources(queue):
                 if counts_unread and (source.has_one_key or not question.filter.key):
@@ -124,8 +130,6 @@ class TaskScan:
     def _sources(self, queue: Queue) -> list[Source]:
         """Return a queue's messages in the requested stage, unless the filter rules them out."""
         stage, wanted = self._question.stage, self._question.filter
-        if not (queue.filled or queue.checked_out or queue.attributes):
-            return []
         record = self._cluster.topology.queue_by_id(queue.id)
         if record is None or record.vhost != self._question.vhost or record.name == FAILED_TASKS:
             return []

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from heapq import nsmallest
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
@@ -13,7 +13,6 @@ from broker.queues.pages import in_flight_count, removed_in_flight
 from broker.queues.queue import Queue
 from broker.queues.set_aside.waits import ASIDE_MS
 from broker.structures.due_times import DueTimes
-from broker.wire.live_tasks import ROWS_MAX
 from broker.wire.unique import HELD_MS
 
 Pair: TypeAlias = tuple[int, int]
@@ -36,14 +35,10 @@ def in_flight_sources(queue: Queue) -> Iterator[Source]:
     """Yield the messages that a queue has delivered."""
 
     def after(start: Pair) -> Iterator[Pair]:
-        # The ids are not stored in order, so select them once for a whole step.
-        removed = removed_in_flight(queue)
-        ids = (
-            id
-            for id in islice(queue.checked_out, IN_FLIGHT_MAX)
-            if id > start[1] and id not in removed
-        )
-        return ((0, id) for id in nsmallest(ROWS_MAX + 1, ids))
+        # The ids are stored in order of delivery, so they are nearly sorted, and sorting is fast.
+        ids, removed = sorted(islice(queue.checked_out, IN_FLIGHT_MAX)), removed_in_flight(queue)
+        following = islice(ids, bisect_right(ids, start[1]), None)
+        return ((0, id) for id in following if id not in removed)
 
     yield Source(in_flight_count(queue), after)
 
