@@ -1,6 +1,6 @@
 // The task list: a tab with a count for each state, and the filters that all tabs share.
 
-import { html, useRef, useState } from "./vendor/preact.js";
+import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { hasRole, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.js";
 import { Field, Heading, Name, Tabs } from "./parts.js";
 import { Runs, SEARCH } from "./history.js";
@@ -72,8 +72,13 @@ function Filters({ value, state, isLive }) {
   const outcome = state === "succeeded" ? "success" : state;
   const choices = CHOICES.some(([id]) => id === outcome) ? CHOICES : [...CHOICES, [outcome, outcome]];
   const fields = { ...FIELDS, ...((!isLive || value("error")) && { error: "Error" }) };
-  return html`<div class="filters search">
+  // On a phone, the fields after the first are folded away, unless one of them is in use.
+  const isUsed = Object.keys(fields).some((name) => value(name));
+  const [isOpen, setOpen] = useState(isUsed);
+  useEffect(() => setOpen((before) => before || isUsed), [isUsed]);
+  return html`<div class=${`filters search ${isOpen ? "" : "is-folded"}`}>
     <${Field} ...${SEARCH} rest=${300} value=${value("text")} change=${(next) => setFields({ text: next })} main />
+    <button class="narrow" aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>Filters</button>
     ${Object.entries(fields).map(([name, label]) => html`<${Field}
       key=${name} label=${label} rest=${400} size="10" value=${value(name)} change=${(next) => setFields({ [name]: next, ...(name === "task" && { exact_task: "" }) })}
     />`)}
