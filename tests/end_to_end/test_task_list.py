@@ -14,8 +14,9 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from broker.actions.tasks import list_tasks
 from broker.actions.tasks.list_tasks import CountTasks, ListTasks
-from broker.actions.tasks.task_list import run_totals
+from broker.actions.tasks.task_list import run_totals, time_limits
 from broker.actions.tasks.task_list.live import LiveTasks
 from broker.actions.tasks.task_list.views import COUNTED_STATES, LIVE_STATES, ListedTask
 from broker.cli import cli
@@ -226,7 +227,48 @@ def test_message_in_several_queues_is_listed_for_each(tasks: Tasks) -> None:
     assert sorted(row.queue for row in tasks.rows("queued", 1)) == sorted(names)
 
 
-def test_long_queue_gives_partial_page_and_bounds(tasks: Tasks) -> None:
+def test_short_scans_are_exact_however_slow(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("PAGE_S", "COUNT_S"):
+        monkeypatch.setattr(list_tasks, name, 0.0)
+    for number in range(2000):
+        tasks.send(f"q{number}")
+    for number, each in enumerate(taken := tasks.take(600)):
+        each.end = encode_end(TaskEnd("shop.pay", f"q{number}", EndState.SUCCESS))
+    tasks.channel.settle(taken, Outcome.ACK)
+    tasks.send("rare", task="shop.rare")
+    tasks.client.flush()
+    counts = ListTasks(limit=0, task="pay", queue="a").act(tasks.client).counts
+    assert counts and (counts.queued, counts.succeeded, counts.at_least) == (1400, 600, [])
+    page = ListTasks(state="queued", task="rare").act(tasks.client)
+    assert ([each.task_id for each in page.tasks], page.partial) == (["rare"], False)
+
+
+def test_misspelled_filter_is_pointed_out(tasks: Tasks) -> None:
+    fill(tasks)
+    tasks.client.declare_queue("mail")
+    line = ["task", "list", "--state", "queued", "--queue", "mial", "--url", tasks.url]
+    rejected = CliRunner().invoke(cli, line)
+    assert rejected.exit_code and "did you mean --queue mail?" in rejected.output
+    for command in ("task list", "task list --limit 0", "task history"):
+        assert "did you mean --queue mail?" in tasks.command(f"{command} --queue mial")
+    for command in ("task counts", "task list --state queued"):
+        assert "did you mean --task shop.pay?" in tasks.command(f"{command} --task pya")
+    assert "no task matches" in tasks.command("task counts --task zzz")
+    assert len(tasks.command("task counts --task pay").splitlines()) == 1
+    assert "not exist" not in tasks.command("task list --state queued --queue mail")
+
+
+def test_counts_report_period_longer_than_week(tasks: Tasks) -> None:
+    for line in ("task counts --since 30d", "task counts --until 9d", "task list --since 30d"):
+        assert "older than a week are not counted" in tasks.command(line)
+    assert tasks.command("task counts --since 7d").endswith("in that period\n")
+    assert tasks.command("task counts").endswith("in the last week\n")
+
+
+def test_long_queue_gives_partial_page_and_bounds(
+    tasks: Tasks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_limits, "EXACT_MAX", 1000)
     for number in range(2000):
         tasks.send(f"q{number}", key="common")
         tasks.send(f"s{number}", in_ms=HOUR_MS)
@@ -286,7 +328,7 @@ def test_command_and_routes_return_same_list(tasks: Tasks, cluster: Cluster) -> 
     assert "retry-due" not in tasks.command("queue browse b --key acme")
     listed = json.loads(tasks.command("task list --state retrying --json"))
     assert listed.keys() == {"tasks", "next", "partial", "scanned", "unlisted", "now_ms", "counts"}
-    assert listed["counts"].keys() == {*COUNTED_STATES, "at_least", "at_most"}
+    assert listed["counts"].keys() == {*COUNTED_STATES, "at_least", "at_most", "last_week_only"}
     assert listed["counts"] == json.loads(tasks.command("task counts --json"))
 
     def get(path: str) -> Any:

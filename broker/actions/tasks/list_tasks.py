@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import ONLY_HTTP, InCommand
-from broker.actions.shell_words import command_line
+from broker.actions.shell_words import command_line, quoted
+from broker.actions.tasks.filter_hints import queue_hint, task_hint
 from broker.actions.tasks.history import ListRuns, RunSearch
 from broker.actions.tasks.run_filters import (
     STATES,
@@ -27,7 +28,7 @@ from broker.actions.tasks.task_list.live import LiveTasks, check_cursor
 from broker.actions.tasks.task_list.on_workers import ON_WORKERS_MAX
 from broker.actions.tasks.task_list.views import ListedTask, TaskListCounts, TaskListPage
 from broker.actions.times import check_time
-from broker.errors import ConfigError, Refused
+from broker.errors import ConfigError, NotFound, Refused
 from broker.wire.base import convert_struct
 from broker.wire.live_tasks import ROWS_MAX, LiveFilter
 from broker.wire.status import excerpt
@@ -131,6 +132,9 @@ class ListTasks(RunSearch, kw_only=True):
         return page
 
     def act_for_cli(self, client: Client) -> TaskListPage:
+        # Finished runs outlive their queue, so only unfinished tasks require it to exist.
+        if self._live_state and (hint := queue_hint(client, self.queue)):
+            raise NotFound(hint)
         live = self._live_tasks(client)
         if self._live_state or not self.limit:
             page = self._live_page(live, COMMAND_PAGE_S)
@@ -200,8 +204,12 @@ class ListTasks(RunSearch, kw_only=True):
                 command_line(f"task {verb}", hung.task_id) for verb in ("stack", "terminate")
             )
             return f"a task may be hung: see where with `{stack}`, and stop it with `{end}`"
-        if answer.tasks or self._live_state or not self.limit:
+        if answer.tasks:
             return ""
+        if self._live_state or not self.limit:
+            if answer.counts is None or _has_tasks(answer.counts):
+                return ""
+            return queue_hint(client, self.queue) or task_hint(client, self.task.strip())
         hint = self._empty_result_hint(client)
         for state in () if self.state or answer.counts is None else views.LIVE_STATES:
             if getattr(answer.counts, state):
@@ -211,6 +219,10 @@ class ListTasks(RunSearch, kw_only=True):
 
     def rows(self, answer: TaskListPage) -> Iterable[object]:
         return answer.tasks
+
+
+def _has_tasks(counts: TaskListCounts) -> bool:
+    return any(getattr(counts, state) for state in views.COUNTED_STATES)
 
 
 def _check_finished_states(text: str) -> None:
@@ -270,6 +282,14 @@ class CountTasks(ReadAction, kw_only=True):
 
     def text(self, answer: TaskListCounts) -> str:
         return as_text.counts_text(answer, self.since, self.until)
+
+    def note(self, client: Client, answer: TaskListCounts) -> str:
+        task = self.task.strip()
+        if not task or _has_tasks(answer) or answer.at_least:
+            return ""
+        return task_hint(client, task) or (
+            f"no task matches {quoted(task)}; to match part of a name, use * as a wildcard"
+        )
 
 
 ACTIONS: Final = (ListTasks, CountTasks)

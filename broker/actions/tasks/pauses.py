@@ -371,7 +371,10 @@ def similar_task_name(name: str, known: Collection[str]) -> str:
     by_end = {".".join(each.split(".")[-parts:]): each for each in known}
     if name in by_end:
         return ""
-    return next((by_end[end] for end in get_close_matches(name, by_end, 1, cutoff=0.7)), "")
+    # In a short name, two swapped letters are already below the cutoff.
+    swapped = (name[:at] + name[at + 1] + name[at] + name[at + 2 :] for at in range(len(name) - 1))
+    close = (*swapped, *get_close_matches(name, by_end, 1, cutoff=0.7))
+    return next((by_end[end] for end in close if end in by_end), "")
 
 
 ACTIONS: Final = (PauseTask, ResumeTask, DiscardTask, ListPausedTasks)

@@ -24,6 +24,9 @@ def counts_text(counts: TaskListCounts, since: str = "", until: str = "") -> str
     """Format the counts as one line."""
     parts = [f"{count_of(counts, state)} {state}" for state in views.COUNTED_STATES]
     period = "in that period" if since or until else "in the last week"
+    if counts.last_week_only:
+        period = "in that period" if until else "in the last week"
+        period += " (runs older than a week are not counted)"
     return f"{', '.join(parts[:4])}; {' and '.join(parts[4:])} {period}"
 
 

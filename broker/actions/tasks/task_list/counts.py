@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from broker.actions.tasks.task_list import views
 from broker.actions.tasks.task_list.live import LiveTasks
 from broker.actions.tasks.task_list.run_totals import run_totals
+from broker.actions.tasks.task_list.time_limits import EXACT_MAX, time_limit_s
 from broker.actions.tasks.task_list.views import TaskListCounts
 from broker.actions.times import now_ms
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, Stage
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 RUNS_MAX: Final = 500
-"""Maximum number of finished runs that are counted by searching the history."""
+"""Maximum number of finished runs that are counted by searching a long history."""
 _ENDS: Final = {views.FAILED: FAILED, views.SUCCEEDED: (EndState.SUCCESS,)}
 
 
@@ -36,19 +37,21 @@ class TaskCounter:
     def __init__(self, client: Client, within_s: float, statistics_s: float) -> None:
         """Start counting.
 
-        Each of the up to four scans may take `within_s` seconds, and reading the statistics
-        `statistics_s`.
+        Each of the up to four scans may take `within_s` seconds (see `time_limit_s`), and reading
+        the statistics `statistics_s`.
         """
         self._client, self._within_s, self._statistics_s = client, within_s, statistics_s
         self._counts: Counter[str] = Counter()
         self._at_least: set[str] = set()
         self._at_most: set[str] = set()
+        self._last_week_only = False
 
     def result(self) -> TaskListCounts:
         return TaskListCounts(
             **{state: self._counts[state] for state in views.COUNTED_STATES},
             at_least=[state for state in views.COUNTED_STATES if state in self._at_least],
             at_most=[state for state in views.COUNTED_STATES if state in self._at_most],
+            last_week_only=self._last_week_only,
         )
 
     def count_live(self, live: LiveTasks) -> None:
@@ -74,8 +77,9 @@ class TaskCounter:
             (self._at_most if has_all else self._at_least).add(views.SCHEDULED)
 
     def _scan(self, stage: Stage, wanted: LiveFilter) -> ScannedTasks:
-        ends = time.monotonic() + self._within_s
+        started = time.monotonic()
         total = self._client.tasks.scan(stage, wanted, limit=0)
+        ends = started + time_limit_s(total.candidates, self._within_s)
         while total.next is not None and time.monotonic() < ends:
             step = self._client.tasks.scan(stage, wanted, after=total.next, limit=0)
             total.next = step.next
@@ -85,20 +89,29 @@ class TaskCounter:
 
     def count_finished(self, wanted: TaskFilter, exact_task: str = "") -> None:
         """Count the failed and succeeded runs. The filter's `states` are ignored."""
+        oldest_ms = now_ms() - SPANS_MS[COARSE_MS]
+        has_period = bool(wanted.since_ms or wanted.until_ms)
+        self._last_week_only = has_period and wanted.since_ms < oldest_ms - COARSE_MS
         period = TaskFilter(since_ms=wanted.since_ms, until_ms=wanted.until_ms, task=wanted.task)
         if replace(wanted, states=()) == period:
             self._read_statistics(period, exact_task)
             return
-        since_ms = max(wanted.since_ms, now_ms() - SPANS_MS[COARSE_MS])
+        wanted = replace(wanted, since_ms=max(wanted.since_ms, oldest_ms))
+        size = self._client.tasks.size().tasks
         for state, ends in _ENDS.items():
-            page = self._client.tasks.history(
-                replace(wanted, states=ends, since_ms=since_ms),
-                limit=RUNS_MAX,
-                within=self._within_s,
-            )
-            self._counts[state] = sum(exact_task in ("", run.task) for run in page.runs)
-            if page.next is not None:
+            self._search_history(state, replace(wanted, states=ends), exact_task, size)
+
+    def _search_history(self, state: str, wanted: TaskFilter, exact_task: str, size: int) -> None:
+        within_s = time_limit_s(size, self._within_s)
+        ends = time.monotonic() + within_s
+        after: tuple[int, ...] | None = ()
+        while after is not None:
+            page = self._client.tasks.history(wanted, after=after, limit=RUNS_MAX, within=within_s)
+            self._counts[state] += sum(exact_task in ("", run.task) for run in page.runs)
+            after, within_s = page.next, ends - time.monotonic()
+            if after is not None and (size > EXACT_MAX or within_s <= 0):
                 self._at_least.add(state)
+                return
 
     def _read_statistics(self, wanted: TaskFilter, exact_task: str) -> None:
         @cache

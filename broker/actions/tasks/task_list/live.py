@@ -19,6 +19,7 @@ from broker.actions.tasks.task_list.on_workers import (
     position_of,
     read_on_workers,
 )
+from broker.actions.tasks.task_list.time_limits import time_limit_s
 from broker.actions.tasks.task_list.views import TaskListPage
 from broker.errors import ConfigError
 from broker.wire.live_tasks import CURSOR_WIDTH, LiveFilter, Stage
@@ -77,7 +78,7 @@ class LiveTasks:
         self, page: TaskListPage, state: str, limit: int, within_s: float
     ) -> TaskListPage:
         stage, is_retry = _SCANS[state]
-        wanted, ends = replace(self.wanted, is_retry=is_retry), time.monotonic() + within_s
+        wanted, started = replace(self.wanted, is_retry=is_retry), time.monotonic()
         while page.next is not None and (missing := limit - len(page.tasks)) > 0:
             step = self.client.tasks.scan(stage, wanted, after=page.next[1:], limit=missing)
             page = replace(
@@ -88,6 +89,7 @@ class LiveTasks:
                 now_ms=step.now_ms,
             )
             report_progress(f"searching the queues: {page.scanned:,} messages read")
-            if time.monotonic() >= ends:
+            within_s = time_limit_s(step.candidates, within_s)
+            if time.monotonic() - started >= within_s:
                 break
         return replace(page, partial=page.next is not None and len(page.tasks) < limit)

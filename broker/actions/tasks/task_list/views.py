@@ -39,7 +39,7 @@ class ListedTask(msgspec.Struct, frozen=True, kw_only=True):
     key: str  #: fairness key
     worker: str = ""
     retries: int  #: number of retries before this attempt
-    message_id: int | None = None  #: null once the task has finished
+    message_id: int | None = None  #: null once it has finished, or if it outlived its session
     sent_ms: int | None
     due_ms: int | None = None  #: its ETA
     delivered_ms: int | None = None  #: when its worker received it
@@ -66,6 +66,7 @@ class TaskListCounts(msgspec.Struct, frozen=True, kw_only=True):
     succeeded: int
     at_least: list[str] = []  #: states whose count is a lower bound, because a scan was cut short
     at_most: list[str] = []  #: states whose count is an upper bound
+    last_week_only: bool = False  #: the requested period starts earlier than runs are counted
 
 
 class TaskListPage(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,0 +1,32 @@
+"""Hints about a misspelled queue or task name, for commands that found nothing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from broker.actions.shell_words import quoted
+from broker.actions.tasks.pauses import similar_task_name
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+
+def queue_hint(client: Client, name: str) -> str:
+    """Return a hint if the queue does not exist, or ""."""
+    if not name:
+        return ""
+    vhost = client.address.vhost
+    names = [each["name"] for each in client.inspect("queues") if each["vhost"] == vhost]
+    if name in names:
+        return ""
+    meant = similar_task_name(name, names)
+    suggestion = f"; did you mean --queue {quoted(meant)}?" if meant else ""
+    return f"queue {quoted(name)} does not exist{suggestion}"
+
+
+def task_hint(client: Client, name: str) -> str:
+    """Return a hint if `name` resembles the name of a recently run task, or ""."""
+    if not name or "*" in name:
+        return ""
+    meant = similar_task_name(name, [each.task for each in client.tasks.numbers(None).tasks])
+    return meant and f"did you mean --task {quoted(meant)}?"
