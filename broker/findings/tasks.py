@@ -15,6 +15,7 @@ from broker.findings.task_checks import (
 )
 from broker.findings.text import list_text
 from broker.wire.status import count_text, excerpt
+from broker.wire.task_ends import WORKER_LOST_CAUSE
 
 
 @rule(
@@ -87,6 +88,7 @@ def _check_lost_tasks(seen: CheckInput) -> CheckResults:
         workers = [each for each in gone if each.vhost == vhost]
         names = list(dict.fromkeys(excerpt(each.worker) for each in workers))
         about = {"vhost": vhost, "since": str(workers[-1].at_ms), "state": "lost"}
+        about["cause"] = WORKER_LOST_CAUSE
         text = _lost_tasks_text(sum(each.lost for each in workers), names)
         yield WARNING, text, f"/workers/gone?{urlencode({'vhost': vhost})}", about
     # Workers running older versions do not report their names to the shards.

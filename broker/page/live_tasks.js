@@ -22,7 +22,7 @@ const DETAILS = {
   limited: ["paused", "limited", "It waits for a rate or concurrency limit."],
   "on hold": ["paused", "on hold", "Its fairness key is on hold."],
   unique: ["queued", "waiting", "It waits for the previous run of this unique task."],
-  revoked: ["revoked", "revoked", "A worker has yet to store its final state."],
+  revoked: ["revoked", "revoked", "It will not run. A worker has yet to store its final state."],
   lost: ["lost", "lost", "A worker has yet to store its final state."],
   paused: ["paused", "paused", "Its queue or task name is paused."],
   resuming: ["paused", "resuming"],
@@ -50,7 +50,7 @@ function timeColumn(state, now_ms) {
 }
 
 function Actions({ vhost, task, decide }) {
-  if (!task.task_id) return html`<div hidden></div>`;
+  if (!task.task_id || task.detail === "revoked") return html`<div hidden></div>`;
   const button = (Dialog, text, kind) => html`<button key=${text} class=${kind} onClick=${() => decide({ Dialog, task })}>${text}</button>`;
   const mayWake = task.state !== "queued" && !task.worker;
   return html`<div class="buttons">
@@ -89,7 +89,7 @@ function TaskTable({ filters: { vhost, state }, tasks, now_ms, view, empty, deci
   return html`<${Table} label="Tasks" columns=${columns} rows=${tasks} id=${idOf} view=${view} empty=${empty} />`;
 }
 
-const idOf = (task) => `${task.message_id} ${task.queue}`;
+const idOf = (task) => `${task.message_id ?? task.task_id} ${task.queue}`;
 
 const Unlisted = ({ of }) => html`<p class="note" hidden=${!of}>Workers have more tasks than this list can show, so the newest are missing.</p>`;
 

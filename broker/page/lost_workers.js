@@ -8,6 +8,7 @@ import { Vhosts, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 
 const TASKS = 5; // maximum number of lost tasks, and of requeued tasks, listed per worker
+const WORKER_LOST = "WorkerLostError: The worker was lost while it ran the task."; // as opposed to a poison task's cause
 
 /** wanted: lowercase text to match against the worker's name and host. */
 export function LostWorkers({ vhost, wanted }) {
@@ -15,7 +16,7 @@ export function LostWorkers({ vhost, wanted }) {
   const { data, fault } = useLive(pathOf(["workers", "gone"], { vhost }), 4000);
   const may = hasRole(vhost, "app");
   // A restarted worker reuses its name, so also filter by time. Lost tasks are finalized after the loss.
-  const lostOf = ({ worker, at_ms }) => ({ vhost, worker, state: "lost", since: at_ms - 1000 });
+  const lostOf = ({ worker, at_ms }) => ({ vhost, worker, state: "lost", cause: WORKER_LOST, since: at_ms - 1000 });
   const how = (each) => html`<span class=${`word ${each.goodbye ? "plain" : "critical"}`} title=${each.reason}>
     ${each.goodbye ? "shut down" : "killed or disconnected"}
   </span>`;

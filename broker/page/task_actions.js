@@ -28,11 +28,11 @@ export function Revoke({ id, vhost, close }) {
   const work = async () => {
     const body = { task_ids: [id], vhost };
     const { removed, marked } = await request("tasks/revoke", { method: "POST", body });
-    const text = removed ? "The task was revoked." : marked ? "A worker has already received the task. It will not be redelivered." : "The task had already finished.";
+    const text = removed ? "The task was revoked." : marked ? "The task was revoked. If it has already started, it continues unless you terminate it." : "The task had already finished.";
     return { text };
   };
   return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>
-    <p>This removes the task's message from its queue. If a worker is already running the task, it continues unless you terminate it.</p>
+    <p>The task will not start, even if a worker has reserved it. If a worker is already running the task, it continues unless you terminate it.</p>
   <//>`;
 }
 

@@ -87,6 +87,8 @@ def _describe(queue: Queue, id: int) -> Seen | None:
             session=holder.session,
             consumer=holder.id,
             since=packed >> SINCE_SHIFT,
+            revoked_in_flight=attributes is not None
+            and (id in attributes.revoked or queue.ending_of(id) == Ending.REVOKED),
         )
     expires = None if attributes is None else attributes.expiries.due_of(id)
     for priority, ready_ids in enumerate(queue.by_priority):

@@ -119,8 +119,16 @@ class ShardWorkers:
         self._unlist(gone.pop(next(clean, candidates[0])))
 
     def since(self, at_ms: int) -> list[GoneWorker]:
-        """Return the workers that disconnected after `at_ms`, oldest first."""
-        return [each for each in self.gone if each.at_ms > at_ms]
+        """Return the workers that disconnected after `at_ms`, oldest first.
+
+        A process that has reconnected is still running its tasks, so they do not count as lost
+        unless they are finalized as such. The stored records are not changed.
+        """
+        gone = [each for each in self.gone if each.at_ms > at_ms]
+        if not self.pending_finalization:
+            return gone
+        present = set(map(_process_of, self.present.values()))
+        return [_only_finalized(each) if _process_of(each) in present else each for each in gone]
 
     def record_final_state(self, queue: str, message: int, end: TaskEnd) -> str:
         """Record a task's final state.
@@ -165,6 +173,16 @@ class ShardWorkers:
 
 def _oldest(held: list[InFlightMessage], most: int) -> list[LostTask]:
     return [LostTask(queue=queue, message=id) for id, queue in nsmallest(most, held)]
+
+
+def _process_of(worker: GoneWorker) -> tuple[str, str, str, str]:
+    return worker.vhost, worker.worker, worker.host, worker.pid
+
+
+def _only_finalized(worker: GoneWorker) -> GoneWorker:
+    tasks = [task for task in worker.tasks if task.task_id or task.task]
+    lost = worker.lost - len(worker.tasks) + len(tasks)
+    return msgspec.structs.replace(worker, tasks=tasks, lost=lost)
 
 
 def _was_not_lost(worker: GoneWorker, task: LostTask) -> None:

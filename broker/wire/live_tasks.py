@@ -72,7 +72,7 @@ class LiveTask(msgspec.Struct, array_like=True, gc=False):
     task: str = ""
     arguments: str = ""
     key: str = ""
-    obstacle: str = ""  #: why a waiting task is not delivered
+    obstacle: str = ""  #: why a waiting task is not delivered, or an in-flight one not started
     session: int = 0  #: the session to which it is in flight
     delivered_ms: int = 0
     has_started: bool = False  #: its worker has marked it as started; see `Outcome.BEGUN`

@@ -651,6 +651,7 @@ class Seen(msgspec.Struct, frozen=True, array_like=True):
     held: bool = False
     call_ids: tuple[int, ...] = ()
     set_aside: str = ""
+    revoked_in_flight: bool = False  #: see `MessageView`
 
     @property
     def cursor(self) -> tuple[int, ...]:
@@ -754,6 +755,7 @@ class MessageView(msgspec.Struct, frozen=True, kw_only=True):
     newest_arguments: str = ""  #: with several `calls`: the arguments that the run will have
     set_aside: str = ""  #: "", paused, resuming, routing, unregistered or arguments
     key: str = ""  #: fairness key, from the `x-key` header
+    revoked_in_flight: bool = False  #: revoked after delivery; only a started task continues
 
     @property
     def held_text(self) -> str:

@@ -107,6 +107,9 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
 CRASHED: Final = "crashed"
 CRASH_ERROR: Final = "WorkerLostError"
 CHORD_ERROR: Final = "ChordError"
+WORKER_LOST_TEXT: Final = "The worker was lost while it ran the task."
+WORKER_LOST_CAUSE: Final = f"{CRASH_ERROR}: {WORKER_LOST_TEXT}"
+"""Distinguishes these runs from other lost ones, such as a poison task at its crash limit."""
 
 
 def is_failed_body(sent_ms: int | None, error: str) -> bool:

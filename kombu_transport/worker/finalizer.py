@@ -27,7 +27,7 @@ from celery.exceptions import TaskRevokedError
 
 from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
-from broker.wire.task_ends import EndState
+from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.worker import evidence, merged_calls
 from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
 from kombu_transport.worker.delayed_calls import DelayedCalls
@@ -96,7 +96,7 @@ class Reason(Enum):
     value: Rule
 
     WORKER_LOST = _lost(
-        "The worker was lost while it ran the task.",
+        WORKER_LOST_TEXT,
         ending=Ending.LOST,
         check=evidence.check_worker_lost,
         dead_letter=DeadLetter.WITH_KEEP_FAILED,

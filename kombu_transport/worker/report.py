@@ -193,12 +193,19 @@ def worker_info(consumer: Any) -> dict[str, Any]:
     tasks          [id, name, start time in Unix ms] of the oldest running tasks
     pid, children  process ids of the worker and its pool
     orphans        a hash of every run that started in an earlier session; never truncated
+    detached       the queue of each of `tasks` that has lost its message with an earlier session
     inbox, hung    where the worker accepts requests, and its hung runs; see `task_monitor`
     """
     active, lifecycle = active_requests(), getattr(consumer, "raftmq", None)
     slots = getattr(consumer.pool, "num_processes", None) or 1
     tasks = sorted((int((r.time_start or 0) * 1000), str(r.id), str(r.name)) for r in active)
     orphans = [_orphan_key(r.message) for r in active if _is_orphan(r.message)]
+    oldest = {id for _, id, _ in tasks[:REPORTED_TASKS_MAX]}
+    detached = {
+        str(r.id): r.message.delivery.queue
+        for r in active
+        if not getattr(r.message, "is_connected", True) and str(r.id) in oldest
+    }
     return {
         "worker": str(consumer.hostname),
         "pool": type(consumer.pool).__module__.rpartition(".")[2],
@@ -211,6 +218,7 @@ def worker_info(consumer: Any) -> dict[str, Any]:
         "pid": os.getpid(),
         "children": _children(consumer.pool),
         "orphans": sorted(orphans),
+        **({"detached": detached} if detached else {}),
         **({} if lifecycle is None else lifecycle.monitor.report_fields()),
     }
 

@@ -46,6 +46,7 @@ from kombu_transport.worker.records import (
     record_run,
     unwrap_error,
 )
+from kombu_transport.worker.revocations import adopt_revocation, is_revoked
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +68,7 @@ class TrackedRequest(Request):
     is_readable = True  #: false if the worker cannot decode the arguments and callbacks
     _is_dispatched = False  #: stays false under a custom strategy that bypasses the pool
     _is_interrupted = False  #: Celery has asked the pool to kill the run
+    _is_skipped = False  #: it was revoked while it waited in the pool
     expires: Any
     _already_revoked: bool
     _failure: BaseException | None = None
@@ -101,7 +103,11 @@ class TrackedRequest(Request):
         )
 
     def revoked(self) -> Any:
-        """Return an expired unique task to its queue, which has the expiry of all its calls."""
+        """Apply the broker's revocations, and return an expired unique task to its queue.
+
+        The queue has the expiry of all of a unique task's calls.
+        """
+        adopt_revocation(self.id)
         if self._already_revoked or not self._is_overdue_unique_task():
             return super().revoked()
         _returned.append((self.id, self.message.run_id))
@@ -115,6 +121,12 @@ class TrackedRequest(Request):
     def on_accepted(self, *args: Any, **kwargs: Any) -> None:
         lifecycle, message = self.lifecycle, self.message
         if lifecycle is not None:
+            # These pools wait for a free slot after Celery has checked for a revocation.
+            if lifecycle.runs_in_process and self._is_dispatched and is_revoked(self.id):
+                logger.info("Discarding revoked task: %s[%s]", self.name, self.id)
+                self._is_skipped = True
+                self._announce_revoked("revoked", False, None, False)
+                return
             if self.task.acks_late:
                 message.start()
             elif not lifecycle.runs_in_process:
@@ -136,6 +148,8 @@ class TrackedRequest(Request):
         Overriding `on_success` would not work, because Celery generates a subclass for each task
         whose `on_success` does not call `super()`.
         """
+        if self._is_skipped:
+            return
         if isinstance(result, ExceptionInfo):  # an exception escaped from Celery's tracer
             self.on_failure(result)
             return
@@ -377,7 +391,7 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
         if isinstance(request, TrackedRequest) and request.lifecycle is not None:
             request._is_dispatched, options["callback"] = True, request.on_pool_result
             if lifecycle.runs_in_process:
-                target = partial(_catching_errors, target)
+                target = partial(_run_in_process, request, target)
             elif request.message.delivery.message.count > 1:
                 # The pool process may crash the whole worker before `on_accepted` is called.
                 lifecycle.crashes.count_run(request.message)
@@ -386,7 +400,11 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
     return apply_observed
 
 
-def _catching_errors(trace: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _run_in_process(
+    request: TrackedRequest, trace: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    if request._is_skipped:
+        return None
     try:
         return trace(*args, **kwargs)
     except Exception:  # noqa: BLE001  the request handles it, as it does with the prefork pool

@@ -19,7 +19,7 @@ from kombu_transport.app.which_broker import is_raftmq_app
 from kombu_transport.install import InstallPhase, install, missing_names
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.beat_thread import BeatThread
-from kombu_transport.worker.cancellation import add_is_cancelled_method, mark_keys_revoked
+from kombu_transport.worker.cancellation import add_is_cancelled_method
 from kombu_transport.worker.outbox_thread import OutboxThread
 from kombu_transport.worker.pending_results import wait_for_pending
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
@@ -123,11 +123,13 @@ class ExtendWorker(bootsteps.StartStopStep):
             return
         from broker.client.tasks.revocations import Revocations
         from broker.errors import RaftMQError
+        from kombu_transport.worker.revocations import note_revocations
 
         connection = connection_of(consumer)
         connection.is_worker = True
         try:
-            connection.broker.io_thread().part(Revocations).on_revoked = mark_keys_revoked
+            revocations = connection.broker.io_thread().part(Revocations)
+            revocations.on_revoked = lambda keys: note_revocations(consumer, keys)
             if hasattr(consumer, "raftmq"):
                 consumer.raftmq.monitor.attach(connection.broker)
         except RaftMQError as error:  # the consumer hits the same error and reconnects

@@ -7,6 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from broker.client import Content
+from broker.wire.queues import FAILED_TASKS, task_key
 from broker.wire.task_ends import EndState, TaskEnd
 from tests.browser.conftest import sync_api
 from tests.browser.shop import Shop
@@ -97,8 +99,26 @@ def test_crash_loop_is_paused_and_revoked_from_overview(
         warning.get_by_role("button", name="Revoke…").click()
         page.get_by_role("button", name="Revoke 1", exact=True).click()
         eventually(lambda: result.state == "REVOKED", 30, "the revocation")
+        expect(warning.get_by_role("button", name="Revoke…")).to_have_count(0)
         warning.get_by_role("link", name="View crashes").click()
         page.get_by_role("table").get_by_text("crashed").locator("visible=true").first.wait_for()
+
+
+def test_crash_loop_revocation_keeps_calls_at_crash_limit(open_page, shop):
+    client, queues = shop.client, {"a": "loop", "b": "loop", "c": FAILED_TASKS, "d": FAILED_TASKS}
+    for id, queue in queues.items():
+        client.declare_queue(queue)
+        content = Content({}, {"task": PAY, "id": id}, b"[]")
+        client.publish_nowait(content, routing_key=queue, options={"key": task_key(id)})
+        for _ in range(2):
+            client.tasks.record("loop", TaskEnd(PAY, id, EndState.RETRY, error="WorkerLostError"))
+    page = open_page()
+    revoke = headline(page, "has crashed 8 times").get_by_role("button", name="Revoke…")
+    revoke.click()
+    page.get_by_role("button", name="Revoke 2", exact=True).click()
+    page.get_by_text("2 calls were revoked.").wait_for()
+    expect(revoke).to_have_count(0)
+    assert [id for id, found in client.find_tasks(queues).items() if found] == ["c", "d"]
 
 
 def is_set_aside(shop):

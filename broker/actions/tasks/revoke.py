@@ -24,13 +24,14 @@ class RevokedView(msgspec.Struct, frozen=True):
     removed: int  #: waiting messages that were removed
     marked: int  #: in-flight messages, which are dropped if they are requeued
     dry_run: bool
+    unfinished: list[str] = []  #: in a dry run, the tasks that may still run, unlike dead letters
 
 
 class RevokeTasks(Action):
     """Revoke tasks by removing their waiting messages from all queues.
 
-    A task that is already on a worker continues, but is dropped if it is requeued. To stop a
-    running task, use `raftmq task terminate`.
+    A worker discards a task that it has reserved. A running task continues, but is dropped if it is
+    requeued; to stop it, use `raftmq task terminate`.
     """
 
     command = "task revoke"
@@ -48,23 +49,24 @@ class RevokeTasks(Action):
     dry_run: Annotated[bool, ONLY_HTTP] = False
 
     def plan(self, client: Client) -> Plan:
-        from broker.client.queues.selection import preview_revoke
+        from broker.client.tasks.revocable import preview_revocation
 
-        seen = preview_revoke(client, self.task_ids)
-        if not any(seen):
+        seen = preview_revocation(client, self.task_ids)
+        shown = {"removed": seen.removed, "marked": seen.marked}
+        if not seen.removed and not seen.marked:
             if hint := set_aside_hint(client, self.task_ids):
                 raise NotFound(f"`raftmq task revoke` takes task IDs, not names. {hint}")
             nothing = "nothing to revoke: these tasks have no queued or in-flight messages"
-            return Plan(nothing, seen._asdict(), is_noop=True)
+            return Plan(nothing, shown, is_noop=True)
         tasks = "1 task" if len(self.task_ids) == 1 else f"{len(self.task_ids):,} tasks"
         counts = f"{seen.removed} waiting, {seen.marked} in flight"
-        return Plan(f"revoke {tasks} ({counts})", seen._asdict())
+        return Plan(f"revoke {tasks} ({counts})", shown)
 
     def act(self, client: Client) -> RevokedView:
-        from broker.client.queues.selection import preview_revoke
+        from broker.client.tasks.revocable import preview_revocation
 
         if self.dry_run:
-            return RevokedView(*preview_revoke(client, self.task_ids), dry_run=True)
+            return RevokedView(**preview_revocation(client, self.task_ids)._asdict(), dry_run=True)
         return RevokedView(*client.revoke_tasks(self.task_ids), dry_run=False)
 
     def report(self, client: Client, answer: RevokedView) -> Report:

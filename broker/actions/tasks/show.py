@@ -82,6 +82,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     again_id: str = ""  #: ID of the task that was sent to retry this one
     held: bool = False  #: set aside, or a unique task that waits for its previous run; no due time
     held_text: str = ""  #: what a held task is waiting for
+    revoked_in_flight: bool = False  #: revoked after delivery; only a started task continues
 
 
 def lookup_task(
@@ -114,6 +115,7 @@ def view_of(found: TaskLookup) -> TaskView:
         lost = TaskLoss(gone.worker, gone.at_ms)
     elif last is not None and found.status is Status.LOST and message is None:
         lost = TaskLoss(last.worker, last.ended_ms)
+    is_on_worker = is_in_flight or found.status is Status.SCHEDULED
     holder = None if message is None else message.holder
     task, arguments = (last.task, last.arguments) if last is not None else ("", "")
     if message is not None:
@@ -137,6 +139,7 @@ def view_of(found: TaskLookup) -> TaskView:
         again_id=found.past.again_id,
         held=message is not None and message.held,
         held_text=message.held_text if message is not None and message.held else "",
+        revoked_in_flight=is_on_worker and message is not None and message.revoked_in_flight,
     )
 
 

@@ -46,6 +46,8 @@ def task_text(seen: TaskView) -> str:
     )
     if state == "FAILURE" and run is not None and run.state == "revoked":
         state = "FAILURE: it was revoked while running"
+    elif seen.revoked_in_flight:
+        state += ": revoked, so it will not start, but a run that has started continues"
     elif seen.held:
         state += f": {seen.held_text}"
     elif result is not None and result.raftmq_unsent and state == result.status:

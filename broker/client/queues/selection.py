@@ -11,13 +11,12 @@ the action stops after examining the number of messages that `count_in_state` co
 from __future__ import annotations
 
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
-from broker.client.queues.messages import Messages, Page, Revoked
+from broker.client.queues.messages import Messages, Page
 from broker.client.session.checks import chunked
 from broker.errors import NotFound
 from broker.wire.queues import LIMIT_MAX, MessageView
@@ -253,14 +252,6 @@ def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
         return outcome
 
     return action
-
-
-def preview_revoke(client: Messages, task_ids: Iterable[str]) -> Revoked:
-    """Return the counts that `revoke_tasks` would report now, ignoring messages being moved."""
-    places = [place for found in client.find_tasks(task_ids).values() for place in found]
-    states = Counter(place.state for place in places)
-    removed = states["ready"] + states["scheduled"] + states["parked"]
-    return Revoked(removed=removed, marked=states["checked_out"])
 
 
 def origin_of(message: MessageView) -> str:

@@ -138,9 +138,9 @@ class TaskLookup:
             report = self._report_of(holder.session)
             worker = str(report.get("worker") or f"{holder.host}:{holder.pid}")
             is_reported = message.task_id in started_tasks(report)
-        has_consumers = not message.deaths or _has_consumers(self._client, message.queue)
+        is_consumed = not message.deaths or has_consumers(self._client, message.queue)
         evidence = status.message_evidence(
-            message, is_reported=is_reported, has_consumers=has_consumers
+            message, is_reported=is_reported, has_consumers=is_consumed
         )
         self._messages.setdefault(evidence, (message, worker))
         return evidence
@@ -163,7 +163,8 @@ def _report_of(client: Client, session: int) -> Report:
     return {}
 
 
-def _has_consumers(client: Client, queue: str) -> bool:
+def has_consumers(client: Client, queue: str) -> bool:
+    """Return whether a queue has consumers, or True if the user may not find out."""
     with suppress(Refused):
         place, queues = (client.address.vhost, queue), client.inspect("queues")
         return any((each["vhost"], each["name"]) == place and each["consumers"] for each in queues)

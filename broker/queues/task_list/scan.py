@@ -204,6 +204,7 @@ class TaskScan:
         if self._question.stage is Stage.IN_FLIGHT:
             row.session, row.has_started = seen.session, seen.consumer == WORKER_ID
             row.delivered_ms = machine.time_of(command_id(seen.since, 0))
+            row.obstacle = wire.REVOKED if seen.revoked_in_flight else ""
         elif self._question.stage is Stage.WAITING:
             row.obstacle = self._obstacle(queue, seen)
         return row

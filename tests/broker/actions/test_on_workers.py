@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.actions.tasks.task_list.on_workers import classify, position_of
-from broker.wire.live_tasks import LiveTask
+from broker.actions.tasks.task_list.on_workers import classify, classify_sessions, position_of
+from broker.wire.live_tasks import LiveFilter, LiveTask
 
 NOW_MS = 1_000_000
 
@@ -53,3 +53,27 @@ def test_report_of_previous_attempt_does_not_make_retry_running() -> None:
     assert states([retry], tasks=[["a", "t", NOW_MS - 500]]) == {"a": "retrying reserved"}
     # An operator has run it ahead of its due time.
     assert states([retry], tasks=[["a", "t", NOW_MS - 50]]) == {"a": "running"}
+
+
+def test_abandoned_session_of_reconnected_worker_runs_nothing() -> None:
+    """A restarted node keeps the old session for its grace period, but not its report."""
+    process = {"hostname": "web1", "pid": "7"}
+    report = {"worker": "w1", "tasks": [["a", "t", NOW_MS - 9]], "detached": {"a": "q"}}
+    sessions = [
+        {"id": 1, "connected": False, "client": process, "info": {}},
+        {"id": 2, "connected": True, "client": process, "info": report},
+        {"id": 3, "connected": True, "client": {}, "info": {"detached": 7, "tasks": 7}},
+    ]
+    rows = {1: [delivered("a", 10), delivered("b", 10)]}
+    found = classify_sessions(sessions, rows, LiveFilter(), NOW_MS)
+    assert [(t.task_id, t.worker) for t in found if t.state == "running"] == [("a", "w1")]
+    before_reconnect = classify_sessions(sessions[:1], rows, LiveFilter(), NOW_MS)
+    assert [task.state for task in before_reconnect] == ["queued", "queued"]
+
+
+def test_adopted_run_is_listed_once() -> None:
+    report = {"worker": "w1", "tasks": [["a", "t", NOW_MS - 9]], "detached": {"a": "q"}}
+    sessions = [{"id": 1, "connected": True, "client": {}, "info": report}]
+    rows = {1: [delivered("a", 1, has_started=True)]}
+    (found,) = classify_sessions(sessions, rows, LiveFilter(), NOW_MS)
+    assert (found.begun_ms, found.message_id) == (NOW_MS - 9, NOW_MS - 1)

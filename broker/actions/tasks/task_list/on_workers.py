@@ -10,10 +10,12 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from zlib import crc32
 
 from msgspec.structs import replace
 
 from broker.actions.tasks.task_list import views
+from broker.actions.tasks.task_list.detached_runs import detached_runs
 from broker.actions.tasks.task_list.views import ListedTask
 from broker.wire.live_tasks import ROWS_MAX, LiveFilter, LiveTask, Stage
 from broker.wire.running_tasks import hung_runs
@@ -50,21 +52,48 @@ def read_on_workers(client: Client, wanted: LiveFilter, worker: str = "") -> OnW
         for row in step.rows:
             by_session.setdefault(row.session, []).append(row)
         after, now_ms, count = step.next, step.now_ms, count + len(step.rows)
-    has_match = any(row.is_match for rows in by_session.values() for row in rows)
-    tasks: list[ListedTask] = []
-    for session in client.inspect("sessions") if has_match else ():
-        said, report = session["client"], session["info"]
-        name = str(report.get("worker") or f"{said.get('hostname', '?')}:{said.get('pid', '?')}")
-        if session["id"] in by_session and worker in ("", name):
-            tasks += classify(by_session[session["id"]], name, report, now_ms)
+    sessions = [s for s in client.inspect("sessions") if s["vhost"] == client.address.vhost]
+    tasks = [
+        task
+        for task in classify_sessions(sessions, by_session, wanted, now_ms)
+        if worker in ("", task.worker)
+    ]
     return OnWorkers(sorted(tasks, key=position_of), after is None, count, now_ms)
+
+
+def classify_sessions(
+    sessions: list[Report],
+    by_session: Mapping[int, list[LiveTask]],
+    wanted: LiveFilter,
+    now_ms: int,
+) -> Iterator[ListedTask]:
+    """Yield the matching tasks of all workers, including the runs that have no message."""
+    begun = {row.task_id for rows in by_session.values() for row in rows if row.has_started}
+    detached = {s["id"]: detached_runs(s["info"]) if s["connected"] else {} for s in sessions}
+    reconnected = {_process_of(s) for s in sessions if s["connected"] and "worker" in s["info"]}
+    for session in sessions:
+        report, rows = session["info"], by_session.get(session["id"], [])
+        name = str(report.get("worker") or _process_of(session))
+        if not session["connected"] and (not report or _process_of(session) in reconnected):
+            # The node has lost the report in a restart, or the worker's new session supersedes it.
+            report = {"worker": name, "running": 0, "free": 0, "reserved": 0}
+        if any(row.is_match for row in rows):
+            yield from classify(rows, name, report, now_ms)
+        for id, run in detached[session["id"]].items():
+            if id not in begun and run.matches(wanted):
+                is_hung = any(each.task_id == id for each in hung_runs(report))
+                yield run.listed(name, now_ms, is_hung=is_hung)
+
+
+def _process_of(session: Report) -> str:
+    return f"{session['client'].get('hostname', '?')}:{session['client'].get('pid', '?')}"
 
 
 def position_of(task: ListedTask) -> tuple[int, int, int]:
     """Return an in-flight task's sort key, which puts the longest runs first."""
     is_delayed = task.state in (views.SCHEDULED, views.RETRYING)
     at_ms = task.due_ms if is_delayed else task.begun_ms or task.delivered_ms
-    return task.begun_ms is None, at_ms or 0, task.message_id or 0
+    return task.begun_ms is None, at_ms or 0, task.message_id or crc32(task.task_id.encode())
 
 
 def classify(
@@ -75,23 +104,30 @@ def classify(
     from broker.client.tasks.lookup import started_tasks
 
     reported, hung = started_tasks(report), {run.task_id for run in hung_runs(report)}
+    detached = detached_runs(report)
+    for row in rows:
+        if row.has_started:  # the worker has adopted the redelivery of an early-acknowledged task
+            detached.pop(row.task_id, None)
+    for id, run in detached.items():
+        if reported.get(id) == run.begun_ms:  # its redelivery has not started
+            del reported[id]
     begun = {
         row.task_id: reported[row.task_id]
         for row in rows
         if row.task_id in reported and _is_this_attempt(row, reported[row.task_id], now_ms)
     }
     started = sum(row.has_started or row.task_id in begun for row in rows)
-    free = _usable_slots(report, len(rows)) - started
+    free = _usable_slots(report, len(rows)) - started - len(detached)
     for row in sorted(rows, key=lambda row: (max(row.delivered_ms, row.due_ms), row.message_id)):
         begun_ms = begun.get(row.task_id)
         if row.has_started or begun_ms:
             state, detail = views.RUNNING, views.HUNG if row.task_id in hung else ""
         elif row.due_ms > now_ms:  # a task is delivered shortly before its ETA
-            state, detail = delayed_state(row), views.RESERVED
+            state, detail = delayed_state(row), row.obstacle or views.RESERVED
         elif free > 0:
             state, detail, free = views.RUNNING, "", free - 1
         else:
-            state, detail = views.QUEUED, views.RESERVED
+            state, detail = views.QUEUED, row.obstacle or views.RESERVED
         if row.is_match:
             yield replace(
                 listed(row, state),

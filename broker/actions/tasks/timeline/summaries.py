@@ -95,11 +95,12 @@ def state_text(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
     note = f": {line.note}" if line.note else ""
     match line.state:
         case views.RUNNING:
-            return f"has been running on {line.worker}{_elapsed_phrase(line.begun_ms, now_ms)}"
-        case views.HELD:
             return (
-                f"has been reserved by worker {line.worker}{_elapsed_phrase(line.begun_ms, now_ms)}"
+                f"has been running on {line.worker}{_elapsed_phrase(line.begun_ms, now_ms)}{note}"
             )
+        case views.HELD:
+            elapsed = _elapsed_phrase(line.begun_ms, now_ms)
+            return f"has been reserved by worker {line.worker}{elapsed}{note}"
         case views.WAITING:
             since_ms = max(line.sent_ms or 0, line.due_ms or 0)
             return (

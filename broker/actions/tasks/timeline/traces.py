@@ -124,6 +124,8 @@ def _note_for(message: MessageView, found: Status) -> str:
         has_expired = found is Status.REVOKED and not message.revoked
         prefix = "expired; " if has_expired else ""
         return f"{prefix}a worker will record its final state"
+    if message.revoked_in_flight:
+        return "revoked, but still running" if found is Status.RUNNING else "revoked"
     if found is not Status.DEAD:
         return ""
     if message.state == "parked":

@@ -12,7 +12,7 @@ import pytest
 
 from broker.client import Client
 from broker.client.queues import selection
-from broker.client.queues.messages import Found, Page
+from broker.client.queues.messages import Page
 from broker.client.session.url import Address, parse_url
 from broker.errors import NotFound
 from broker.wire.queues import LIMIT_MAX, MessageView
@@ -59,14 +59,6 @@ class FakeQueue:
 
     def remove_messages(self, queue: str, ids: list[int]) -> int:
         return sum(self.messages.pop(id, None) is not None for id in ids)
-
-    def find_tasks(self, task_ids: list[str]) -> dict[str, list[Found]]:
-        found = {
-            task: [m for m in self.messages.values() if m.task_id == task] for task in task_ids
-        }
-        return {
-            task: [Found(m.queue, m.id, m.state) for m in these] for task, these in found.items()
-        }
 
     def wake_messages(self, queue: str, ids: list[int]) -> int:
         self.woken += ids
@@ -178,13 +170,6 @@ def test_rate_limit_is_respected() -> None:
     assert 0.3 <= time.monotonic() - began < 2.0
     assert steps == [10, 10, 10, 10]
     assert outcome.done == 40
-
-
-def test_dry_run_predicts_revocation() -> None:
-    states = ("ready", "scheduled", "parked", "checked_out", "checked_out", "departing")
-    fake = FakeQueue([message(id, state, task_id="t") for id, state in enumerate(states)])
-    fake.messages[9] = message(9, task_id="other")
-    assert selection.preview_revoke(fake.client, ["t", "unknown"]) == (3, 2)
 
 
 def test_concurrently_removed_message_is_reported_as_skipped() -> None:

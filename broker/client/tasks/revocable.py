@@ -1,0 +1,71 @@
+"""Predicts what revoking tasks would do, from the current state of their messages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cache, partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from broker.client.queues.messages import Found
+from broker.client.session.checks import chunked
+from broker.client.tasks import status
+from broker.client.tasks.lookup import has_consumers
+from broker.client.tasks.status import Source, Status
+from broker.errors import Refused
+from broker.wire.queues import LIMIT_MAX, MessageView
+
+if TYPE_CHECKING:
+    from broker.client.client import Client
+
+_UNFINISHED: Final = (Status.RUNNING, Status.RESERVED, Status.QUEUED, Status.SCHEDULED)
+
+
+class RevocationPreview(NamedTuple):
+    """The counts that `revoke_tasks` would report, and the tasks that it would affect."""
+
+    removed: int
+    marked: int
+    unfinished: list[str]  #: IDs of the tasks that may still run, so not of dead letters
+
+
+def preview_revocation(client: Client, task_ids: Iterable[str]) -> RevocationPreview:
+    """Return what revoking these tasks would do now, ignoring messages that are being moved."""
+    found = client.find_tasks(task_ids)
+    messages = dict(_read_messages(client, (each for places in found.values() for each in places)))
+    is_consumed = cache(partial(has_consumers, client))
+    removed = marked = 0
+    unfinished: dict[str, None] = {}
+    for task_id, places in found.items():
+        for place in places:
+            if (message := messages.get((place.queue, place.id))) is None:
+                evidence = status.location_evidence(place.queue, place.state)
+            elif message.lost or message.revoked:
+                continue  # it only waits for a worker to store its final state
+            else:
+                is_live = not message.deaths or is_consumed(place.queue)
+                evidence = status.message_evidence(message, has_consumers=is_live)
+            marked += place.state == "checked_out"
+            removed += place.state in ("ready", "scheduled", "parked")
+            is_marked = message is not None and message.revoked_in_flight
+            if (
+                evidence.source is Source.MESSAGE
+                and evidence.status in _UNFINISHED
+                and not is_marked
+            ):
+                unfinished[task_id] = None
+    return RevocationPreview(removed, marked, list(unfinished))
+
+
+def _read_messages(
+    client: Client, places: Iterable[Found]
+) -> Iterator[tuple[tuple[str, int], MessageView]]:
+    """Yield messages by (queue, ID). A page of large messages may omit some."""
+    by_queue: dict[str, list[int]] = {}
+    for place in places:
+        by_queue.setdefault(place.queue, []).append(place.id)
+    for queue, ids in by_queue.items():
+        for part in chunked(ids, LIMIT_MAX):
+            with suppress(Refused):  # the queue was deleted
+                for message in client.browse(queue, ids=part, limit=len(part), preview=0).messages:
+                    yield (queue, message.id), message
