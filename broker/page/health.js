@@ -4,7 +4,7 @@ import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.j
 import { hasRole, link, linkTo } from "./live.js";
 import { exact, plural } from "./parts.js";
 import { FailureButtons, RetryFailuresDialog, RetryOutcomes, countOf } from "./retry.js";
-import { RevokeCrashingDialog } from "./crashes.js";
+import { RevokeCrashingButton } from "./crashes.js";
 import { Icon } from "./icons.js";
 import { useCauses } from "./failures.js";
 import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
@@ -131,7 +131,7 @@ function TaskFinding({ finding, hasButtons, open, pauseButton }) {
   return html`<${Row} ...${row}><span class="buttons">
     ${listed ? html`<a class="button" href=${linkTo(["tasks"], runs)}>${listed}</a>` : html`<${LinkButton} finding=${finding} />`}
     ${!DECLINED.includes(name) && pauseButton(about)}
-    ${may && name === CRASH_LOOP && html`<button class="danger" onClick=${() => open(RevokeCrashingDialog, { about })}>Revoke…</button>`}
+    ${may && name === CRASH_LOOP && html`<${RevokeCrashingButton} about=${about} open=${open} />`}
     ${may && name === HUNG && html`<button class="danger" onClick=${() => open(TerminateTask, { vhost, id: taskIdIn(finding.link) })}>Terminate…</button>`}
   </span><//>`;
 }

@@ -53,7 +53,7 @@ function OneTask({ id, vhost }) {
         <${Vhosts} vhost=${vhost} />
         ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
         ${ended && html`<button key="again" class="main" onClick=${() => setDecision("again")}>Retry…</button>`}
-        ${data?.found.length > 0 && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
+        ${data?.found.length > 0 && !ended && !data.revoked_in_flight && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
         ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
       </div>
     <//>

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from broker.actions.catalog import CLIENT_ACTIONS
 from broker.cli import action_commands, cli
-from broker.client.queues.messages import Found, Revoked
+from broker.client.queues.messages import Found, Page, Revoked
 from broker.client.queues.topology import Policy, QueueInfo
 from broker.client.tasks.runs import RunPage
 from broker.client.tasks.stats import aggregate_stats
@@ -228,6 +228,7 @@ KEYS = {
         "calls",
         "call_ids",
         "newest_arguments",
+        "revoked_in_flight",
         "held",
         "set_aside",
         "task",
@@ -291,6 +292,9 @@ class Cluster:
 
     def paused_tasks(self) -> list[Any]:
         return []
+
+    def browse(self, queue: str, **how: Any) -> Page:
+        return Page([MESSAGE], None, 1)
 
     def revoke_tasks(self, ids: Iterable[str]) -> Revoked:
         return Revoked(1, 0)
