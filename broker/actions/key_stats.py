@@ -15,6 +15,7 @@ from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.keys import blocked_by_text
 from broker.actions.progress import report_search_progress
+from broker.actions.shared_searches import SharedSearches
 from broker.actions.tasks.history_as_text import HISTORY_DISABLED, seconds_text
 from broker.actions.tasks.run_filters import Since, Until, parse_period
 from broker.actions.times import check_time, now_ms
@@ -22,7 +23,7 @@ from broker.errors import ConfigError, NotFound, PreconditionFailed
 from broker.tables import Columns, format_item_table
 from broker.wire.key_runs import KeyRuns
 from broker.wire.keys import KEYS_PER_QUEUE_MAX, TOP_KEYS, KeysView, KeyView, key_error
-from broker.wire.status import age_text, count_text, timestamp_text
+from broker.wire.status import age_text, count_text, printable, timestamp_text
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -43,7 +44,7 @@ class KeyStats(KeyView, frozen=True, kw_only=True):
     """A fairness key's current state in a queue, and its runs that finished in a period."""
 
     queue: str
-    runs: int  #: number of runs in any state
+    runs: int  #: excludes tasks that were revoked or merged before they started
     failed: int  #: final failures: the states failure, rejected and lost
     revoked: int  #: tasks that were revoked, expired or purged
     ran_total_s: float  #: total time for which the runs occupied worker slots
@@ -63,10 +64,14 @@ class KeyStatsView(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class _RunCounts:
+    since_ms: int
+    until_ms: int
     by_key: dict[QueueAndKey, KeyRuns] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     is_available: bool = True
 
+
+_searches: Final = SharedSearches[_RunCounts]()
 
 _ORDERS: Final[Mapping[str, Callable[[int, KeyRuns], tuple[int, ...]]]] = {
     "ready": lambda ready, each: (-ready, -each.ran_us),
@@ -122,21 +127,23 @@ class ShowKeyStats(ReadAction, kw_only=True):
             raise ConfigError(f"key {fault}")
 
     def act(self, client: Client) -> KeyStatsView:
-        return self._stats(client, REQUEST_S)
+        # Only the run counts are shared, so that a hold or a purge shows immediately.
+        address = client.address
+        query = address.nodes, address.vhost, self.since, self.until, self.queue, self.key
+        return self._stats(
+            client, _searches.get(query, lambda: self._count_runs(client, REQUEST_S))
+        )
 
     def act_for_cli(self, client: Client) -> KeyStatsView:
-        return self._stats(client, None)
+        return self._stats(client, self._count_runs(client, None))
 
-    def _stats(self, client: Client, within: float | None) -> KeyStatsView:
-        since_ms, until_ms = parse_period(client, self.since, self.until)
-        if since_ms is None:
-            since_ms = (until_ms or now_ms()) - DEFAULT_PERIOD_MS
-        counts = self._count_runs(client, since_ms, until_ms, within)
+    def _stats(self, client: Client, counts: _RunCounts) -> KeyStatsView:
+        since_ms, notes = counts.since_ms, list(counts.notes)
         if counts.is_available:
             since_ms = max(since_ms, client.tasks.size().oldest_ms or 0)
         queues = self._keyed_queues(client)
         if len(queues) > QUEUES_MAX:
-            counts.notes.append(
+            notes.append(
                 f"Only the backlogs of the {QUEUES_MAX} longest queues were searched for keys."
             )
         listings = {
@@ -162,11 +169,11 @@ class ShowKeyStats(ReadAction, kw_only=True):
         return KeyStatsView(
             keys=rows,
             has_more=len(runs) > self.limit or bool(cut),
-            since_ms=min(since_ms, until_ms or since_ms),
-            until_ms=until_ms or now_ms(),
+            since_ms=min(since_ms, counts.until_ms),
+            until_ms=counts.until_ms,
             ran_total_s=sum(each.ran_us for each in runs.values()) / 1e6,
             has_runs=counts.is_available,
-            notes=counts.notes,
+            notes=notes,
         )
 
     def _keyed_queues(self, client: Client) -> list[str]:
@@ -187,10 +194,12 @@ class ShowKeyStats(ReadAction, kw_only=True):
         except NotFound:
             return KeysView()  # the queue was deleted in the meantime
 
-    def _count_runs(
-        self, client: Client, since_ms: int, until_ms: int, within: float | None
-    ) -> _RunCounts:
-        counts, started, has_dropped = _RunCounts(), time.monotonic(), False
+    def _count_runs(self, client: Client, within: float | None) -> _RunCounts:
+        since_ms, until_ms = parse_period(client, self.since, self.until)
+        if since_ms is None:
+            since_ms = (until_ms or now_ms()) - DEFAULT_PERIOD_MS
+        period = since_ms, until_ms or now_ms()
+        counts, started, has_dropped = _RunCounts(*period), time.monotonic(), False
         try:
             if not client.tasks.size().keep_ms:
                 raise PreconditionFailed(HISTORY_DISABLED)
@@ -210,7 +219,9 @@ class ShowKeyStats(ReadAction, kw_only=True):
                     )
                     break
         except PreconditionFailed as error:
-            return _RunCounts(notes=[f"Runs are not counted: {error}."], is_available=False)
+            return _RunCounts(
+                *period, notes=[f"Runs are not counted: {error}."], is_available=False
+            )
         if has_dropped:
             counts.notes.append(
                 f"Runs are counted only for the {COUNTED_KEYS_MAX:,} most recently active keys."
@@ -222,8 +233,13 @@ class ShowKeyStats(ReadAction, kw_only=True):
 
     def text(self, answer: KeyStatsView) -> str:
         if not answer.keys:
-            subject = "This key has no" if self.key else "No fairness key (the x-key header) has"
-            return "\n".join((f"{subject} messages, or runs in this period.", *answer.notes))
+            empty = "No messages or runs in this period have a fairness key (the x-key header)."
+            if self.key:
+                empty = (
+                    f"Key '{printable(self.key)}' has no messages and no runs in this period. "
+                    "The name must match exactly; omit --key to list the keys."
+                )
+            return "\n".join((empty, *answer.notes))
         columns = {**_BACKLOG_COLUMNS, **(_RUN_COLUMNS if answer.has_runs else {})}
         lines = [format_item_table(answer.keys, {**columns, "BLOCKED BY": blocked_by_text}, 3), ""]
         if answer.has_runs:

@@ -79,12 +79,14 @@ function LimitForm({ of, usual, close }) {
   const [rate, setRate] = useState(own(of.rate, "rate-per-key"));
   const [weight, setWeight] = useState(String(of.weight));
   const hint = (name) => (usual[name] ? `${usual[name]} (the queue's default)` : "no limit");
+  const body = { key: of.key, running: Number(running), rate: rate.trim(), weight: Number(weight || 1) };
+  const isDefault = !body.running && !body.rate && body.weight === 1;
+  const isReset = isDefault && of.has_settings;
   const work = async () => {
-    const body = { key: of.key, running: Number(running), rate: rate.trim(), weight: Number(weight || 1) };
     await request(keysPath(of), { method: "PUT", body });
-    return { text: `${nameOf(of)} was updated.` };
+    return { text: `${nameOf(of)} ${isDefault ? "now uses the queue's defaults" : "was updated"}.` };
   };
-  return html`<${Confirm} title="Limit this key" button="Save limits" atOnce work=${work} close=${close}>
+  return html`<${Confirm} title="Limit this key" button=${isReset ? "Remove limits" : "Save limits"} ready=${isReset || !isDefault} atOnce work=${work} close=${close}>
     <p>The limits apply immediately to <${Subject} of=${of} />, across all workers.</p>
     <${Entry} label="Concurrent tasks" type="number" min="1" placeholder=${hint("running-per-key")} value=${running} change=${setRunning} />
     <${Entry} label="Rate, such as 10/s or 60/m" placeholder=${hint("rate-per-key")} value=${rate} change=${setRate} />

@@ -28,7 +28,7 @@ class KeyRuns(msgspec.Struct, array_like=True, gc=False):
 
     queue: str
     key: str  #: "": runs without a key
-    runs: int = 0  #: in any state
+    runs: int = 0  #: excludes tasks that were revoked or merged before they started
     failed: int = 0
     revoked: int = 0
     ran_us: int = 0

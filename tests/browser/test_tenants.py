@@ -58,6 +58,20 @@ def test_limit_dialog_keeps_other_settings(open_page: Open, cluster: Cluster) ->
         page.get_by_role("cell", name="60/m, weight 2", exact=True).wait_for()
 
 
+def test_empty_limit_dialog_only_removes_limits(open_page: Open, cluster: Cluster) -> None:
+    with Client(cluster.url) as client:
+        fill(client, "emptied", {"acme": 1})
+        client.set_key("emptied", "acme", running=2)
+        page = open_page("#/tenants?queue=emptied")
+        page.get_by_role("button", name="Limit…").click()
+        page.get_by_label("Concurrent tasks").fill("")
+        page.get_by_role("button", name="Remove limits").click()
+        page.get_by_text("Key acme now uses the queue's defaults.").wait_for()
+        page.get_by_role("cell", name="2 at a time").wait_for(state="detached")
+        page.get_by_role("button", name="Limit…").click()
+        assert page.get_by_role("button", name="Save limits").is_disabled()
+
+
 def test_key_is_purged_on_a_phone(open_page: Open, cluster: Cluster, pictures: Path) -> None:
     with Client(cluster.url) as client:
         fill(client, "phone", {"acme": 1200, "other": 2})

@@ -9,11 +9,13 @@ from collections.abc import Iterator
 import pytest
 from click.testing import CliRunner
 
-from broker.actions import key_purge, key_stats
+from broker.actions import key_purge, key_stats, shared_searches
 from broker.cli import cli
 from broker.client import Client, Content, TaskFilter, erase_runs
 from broker.errors import PreconditionFailed
+from broker.protocol import task_key
 from broker.wire.features import Feature
+from broker.wire.queues import ENDS_TASKS
 from broker.wire.task_ends import EndState, TaskEnd, encode_end
 from tests.end_to_end.test_http_clients import call, done
 from tests.end_to_end.test_keys import fill
@@ -146,6 +148,36 @@ def test_stats_combine_backlog_and_history(single: Cluster, client: Client) -> N
     assert (told["ran_total_s"], told["has_more"], told["notes"]) == (65, False, [])
     erase_runs(client, TaskFilter(key="ann"))
     eventually(lambda: rows("key=ann", "runs") == [("ann", 0)], 20, "the erasure")
+
+
+def test_purged_tasks_are_not_runs(single: Cluster, client: Client) -> None:
+    record_runs(client, "purged", [("acme", EndState.SUCCESS, 1), ("acme", EndState.REVOKED, 1)])
+    worker = client.channel()
+    worker.cancel(worker.consume("purged", arguments={ENDS_TASKS: True}))
+    for number in range(3):
+        headers = {"task": "pay", "id": f"waiting-{number}", "x-key": "acme"}
+        options = {"key": task_key(f"waiting-{number}")}
+        client.publish(Content({}, headers, b"[]"), routing_key="purged", options=options)
+    client.purge_key("purged", "acme")
+    stats = lambda: key_stats.ShowKeyStats(queue="purged").act_for_cli(client).keys[0]  # noqa: E731
+    eventually(lambda: stats().revoked == 4, 10, "the purged tasks to be recorded")
+    assert stats().runs == 2
+    assert "Key 'acm' has no messages and no runs" in run(single, "key stats --key acm")
+
+
+def test_slow_search_is_shared_but_backlog_is_current(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_searches, "SLOW_S", 0)
+    monkeypatch.setattr(shared_searches, "KEPT_FACTOR", 1e12)
+    fill(client, "polled", {"acme": 1})
+    first = key_stats.ShowKeyStats(queue="polled").act(client)
+    client.purge_key("polled", "acme")
+    record_runs(client, "polled", [("acme", EndState.SUCCESS, 1)])
+    fill(client, "polled", {"acme": 2})
+    second = key_stats.ShowKeyStats(queue="polled", sort="runs").act(client)
+    assert (second.keys[0].ready, second.keys[0].runs, second.until_ms) == (2, 0, first.until_ms)
+    assert key_stats.ShowKeyStats(queue="polled", since="2h").act(client).keys[0].runs == 1
 
 
 def test_stats_state_their_limits(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
