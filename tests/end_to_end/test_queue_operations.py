@@ -562,7 +562,7 @@ def test_http_deletes_moves_revokes_and_purges_messages(
     assert (status, told["done"]) == (200, 1)
     eventually(lambda: len(client.browse(other).messages) == 1, LIMIT_S, "the moved message")
     status, told = http(node, "/tasks/revoke", {"task_ids": ids[1:3], "dry_run": True})
-    assert told == {"removed": 2, "marked": 0, "dry_run": True}
+    assert told == {"removed": 2, "marked": 0, "dry_run": True, "unfinished": ids[1:3]}
     status, told = http(node, "/tasks/revoke", {"task_ids": ids[1:3]})
     assert (status, told["removed"]) == (200, 2)
     status, told = http(node, f"{path}/purge", {})
