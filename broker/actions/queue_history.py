@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
@@ -112,9 +113,13 @@ class _HistoryAction(ReadAction, kw_only=True):
         return answer.steps
 
     def text(self, answer: QueueHistory) -> str:
-        if not any(each.coverage for each in answer.steps):
+        steps = list(dropwhile(lambda each: not each.coverage, answer.steps))
+        if not steps:
             return "No samples in this period. Queues are sampled every 10 seconds."
-        return format_item_table(answer.steps, COLUMNS)
+        table = format_item_table(steps, COLUMNS)
+        if len(steps) == len(answer.steps):
+            return table
+        return f"{table}\nNo samples in this period before {timestamp_text(steps[0].at_ms)}."
 
 
 class ShowQueueHistory(_HistoryAction):

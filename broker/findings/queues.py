@@ -118,15 +118,31 @@ def _check_paused(seen: CheckInput) -> CheckResults:
     scope=Scope.QUEUE,
 )
 def _check_key_floods(seen: CheckInput) -> CheckResults:
+    yield from _key_floods(seen, held=False)
+
+
+@rule(
+    "guides/fairness-and-rate-limits.md#inspect-keys",
+    "Its messages wait until the hold ends. Release or purge this key.",
+)
+def _check_held_key_floods(seen: CheckInput) -> CheckResults:
+    yield from _key_floods(seen, held=True)
+
+
+def _key_floods(seen: CheckInput, *, held: bool) -> CheckResults:
     for queue in seen.status.queues:
         for key in queue.largest_keys[:1]:
+            # Like the Prometheus alert, the webhook's warning continues during a hold.
+            if held != (key.is_held and not seen.for_webhook):
+                continue
             is_flood = key.key and key.ready >= max(FLOOD, FLOOD_SHARE * queue.ready)
             if is_flood and queue.consumers and (queue.oldest_age_s or 0.0) > UNCONSUMED_S:
                 part = percent_text(key.ready / queue.ready)
                 part = "all" if key.ready >= queue.ready else f"{part} of the"
                 share = f"{part} {queue.ready:,} ready messages"
                 who = "One fairness key" if seen.for_webhook else f"Fairness key '{key.key}'"
-                text = f"{who} has {share} in {queue_names([queue])}."
+                has = "is held, and has" if held else "has"
+                text = f"{who} {has} {share} in {queue_names([queue])}."
                 if seen.for_webhook:  # a key may identify a customer
                     yield WARNING, text, queue_link([queue])
                 else:

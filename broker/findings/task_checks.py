@@ -133,6 +133,11 @@ def failing_tasks(
     tasks = _merge_shards(task for task in _tasks(shards) if failing_share(task, now_ms))
     troubles = []
     for task in sorted(tasks, key=lambda each: (-each.failed, each.task)):
+        kind, _, message = task.cause.partition(": ")
+        if not task.cause:
+            kind, message = task.error, task.message.partition("\n")[0]
+        if kind == CRASH_ERROR and crash_loop_size(task) and not for_webhook:
+            continue  # `crash_loops` reports the same problem
         since_ms, name = task.failing_since_ms or 0, _name(task)
         deploy = _deploy_before(shards, task.vhost, since_ms + FINE_MS)
         if task.failed >= FAILED_LEAST:
@@ -144,10 +149,8 @@ def failing_tasks(
             when, share = f", starting {age_text((now_ms - since_ms) / 1000)} ago", ""
         if deploy is not None:
             when, since_ms = f" since deploy {excerpt(deploy.name)}", min(since_ms, deploy.at_ms)
-        kind, _, message = task.cause.partition(": ")
-        if not task.cause:
-            kind, message = task.error, task.message.partition("\n")[0]
-        error = excerpt(kind if for_webhook else f"{kind} {message}".strip(), 120)
+        message = message.removesuffix(" Job: #.")  # Celery appends this when a process dies
+        error = excerpt(kind if for_webhook else ": ".join(filter(None, (kind, message))), 120)
         about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms), "state": "failed"}
         period = "" if error.endswith(".") else "."  # a truncated excerpt already ends with dots
         troubles.append(TaskWarning(f"{what}{when}{share}: {error}{period}", about))

@@ -75,7 +75,7 @@ function Deploys({ of, left }) {
     const isNamed = place + (isBefore ? 0 : NAMED) <= free;
     if (isNamed) free = place - (isBefore ? NAMED : 0);
     const side = isBefore ? { right: `${100 - place}%` } : { left: `${place}%` };
-    return html`<i key=${`${at_ms} ${name}`} class="deploy" style=${{ left: `${place}%` }}></i>
+    return html`<i key=${`${at_ms} ${name}`} class=${`deploy ${isNamed ? "" : "unnamed"}`} style=${{ left: `${place}%` }}></i>
       ${isNamed && html`<bdi class="deployed" style=${{ ...side, maxWidth: `${NAMED}%` }}>${name}</bdi>`}`;
   });
 }

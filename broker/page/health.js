@@ -3,7 +3,7 @@
 import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.js";
 import { hasRole, link, linkTo } from "./live.js";
 import { exact, plural } from "./parts.js";
-import { FailureButtons, RetryFailuresDialog, RetryOutcomes, countOf } from "./retry.js";
+import { FailureButtons, RetryFailuresDialog, RetryOutcomes, causeText, countOf } from "./retry.js";
 import { RevokeCrashingButton } from "./crashes.js";
 import { Icon } from "./icons.js";
 import { useCauses } from "./failures.js";
@@ -26,7 +26,7 @@ function linkOf({ link: path, name, about }) {
   if (path.startsWith("/schedule")) return `#${path}`;
   if (name === HUNG) return stackLink(about.vhost, taskIdIn(path));
   if (name === "RaftMQTasksLost") return "#/workers";
-  if (name === "RaftMQKeyFloods" && about?.key) return linkTo(["tenants"], about);
+  if (about?.key) return linkTo(["tenants"], about);
   if (about?.task) return nameLink(about.vhost, about.task);
   if (path.startsWith("/paused?")) return `#/?${path.split("?")[1]}`;
   const [, first, vhost, queue] = path.split("?")[0].split("/");
@@ -71,12 +71,11 @@ const FAILURES = ["RaftMQTasksFail", "RaftMQTasksLost"];
 /** The label of a warning's link button, by the warning's name or else by the page that it opens. */
 const LABELS = {
   [HUNG]: "Show stack",
-  RaftMQKeyFloods: "View tenant",
   RaftMQLimitNear: "View limits",
   RaftMQCacheWritesWait: "View caches",
   ...Object.fromEntries(DECLINED.map((name) => [name, "View details"])),
   tasks: "View statistics", queues: "View queues", dead: "View dead letters", workers: "View workers",
-  locks: "View locks", schedule: "View schedule", cluster: "View cluster",
+  tenants: "View tenant", locks: "View locks", schedule: "View schedule", cluster: "View cluster",
 };
 
 const pageOf = (finding) => linkOf(finding).split(/[/?]/)[1];
@@ -136,8 +135,8 @@ function TaskFinding({ finding, hasButtons, open, pauseButton }) {
   </span><//>`;
 }
 
-/** Summarize the task statistics, including failures that are too few to trigger a health check. */
-function Summary({ numbers: { total }, causes, filters, since, open, pauseButton }) {
+/** Summarize the task statistics, including failures that are too few to trigger a health check. first: the cause to name. */
+function Summary({ numbers: { total }, causes, first, filters, since, open, pauseButton }) {
   const where = link.vhosts.length > 1 && html` in virtual host <bdi>${filters.vhost}</bdi>`;
   const { words } = SPANS[since];
   if (!total.failed) return html`<${Row} tone="good" isHeadline text=${html`${plural(total.runs, "run")} finished ${words}${where}, with no failures.`} />`;
@@ -146,10 +145,9 @@ function Summary({ numbers: { total }, causes, filters, since, open, pauseButton
     return html`<${Row} tone="good" isHeadline href=${href} text=${html`Resolved: ${plural(total.failed, "run")} failed ${words}${where}, and succeeded when retried.`}>
       <span class="buttons"><a class="button" href=${href}>View failures</a></span>
     <//>`;
-  const first = causes?.find((each) => !each.resolved);
   const fixed = countOf(causes?.filter((each) => each.resolved) ?? []);
   const own = { ...filters, task: "", exact_task: first?.task, cause: first?.cause };
-  const text = html`${exact(total.failed)} of ${plural(total.runs, "run")} failed ${words}${where}${fixed > 0 && ` (${exact(fixed)} resolved)`}${first && html`, ${exact(first.count)} of them in <bdi>${first.task}</bdi> with <bdi>${first.cause}</bdi>`}.`;
+  const text = html`${exact(total.failed)} of ${plural(total.runs, "run")} failed ${words}${where}${fixed > 0 && ` (${exact(fixed)} resolved)`}${first && html`, ${exact(first.count)} of them in <bdi>${first.task}</bdi> with <bdi>${causeText(first).replace(/\.$/, "")}</bdi>`}.`;
   return html`<${Row} tone="warning" isHeadline href=${href} text=${text} detail=${html`<${RetryOutcomes} causes=${first ? [first] : []} />`}>
     <${FailureButtons} causes=${first && [first]} filters=${own} decide=${!first?.folded && (() => open(RetryFailuresDialog, { filters: own }))} main>
       ${pauseButton({ vhost: filters.vhost, task: !first?.folded && first?.task })}
@@ -159,6 +157,18 @@ function Summary({ numbers: { total }, causes, filters, since, open, pauseButton
 
 /** Return whether every failure in the statistics has a resolved cause. The history may lack some. */
 const areResolved = (causes, total) => Boolean(causes?.every((each) => each.resolved)) && countOf(causes) >= total.failed;
+
+const UNFOLDED = 3; // number of rows that leave room for the task counts on a phone's first screen
+
+/** A list that folds all but its first rows. rows: [{row, isPinned}]; pinned rows are never folded. */
+function FoldedRows({ rows }) {
+  const [isOpen, setOpen] = useState(false);
+  const room = Math.max(1, UNFOLDED - rows.filter((each) => each.isPinned).length);
+  const folded = rows.filter((each) => !each.isPinned).slice(room);
+  const shown = [...rows.filter((each) => !folded.includes(each)), ...(isOpen ? folded : [])];
+  return html`<ul class="findings" hidden=${!rows.length}>${shown.map((each) => each.row)}</ul>
+    <button hidden=${!folded.length} aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>${isOpen ? "Show fewer" : `${exact(folded.length)} more`}</button>`;
+}
 
 /** The health summary. of: the warnings from /overview. Other props go to `Summary`. */
 export function HealthSummary({ of, ...summary }) {
@@ -176,23 +186,37 @@ export function HealthSummary({ of, ...summary }) {
   const isHealthy = !all.length && (!summary.numbers?.total.failed || areResolved(summary.causes, summary.numbers.total));
   const sentence = critical
     ? `${plural(critical, "critical problem")} ${critical === 1 ? "needs" : "need"} immediate attention.`
-    : others.length
-      ? `The cluster is running with ${plural(others.length, "warning")}.`
-      : isHealthy ? "The cluster is healthy." : "Nodes and queues are healthy.";
-  const isExplained = ofTasks.some((each) => each.name === "RaftMQTasksFail" && each.about?.vhost === summary.filters.vhost);
+    : !others.length && (isHealthy ? "The cluster is healthy." : "Nodes and queues are healthy.");
+  const own = (name) => ofTasks.filter((each) => each.name === name && each.about?.vhost === summary.filters.vhost);
+  // A crash loop's warning stands for the failures that it causes, which a retry would only repeat.
+  const isCrash = ({ task, error }) => own(CRASH_LOOP).some(({ about }) => about.task === task && about.error === error);
+  const unresolved = summary.causes?.filter((each) => !each.resolved) ?? [];
+  const first = unresolved.find((each) => !isCrash(each));
+  const isExplained = own("RaftMQTasksFail").length > 0 || (own(CRASH_LOOP).length > 0 && !first);
   const hasSummary = hasRuns && (summary.numbers.total.failed ? !isExplained : !ofTasks.length);
-  const tasks = html`<ul key="tasks" class="findings" hidden=${!ofTasks.length && !hasSummary}>
-    ${ofTasks.map((each, i) => html`<${TaskFinding} key=${idOf(each)} finding=${each} hasButtons=${i < BUTTONS} open=${open} pauseButton=${pauseButton} />`)}
-    ${hasSummary && html`<${Summary} key="summary" ...${summary} open=${open} pauseButton=${pauseButton} />`}
-  </ul>`;
-  const cluster = html`<div key="cluster">
-    <p class=${`${critical || !(hasRuns || ofTasks.length) ? "sentence" : "aside"} ${isHealthy ? "well" : ""}`} aria-live="polite">${sentence}</p>
-    ${others.length > 0 && html`<ul class="findings">
-      ${others.map((each) => html`<${ClusterFinding} key=${each.text} finding=${each} pauseButton=${pauseButton} />`)}
-    </ul>`}
-  </div>`;
+  const shared = { open, pauseButton };
+  const tenant = others.find((each) => each.about?.key);
+  const clusterRows = (isCritical) => others.filter((each) => (each.severity === "critical") === isCritical).map((each) => ({
+    // A tenant's remedies are on another page, so unfolding its warning would be a fourth click.
+    isPinned: isCritical || each === tenant,
+    row: html`<${ClusterFinding} key=${each.text} finding=${each} pauseButton=${pauseButton} />`,
+  }));
+  const summaryRows = hasSummary ? [{ row: html`<${Summary} key="summary" ...${summary} first=${first} ...${shared} />` }] : [];
+  const taskRows = (isHere) => ofTasks.filter((each) => (each.about?.vhost === summary.filters.vhost) === isHere).map((each) => ({
+    row: html`<${TaskFinding} key=${idOf(each)} finding=${each} hasButtons=${ofTasks.indexOf(each) < BUTTONS} ...${shared} />`,
+  }));
+  // The selected virtual host comes first, and good news last.
+  const hasFailures = hasSummary && summary.numbers.total.failed > 0 && !areResolved(summary.causes, summary.numbers.total);
+  const rest = [...taskRows(false), ...clusterRows(false)];
+  const rows = [
+    ...clusterRows(true),
+    ...taskRows(true),
+    ...(hasFailures ? [...summaryRows, ...rest] : [...rest, ...summaryRows]),
+  ];
+  const status = html`<p key="status" class=${`${critical || !rows.length ? "sentence" : "aside"} ${isHealthy ? "well" : ""}`} aria-live="polite" hidden=${!sentence}>${sentence}</p>`;
+  const list = html`<${FoldedRows} key="rows" rows=${rows} />`;
   return html`<section class="news" aria-label="Health checks">
-    ${critical ? [cluster, tasks] : [tasks, cluster]}
+    ${critical ? [status, list] : [list, status]}
     ${dialog && html`<${dialog.Dialog} key="dialog" ...${dialog.props} close=${() => setDialog(null)} />`}
     ${pauseDialog}
   </section>`;

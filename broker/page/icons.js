@@ -50,8 +50,13 @@ export function StateIcon({ of }) {
   return html`<span class=${`tone is-${tone}`}><${Icon} of=${icon} /></span>`;
 }
 
+/** The task list's words for the states that the API names differently. */
+const WORDS = new Map([["success", "succeeded"], ["failure", "failed"], ["retry", "retried"], ["waiting", "queued"], ["held", "reserved"]]);
+
+export const wordOf = (state) => WORDS.get(state) ?? state.replace("_", " ");
+
 /** A badge with a state's icon. children: the text, which defaults to the state's name. */
-export function StateBadge({ of, children = of.replace("_", " ") }) {
+export function StateBadge({ of, children = wordOf(of) }) {
   const [tone, icon] = lookOf(of);
   return html`<span class=${`word ${tone}`}><${Icon} of=${icon} />${children}</span>`;
 }

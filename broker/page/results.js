@@ -1,7 +1,7 @@
 // Renders a task's result, progress, or error and traceback.
 
 import { html } from "./vendor/preact.js";
-import { exact } from "./parts.js";
+import { errorText, exact } from "./parts.js";
 
 const LINE = 100; // values longer than this many characters are pretty-printed
 
@@ -48,10 +48,16 @@ export function progressOf(result) {
   return typeof done === "number" && typeof of === "number" && of > 0 ? [done, of] : null;
 }
 
+const RAISED = ["FAILURE", "RETRY", "REVOKED"]; // the states whose result is an exception
+
 /** ended: whether the task has finished, in which case its result is never shown as progress. */
 export function Result({ result, ended }) {
   if (result.traceback) return html`<${Traceback} of=${result.traceback} />`;
   if (result.result === null) return null;
+  if (RAISED.includes(result.status) && result.result.exc_type) {
+    const message = [result.result.exc_message ?? []].flat().map(textOf).join(", ");
+    return html`<h2>Error</h2><pre class="error">${errorText({ error: result.result.exc_type, message })}</pre>`;
+  }
   const progress = ended ? null : progressOf(result.result);
   return html`<h2>${ended ? "Result" : "Progress"}</h2>
     ${progress && html`<p class="progress"><progress max=${progress[1]} value=${progress[0]}></progress> ${exact(progress[0])} of ${exact(progress[1])}</p>`}

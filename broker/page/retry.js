@@ -12,7 +12,7 @@ const SKIP_REASONS = {
   already: "already retried",
   succeeded: "that later succeeded",
   not_kept: "whose arguments were not kept (keep_arguments=False)",
-  without_message: "with no stored message (too large, or the callback of a failed chord)",
+  without_message: "with no stored message (too large, or the callback of a failed chord, whose failed parts can be retried instead)",
   without_queue: "whose queue no longer exists",
 };
 
@@ -20,7 +20,10 @@ export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count
 
 /** Count the runs that may still need a retry. Folded causes and older nodes report no retries. */
 export const retryCountOf = (causes) =>
-  causes.reduce((sum, { count, retries }) => sum + (retries ? retries.not_retried + retries.unchecked : count), 0);
+  causes.reduce((sum, { count, retries, chord_bodies = 0 }) => sum + (retries ? retries.not_retried + retries.unchecked - chord_bodies : count), 0);
+
+/** Return a cause for display, without the job number that Celery appends when a process dies. */
+export const causeText = ({ cause }) => cause.replace(/ Job: #\.$/, "");
 
 /** The state whose badge each outcome of a retry has, and its label. */
 const OUTCOMES = {
@@ -32,12 +35,14 @@ const OUTCOMES = {
   unchecked: ["revoked", "not checked"],
 };
 
-/** Badges for the outcomes of the retries of these causes, unless none is known to have been retried. */
+/** Badges for the latest outcomes of these causes' tasks, unless none is known to have been retried. */
 export function RetryOutcomes({ causes, checkAll }) {
-  const sum = (field) => causes.reduce((total, each) => total + (each.retries?.[field] ?? 0), 0);
+  const sum = (field) => causes.reduce((total, each) => total + ((each.tasks ?? each.retries)?.[field] ?? 0), 0);
   const fields = Object.keys(OUTCOMES).filter(sum);
   const isShown = fields.some((field) => field !== "not_retried" && (checkAll || field !== "unchecked"));
+  const tasks = fields.reduce((total, field) => total + sum(field), 0);
   return html`<span class="outcomes" hidden=${!isShown}>
+    ${isShown && tasks < countOf(causes) && !sum("unchecked") && html`<span key="tasks" class="faint">${plural(tasks, "task")}:</span>`}
     ${isShown && fields.map((field) => html`<${StateBadge} key=${field} of=${OUTCOMES[field][0]}>${exact(sum(field))} ${OUTCOMES[field][1]}<//>`)}
     ${checkAll && sum("unchecked") > 0 && html`<button key="all" onClick=${checkAll}>Check all</button>`}
   </span>`;
@@ -48,7 +53,7 @@ export function FailureButtons({ causes, filters, decide, main, children }) {
   if (!causes?.length) return html`<span class="buttons"></span>`;
   const [example, count] = [causes.find((each) => !each.resolved) ?? causes[0], retryCountOf(causes)];
   return html`<span class="buttons">
-    <a class="button" href=${taskLink(filters.vhost, example.example_id)}>View example</a>
+    <a class="button" href=${taskLink(filters.vhost, example.example_id)}>${example.chord_bodies ? "View chord" : "View example"}</a>
     ${decide && count > 0 && html`<button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Retry ${exact(count)}…</button>`}
     ${children}
   </span>`;
@@ -92,7 +97,7 @@ export function RetryFailuresDialog({ filters, close }) {
     <p>These runs failed between <${Time} ms=${seen.first} /> and <${Time} ms=${seen.last} />:</p>
     <ul>
       ${causes.slice(0, LISTED).map((each) => html`<li key=${`${each.task} ${each.cause}`}>
-        ${exact(retryCountOf([each]))} × <b><bdi>${each.task}</bdi></b> with <bdi>${each.cause}</bdi>
+        ${exact(retryCountOf([each]))} × <b><bdi>${each.task}</bdi></b> with <bdi>${causeText(each)}</bdi>
       </li>`)}
       ${causes.length > LISTED && html`<li key="more">${exact(retryCountOf(causes.slice(LISTED)))} with other causes</li>`}
     </ul>

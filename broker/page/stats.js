@@ -98,20 +98,28 @@ export function NameTable({ numbers, tasks = numbers.tasks, vhost, since, empty 
     name, title, number: true, rank: sort.endsWith(name) && sort.length <= name.length + 1 ? 1 : rank,
     by: (each) => each[field], cell: (each) => duration(each[field]),
   });
-  const lastError = ({ last_failure: last }) => last && html`<span class="last">
-    <span class="faint"><${Time} ms=${last.at_ms} /></span>
-    <${Name} of=${errorText(last) || "failed"} href=${hasRole(vhost, "app") && last.task_id && taskLink(vhost, last.task_id)} />
+  const lastOf = ({ task, last_failure: last, crashed_ms }) =>
+    crashed_ms > (last?.at_ms ?? 0)
+      ? { ms: crashed_ms, text: "Its process crashed", href: linkTo(["tasks"], { vhost, exact_task: task, state: "crashed", since }) }
+      : last && { ms: last.at_ms, text: errorText(last) || "failed", href: last.task_id && taskLink(vhost, last.task_id) };
+  const lastError = (last) => last && html`<span class="last">
+    <span class="faint"><${Time} ms=${last.ms} /></span>
+    <${Name} of=${last.text} href=${hasRole(vhost, "app") && last.href} />
+  </span>`;
+  const failed = (each) => html`<span>
+    ${(each.failed > 0 || !each.crashed) && html`<${Failed} of=${each} />`}
+    ${each.crashed > 0 && html`<div class="error"><b><${Count} of=${each.crashed} /></b> crashed</div>`}
   </span>`;
   const columns = [
     { name: "Task", by: (each) => each.task, cell: ({ task }) => html`<${Name} of=${task} href=${task && nameLink(vhost, task, since)} />` },
     { name: "Trend", rank: 4, cell: (each) => html`<${Spark} of=${each} starts=${starts} />` },
     { name: "Runs", number: true, rank: 2, by: (each) => each.runs, cell: (each) => html`<${Count} of=${each.runs} />` },
-    { name: "Failed", number: true, by: (each) => each.failed, cell: (each) => html`<${Failed} of=${each} />` },
+    { name: "Failed", number: true, by: (each) => each.failed + (each.crashed ?? 0), cell: failed },
     time("Run time", "ran_median_s", 1, "Median run time"),
     time("p95", "ran_p95_s", 2, "95th percentile of the run time"),
     time("Total", "ran_total_s", 3, "Total worker time across all runs"),
     time("Wait time", "waited_median_s", 2, "Median time from publishing, or the ETA, until a worker started the task"),
-    { name: "Last error", rank: 3, wraps: true, by: (each) => each.last_failure?.at_ms, cell: lastError },
+    { name: "Last error", rank: 3, wraps: true, by: (each) => lastOf(each)?.ms, cell: (each) => lastError(lastOf(each)) },
   ];
   return html`<div class="names"><${Table}
     label="Task names" columns=${columns} rows=${tasks} id=${(each) => each.task} first=${15}

@@ -7,7 +7,7 @@ import { Result } from "./results.js";
 import { Stack, TerminateTask } from "./running.js";
 import { Schedule } from "./schedule.js";
 import { StatsOnlyNotice, Vhosts, nameLink, spanIn, taskLink } from "./scope.js";
-import { Timeline } from "./timeline.js";
+import { Timeline, failedStepOf, titleOf, useTimeline } from "./timeline.js";
 import { RetryTaskDialog, Revoke } from "./task_actions.js";
 import { TaskList } from "./task_list.js";
 import { TaskName } from "./task_name.js";
@@ -36,31 +36,37 @@ const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED", "LOST"];
 // A running task is STARTED or has a custom state.
 const NOT_RUNNING = ["SCHEDULED", "QUEUED", "CHECKED_OUT", "RETRY", "CRASHED", "MERGED", "DEAD", "UNKNOWN"];
 
+/** Return whether a task failed without being sent, as a later step of a chain or a chord's callback does. */
+const isUnsent = ({ result, runs: [last] = [] }) => Boolean(result?.raftmq_unsent) || (last?.error === "ChordError" && !last.sent_ms);
+
 /** The detail page of a task or group. */
 function OneTask({ id, vhost }) {
   const [decision, setDecision] = useState(null);
   const may = hasRole(vhost, "app");
   const { data } = useLive(may ? pathOf(["tasks", id], { vhost }) : null, 3000);
+  const timeline = useTimeline(vhost, may ? id : null);
+  const failedStep = timeline.data && failedStepOf(timeline.data);
   const name = data?.task || data?.result?.name;
   const ended = ENDED.includes(data?.state);
   const isRunning = data?.found.length > 0 && !ended && !NOT_RUNNING.includes(data.state);
   const wantsStack = useRoute().query.has("stack");
   const close = () => setDecision(null);
   return html`
-    <${Heading} title=${name || "Task"}>
+    <${Heading} title=${name || titleOf(timeline.data ?? {})}>
       <div class="buttons summary">
         <code class="faint id">${id}</code>
         <${Vhosts} vhost=${vhost} />
         ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
-        ${ended && html`<button key="again" class="main" onClick=${() => setDecision("again")}>Retry…</button>`}
+        ${failedStep && html`<a key="step" class="button" href=${taskLink(vhost, failedStep.task_id)}>View failed step</a>`}
+        ${ended && !isUnsent(data) && html`<button key="again" class="main" onClick=${() => setDecision("again")}>Retry…</button>`}
         ${data?.found.length > 0 && !ended && !data.revoked_in_flight && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
         ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
       </div>
     <//>
     ${may
-      ? html`<${Timeline} vhost=${vhost} id=${id} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
+      ? html`<${Timeline} asked=${timeline} vhost=${vhost} id=${id} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
           <p class="note" hidden=${!data?.again_id}>This task was retried as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
-          <div class="result">${data?.result && !data.result.traceback && html`<${Result} result=${data.result} ended=${ended} />`}</div>
+          <div class="result">${data?.result && !data.result.traceback && !data.result.raftmq_unsent && html`<${Result} result=${data.result} ended=${ended} />`}</div>
         <//>`
       : html`<${StatsOnlyNotice} />`}
     ${decision === "again" && html`<${RetryTaskDialog} task=${data} vhost=${vhost} close=${close} />`}

@@ -3,7 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
 import { Facts, RequestStatus, Name, Time, duration, errorText, exact, plural } from "./parts.js";
-import { Icon, StateBadge, StateIcon, lookOf } from "./icons.js";
+import { Icon, StateBadge, StateIcon, lookOf, wordOf } from "./icons.js";
 import { Traceback } from "./results.js";
 import { Table } from "./tables.js";
 
@@ -11,22 +11,33 @@ const LISTED = 200;
 const LISTED_MAX = 10000;
 const MEMBERS = 4; // tasks of a later group that are shown before it is expanded
 const UNFINISHED = ["waiting", "scheduled", "held", "running"];
+const UNSUCCESSFUL = ["failure", "lost", "revoked", "rejected"];
 
 const colorOf = (state) => lookOf(state)[0];
-const wordOf = (state) => state.replace("_", " ");
 export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });
 
 /** Notes about data that the node could not retrieve. */
 export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap}><${Icon} of="warning" /> ${gap}</li>`)}</ul>`;
 
-/** The timeline page. children: extra content for the first card. stack: a card to follow it. */
-export function Timeline({ vhost, id, stack, children }) {
+/** Poll the timeline of a task or group, unless `id` is null. `more` lengthens its lists. */
+export function useTimeline(vhost, id) {
   const [limit, setLimit] = useState(LISTED);
-  const { data, fault } = useLive(pathOf(["tasks", id, "story"], { vhost, limit }), 3000, { view: `${vhost} ${id}` });
+  const asked = useLive(id && pathOf(["tasks", id, "story"], { vhost, limit }), 3000, { view: `${vhost} ${id}` });
+  return { ...asked, more: limit < LISTED_MAX && (() => setLimit(Math.min(LISTED_MAX, 5 * limit))) };
+}
+
+/** Return the page title for a timeline. */
+export const titleOf = ({ task, group }) => task?.task || (task || !group ? "Task" : group.body ? "Chord" : "Group");
+
+/** For a task that was never sent, return the earlier task that did not succeed, if it is known. */
+export const failedStepOf = ({ runs, before, header }) =>
+  runs.some((run) => run.sent_ms) ? undefined : [...before, ...(header?.parts.tasks ?? [])].find((line) => UNSUCCESSFUL.includes(line.state));
+
+/** The timeline page. asked: the result of `useTimeline`. children: extra content for the first card. stack: a card to follow it. */
+export function Timeline({ asked: { data, fault, more }, vhost, id, stack, children }) {
   if (!data && fault?.status === 404 && !fault.isUnsupportedByNode) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
   if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const { task, header, group, now_ms: now } = data;
-  const more = limit < LISTED_MAX && (() => setLimit(Math.min(LISTED_MAX, 5 * limit)));
   const shared = { vhost, now, id, more };
   const traceback = [task, ...data.runs.toReversed()].find((run) => run?.traceback)?.traceback;
   return html`<div class="story">

@@ -363,7 +363,7 @@ class QueueService(Service):
             deliver_rate=rate.delivered,
             ack_rate=rate.acked,
             keys=None if turns is None else len(turns.by_name),
-            largest_keys=[] if turns is None else largest_keys(turns),
+            largest_keys=[] if turns is None else largest_keys(turns, self._cluster.unix_ms),
             demand=machine[QueueMachine].demand(record.id, self._cluster.unix_ms),
             unfinalized=tally.unended,
             set_aside=[] if aside is None else aside.summaries(),

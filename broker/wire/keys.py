@@ -211,6 +211,7 @@ class KeyCount(msgspec.Struct, frozen=True):
     key: str  #: "": messages without a key
     ready: int
     running: int  #: in flight, including messages that a worker has only prefetched
+    is_held: bool = False
 
 
 class KeyView(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,7 +8,7 @@ from broker.wire.tasks import FailureCause
 
 
 class RetryCounts(msgspec.Struct, frozen=True, kw_only=True):
-    """The failed runs of one cause, by the outcome of their retry. Each run is counted once."""
+    """The failed runs or tasks of one cause, by the outcome of their retry."""
 
     succeeded: int = 0
     failed_again: int = 0  #: each such retry is also listed as a failed run of its own
@@ -23,3 +23,6 @@ class CauseOutcome(FailureCause, kw_only=True):
 
     retries: RetryCounts | None = None  #: null if the entry is folded or its runs are not failures
     resolved: bool = False  #: every run has since succeeded, possibly after several retries
+    tasks: RetryCounts | None = None
+    """Like `retries`, but a run and all of its retries count once, by their latest outcome."""
+    chord_bodies: int = 0  #: runs in `not_retried` that need their chord's failed parts retried

@@ -67,7 +67,7 @@ def test_headline_names_failing_task_and_links_to_traceback(open_page: Open, sho
     page = open_page()
     first = page.locator(".headline").first
     first.get_by_text(
-        f"{PAY} has been failing since deploy 3f2a1c (44% of runs): KeyError 'currency'"
+        f"{PAY} has been failing since deploy 3f2a1c (44% of runs): KeyError: 'currency'"
     ).wait_for()
     first.get_by_role("button", name="Retry 11…").wait_for()
     assert page.get_by_text("The cluster is healthy").count() == 0

@@ -57,6 +57,26 @@ def test_chord_page_links_to_its_parts_and_updates_live(
     assert page.locator("main img").count() == 0
 
 
+def test_unsent_tasks_lead_to_failed_step_instead_of_retry(open_page: Open, shop: Shop) -> None:
+    last = chain(shop.part(how="fail"), shop.part()).apply_async()
+    body = shop.chord([shop.part(), shop.part(how="fail")])
+    for result in (last, body):
+        eventually(result.failed, 20, "the failure")
+        page = open_page(f"#/tasks?id={result.id}&vhost={shop.vhost}")
+        page.get_by_role("link", name="View failed step").wait_for()
+        assert page.get_by_role("button", name="Retry…").count() == 0
+        assert "exc_type" not in page.locator("main").inner_text()
+        page.get_by_role("link", name="View failed step").click()
+        page.get_by_role("button", name="Retry…").wait_for()
+    page = open_page(f"#/failures?vhost={shop.vhost}")
+    row = page.get_by_role("row").filter(has_text="ChordError")
+    row.get_by_role("link", name="View chord").wait_for()
+    assert row.get_by_role("button", name="Retry").count() == 0
+    page = open_page(f"#/tasks?id={body.parent.id}&vhost={shop.vhost}")
+    page.get_by_role("heading", name="Chord", exact=True).wait_for()
+    page.get_by_text("1 succeeded").wait_for()
+
+
 def test_search_offers_task_link_only_for_possible_ids(open_page: Open, shop: Shop) -> None:
     body = shop.chord([shop.part("unconsumed")])
     page = open_page(f"#/tasks?text={body.id}&vhost={shop.vhost}")
@@ -105,7 +125,7 @@ def test_schedule_shows_results_and_overdue_entries(open_page: Open, shop: Shop)
     entry.get_by_text("KeyError: 'currency'").wait_for()
     assert page.get_by_text("at 07:30 on Monday to Friday (UTC)").is_visible()
     assert "in 59 min" in page.get_by_role("table", name="Scheduled tasks").inner_text()
-    entry.get_by_role("link", name="failure").click()
+    entry.get_by_role("link", name="failed").click()
     page.get_by_role("region", name="Current state").get_by_text(
         "shop.part failed on w1@test"
     ).wait_for()

@@ -46,4 +46,4 @@ def test_steps_that_did_not_run_succeed_after_retry(
     page.get_by_role("button", name="Retry", exact=True).click()
     page.get_by_text("shop.part succeeded").wait_for()
     page.go_back()
-    steps.get_by_role("listitem").last.get_by_text("success").wait_for()
+    steps.get_by_role("listitem").last.get_by_text("succeeded").wait_for()

@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from broker.actions.queue_history import ShowQueueHistory
 from broker.client import Client, Content
 from broker.queues.history.tiers import TOTALS, HistoryTiers
 from broker.server.queue_history_files import QueueHistoryFiles
@@ -46,6 +48,16 @@ def test_cli_and_http_show_same_week(single: Cluster) -> None:
     cells = [line.split()[3:] for line in lines.splitlines()]
     assert ["9000", "2h", "2.0", "1.0", "2.0", "1.0", "100%"] in cells
     assert ["-", "-", "-", "-", "-", "-", "0%"] in cells
+
+
+def test_table_omits_intervals_before_first_sample(single: Cluster) -> None:
+    action = ShowQueueHistory(name="mail", since="7d")
+    with Client(single.url) as client:
+        answer = action.act(client)
+    steps = [replace(each, coverage=at % 2) for at, each in enumerate(answer.steps[:4])]
+    _header, *rows, note = action.text(replace(answer, steps=steps)).splitlines()
+    assert [row.split()[-1] for row in rows] == ["100%", "0%", "100%"]
+    assert note == f"No samples in this period before {rows[0][:23]}."
 
 
 @pytest.mark.parametrize(

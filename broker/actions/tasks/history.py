@@ -11,9 +11,10 @@ from msgspec.structs import replace
 from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, InCommand
 from broker.actions.progress import report_progress, report_search_progress
-from broker.actions.shell_words import command_line, quoted
+from broker.actions.shell_words import command_line
 from broker.actions.tasks import history_as_text as as_text
-from broker.actions.tasks.pauses import similar_task_name
+from broker.actions.tasks.crash_counts import add_crashes
+from broker.actions.tasks.filter_hints import queue_hint, task_hint
 from broker.actions.tasks.run_filters import RunFilters, Since, TaskName, Until, parse_period
 from broker.actions.times import (
     check_not_split,
@@ -61,19 +62,12 @@ class RunSearch(RunFilters, ReadAction, kw_only=True):
                 "--worker requires the full name, such as w1@web1; to match part of it, use a "
                 "search word"
             )
-        if meant := _similar_task(client, self.task.strip()):
-            return f"did you mean --task {quoted(meant)}?"
+        if hint := queue_hint(client, self.queue) or task_hint(client, self.task.strip()):
+            return hint
         extent = as_text.extent_text(client.tasks.size())
         if len(self.containing.split()) > 1:
             return f"a run must contain every search word, so try fewer words; {extent}"
         return extent
-
-
-def _similar_task(client: Client, name: str) -> str:
-    """Return the name of a recently run task that `name` may be a misspelling of, or ""."""
-    if not name or "*" in name:
-        return ""
-    return similar_task_name(name, [each.task for each in client.tasks.numbers(None).tasks])
 
 
 class ListRuns(RunSearch, kw_only=True):
@@ -220,6 +214,7 @@ class ShowTaskStats(ReadAction, kw_only=True):
     path = "/history/numbers"
     operation_name = "countRuns"
     asks_for_vhost = True
+    is_summary = True  # crashes are counted in the history
     shared_s = 1.5
 
     since: Since = ""
@@ -268,7 +263,8 @@ class ShowTaskStats(ReadAction, kw_only=True):
             )
         report_progress("computing statistics")
         task = self.task.strip()
-        return client.tasks.numbers(since_ms, until_ms=until_ms, step_ms=step_ms, task=task)
+        numbers = client.tasks.numbers(since_ms, until_ms=until_ms, step_ms=step_ms, task=task)
+        return add_crashes(client, numbers, until_ms or 0)
 
     def act_for_cli(self, client: Client) -> TaskNumbers:
         numbers = self.act(client)

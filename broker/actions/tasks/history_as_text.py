@@ -12,6 +12,7 @@ from broker.tables import Columns, fields, format_item_table
 from broker.wire.pressure import bytes_text
 from broker.wire.retry_outcomes import CauseOutcome
 from broker.wire.status import count_text, printable, timestamp_text
+from broker.wire.task_ends import CRASH_ERROR
 from broker.wire.tasks import DAY_MS, HistorySize
 
 if TYPE_CHECKING:
@@ -82,11 +83,11 @@ def runs_text(runs: Sequence[TaskRun | ListedTask], columns: Columns = RUNS) -> 
 
 
 def _retries_text(cause: CauseOutcome) -> str | None:
-    if cause.retries is None:
+    if cause.tasks is None:
         return None
-    if cause.retries.not_retried == cause.count:
+    if cause.tasks.not_retried == cause.count:
         return "not retried"
-    counts = asdict(cause.retries).items()
+    counts = asdict(cause.tasks).items()
     text = ", ".join(f"{count:,} {name.replace('_', ' ')}" for name, count in counts if count)
     return f"resolved: {text}" if cause.resolved else text
 
@@ -116,7 +117,7 @@ def causes_text(causes: Sequence[CauseOutcome], limit: int) -> str:
 
 ORDERS: Final[Mapping[str, Callable[[TaskFigures], Any]]] = {
     "runs": lambda each: -each.runs,
-    "failed": lambda each: -each.failed,
+    "failed": lambda each: -each.failed - (each.crashed or 0),
     "slow": lambda each: -(each.ran_p95_s or 0),
     "busy": lambda each: -each.ran_total_s,
     "waited": lambda each: -(each.waited_p95_s or 0),
@@ -134,6 +135,13 @@ def _failure_rate(figures: Figures) -> str | None:
     return ">99%" if 99 < percent < 100 else f"{percent:.0f}%"
 
 
+def _last_error(figures: TaskFigures) -> str | None:
+    last = figures.last_failure
+    if (figures.crashed_ms or 0) > (last.at_ms if last else 0):
+        return CRASH_ERROR
+    return (last.error or None) if last else None
+
+
 STATS_COLUMNS: Final[Columns] = {
     "TASK": lambda each: each.task,
     "RUNS": lambda each: each.runs,
@@ -144,9 +152,10 @@ STATS_COLUMNS: Final[Columns] = {
     "RUN TOTAL": lambda each: seconds_text(each.ran_total_s),
     "WAIT P50": lambda each: seconds_text(each.waited_median_s),
     "WAIT P95": lambda each: seconds_text(each.waited_p95_s),
-    "RETRIES": lambda each: each.states.get("retry", 0),
+    "RETRIES": lambda each: each.states.get("retry", 0) - (each.crashed or 0),
+    "CRASHES": lambda each: each.crashed,
     "LOST": lambda each: each.states.get("lost", 0),
-    "LAST ERROR": lambda each: each.last_failure and (each.last_failure.error or None),
+    "LAST ERROR": _last_error,
 }
 
 
@@ -163,6 +172,8 @@ def stats_text(numbers: TaskNumbers, until: str, task: str = "") -> str:
         matching = f" matching '{printable(task)}'" if task else ""
         return f"No tasks{matching} have finished {span}."
     failed = f"{total.failed:,} failed ({_failure_rate(total)})" if total.failed else "none failed"
+    if crashed := sum(each.crashed or 0 for each in numbers.tasks):
+        failed += f", {crashed:,} crashed"
     return (
         f"{count_text(total.runs, 'run')} {span}; {failed}\n\n"
         f"{format_item_table(numbers.tasks, STATS_COLUMNS)}"

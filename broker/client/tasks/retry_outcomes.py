@@ -7,7 +7,7 @@ found in the history or, while it is pending, in the queues.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -26,7 +26,7 @@ from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.wire.failure_causes import cause_from
 from broker.wire.retry_outcomes import CauseOutcome, RetryCounts
-from broker.wire.task_ends import FAILED
+from broker.wire.task_ends import FAILED, is_failed_body
 from broker.wire.tasks import FailureCause, TaskFilter
 
 if TYPE_CHECKING:
@@ -76,6 +76,8 @@ def add_retry_outcomes(
     finder = _OutcomeFinder(client, wanted, most)
     counts: dict[tuple[str, str], Counter[Outcome]] = {key: Counter() for key in listed}
     fixed: Counter[tuple[str, str]] = Counter()
+    bodies: Counter[tuple[str, str]] = Counter()
+    latest: dict[tuple[str, str], dict[str, Outcome]] = {key: {} for key in listed}
     not_retried = 0
     for runs in batches(islice(client.tasks.runs(wanted), most)):
         for run, outcome in zip(runs, finder.outcomes_of(runs), strict=True):
@@ -83,7 +85,11 @@ def add_retry_outcomes(
             not_retried += outcome is Outcome.NOT_RETRIED
             if key in listed and run.ended_ms <= listed[key].last_ms:
                 counts[key][outcome] += 1
-                fixed[key] += finder.succeeded_later(run)
+                last_id, last_outcome = finder.latest_outcome(run)
+                latest[key][last_id] = last_outcome
+                fixed[key] += last_outcome is Outcome.SUCCEEDED
+                if outcome is Outcome.NOT_RETRIED:
+                    bodies[key] += is_failed_body(run.sent_ms, run.error)
         if not_retried >= NOT_RETRIED_MAX and not check_all:
             break
 
@@ -91,12 +97,20 @@ def add_retry_outcomes(
         key = cause.task, cause.cause
         if cause.folded:
             return CauseOutcome(**asdict(cause))
-        own = counts[key]
-        own[Outcome.UNCHECKED] += max(0, cause.count - own.total())
-        retries = RetryCounts(**{outcome.value: count for outcome, count in own.items()})
-        return CauseOutcome(**asdict(cause), retries=retries, resolved=fixed[key] >= cause.count)
+        unchecked = Counter({Outcome.UNCHECKED: max(0, cause.count - counts[key].total())})
+        return CauseOutcome(
+            **asdict(cause),
+            retries=_retry_counts(counts[key] + unchecked),
+            resolved=fixed[key] >= cause.count,
+            tasks=_retry_counts(Counter(latest[key].values()) + unchecked),
+            chord_bodies=bodies[key],
+        )
 
     return [with_outcomes(each) for each in causes]
+
+
+def _retry_counts(counts: Mapping[Outcome, int]) -> RetryCounts:
+    return RetryCounts(**{outcome.value: count for outcome, count in counts.items()})
 
 
 class _OutcomeFinder:
@@ -108,7 +122,7 @@ class _OutcomeFinder:
             since_ms=wanted.since_ms, states=FINAL_STATES, task=wanted.task, reruns=True
         )
         self._ends: dict[str, TaskRun] = {}  #: the last run of each retry, by `retry_id`
-        self._succeeded: set[str] = set()  #: retries known to have succeeded from their results
+        self._known: dict[str, Outcome] = {}  #: outcomes of retries that are not in the history
         self._lookups = 0
         self._read_reruns()
 
@@ -122,21 +136,30 @@ class _OutcomeFinder:
     def outcomes_of(self, runs: Sequence[TaskRun]) -> list[Outcome]:
         new_ids = [retry_id(run) for run in runs]
         others = {id: run for id, run in zip(new_ids, runs, strict=True) if id not in self._ends}
-        known = self._unfinished(others) if others else {}
-        return [known.get(id) or _outcome_of(self._ends.get(id)) for id in new_ids]
+        self._known |= self._unfinished(others) if others else {}
+        return [self._outcome(id) for id in new_ids]
 
-    def succeeded_later(self, run: TaskRun) -> bool:
-        """Return whether the run's retry, or a retry of that retry, and so on, has succeeded.
+    def _outcome(self, id: str) -> Outcome:
+        return (
+            _outcome_of(self._ends[id])
+            if id in self._ends
+            else self._known.get(id, Outcome.UNCHECKED)
+        )
 
+    def latest_outcome(self, run: TaskRun) -> tuple[str, Outcome]:
+        """Follow a run's retry, the retry of that retry, and so on, to the last failed run.
+
+        Return that run's `retry_id`, which identifies the whole series, and the series' outcome.
         Call `outcomes_of` for this run and all newer ones first.
         """
         seen: set[str] = set()  # any client can write a retry's record, so they may form a cycle
-        while has_failed(run) and (id := retry_id(run)) not in seen:
+        id = retry_id(run)
+        while (outcome := self._outcome(id)) is Outcome.FAILED_AGAIN and id not in seen:
             seen.add(id)
-            if id in self._succeeded or id not in self._ends:
-                return id in self._succeeded
-            run = self._ends[id]
-        return run.state == "success"
+            id = retry_id(self._ends[id])
+        if seen and outcome in (Outcome.NOT_RETRIED, Outcome.UNCHECKED):
+            outcome = Outcome.FAILED_AGAIN
+        return id, outcome
 
     def _unfinished(self, runs: dict[str, TaskRun]) -> dict[str, Outcome]:
         """Return the outcomes, by `retry_id`, of runs whose retries were not in the history.
@@ -153,7 +176,6 @@ class _OutcomeFinder:
             queue = note.queue if (note := notes[id]) else run.queue
             if ids[id] in successful:
                 known[id] = Outcome.SUCCEEDED
-                self._succeeded.add(id)
             elif any(e.queue == queue and e.state != "parked" for e in places.get(ids[id], ())):
                 known[id] = Outcome.PENDING
             elif note is None:
@@ -171,9 +193,7 @@ class _OutcomeFinder:
         return known
 
 
-def _outcome_of(retry: TaskRun | None) -> Outcome:
-    if retry is None:
-        return Outcome.UNCHECKED
+def _outcome_of(retry: TaskRun) -> Outcome:
     if retry.state == "success":
         return Outcome.SUCCEEDED
     return Outcome.FAILED_AGAIN if has_failed(retry) else Outcome.DROPPED

@@ -58,6 +58,11 @@ class TaskFigures(Figures, frozen=True, kw_only=True):
     steps: list[tuple[int, int, int]]  #: (start, runs, failed) for each interval with runs
     other_steps: list[tuple[int, int, int]] = []
     """(start, retried, other) for each interval with runs that neither succeeded nor failed."""
+    crashed: int | None = None
+    """Runs in the state retry whose process died. `raftmq task stats` and the HTTP API count those
+    that are still in the history. Null if the history was not read.
+    """
+    crashed_ms: int | None = None  #: time of the last of these runs
 
 
 class TaskNumbers(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,13 +150,22 @@ def _figures(counts: TaskCounts) -> dict[str, Any]:
         found = quantile(buckets, share)
         return None if found is None else float(f"{found / per_second:.3g}")
 
+    total_s = counts.ran_us / 1_000_000
+
+    def ran_s(share: float) -> float | None:
+        """Return a run time percentile that is consistent with the exact total."""
+        found = seconds(counts.ran, share, 1_000_000)
+        if found is None:
+            return None
+        return total_s if sum(counts.ran.values()) == 1 else min(found, total_s)
+
     return {
         "runs": sum(counts.states),
         "failed": counts.failed,
         "states": {name: n for name, n in zip(STATE_NAMES, counts.states, strict=False) if n},
-        "ran_median_s": seconds(counts.ran, 0.5, 1_000_000),
-        "ran_p95_s": seconds(counts.ran, 0.95, 1_000_000),
-        "ran_total_s": counts.ran_us / 1_000_000,
+        "ran_median_s": ran_s(0.5),
+        "ran_p95_s": ran_s(0.95),
+        "ran_total_s": total_s,
         "waited_median_s": seconds(counts.waited, 0.5, 1000),
         "waited_p95_s": seconds(counts.waited, 0.95, 1000),
     }

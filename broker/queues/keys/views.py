@@ -16,10 +16,14 @@ from broker.wire.keys import (
 )
 
 
-def largest_keys(turns: FairScheduler) -> list[KeyCount]:
+def largest_keys(turns: FairScheduler, now_ms: int) -> list[KeyCount]:
     """Return the keys with the most ready messages, omitting idle keys."""
     keys = turns.largest(TOP_KEYS)
-    return [KeyCount(key.name, key.ready, key.running) for key in keys if key.ready or key.running]
+    return [
+        KeyCount(key.name, key.ready, key.running, key.held_ms > now_ms)
+        for key in keys
+        if key.ready or key.running
+    ]
 
 
 def keys_view(

@@ -129,6 +129,8 @@ KEYS = {
     "task failures": {
         "retries",
         "resolved",
+        "tasks",
+        "chord_bodies",
         "task",
         "cause",
         "error",

@@ -65,6 +65,13 @@ def with_queue(**changed: object) -> NodeStatus:
     return replace(HEALTHY, queues=[replace(QUEUE, **changed)])
 
 
+def test_held_key_is_not_advised_to_be_held():
+    key = KeyCount("acme", 5000, 0, is_held=True)
+    (found,) = run_health_checks(with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[key]))
+    assert found.text.startswith("Fairness key 'acme' is held, and has all 5,000")
+    assert found.advice.endswith("Release or purge this key.") and found.about["key"] == "acme"
+
+
 @pytest.mark.parametrize("key", [KeyCount("", 5000, 3), KeyCount("acme", 3000, 3)])
 def test_long_queue_without_dominant_key_causes_no_warning(key: KeyCount) -> None:
     assert run_health_checks(with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[key])) == []

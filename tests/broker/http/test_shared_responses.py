@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from itertools import count
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from broker.actions.tasks.history import ShowTaskStats
+from broker.client.tasks.stats import aggregate_stats
 from broker.http.action_endpoints import endpoint
 from broker.http.shared_responses import ANSWERS_MAX, SharedResponses
 
@@ -27,7 +30,9 @@ def test_response_is_cached_until_expiry_but_error_is_not() -> None:
 
 def test_responses_are_not_shared_across_vhosts_or_filters() -> None:
     made, numbers = endpoint(ShowTaskStats, lambda change: change), count()
-    tasks = SimpleNamespace(numbers=lambda *_, **how: next(numbers))
+    empty = aggregate_stats([], since_ms=0, until_ms=0, now_ms=0, step_ms=1, task="")
+    tasks = SimpleNamespace(numbers=lambda *_, **how: replace(empty, now_ms=next(numbers)))
     shop, other = (SimpleNamespace(tasks=tasks, address=SimpleNamespace(vhost=v)) for v in "so")
     asked = [(shop, ""), (shop, ""), (other, ""), (shop, "pay")]
-    assert [made.answer(client, task=task) for client, task in asked] == [b"0", b"0", b"1", b"2"]
+    answers = [json.loads(made.answer(client, task=task)) for client, task in asked]
+    assert [each["now_ms"] for each in answers] == [0, 0, 1, 2]

@@ -58,7 +58,7 @@ def test_failures_after_deploy_are_reported_immediately_until_fixed() -> None:
     assert texts(cluster) == [] and metric(cluster, "raftmq_task_failing_ratio") == [0]
     deployed_ms = ann.tasks.mark_deploy("3f2a1c")
     ann.run([end()] * 14 + [FAILURE] * 11 + [end("mail")])
-    sentence = "shop.pay has been failing since deploy 3f2a1c (44% of runs): KeyError 'currency'."
+    sentence = "shop.pay has been failing since deploy 3f2a1c (44% of runs): KeyError: 'currency'."
     (finding,) = found(cluster)
     assert finding.text == sentence
     assert deployed_ms - FINE_MS < int(finding.about.pop("since")) <= deployed_ms
@@ -83,7 +83,7 @@ def test_failure_report_says_how_long_task_has_failed_if_no_deploy_is_recent() -
     ann.tasks.mark_deploy("long ago", at_ms=cluster.unix_ms - HOUR_MS)
     work(cluster, ann, 18, [end(), FAILURE])
     failing = "shop.pay in virtual host 'shop' has been failing for 3m (50% of runs)"
-    assert texts(cluster) == [f"{failing}: KeyError 'currency'."]
+    assert texts(cluster) == [f"{failing}: KeyError: 'currency'."]
     hidden = filter_by_vhosts(cluster.engines["n1"].status().tasks, frozenset({"/"}))
     assert not any(shard.tasks or shard.deploys for shard in hidden.values())
 
@@ -93,7 +93,7 @@ def test_shortened_error_keeps_its_ellipsis() -> None:
     failure = end(state=EndState.FAILURE, error="KeyError", message="word " * 50)
     work(cluster, cluster.worker(), 18, [end(), failure])
     (text,) = texts(cluster)
-    assert text.endswith(" w...")
+    assert text.endswith(" ...")
 
 
 def test_infrequent_task_is_reported_after_three_failures() -> None:
@@ -104,7 +104,7 @@ def test_infrequent_task_is_reported_after_three_failures() -> None:
         ann.run([FAILURE])
         cluster.advance_clock(HOUR_MS)
     assert texts(cluster) == [
-        "The last 3 runs of shop.pay failed, starting 3h ago: KeyError 'currency'."
+        "The last 3 runs of shop.pay failed, starting 3h ago: KeyError: 'currency'."
     ]
     cluster.advance_clock(DAY_MS)
     assert texts(cluster) == []
@@ -195,7 +195,7 @@ def test_failure_report_names_most_frequent_cause_until_it_is_erased() -> None:
     unique = [end(state=EndState.FAILURE, error="OSError", message="x" * n) for n in range(1, 41)]
     missing = [end(state=EndState.FAILURE, error="KeyError", message=f"id {n}") for n in range(9)]
     ann.run([*unique[:-1], *missing, unique[-1]])
-    assert texts(cluster)[0].endswith("runs): KeyError id #.")
+    assert texts(cluster)[0].endswith("runs): KeyError: id #.")
     (announced,) = failing_tasks(cluster.engines["n1"].status().tasks, for_webhook=True)
     assert announced.text.endswith("runs): KeyError.")
     ann.call(lambda seq: EraseRuns(seq, runs=((1, 40),), errors=()))
@@ -250,7 +250,15 @@ def test_process_crashes_with_early_acknowledgement_are_a_crash_loop() -> None:
     assert metric(cluster, "raftmq_task_recent_crashes") == [0]
     message = "Worker exited prematurely: signal 9 (SIGKILL) Job: 375."
     ann.run([end(state=EndState.LOST, error="WorkerLostError", message=message)] * 5)
-    assert "shop.pay has crashed 5 times in the last 5 minutes." in texts(cluster)
+    assert texts(cluster) == ["shop.pay has crashed 5 times in the last 5 minutes."]
+
+
+def test_failure_warning_omits_job_number_of_dead_process() -> None:
+    cluster = TaskCluster()
+    message = "Worker exited prematurely: signal 9 (SIGKILL) Job: 375."
+    cluster.worker().run([end(state=EndState.LOST, error="WorkerLostError", message=message)] * 3)
+    (text,) = texts(cluster)
+    assert text.endswith(": WorkerLostError: Worker exited prematurely: signal 9 (SIGKILL).")
 
 
 def test_worker_crashes_are_attributed_to_task_that_had_started() -> None:

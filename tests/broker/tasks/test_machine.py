@@ -142,6 +142,16 @@ def test_history_and_statistics_survive_failover_and_checkpoints(monkeypatch) ->
     assert_replicas_agree(cluster)
 
 
+def test_run_time_percentiles_never_exceed_total(monkeypatch) -> None:
+    cluster = TaskCluster(hours_ago=0)
+    monkeypatch.setattr("time.time", lambda: cluster.unix_ms / 1000)
+    ann = cluster.worker()
+    ann.run([end(ran_us=270_000_000), end(ran_us=1), end("mail", ran_us=330_000_000)])
+    pay, mail = ann.tasks.numbers().tasks
+    assert pay.ran_p95_s == pay.ran_total_s
+    assert (mail.ran_median_s, mail.ran_p95_s, mail.ran_total_s) == (330, 330, 330)
+
+
 def test_statistics_include_counts_percentiles_and_last_failure(monkeypatch) -> None:
     cluster = TaskCluster(hours_ago=0)
     monkeypatch.setattr("time.time", lambda: cluster.unix_ms / 1000)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from broker.actions.tasks.history import ListFailures
+from broker.actions.tasks.history import ListFailures, ShowTaskStats
 from broker.actions.tasks.retry import Again, retry_task
 from broker.client import TaskFilter, run_again
 from broker.client.tasks import retry_outcomes
@@ -56,16 +56,31 @@ def test_cause_is_resolved_once_all_retries_succeed(app, client, start_worker, h
     assert "retry the tasks" not in text(client)
     client.resume_queue("celery")
     counts = RetryCounts(succeeded=2, failed_again=1, not_retried=1)
-    assert not wait_for(client, "KeyError", counts).resolved
+    cause = wait_for(client, "KeyError", counts)
+    assert (cause.resolved, cause.tasks) == (False, RetryCounts(succeeded=2, failed_again=1))
 
     broken.clear()
     run_again(client, TaskFilter(error="KeyError"))
     assert wait_for(client, "KeyError", RetryCounts(succeeded=3, failed_again=1)).resolved
-    assert "resolved: 3 succeeded, 1 failed again" in text(client)
+    assert "resolved: 3 succeeded  " in text(client)
     assert "--cause 'OSError: #'" in text(client)
     run_again(client, TaskFilter(error="OSError"))
     wait_for(client, "OSError", RetryCounts(succeeded=1))
     assert text(client).endswith("All of these failures are resolved.")
+
+
+def test_chord_body_is_counted_as_not_retryable(client):
+    client.tasks.record("q", TaskEnd("total", "a", EndState.FAILURE, error="ChordError"))
+    assert wait_for(client, "ChordError", RetryCounts(not_retried=1)).chord_bodies == 1
+
+
+def test_statistics_tell_crashes_from_retries(client):
+    for id, error in zip("abc", ("WorkerLostError", "WorkerLostError", "OSError"), strict=True):
+        client.tasks.record("q", TaskEnd("resize", id, EndState.RETRY, error=error))
+    action = ShowTaskStats()
+    summary, *_, row = action.text(action.act(client)).splitlines()
+    assert summary.endswith("none failed, 2 crashed")
+    assert row.split()[-4:] == ["1", "2", "0", "WorkerLostError"]
 
 
 def test_runs_beyond_limit_are_reported_as_unchecked(client, monkeypatch):

@@ -112,7 +112,7 @@ def _table(title: str, lines: Sequence[TaskLine], now_ms: int) -> str:
 
 def task_state_label(state: str) -> str:
     """Return the display name of a task state."""
-    return "reserved" if state == views.HELD else state.replace("_", " ")
+    return {views.HELD: "reserved", views.WAITING: "queued"}.get(state, state.replace("_", " "))
 
 
 def _ran(line: TaskLine, now_ms: int) -> str | None:
