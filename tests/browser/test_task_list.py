@@ -79,3 +79,25 @@ def test_key_filter_paging_and_search_for_queued_task(open_page, shop):
     page.get_by_role("button", name="Show 1 queued").click()
     page.get_by_role("link", name="shop.bulk").click()
     page.get_by_role("heading", name="shop.bulk").wait_for()
+
+
+def test_overview_count_opens_its_tab(open_page, shop):
+    for number in range(3):
+        shop.send("shop.tomorrow", number, queue="tomorrow", countdown=86400)
+    page = open_page()
+    tiles = page.get_by_role("navigation", name="Tasks by state")
+    tiles.get_by_role("link", name=re.compile(r"scheduled\s*3\b", re.IGNORECASE)).click()
+    assert tab(page, r"Scheduled\s*3$").get_attribute("aria-selected") == "true"
+    page.get_by_role("link", name="shop.tomorrow").nth(2).wait_for()
+
+
+def test_phone_shows_every_tab_and_folds_unused_filters(open_page, pictures):
+    page = open_page("#/tasks?state=failed", phone=True)
+    tab(page, "All finished").wait_for()
+    boxes = [each.bounding_box() for each in page.get_by_role("tab").all()]
+    assert [0 <= box["x"] <= 390 - box["width"] for box in boxes] == [True] * 7
+    assert not page.get_by_label("Fairness key").is_visible()
+    page.screenshot(path=pictures / "task-list-phone.png")
+    page.get_by_role("button", name="Filters").click()
+    page.get_by_label("Fairness key").wait_for()
+    open_page("#/tasks?state=failed&key=acme", phone=True).get_by_label("Fairness key").wait_for()
