@@ -19,7 +19,7 @@ class RetryCounts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CauseOutcome(FailureCause, kw_only=True):
-    """A failure cause, and what became of its runs."""
+    """A failure cause, and the outcome of its retries."""
 
     retries: RetryCounts | None = None  #: null if the entry is folded or its runs are not failures
     resolved: bool = False  #: every run has since succeeded, possibly after several retries

@@ -76,7 +76,7 @@ class SecretNames:
         return redact(text) if "://" in text or "?" in text else text
 
     def find_values(self, text: str) -> Iterator[int]:
-        """Yield the index at which the value of each secret key or field in a text starts."""
+        """Yield the index at which the value of each secret key or field in a string starts."""
         if self._may_have_secret(text):
             for found in _NAME.finditer(text):
                 if self.matches(found[1] or found[2]):

@@ -127,7 +127,7 @@ def _secret_fields(names: SecretNames, text: str) -> Iterator[tuple[None, Any]]:
 
 
 def mask_values(text: str, values: Collection[str]) -> str:
-    """Mask each value in a text, even if it is truncated, or escaped for Python, JSON or a URL."""
+    """Mask each value in `text`, even if it is truncated, or escaped for Python, JSON or a URL."""
     if not values or not text:
         return text
     if len(values) > VALUES_MAX:
@@ -141,7 +141,7 @@ def mask_values(text: str, values: Collection[str]) -> str:
 
 
 def _truncated_copies(form: str, text: str) -> Iterator[str]:
-    """Yield the prefixes of `form` that are followed by an ellipsis in a text."""
+    """Yield the prefixes of `form` that are followed by an ellipsis in a string."""
     head, start = form[:VALUE_CHARS_MIN], -1
     while (start := text.find(head, start + 1)) >= 0:
         end = text.find(_CUT, start + len(head), start + len(form) + len(_CUT))

@@ -42,7 +42,7 @@ LOOKUPS_MAX: Final = 20
 
 
 class Outcome(Enum):
-    """What became of a failed run. The values are the fields of `RetryCounts`."""
+    """The outcome of retrying a failed run. The values are the fields of `RetryCounts`."""
 
     SUCCEEDED = "succeeded"
     FAILED_AGAIN = "failed_again"

@@ -146,7 +146,7 @@ def _is_this_attempt(row: LiveTask, begun_ms: int, now_ms: int) -> bool:
 
 
 def _usable_slots(report: Report, default: int) -> int:
-    """Return how many tasks a worker runs at once, or `default` if it does not report that."""
+    """Return how many tasks a worker runs concurrently, or `default` if it does not report that."""
     match report:
         case {"running": int(running), "free": int(free), "reserved": int(reserved)}:
             # A worker that keeps tasks despite free slots is applying Celery's own rate limit.
