@@ -67,6 +67,8 @@ class HistoryRecorder:
             shard = cluster.shards.get(self._unsampled.pop())
             if shard is not None and shard.in_service:
                 budget -= self._sample(shard)
+        if self._counts and not self._unsampled:
+            self._counts = {}
 
     def collect(self) -> None:
         """Request the samples of all nodes if they are due. Called once a second."""
