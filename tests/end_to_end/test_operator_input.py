@@ -221,7 +221,7 @@ def test_suggested_retry_command_selects_only_its_failure_cause(
         words = shell.stdout.decode().split("\0")[:-1]
         return json.loads(run(cluster, shlex.join([*words, *more, "--json"])))
 
-    assert [each["task"] for each in paste("list the runs")["runs"]] == [task, task]
+    assert [each["task"] for each in paste("list the runs")["tasks"]] == [task, task]
     assert paste("retry the tasks", "--yes")["names"] == {task: 2}
     queued = done(cluster.nodes[0], "GET", f"/queues/%2F/{queue}/messages")["messages"]
     assert [each["task"] for each in queued] == [task, task]
