@@ -108,7 +108,8 @@ def inflated(data: bytes) -> Iterator[bytes]:
 
 def places_of(marker: bytes, path: Path) -> set[str]:
     """Return whether the marker is in any file as "plain" or "compressed" data."""
-    files = [file.read_bytes() for file in path.rglob("*") if file.name != "ballast"]
+    paths = [each for each in path.rglob("*") if each.is_file() and each.name != "ballast"]
+    files = [each.read_bytes() for each in paths]
     found = {"plain" for data in files if marker in data}
     return found | {"compressed" for data in files for page in inflated(data) if marker in page}
 

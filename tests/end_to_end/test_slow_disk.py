@@ -36,8 +36,13 @@ def test_doctor_reports_slow_disk_and_no_other_cause(tmp_path: Path) -> None:
                 return "Disk writes on node n2 take" in examined.stdout
 
             eventually(is_found, 60.0, "the slow disk to be found")
-            examined = raftmq("doctor", "--json", "--url", cluster.url, cwd=tmp_path)
-            assert json.loads(examined.stdout)["nodes"]["n2"]["disk_sync_ms"] >= SYNC_MS
+
+            def reported_ms() -> float:
+                examined = raftmq("doctor", "--json", "--url", cluster.url, cwd=tmp_path)
+                return json.loads(examined.stdout)["nodes"]["n2"]["disk_sync_ms"]
+
+            # The first warning can come from a write in progress, before the median has risen.
+            eventually(lambda: reported_ms() >= SYNC_MS, 60.0, "the full latency to be reported")
 
 
 @pytest.mark.slow
