@@ -25,6 +25,7 @@ _OTHERS: Final = (
     "lost+found",
     "audit.log",
     "audit.new",
+    "ballast",
     "queue-history",
 )
 

@@ -65,6 +65,15 @@ def test_existing_directory_is_closed_to_other_users(
     assert S_IMODE((path / ".profile").stat().st_mode) == 0o644
 
 
+def test_directory_with_files_of_running_node_is_closed_to_other_users(tmp_path: Path) -> None:
+    start(tmp_path)
+    (tmp_path / "ballast").touch()
+    (tmp_path / "queue-history").mkdir()
+    tmp_path.chmod(0o755)
+    start(tmp_path)
+    assert S_IMODE(tmp_path.stat().st_mode) == 0o700
+
+
 def test_directory_with_unrelated_files_keeps_its_mode(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     (tmp_path / "letters").mkdir(mode=0o755)
