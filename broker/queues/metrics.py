@@ -10,6 +10,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from broker.wire.keys import TOP_KEYS
+from broker.wire.metadata import is_temporary_queue
 from broker.wire.queues import Reason
 from broker.wire.status import QueueStatus
 
@@ -184,12 +185,9 @@ def _set_aside_family(queues: list[QueueStatus]) -> Metric:
 
 
 def _is_temporary(queue: QueueStatus) -> bool:
-    """Return whether a queue is deleted when its client leaves.
-
-    Such a queue usually has a unique name. Celery's event and control queues are exclusive since
-    Celery 5.7, and were auto-delete before that.
-    """
-    return queue.exclusive or (queue.auto_delete and not queue.durable)
+    return is_temporary_queue(
+        durable=queue.durable, exclusive=queue.exclusive, auto_delete=queue.auto_delete
+    )
 
 
 def _deepest_queues(queues: list[QueueStatus]) -> list[QueueStatus]:

@@ -248,6 +248,15 @@ class QueueFlag(IntFlag):
     AUTO_DELETE = 4
 
 
+def is_temporary_queue(*, durable: bool, exclusive: bool, auto_delete: bool) -> bool:
+    """Return whether a queue with these flags is deleted when its client disconnects.
+
+    Such a queue usually has a unique name. Celery's event and control queues are exclusive since
+    Celery 5.7, and were auto-delete before that.
+    """
+    return exclusive or (auto_delete and not durable)
+
+
 class DeclareQueue(ClientOperation, frozen=True, tag=12):
     """Declare a queue. Reply: (name, ready messages, consumers).
 

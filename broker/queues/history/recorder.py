@@ -18,7 +18,7 @@ from broker.queues.rates import Rates
 from broker.sessions.combined_status import NodeReport
 from broker.sessions.service import Host
 from broker.shard.shard import Shard
-from broker.wire.commands import QueueFlag
+from broker.wire.metadata import QueueFlag, is_temporary_queue
 from broker.wire.queue_history import SAMPLE_MS, QueueRow, QueueTable, ShardSample
 
 SAMPLES: Final = "queue samples"
@@ -30,12 +30,16 @@ QUEUES_PER_TICK: Final = 500
 
 _EXCLUSIVE: Final = int(QueueFlag.EXCLUSIVE)
 _AUTO_DELETE: Final = int(QueueFlag.AUTO_DELETE)
-_LIFETIME: Final = int(QueueFlag.AUTO_DELETE | QueueFlag.DURABLE)
+_DURABLE: Final = int(QueueFlag.DURABLE)
 
 
 def is_temporary(record: QueueRecord) -> bool:
-    """Return whether a queue ends with its client, like Celery's reply and event queues."""
-    return bool(record.flags & _EXCLUSIVE) or record.flags & _LIFETIME == _AUTO_DELETE
+    """Return whether a queue is temporary, and therefore has no history."""
+    return is_temporary_queue(
+        durable=bool(record.flags & _DURABLE),
+        exclusive=bool(record.flags & _EXCLUSIVE),
+        auto_delete=bool(record.flags & _AUTO_DELETE),
+    )
 
 
 class HistoryRecorder:
