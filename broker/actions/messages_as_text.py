@@ -55,7 +55,7 @@ def message_text(message: MessageView) -> str:
         ("fencing token", message.token if message.holder is not None else None),
         ("dead-lettered", message.reason or None),
         ("revoked", revoked if message.revoked else None),
-        ("revoked", "yes: it will not start" if message.revoked_in_flight else None),
+        ("revoked", "yes: only a started run continues" if message.revoked_in_flight else None),
         ("lost", lost if message.lost else None),
     ]
     lines = [*fields(known), "", "timeline", *map(_moment, message.timeline)]

@@ -57,7 +57,7 @@ class QueueHistoryFiles:
         self._thread = threading.Thread(target=self._run, name="raftmq-history", daemon=True)
 
     def load(self, now_ms: int) -> None:
-        """Restore the history, except for slices that a wrong clock has put in the future."""
+        """Restore the history, except for slices that a skewed clock has put in the future."""
         found: dict[int, dict[int, HistorySlice]] = {step_ms: {} for step_ms in KEPT_MS}
         try:
             for step_ms, _, path in self._files():

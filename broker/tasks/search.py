@@ -104,10 +104,8 @@ class Search:
                 total = totals.get((row.queue, end.key))
                 if total is None:
                     total = totals[row.queue, end.key] = KeyRuns(row.queue, end.key)
-                total.runs += end.ran_us >= 0 or end.state not in (
-                    EndState.REVOKED,
-                    EndState.MERGED,
-                )
+                is_discarded = end.ran_us < 0 and end.state in (EndState.REVOKED, EndState.MERGED)
+                total.runs += not is_discarded
                 total.failed += end.state in FAILED
                 total.revoked += end.state is EndState.REVOKED
                 total.ran_us += max(0, end.ran_us)

@@ -1,4 +1,4 @@
-"""Defines which words a text search finds, in finished and unfinished tasks alike."""
+"""Tokenization for the text search of both finished and unfinished tasks."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Decides the state of each task that has been delivered to a worker.
 
-With late acknowledgement the broker is not told when a task starts, and a worker reports only its
+With late acknowledgement the broker is not notified when a task starts. A worker reports only its
 oldest running tasks, every few seconds. For the others, the state follows from the worker's
 concurrency, because it starts tasks in the order in which it received them.
 """
