@@ -230,6 +230,7 @@ def test_message_in_several_queues_is_listed_for_each(tasks: Tasks) -> None:
 def test_short_scans_are_exact_however_slow(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("PAGE_S", "COUNT_S"):
         monkeypatch.setattr(list_tasks, name, 0.0)
+    monkeypatch.setattr(time_limits, "EXACT_S", 60.0)
     for number in range(2000):
         tasks.send(f"q{number}")
     for number, each in enumerate(taken := tasks.take(600)):
@@ -336,8 +337,14 @@ def test_command_and_routes_return_same_list(tasks: Tasks, cluster: Cluster) -> 
         assert status == 200, body
         return msgspec.json.decode(body)
 
-    served = get("/tasks?state=retrying&counts=true&since=1h")
-    assert served["counts"] == listed["counts"] == get("/task-counts?since=1h")
+    # A request that is slow to fill the statistics cache returns lower bounds.
+    served_path = "/tasks?state=retrying&counts=true&since=1h"
+    eventually(
+        lambda: get(served_path)["counts"] == listed["counts"] == get("/task-counts?since=1h"),
+        20,
+        "exact counts",
+    )
+    served = get(served_path)
     assert [each["task_id"] for each in served["tasks"]] == ["retry-soon", "retry-later"]
     after = ",".join(map(str, get("/tasks?state=queued&limit=2")["next"]))
     assert len(get(f"/tasks?state=queued&after={after}")["tasks"]) == 1

@@ -147,7 +147,8 @@ def test_stats_combine_backlog_and_history(single: Cluster, client: Client) -> N
     told = json.loads(run(single, "key stats --queue mail --json"))
     assert (told["ran_total_s"], told["has_more"], told["notes"]) == (65, False, [])
     erase_runs(client, TaskFilter(key="ann"))
-    eventually(lambda: rows("key=ann", "runs") == [("ann", 0)], 20, "the erasure")
+    within_s = shared_searches.KEPT_MAX_S + 20  # the result of a slow search is reused
+    eventually(lambda: rows("key=ann", "runs") == [("ann", 0)], within_s, "the erasure")
 
 
 def test_purged_tasks_are_not_runs(single: Cluster, client: Client) -> None:

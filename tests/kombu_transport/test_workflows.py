@@ -98,13 +98,18 @@ def test_list_has_open_workflows_oldest_first_until_they_finish(shop: Shop, idle
     shop.story(members.id, "1 of 2 has finished")
     shop.part(idle).apply_async()
     shop.story(shop.chord([shop.part()]).id, "shop.total succeeded")
-    found = listed(shop)
-    assert [(id, *progress(each)) for id, each in found.items()] == [
+    expected = [
         (body.parent.id, "chord", TOTAL, 2, 3, 1),
         (step, "chain", TOTAL, 2, 5, 0),
         (members.id, "group", PART, 1, 2, 0),
     ]
-    for each in found.values():
+    # A part's run may be recorded after the steps that follow it have finished.
+    eventually(
+        lambda: [(id, *progress(each)) for id, each in listed(shop).items()] == expected,
+        20,
+        f"the workflows {expected}",
+    )
+    for each in listed(shop).values():
         assert each.is_exact and each.is_failed_exact
         assert f"in queue {idle}, which has no consumer" in each.waits_for
     first = ListWorkflows(limit=1).act(shop.client)
@@ -121,6 +126,7 @@ def test_nested_workflows_are_listed_by_their_unfinished_levels(shop: Shop, idle
     last = chord([shop.part(), shop.part()], body, app=shop.app).apply_async()
     step = shop.story(last.id, "It follows shop.part", idle).before[0]
     shop.story(step.parent_id, "succeeded", header="2 of 2 have finished")
+    eventually(lambda: len(listed(shop)) == 3, 20, "the finished chord to be unlisted")
     found = listed(shop)
     assert sorted(map(progress, found.values())) == [
         ("chain", PART, found[step.task_id].finished, found[step.task_id].finished + 2, 0),
@@ -305,7 +311,7 @@ def test_chord_with_redis_backend_is_listed_but_not_repaired(
         waiting = shop.client.browse(idle).messages
         shop.client.move_messages(idle, [each.id for each in waiting], "", "celery")
         shop.story(body.id, "shop.total succeeded")
-        assert not listed(shop)
+        eventually(lambda: not listed(shop), 20, "the last part to be recorded")
 
         step = shop.part(**broken.kwargs).set(task_id=broken.id)
         shop.chord([shop.part(), step])

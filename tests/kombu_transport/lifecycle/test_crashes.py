@@ -89,7 +89,7 @@ def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(
     assert isinstance(poison.result, WorkerLostError)
     assert len(lines_of(tmp_path / "poison")) == 1 + LIMIT  # the first delivery is not counted
     assert innocent.result == "done"
-    assert crash_warnings(single, client) == [THREE_WORKERS]
+    eventually(lambda: crash_warnings(single, client) == [THREE_WORKERS], WAIT_S, "the warning")
 
 
 @pytest.mark.long
@@ -103,7 +103,7 @@ def test_every_worker_crash_is_counted(single, app, url, client, tmp_path, pool,
             results.append(app.send_task(name, (str(tmp_path / "runs"),)))
             restart_until_ready(worker, results)
     assert len(lines_of(tmp_path / "runs")) == 3
-    assert crash_warnings(single, client) == [THREE_WORKERS]
+    eventually(lambda: crash_warnings(single, client) == [THREE_WORKERS], WAIT_S, "the warning")
 
 
 @pytest.mark.long

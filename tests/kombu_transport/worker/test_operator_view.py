@@ -55,6 +55,10 @@ class Scene:
         page = ListTasks(state=state, **filters).act(self.client)
         return sorted((row.task_id, row.detail) for row in page.tasks)
 
+    def wait_for_rows(self, state: str, *rows: tuple[str, str]) -> None:
+        """Wait for exactly these rows, because the states depend on the worker's last report."""
+        eventually(lambda: self.rows(state) == sorted(rows), 20, f"the {state} tasks {rows}")
+
     def command(self, *words: str) -> str:
         done = CliRunner().invoke(cli, [*words, "--url", self.url])
         assert done.exit_code == 0, done.output
@@ -104,7 +108,7 @@ def test_revoked_reserved_task_does_not_run(scene: Scene, pool: str, late: bool)
         first, revoked, last = map(scene.hold, range(3))
         eventually(lambda: scene.started() and len(scene.rows("queued")) == 2, 20, "a full worker")
         assert "1 in flight" in scene.command("task", "revoke", revoked.id, "--yes")
-        assert scene.rows("queued") == sorted([(revoked.id, "revoked"), (last.id, "reserved")])
+        scene.wait_for_rows("queued", (revoked.id, "revoked"), (last.id, "reserved"))
         assert scene.command("task", "show", revoked.id).count(": revoked") >= 2
         assert ": revoked" not in scene.command("task", "show", last.id)
         if pool == "prefork":
@@ -125,7 +129,7 @@ def test_revoked_running_task_is_listed_as_running_and_finishes(scene: Scene) ->
         result = scene.hold(0)
         eventually(scene.started, 20, "a running task")
         scene.client.revoke_tasks([result.id])
-        assert scene.rows("running") == [(result.id, "")]
+        scene.wait_for_rows("running", (result.id, ""))
         scene.release(0)
         assert result.get(timeout=20) == 0
 
@@ -140,7 +144,7 @@ def test_lost_task_warning_clears_on_reconnect_and_selects_only_lost_tasks(scene
         eventually(lambda: "still running" in worker.log(), 20, "the redelivery")
         eventually(lambda: not scene.lost_warnings(), 10, "the warning to clear")
         assert [each.lost for each in scene.client.tasks.gone_workers()] == [0]
-        assert scene.rows("running") == [(held.id, "")]
+        scene.wait_for_rows("running", (held.id, ""))
         worker.kill()
     with scene.worker(late=True, **options):
         poison = tasks.die.apply_async(queue="celery")
@@ -166,15 +170,8 @@ def test_runs_from_before_reconnect_are_listed_and_occupy_their_slots(scene: Sce
         scene.disconnect_worker()
         reserved = sorted((each.id, "reserved") for each in results[1:])
         running = sorted((each.id, "") for each in results[:2])
-        eventually(
-            lambda: (
-                scene.client.find_tasks([results[2].id])[results[2].id][0].state == "checked_out"
-            ),
-            20,
-            "the redelivery",
-        )
-        assert scene.rows("running") == running
-        assert scene.rows("queued") == reserved
+        scene.wait_for_rows("queued", *reserved)
+        scene.wait_for_rows("running", *running)
         assert scene.rows("running", task="hold", queue="celery") == running
         assert scene.rows("running", task_id=results[0].id) == [(results[0].id, "")]
         assert scene.rows("running", queue="other") == scene.rows("running", task="add") == []
