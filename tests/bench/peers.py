@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import signal
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,12 +15,16 @@ from tests.bench.quiet_cluster import pids_of
 from tests.bench.rabbitmq_server import rabbitmq_is_installed, rabbitmq_server
 from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.bench.workloads import Target
-from tests.support.cluster import Cluster
+from tests.support.cluster import ROOT, Cluster, ClusterNode
 
 SHARDS = 8
 
 WARM_S = 2.0
 """Warm-up per timed second, so that clients move to their leader after a 1 s heartbeat."""
+
+NODES = {"raftmq-3": 3, "raftmq-1": 1}
+REDIS = {"redis-fsync": "fsync always", "redis": "no fsync"}
+KINDS = (*NODES, *REDIS, "rabbitmq")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,48 +34,91 @@ class Peer:
     name: str
     target: Target
     results: str = ""  #: URL of Celery's result backend; empty if there is none
+    result_pids: Sequence[int] = ()  #: the result backend's processes, if it is a separate server
+    nodes: Sequence[ClusterNode] = ()  #: RaftMQ's nodes, for their metrics
+    code: Path = ROOT  #: checkout that the nodes run, and that the clients should run
+
+
+def installed() -> list[str]:
+    """Return the kinds of broker that can run on this machine."""
+    redis = REDIS if redis_is_installed() else ()
+    return [*NODES, *redis, *(["rabbitmq"] if rabbitmq_is_installed() else [])]
+
+
+def clean_up_on_sigterm() -> None:
+    """Exit normally on SIGTERM, because RabbitMQ and worker pools would outlive this process."""
+
+    def stop(number: int, _frame: object) -> None:
+        signal.signal(number, signal.SIG_IGN)  # `timeout` sends it twice
+        sys.exit(128 + number)
+
+    signal.signal(signal.SIGTERM, stop)
 
 
 @contextmanager
 def running(
-    folder: Path, beside: dict[str, str], seconds: float, messages: int
+    folder: Path,
+    beside: dict[str, str],
+    seconds: float,
+    messages: int,
+    kinds: Sequence[str] = KINDS,
+    checkouts: Mapping[str, Path] | None = None,
 ) -> Iterator[list[Peer]]:
-    """Run all available brokers, three-node RaftMQ first. `beside` maps names to external URLs."""
+    """Run the installed brokers among `kinds`, in the order of `KINDS`.
+
+    Args:
+        beside: The URLs of external brokers, by name.
+        checkouts: The versions of RaftMQ to run, by the suffix of their name. By default this one.
+    """
     peers: list[Peer] = []
 
-    def add(name: str, url: str, pids: list[int], results: str) -> None:
-        peers.append(Peer(name, Target(url, pids, seconds, messages, WARM_S * seconds), results))
+    def target(url: str, pids: list[int]) -> Target:
+        return Target(url, pids, seconds, messages, WARM_S * seconds)
 
+    if not redis_is_installed() and set(kinds) & set(REDIS):
+        print("Skipping Redis: it needs redis-server on the PATH and the redis package.")
+    has_amqp = rabbitmq_is_installed() or any(url.startswith("amqp") for url in beside.values())
+    if "rabbitmq" in kinds and not has_amqp:
+        print("Skipping RabbitMQ: it needs rabbitmq-server and epmd on the PATH, or --beside.")
+    kinds = [kind for kind in installed() if kind in kinds]
     with ExitStack() as stack:
-        for nodes in (3, 1):
-            place = folder / f"raftmq-{nodes}"
-            cluster = Cluster(place, nodes, shards=SHARDS)
-            stack.callback(_end, cluster)
-            cluster.start()
-            cluster.wait_ready()
-            pids = pids_of(cluster)
-            check_same_python(pids)
-            add(f"RaftMQ, {nodes} node{'s' if nodes > 1 else ''}", cluster.url, pids, cluster.url)
-        stored = ""
-        if redis_is_installed():
-            for what, durable in (("fsync always", True), ("no fsync", False)):
-                url = stack.enter_context(
-                    redis_server(folder / f"redis-{durable}", durable=durable)
-                )
-                with redis_client(url) as redis:
-                    said = redis.info()
-                add(f"Redis {said['redis_version']}, {what}", url, [said["process_id"]], url)
-                stored = url
-        else:
-            print("Skipping Redis: it needs redis-server on the PATH and the redis package.")
-        if rabbitmq_is_installed():
+        for nodes in (NODES[kind] for kind in kinds if kind in NODES):
+            for suffix, code in (checkouts or {"": ROOT}).items():
+                cluster = _start_raftmq(stack, folder / f"raftmq-{len(peers)}", nodes, code)
+                name = f"RaftMQ, {nodes} node{'s' if nodes > 1 else ''}{suffix}"
+                url, pids = cluster.url, pids_of(cluster)
+                peers.append(Peer(name, target(url, pids), url, nodes=cluster.nodes, code=code))
+        for kind in (kind for kind in kinds if kind in REDIS):
+            url, pids, version = _start_redis(stack, folder / kind, durable=kind == "redis-fsync")
+            peers.append(Peer(f"Redis {version}, {REDIS[kind]}", target(url, pids), url))
+        # A separate Redis stores RabbitMQ's results, so that its CPU time can be added to it.
+        stored, stored_pids = "", list[int]()
+        if redis_is_installed() and ("rabbitmq" in kinds or beside):
+            stored, stored_pids, _ = _start_redis(stack, folder / "results", durable=False)
+        if "rabbitmq" in kinds:
             url, pids = stack.enter_context(rabbitmq_server(folder / "rabbitmq"))
-            add(f"RabbitMQ {_version(url)}, {len(pids)} nodes", url, pids, stored)
-        elif not any(url.startswith("amqp") for url in beside.values()):
-            print("Skipping RabbitMQ: it needs rabbitmq-server and epmd on the PATH, or --beside.")
+            name = f"RabbitMQ {_version(url)}, {len(pids)} nodes"
+            peers.append(Peer(name, target(url, pids), stored, stored_pids))
         for name, url in beside.items():
-            add(name, url, [], url if url.startswith("redis") else stored)
+            peers.append(Peer(name, target(url, []), url if url.startswith("redis") else stored))
         yield peers
+
+
+def _start_raftmq(stack: ExitStack, folder: Path, nodes: int, code: Path) -> Cluster:
+    cluster = Cluster(folder, nodes, shards=SHARDS, settings={"PYTHONPATH": str(code)})
+    stack.callback(_end, cluster)
+    cluster.start()
+    cluster.wait_ready()
+    check_same_python(pids_of(cluster))
+    return cluster
+
+
+def _start_redis(stack: ExitStack, folder: Path, *, durable: bool) -> tuple[str, list[int], str]:
+    """Start Redis, and return its URL, process IDs and version."""
+    url = stack.enter_context(redis_server(folder, durable=durable))
+    with redis_client(url) as redis:
+        info = redis.info()
+    return url, [info["process_id"]], info["redis_version"]
 
 
 def _end(cluster: Cluster) -> None:

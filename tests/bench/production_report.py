@@ -1,0 +1,50 @@
+"""Renders the steady-load benchmark for the terminal, the benchmarks page and the README."""
+
+from __future__ import annotations
+
+import statistics
+
+from tests.bench import blocks, plots
+from tests.bench.figures import Figures, SteadyLoad
+
+
+def table(figures: Figures, brokers: list[str], heads: list[str] | None = None) -> str:
+    """Format a row per figure and a column per broker, which `heads` can rename."""
+    lines = [["Lower is better", *(heads or brokers)]]
+    for row, seen in figures.items():
+        lines.append([row, *(_number(seen[name]) if name in seen else "" for name in brokers)])
+    return blocks.markdown(lines)
+
+
+def _number(value: float) -> str:
+    return f"{value:.1f}" if 1 <= value < 100 else plots.number(value)
+
+
+def ratios(seen: SteadyLoad) -> str:
+    """Format how many times better the first broker is than each of the others."""
+    first, *others = seen.brokers
+    lines = [[f"Above 1x, {first} is better than", *others]]
+    for row, figures in seen.figures().items():
+        ours = figures.get(first, 0)
+        cells = [f"{figures[n] / ours:.2f}x" if n in figures and ours > 0 else "" for n in others]
+        if any(cells):
+            lines.append([row, *cells])
+    return blocks.markdown(lines)
+
+
+def summary(seen: SteadyLoad) -> str:
+    """Return all figures, including the clients' CPU time, and their ratios."""
+    parts = [table(seen.figures(), seen.brokers)]
+    if len(seen.brokers) > 1:
+        parts.append(ratios(seen))
+    others = f"Other programs used {statistics.median(seen.others):.1f} cores."
+    return "\n\n".join([*parts, f"{_samples(seen)} {others}"])
+
+
+def _samples(seen: SteadyLoad) -> str:
+    counts = " and ".join(
+        f"{sum(len(window.delays) for window in windows[seen.brokers[0]]):,}"
+        for windows in seen.windows.values()
+    )
+    rounds = f"{seen.rounds} alternating rounds" if seen.rounds > 1 else "one round"
+    return f"Percentiles cover {counts} tasks per broker, from {rounds} of {seen.seconds} s."
