@@ -49,6 +49,7 @@ class CacheCoherence(SessionComponent):
     """Session component that keeps local cache copies coherent with the cluster."""
 
     def __init__(self, sender: Sender, vhost: str) -> None:
+        self.is_dormant = True
         self.shards = 0  #: number of shards in the cluster
         self.error: RaftMQError | None = None  #: set once the session has ended
         self.tables: dict[str, CopyTable] = {}
@@ -72,6 +73,7 @@ class CacheCoherence(SessionComponent):
         if not self.shards:
             raise NotImplementedByBroker("this cluster does not support caches: upgrade its nodes")
         table = CopyTable(options, partial(self._lease, options), self.now_ms, lock, wake)
+        self.is_dormant = False
         return self.tables.setdefault(options.name, table)
 
     def _tables(self) -> list[CopyTable]:

@@ -83,6 +83,7 @@ class LockRequests(SessionComponent):
     """Session component that acquires, maintains and releases locks."""
 
     def __init__(self, sender: Sender) -> None:
+        self.is_dormant = True
         self.session = 0
         self.now_ms = sender.lease_clock
         self.error: RaftMQError | None = None  #: set once the session has ended
@@ -105,6 +106,7 @@ class LockRequests(SessionComponent):
         if self.error is not None:
             request.fail(self.error)
             return
+        self.is_dormant = False
         place = self._owner_queues.get(request.key)
         if place is None:
             place = self._owner_queues[request.key] = _OwnerQueue(request.key)

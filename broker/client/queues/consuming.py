@@ -250,7 +250,9 @@ class ConsumerManager(SessionComponent):
     def finish_turn(self, in_service: bool) -> None:
         if self.events.taken:
             self.settle(self.events.drain_taken(), _ACK)
-        for window in [each for each in self._windows if each.dirty or each.ahead.kept]:
+        for window in tuple(self._windows):
+            if not (window.dirty or window.ahead.kept):
+                continue
             if window.ahead.allowed:
                 self._deliver_buffered(window, in_service)
             self._send_windows(window.rebalance())
@@ -265,8 +267,10 @@ class ConsumerManager(SessionComponent):
                 self._send_attach(shard)
 
     def due_ms(self, in_service: bool) -> int | None:
-        keeps = in_service and any(window.ahead.kept for window in self._windows)
-        return self._sender.lease_clock() + ACK_DELAY_MS if keeps else self._ends_due_ms
+        for window in self._windows:
+            if in_service and window.ahead.kept:
+                return self._sender.lease_clock() + ACK_DELAY_MS
+        return self._ends_due_ms
 
     def announce(self) -> None:
         if self.events.has_new_events:

@@ -74,6 +74,9 @@ class SessionComponent:
     thread unless documented otherwise.
     """
 
+    is_dormant = False
+    """Whether the service is still unused, so that `finish_turn` and `due_ms` can be skipped."""
+
     def message_handlers(self) -> MessageHandlers:
         """Return the handlers for messages pushed by the broker, keyed by message type."""
         return {}
@@ -187,17 +190,15 @@ class SessionCore:
         for part in self.parts:
             self._handlers.update(part.message_handlers())
         # These hooks run on every iteration, so skip the components that do not override them.
-        self._before_request = self._overridden_hooks("before_request")
-        self._finish_turn = self._overridden_hooks("finish_turn")
-        self._announce = self._overridden_hooks("announce")
-        self._due_ms = self._overridden_hooks("due_ms")
+        self._before_request = self._overriding("before_request")
+        self._finish_turn = self._overriding("finish_turn")
+        self._announce = self._overriding("announce")
+        self._due_ms = self._overriding("due_ms")
 
-    def _overridden_hooks(self, method: str) -> list[Callable[..., Any]]:
-        """Return the bound hook named `method` from each component that overrides it."""
+    def _overriding(self, method: str) -> list[SessionComponent]:
+        """Return the components that override the hook named `method`."""
         empty = getattr(SessionComponent, method)
-        return [
-            getattr(part, method) for part in self.parts if getattr(type(part), method) is not empty
-        ]
+        return [part for part in self.parts if getattr(type(part), method) is not empty]
 
     @property
     def is_bound(self) -> bool:
@@ -235,8 +236,8 @@ class SessionCore:
 
     def request(self, call: Call, build: Build) -> None:
         """Send a request and complete `call` with its response."""
-        for before_request in self._before_request:
-            before_request()
+        for part in self._before_request:
+            part.before_request()
         self.sender.send(build, call=call)
 
     def flush(self, call: Call, group: PublishGroup) -> None:
@@ -271,22 +272,23 @@ class SessionCore:
     def finish_turn(self) -> None:
         """Finish a loop iteration. Call this after handling its input and before `take`."""
         in_service = self.in_service
-        for finish_turn in self._finish_turn:
-            finish_turn(in_service)
+        for part in self._finish_turn:
+            if not part.is_dormant:
+                part.finish_turn(in_service)
         if self._repeat_all:
             self._repeat_all = False
             self.sender.resend_all()
 
     def announce(self) -> None:
         """Wake callers that wait for events. Call this after sending the iteration's frames."""
-        for announce in self._announce:
-            announce()
+        for part in self._announce:
+            part.announce()
 
     def due_ms(self) -> int | None:
         """Return the lease-clock time by which `finish_turn` must run again, or None."""
         first: int | None = None
-        for due_ms in self._due_ms:
-            due = due_ms(self.in_service)
+        for part in self._due_ms:
+            due = None if part.is_dormant else part.due_ms(self.in_service)
             if due is not None and (first is None or due < first):
                 first = due
         return first

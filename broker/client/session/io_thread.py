@@ -35,7 +35,7 @@ from broker.client.session.calls import Call, NoSignal, PublishGroup
 from broker.client.session.core import SessionCore
 from broker.client.session.dialer import Dialer
 from broker.client.session.lease_clock import lease_clock
-from broker.client.session.link import GOODBYE_LINGER_MS, Link, LinkFactory
+from broker.client.session.link import GOODBYE_LINGER_MS, READY, SIGNALED, Link, LinkFactory
 from broker.client.session.login import PASSWORD_KEY, LoginData
 from broker.client.session.thread_gate import GateTicket, ThreadGate
 from broker.client.session.waiting import Platform, Waiter
@@ -128,6 +128,8 @@ class IoThread:
         self._place = GateTicket(_line)
         self._asleep = False
         self._woken = False
+        self._wake_flags = READY  #: why the last sleep ended; see `Link.wait`
+        self._timer_ms = 0  #: when the last sleep would have timed out
         self._abandoned = False
         self._wake = WakeSignal()
         self._space_waiters: deque[tuple[PublishGroup, int, int, Waiter]] = deque()
@@ -313,7 +315,8 @@ class IoThread:
         link = self._link
         if link is None:
             self._dial(now)
-        else:
+        elif self._wake_flags != SIGNALED or now >= self._timer_ms or not core.in_service:
+            # Otherwise only a caller woke the thread, and reading would delay its operation.
             self._receive(link, now)
             if core.nearer or self._nearer is not None:
                 self._move_nearer(now)
@@ -358,8 +361,11 @@ class IoThread:
             act(*args)
 
     def _sleep(self, now: int) -> None:
-        ends = self._next_wakeup_ms(now)
+        ends = self._timer_ms = self._next_wakeup_ms(now)
         self._place.end_turn()
+        if self._wake_flags & SIGNALED:
+            self._wake.clear()  # only now, because the system call would delay the callers' frames
+        self._wake_flags = READY
         self._asleep = True
         if self.commands or self._woken or self._abandoned:
             self._asleep = False
@@ -367,12 +373,12 @@ class IoThread:
         timeout_ms = max(0, ends - now)
         link = self._link
         if link is not None:
-            link.wait(timeout_ms)
-        else:
-            self._idle.poll(timeout_ms)
+            self._wake_flags = link.wait(timeout_ms)
+        elif self._idle.poll(timeout_ms):
+            self._wake_flags = SIGNALED
+        if not self._asleep:  # a caller may have set the signal after the poll returned
+            self._wake_flags |= SIGNALED
         self._asleep = False
-        self._place.begin_turn()  # must come first, because the next line releases the GIL
-        self._wake.clear()
 
     def _next_wakeup_ms(self, now: int) -> int:
         """Return the time at which the thread must wake up to run its next timer."""
@@ -676,9 +682,11 @@ class Mailbox(Generic[T]):
 
     def wake(self) -> None:
         """Wake all waiting callers so that they check for items again."""
-        with suppress(IndexError):  # another thread may be draining the waiters too
-            while self._waiters:
+        while self._waiters:
+            try:
                 self._waiters.popleft().set()
+            except IndexError:  # another thread is draining the waiters too
+                return
 
 
 def timeout_error(timeout: float | None, why: str = "") -> DeadlineExceeded:

@@ -42,6 +42,9 @@ _NO_ZMTP = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_
 _DOWN = int(zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED) | _ENDED | _NO_ZMTP
 _POLLIN = int(zmq.POLLIN)
 
+SIGNALED, READY = 1, 2
+"""Flags returned by `Link.wait`: the wake signal is set, and the connection needs attention."""
+
 
 class Link:
     """A single-use connection to a node. It starts connecting when created and never reconnects."""
@@ -68,6 +71,7 @@ class Link:
         self._context, self._wake, self._names = context, wake, names
         self._socket: Any = None
         self._monitor: Any = None
+        self._monitor_was_idle = False  #: as found by the last `wait`; used only once
         self._barrier: WriteBarrier | None = None
         self._address = ""  #: the IP address being connected to
         self._left: list[str] = []  #: remaining addresses to try
@@ -94,18 +98,29 @@ class Link:
         """Whether the connection is safe from eavesdropping because it uses loopback or TLS."""
         return self._address == "::1" or self._address.startswith("127.")
 
-    def wait(self, timeout_ms: int) -> None:
-        """Block until a message arrives, a caller sets the wake signal or the timeout expires."""
+    def wait(self, timeout_ms: int) -> int:
+        """Block until a message arrives, a caller sets the wake signal or the timeout expires.
+
+        Return the flags `SIGNALED` and `READY` that apply, or 0 after a timeout.
+        """
         if self.down:
-            return
+            return READY
         if self._lookup is not None:
             timeout_ms = min(timeout_ms, int(self._lookup.left_s * 1000) + 1)
-        self._poller.poll(timeout_ms)
+        flags, self._monitor_was_idle = 0, True
+        for source, _ in self._poller.poll(timeout_ms):
+            flags |= SIGNALED if source == self._wake.fd else READY
+            if source is self._monitor:
+                self._monitor_was_idle = False
+        return flags
 
     def poll_events(self) -> None:
         """Process the socket monitor's events and update `up` and `down`."""
         if self._lookup is not None:
             self._finish_lookup()
+        if self._monitor_was_idle:
+            self._monitor_was_idle = False
+            return
         while self._monitor is not None and self._monitor.get(zmq.EVENTS) & _POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
             if event == _UP:
@@ -223,8 +238,8 @@ class Link:
         """Return the next frame from the node, or None if there is none."""
         if self._socket is None or not self._socket.get(zmq.EVENTS) & _POLLIN:
             return None
-        parts: list[bytes] = self._socket.recv_multipart(zmq.NOBLOCK)
-        return parts[-1]
+        frame: bytes = self._socket.recv(zmq.NOBLOCK)
+        return frame
 
     def close(self, *, linger_ms: int = 0) -> None:
         """Close the link without blocking. Frames not sent within `linger_ms` are discarded."""

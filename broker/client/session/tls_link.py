@@ -24,7 +24,7 @@ from typing import Any
 
 import zmq
 
-from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT, Link
+from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT, READY, Link
 from broker.client.session.wake_signal import WakeSignal
 from broker.security.tls import Tls, TlsFault, TlsFiles, client_fault, context_for, expected_name
 from broker.system.host_names import RESOLVER, Resolver
@@ -101,10 +101,9 @@ class TlsLink(Link):
         """Whether the traffic is safe from eavesdropping, which is always true with TLS."""
         return True
 
-    def wait(self, timeout_ms: int) -> None:
+    def wait(self, timeout_ms: int) -> int:
         """Block as `Link.wait` does, unless received messages are already queued."""
-        if not self._messages:
-            super().wait(timeout_ms)
+        return READY if self._messages else super().wait(timeout_ms)
 
     def poll_events(self) -> None:
         """Read incoming data, flush buffered output, and update `up` and `down`."""
