@@ -113,6 +113,12 @@ PATCHES: Final = (
     ),
     Patch(
         InstallPhase.TRANSPORT,
+        "kombu.messaging:Producer.maybe_declare",
+        "publishing.declarations:checking_cache_first",
+        "Kombu copies the queue for every task, even if the queue is already declared.",
+    ),
+    Patch(
+        InstallPhase.TRANSPORT,
         "flower.utils.broker:Broker.__new__",
         "contrib.flower:choosing_raftmq",
         "Flower has a fixed list of URL schemes.",
