@@ -26,6 +26,7 @@ from broker.queues.set_aside.waits import SetAsideState, restore_set_aside, set_
 from broker.queues.unique.calls import UniqueCallsState, unique_calls_state
 from broker.queues.unique.unique_queue import UniqueQueue
 from broker.shard.contract import Context
+from broker.shard.pieces import defer_binary
 from broker.structures.due_times import QueueTimers
 from broker.wire.base import convert_struct
 from broker.wire.commands import Arguments
@@ -36,7 +37,7 @@ class ReadyIdsState(msgspec.Struct, frozen=True, array_like=True):
     """The ready messages of one priority."""
 
     priority: int
-    packed: bytes  #: ids of all ready messages, ascending
+    packed: memoryview  #: ids of all ready messages, ascending
     counts: list[tuple[int, int]]  #: (id, deliveries) of requeued messages, sorted by id
 
 
@@ -82,7 +83,9 @@ def queue_state(queue: Queue) -> QueueState:
         queue,
         by_priority=[
             ReadyIdsState(
-                priority, ready_ids.packed(), [item for item in counts if item[0] in ready_ids]
+                priority,
+                defer_binary(ready_ids.capture(), 8 * len(ready_ids)),
+                [item for item in counts if item[0] in ready_ids],
             )
             for priority, ready_ids in enumerate(queue.by_priority)
             if ready_ids

@@ -10,6 +10,9 @@ requeued or becomes due is ordered by its age, without moving any other message.
 The split between `ids` and `returned` is an implementation detail: `packed` returns the same bytes
 for the same ids. Removing an id from the middle of a long `ids` first moves all of `ids` into
 `returned`, where removal is cheap.
+
+A checkpoint reads `ids` in pieces while the queue stays in use, so the ids in a captured array
+never change: removing ids replaces the array.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from broker.structures.sorted_ids import SortedIds, pack_numbers, unpack_numbers
+from broker.structures.sorted_ids import SortedIds, pack_numbers, slice_numbers, unpack_numbers
 
 _COMPACT_MIN = 1024  #: minimum number of consumed ids before the array is compacted
 _MOVED_MAX = 4096  #: maximum number of ids shifted to close a gap
@@ -37,6 +40,7 @@ class ReadyIds:
     """Ascending ids. A new message is appended, because its id exceeds all earlier ids."""
     head: int = 0
     returned: SortedIds | None = None  #: None when empty
+    _is_captured: bool = field(default=False, compare=False)  #: a checkpoint may be reading `ids`
 
     def __len__(self) -> int:
         new = len(self.ids) - self.head
@@ -84,7 +88,7 @@ class ReadyIds:
         id = ids[head]
         head += 1
         if head == len(ids) or (head >= _COMPACT_MIN and head * 2 >= len(ids)):
-            del ids[:head]  # amortized O(1): moves no more ids than were consumed
+            self.ids = ids[head:]  # amortized O(1): copies no more ids than were consumed
             head = 0
         self.head = head
         return id
@@ -97,12 +101,14 @@ class ReadyIds:
             if at == self.head:
                 at += 1
                 if at == len(ids) or (at >= _COMPACT_MIN and at * 2 >= len(ids)):
-                    del ids[:at]
+                    self.ids = ids[at:]
                     at = 0
                 self.head = at
                 return True
             if len(ids) - at <= _MOVED_MAX:
-                del ids[at]
+                if self._is_captured:
+                    self.ids, self._is_captured = ids[:], False
+                del self.ids[at]
                 return True
             self._move_to_returned()
         returned = self.returned
@@ -139,10 +145,13 @@ class ReadyIds:
 
     def packed(self) -> bytes:
         """Return the ids in order, 8 bytes each, little-endian."""
-        ids = self.ids[self.head :]
-        if self.returned is None:
-            return pack_numbers([ids])
-        return pack_numbers([_merged(unpack_numbers(self.returned.packed()), ids)])
+        return b"".join(self.capture())
+
+    def capture(self) -> Iterator[bytes]:
+        """Return the pieces of `packed`, which are built lazily and ignore later changes."""
+        self._is_captured = True
+        returned = unpack_numbers(b"" if self.returned is None else self.returned.packed())
+        return _merge_slices(slice_numbers(self.ids, self.head, len(self.ids)), returned)
 
     def _move_to_returned(self) -> None:
         """Move all of `ids` into `returned`.
@@ -168,6 +177,17 @@ def _merged(one: array[int], other: array[int]) -> array[int]:
     return other + one if other[-1] < one[0] else array("Q", sorted((*one, *other)))
 
 
-def restore_ready_ids(packed: bytes) -> ReadyIds:
+def _merge_slices(slices: Iterator[array[int]], others: array[int]) -> Iterator[bytes]:
+    """Merge ascending slices of ids with a sorted array, and yield the result packed."""
+    start = 0
+    for ids in slices:
+        first, end = bisect_left(others, ids[0], start), bisect_left(others, ids[-1], start)
+        yield from (pack_numbers([each]) for each in slice_numbers(others, start, first))
+        yield pack_numbers([_merged(others[first:end], ids)])
+        start = end
+    yield from (pack_numbers([each]) for each in slice_numbers(others, start, len(others)))
+
+
+def restore_ready_ids(packed: bytes | memoryview) -> ReadyIds:
     """Restore a set from the output of `ReadyIds.packed`."""
     return ReadyIds(unpack_numbers(packed))

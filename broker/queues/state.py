@@ -24,6 +24,7 @@ from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
 from broker.queues.unique.calls import restore_unique_calls
 from broker.queues.unique.unique_queue import UniqueQueue
 from broker.shard.contract import Context, MachineState
+from broker.shard.pieces import defer_binary
 from broker.structures.due_times import QueueTimers
 from broker.wire.key_limits import NO_LIMITS
 
@@ -126,7 +127,7 @@ class ShardQueues:
             "queues": [queue_state(queue) for queue in self.queues.values()],
             "transfers": list(self.transfers.by_number.values()),
             "next_transfer": self.transfers.next,
-            "keys": self.keys.packed(),
+            "keys": defer_binary(self.keys.capture(), self.keys.packed_bytes),
             "ends": finalizations_state(self.ends),
         }
 

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from itertools import chain
 
-from broker.structures.sorted_ids import pack_numbers, unpack_numbers
+from broker.structures.sorted_ids import (
+    NUMBERS_PER_SLICE,
+    pack_numbers,
+    slice_numbers,
+    unpack_numbers,
+)
 
 STEP = 4096  #: entries examined per call of `compact`
 _COMPACTION_MIN = 2 * STEP
@@ -16,7 +22,7 @@ _SEPARATE_SEARCH_MAX = 16  #: up to this many keys, separate searches are faster
 class TaskKeyLog:
     """A log of ascending message ids and their task keys (0 to 2^64 - 1)."""
 
-    __slots__ = ("_going", "_ids", "_kept", "_keys", "_read", "_room")
+    __slots__ = ("_going", "_ids", "_is_captured", "_kept", "_keys", "_read", "_room")
 
     def __init__(self) -> None:
         self._ids = array("Q")
@@ -25,6 +31,7 @@ class TaskKeyLog:
         self._kept = 0  #: number of entries before the gap
         self._read = 0  #: first entry after the gap
         self._room = _COMPACTION_MIN  #: length at which the next compaction starts
+        self._is_captured = False  #: a checkpoint may be reading the arrays, so only append to them
 
     def __len__(self) -> int:
         return len(self._ids) - (self._read - self._kept)
@@ -84,6 +91,7 @@ class TaskKeyLog:
             if len(alive) == end - read and kept == read:
                 kept = end  # nothing to remove, which is common for a growing queue
             elif alive:
+                ids, keys = self._unshare(len(ids))
                 for at in range(read, end):
                     if ids[at] in alive:
                         ids[kept] = ids[at]
@@ -92,16 +100,40 @@ class TaskKeyLog:
         if end < len(ids):
             self._going, self._kept, self._read = True, kept, end
             return
-        del ids[kept:], keys[8 * kept :]
+        if kept < len(ids):
+            ids, keys = self._unshare(kept)
+            del ids[kept:], keys[8 * kept :]
         self._going, self._kept, self._read = False, 0, 0
         self._room = max(_COMPACTION_MIN, 2 * kept)
 
-    def packed(self) -> bytes:
-        """Serialize `_going`, `_kept`, `_room`, the ids and the keys as little-endian u64s."""
-        kept, read, view = self._kept, self._read, memoryview(self._keys)
-        head = pack_numbers([array("Q", (int(self._going), kept, self._room))])
-        ids = pack_numbers([self._ids[:kept], self._ids[read:]])
-        return b"".join((head, ids, view[: 8 * kept], view[8 * read :]))
+    @property
+    def packed_bytes(self) -> int:
+        return 24 + 16 * len(self)
+
+    def capture(self) -> Iterator[bytes]:
+        """Serialize `_going`, `_kept`, `_room`, the ids and the keys as little-endian u64s.
+
+        The pieces are built lazily and ignore later changes.
+        """
+        self._is_captured = True
+        ids, keys, step = self._ids, self._keys, NUMBERS_PER_SLICE
+        spans = (0, self._kept), (self._read, len(ids))
+        return chain(
+            [pack_numbers([array("Q", (int(self._going), self._kept, self._room))])],
+            (pack_numbers([each]) for span in spans for each in slice_numbers(ids, *span)),
+            (
+                bytes(keys[8 * at : 8 * min(at + step, end)])
+                for start, end in spans
+                for at in range(start, end, step)
+            ),
+        )
+
+    def _unshare(self, count: int) -> tuple[array[int], bytearray]:
+        """Return the arrays for modification. If captured, copy their first `count` entries."""
+        if self._is_captured:
+            self._ids, self._keys = self._ids[:count], self._keys[: 8 * count]
+            self._is_captured = False
+        return self._ids, self._keys
 
     def _search(self, sought: bytes, low: int, high: int) -> list[int]:
         found: list[int] = []
@@ -115,8 +147,8 @@ class TaskKeyLog:
         return found
 
 
-def restore_task_key_log(packed: bytes) -> TaskKeyLog:
-    """Restore a log from the output of `TaskKeyLog.packed`."""
+def restore_task_key_log(packed: bytes | memoryview) -> TaskKeyLog:
+    """Restore a log from the output of `TaskKeyLog.capture`."""
     assert len(packed) % 16 == 8, f"{len(packed)} bytes are no log of keys"
     view = memoryview(packed)
     going, kept, room = unpack_numbers(view[:24])

@@ -184,7 +184,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     results: msgspec.Raw = _NOTHING
     transfers: list[Transfer] = []
     next_transfer: int = 1
-    keys: bytes = b""
+    keys: memoryview = memoryview(b"")
     entry_times: bytes = b""
     locks: msgspec.Raw = _NOTHING
     cache: msgspec.Raw = _NOTHING

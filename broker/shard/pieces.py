@@ -6,8 +6,8 @@ The output is identical to what msgspec would produce in a single call.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
-from typing import Final, NamedTuple
+from itertools import chain, islice
+from typing import Any, Final
 
 import msgspec
 
@@ -15,10 +15,27 @@ PIECE_BYTES: Final = 256 << 10
 ITEMS_PER_PIECE: Final = 2048
 
 
-class Deferred(NamedTuple):
-    """A lazily encoded field. It must not reference state that later entries can modify."""
+class Deferred:
+    """A lazily encoded value. It must not reference state that later entries can modify.
 
-    pieces: Iterable[bytes]
+    It may be nested in lists and array-like structs.
+    """
+
+    __slots__ = ("pieces",)
+
+    def __init__(self, pieces: Iterable[bytes]) -> None:
+        self.pieces = pieces
+
+
+class _ContainsDeferred(Exception):
+    """Interrupts the encoding of a value that has a `Deferred` part."""
+
+
+def defer_binary(pieces: Iterable[bytes], size: int) -> Any:
+    """Return a binary value of `size` bytes for `encode_in_pieces`: `Deferred` if it is large."""
+    if size <= PIECE_BYTES:
+        return b"".join(pieces)
+    return Deferred(chain([_binary_header(size)], pieces))
 
 
 def array_header(length: int) -> bytes:
@@ -32,11 +49,7 @@ def encode_binary_pieces(items: Sequence[bytes], item_bytes: int) -> Iterator[by
 
     Each item must be `item_bytes` long.
     """
-    size = len(items) * item_bytes
-    if size < 1 << 8:
-        yield bytes([0xC4, size])
-    else:
-        yield b"\xc5" + size.to_bytes(2, "big") if size < 1 << 16 else b"\xc6" + _uint32(size)
+    yield _binary_header(len(items) * item_bytes)
     yield from _joined(items)
 
 
@@ -47,18 +60,39 @@ def encode_array_pieces(items: Iterable[bytes], count: int) -> Iterator[bytes]:
 
 
 def encode_in_pieces(struct: msgspec.Struct) -> Iterator[memoryview]:
-    """Encode an array-like struct in pieces. Only `Deferred` fields are encoded lazily."""
-    values = msgspec.structs.astuple(struct)
-    fields = [
-        value.pieces if isinstance(value, Deferred) else [msgspec.msgpack.encode(value)]
-        for value in values
-    ]
+    """Encode an array-like struct in pieces. Only `Deferred` values are encoded lazily."""
+    parts = _encode_items(msgspec.structs.astuple(struct))
     return (
         memoryview(piece)[at : at + PIECE_BYTES]
-        for field in ([array_header(len(values))], *fields)
-        for piece in field
+        for part in parts
+        for piece in part
         for at in range(0, len(piece), PIECE_BYTES)
     )
+
+
+def _encode_items(items: Sequence[Any]) -> list[Iterable[bytes]]:
+    """Return the parts of a msgpack array, with everything but its `Deferred` values encoded."""
+    parts: list[Iterable[bytes]] = [[array_header(len(items))]]
+    for item in items:
+        if isinstance(item, Deferred):
+            parts.append(item.pieces)
+            continue
+        try:
+            parts.append([msgspec.msgpack.encode(item, enc_hook=_signal_deferred)])
+        except _ContainsDeferred:
+            parts += _encode_items(item if type(item) is list else msgspec.structs.astuple(item))
+    return parts
+
+
+def _signal_deferred(value: object) -> None:
+    assert isinstance(value, Deferred), f"a checkpoint cannot contain a {type(value).__name__}"
+    raise _ContainsDeferred
+
+
+def _binary_header(size: int) -> bytes:
+    if size < 1 << 8:
+        return bytes([0xC4, size])
+    return b"\xc5" + size.to_bytes(2, "big") if size < 1 << 16 else b"\xc6" + _uint32(size)
 
 
 def _joined(items: Iterable[bytes]) -> Iterator[bytes]:

@@ -26,6 +26,8 @@ _JOINT_MAX = CHUNK // 2
 
 Pair = tuple[int, int]
 
+NUMBERS_PER_SLICE = 32_768
+
 
 def unpack_numbers(packed: bytes | memoryview) -> array[int]:
     """Decode bytes as an array of little-endian unsigned 64-bit integers."""
@@ -43,6 +45,12 @@ def pack_numbers(arrays: Iterable[array[int]]) -> bytes:
         for each in arrays:
             each.byteswap()
     return b"".join(arrays)
+
+
+def slice_numbers(numbers: array[int], start: int, end: int) -> Iterator[array[int]]:
+    """Lazily yield `numbers[start:end]` in slices of at most `NUMBERS_PER_SLICE`."""
+    for at in range(start, end, NUMBERS_PER_SLICE):
+        yield numbers[at : min(at + NUMBERS_PER_SLICE, end)]
 
 
 Key = TypeVar("Key", bound="tuple[str, ...] | str | int")

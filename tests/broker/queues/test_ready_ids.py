@@ -22,7 +22,10 @@ def test_ready_ids_behave_like_sorted_set(steps: list[tuple[str, int]], times: i
     """A large `times` triggers compaction and removes IDs from the middle of a long array."""
     ready_ids, inside, outside = ReadyIds(), list[int](), list[int]()
     newest = 0
+    captures = []
     for step, chance in steps:
+        if chance % 4 == 0:
+            captures.append((ready_ids.capture(), array("Q", inside).tobytes()))
         if step == "new":
             for _ in range(2 * times):
                 newest += 3
@@ -45,6 +48,7 @@ def test_ready_ids_behave_like_sorted_set(steps: list[tuple[str, int]], times: i
             ready_ids = restore_ready_ids(ready_ids.packed())
         assert len(ready_ids) == len(inside)
     assert ready_ids.packed() == array("Q", inside).tobytes()
+    assert all(b"".join(pieces) == expected for pieces, expected in captures)
     assert sorted(ready_ids) == inside
     assert all(id in ready_ids for id in inside[:50] + inside[-50:])
     assert not any(id in ready_ids for id in outside[:50] + outside[-50:])
@@ -54,6 +58,16 @@ def test_ready_ids_behave_like_sorted_set(steps: list[tuple[str, int]], times: i
         assert ready_ids.between(low, high).tolist() == within
         assert ready_ids.count_between(low, high) == len(within)
         assert ready_ids.after(low, 7) == [id for id in inside if id > low][:7]
+
+
+def test_capture_merges_returned_ids_in_bounded_pieces() -> None:
+    ready_ids = ReadyIds(array("Q", range(10, 200_000, 2)))
+    returned = (1, 11, 65_545, 65_547, 199_997)  # before, within and between the slices
+    for id in returned:
+        ready_ids.put(id)
+    pieces = list(ready_ids.capture())
+    assert b"".join(pieces) == array("Q", sorted([*ready_ids.ids, *returned])).tobytes()
+    assert max(map(len, pieces)) < 300_000
 
 
 def test_ready_ids_use_about_eight_bytes_per_message() -> None:

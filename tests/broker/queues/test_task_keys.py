@@ -25,6 +25,21 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_keys, "_COMPACTION_MIN", 6)
 
 
+@pytest.mark.parametrize("alive", [range(1, 11), range(2, 11, 2), range(1, 4), range(0)])
+@pytest.mark.parametrize("steps_before", [0, 2])
+def test_capture_ignores_later_compaction(alive: range, steps_before: int) -> None:
+    log = TaskKeyLog()
+    for id in range(1, 11):
+        log.append(id, 100 + id)
+    for step in range(4):
+        if step == steps_before:
+            expected, size, pieces = b"".join(log.capture()), log.packed_bytes, log.capture()
+        log.compact(lambda low, high: [id for id in alive if low <= id <= high])
+    log.append(11, 111)
+    assert len(log) == len(alive) + 1
+    assert b"".join(pieces) == expected and len(expected) == size
+
+
 @given(STEPS, st.integers(0, 1), st.integers(1, 20))
 def test_every_live_message_is_found_by_its_task_key(
     steps: list[tuple[str, int]], few: int, gap: int
@@ -46,9 +61,9 @@ def test_every_live_message_is_found_by_its_task_key(
         elif step == "compact" and log.needs_compaction:
             log.compact(between)
         elif step == "restore":
-            packed = log.packed()
+            packed = b"".join(log.capture())
             log = restore_task_key_log(packed)
-            assert log.packed() == packed
+            assert b"".join(log.capture()) == packed
         for sought in {key, *list(alive.values())[:3]}:
             found = log.find(sought)
             assert found == sorted(set(found))
@@ -82,10 +97,12 @@ def test_restored_key_log_behaves_like_original(
                 one.compact(lambda low, high: [id for id in alive if low <= id <= high])
                 other.compact(lambda low, high: [id for id in alive if low <= id <= high])
         elif step == "restore":
-            other = restore_task_key_log(one.packed())
-        assert one.packed() == other.packed()
+            other = restore_task_key_log(b"".join(one.capture()))
+        assert b"".join(one.capture()) == b"".join(other.capture())
         assert len(one) == len(other)
-        assert restore_task_key_log(one.packed()).needs_compaction == one.needs_compaction
+        assert (
+            restore_task_key_log(b"".join(one.capture())).needs_compaction == one.needs_compaction
+        )
 
 
 def test_key_log_size_is_at_most_about_twice_number_of_live_messages(

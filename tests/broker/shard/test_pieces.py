@@ -1,9 +1,12 @@
 """Tests that encoding a state in pieces yields the same bytes as encoding it whole."""
 
+import tracemalloc
+
 import msgspec
 import pytest
 
 from broker.config import Config
+from broker.queues.machine import QueueMachine
 from broker.results.machine import ResultMachine
 from broker.server.services import MACHINES
 from broker.shard.opening import new_machine
@@ -38,3 +41,37 @@ def test_captured_state_is_unaffected_by_later_entries():
     restored.restore(machine.snapshot())
     counts = [restored[ResultMachine].progress(b"%15d" % number)[0] for number in (-1, 0, 599)]
     assert counts == [400, 2, 2]
+
+
+def deep_queue(count):
+    """Return a shard with `count` tasks in queue 7, and a function that applies more commands."""
+    machine = new_machine(Config(), MACHINES, 1)
+
+    def apply(*commands):
+        machine.apply(machine.applied + 1, 1, list(commands))
+
+    apply(c.QueueCreate(7, 0, None))
+    for first in range(0, count, 5000):
+        apply(*(task(number) for number in range(first, first + 5000)))
+    return machine, apply
+
+
+def task(number):
+    return c.Enqueue(0, 0, 0, (7,), "", "q", 0, {"key": number}, b"")
+
+
+def test_capturing_deep_queue_copies_no_messages():
+    machine, _ = deep_queue(50_000)
+    tracemalloc.start()
+    try:
+        pieces = machine.snapshot_pieces()
+        captured_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    state = b"".join(pieces)
+    assert len(state) > 24 * 50_000 and captured_bytes < 50_000
+    assert state == msgspec.msgpack.encode(msgspec.msgpack.decode(state))
+    restored = new_machine(Config(), MACHINES, 1)
+    restored.restore(state)
+    assert restored.snapshot() == state
+    assert restored[QueueMachine].counts(7) == (50_000, 0, 0)
