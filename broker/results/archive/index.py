@@ -3,7 +3,8 @@
 Each block has a fingerprint table with 2,048 cells and at most one key per cell. Eleven bits of a
 key's digest select its cell, and another 23 bits form its fingerprint. The index stores these
 tables as the columns of a matrix, so a restart copies each table in bulk and a lookup scans a
-single row.
+single row. A matrix has a separate plane for each byte of the fingerprint, because searching for
+one byte is much faster than searching for three, and every result write includes a lookup.
 
 With 12 million results in a shard, one in 1,400 lookups of an unknown key reads a block needlessly.
 """
@@ -17,8 +18,10 @@ CELLS: Final = 2048
 FINGERPRINT_BYTES: Final = 3
 TABLE_BYTES: Final = CELLS * FINGERPRINT_BYTES
 COLUMNS: Final = 128
-"""Number of blocks per matrix. The index grows and shrinks by whole matrices."""
-_ROW_BYTES: Final = COLUMNS * FINGERPRINT_BYTES
+COLUMNS_MAX: Final = 1024
+"""Minimum and maximum number of blocks per matrix. The index grows and shrinks by whole matrices,
+and a new matrix has a quarter as many columns as are in use.
+"""
 
 
 def cell_of(key: bytes) -> int:
@@ -41,9 +44,10 @@ def table_of(keys: Iterable[bytes]) -> bytes:
 
 
 class _Matrix:
-    def __init__(self) -> None:
-        self.rows = bytearray(CELLS * _ROW_BYTES)
-        self.blocks = [0] * COLUMNS  #: block id by column; 0 for a free column
+    def __init__(self, columns: int) -> None:
+        self.columns = columns
+        self.planes = [bytearray(CELLS * columns) for _ in range(FINGERPRINT_BYTES)]
+        self.blocks = [0] * columns  #: block id by column; 0 for a free column
 
 
 class KeyIndex:
@@ -61,13 +65,13 @@ class KeyIndex:
 
     def add(self, block: int, table: bytes) -> None:
         if not self._free:
-            self._matrices.append(matrix := _Matrix())
-            self._free = [(matrix, column) for column in range(COLUMNS)]
+            columns = COLUMNS * max(1, min(len(self) // 4, COLUMNS_MAX) // COLUMNS)
+            self._matrices.append(matrix := _Matrix(columns))
+            self._free = [(matrix, column) for column in range(columns)]
         matrix, column = self._places[block] = self._free.pop()
         matrix.blocks[column] = block
-        for at in range(FINGERPRINT_BYTES):
-            start = column * FINGERPRINT_BYTES + at
-            matrix.rows[start::_ROW_BYTES] = table[at::FINGERPRINT_BYTES]
+        for at, plane in enumerate(matrix.planes):
+            plane[column :: matrix.columns] = table[at::FINGERPRINT_BYTES]
 
     def remove(self, block: int) -> None:
         matrix, column = self._places.pop(block)
@@ -78,14 +82,16 @@ class KeyIndex:
             self._free = [place for place in self._free if place[0] is not matrix]
 
     def candidates(self, key: bytes) -> list[int]:
-        wanted, found = _fingerprint(key), list[int]()
-        start = cell_of(key) * _ROW_BYTES
-        end = start + _ROW_BYTES
+        """Return the blocks that have this key's fingerprint in its cell."""
+        cell, wanted, found = cell_of(key), _fingerprint(key), list[int]()
+        searched = 1 if wanted[1] else 0  # a zero byte would match every empty cell
+        byte, last = wanted[searched], wanted[2]
         for matrix in self._matrices:
-            at = matrix.rows.find(wanted, start, end)
-            while at >= 0:
-                column, misaligned = divmod(at - start, FINGERPRINT_BYTES)
-                if not misaligned and matrix.blocks[column]:
-                    found.append(matrix.blocks[column])
-                at = matrix.rows.find(wanted, at + 1, end)
+            planes, start = matrix.planes, cell * matrix.columns
+            find, lasts, end = planes[searched].find, planes[2], start + matrix.columns
+            at = start - 1
+            while (at := find(byte, at + 1, end)) >= 0:
+                is_match = lasts[at] == last and planes[1 - searched][at] == wanted[1 - searched]
+                if is_match and (block := matrix.blocks[at - start]):
+                    found.append(block)
         return found

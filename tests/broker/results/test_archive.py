@@ -236,3 +236,12 @@ def test_index_finds_keys_and_reuses_memory_of_removed_blocks():
         expected = [id] if id in found.blocks() else []
         assert all(found.candidates(each) == expected for each in keys)
     assert not found.candidates(bytes(15))
+
+
+def test_index_compares_every_fingerprint_byte_in_matrices_of_all_widths():
+    found, keys = KeyIndex(), {}
+    for id in range(1, 1400):  # all in one cell, and some with zero bytes
+        keys[id] = bytes((7, 0, id % 11 * 2, id // 11 % 12, id // 132)) + bytes(10)
+        found.add(id, index.table_of([keys[id]]))
+    assert {matrix.columns for matrix in found._matrices} == {128, 256}
+    assert all(found.candidates(key) == [id] for id, key in keys.items())
