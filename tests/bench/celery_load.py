@@ -19,6 +19,7 @@ from functools import partial
 import msgspec
 
 from broker import protocol as p
+from broker.results.routes import DEFERRED_VALUE
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
 from tests.bench.light_client import LightClients, LightConnection, LoadError
 
@@ -132,11 +133,14 @@ class CeleryLoad:
             lambda: self.published == self.confirmed == self.completed, "the remaining tasks"
         )
         reader, keys = self._idle[0][0], list(self._samples)
-        for at in range(0, len(keys), 100):
-            part = tuple(keys[at : at + 100])
-            values = clients.call(reader, p.GetResults(reader.seq, part))
-            if values != [self._samples[key] for key in part]:
-                raise LoadError("a stored result is missing or has changed")
+        while keys:
+            part, keys = keys[:100], keys[100:]
+            values = clients.call(reader, p.GetResults(reader.seq, tuple(part)))
+            for key, value in zip(part, values, strict=True):
+                if value == DEFERRED_VALUE:
+                    keys.append(key)
+                elif value != self._samples[key]:
+                    raise LoadError(f"the result {key} is missing or has changed: {value!r}")
 
     def _has_capacity(self) -> bool:
         return bool(self._idle) and self.published - self.completed < self._unfinished_max
